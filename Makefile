@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE  # as images of Python set it: compiling took a
 PREFIX ?= /opt/meshd
 export PREFIX
 
-.PHONY: help setup demo test test-real check offered format bench soak deb install clean
+.PHONY: help setup demo test test-real check offered format bench soak mutants deb install clean
 
 help:  ## show this
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 18
@@ -53,6 +53,9 @@ bench: setup  ## figures, measured on this machine
 
 soak: setup  ## long simulations, many more generated examples, daemons killed at random
 	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py $(ARGS)
+
+mutants: setup  ## put bugs in and list those that no test catches; ARGS: source files or folders
+	@tests/mutants/run $(or $(ARGS),--sample 40 meshd cli)
 
 deb:  ## build dist/meshd_VERSION_ARCH.deb, which installs without a network
 	@systemd/deb/build
