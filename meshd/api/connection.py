@@ -7,6 +7,7 @@ a plain path, or with too large a body, so that what was judged is what is execu
 import select
 import socket
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl
 
@@ -56,10 +57,16 @@ class Connection:
                 return
             if request is None:
                 return
-            await self._answer(await self._handled(request))
+            await self._serve(request)
             if self.http.our_state is not h11.DONE or self.http.their_state is not h11.DONE:
                 return
             self.http.start_next_cycle()
+
+    async def _serve(self, request: Request) -> None:
+        """Answer a request. Who changed something hears of it, however busy readers keep the server."""
+        response = await self._handled(request)
+        with self.server.sending(response) if request.method == "GET" else nullcontext(response) as answer:
+            await self._answer(answer)
 
     async def _handled(self, request: Request) -> Response:
         """Run the handler. Every failure becomes an answer."""
@@ -213,11 +220,13 @@ class Connection:
                 left -= len(data)
 
     async def _send(self, *events: h11.Event) -> None:
-        """Write events at once, each piece of them within WRITE_S. Raises trio.TooSlowError."""
-        data = b"".join(self.http.send(event) or b"" for event in events)
-        for start in range(0, len(data), WRITE_BYTES):
-            with trio.fail_after(WRITE_S):
-                await self.stream.send_all(data[start : start + WRITE_BYTES])
+        """Write events, each piece of them within WRITE_S. A short answer is one write. A long one is not copied, since
+        many readers share it. Raises trio.TooSlowError."""
+        parts = [part for event in events for part in self.http.send_with_data_passthrough(event) or ()]
+        for data in [b"".join(parts)] if sum(map(len, parts)) <= WRITE_BYTES else parts:
+            for start in range(0, len(data), WRITE_BYTES):
+                with trio.fail_after(WRITE_S):
+                    await self.stream.send_all(data[start : start + WRITE_BYTES])
 
 
 def _target(target: bytes) -> tuple[str, dict[str, str]]:

@@ -24,6 +24,10 @@ API_STOP_S = 5.0  # a stopping server lets requests under way finish for this lo
 CONNECTIONS = 64
 CONNECTIONS_PER_UID = 16
 CONNECTIONS_FOR_ROOT = 16  # of all, kept for uid 0
+LONG_BYTES = 1 << 20  # a shorter answer is always sent
+SENDING_BYTES = (
+    48 << 20
+)  # while long answers under way take more, no other begins; 100,000 endpoints are 32 MiB
 ACCEPT_PAUSE_S = 0.1  # where descriptors or memory have run out
 IDLE_S = 30.0  # a connection without a request is closed after this
 
@@ -38,6 +42,11 @@ def _canned(response: Response) -> bytes:
 _BUSY = Unavailable(
     "meshd is busy: too many connections to this socket",
     "close idle ones, or try again in a moment",
+    code="busy",
+)
+_SLOW_READERS = Unavailable(
+    "meshd is busy: other clients are still reading long answers",
+    "try again in a moment, or ask for less: the endpoints of one network or host",
     code="busy",
 )
 _SHORTAGE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -73,6 +82,7 @@ class Server:
         self._connections = connections
         self._peer_of = peer_of
         self._taken: Counter[int] = Counter()  # connections by uid
+        self._sending: dict[object, bytes] = {}  # long answers under way, one entry for each client
         self._waiting: set[trio.CancelScope] = set()
         self._silent: dict[trio.CancelScope, tuple[int, float]] = {}  # the oldest first: whose, since when
 
@@ -94,6 +104,23 @@ class Server:
         self.stopping = True
         for scope in tuple(self._waiting):
             scope.cancel()
+
+    @contextmanager
+    def sending(self, response: Response) -> Iterator[Response]:
+        """Yield the answer to a reader, or a refusal where slow clients keep too many long ones in memory. An answer that
+        several share counts once."""
+        if len(response.body) < LONG_BYTES:
+            yield response
+            return
+        sizes, client = {id(body): len(body) for body in self._sending.values()}, object()
+        if id(response.body) not in sizes and sum(sizes.values()) > SENDING_BYTES:
+            yield self.refuse(_SLOW_READERS)
+            return
+        self._sending[client] = response.body
+        try:
+            yield response
+        finally:
+            del self._sending[client]
 
     @contextmanager
     def waiting(self, seconds: float) -> Iterator[trio.CancelScope]:

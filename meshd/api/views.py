@@ -2,7 +2,8 @@
 
 import functools
 import heapq
-import operator
+import io
+import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Set
 from ipaddress import ip_address, ip_network
@@ -191,6 +192,11 @@ class EndpointView:
         """Show one endpoint."""
         return shapes.EndpointShape(*self._fields(endpoint_id, endpoint))
 
+    def order(self, endpoint_id: EndpointId, endpoint: Endpoint) -> tuple[str, str, EndpointId]:
+        """Return what a list of endpoints is sorted by."""
+        network, _ = self._networks.get(endpoint.network) or self._network(endpoint.network)
+        return network, endpoint.name, endpoint_id
+
     def attached(self, found: Attached) -> shapes.AttachedShape:
         """Show an endpoint of this host with what the caller has to do."""
         return shapes.AttachedShape(*self._fields(found.id, found.endpoint), plumb=self._plumb(found))
@@ -366,24 +372,26 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
 async def endpoints(cluster: Cluster, wanted: EndpointFilter) -> bytes:
     """Show endpoints as a line of JSON: a list by network, name and id. There may be 100,000, so the loop gets its turn after
     each LISTED_AT_ONCE. One that goes meanwhile is not shown."""
-    view, ids = EndpointView(cluster), [*wanted.select(cluster)]
-    slices: list[list[shapes.EndpointShape]] = []
-    for start in range(0, len(ids), LISTED_AT_ONCE):
-        some = ids[start : start + LISTED_AT_ONCE]
-        slices.append([view.show(id_, cluster.endpoints[id_]) for id_ in some if id_ in cluster.endpoints])
+    view, there = EndpointView(cluster), cluster.endpoints
+    runs: list[list[tuple[str, str, EndpointId]]] = []
+    for ids in _slices([*wanted.select(cluster)]):
+        runs.append(sorted(view.order(id_, there[id_]) for id_ in ids if id_ in there))
         await trio.lowlevel.checkpoint()
-    return await trio.to_thread.run_sync(_listed, slices)
+    text = io.BytesIO()  # hands its buffer out without a copy
+    text.write(b"[")
+    for ids in _slices(id_ for _, _, id_ in heapq.merge(*runs)):
+        if shown := [view.show(id_, there[id_]) for id_ in ids if id_ in there]:
+            text.write(b"," if text.tell() > 1 else b"")
+            text.write(msgspec.json.encode(shown)[1:-1])
+        await trio.lowlevel.checkpoint()
+    text.write(b"]\n")
+    return text.getvalue()
 
 
-def _listed(slices: list[list[shapes.EndpointShape]]) -> bytes:
-    """Sort and encode slice by slice: one call for all would hold up every thread."""
-    for some in slices:
-        some.sort(key=_order)
-    ordered = heapq.merge(*slices, key=_order)
-    return b"[" + b",".join(map(msgspec.json.encode, ordered)) + b"]\n"
-
-
-_order = operator.attrgetter("network", "name", "id")
+def _slices(ids: Iterable[EndpointId]) -> Iterator[list[EndpointId]]:
+    left = iter(ids)
+    while some := [*itertools.islice(left, LISTED_AT_ONCE)]:
+        yield some
 
 
 def records(cluster: Cluster) -> list[shapes.RecordShape]:
