@@ -5,6 +5,7 @@ number; earlier versions' nexthops; our tables, and our accepts in others' chain
 device's own MAC, multicast, learned neighbours) is left out."""
 
 from collections.abc import Iterable, Mapping
+from typing import TypeVar
 
 import msgspec
 
@@ -19,6 +20,9 @@ from meshd.model import text_ip, text_mac
 from meshd.plan import names
 from meshd.plan.objects import Addr, Dump, FdbKey, Finding, Kernel, NeighKey, Route
 
+K = TypeVar("K")
+V = TypeVar("V")
+
 _FAMILIES = (2, 10)  # AF_INET, AF_INET6
 _PROTOCOL_KERNEL = 2  # linux/rtnetlink.h, RTPROT_KERNEL: the way to a device's own prefix
 
@@ -32,10 +36,11 @@ def dump(
     container_devices: ContainerDevices,
     vxlan_port: int,
     fdb: Iterable[bytes],
+    expected: Iterable[Kernel],
 ) -> Dump:
     """Read everything. ``mark``: names.cluster_mark. ``text``: the firewall that should be there, by which a
     restarted daemon recognises its own (nft.py). ``fdb``: the buffers of the FDB's dump, which come
-    from another thread (ahead.py): they are looked at last. Raises KernelError."""
+    from another thread (ahead.py): they are looked at last. ``expected``: see Namespace.dump. Raises KernelError."""
     found = Dump(ours=Kernel())
     devices = {
         index: seen
@@ -50,10 +55,11 @@ def dump(
     _addresses(link, devices, found)
     _routes(link, devices, found)
     found.ours.nexthops = dict.fromkeys(nexthops.read(link, vxlan_port))
-    _neighbours(link, devices, found)
+    expected_on = {name: kernel for kernel in expected for name in kernel.links}
+    _neighbours(link, devices, expected_on, found)
     found.ours.firewall, found.ours.elements = firewall.current(text)
     found.ours.forward_chains = accepts.read()
-    _fdb(fdb, devices, found)
+    _fdb(fdb, devices, expected_on, found)
     return found
 
 
@@ -132,18 +138,33 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: 
                 _foreign(found, "route", what, "was not put there by meshd")
 
 
-def _fdb(chunks: Iterable[bytes], devices: Mapping[int, linkdump.Seen], found: Dump) -> None:
+def _fdb(
+    chunks: Iterable[bytes],
+    devices: Mapping[int, linkdump.Seen],
+    expected_on: Mapping[str, Kernel],
+    found: Dump,
+) -> None:
     """Sort the rows; which mark makes one ours depends on the device (rows.py)."""
     fdb = found.ours.fdb
     own_macs = {device.mac for device in devices.values()}
     on = {index: (device.name, device.kind) for index, device in devices.items()}
     for key, target, row in fdbdump.read(chunks, on):
         if target is not None and key not in fdb:
-            fdb[key] = target
+            expected = None if key.to else expected_on.get(key.dev)  # only a row for all can be there twice
+            if expected is None or not _cross_off(expected.fdb, key, target):
+                fdb[key] = target
         elif target is not None:
             _foreign(found, "fdb", _fdb_text(key, row), "is a second address for one MAC")
         elif not _fdb_is_the_kernels(row, own_macs):
             _foreign(found, "fdb", _fdb_text(key, row), "was not put there by meshd")
+
+
+def _cross_off(expected: dict[K, V], key: K, value: V) -> bool:
+    """Take a row out of those expected, if it is as expected. Tell whether it is."""
+    if expected.get(key) != value:
+        return False
+    del expected[key]
+    return True
 
 
 def _fdb_is_the_kernels(row: rows.Row, own_macs: set[bytes]) -> bool:
@@ -158,7 +179,12 @@ def _fdb_text(key: FdbKey, row: rows.Row) -> str:
     return f"{text_mac(row.mac)} dev {key.dev} {where}{key.where}"
 
 
-def _neighbours(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: Dump) -> None:
+def _neighbours(
+    link: netlink.Netlink,
+    devices: Mapping[int, linkdump.Seen],
+    expected_on: Mapping[str, Kernel],
+    found: Dump,
+) -> None:
     neigh = found.ours.neigh
     for family in _FAMILIES:
         for chunk in link.dump(rows.dump_request(family)):
@@ -168,7 +194,9 @@ def _neighbours(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], fou
                 lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT)
                 mac = rows.neigh_mac(row) if device.kind == "bridge" else None
                 if mac is not None:
-                    neigh[NeighKey(device.name, ip)] = mac
+                    key, expected = NeighKey(device.name, ip), expected_on.get(device.name)
+                    if expected is None or not _cross_off(expected.neigh, key, mac):
+                        neigh[key] = mac
                 elif lasting and row.mac[:1] and not row.mac[0] & 1 and any(row.mac):
                     what = f"{text_ip(ip)} dev {device.name} lladdr {text_mac(row.mac)}"
                     _foreign(found, "neighbour", what, "was not put there by meshd")

@@ -37,7 +37,7 @@ from meshd.plan import names
 from meshd.plan.changes.ops import Op
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.host.ownaddress import Wanted
-from meshd.plan.objects import Dump
+from meshd.plan.objects import Dump, Kernel
 
 
 class Namespace:
@@ -86,13 +86,16 @@ class Namespace:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def dump(self, cluster_mark: str, firewall: str = "") -> Dump:
+    def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
         """Read what is ours and what is foreign. ``cluster_mark``: names.cluster_mark; ``firewall``: the text that
-        our tables should have been made from. Raises KernelError."""
+        our tables should have been made from. Raises KernelError.
+
+        A row that is as ``expected`` is taken out of there and left out of the dump. So rows are compared while the
+        kernel still lists others, and only differences take memory."""
         ahead, self._ahead = self._ahead or Ahead(), None
         found = actual.dump(
             self._netlink, self._firewall, self._forward_accepts, cluster_mark, firewall, self._container_devices, self._vxlan_port,
-            ahead.chunks(),
+            ahead.chunks(), expected,
         )  # fmt: skip
         links = found.ours.links
         self.fastpath.check(links)

@@ -8,9 +8,9 @@ races with a write."""
 import ipaddress
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import asynccontextmanager, contextmanager
-from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
+from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple, cast
 
 import msgspec
 import trio
@@ -26,7 +26,7 @@ from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.desired import desired_parts
-from meshd.plan.objects import Dump, Finding, NeighKey
+from meshd.plan.objects import Dump, Finding, Kernel, NeighKey
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
 from meshd.runtime.shared import Shared
@@ -50,8 +50,8 @@ class Namespace(Protocol):
         """Begin to read what takes longest of the next dump, on another thread."""
         ...
 
-    def dump(self, cluster_mark: str) -> Dump:
-        """Return what the kernel holds. Raises KernelError."""
+    def dump(self, cluster_mark: str, *, expected: Iterable[Kernel] = ()) -> Dump:
+        """Return what the kernel holds. Rows that are as ``expected`` may be taken out of both. Raises KernelError."""
         ...
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec]) -> list[tuple[Op, KernelError]]:
@@ -490,17 +490,18 @@ class Reconciler:
 
     def _done_to_accepts(self, ops: Sequence[Op]) -> list[PutForwardAccepts | DelForwardAccepts]:
         """Return what was done to others' chains. Runs in the kernel thread."""
-        return [
-            op
-            for op in ops
-            if isinstance(op, (PutForwardAccepts, DelForwardAccepts)) and op not in self._cache.failed
-        ]
+        kinds = PutForwardAccepts, DelForwardAccepts
+        done = [
+            op for op in ops if type(op) in kinds and op not in self._cache.failed
+        ]  # 300,000: no isinstance
+        return cast("list[PutForwardAccepts | DelForwardAccepts]", done)
 
     def _inspect(self, view: View, tunnel_wanted: Tunnel | None) -> dict[str, list[Finding]]:
         """Compare with what is wanted, which is worked out while the kernel lists its rows. Runs in the kernel thread."""
         self._namespace.read_ahead()
         parts = desired_parts(view)
-        found = self._cache.inspect(view, parts, self._namespace.dump(view.cluster))
+        dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
+        found = self._cache.inspect(view, parts, dump)
         if self._tunnels is not None and tunnel_wanted is not None:
             found["missing"] += self._tunnels.findings(tunnel_wanted)
         return found

@@ -144,24 +144,29 @@ def _rows(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
     if loss.remade or loss.moved:
         rows = {key: target for key, target in rows.items() if not loss.fdb(key)}
     found = rows.get
-    wrong = [(key, target, have) for key, target in desired.fdb.items() if (have := found(key)) != target]
+    wrong = (
+        {key: target for key, target in desired.fdb.items() if found(key) != target} if rows else desired.fdb
+    )
     static = {key.mac for key, target in rows.items() if target.local} if wrong else set()
+    by_nexthop: dict[FdbKey, FdbTarget] = {}
     for where in ("self", "master"):
-        for key, target, have in wrong:
-            if key.where != where or key.dev in loss.absent or (have is not None and have.nhid is not None):
+        for key, target in wrong.items():
+            if key.where != where or key.dev in loss.absent:
                 continue
-            if where == "master" and not target.local and key.mac in static:
+            have = found(key) if rows else None
+            if have is not None and have.nhid is not None:
+                by_nexthop[key] = target
+            elif where == "master" and not target.local and key.mac in static:
                 yield from made_anew(ops.PutFdb(key, target))
             elif have is not None and have.dst is not None and target.dst is not None:
                 yield ops.MoveFdb(key, target)
             else:
                 yield ops.PutFdb(key, target)
-    yield from _off_nexthops(
-        desired, {key: target for key, target, have in wrong if have and have.nhid is not None}
-    )
+    yield from _off_nexthops(desired, by_nexthop)
     neighbour = actual.neigh.get
-    for row in [row for row, mac in desired.neigh.items() if neighbour(row) != mac or loss.neigh(row.dev)]:
-        yield ops.PutNeigh(row, desired.neigh[row])
+    for row, mac in desired.neigh.items():
+        if neighbour(row) != mac or loss.neigh(row.dev):
+            yield ops.PutNeigh(row, mac)
 
 
 def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:

@@ -9,6 +9,7 @@ restart deletes nothing. All else waits for ``deletions``."""
 
 import itertools
 from collections.abc import Iterable, Mapping, Sequence, Set
+from typing import Any
 
 import msgspec
 
@@ -197,7 +198,7 @@ class KernelCache:
         failures, gone = dict(refused), set[str]()
         for kind, alike in itertools.groupby(todo, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
-                self._written(alike)  # there may be 300,000
+                self._written(kind, alike)  # there may be 300,000
                 continue
             for op in alike:
                 error = failures.get(op) if failures else None
@@ -211,19 +212,20 @@ class KernelCache:
                         self.have.links.pop(op.link.name, None)  # it was presumed
         self._deleted(gone)
 
-    def _written(self, written: Iterable[ops.Op]) -> None:
+    def _written(self, kind: type, written: Iterable[Any]) -> None:
+        """Take in neighbours, or FDB rows."""
         fdb, neigh = self.have.fdb, self.have.neigh
         for op in written:
-            if isinstance(op, ops.PutNeigh):
+            if kind is ops.PutNeigh:
                 neigh[op.key] = op.value
-            elif isinstance(op, ops.PutFdb):
+            else:
                 fdb[op.key] = op.value
                 if op.value.local:
                     self._of_port.setdefault(op.key.dev, set()).add(op.key)
 
     def _done(self, op: ops.Op) -> None:
         if isinstance(op, (ops.PutFdb, ops.PutNeigh)):
-            self._written([op])
+            self._written(type(op), [op])
             return
         kernels.carry_out(self.have, op)
         if isinstance(op, ops.RenameLink):

@@ -32,7 +32,7 @@ def overlap(kernel: Kernel, chosen: Kernel) -> Kernel:
     """Return what of ``kernel`` has a key in ``chosen``, the firewall's text included."""
     tables = zip(_tables(kernel), _tables(chosen), strict=True)
     return _kernel(
-        ({key: table[key] for key in keys if key in table} for table, keys in tables),
+        ({key: table[key] for key in keys if key in table} if table else {} for table, keys in tables),
         kernel.firewall if chosen.firewall else "",
     )
 

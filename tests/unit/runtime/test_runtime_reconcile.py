@@ -605,7 +605,7 @@ async def test_on_a_host_that_never_rests_the_difference_is_what_two_looks_find(
     del rig.kernel.state.neigh[next(iter(rig.kernel.state.neigh))]
     dump = rig.kernel.dump
 
-    def busy(mark):
+    def busy(mark, expected=()):
         rig.reconciler._marked += 1  # as an attach does, while the kernel is read
         rig.reconciler._applied += 1
         return dump(mark)
