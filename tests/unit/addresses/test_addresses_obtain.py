@@ -1,22 +1,27 @@
 """Whom a host without addresses asks for some, over hosts in memory (fake_cluster.py)."""
 
 import contextlib
+from ipaddress import ip_network
+from itertools import cycle
 
 import pytest
 import trio
 
 from meshd.addresses import space
+from meshd.addresses.obtain import reserve, reserve_within, unreachable, wait
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import Unavailable
+from meshd.errors import BadRequest, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk
 from meshd.model import Grant, Kind
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.node import BlockAnswered
 from meshd.state.addresses.allocation import holdings
+from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.request import NetworkRequest
+from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blue, give, owned, recipient, use
 from tests.unit.fake_cluster import BOOT, World, attach
 from tests.unit.runtime.test_runtime_cluster import ME, PEER, cluster
 
@@ -104,3 +109,146 @@ async def test_of_two_hosts_that_ask_for_one_address_at_the_same_moment_one_gets
         for asker in askers:
             nursery.start_soon(ask, asker)
     assert len(got) == 1
+
+
+async def test_an_index_outside_the_network_is_not_reserved():
+    (one,) = blue(1)
+    with pytest.raises(ValueError, match="no index of this network"):
+        await reserve(recipient(one), 256)
+
+
+async def test_a_network_is_not_called_full_while_a_host_that_is_away_has_addresses():
+    one, two = blue(2, V4, SECOND)
+    give(two, 256, 256)
+    use(one, *range(2, 255))
+    one.world.down.add(two.me)
+    with pytest.raises(Unavailable, match="in reach: host2 holds 253"):
+        await reserve(recipient(one))
+    assert (asked(one), unreachable(one, NET)) == ([], {two.me})
+    one.world.down.clear()
+    assert await reserve(recipient(one)) == 480
+
+
+async def test_own_space_is_used_while_another_attach_asks_for_more(autojump_clock):
+    (one,) = blue(1)
+    async with one.locks.asking(NET):
+        assert await reserve(recipient(one)) == 2
+    assert one.usage.of(NET).holders == {2: (b"e" * 16,)}
+
+
+async def test_one_block_serves_all_attaches_that_wait_for_it():
+    _, two = blue(2)
+    found = await at_once(*(reserve(recipient(two, letter)) for letter in (b"a", b"b", b"c")))
+    assert (found, asked(two)) == ([224, 225, 226], ["host1"])
+
+
+@pytest.mark.parametrize(("lost", "owners"), [(4, ["host1"] * 5), (5, ["host1"] * 5 + ["host3"])])
+async def test_an_owner_is_asked_again_four_times_where_other_attaches_use_up_its_blocks(lost, owners):
+    one, two, three = blue(3)
+    give(three, 128, 8)
+
+    async def block(owner, *_, **__):
+        two.asked.append((owner, None))
+        index = len(two.asked) + (8 if owner == one.me else 128)
+        if len(two.asked) <= lost:
+            use(two, index)
+        return [give(two, index, 1)]
+
+    two.asks.block = block
+    assert await reserve(recipient(two)) == owned(two)[-1][0]
+    assert asked(two) == owners
+
+
+async def test_a_new_block_is_used_where_the_confirmer_of_an_old_one_is_away():
+    _, two, three, four, five = blue(5)
+    give(three, 0, 128)
+    give(four, 0, 128)
+    give(two, 0, 128)  # host3 must confirm it
+    give(five, 128, 128)
+    two.world.down.add(three.me)
+    two.world.gossip = False
+    assert await reserve(recipient(two)) == 224
+    assert asked(two) == ["host5"]
+
+
+async def test_a_host_that_can_have_nothing_confirmed_takes_one_block_and_no_more():
+    _, two, three = blue(3, successors=1)
+    give(two, 8, 1)
+    two.world.down.add(three.me)
+    with pytest.raises(Unavailable, match="may not be used yet: host3"):
+        await reserve(recipient(two))
+    assert asked(two) == ["host1"]
+
+
+@pytest.mark.parametrize(("hosts", "named"), [(3, "host1, host2, host3"), (4, "host1, host2, host3, ...")])
+async def test_three_missing_confirmers_are_named(hosts, named):
+    one, *_ = everybody = World(hosts).hosts
+
+    async def confirmed(_):
+        return [host.me for host in reversed(everybody)]
+
+    one.asks.confirmed = confirmed
+    with pytest.raises(Unavailable) as caught:
+        await wait(one, Unconfirmed("space", []))
+    assert f"yet: {named}, to whom" in caught.value.what
+    assert caught.value.hint.endswith("meshctl forget host1 --fenced")
+
+
+async def test_an_owner_that_answers_without_the_address_is_asked_once():
+    _, two = blue(2)
+
+    async def block(owner, *_, **__):
+        two.asked.append((owner, None))
+        return []
+
+    two.asks.block = block
+    with pytest.raises(Unavailable, match="in a block of host1, which did not hand it on"):
+        await reserve(recipient(two), 9)
+    assert asked(two) == ["host1"]
+
+
+async def test_the_owner_that_an_address_was_just_given_back_to_is_asked_though_it_was_thought_failed():
+    one, two, three, four = blue(4)
+    give(two, 9, 1)
+    give(three, 9, 1)
+    four.alive = lambda: [one.me, three.me, four.me] if len(four.asked) < 2 else one.alive()
+    assert await reserve(recipient(four), 9) == 9
+    assert asked(four) == ["host3", "host2"]
+
+
+def drawing(host, *numbers):
+    drawn = cycle(numbers)
+    host.entropy = lambda size: next(drawn).to_bytes(size, "big")
+
+
+async def test_of_a_range_own_addresses_come_first_then_random_ones_that_are_free():
+    one, two = blue(2, exclude=("10.1.0.17",))
+    give(two, 12, 5)
+    use(one, 18)
+    within = ip_network("10.1.0.16/29")
+    drawing(two, 0, 1, 2, 8 + 5)
+    assert [await reserve_within(recipient(two, letter), within) for letter in (b"a", b"b")] == [16, 21]
+    assert [index for _, index in two.asked] == [18, 21]
+
+
+async def test_sixteen_addresses_of_a_range_are_asked_for_and_the_last_refusal_is_told():
+    one, two = blue(2)
+    one.allocation_stopped = "state lost"
+    with pytest.raises(Unavailable, match=r"no free address in 10.1.0.16/29: .* state lost"):
+        await reserve_within(recipient(two), ip_network("10.1.0.16/29"))
+    assert len(two.asked) == 16
+
+
+@pytest.mark.parametrize("within", ["10.1.0.16/31", "10.1.0.128/25"])
+async def test_a_range_that_is_used_up_or_outside_the_networks_own_gives_nothing(within):
+    (one,) = blue(1, ip_range=("10.1.0.0/25",))
+    use(one, 16, 17)
+    with pytest.raises(Unavailable, match=f"no free address in {within}") as caught:
+        await reserve_within(recipient(one), ip_network(within))
+    assert caught.value.hint == "give a larger --ip-range"
+
+
+async def test_a_range_without_indices_is_refused():
+    (one,) = blue(1, V4, V6)
+    with pytest.raises(BadRequest, match="no address in fd00:1::1:0/126 is given out"):
+        await reserve_within(recipient(one), ip_network("fd00:1::1:0/126"))

@@ -1,0 +1,166 @@
+"""When space is fetched before it is needed, and what a host hands on. Hosts are in memory."""
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from meshd.addresses.space import fetch, fetch_ahead, fetch_first, hand_on
+from meshd.errors import Unavailable
+from meshd.messages import BlockAsk
+from meshd.model import Endpoint, Item, Kind, Version
+from meshd.networks.networks import by_id, ensure_default_bridge
+from meshd.networks.removal import remove_network
+from meshd.networks.update import NetworkUpdate, update_network
+from meshd.state.addresses.singles import place_of, singles_of
+from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blue, give, owned, packed, use
+
+
+def fetched(call, host, *args):
+    """Return the networks for which a call starts to fetch."""
+    started = []
+    host.background = lambda _job, _host, network: started.append(network)
+    call(host, *args)
+    return started
+
+
+async def test_more_is_fetched_once_any_subnet_runs_low_and_never_for_a_bridge():
+    _, two = blue(2, V4, SECOND)
+    give(two, 8, 2)
+    give(two, 264, 2)
+    assert fetched(fetch_ahead, two, by_id(two, NET)) == []
+    use(two, 264, 265)
+    assert fetched(fetch_ahead, two, by_id(two, NET)) == [NET]
+    assert fetched(fetch_ahead, two, await ensure_default_bridge(two)) == []
+
+
+@pytest.mark.parametrize(
+    ("subnets", "fields", "expected"),
+    [
+        ((V4,), {"ip_range": ("10.1.0.64/28",)}, [NET]),
+        ((V4,), {"ip_range": ("10.1.0.64/29",)}, []),
+        ((V4, SECOND), {"ip_range": ("10.1.0.64/29",)}, [NET]),
+        ((V4,), {"removing": True}, []),
+    ],
+)
+async def test_a_host_without_space_fetches_some_where_there_are_eight_addresses_a_host(
+    subnets, fields, expected
+):
+    one, two = blue(2, *subnets, **fields)
+    await ensure_default_bridge(two)
+    assert (fetched(fetch_first, one), fetched(fetch_first, two)) == ([], expected)
+
+
+def test_a_host_that_drains_lost_its_state_or_is_alone_fetches_nothing():
+    _, two, three, four = blue(4)
+    two.draining, three.allocation_stopped = True, "state lost"
+    four.world.cut_off.add(four.me)
+    assert [fetched(fetch_first, host) for host in (two, three, four)] == [[], [], []]
+
+
+async def test_owners_that_are_alive_are_asked_most_free_first_until_one_gives():
+    one, two, three, four, five = blue(5)
+    for host, start in ((two, 64), (three, 32), (four, 16)):
+        give(host, start, start)
+    one.world.down.add(two.me)
+    one.disk_full = True
+    await fetch(five, NET)
+    assert (asked(five), owned(five)) == (["host1", "host3"], [(56, 8)])
+
+
+async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
+    one, two, three = blue(3)
+    give(two, 16, 16)
+    give(three, 16, 8)
+    use(two, *range(24, 31))
+    one.disk_full = True
+    await at_once(fetch(two, NET), fetch(two, NET), fetch(two, b"?" * 16))
+    assert asked(two) == ["host1"]
+
+
+async def test_a_fetch_waits_for_an_attach_that_asks_and_needs_nothing_after_it():
+    _, two = blue(2)
+    async with trio.open_nursery() as nursery, two.locks.asking(NET):
+        nursery.start_soon(fetch, two, NET)
+        await wait_all_tasks_blocked()
+        give(two, 8, 8)
+    assert asked(two) == []
+
+
+async def test_space_of_a_subnet_that_was_added_is_fetched_too():
+    one, two = blue(2)
+    give(two, 8, 1)
+    one.world.cut_off.add(two.me)
+    network = await update_network(one, "blue", NetworkUpdate(("10.2.0.0/24",)))
+    one.world.heal()
+    await fetch(two, NET)
+    assert owned(two) == [(8, 1), (network.body.subnets[1].start + 224, 16)]
+
+
+@pytest.mark.parametrize(
+    ("size", "exact", "start", "given"),
+    [(2, True, 254, (254, 2)), (4, False, 255, (248, 4)), (256, False, 0, (224, 16))],
+)
+async def test_what_is_asked_for_is_handed_on_and_written_down(size, exact, start, given):
+    one, two = blue(2)
+    grants = await hand_on(one, two.me, BlockAsk(1, NET, size, exact, start))
+    assert (one.journal, owned(two)) == ([grants], [given])
+
+
+@pytest.mark.parametrize(
+    ("network", "size", "exact", "start", "why"),
+    [
+        (b"?" * 16, 1, True, 9, "the network is not known here"),
+        (NET, 1, False, 512, "no subnet that is known here"),
+        (NET, 3, True, 254, "no subnet that is known here"),
+        (NET, 2, True, 8, "10.1.0.9 of network blue is in use"),
+    ],
+)
+async def test_what_is_unknown_or_in_use_is_not_handed_on(network, size, exact, start, why):
+    one, two = blue(2, V4, SECOND)
+    use(one, 9)
+    with pytest.raises(Unavailable, match=why):
+        await hand_on(one, two.me, BlockAsk(1, network, size, exact, start))
+    assert one.journal == []
+
+
+async def test_nothing_of_a_removed_network_is_handed_on():
+    one, two = blue(2)
+    await remove_network(one, "blue")
+    with pytest.raises(Unavailable, match="was removed"):
+        await hand_on(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+
+
+async def test_own_space_is_confirmed_before_a_part_of_it_is_handed_on():
+    one, two, three = blue(3, successors=1)
+    grant = give(two, 8, 8)
+    await hand_on(two, three.me, BlockAsk(1, NET, 1, exact=True, start=9))
+    assert two.grants.valid(grant.id)
+    assert one.grants.owner_of(NET, 9) == three.me
+
+
+async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_it():
+    one, two, three = blue(3, V4, V6)
+    ips = packed("10.1.0.9")
+    body = Endpoint(NET, two.me, "web", 9, ips, bytes(6), "eth0", apart=(9,))
+    one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
+    ask = BlockAsk(1, singles_of(NET), 1, exact=True, start=place_of(*ips))
+    with pytest.raises(Unavailable, match="not this host's"):
+        await hand_on(three, two.me, ask)
+    assert three.journal == [], "only the creator writes the first grant"
+    with pytest.raises(Unavailable, match="the address of network blue is in use"):
+        await hand_on(one, three.me, ask)
+    one.usage.reserve(ask.network, ask.start, b"r" * 16)
+    with pytest.raises(Unavailable, match="in use"):
+        await hand_on(one, two.me, ask)
+    one.usage.unreserve(b"r" * 16)
+    first, grant = await hand_on(one, two.me, ask)
+    assert one.journal == [[first], [grant]]
+    assert (grant.body.parent, grant.body.start, grant.body.owner) == (first.id, ask.start, two.me)
+
+
+async def test_a_whole_index_that_is_in_use_goes_to_nobody():
+    one, two = blue(2)
+    body = Endpoint(NET, two.me, "web", 9, packed("10.1.0.9"), bytes(6), "eth0")
+    one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
+    with pytest.raises(Unavailable, match="in use"):
+        await hand_on(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
