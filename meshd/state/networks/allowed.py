@@ -30,4 +30,4 @@ def parse(text: str) -> tuple[str, ...]:
 def allowed(options: Mapping[str, str], own: Iterable[str] = ()) -> frozenset[str]:
     """Return what an endpoint with its ``own`` exceptions may send on a network with these options. Unknown words
     of later versions allow nothing."""
-    return frozenset({*options.get(OPTION, "").split(","), *own} & set(KNOWN))
+    return frozenset({*map(str.strip, options.get(OPTION, "").split(",")), *own} & set(KNOWN))

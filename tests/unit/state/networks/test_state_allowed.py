@@ -18,3 +18,7 @@ def test_a_word_that_means_nothing_is_refused_naming_all_that_do(text):
 def test_the_network_and_the_endpoint_each_allow_something_and_unknown_words_nothing():
     assert allowed({"allow": "forwarding,teleporting"}, ("dhcp-server",)) == {"forwarding", "dhcp-server"}
     assert allowed({}) == frozenset()
+
+
+def test_a_word_behind_a_space_allows_what_it_says():
+    assert allowed({"allow": "dhcp-server, forwarding"}) == {"forwarding", "dhcp-server"}
