@@ -5,9 +5,8 @@ from collections.abc import Iterable, Mapping
 
 from meshd.model import Network
 from meshd.state.addresses.layout import parse_address
-from meshd.state.networks import vips
 from meshd.state.networks.lan import LAN_DRIVERS, MODES, asked_options, mode_of, parent_of
-from meshd.state.networks.request import NetworkRequest
+from meshd.state.networks.request import NetworkRequest, needs_broadcast
 from meshd.state.networks.subnets import parse_prefix
 
 
@@ -17,8 +16,8 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
         return [f"driver is {network.driver}, not {request.driver}"]
     subnets = [str(parse_prefix(text, "subnet")) for text in request.subnets]
     gateways = [str(parse_address(text, "gateway ")) for text in request.gateways]
-    # Virtual addresses need broadcast. Subnets that were added later do not start at 0.
-    wants_vips = request.driver == "overlay" and vips.OPTION in request.options
+    implied = request.driver == "overlay" and needs_broadcast(request.options)
+    # Subnets that were added later do not start at 0.
     has_v6 = any(":" in subnet.cidr and subnet.start == 0 for subnet in network.subnets)
     pairs: dict[str, tuple[object, object]] = {
         "subnet": _with([subnet.cidr for subnet in network.subnets], subnets),
@@ -31,7 +30,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
         "ipv6": (has_v6, request.ipv6 or any(":" in cidr for cidr in subnets)),
         "internal": (network.internal, request.internal),
         "host-access": (network.host_access, request.host_access),
-        "broadcast": (network.broadcast, request.broadcast or wants_vips),
+        "broadcast": (network.broadcast, request.broadcast or implied),
         "mtu": (network.mtu, request.mtu or network.mtu),
         "vni": (network.vni, request.vni or network.vni),
         "opt": (_list(asked_options(network)), _list(request.options)),

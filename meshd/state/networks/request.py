@@ -157,13 +157,13 @@ def plan_network(
         options=options,
         labels=request.labels,
         host_access=request.host_access,
-        broadcast=request.broadcast or (request.driver == "overlay" and _needs_broadcast(options)),
+        broadcast=request.broadcast or (request.driver == "overlay" and needs_broadcast(options)),
     )
     wanted = Wanted(request.subnets, request.gateways, request.ip_range, request.exclude)
     return lay_out(network_id, network, prefixes, wanted)
 
 
-def _needs_broadcast(options: Mapping[str, str]) -> bool:
+def needs_broadcast(options: Mapping[str, str]) -> bool:
     """Tell whether what a network allows is sent to all: gratuitous ARP, router advertisements."""
     return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
 

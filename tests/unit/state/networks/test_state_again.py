@@ -39,6 +39,8 @@ def made(**asked):
         {"internal": True, "mtu": 1400, "vni": 7, "labels": {"a": "b"}},
         {"options": {"vip": "10.1.0.100"}, "subnets": ("10.1.0.0/24",)},
         {"host_access": True, "broadcast": True},
+        {"options": {"allow": "router-advertisements"}},
+        {"driver": "bridge", "options": {"allow": "router-advertisements"}},
         {**LAN, "parent": "eth0", "mode": "private"},
         LAN,
     ],
