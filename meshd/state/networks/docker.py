@@ -147,4 +147,6 @@ def check_kind(facts: Network, asked: NetworkRequest) -> None:
 
 
 def _word(value: object) -> str:
-    return {None: "unset", True: "yes", False: "no"}.get(value, str(value))  # type: ignore[call-overload,no-any-return]
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return "unset" if value is None else str(value)
