@@ -94,9 +94,9 @@ async def hand_on(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
 async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
     """Find the space of which a part is asked for. Raises Unavailable."""
     item = cluster.store.get(Kind.NETWORK, ask.network)
-    if item is None:
+    if item is None and ask.exact and ask.size == 1:
         item = next((each for each in live(cluster) if singles_of(each.id) == ask.network), None)
-        if item is not None and ask.exact and ask.size == 1:
+        if item is not None:
             if parting.creator(cluster, item.id) == cluster.me:
                 await parting.write_root(cluster, item.id)
             return space_of(item.id, facts(item).name, ask.start, "the address")

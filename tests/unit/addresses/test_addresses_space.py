@@ -164,3 +164,11 @@ async def test_a_whole_index_that_is_in_use_goes_to_nobody():
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     with pytest.raises(Unavailable, match="in use"):
         await hand_on(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+
+
+@pytest.mark.parametrize(("size", "exact"), [(2, True), (1, False)])
+async def test_single_addresses_are_handed_on_only_one_by_one_and_by_name(size, exact):
+    one, two = blue(2)
+    use(one, *range(2, 255))
+    with pytest.raises(Unavailable, match="the network is not known here"):
+        await hand_on(one, two.me, BlockAsk(1, singles_of(NET), size, exact, 8))
