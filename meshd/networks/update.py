@@ -56,7 +56,7 @@ async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdat
         await _add(cluster, item, prefixes, wanted.gateways)
     if labels != network.labels:
         async with cluster.locks.planning:
-            await cluster.commit([_relabelled(cluster, item, labels)])
+            await cluster.commit([_relabelled(cluster, item, wanted)])
     if prefixes and networks.is_local(item):
         await cluster.reconciler.settled()
     return networks.by_id(cluster, item.id)
@@ -86,10 +86,11 @@ UPDATES_TIMED_MAX = ROUND - 2**20
 """The highest version that the clock can give: there is room for more updates before the versions of removals."""
 
 
-def _relabelled(cluster: Cluster, item: Item, labels: dict[str, str]) -> Item:
+def _relabelled(cluster: Cluster, item: Item, wanted: NetworkUpdate) -> Item:
     """Make the network's next record. Its version is the wall clock's, so that a host that was restored from an old disk does not
     give one version to two records: digests would be equal where labels are not."""
     now = _stored(cluster, item)
+    labels = _labels(networks.facts(now), wanted)
     removals, updates = divmod(now.version.counter, ROUND)
     counted = max(updates + 1, min(cluster.wall_ms() // 1000, UPDATES_TIMED_MAX))
     version = Version(now.version.incarnation, removals * ROUND + counted, cluster.me)
@@ -107,8 +108,8 @@ async def _add(cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: t
     """Add subnets, or have the network's creator do so. What this host can tell to be wrong it refuses itself."""
     if networks.is_local(item):
         async with cluster.locks.planning:
-            opens = _planned(cluster, item, prefixes, gateways)
             now = _stored(cluster, item)
+            opens = _planned(cluster, now, prefixes, gateways)
             body = networks.facts(now)
             version = now.version._replace(counter=now.version.counter + 1)
             wider = msgspec.structs.replace(body, subnets=body.subnets + opens)

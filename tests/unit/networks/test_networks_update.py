@@ -3,6 +3,7 @@
 
 import random
 from collections import Counter
+from contextlib import suppress
 
 import msgspec
 import pytest
@@ -406,3 +407,27 @@ async def test_a_network_that_is_being_removed_changes_no_more():
     await keep_if_in_use(one, network)
     with pytest.raises(Conflict, match="network blue is being removed"):
         await update_network(one, "blue", NetworkUpdate(labels={"a": "b"}))
+
+
+async def test_labels_that_are_set_at_once_on_one_host_are_all_kept():
+    (one,) = World().hosts
+    network = await made(one.world, "10.1.0.0/24")
+    async with trio.open_nursery() as nursery:
+        for key in "abc":
+            nursery.start_soon(update_network, one, "blue", NetworkUpdate(labels={key: "x"}))
+    assert one.networks[network.id].labels == {"a": "x", "b": "x", "c": "x"}
+
+
+@pytest.mark.parametrize("driver", ["overlay", "bridge"])
+async def test_subnets_that_are_added_at_once_are_counted_one_after_the_other(driver):
+    (one,) = World().hosts
+    await made(one.world, *(f"10.1.{n}.0/24" for n in range(14)), driver=driver)
+
+    async def add(cidr):
+        with suppress(BadRequest):
+            await update_network(one, "blue", more(cidr))
+
+    async with trio.open_nursery() as nursery:
+        for n in range(3):
+            nursery.start_soon(add, f"10.2.{n}.0/24")
+    assert len(subnets(one)) == 16
