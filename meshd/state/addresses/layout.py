@@ -260,11 +260,6 @@ class Layout(msgspec.Struct, frozen=True):
         space = self.space_at(index)
         return space.ips(index) if space is not None else ()
 
-    def texts(self, index: int) -> tuple[str, ...]:
-        """Give the addresses of an index with prefix length; none for one in no space."""
-        space = self.space_at(index)
-        return space.texts(index) if space is not None else ()
-
     def length_of(self, ip: bytes) -> int:
         """Return the prefix length of the subnet that a packed address lies in; of none, its own."""
         length = self.lengths.get(len(ip))
