@@ -12,6 +12,7 @@ import struct
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from meshd import config
 from meshd.errors import KernelError
@@ -173,12 +174,7 @@ class Netlink:
     def dump_once(self, message: bytes, take: Callable[[bytes], None]) -> bool:
         """Send a dump request; hand each received buffer to ``take`` while the kernel fills the next. Return whether
         no change interrupted the dump. Raises KernelError."""
-        number = self._number(1)
-        data = bytearray(message)
-        kind, flags = struct.unpack_from("=HH", data, 4)
-        frames.HEADER.pack_into(data, 0, len(data), kind, flags | frames.DUMP, number, 0)
-        self._send(data)
-        whole = True
+        number, whole = self.begin_dump(message), True
         while True:
             try:
                 chunk = self._receive()
@@ -190,19 +186,22 @@ class Netlink:
                 continue
             if _SEQUENCE.unpack_from(chunk, 8)[0] != number:
                 continue  # what an earlier, broken off exchange left behind
-            for kind, flags, start, end in frames.split(chunk):
-                if flags & frames.DUMP_INTR:
-                    whole = False
-                if kind in (frames.NLMSG_DONE, frames.NLMSG_ERROR):
-                    code = (
-                        _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0] if end - start >= 20 else 0
-                    )
-                    if code < 0:
-                        raise _refusal(chunk, start, end, flags)
-                    if start:
-                        take(chunk[:start])
-                    return whole
-            take(chunk)
+            piece = dump_piece(chunk)
+            whole &= not piece.interrupted
+            if piece.messages:
+                take(piece.messages)
+            if piece.last:
+                return whole
+
+    def begin_dump(self, message: bytes) -> int:
+        """Send a dump request; return its sequence number. The kernel queues the next buffer whenever one is
+        received, so the socket is empty only at the dump's end (net/netlink/af_netlink.c, netlink_recvmsg)."""
+        number = self._number(1)
+        data = bytearray(message)
+        kind, flags = struct.unpack_from("=HH", data, 4)
+        frames.HEADER.pack_into(data, 0, len(data), kind, flags | frames.DUMP, number, 0)
+        self._send(data)
+        return number
 
     def _exchange(self, batch: Sequence[bytes]) -> tuple[dict[int, KernelError], dict[int, bytes]]:
         """Send a batch; return errors and replies by index."""
@@ -284,6 +283,27 @@ class Netlink:
             self._buffer = bytearray(size * 2)
             return None
         return bytes(memoryview(self._buffer)[:size])
+
+
+class DumpPiece(NamedTuple):
+    """A received buffer of a dump, without the message that ends it."""
+
+    messages: bytes
+    interrupted: bool
+    last: bool
+
+
+def dump_piece(chunk: bytes) -> DumpPiece:
+    """Look through a received buffer of a dump. Raises KernelError if it tells of an error."""
+    interrupted = False
+    for kind, flags, start, end in frames.split(chunk):
+        if flags & frames.DUMP_INTR:
+            interrupted = True
+        if kind in (frames.NLMSG_DONE, frames.NLMSG_ERROR):
+            if end - start >= 20 and _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0] < 0:
+                raise _refusal(chunk, start, end, flags)
+            return DumpPiece(chunk[:start], interrupted, last=True)
+    return DumpPiece(chunk, interrupted, last=False)
 
 
 def _number_all(data: bytearray, sizes: Sequence[int], first: int) -> None:
