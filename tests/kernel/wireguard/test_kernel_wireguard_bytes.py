@@ -1,6 +1,8 @@
 """Messages to the kernel's WireGuard byte for byte as pyroute2 encodes them: this machine's kernel may have none."""
 
+import errno
 import ipaddress
+import socket
 import struct
 from base64 import b64encode
 
@@ -8,8 +10,10 @@ import pyroute2  # noqa: F401 - its parts import each other, and only this order
 from pyroute2.netlink import ctrlmsg
 from pyroute2.netlink.generic.wireguard import wgmsg
 
+from meshd.kernel.netlink import frames
 from meshd.kernel.wireguard import messages, userspace
 from meshd.plan.tunnel import Peer, SeenPeer
+from tests.kernel.inplace import refusal
 
 FAMILY, NAME, SECRET = 0x1C, "mw01234567", bytes(range(32))
 KEY, OTHER = bytes(range(1, 33)), bytes(range(2, 34))
@@ -115,3 +119,72 @@ def test_what_wireguard_go_tells_is_read():
         KEY: SeenPeer(INSIDE, V4.endpoint, 17947, 25, 30.0),
         OTHER: SeenPeer(b"", V6.endpoint, 17948, 0, userspace.NEVER),
     }
+
+
+def test_each_of_many_peers_is_sent_once():
+    keys = [b"%032d" % index for index in range(600)]
+    sent = messages.remove_peers(FAMILY, NAME, keys)
+    assert [key for one in sent for key in messages.parse([one])[2]] == keys
+
+
+def test_a_peer_with_no_address_or_with_two_has_none_that_counts():
+    two = told(KEY, V4)
+    two["attrs"][-1][1].extend(told(KEY, V6)["attrs"][-1][1])
+    bare = {"attrs": [("WGPEER_A_PUBLIC_KEY", text(OTHER))]}
+    assert messages.parse([encoded([("WGDEVICE_A_PEERS", [two, bare])])])[2] == {
+        KEY: SeenPeer(b"", V4.endpoint, 17947, 25, float("inf")),
+        OTHER: SeenPeer(b"", b"", 0, 0, float("inf")),
+    }
+
+
+def test_a_peer_of_no_length_ends_the_list():
+    broken = frames.request(FAMILY, 0, bytes(4) + frames.nested(8, bytes(8)))
+    assert messages.parse([broken]) == (b"", 0, {})
+
+
+def answer(sequence, kind, body):
+    return struct.pack("=IHHII", 16 + len(body), kind, 0, sequence, 0) + body
+
+
+def acknowledged(sequence, number=0):
+    return answer(sequence, 2, struct.pack("=i16x", -number))
+
+
+UNUSED = 1000  # a family that the real kernel, which gets the requests too, does not have
+
+
+def known(sequence):
+    return answer(sequence, 0x10, struct.pack("=4xHHHxx", 6, 1, UNUSED)) + acknowledged(sequence)
+
+
+def test_one_socket_asks_for_the_family_once_and_sends_all_under_its_number(sockets):
+    device = encoded([("WGDEVICE_A_PUBLIC_KEY", text(OTHER)), ("WGDEVICE_A_LISTEN_PORT", 7)])
+    sockets.script += [known(1), acknowledged(2), acknowledged(3), acknowledged(4, errno.ENODEV)]
+    sockets.script += [answer(5, UNUSED, device[16:]), answer(5, 3, bytes(4))]
+    kernel = messages.InKernel()
+    kernel.set_device(NAME, SECRET, 7)
+    kernel.put_peers(NAME, {KEY: V4})
+    assert refusal(kernel.remove_peers, NAME, [KEY]) == (errno.ENODEV, "WireGuard: No such device")
+    assert kernel.read(NAME) == (OTHER, 7, {})
+    kernel.close()
+    wanted = [
+        messages.family_request(),
+        messages.set_device(UNUSED, NAME, SECRET, 7),
+        *messages.put_peers(UNUSED, NAME, {KEY: V4}),
+        *messages.remove_peers(UNUSED, NAME, [KEY]),
+        messages.dump_request(UNUSED, NAME),
+    ]
+    (sock,) = sockets.opened
+    assert [(one[:6], one[16:]) for one in sock.sends] == [(one[:6], one[16:]) for one in wanted]
+    assert (sock.family, sock.proto, sockets.left_open()) == (socket.AF_NETLINK, 16, [])
+
+
+def test_only_an_unknown_family_means_no_wireguard_and_it_is_asked_for_again(sockets):
+    kernel = messages.InKernel()
+    sockets.refused[16] = errno.EMFILE
+    assert refusal(kernel.exists) == (errno.EMFILE, "opening a netlink socket: Too many open files")
+    kernel.close()
+    sockets.refused.clear()
+    sockets.script += [acknowledged(1, errno.EPERM), acknowledged(2, errno.ENOENT), known(3)]
+    assert refusal(kernel.exists)[0] == errno.EPERM
+    assert [kernel.exists(), kernel.exists()] == [False, True]

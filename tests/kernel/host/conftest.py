@@ -1,0 +1,1 @@
+from tests.kernel.inplace import here, sockets  # noqa: F401 - fixtures
