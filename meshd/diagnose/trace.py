@@ -150,6 +150,7 @@ def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path
 async def _find(cluster: Cluster, source: str, target: str) -> _Found:
     """Find both ends; of several of one name, those that share a network."""
     sources, targets = await _meant(cluster, source), await _meant(cluster, target)
+    sources = [id_ for id_ in sources if id_ in cluster.endpoints]  # the second search took time too
     if not sources:
         raise NotFound(f"no endpoint {source[:80]!r}", "meshctl endpoint ls lists them")
     on = cluster.endpoints
@@ -180,7 +181,8 @@ async def _meant(cluster: Cluster, text: str) -> list[EndpointId]:
             (whole if len(start) == 2 * len(id_) else begun).append(id_)
         if not number % LOOKED_AT_ONCE:
             await trio.lowlevel.checkpoint()
-    return whole or named or (begun if len(start) >= ID_PREFIX_MIN_CHARS else [])
+    found = whole or named or (begun if len(start) >= ID_PREFIX_MIN_CHARS else [])
+    return [id_ for id_ in found if id_ in cluster.endpoints]  # some may have gone meanwhile
 
 
 def _only(cluster: Cluster, text: str, found: Sequence[EndpointId]) -> EndpointId:
