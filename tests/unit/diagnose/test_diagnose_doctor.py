@@ -3,10 +3,16 @@
 import ast
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
+from meshd import __version__
 from meshd.diagnose import doctor
+from meshd.diagnose.doctor import Finding
+from meshd.model import Rank
+from tests.unit.diagnose.asking import connected, ranked
 from tests.unit.fake_cluster import World
 
 SOURCE = Path(doctor.__file__).parents[1]
@@ -73,3 +79,141 @@ async def test_the_clock_that_is_most_off_is_named_whether_it_is_ahead_or_behind
     monkeypatch.setattr(doctor.queries, "ask", ask)
     found = await doctor.clocks(here)
     assert (found.state, found.detail) == (state, detail)
+
+
+@pytest.fixture(autouse=True)
+def disk(monkeypatch):
+    found = SimpleNamespace(free=64 << 20)
+    monkeypatch.setattr(doctor.shutil, "disk_usage", lambda _: found)
+    return found
+
+
+def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
+    here, *others = World(9).hosts
+    ranked(here, others.pop(), Rank.LEFT)
+    assert doctor.hosts(here) == Finding("hosts", "ok", "8 alive")
+    for host in reversed(others[1:]):
+        ranked(here, host, Rank.FAILED)
+    detail = "2 alive; failed: host3, host4, host5, host6, host7 and 1 more"
+    assert doctor.hosts(here) == Finding("hosts", "warn", detail, "meshctl ping host3")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "ago_s", "line"),
+    [
+        (1, 900, ("ok", "no other host is alive to disagree")),
+        (2, -2, ("ok", "held the same as another host 0 s ago")),
+        (2, 59, ("ok", "held the same as another host 59 s ago")),
+        (2, 60, ("warn", "no other host has held the same records for a minute: TCP to them may be closed", "meshctl events")),
+    ],
+)  # fmt: skip
+def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
+    here = World(hosts).hosts[0]
+    here.node.agreed_at = here.now() - ago_s
+    assert doctor.agreement(here) == Finding("agreement", *line)
+
+
+@pytest.mark.parametrize(
+    ("theirs", "key", "line"),
+    [
+        ((__version__, ""), b"k", ("ok", __version__)),
+        (("9.2", "9.1"), b"k", ("warn", f"{__version__} here, 9.1, 9.2 elsewhere")),
+        (("9.2", "9.1"), b"", ("warn", "host2, host3: a version that cannot take a new key; upgrade meshd there")),
+    ],
+)  # fmt: skip
+def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, key, line):
+    here, *others = World(4).hosts
+    said = [(__version__, b"k"), *((each, key) for each in theirs), ("0.0.1", b"")]
+    for member, (software, its_key) in zip(here.members.values(), said, strict=True):
+        member.facts = replace(member.facts, software=software, key=its_key)
+    ranked(here, others[-1], Rank.FAILED)
+    assert doctor.versions(here) == Finding("versions", *line)
+
+
+def test_a_cluster_without_an_operators_key_is_warned():
+    (here,) = World().hosts
+    none = Finding("operator's key", "warn", "there is none: no host can be expelled", "meshctl key operator")
+    assert doctor.operator_key(here) == none
+    here.operator = bytes(range(32))
+    assert doctor.operator_key(here) == Finding("operator's key", "ok", "0001020304050607")
+
+
+def test_what_the_kernel_has_wrong_is_counted():
+    (here,) = World().hosts
+    assert doctor.kernel(here) == Finding("kernel", "ok", "has what it should")
+    here.reconciler.found["stale"] = ["a", "b"]
+    assert doctor.kernel(here) == Finding("kernel", "warn", "not as it should be: 2 stale", "meshctl diff")
+
+
+def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp_path):
+    (here,) = World().hosts
+    at = str(tmp_path / "state")
+    here.settings = replace(here.settings, host=replace(here.settings.host, state_dir=at))
+    assert doctor.room(here) == Finding("room on disk", "ok", f"64 MiB free at {at}")
+    disk.free -= 1
+    assert doctor.room(here) == Finding("room on disk", "warn", f"63 MiB free at {at}", f"df {at}")
+    monkeypatch.undo()
+    assert doctor.room(here) == Finding("room on disk", "fail", f"{at}: No such file or directory")
+
+
+@pytest.mark.parametrize(("ms", "state"), [(999, "ok"), (1000, "warn")])
+def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
+    (here,) = World().hosts
+    here.figures = lambda: SimpleNamespace(lag_s=0, lag_worst_s=ms / 1000)
+    assert doctor.loop(here) == Finding("daemon", state, f"at worst {ms} ms late within a minute")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "silent", "line"),
+    [
+        (1, 0, ("ok", "no other host to compare with")),
+        (2, 1, ("warn", "no other host answers questions by TCP")),
+        (3, 1, ("ok", "within 0.1 s of 1 others")),
+        (10, 0, ("ok", "within 0.1 s of 8 others")),
+    ],
+)
+async def test_the_clock_is_compared_with_some_of_those_that_answer(hosts, silent, line):
+    here, *others = connected(hosts)
+    here.streams.silent = {host.me for host in others[:silent]}
+    assert await doctor.clocks(here) == Finding("clock", *line)
+
+
+async def test_another_clock_is_compared_with_the_middle_of_the_round_trip():
+    here, there = connected(2)
+    here.wall_ms, there.wall_ms = iter([10_000, 16_000]).__next__, lambda: 15_000
+    assert await doctor.clocks(here) == Finding("clock", "warn", "+2.0 s against host2", "timedatectl status")
+
+
+def test_only_an_alarm_with_which_the_host_cannot_work_is_a_failure():
+    (here,) = World().hosts
+    here.alarms = {kind: kind for kinds in doctor.WATCHED.values() for kind in kinds}
+    found = [*doctor.watched(here)]
+    assert [each.detail for each in found] == [*here.alarms]
+    assert {each.detail: each.check for each in found if each.state != "warn"} == {
+        "underlay": "address", "invitation": "peers", "cloned": "identity", "forgotten": "identity",
+        "rolled-back": "state", "disk": "state",
+    }  # fmt: skip
+
+
+async def test_each_check_has_a_line_and_the_worst_come_first():
+    (here,) = World().hosts
+    here.alarms = {"other": "odd", "names": "no names", "disk": "full"}
+    fine = (
+        "hosts", "agreement", "kernel", "room on disk", "daemon", "clock", "address", "peers", "identity", "keys",
+        "networks", "bridges", "other firewalls", "other programs", "neighbour tables", "checksums", "settings", "Docker",
+    )  # fmt: skip
+    assert [(each.state, each.check) for each in await doctor.examine(here)] == [
+        ("fail", "state"),
+        *(("warn", check) for check in ("versions", "operator's key", "names", "health")),
+        *(("ok", check) for check in fine),
+        ("absent", "kernel: ipvlan"),
+    ]
+
+
+async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
+    here, two, three = connected(3)
+    two.alarms, here.streams.silent = {"disk": "full"}, {three.me}
+    *lines, last = await doctor.examine_all(here, [two.me, three.me])
+    assert lines == [replace(each, host="host2") for each in await doctor.examine(two)]
+    assert replace(last, detail="") == Finding("daemon", "fail", "", "meshctl ping host3", "host3")
+    assert last.detail.startswith("host host3 does not answer")

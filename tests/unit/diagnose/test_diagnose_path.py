@@ -78,6 +78,10 @@ BROKEN = {
     "host2 is off": broken(facts={"h1": HERE, "h2": Silence("host2 is off")}),
     "host2 is no member of the cluster any more: it was forgotten or expelled": broken(target=replace(DB, host_state="forgotten")),
     "network blue is internal": broken(barred=("network blue is internal", "attach web to another network too")),
+    "host2 is no member of the cluster any more: it left": broken(target=replace(DB, host_state="left")),
+    "host2's kernel is not as it should be: fdb": broken(there={"rows": ("fdb",)}),
+    "host2's card computes wrong checksums": broken(there={"checksums": "host2's card computes wrong checksums"}),
+    "host2 drops packets from web to db: bridged": broken(there=seen(THERE, out_bare=Seen(dropped="bridged"))),
     "db does not answer web": broken(),
 }  # fmt: skip
 
@@ -166,3 +170,98 @@ def test_a_ping_tells_which_port_is_closed_in_which_direction():
     assert (unsure.ok, unsure.verdict) == (True, "nothing wrong was found up to db")
     apart = judge_hosts(replace(PATH, overhead=0), 0.5, endpoint=False)
     assert apart.steps[-1].detail == "not tried: no overlay has endpoints on both hosts"
+
+
+def lines(verdict):
+    return [f"{step.step}: {step.state} {step.host}".strip() for step in verdict.steps]
+
+
+ALL_STEPS = [
+    "from: ok host1", "to: ok host2", "interface: ok host1", "record: ok", "kernel: ok host1", "kernel: ok host2",
+    "UDP 4789: ok host2", "interface: ok host2", "answer: ok host2", "UDP 4789: ok host1", "mtu: ok host1", "mtu: ok host2",
+    "reply: unknown host1",
+]  # fmt: skip
+NEAR = replace(DB, host="h1", host_name="host1")
+NOT_SENT, NOT_TAKEN = Seen(frozenset({"sent"}), RULE), Seen(frozenset({"arrives"}), RULE)
+
+
+def test_steps_are_in_the_order_of_a_packets_way():
+    found = judge(replace(PATH, port=80))
+    assert lines(found) == ALL_STEPS
+    assert [step.detail for step in found.steps[:2]] == ["web (10.1.0.2) on blue", "db (10.1.0.3)"]
+    assert found.verdict == "nothing wrong was found up to db port 80"
+    assert found.remedy == "for a proof, as root on host1: meshctl trace web db --port 80"
+    assert judge(PATH).remedy == "for a proof, as root on host1: meshctl trace web db"
+
+
+@pytest.mark.parametrize(
+    ("path", "steps"),
+    [
+        (replace(PATH, facts={"h1": HERE, "h2": Silence("off")}),
+         ["interface: ok host1", "kernel: ok host1", "UDP 4789: ok host1", "mtu: ok host1", "daemon: wrong host2"]),
+        (replace(PATH, facts={"h1": Silence("off"), "h2": Facts(VERSIONS)}), ["kernel: ok host2", "daemon: wrong host1"]),
+        (replace(PATH, target=NEAR, facts={"h1": Silence("off")}), ["daemon: wrong host1"]),
+        (broken({"checksums": "wrong", **seen(HERE, out_bare=CAME)}, target=NEAR), ["interface: ok host1", "kernel: ok host1"]),
+        (broken(seen(HERE, back_bare=NOT_TAKEN), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1"]),
+        (broken(seen(HERE, out_bare=LEFT), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "outside: ok host1"]),
+        (broken(seen(HERE, out_bare=NOT_TAKEN), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "firewall: wrong host1"]),
+        (replace(PATH, facts={"h1": Facts(VERSIONS), "h2": Facts({"aa": (0, 3)})}), ["record: ok", "kernel: ok host1", "kernel: ok host2"]),
+    ],
+    ids=["to silent", "from silent", "one silent host", "one host", "nothing seen", "leaves", "dropped", "just detached"],
+)  # fmt: skip
+def test_there_is_no_step_for_what_is_not_known_or_not_on_the_way(path, steps):
+    assert lines(judge(path))[2:-1] == steps
+
+
+@pytest.mark.parametrize(
+    ("path", "instead", "step", "remedy"),
+    [
+        (broken(with_end(WEB, up=False)), 2, "interface: wrong host1", "in the container: ip link set eth0 up"),
+        (broken({"versions": {"aa": (0, 3)}}), 3, "record: wrong host1", "on host1: meshctl ping host2"),
+        (broken(there={"rows": ("fdb",)}), 5, "kernel: wrong host2", "on host2: meshctl diff; journalctl -u meshd"),
+        (broken(seen(HERE, out=NOT_SENT), seen(THERE, out=Seen())), 6, "firewall: wrong host1", "accept UDP 4789 before it"),
+        (broken(there=seen(THERE, out=NOT_TAKEN)), 6, "firewall: wrong host2", "accept UDP 4789 before it"),
+        (broken(seen(HERE, out=Seen(frozenset({"sent"}))), seen(THERE, out=Seen())), 6, "firewall: wrong host1", "-S OUTPUT"),
+        (broken(there=seen(THERE, out=Seen(frozenset({"arrives"})))), 6, "firewall: wrong host2", "-S INPUT"),
+        (broken(seen(HERE, sealed_out=NOT_SENT, out=Seen()), seen(THERE, out=Seen()), wireguard_port=17947),
+         6, "firewall: wrong host1", "accept UDP 17947 before it"),
+        (broken(there={"answer": "silent"}, port=80), 8, "answer: wrong host2", "routes in the container"),
+        (broken(there={"answer": "refused"}, port=80), 8, "port: wrong host2", "10.1.0.3 and not on 127.0.0.1"),
+        (broken(there={"carried": 1499}), 11, "mtu: wrong host2", "--mtu 1449"),
+    ],
+)  # fmt: skip
+def test_one_fault_makes_one_step_wrong(path, instead, step, remedy):
+    found = judge(replace(path, reply=None))
+    assert lines(found) == [*ALL_STEPS[:instead], step, *ALL_STEPS[instead + 1 :]]
+    assert found.remedy.endswith(remedy)
+
+
+def test_where_nothing_else_is_wrong_the_far_end_is_to_be_looked_at():
+    assert (
+        judge(broken(reply=Reply("refused"))).remedy == "look at firewall and routes in the container of db"
+    )
+    outside = judge(broken(target=OUTSIDE))
+    assert outside.remedy == "look at what is behind host1, from there: ping 192.0.2.9"
+    assert outside.steps[1].detail == "192.0.2.9"
+
+
+def test_an_answer_that_says_nothing_of_large_packets_is_a_proof():
+    found = judge(broken(reply=Reply("answered"), port=80))
+    assert (found.ok, found.verdict, found.remedy) == (True, "web reaches db port 80", "")
+
+
+@pytest.mark.parametrize(
+    ("path", "endpoint", "steps"),
+    [
+        (replace(PATH, source=replace(WEB, host_state="left")), True, ["member: wrong host1"]),
+        (replace(PATH, facts={"h1": Facts(), "h2": Silence("off")}), False, ["daemon: wrong host2"]),
+        (replace(PATH, facts={"h1": Facts(seen={"gossip_out": NOT_SENT})}), False, ["firewall: wrong host1"]),
+        (replace(PATH, target=NEAR, facts={"h1": Facts(answer="silent")}), True, ["answer: wrong host1"]),
+    ],
+)
+def test_a_ping_names_the_one_fault_that_it_knows(path, endpoint, steps):
+    assert lines(judge_hosts(path, None, endpoint=endpoint)) == steps
+
+
+def test_a_ping_has_no_mtu_where_this_host_measured_none():
+    assert judge_hosts(broken({"carried": 0}), None, endpoint=False).path_mtu is None

@@ -1,12 +1,21 @@
 """Who is meant by the two ends of a path, and what networks forbid."""
 
-import pytest
+from ipaddress import ip_address
 
-from meshd.diagnose.trace import TraceRequest, ends, trace
+import pytest
+import trio
+from msgspec.structs import replace
+
+from meshd.diagnose.look import BEGIN, END, LOOK
+from meshd.diagnose.path import End, Facts, Reply, Seen
+from meshd.diagnose.trace import Ends, PingRequest, TraceRequest, ends, ping, trace
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import Conflict, NotFound
+from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
+from meshd.hosts import queries
+from meshd.model import Address, Endpoint, Forgotten, Rank
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
+from tests.unit.diagnose.asking import Tcp, connected, ranked
 from tests.unit.fake_cluster import BOOT, World, attach
 
 
@@ -46,3 +55,245 @@ async def test_what_networks_forbid_is_said_without_asking_any_host(source, targ
     found = await trace(await cluster(), TraceRequest(source, target))
     assert (found.ok, found.verdict) == (False, verdict)
     assert found.remedy
+
+
+class Site:
+    """Three hosts with network blue: web on host1, which asks, and db on host2. ``answers``: by host and query."""
+
+    def __init__(self, monkeypatch):
+        self.one, self.two, self.three = connected(3)
+        self.asked, self.answers, self.tcp = [], {}, Tcp(monkeypatch)
+        monkeypatch.setattr(queries, "ask", self.ask)
+
+    async def ask(self, cluster, host, name, question, shape):
+        await trio.lowlevel.checkpoint()
+        self.asked.append((cluster.host_name(host), name))
+        self.question = question
+        answer = self.answers.get(self.asked[-1], shape())
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    def put(self, name, byte, host, *ips, network=None, **more):
+        packed = tuple(ip_address(ip).packed for ip in ips)
+        self.one.endpoints[bytes([byte]) * 16] = Endpoint(
+            network or self.blue, host.me, name, byte, packed, bytes((2, 0, 0, 0, 0, byte)), "eth0", **more
+        )
+
+    def change(self, **fields):
+        item = self.item
+        self.one.take(
+            replace(item, version=item.version._replace(counter=9), body=replace(item.body, **fields))
+        )
+
+    async def trace(self, *more, **fields):
+        return await trace(self.one, TraceRequest("web", *more, **fields))
+
+    async def ping(self, to):
+        return await ping(self.one, PingRequest(to))
+
+
+@pytest.fixture
+async def site(monkeypatch):
+    site = Site(monkeypatch)
+    site.item = await create_network(site.one, NetworkRequest("blue", subnets=("10.1.0.0/20", "fd00:1::/64")))
+    site.blue = site.item.id
+    site.put("web", 0xAA, site.one, "10.1.0.2", "fd00:1::2")
+    site.put("db", 0xBB, site.two, "10.1.0.3", "fd00:1::3", aliases=("sql",))
+    return site
+
+
+@pytest.mark.parametrize("text", ["db", "sql", "10.1.0.3", "bb" * 16, "BB" * 4])
+async def test_an_end_is_found_by_name_alias_address_or_id(site, text):
+    web = End("web", "10.1.0.2", "aa" * 16, "02:00:00:00:00:aa", site.one.me.hex(), "host1", "alive")
+    db = End("db", "10.1.0.3", "bb" * 16, "02:00:00:00:00:bb", site.two.me.hex(), "host2", "alive")
+    assert await ends(site.one, text, "web") == Ends(db, web, False, 1450)
+
+
+async def test_a_whole_id_comes_before_a_name_and_a_name_before_the_beginning_of_an_id(site):
+    site.put("odd", 0xCC, site.two, "10.1.0.4", aliases=("bb" * 16, "bb" * 4))
+    for digits, name in ((32, "db"), (8, "odd"), (4, "db")):
+        assert (await ends(site.one, "web", "b" * digits)).target.name == name
+    with pytest.raises(NotFound, match="no endpoint 'bbb'"):
+        await ends(site.one, "bbb", "web")
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "ips"),
+    [
+        ("web", "fd00:1::3", ("fd00:1::2", "fd00:1::3")),
+        ("web", "2001:db8::9", ("fd00:1::2", "2001:db8::9")),
+        ("web", "six", ("fd00:1::2", "fd00:1::6")),
+        ("six", "web", ("fd00:1::6", "fd00:1::2")),
+        ("six", "none", ("fd00:1::6", "")),
+    ],
+)
+async def test_both_ends_have_addresses_of_one_family_where_they_can(site, source, target, ips):
+    site.put("six", 6, site.two, "fd00:1::6")
+    site.put("none", 7, site.two)
+    found = await ends(site.one, source, target)
+    assert (found.source.ip, found.target.ip) == ips
+
+
+async def test_an_end_says_what_has_become_of_its_host(site):
+    async def state():
+        return (await ends(site.one, "web", "db")).target.host_state
+
+    ranked(site.one, site.two, Rank.LEFT)
+    assert await state() == "left"
+    del site.one.members[site.two.me]
+    assert (await state(), (await site.ping("db")).rtt_ms) == ("unknown", None)
+    site.one.forgotten[site.two.me] = Forgotten("host2", "host1")
+    assert await state() == "forgotten"
+
+
+@pytest.mark.parametrize(
+    ("network", "target", "barred"),
+    [
+        ({"driver": "bridge", "options": {"isolate-ports": "yes"}}, "db", "network blue keeps its endpoints from each other (isolate-ports)"),
+        ({}, "fd00:1::9", "no endpoint on blue has the address fd00:1::9"),
+        ({}, "new", f"web is on network blue, new on {'6e' * 16}: networks do not reach each other"),
+        ({}, "10.1.0.1", ""),
+        ({}, "192.0.2.9", ""),
+        ({"driver": "macvlan"}, "10.1.0.9", ""),
+    ],
+)  # fmt: skip
+async def test_a_host_is_asked_only_where_the_network_lets_packets_pass(site, network, target, barred):
+    site.change(**network)
+    site.put("new", 1, site.two, "10.2.0.2", network=b"n" * 16)
+    assert (await site.trace(target)).verdict == (barred or f"nothing wrong was found up to {target}")
+    assert site.asked == ([] if barred else [("host1", BEGIN), ("host1", LOOK), ("host1", END)])
+
+
+@pytest.mark.parametrize("reply", [None, Reply("silent")])
+@pytest.mark.parametrize("internal", [False, True])
+async def test_both_hosts_watch_before_either_probes_and_then_tell_what_they_saw(site, reply, internal):
+    site.change(internal=internal)
+    site.answers["host1", END] = {"out": Seen(frozenset({"sent", "leaves"}))}
+    assert (await site.trace("db", 80, reply)).verdict == "UDP 4789 from host1 to host2 is lost on the way"
+    assert [name for _, name in site.asked] == [BEGIN, BEGIN, LOOK, LOOK, END, END]
+    asked = site.question
+    assert (asked.network, len(asked.watch), asked.port, asked.internal) == (site.blue.hex(), 8, 80, internal)
+
+
+async def test_nothing_is_watched_on_a_path_that_answers(site):
+    assert (await site.trace("db", reply=Reply("answered"))).verdict == "web reaches db"
+    assert (sorted(site.asked), site.question.watch) == ([("host1", LOOK), ("host2", LOOK)], "")
+
+
+@pytest.mark.parametrize(
+    ("at", "asked"), [(BEGIN, [BEGIN]), (LOOK, [BEGIN, LOOK]), (END, [BEGIN, LOOK, END])]
+)
+async def test_a_host_that_falls_silent_is_asked_no_more(site, at, asked):
+    site.answers["host1", at] = Unavailable("too slow", "try again")
+    found = await site.trace("db")
+    assert [name for host, name in site.asked if host == "host1"] == asked
+    assert found.ok if at == END else (found.verdict, found.remedy) == ("too slow", "try again")
+    assert site.tcp.tried == []
+
+
+@pytest.mark.parametrize(
+    ("ip", "outcome", "verdict"),
+    [
+        ("127.0.0.1", None, "too old"),
+        ("", OSError, "too old"),
+        ("::1", ConnectionRefusedError, "no daemon runs on host2: [::1]:7002 refuses"),
+        ("127.0.0.1", OSError, "host2 is off or cut off: 127.0.0.1:7002 does not answer"),
+        ("127.0.0.1", "silence", "host2 is off or cut off: 127.0.0.1:7002 does not answer"),
+    ],
+)
+async def test_a_connection_tells_why_a_host_is_silent(site, autojump_clock, ip, outcome, verdict):
+    site.one.node.address_of = lambda _: Address(ip, 7002) if ip else None
+    site.one.members[site.two.me].rtt_s = 0.5
+    site.answers["host2", BEGIN], site.tcp.outcome = Unavailable("too old"), outcome
+    found = await site.ping("host2")
+    assert (found.verdict, found.rtt_ms) == (verdict, None)
+    assert site.tcp.tried == ([(ip, 7002)] if ip else [])
+
+
+@pytest.mark.parametrize(
+    ("network", "unknown", "wrong"),
+    [
+        ({}, "three", ["the path from host1 to host2 carries 1400 bytes, and blue needs 1500"]),
+        ({"options": {"encrypted": "yes"}}, "three",
+         ["UDP 8002 from host1 to host2 is lost on the way", "the path from host1 to host2 carries 1400 bytes, and blue needs 1580"]),
+        ({"options": {"encrypted": "yes"}}, "two", ["the path from host1 to host2 carries 1400 bytes, and blue needs 1580"]),
+        ({"driver": "macvlan"}, "three", []),
+        ({}, "one", []),
+    ],
+)  # fmt: skip
+async def test_a_path_is_judged_by_the_tunnel_of_its_network(site, network, unknown, wrong):
+    site.change(**network)
+    site.one.hosts[site.two.me] = replace(site.one.hosts[site.two.me], tunnel_port=8002)
+    del site.one.hosts[getattr(site, unknown).me]
+    site.answers = {
+        ("host1", LOOK): Facts(carried=1400),
+        ("host1", END): {"sealed_out": Seen(frozenset({"leaves"}))},
+    }
+    assert [step.detail for step in (await site.trace("db")).steps if step.state == "wrong"] == wrong
+
+
+@pytest.mark.parametrize(
+    ("driver", "to", "between", "network", "verdict"),
+    [
+        ("overlay", "host2", ["web", "db"], "blue", "host1 and host2 reach each other"),
+        ("macvlan", "host2", ["host1", "host2"], None, "host1 and host2 reach each other"),
+        ("overlay", "host3", ["host1", "host3"], None, "host1 and host3 reach each other"),
+        ("overlay", "cache", ["web", "cache"], "blue", "nothing wrong was found up to cache"),
+        ("overlay", "apart", ["host1", "apart"], "red", "nothing wrong was found up to apart"),
+        ("overlay", "web", ["host1", "web"], "blue", "nothing wrong was found up to web"),
+    ],
+)
+async def test_a_ping_tries_an_overlay_that_both_hosts_are_on(site, driver, to, between, network, verdict):
+    red = await create_network(site.one, NetworkRequest("red", subnets=("10.2.0.0/20",)))
+    site.change(driver=driver)
+    site.put("cache", 0xCC, site.two, "10.1.0.4")
+    site.put("apart", 0xDD, site.two, "10.2.0.4", network=red.id)
+    for byte, host in enumerate((site.one, site.two)):
+        site.put("of an unknown network", byte, host, network=bytes(16))
+    assert (await site.ping(to)).verdict == verdict
+    assert [end.name for end in site.question.ends] == between
+    assert site.question.network == {"blue": site.blue, "red": red.id, None: b""}[network].hex()
+    assert len(site.asked) == len({*site.asked})
+
+
+async def test_a_ping_tells_round_trip_width_and_the_other_hosts_port(site):
+    member = site.one.members[site.two.me]
+    member.rtt_s, member.facts = 0.001_234_4, replace(member.facts, port=7002)
+    site.answers = {
+        ("host1", LOOK): Facts(carried=1500),
+        ("host1", END): {"gossip_out": Seen(frozenset({"leaves"}))},
+    }
+    found = await site.ping("host2")
+    assert found.verdict == "UDP 7002 from host1 to host2 is lost on the way"
+    assert (found.rtt_ms, found.path_mtu) == (1.234, 1500)
+
+
+@pytest.mark.parametrize(
+    ("to", "error", "words"),
+    [
+        ("host1", BadRequest, "host1 is this host itself"),
+        ("host2", Conflict, "host2 means 2 hosts"),
+        ("nosuch", NotFound, "no host or endpoint 'nosuch'"),
+    ],
+)
+async def test_a_ping_needs_one_other_host_or_an_endpoint(site, to, error, words):
+    member = site.one.members[site.three.me]
+    member.facts = replace(member.facts, name="host2")
+    with pytest.raises(error, match=words):
+        await site.ping(to)
+
+
+@pytest.mark.parametrize(("command", "gone"), [(Site.trace, 0xAA), (Site.trace, 0xBB), (Site.ping, 0xBB)])
+async def test_an_endpoint_that_goes_during_a_long_search_is_not_found(site, monkeypatch, command, gone):
+    turns = iter([None, gone] if command is Site.trace else [gone])
+
+    async def others_have_a_turn():
+        if byte := next(turns, None):
+            site.one.endpoints.pop(bytes([byte]) * 16)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("meshd.diagnose.trace.LOOKED_AT_ONCE", 2)
+        patch.setattr(trio.lowlevel, "checkpoint", others_have_a_turn)
+        with pytest.raises(NotFound):
+            await command(site, "db")
