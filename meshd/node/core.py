@@ -188,8 +188,8 @@ class Node:
             self._note_expelled(item, now)
         for item in self.store.all(Kind.HOST):
             self._note_underlay(item, now)
-        for item in sorted(self.store.all(Kind.MEMBER), key=lambda item: item.id):
-            self.swim.load(self._seen(item), now)
+        for item in sorted(map(self._seen, self.store.all(Kind.MEMBER)), key=lambda item: item.id):
+            self.swim.load(item, now)
             self._place(item, now)
         for item in self.store.all(Kind.RING_KEY):
             self._ring_talk.told(item, None, now)

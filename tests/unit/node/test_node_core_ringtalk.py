@@ -1,0 +1,184 @@
+"""How one Node gets and gives the ring key, and what it does about an expelled host."""
+
+import pytest
+from msgspec.structs import replace
+from node_peers import BOOT, OPERATORS_KEY, Among, address, expulsion, facts, host, member, record
+
+from meshd.messages import News
+from meshd.model import Forgotten, Item, Kind, Rank, Version
+from meshd.node import JoinAsked, NotInvited, RingChanged
+from meshd.swim.events import MemberLeft
+from meshd.wire.header import Type
+from meshd.wire.keys import Keyring, RingKey
+from meshd.wire.ringask import Answer, open_question
+from tests.sim.world import RING
+
+FIRST, INVITATION = RING.primary, RingKey(9, b"i" * 32)
+
+
+def answer(here, n):
+    """Have a peer answer the last question that it got."""
+    peer = here.peer(n)
+    return here.receive(n, peer.keys.asked(peer.last[Type.KEY_ASK], here.now))
+
+
+def question(here, n):
+    return here.peer(n).keys.ask(host(0), here.now)
+
+
+# --- ring keys ----------------------------------------------------------------------------------------------
+def test_each_step_of_a_rotation_is_told_when_it_is_due_so_that_the_ring_gets_on_disk():
+    here = Among()
+    here.run(0.5)
+    assert here.node.rotate(here.now, 77).version == Version(0, 77, host(0))
+    new = here.node.ring.key
+    assert here.events() == [RingChanged(Keyring((FIRST, new)), False)]
+    for seconds, keys, rotated in ((2, (new, FIRST), True), (58, (new,), False)):
+        here.run(seconds - 0.25)
+        assert here.events() == []
+        here.run(0.25)
+        assert here.events() == [RingChanged(Keyring(keys), rotated)]
+        assert here.node.sealer.keyring.keys == keys
+
+
+def test_a_start_sends_with_the_key_that_the_record_on_disk_names():
+    maker = Among().node
+    item = maker.rotate(100.0, 77)
+    here = Among(disk=[item], ring=maker.sealer.keyring)
+    assert here.node.sealer.keyring.keys == (maker.ring.key, FIRST)
+
+
+@pytest.mark.parametrize(("peers", "at_once"), [((1,), 1), ((1, 2), 2), ((1, 2, 3), 2)])
+def test_a_new_key_is_asked_of_who_told_of_it_then_of_two_living_hosts_four_times_a_second(peers, at_once):
+    here = Among(*peers, disk=[member(4, Rank.LEFT)])
+    maker = here.peer(1).keys
+    assert here.news(1, maker.make(here.now, 77))[0] == (1, Type.KEY_ASK)
+    for _ in range(6):
+        assert [kind for _, kind in here.run(0.25)] == [Type.KEY_ASK] * at_once
+    assert answer(here, 1) == [(1, Type.HELLO)]
+    assert here.events(RingChanged) == [RingChanged(Keyring((FIRST, maker.key)), False)]
+    here.greeted(1)
+    assert here.run(1) == []
+
+
+def test_who_sends_under_an_unknown_key_is_asked_for_it_20_times_a_second_and_greeted_under_it():
+    here = Among(1, 2)
+    peer = here.peer(2)
+    peer.keys.make(0.0, 77)
+    peer.sealer.keyring = Keyring((peer.keys.key,))
+    assert here.receive(2, b"junk") == []
+    assert here.receive(9, here.sealed(2)) == [], "no member is there"
+    assert [each for _ in range(25) for each in here.hear(2)] == [(2, Type.KEY_ASK)] * 19
+    assert answer(here, 2) == [(2, Type.HELLO)]
+    assert peer.sealer.open(peer.last[Type.HELLO], address(0), here.now).host == host(0)
+
+
+def test_a_member_that_answers_no_hello_is_asked_for_a_newer_key_and_a_second_answer_changes_nothing():
+    here = Among(1, 2)
+    here.run(0.25)
+    for n in (1, 2):
+        here.peer(n).keys.make(here.now, 77 - n)
+        here.node.greetings.greet(address(n), here.now)
+    here.sent()
+    assert here.run(0.25) == [(1, Type.HELLO), (1, Type.KEY_ASK), (2, Type.HELLO), (2, Type.KEY_ASK)]
+    answer(here, 1)
+    here.events()
+    assert (answer(here, 2), here.events(), here.node.ring.key) == ([], [], here.peer(1).keys.key)
+
+
+def test_a_host_that_has_left_is_not_asked():
+    here = Among(1)
+    here.news(1, member(1, Rank.LEFT))
+    assert here.news(1, here.peer(1).keys.make(here.now, 77)) == []
+
+
+def test_a_question_is_answered_where_it_came_from_if_this_host_has_a_newer_key():
+    here = Among(1)
+    assert (here.receive(1, question(here, 1)), here.events()) == ([], [])
+    here.node.rotate(here.now, 77)
+    assert here.receive(9, question(here, 1)) == [(9, Type.KEY_GIVE)]
+    here.peer(1).keys.answered(here.peer(9).last[Type.KEY_GIVE], here.now)
+    assert here.peer(1).keys.key == here.node.ring.key
+
+
+def test_200_questions_a_second_are_looked_at_and_answers_always():
+    here = Among()
+    for datagram in [question(here, 1)] * 201 + [bytes([0x51, Type.JOIN_ASK]), bytes([0x51, Type.KEY_GIVE])]:
+        assert here.receive(1, datagram) == []
+    assert here.refused() == {"no-host-key": 200, "rate-limited": 2, "not-asked": 1}
+
+
+@pytest.mark.parametrize("why_not", [None, Answer.USED_UP, Answer.EXPIRED])
+def test_an_invited_host_asks_its_seed_and_gets_the_ring_key_or_the_reason(why_not):
+    joining, seed = Among(ring=Keyring((INVITATION,))), Among()
+    joining.node.use_seeds([address(1)])
+    assert joining.run(1.25) == [(1, Type.HELLO), (1, Type.HELLO), (1, Type.JOIN_ASK)]
+    datagram = joining.peer(1).last[Type.JOIN_ASK]
+    assert (seed.receive(5, datagram), seed.events()) == ([], [JoinAsked(datagram, address(5))])
+    asked = open_question(INVITATION.secret, datagram)
+    assert (datagram[2:4], asked.public) == (b"\0\x09", facts(0).key)
+    seed.node.admit(INVITATION.secret, host(5), asked, why_not, address(5), seed.now)
+    assert seed.sent() == [(5, Type.KEY_GIVE)]
+    sent = joining.receive(1, seed.peer(5).last[Type.KEY_GIVE])
+    admitted = [(1, Type.HELLO)], [RingChanged(RING, True)]
+    assert (sent, joining.events()) == (admitted if why_not is None else ([], [NotInvited(why_not)]))
+
+
+# --- expulsions ---------------------------------------------------------------------------------------------
+def test_an_expelled_host_is_told_so_once_and_has_left_whatever_is_heard_of_it():
+    here = Among(1, 2)
+    assert here.news(1, expulsion(2)) == [(2, News((expulsion(2),)))]
+    assert here.events(MemberLeft) == [MemberLeft(host(2), facts(2), BOOT, "alive")]
+    here.now += 0.25
+    assert here.news(1, record(1)) == here.news(1, member(2, incarnation=BOOT + 1)) == []
+    assert here.node.swim.members[host(2)].state == "left"
+    for datagram in (here.sealed(2), here.peer(2).sealer.hello(here.now), question(here, 2)):
+        assert here.receive(2, datagram) == []
+    assert here.refused() == {"retired-session": 1, "expelled": 2}
+
+
+def test_an_expulsion_holds_after_a_restart():
+    here = Among(1, 2, disk=[expulsion(2), expulsion(3, 2)])
+    assert here.node.sealer.expelled == {host(2), host(3)}
+    assert (here.node.swim.members[host(2)].state, here.node.sealer.session_of(host(2))) == ("left", None)
+    assert here.run(0.5) == here.news(1, record(1)) == []
+    assert not {"no address", "no session"} & {*here.node.counters}
+
+
+def test_an_expulsion_on_record_takes_effect_once_its_operator_is_obeyed():
+    obeyed = [b""]
+    here = Among(1, disk=[expulsion(1)], operator=lambda: obeyed[-1])
+    assert not here.node.sealer.expelled
+    obeyed.append(OPERATORS_KEY)
+    here.node.look_at_expelled(here.now)
+    assert here.events() == [MemberLeft(host(1), facts(1), BOOT, "alive")]
+
+
+@pytest.mark.parametrize(
+    "item", [expulsion(0), Item(Kind.FORGOTTEN, host(2), Version(0, 1, b""), Forgotten("h", "by"))]
+)
+def test_a_host_shuts_out_neither_itself_nor_one_that_is_only_forgotten(item):
+    here = Among(1, 2)
+    assert here.news(1, item) == [(2, News((item,)))]
+    assert not here.node.sealer.expelled
+
+
+def test_records_that_count_expulsions_without_the_operators_signature_are_neither_stored_nor_passed_on():
+    here = Among(1, 2)
+    key = replace(here.peer(1).keys.make(here.now, 77), version=Version(1, 77, host(1)))
+    miscounted = replace(expulsion(2), body=replace(expulsion(2).body, number=0))
+    assert here.news(1, key, replace(expulsion(3), id=host(2)), miscounted) == []
+    assert (here.events(), here.refused()) == ([], {"ring key": 1, "expulsion": 2})
+
+
+@pytest.mark.parametrize("lowest", [True, False])
+def test_the_host_of_the_lowest_id_makes_the_key_that_has_not_followed_an_expulsion_within_two_seconds(
+    lowest,
+):
+    node = Among(disk=[member(1) if lowest else replace(member(1), id=b"\1" * 16)]).node
+    assert not any(node.ring_key_due(now) for now in (100.0, 105.0))
+    for number, now in ((1, 110.0), (2, 120.0)):
+        node.put([expulsion(4 + number, number)], now)
+        assert [node.ring_key_due(now + later) for later in (0, 1.9, 2)] == [False, False, lowest]
+        node.put([node.rotate(now + 2, 77)], now + 2)
+        assert not node.ring_key_due(now + 5)
