@@ -2,6 +2,8 @@
 
 import math
 
+import pytest
+
 from meshd.config import PLAINTEXT_MAX_BYTES
 from meshd.messages import Nack, News
 from meshd.model import HostFacts, Item, Kind, Version
@@ -82,3 +84,44 @@ def test_urgent_messages_are_not_paced():
     outbox.pack(0.0)
     outbox.urgent(B, encode_message(Nack(nonce=1)))
     assert B in [to for to, _ in outbox.pack(0.0)]
+
+
+@pytest.mark.parametrize(
+    ("urgent", "news", "datagrams"),
+    [
+        ((600, 576, 1), (), [1176, 1]),
+        ((), (600, 576, 1), [1176, 1]),
+        ((600,), (576, 1), [1176, 1]),
+        ((600,), (577,), [600, 577]),
+        ((1180, 1), (), [1180, 1]),
+        ((), (1180, 1), [1180, 1]),
+        ((), (1,) * 257, [256, 1]),
+    ],
+)
+def test_a_datagram_takes_1176_bytes_or_256_items_and_a_larger_part_goes_alone(urgent, news, datagrams):
+    outbox = Outbox(0.0)
+    for size in urgent:
+        outbox.urgent(A, b"x" * size)
+    for size in news:
+        outbox.news([A], b"x" * size, own=True)
+    assert [plaintext.count(b"x") for _, plaintext in outbox.pack(0.0)] == datagrams
+
+
+def test_news_leaves_at_8_mb_a_second_after_a_burst_of_1_mb_however_long_the_quiet_was():
+    outbox = Outbox(0.0)
+    outbox.news([A] * 1000, bytes(1000), own=True)
+    outbox.news([B] * 1000, bytes(1000), own=False)
+    assert outbox.waiting == 2000
+    assert [to for to, _ in outbox.pack(50.0)] == [A] * 1000
+    outbox.urgent(B, b"x")
+    outbox.news([B], b"y", own=True)
+    assert outbox.pack(50.0) == [(B, b"\x91x")], "no news rides along"
+    assert len(outbox.pack(50.0625)) == 1 + 500
+    assert outbox.waiting == 500
+
+
+def test_the_next_turn_is_a_millisecond_after_the_overdraft_is_made_up():
+    outbox = Outbox(5.0)
+    outbox.news([A, B], bytes(1_080_000), own=True)
+    outbox.pack(5.0)
+    assert outbox.deadline() == pytest.approx(5.011)

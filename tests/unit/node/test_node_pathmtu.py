@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshd.config import MTU_MIN_V4
 from meshd.model import Address
-from meshd.node.pathmtu import MTU_PROBE_GAP_S, MTU_PROBE_TRIES, NARROW_AGAIN_S, WIDE_AGAIN_S, PathMtu
+from meshd.node.pathmtu import MTU_PROBE_GAP_S, MTU_PROBE_TRIES, NARROW_AGAIN_S, WIDE_AGAIN_S, Path, PathMtu
 
 PEER, OTHER = b"p" * 16, b"o" * 16
 SEARCH_S = 20.0  # more than any search takes
@@ -237,3 +237,80 @@ def test_a_path_that_somebody_asks_about_is_measured_first_and_what_it_carries_i
     wire.run(SEARCH_S)
     assert (wire.paths.measuring(PEER), wire.paths.carries(PEER)) == (False, 1400)
     assert wire.paths.carries(b"nobody") == 0
+
+
+def test_a_silent_peer_gets_three_probes_of_the_full_size_and_of_the_least_and_again_after_ten_seconds():
+    wire = Wire(PEER)
+    wire.silent.add(PEER)
+    wire.run(12.1)
+    assert [at for at, _, _ in wire.sent] == pytest.approx([0.1, 0.4, 0.7, 1.0, 1.3, 1.6, 12.0])
+    assert wire.sizes() == [1500] * 3 + [576] * 3 + [1500]
+
+
+def test_wide_paths_take_turns_in_ten_minutes_and_what_changes_nothing_hurries_none():
+    wire = Wire(PEER, OTHER)
+    wire.paths.told(PEER, 1500, 0.0)
+    wire.run(1.0)
+    wire.paths.underlay(1500, 1.0)
+    wire.paths.add(PEER, AT, 1.0)
+    wire.paths.told(PEER, 1500, 1.0)
+    wire.paths.told(OTHER, 0, 1.0)
+    wire.paths.told(b"no peer", 1400, 1.0)
+    wire.paths.measure_first(b"no peer", 1.0)
+    wire.paths.remove(b"no peer")
+    wire.run(900)
+    turns = [(0.1, PEER), (0.2, OTHER), (300.2, PEER), (600.2, OTHER), (900.2, PEER)]
+    assert [(round(at, 3), peer) for at, peer, _ in wire.sent] == turns
+
+
+@pytest.mark.parametrize("after_s", [0.2, 3.0], ids=["while measured", "before the next try"])
+def test_a_peer_that_has_failed_is_probed_no_more_until_it_is_back(after_s):
+    wire = Wire(PEER)
+    wire.silent.add(PEER)
+    wire.run(after_s)
+    wire.sizes()
+    wire.paths.remove(PEER)
+    wire.run(700)
+    assert (wire.sizes(), wire.changed) == ([], [])
+    wire.paths.add(PEER, AT, wire.now)
+    wire.run(0.2)
+    assert wire.sizes() == [1500]
+
+
+@pytest.mark.parametrize(("theirs", "sizes"), [(575, []), (576, [576])])
+def test_an_underlay_below_the_least_of_its_family_is_not_probed(theirs, sizes):
+    wire = Wire(PEER)
+    wire.paths.told(PEER, theirs, 0.0)
+    wire.run(1.0)
+    assert wire.sizes() == sizes
+
+
+def test_a_path_carries_what_was_known_until_the_full_size_counts_as_lost():
+    wire = Wire(PEER)
+    wire.run(1.0)
+    wire.silent.add(PEER)
+    wire.paths.measure_first(PEER, wire.now)
+    for carries in (1500, 0):
+        wire.run(0.7)
+        assert wire.paths.carries(PEER) == carries
+
+
+@pytest.mark.parametrize("then", [1000, 1233, 1235, 1400])
+def test_a_narrow_path_that_changes_is_found_to_the_byte_again(then):
+    wire = Wire(PEER)
+    for wire.carries[PEER] in (1234, then):
+        wire.paths.measure(wire.now)
+        wire.run(15)
+    assert (wire.paths.paths, wire.changed) == ({PEER: Path(PEER, then, 1500)}, [PEER] * 2)
+
+
+@pytest.mark.parametrize("turn_s", [1.0, 8.0])
+def test_a_paths_turn_neither_restarts_its_round_nor_leaves_a_retry_behind(monkeypatch, turn_s):
+    monkeypatch.setattr("meshd.node.pathmtu.WIDE_AGAIN_S", turn_s)
+    wire = Wire(PEER)
+    wire.silent.add(PEER)
+    wire.run(2.0)
+    wire.silent.clear()
+    wire.run(12.0)
+    assert [size for _, _, size in wire.sent[:7]] == [1500] * 3 + [576] * 3 + [1500]
+    assert {round(at % turn_s, 3) for at, _, _ in wire.sent[6:]} == {0.1}

@@ -1,17 +1,17 @@
 """Which ring key a host takes, from whom, and whom it gives one; time is a number."""
 
-import itertools
+from random import Random
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshd.config import INCARNATION_MAX
-from meshd.model import Forgotten, Version
-from meshd.node.ringkeys import KEEP_S, QUESTION_S, USE_AFTER_S, RingKeys, Trust, check
+from meshd.model import Forgotten, Kind, RingKeyFacts, Version
+from meshd.node.ringkeys import KEEP_S, USE_AFTER_S, RingKeys, Trust, check
 from meshd.wire.errors import WireError
 from meshd.wire.hostkeys import expulsion, public_key
 from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.ringask import Answer, open_question
+from meshd.wire.ringask import Answer, Question, open_answer, open_question
 
 CLUSTER = b"c" * 16
 FIRST = RingKey(1, b"k" * 32)
@@ -21,12 +21,9 @@ NAMES = "abc"
 
 def host(name, *keys, operator=OPERATOR):
     """A host that knows the public keys of all others."""
-    drawn = itertools.count(ord(name))
     public = operator.public_key().public_bytes_raw()
     trust = Trust(name.encode() * 32, CLUSTER, lambda: public)
-    made = RingKeys(
-        name.encode() * 16, trust, Keyring(keys or (FIRST,)), lambda n: bytes([next(drawn) % 256]) * n, 0.0
-    )
+    made = RingKeys(name.encode() * 16, trust, Keyring(keys or (FIRST,)), Random(name).randbytes, 0.0)
     for other in NAMES:
         made.know(other.encode() * 16, public_key(other.encode() * 32))
     return made
@@ -143,11 +140,11 @@ def test_an_answer_counts_once_and_soon():
     a.make(0.0, 1000)
     late = a.asked(b.ask(b"a" * 16, 0.0), 0.0)
     with pytest.raises(WireError, match="answers no question"):
-        b.answered(late, QUESTION_S + 1)
+        b.answered(late, 5.1)
     answer = a.asked(b.ask(b"a" * 16, 10.0), 10.0)
-    b.answered(answer, 10.0)
+    b.answered(answer, 15.0)
     with pytest.raises(WireError, match="answers no question"):
-        b.answered(answer, 10.0)
+        b.answered(answer, 15.0)
 
 
 def test_a_key_from_disk_is_recognised_by_its_record():
@@ -179,3 +176,128 @@ def test_an_invitation_s_key_is_replaced_by_the_ring_key_and_says_why_not():
 def test_the_hash_of_a_ring_key_is_not_the_key():
     assert check(FIRST) != check(RingKey(1, b"l" * 32))
     assert check(FIRST) not in FIRST.secret
+
+
+def test_all_versions_hash_a_key_and_the_expelled_alike_in_whatever_order_they_heard():
+    assert check(FIRST).hex() == "25d3df2ec35f352c"
+    for order in ("bcd", "dcb"):
+        a = host("a")
+        for name in order:
+            a.expel(name.encode() * 16, expelled(name, 1 if name == "d" else 2))
+        made = a.make(0.0, 1000)
+        without = bytes.fromhex("1a48757a8ee024b0")
+        assert made.body == RingKeyFacts(
+            a.key.id, check(a.key), without, b"c" * 16, expelled("c", 2).signature
+        )
+        assert made.key == (Kind.RING_KEY, bytes(16))
+
+
+@pytest.mark.parametrize("forgotten", [expelled("b"), expelled("c", 0)], ids=["another host", "number 0"])
+def test_a_signature_of_something_else_expels_nobody(forgotten):
+    a = host("a")
+    assert (a.expel(b"c" * 16, forgotten), a.expelled) == (False, {})
+
+
+def test_a_new_key_stands_above_one_that_was_only_heard_of_and_counts_anew_after_an_expulsion():
+    a, b = host("a"), host("b")
+    for record in reversed([a.make(0.0, 4000), a.make(0.0, 5000)]):
+        b.told(record.version, record.body, 0.0)
+    assert b.make(0.0, 1000).version == Version(0, 5001, b"b" * 16)
+    b.expel(b"c" * 16, expelled("c"))
+    assert b.make(0.0, 1000).version == Version(1, 1000, b"b" * 16)
+
+
+def test_a_new_key_gets_no_id_that_is_on_the_ring():
+    drawn = iter([b"\0\1", b"\0\2", b"\0\3", b"n" * 32])
+    ring = Keyring((FIRST, RingKey(2, b"l" * 32)))
+    a = RingKeys(b"a" * 16, Trust(b"a" * 32, CLUSTER, bytes), ring, lambda _: next(drawn), 0.0)
+    assert a.ring(1e9) == ring, "keys from disk stay until there is a newer one"
+    a.make(1e9, 1000)
+    assert a.key == RingKey(3, b"n" * 32)
+
+
+def test_the_16_newest_keys_are_read_each_for_a_minute_after_the_next_was_made():
+    a, made = host("a"), []
+    for now in range(20):
+        a.make(now, 1000)
+        made.insert(0, a.key)
+    assert a.ring(30.0).keys == tuple(made[:16])
+    assert a.ring(78.0).keys == tuple(made[:2])
+
+
+def test_the_record_of_its_own_key_or_an_older_one_changes_nothing():
+    a = host("a")
+    for record in (host("b").make(0.0, 999), a.make(0.0, 1000)):
+        assert a.told(record.version, record.body, 0.0) is False
+    assert (a.ring(0.0).primary, a.deadline()) == (FIRST, 2.0)
+
+
+def test_a_key_is_not_recognised_by_its_id_alone():
+    record = host("a").make(0.0, 1000)
+    assert host("b", RingKey(record.body.key_id, b"x" * 32)).told(record.version, record.body, 0.0)
+
+
+def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_obeys_that_operator():
+    a = host("a")
+    a.expel(b"d" * 16, expelled("d"))
+    record = a.make(0.0, 1000)
+    restarted = host("a", a.key)
+    restarted.told(record.version, record.body, 0.0)
+    b, c = host("b"), host("c", operator=Ed25519PrivateKey.from_private_bytes(b"x" * 32))
+    assert (ask(b, restarted), b.key) == (Answer.IN_USE, a.key)
+    assert (ask(c, restarted), c.key) == (None, FIRST)
+
+
+def test_a_host_asks_on_until_it_has_the_key_on_record():
+    a, b, c = map(host, NAMES)
+    a.make(0.0, 1000)
+    record = c.make(0.0, 2000)
+    b.told(record.version, record.body, 0.0)
+    ask(b, a)
+    assert [b.due_to_ask(now) for now in (0.24, 0.25, 0.49, 0.5)] == [False, True, False, True]
+    ask(b, c, 0.5, name="c")
+    assert not b.due_to_ask(100.0)
+
+
+def test_the_same_key_given_twice_is_taken_once():
+    a, b = host("a"), host("b")
+    a.make(0.0, 1000)
+    answers = [a.asked(b.ask(b"a" * 16, 0.0), 0.0) for _ in range(2)]
+    with pytest.raises(WireError, match="does not verify"):
+        b.answered(answers[0][:-1], 0.0)
+    assert [b.answered(answer, 0.0) for answer in answers] == [Answer.GIVEN, None]
+
+
+def test_a_host_is_asked_once_its_key_is_known_and_never_by_itself():
+    a = host("a")
+    a.know(b"d" * 16, b"")
+    assert a.ask(b"d" * 16, 0.0) is a.ask(b"a" * 16, 0.0) is None
+    a.know(b"d" * 16, public_key(b"d" * 32))
+    assert a.ask(b"d" * 16, 0.0)
+
+
+def test_the_last_256_questions_are_open():
+    a, joining = host("a"), host("d")
+    asked = [joining.ask_to_join(b"", 0.0) for _ in range(257)]
+    assert len({datagram[12:24] for datagram in asked}) == 257, "each has its own nonce"
+    first, second = (
+        a.admit(FIRST.secret, b"d" * 16, open_question(FIRST.secret, each), None, 0.0) for each in asked[:2]
+    )
+    with pytest.raises(WireError, match="answers no question"):
+        joining.answered(first, 0.0)
+    assert joining.answered(second, 0.0) is Answer.IN_USE
+
+
+def test_a_host_that_is_not_let_in_gets_no_key_then_or_later():
+    a, question = host("a"), Question(bytes(16), Version(0, 0, b""), public_key(b"d" * 32))
+    said, given = open_answer(b"i" * 32, a.admit(b"i" * 32, b"d" * 16, question, Answer.USED_UP, 0.0))
+    assert (said, given.key.secret) == (2, bytes(32))
+    with pytest.raises(WireError, match="own key is not known"):
+        a.asked(host("d").ask(b"a" * 16, 0.0), 0.0)
+
+
+def test_an_invitation_does_not_replace_the_key_of_a_member():
+    a, question = host("a"), Question(bytes(16), Version(0, 0, b""), public_key(b"d" * 32))
+    a.admit(b"i" * 32, b"b" * 16, question, None, 0.0)
+    a.make(0.0, 1000)
+    assert ask(host("b"), a) is Answer.GIVEN

@@ -4,13 +4,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.messages import Done, News, Stamp, Stamps, StreamPing, SyncOpen, Want
-from meshd.model import HostFacts, Item, Kind, Version
+from meshd.messages import Buckets, Done, News, Stamp, Stamps, StreamPing, SyncOpen, Want
+from meshd.model import HostFacts, Item, Kind, Opaque, Version
 from meshd.node import SyncWanted
-from meshd.node.sync import SyncSession, pages
+from meshd.node.sync import SyncSession, pages, wants
 from meshd.state.store import Store
 from meshd.wire.codec import decode_messages, encode_message, join
 from meshd.wire.errors import WireError
+from meshd.wire.pack import pack
 from tests.sim.world import cluster
 
 PEER = b"p" * 16
@@ -124,3 +125,66 @@ def test_a_long_answer_is_cut_into_equal_pages():
     assert len(full) > 2
     assert {*full} == {max(full)}
     assert last <= max(full)
+
+
+@pytest.mark.parametrize(
+    ("opens", "before", "message"),
+    [
+        (False, [], Buckets(2, 0, b"")),
+        (False, [], Stamps(4, (), ())),
+        (False, [], News(())),
+        (False, [Done()], SyncOpen(4, bytes(16))),
+        (True, [], Stamps(2, (), ())),
+        (True, [], Buckets(4, 0, b"")),
+        (True, [Done()], Want(())),
+    ],
+)
+def test_a_message_of_another_count_phase_or_side_ends_the_session(opens, before, message):
+    end = session(filled({}))
+    if opens:
+        end.open()
+    for each in (SyncOpen(4, bytes(16)), *before):
+        list(end.receive(each))
+    with pytest.raises(WireError) as caught:
+        list(end.receive(message))
+    assert (caught.value.reason, end.finished) == ("out-of-turn", False)
+
+
+def test_the_responder_answers_all_pages_of_a_phase_at_its_end():
+    low, high, store = item(1, 1), item(65535, 1), filled({1: 1, 65535: 1})
+    end = session(store)
+    stamps = tuple(Stamp(each.kind, each.id, each.version) for each in (low, high))
+    for message, answers in (
+        (SyncOpen(2, bytes(16)), [SyncOpen(1, store.digest)]),
+        (Buckets(2, 0, bytes(8)), []),
+        (Buckets(2, 1, bytes(8)), []),
+        (Done(), [Stamps(2, (0, 1), stamps), Done()]),
+        (News((item(2, 1), item(3, 1))), []),
+        (News((item(4, 1),)), []),
+        (Want((low.key,)), []),
+        (Want((high.key, low.key)), []),
+        (Done(), [News((low, high)), Done()]),
+    ):
+        assert not end.finished
+        assert list(end.receive(message)) == answers
+    assert (end.finished, end.received) == (True, 3)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "counts"),
+    [
+        ([], []),
+        ([50] * 257, [256, 1]),
+        ([16384, 16384, 50], [2, 1]),
+        ([16384, 16385], [1, 1]),
+        ([40000, 50], [1, 1]),
+    ],
+)
+def test_a_page_has_256_items_or_32_kib_and_is_never_empty(sizes, counts):
+    items = [Item(9, PEER, Version(0, 0, b""), Opaque(pack(bytes(size - 47)))) for size in sizes]
+    assert [len(page.items) for page in pages(items)] == counts
+
+
+def test_keys_are_asked_for_512_at_a_time():
+    keys = tuple(item(number, 1).key for number in range(600))
+    assert list(wants(keys)) == [Want(keys[:512]), Want(keys[512:])]

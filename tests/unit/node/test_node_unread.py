@@ -2,15 +2,21 @@
 
 import pytest
 
-from meshd.messages import Ack, News, View
+from meshd.messages import Ack, IndirectAck, MtuAck, Nack, News, View
 from meshd.node import Renewed
 from tests.sim.world import cluster
 
 
 @pytest.mark.parametrize(
     ("between", "renewed"),
-    [(News(()), True), (Ack(1, bytes(16), View(1, "alive")), False)],
-    ids=["news", "answer"],
+    [
+        (News(()), True),
+        (Ack(1, bytes(16), View(1, "alive")), False),
+        (Nack(1), False),
+        (IndirectAck(1), False),
+        (MtuAck(1), False),
+    ],
+    ids=["news", "ack", "nack", "indirect ack", "probe's ack"],
 )
 def test_two_hosts_that_answer_by_stream_alone_renew_the_session_unless_another_answered_a_datagram(
     between, renewed
