@@ -1,12 +1,14 @@
 """What a host knows outlives its disk's state, as long as the machine is not restarted."""
 
+import functools
 import shutil
 
 import msgspec
 import pytest
+from structlog.testing import capture_logs
 
 from meshd.errors import StateError
-from meshd.model import Attachment, Item, Key, Kind, MemberFacts, Version
+from meshd.model import Attachment, Item, Key, Kind, MemberFacts, Network, Version
 from meshd.storage.bootcopy import BootCopy, replay
 from meshd.storage.journal import Journal
 
@@ -83,7 +85,8 @@ def test_state_that_was_harmed_under_running_containers_is_restored_whole(host, 
     if harm == "older":
         shutil.copytree(older, host.disk, dirs_exist_ok=True)
     assert host.daemon([attached(4)]) == {2, 3}
-    assert host.restored
+    why = {"moved away": "it is gone", "older": "it is older"}.get(harm, "it is damaged (")
+    assert host.restored.startswith(why)
     assert host.daemon() == {2, 3, 4}
     assert host.restored == ""
 
@@ -179,3 +182,86 @@ def test_versions_of_gossiped_items_count_too(host):
     (host.disk / "journal").write_bytes(saved)
     host.daemon()
     assert host.restored == "it is older than what was written last"
+
+
+def contents(folder):
+    return {
+        name: (folder / name).read_bytes() for name in ("snapshot", "journal") if (folder / name).exists()
+    }
+
+
+def test_the_copy_equals_the_disk_after_a_start_a_record_and_a_compaction(host):
+    host.daemon([attached(1)], compact=True, keeps_copy=False)
+    journal = Journal(host.disk, BootCopy(host.run, ME))
+    append = functools.partial(journal.append, [attached(2)])
+    for step in (journal.load, append, lambda: journal.compact([attached(2)]), append):
+        step()
+        assert contents(host.run / "state" / ME.hex()) == contents(host.disk)
+    journal.close()
+
+
+@pytest.mark.parametrize(
+    ("compact", "harm"),
+    [
+        pytest.param(True, lambda disk: (disk / "snapshot").unlink(), id="no snapshot"),
+        pytest.param(
+            True,
+            lambda disk: (disk / "snapshot").write_bytes(contents(disk)["snapshot"] + b"?"),
+            id="a longer snapshot",
+        ),
+        pytest.param(False, lambda disk: (disk / "snapshot").write_bytes(b"?"), id="a stray snapshot"),
+    ],
+)
+def test_a_snapshot_that_is_not_the_copys_is_put_right_though_the_journal_is_the_same(host, compact, harm):
+    host.daemon([attached(1)], compact=compact)
+    harm(host.disk)
+    assert host.daemon() == {1}
+    assert host.restored
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        attached(2),
+        Key(Kind.ATTACHMENT, attached(1).id),
+        Item(Kind.LOCAL_NETWORK, OTHER, Version(0, 1, ME), Network("n", "bridge", ())),
+    ],
+)
+def test_a_disk_that_has_lost_one_local_entry_is_restored(host, last):
+    host.daemon([attached(1)], [last])
+    (host.disk / "journal").write_bytes(contents(host.disk)["journal"][:-1])
+    host.daemon()
+    assert host.restored == "it is older than what was written last"
+
+
+def test_only_the_last_start_of_this_host_says_whether_the_disk_is_later(host):
+    host.daemon([started(99, OTHER)])
+    saved = contents(host.disk)["journal"]
+    host.daemon([attached(1)])
+    (host.disk / "journal").write_bytes(saved)
+    host.daemon([attached(2)], keeps_copy=False)
+    assert host.daemon() == {2}
+
+
+def test_a_replay_forgets_local_items_and_never_gossiped_ones():
+    network = Item(Kind.LOCAL_NETWORK, OTHER, Version(0, 1, ME), Network("n", "bridge", ()))
+    assert [*replay([network, started(1), network.key, started(1).key], b"").everything()] == [started(1)]
+
+
+@pytest.mark.parametrize("at_start", [True, False])
+def test_a_copy_that_cannot_be_written_is_warned_of_once_and_stops_nothing(host, at_start):
+    copy = BootCopy(host.run, ME)
+    journal = Journal(host.disk, copy)
+    with capture_logs() as logged:
+        if at_start:
+            (host.run / "state").touch()
+        journal.load()
+        if not at_start:
+            (copy.folder / "journal.tmp").mkdir()
+        for _ in range(2):
+            journal.compact([attached(1)])
+            journal.append([attached(2)])
+    journal.close()
+    assert [line["log_level"] for line in logged] == ["warning"]
+    assert not copy.folder.exists()
+    assert host.daemon() == {1, 2}

@@ -34,12 +34,22 @@ def test_a_directory_in_the_place_of_a_file_is_named(tmp_path, use):
     assert caught.value.hint == "a directory stands where meshd keeps a file: move it away"
 
 
-@pytest.mark.parametrize("number", [errno.EACCES, errno.ENOSPC, errno.EROFS, errno.EIO, errno.EDQUOT])
-def test_what_an_operator_can_mend_has_a_hint(tmp_path, number):
+@pytest.mark.parametrize(
+    ("number", "remedy"),
+    [
+        (errno.EACCES, "the daemon's user"),
+        (errno.EPERM, "the daemon's user"),
+        (errno.ENOSPC, "free space"),
+        (errno.EDQUOT, "free space"),
+        (errno.EROFS, "can be written"),
+        (errno.EIO, "see dmesg"),
+    ],
+)
+def test_what_an_operator_can_mend_has_a_hint(tmp_path, number, remedy):
     with pytest.raises(StateError) as caught, files.refusals(tmp_path / "journal"):
         raise OSError(number, "words")
     assert caught.value.what == f"{tmp_path / 'journal'}: cannot be used: words; nothing was started"
-    assert caught.value.hint
+    assert remedy in caught.value.hint
 
 
 @pytest.mark.parametrize("state_dir", ["file", "file/below"])
@@ -63,11 +73,20 @@ def test_an_operators_file_may_come_from_windows(tmp_path, encoding):
         (lambda path: None, "no such file", "meshctl init"),
         (lambda path: path.mkdir(), "cannot be read: Is a directory", ""),
         (
+            lambda path: path.symlink_to(path),
+            "cannot be read: Too many levels of symbolic links",
+            "must be able to read it",
+        ),
+        (
             lambda path: path.write_text(f"{KEY}# gr\u00f6\u00dfer", "cp1252"),
             "line 2: byte 0xF6 is not UTF-8 text",
             "save the file as UTF-8",
         ),
-        (lambda path: path.write_text(KEY * 10_000), "larger than 256 KiB", "hardly the file that was meant"),
+        (
+            lambda path: path.write_text("#" * 262_145),
+            "larger than 256 KiB",
+            "hardly the file that was meant",
+        ),
     ],
 )
 def test_an_operators_file_that_cannot_be_read_is_a_mistake_of_the_configuration(
@@ -78,6 +97,12 @@ def test_an_operators_file_that_cannot_be_read_is_a_mistake_of_the_configuration
         files.read_operators(tmp_path / "f")
     assert caught.value.what == f"{tmp_path / 'f'}: {what}"
     assert remedy in caught.value.hint
+    assert bool(remedy) == bool(caught.value.hint)
+
+
+def test_an_operators_file_may_have_256_kib(tmp_path):
+    (tmp_path / "f").write_text("#" * 262_144)
+    assert len(files.read_operators(tmp_path / "f")) == 262_144
 
 
 # --- the keyring: seeded once, live from then on -------------------------------------------------------------

@@ -14,7 +14,8 @@ SECRET = b"k" * 32
 def test_the_second_start_is_the_same_host_with_the_first_secret(tmp_path):
     first = identity.load(tmp_path, SECRET, os.urandom, "machine-1")
     second = identity.load(tmp_path, b"another", os.urandom, "machine-1")
-    assert (second.host, second.secret) == (first.host, first.secret)
+    assert (second.host, second.secret, second.key) == (first.host, SECRET, first.key)
+    assert (first.cloned, second.cloned) == (False, False)
     assert (first.new, second.new) == (True, False)
     assert (tmp_path / "identity").stat().st_mode & 0o777 == 0o600
 
@@ -25,6 +26,7 @@ def test_a_copied_disk_becomes_another_host_and_keeps_the_old_state_aside(tmp_pa
     clone = identity.load(tmp_path, SECRET, os.urandom, "machine-2")
     assert clone.cloned
     assert clone.host != first.host
+    assert clone.key != first.key
     assert not (tmp_path / "journal").exists()
     assert (tmp_path / "cloned-1" / "journal").read_bytes() == b"what the original owns"
     assert identity.load(tmp_path, SECRET, os.urandom, "machine-2").host == clone.host
@@ -37,7 +39,7 @@ def described(**changed):
 @pytest.mark.parametrize(
     "text",
     ["", "{}", "nonsense", "[1]", "\xff", "[" * 100_000, described(host="zz"), described(host="ab"), described(host=1),
-     described(secret="cd"), described(secret=None)],
+     described(secret="cd"), described(secret=None), described(key="ef")],
 )  # fmt: skip
 def test_a_file_that_is_no_identity_is_refused_and_left(tmp_path, text):
     (tmp_path / "identity").write_text(text)
@@ -95,3 +97,22 @@ def test_an_identity_of_a_version_without_host_keys_gets_one_and_stays_readable_
     assert second.key != first.key
     assert identity.load(tmp_path, SECRET, os.urandom, machine) == second
     assert {**json.loads((tmp_path / "identity").read_text()), "key": None} == {**document, "key": None}
+
+
+def test_an_identity_that_an_earlier_version_bound_to_this_machine_is_still_its_own(tmp_path):
+    (tmp_path / "identity").write_text(described(machine="4da3709577049d7270d8f4d1e86d282b", key="ef" * 32))
+    found = identity.load(tmp_path, SECRET, os.urandom, "machine-1")
+    assert found == identity.Identity(b"\xab" * 16, b"\xcd" * 32, b"\xef" * 32)
+
+
+def test_without_an_identity_there_is_nothing_to_disown(tmp_path):
+    identity.disown(tmp_path)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_state_that_cannot_be_set_aside_is_refused_and_left(tmp_path):
+    (tmp_path / "identity").write_text(described())
+    (tmp_path / "cloned-1").symlink_to("nowhere")
+    with pytest.raises(StateError, match="cloned-1: cannot be used"):
+        identity.load(tmp_path, SECRET, os.urandom, "m")
+    assert (tmp_path / "identity").read_text() == described()
