@@ -10,7 +10,7 @@ def test_the_score_stays_within_its_bounds():
     health.note(-1)
     assert (health.score, health.scale) == (0, 1)
     health.note(HEALTH_MAX + 5)
-    assert (health.score, health.scale) == (HEALTH_MAX, HEALTH_MAX + 1)
+    assert (health.score, health.scale) == (8, 9)
     health.note(-1)
     assert health.score == HEALTH_MAX - 1
 

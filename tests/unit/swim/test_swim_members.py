@@ -6,13 +6,14 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from swim_net import EPOCH, Driven, claim, facts, host_id, session
 
 from meshd.config import INCARNATION_MAX
 from meshd.messages import Suspect
 from meshd.model import Item, Kind, Rank, Version
 from meshd.swim.events import MemberAlive, MemberChanged, MemberFailed, MemberLeft, MemberSuspect, WildClaim
-from meshd.swim.members import obeyed
+from meshd.swim.members import Member, bearers, obeyed
 
 HOLDER, ACCUSED, OTHERS = 0, 1, (2, 3)
 
@@ -217,12 +218,15 @@ def test_known_members_from_disk_are_no_news():
         claim(ACCUSED, INCARNATION_MAX + 1, Rank.FAILED),
         Item(Kind.MEMBER, host_id(ACCUSED), Version(5, 3, session(ACCUSED)), facts(ACCUSED)),
         Item(Kind.MEMBER, host_id(ACCUSED), Version(5, 0, b"x" * 16), facts(ACCUSED)),
-        Item(Kind.MEMBER, host_id(ACCUSED), Version(5, 0, session(ACCUSED)), None, dead=True),
+        Item(Kind.MEMBER, host_id(ACCUSED), Version(5, 0, session(ACCUSED)), None),
+        Item(Kind.MEMBER, host_id(ACCUSED), Version(5, 0, session(ACCUSED)), facts(ACCUSED), dead=True),
+        Item(Kind.HOST, host_id(ACCUSED), Version(5, 0, session(ACCUSED)), facts(ACCUSED)),
     ],
 )
 def test_a_claim_that_cannot_be_right_is_not_obeyed_and_is_an_alarm(wild):
     assert not obeyed(wild)
     host = holder()
+    host.swim.load(wild, host.now)
     host.observe(wild)
     assert host.state(ACCUSED) == "alive"
     assert [e.id for e in host.happened(WildClaim)] == [host_id(ACCUSED)]
@@ -233,7 +237,8 @@ def test_a_suspicion_above_the_cap_is_not_obeyed_either():
     host.receive(2, suspect(incarnation=INCARNATION_MAX + 1))
     assert host.state(ACCUSED) == "alive"
     assert not host.items[1:]
-    assert host.happened(WildClaim)
+    assert host.events == [WildClaim(host_id(ACCUSED), INCARNATION_MAX + 1)]
+    assert obeyed(claim(ACCUSED, INCARNATION_MAX))
 
 
 incarnations = st.integers(1, 5)
@@ -268,3 +273,47 @@ def test_any_interleaving_of_claims_ends_equal_at_all_observers_and_never_goes_d
     assert len({(view.version, view.state, view.facts) for view in views}) == 1
     highest = max(c.version if isinstance(c, Item) else Version(c.incarnation, 0, b"") for c in claims)
     assert views[0].version[:2] == highest[:2], "and what stands is the highest of all that was said"
+
+
+def test_each_change_of_a_member_is_one_event_and_a_higher_incarnation_alone_is_none():
+    host, one = Driven(), host_id(1)
+    for heard, events in (
+        (claim(1, 1), [MemberAlive(one, facts(1), 1, "")]),
+        (claim(1, 2), []),
+        (claim(1, 2, name="same version"), []),
+        (suspect(1, 2, accuser=3), [MemberSuspect(one, 2, host_id(3))]),
+        (claim(1, 2, life=1), [MemberChanged(one, facts(1, 1), 2, True)]),
+        (claim(1, 3, Rank.FAILED), [MemberFailed(one, facts(1), 3, "suspect")]),
+        (claim(1, 4, Rank.FAILED, life=1), []),
+        (claim(1, 5, Rank.LEFT), [MemberLeft(one, facts(1), 5, "failed")]),
+        (claim(1, 6), [MemberAlive(one, facts(1), 6, "left")]),
+    ):
+        host.events.clear()
+        host.observe(heard) if isinstance(heard, Item) else host.receive(2, heard)
+        assert host.events == events
+
+
+def test_the_addresses_are_the_latest_of_all_others_that_have_not_left():
+    host = holder()
+    host.observe(replace(claim(1, EPOCH + 1), body=replace(facts(1), port=7000)))
+    host.observe(claim(2, EPOCH, Rank.FAILED))
+    host.observe(claim(3, EPOCH, Rank.LEFT))
+    assert host.swim.addresses == {host_id(1): ("192.0.2.1", 7000), host_id(2): ("192.0.2.2", 7947)}
+
+
+@pytest.mark.parametrize(
+    ("ranks", "meant"),
+    [
+        ("LEFT", 0),
+        ("LEFT FAILED", 1),
+        ("FAILED FAILED ALIVE", 2),
+        ("ALIVE ALIVE FAILED", None),
+        ("LEFT LEFT LEFT", None),
+    ],
+)
+def test_a_name_means_the_living_host_before_the_failed_before_the_gone_and_none_of_two_alike(ranks, meant):
+    items = [claim(n, rank=Rank[rank], name="web") for n, rank in enumerate(ranks.split())]
+    members = [Member(item.id, item.version, item.body) for item in items]
+    gone = [member.id for member in members if member.state == "left"]
+    for order in itertools.permutations(members):
+        assert bearers(order, gone) == {"web": None if meant is None else host_id(meant)}

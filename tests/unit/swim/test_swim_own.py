@@ -8,7 +8,7 @@ from meshd.config import INCARNATION_MAX
 from meshd.messages import Ack, Ping, Suspect, View
 from meshd.model import Address, Rank
 from meshd.swim.events import Cloned, SelfAccused, WildClaim
-from meshd.swim.own import CLONE_OUTBIDS, CLONE_QUIET_S, CLONE_REFUTE_S, LEAP, NEWCOMER_S
+from meshd.swim.own import CLONE_REFUTE_S, LEAP, NEWCOMER_S
 
 ME = 0
 
@@ -102,7 +102,9 @@ def test_a_host_that_reads_itself_suspect_or_failed_in_a_view_refutes_at_once(st
     assert host.happened(SelfAccused) == [SelfAccused(EPOCH, host_id(1))]
 
 
-@pytest.mark.parametrize("view", [View(0, 0), View(EPOCH, 1), View(EPOCH - 1, 1), View(EPOCH - 1, 3)])
+@pytest.mark.parametrize(
+    "view", [View(0, 0), View(EPOCH + 5, 0), View(EPOCH, 1), View(EPOCH - 1, 1), View(EPOCH - 1, 3)]
+)
 def test_other_views_are_no_accusation(view):
     host = Driven(peers=(1,))
     host.receive(1, Ping(7, DIGEST, view))
@@ -124,11 +126,11 @@ def test_a_wild_claim_burns_nothing_and_is_an_alarm():
     host.observe(claim(ME, INCARNATION_MAX + 1, Rank.FAILED))
     host.observe(claim(ME, INCARNATION_MAX, Rank.FAILED))
     host.receive(1, suspect_me(INCARNATION_MAX))
-    host.swim.raise_incarnation(2**60, host.now)
+    host.swim.raise_incarnation(INCARNATION_MAX, host.now)
     host.drain()
     assert own_claims(host) == [EPOCH]
     assert [e.incarnation for e in host.happened(WildClaim)] == [
-        INCARNATION_MAX + 1, INCARNATION_MAX, INCARNATION_MAX, 2**60,
+        INCARNATION_MAX + 1, INCARNATION_MAX, INCARNATION_MAX, INCARNATION_MAX,
     ]  # fmt: skip
 
 
@@ -202,7 +204,7 @@ def test_a_host_that_has_run_for_a_while_gives_way_to_nobody():
 
 def test_a_twin_that_was_silent_for_a_while_is_told_of_anew():
     host = Driven(peers=(1,))
-    for pause in (1, 10, CLONE_QUIET_S + 1):
+    for pause in (1, 60, 60, 61):
         host.now += pause
         host.observe(claim(ME, own_claims(host)[-1] + 1, life=9))
         assert host.swim.twin_heard_at == host.now
@@ -227,7 +229,7 @@ def test_a_host_that_is_outbid_again_and_again_by_peers_words_waits_for_the_clai
         host.swim.raise_incarnation(EPOCH + 100 * step, host.now)
         host.drain()
     raised = own_claims(host)[1:]
-    assert len(raised) == CLONE_OUTBIDS + 1, "at once, then once a second"
+    assert len(raised) == 4, "at once, then once a second"
     assert not host.happened(Cloned), "a peer's word names no session"
 
 
@@ -248,8 +250,81 @@ def test_who_left_says_so_and_is_silent_from_then_on():
     host.receive(1, Ping(7, DIGEST, View(EPOCH, 3)))
     host.receive(1, suspect_me())
     host.observe(claim(ME, EPOCH, Rank.LEFT))
+    host.observe(claim(ME, EPOCH + 5, Rank.FAILED))
+    host.swim.raise_incarnation(EPOCH + 5, host.now)
+    host.swim.renew(b"n" * 16, host.now)
     host.tick_at(host.now + 100)
     assert not (host.items)
     assert not (host.sends)
     assert not (host.flood)
     assert not (host.events)
+
+
+def test_the_list_of_members_follows_each_claim_of_the_host_itself():
+    swim = Driven().swim
+    for change, incarnation in (
+        (lambda: swim.load(claim(ME), 100.0), EPOCH + 1),
+        (lambda: swim.move(Address("2001:db8::1", 1), 100.0), EPOCH + 2),
+        (lambda: swim.renew(b"n" * 16, 100.0), EPOCH + 3),
+        (lambda: swim.receive(host_id(1), Ping(7, DIGEST, View(EPOCH + 8, 1)), 100.0), EPOCH + 9),
+        (lambda: swim.leave(100.0), EPOCH + 9),
+    ):
+        change()
+        (item,), listed = swim.take_items(), swim.members[host_id(ME)]
+        assert (listed.incarnation, listed.version, listed.facts) == (incarnation, item.version, item.body)
+    assert swim.health.score == 0
+
+
+@pytest.mark.parametrize("on_disk", [EPOCH - 1, INCARNATION_MAX])
+def test_a_lower_or_wild_incarnation_on_disk_raises_nothing(on_disk):
+    host = Driven()
+    host.swim.load(claim(ME, on_disk), host.now)
+    assert host.swim.incarnation == EPOCH
+
+
+@pytest.mark.parametrize(
+    ("port", "after_s", "rank", "heard", "then"),
+    [
+        (1, 59, Rank.ALIVE, EPOCH + 5, EPOCH + 1_000_006),
+        (1, 60, Rank.ALIVE, EPOCH + 5, EPOCH + 6),
+        (7947, 0, Rank.ALIVE, EPOCH + 5, EPOCH + 6),
+        (1, 0, Rank.FAILED, EPOCH + 5, EPOCH + 6),
+        (1, 0, Rank.ALIVE, INCARNATION_MAX - 1_000_000, INCARNATION_MAX - 999_999),
+    ],
+)
+def test_for_a_minute_after_a_move_a_host_leaps_above_an_alive_claim_but_not_beyond_the_cap(
+    port, after_s, rank, heard, then
+):
+    host = Driven()
+    host.swim.move(Address("192.0.2.0", port), host.now)
+    host.now += after_s
+    host.observe(claim(ME, heard, rank, life=9))
+    assert host.swim.incarnation == then
+
+
+@pytest.mark.parametrize(("above", "yields"), [(16, [True]), (17, [])])
+def test_a_claim_up_to_16_above_the_leap_is_a_twins_answer(above, yields):
+    host = Driven()
+    host.swim.move(Address("192.0.2.99", 1), host.now)
+    for _ in range(2):
+        host.observe(claim(ME, host.swim.incarnation + above, life=9))
+    assert [event.yields for event in host.events] == yields
+
+
+def test_accusations_at_its_own_incarnation_are_all_refuted_at_once():
+    host = Driven()
+    for step in range(6):
+        host.receive(1, suspect_me(EPOCH + step))
+    assert host.swim.incarnation == EPOCH + 6
+
+
+def test_a_host_that_waits_to_outbid_refutes_nothing_for_a_second_but_answers_a_new_twin_at_once():
+    host = Driven()
+    for above in (10, 20, 30):
+        host.swim.raise_incarnation(EPOCH + above, host.now)
+    host.observe(claim(ME, EPOCH + 40, life=9))
+    for host.now in (100.9, 101.0):
+        host.observe(claim(ME, EPOCH + 50, Rank.FAILED))
+        host.receive(1, suspect_me(EPOCH + 60))
+        assert host.swim.incarnation == EPOCH + (51 if host.now == 101.0 else 41)
+    assert host.events == [Cloned(facts(ME, 9).session, facts(ME, 9)), SelfAccused(EPOCH + 50, None)]

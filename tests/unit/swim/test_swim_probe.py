@@ -20,7 +20,7 @@ from meshd.swim.events import (
     StreamProbe,
 )
 from meshd.swim.health import HEALTH_MAX
-from meshd.swim.probe import DEGRADED_PING_S, INDIRECT_PROBES, PROBE_TIMEOUT_S, RETRY_FAILED_PER_S
+from meshd.swim.probe import DEGRADED_PING_S, INDIRECT_PROBES, PROBE_TIMEOUT_S
 from meshd.swim.relay import NACK_AFTER_S, RELAYS_MAX
 from meshd.swim.suspicion import SUSPICION_MAX_S
 
@@ -287,7 +287,7 @@ def test_a_flood_of_requests_to_help_is_bounded():
     for nonce in range(1, RELAYS_MAX + 51):
         host.receive(1, PingReq(nonce, host_id(2)))
     host.run(NACK_AFTER_S + 0.01)
-    assert len(host.sent(Nack)) == RELAYS_MAX
+    assert [nack.nonce for _, nack in host.sent(Nack)] == list(range(51, 1075)), "the oldest are forgotten"
 
 
 # --- failed members -----------------------------------------------------------------------------------------
@@ -315,8 +315,8 @@ def test_retries_are_shared_by_all_who_are_alive_and_each_failed_member_has_as_m
         target, ping = host.probe()
         retries += sum(int.from_bytes(to) in failed for to, _ in host.sent(Ping))
         host.receive(target, Ack(ping.nonce, DIGEST, YOU))
-    expected = len(failed) * 1000 * RETRY_FAILED_PER_S / 10
-    assert 0.6 * expected <= retries <= 1.5 * expected, "so many a second, by ten hosts together"
+    expected = len(failed) * 1000 / 10
+    assert 0.6 * expected <= retries <= 1.5 * expected, "one a second, by ten hosts together"
 
 
 def test_all_failed_members_have_their_turn():
@@ -384,7 +384,7 @@ def test_who_said_that_it_restarts_is_probed_but_not_suspected_until_its_time_is
     host.receive(1, notice)
     host.receive(1, notice)
     assert host.flood == [(notice, host_id(1))], "passed on once"
-    assert host.happened(MemberRestarting) == [MemberRestarting(host_id(1), 30.0)]
+    assert host.events == [MemberRestarting(host_id(1), 30.0)]
     host.run(29)
     assert len(host.sent(Ping)) > 20
     assert not (host.sent(PingReq))

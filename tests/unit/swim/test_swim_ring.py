@@ -74,3 +74,20 @@ def test_hosts_with_equal_clocks_count_the_same_periods():
     second.start(510.0)
     assert abs(first.number - second.number) <= 1
     assert first.starts != second.starts - 500.0, "but do not all wake at once"
+
+
+def test_all_versions_work_out_the_same_order_targets_and_periods():
+    ring, clock = rings([n.to_bytes(16) for n in range(8)])[0], PeriodClock(bytes(16), 1000.25)
+    assert [host[-1] for host in ring.ids()] == [2, 4, 3, 5, 1, 6, 0, 7]
+    assert [ring.target(period)[-1] for period in range(6)] == [5, 5, 4, 3, 7, 1]
+    clock.start(10.0)
+    assert (clock.number, round(clock.starts, 3)) == (1010, 10.613)
+
+
+def test_a_period_that_begins_just_now_is_not_the_next_one_however_the_sum_is_rounded():
+    for n in range(50):
+        clock = PeriodClock(n.to_bytes(16), 0.1 * n)
+        clock.start(0.0)
+        number, at = clock.number, clock.starts
+        clock.start(at)
+        assert (clock.number, round(clock.starts - at, 3)) == (number + 1, 1.0)

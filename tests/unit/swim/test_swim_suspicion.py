@@ -5,7 +5,6 @@ import math
 import pytest
 
 from meshd.swim.suspicion import (
-    SUSPICION_CONFIRMATIONS,
     SUSPICION_MAX_S,
     SUSPICION_MIN_S,
     Suspicion,
@@ -25,7 +24,7 @@ def test_the_timeout_table_of_memberlists_dogpile_test_holds(confirmations, k, e
 
 @pytest.mark.parametrize("participants,k", [(1, 0), (2, 0), (3, 1), (4, 2), (5, 2), (1000, 2)])
 def test_no_more_confirmations_are_wanted_than_there_are_others_to_give_them(participants, k):
-    assert min(k, SUSPICION_CONFIRMATIONS) == wanted_confirmations(participants)
+    assert wanted_confirmations(participants) == k
 
 
 def test_each_new_accuser_shortens_it_and_a_repeated_one_does_not():
