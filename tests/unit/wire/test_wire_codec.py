@@ -1,4 +1,5 @@
 import contextlib
+import operator
 
 import msgpack
 import msgspec
@@ -33,6 +34,7 @@ from meshd.model import (
     Kind,
     MemberFacts,
     Network,
+    Record,
     Released,
     Subnet,
     Version,
@@ -49,7 +51,7 @@ from meshd.wire.codec import (
     joined_size,
 )
 from meshd.wire.errors import REASONS, WireError
-from meshd.wire.pack import MAP_MAX, MESSAGE_DEPTH
+from meshd.wire.pack import MESSAGE_DEPTH
 
 A = bytes(range(16))
 B = bytes(range(16, 32))
@@ -146,6 +148,7 @@ def test_the_layout_is_the_documented_one():
     ]  # fmt: skip
     dead = Item(Kind.ATTACHMENT, A, Version(1, 1, B), None, True)
     assert raw_item(dead) == [34, A, 1, 1, B, True, bytes(16), 0, None]
+    assert decode_item(encode_item(dead), local=True) == dead
 
 
 def test_as_many_parts_as_an_array_holds_are_joined_and_no_more():
@@ -244,7 +247,7 @@ def test_fields_with_defaults_may_be_missing():
         (b"\x91\x92\x63\xa1\xff", "not-msgpack"),  # not UTF-8
         (b"\x91\x92\x63\x81\x01\x01", "not-msgpack"),  # a key that is no string
         (b"\x91\x92\x63\x81\x90\x01", "not-msgpack"),  # a key that is an array
-        (wire([99, {str(n): n for n in range(MAP_MAX + 1)}]), "not-msgpack"),
+        (wire([99, {str(n): n for n in range(65)}]), "not-msgpack"),
         (b"\x91" * 2000 + b"\xc0", "not-msgpack"),  # deeper than msgpack itself goes
         (b"\x91" * 1000 + b"\xc0", "too-deep"),
         (b"\x91\x92\x63" + b"\x81\xa1a" * 900 + b"\xc0", "too-deep"),
@@ -280,6 +283,10 @@ def test_fields_with_defaults_may_be_missing():
         (wire([9, [[32, A, [0, 0, B]]]]), "bad-message"),
         (wire([11, 64, [], [[1, A, [0, -5, B]]]]), "bad-message"),
         (wire([6, A, 5, B, ["n", b"12345", 7947, B]]), "bad-message"),
+        (wire([6, A, 5, B]), "bad-message"),
+        (wire([9, [[1, A, [0, 0, B]], [1, A, [0, 2**63, B]]]]), "bad-message"),
+        (wire([8, [[32, *raw_item(NETWORK)[1:]]]]), "local-kind"),
+        (wire([14, 5]), "bad-message"),
         (wire([14]), "bad-message"),
         (wire([14, 5, [raw_item(MEMBER)] * 17]), "bad-message"),
         (wire([14, 5, [], "x" * 201]), "bad-message"),
@@ -296,7 +303,7 @@ def test_one_bad_message_refuses_the_whole_datagram():
 
 def test_nesting_up_to_the_bound_is_taken():
     deepest = b"\xc0"
-    for _ in range(MESSAGE_DEPTH - 2):  # the array of messages and the message are the other two
+    for _ in range(6):  # the array of messages and the message are the other two
         deepest = b"\x91" + deepest
     assert decode_messages(b"\x91\x92\x63" + deepest) == []
     assert reason_of(b"\x91\x92\x63\x91" + deepest) == "too-deep"
@@ -345,8 +352,9 @@ def test_an_item_with_a_wrong_field_is_refused(changes):
             B,
             1,
         ),
+        lambda ip: Item(Kind.RECORD, A, Version(0, 1, B), Record("n", ip)),
     ],
-    ids=["member", "host", "endpoint"],
+    ids=["member", "host", "endpoint", "record"],
 )
 def test_addresses_have_exactly_4_or_16_bytes(make, size):
     data = encode_item(make(bytes(size)))
@@ -499,3 +507,27 @@ def test_an_item_that_could_not_be_passed_on_is_refused_at_the_door():
     assert len(blob) < STREAM_BLOB_MAX_BYTES
     with pytest.raises(WireError, match="too large"):
         decode_messages(blob)
+
+
+@pytest.mark.parametrize("count", [15, 16, 256])
+def test_news_of_as_many_items_as_a_message_takes_comes_back(count):
+    assert decode_messages(join([encode_news([encode_item(MEMBER)] * count)])) == [News((MEMBER,) * count)]
+
+
+def test_no_probe_is_made_that_would_not_have_its_size():
+    assert len(encode_probe(1, 263)) == 263
+    with pytest.raises(ValueError, match="no padded probe has 262 bytes"):
+        encode_probe(1, 262)
+
+
+def test_the_largest_item_of_the_highest_kind_and_the_largest_blob_are_taken():
+    item, blob = msgpack.packb([255, A, 0, 0, b"", False, A, 0, bytes(65488)]), wire([99, bytes(69624)])
+    assert (len(item), len(blob)) == (ITEM_MAX_BYTES, STREAM_BLOB_MAX_BYTES)
+    assert encode_item(decode_item(item, local=True)) == item
+    assert decode_messages(blob) == []
+
+
+def test_endpoints_share_the_values_that_many_have_alike():
+    values = operator.attrgetter("origin", "version.writer", "body.network", "body.host", "body.ifname")
+    one, other = (values(decode_item(encode_item(ENDPOINT))) for _ in range(2))
+    assert list(map(operator.is_, one, other)) == [True] * 5

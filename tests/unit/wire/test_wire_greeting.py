@@ -1,12 +1,11 @@
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from wire_material import KEY, OLD_KEY, SOURCE, Host, acquainted
 
 from meshd.wire.errors import UnknownSession, WireError
-from meshd.wire.greeter import CHALLENGE_S, CHALLENGES_OPEN, HELLO_PER_S, WHO_PER_S
+from meshd.wire.greet import open_greeting, unpack_ack, unpack_hello, unpack_who
 from meshd.wire.header import Type
-from meshd.wire.keys import Keyring
+from meshd.wire.keys import Keyring, hello_key
 from meshd.wire.opened import Data, Greeted, Greeting, Who
 from meshd.wire.sessions import CANDIDATE_SESSIONS
 
@@ -75,7 +74,7 @@ def test_an_incarnation_from_before_is_answered_but_proves_nothing_until_it_is_r
     b.known[a.id] = 5000
     greet(a, b)
     assert refused(b, a.sealer.seal(b.id, PING)).reason == "unknown-session"
-    a.incarnation = 5001
+    a.incarnation = 5000
     greet(a, b)
     assert b.open(a.sealer.seal(b.id, PING)) == Data(a.id, PING, first=True)
 
@@ -106,10 +105,10 @@ def test_one_challenge_is_good_for_one_answer_but_each_hello_has_its_own():
 def test_an_answer_is_believed_once_and_in_time_only():
     a, b = Host("a"), Host("b")
     reply = b.open(a.sealer.hello(100.0), 100.0).reply
-    assert refused(a, reply, 100.0 + CHALLENGE_S + 0.1).reason == "not-asked"
+    assert refused(a, reply, 105.1).reason == "not-asked"
     reply = b.open(a.sealer.hello(200.0), 200.0).reply
-    assert isinstance(a.open(reply, 200.0 + CHALLENGE_S), Greeted)
-    assert refused(a, reply, 200.0 + CHALLENGE_S).reason == "not-asked"
+    assert isinstance(a.open(reply, 205.0), Greeted)
+    assert refused(a, reply, 205.0).reason == "not-asked"
 
 
 def test_an_answer_without_a_question_is_refused():
@@ -228,10 +227,10 @@ def test_a_who_for_a_datagram_that_is_not_mine_is_refused():
     answer = refused(b, a.sealer.seal(b.id, PING)).answer
     assert answer is not None
     assert refused(c, answer).reason == "not-for-me"
-    b.sealer._counter = 0
+    c.sealer.seal(b.id, PING)
     greeter = b.sealer._greeter
-    forged = greeter._seal(Type.WHO, KEY, c.sealer.tag, c.sealer._source[4:] + (7).to_bytes(8, "big"))
-    assert refused(c, forged).reason == "not-asked"  # c has sealed nothing with counter 7
+    forged = greeter._seal(Type.WHO, KEY, c.sealer.tag, c.sealer._source[4:] + (1).to_bytes(8, "big"))
+    assert refused(c, forged).reason == "not-asked"  # c has sealed nothing with counter 1
     forged = greeter._seal(Type.WHO, KEY, c.sealer.tag, bytes(12))
     assert refused(c, forged).reason == "not-asked"
 
@@ -306,8 +305,7 @@ def test_unknown_and_stream_types_are_refused():
 
 
 # --- amounts ------------------------------------------------------------------------------------------------
-@settings(max_examples=50)
-@given(st.integers(0, 60))
+@pytest.mark.parametrize("size", [0, 11, 12, 60])
 def test_no_answer_is_longer_than_what_it_answers(size):
     a, b = Host("a"), Host("b")
     a.sealer.learn(b.id, b.session)
@@ -326,9 +324,9 @@ def test_whos_are_limited_in_rate_by_time_alone():
     def answers(count: int, now: float) -> int:
         return sum(refused(b, a.sealer.seal(b.id, PING), now).answer is not None for _ in range(count))
 
-    assert answers(100, 50.0) == WHO_PER_S
+    assert answers(100, 50.0) == 20
     assert answers(100, 50.0) == 0
-    assert answers(100, 51.0) == WHO_PER_S
+    assert answers(100, 51.0) == 20
 
 
 def test_a_flood_of_hellos_is_cut_off_and_leaves_answers_and_data_readable():
@@ -337,9 +335,11 @@ def test_a_flood_of_hellos_is_cut_off_and_leaves_answers_and_data_readable():
     asked = b.sealer.hello(0.0)
     junk = bytearray(a.sealer.hello(0.0))
     junk[-1] ^= 1
-    assert [refused(b, bytes(junk)).reason for _ in range(int(HELLO_PER_S))] == ["bad-tag"] * int(HELLO_PER_S)
+    assert [refused(b, bytes(junk)).reason for _ in range(500)] == ["bad-tag"] * 500
     assert refused(b, a.sealer.hello(0.0)).reason == "rate-limited"
     assert b.open(a.open(asked).reply).host == a.id
+    unread = b.sealer.seal(a.id, PING)
+    assert b.open(refused(Host("a"), unread).answer) == Who(SOURCE)
     assert b.open(c.sealer.seal(b.id, PING)) == Data(c.id, PING)
     assert isinstance(b.open(a.sealer.hello(0.0), 1.0), Greeting)
 
@@ -356,7 +356,47 @@ def test_candidates_and_open_challenges_are_bounded_and_the_oldest_go_first():
     assert b.open(first.sealer.seal(b.id, PING)).first
     assert b.open(last.sealer.seal(b.id, PING)).first
 
-    oldest = b.sealer.hello(0.0)
-    for _ in range(CHALLENGES_OPEN):
-        b.sealer.hello(0.0)
+    oldest, second, *_ = (b.sealer.hello(0.0) for _ in range(1025))
+    assert b.open(first.open(second, 20.0).reply).host == first.id
     assert refused(b, first.open(oldest, 20.0).reply, 0.0).reason == "not-asked"
+
+
+def test_greetings_have_the_documented_layout_and_each_a_nonce_of_its_own():
+    a, b = Host("a", Keyring((KEY, OLD_KEY)), incarnation=5), Host("b", incarnation=9)
+    b.known[a.id] = 4
+    a.sealer.learn(b.id, b.session)
+    unread, hello = a.sealer.seal(b.id, PING), a.sealer.hello(0.0)
+    who, ack = refused(b, unread).answer, b.open(hello).reply
+    challenge = open_greeting(KEY, hello)[40:56]
+    assert hello[:12] == b"\x51\2\x12\x34" + bytes(4) + a.sealer.tag
+    assert open_greeting(KEY, hello) == a.id + a.session + (5).to_bytes(8) + challenge + bytes(8)
+    assert ack[:12] == b"\x51\3\x12\x34" + a.sealer.tag + b.sealer.tag
+    body = b.id + b.session + challenge + (4).to_bytes(8) + (9).to_bytes(8)
+    assert (
+        AESGCM(hello_key(KEY, b.sealer.tag)).decrypt(ack[12:24], ack[24:], ack[:24] + a.id + a.session)
+        == body
+    )
+    assert who[:12] == b"\x51\4" + ack[2:12]
+    assert open_greeting(KEY, who) == unread[12:24]
+    assert who[12:24] != ack[12:24]
+
+
+@pytest.mark.parametrize(("unpack", "size"), [(unpack_hello, 64), (unpack_ack, 64), (unpack_who, 12)])
+def test_a_body_may_be_longer_than_its_layout_and_not_one_byte_shorter(unpack, size):
+    assert unpack(bytes(size) + b"new") == unpack(bytes(size))
+    with pytest.raises(WireError, match="wrong size"):
+        unpack(bytes(size - 1))
+
+
+def test_an_expelled_host_gets_no_session_by_any_way_whichever_side_starts_anew():
+    a, b = Host("a"), Host("b")
+    acquainted(a, b)
+    b.sealer.expel(a.id)
+    assert refused(b, a.sealer.seal(b.id, PING)).reason == "retired-session"
+    a.restart()
+    b.sealer.renew(b"n" * 16)
+    error = refused(b, a.sealer.hello(0.0))
+    assert (error.reason, error.answer) == ("expelled", None)
+    refused(b, a.open(b.sealer.hello(0.0)).reply)
+    assert not b.sealer.learn(a.id, a.session)
+    assert (b.sealer.session_of(a.id), b.sealer.expelled) == (None, {a.id})

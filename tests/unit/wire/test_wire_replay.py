@@ -39,7 +39,7 @@ def test_any_order_within_the_window_is_accepted_exactly_once(counters):
 
 def test_the_edge_of_the_window_is_exact():
     window = Window()
-    window.mark(REPLAY_WINDOW)
+    window.mark(1024)
     assert window.fresh(1)
     assert not window.fresh(0)
 

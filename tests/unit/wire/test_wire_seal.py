@@ -378,3 +378,26 @@ def test_what_is_longer_than_its_type_may_be_is_refused_before_any_key_is_tried(
     assert reason(b, hello + bytes(DATAGRAM_MAX_BYTES + 1 - len(hello))) == "long"
     probe = a.sealer.seal(b.id, bytes(MTU_PROBE_MAX_BYTES - 40), probe=True)
     assert reason(b, probe + b"x") == "long"
+
+
+def test_the_ring_key_of_a_hosts_last_datagram_that_verified_is_known():
+    a, b = Host("a"), Host("b", Keyring((KEY, OLD_KEY)))
+    assert b.sealer.ring_key_of(a.id) == -1
+    acquainted(a, b)
+    refused(b, a.sealer.seal(b.id, HELLO)[:-1])
+    assert b.sealer.ring_key_of(a.id) == -1
+    for key in (OLD_KEY, KEY):
+        a.sealer.keyring = Keyring((key,))
+        b.open(a.sealer.seal(b.id, HELLO))
+        assert b.sealer.ring_key_of(a.id) == key.id
+
+
+def test_the_keys_of_the_peers_heard_last_are_not_derived_again(monkeypatch):
+    here, a, b, c = map(Host, "habc")
+    acquainted(here, a, b, c)
+    derived = []
+    monkeypatch.setattr("meshd.wire.seal.KEYS_CACHED", 2)
+    monkeypatch.setattr("meshd.wire.seal.data_key", lambda *args: derived.append(args[2]) or data_key(*args))
+    for peer in (a, b, a, c, a, c, b):
+        here.open(peer.sealer.seal(here.id, HELLO))
+    assert derived == [a.id, b.id, c.id, b.id]

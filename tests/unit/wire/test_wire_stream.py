@@ -3,14 +3,16 @@ import random
 from dataclasses import dataclass
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from wire_material import KEY, OLD_KEY, RING, Host
 
 from meshd.config import STREAM_BLOB_MAX_BYTES, STREAM_RECORD_BYTES
 from meshd.wire.errors import REASONS, WireError
+from meshd.wire.greet import open_greeting
 from meshd.wire.handshake import GREETING_BYTES
-from meshd.wire.keys import Keyring
+from meshd.wire.keys import Keyring, stream_keys
 from meshd.wire.stream import Channel
 
 BIG = random.Random(7).randbytes(STREAM_BLOB_MAX_BYTES)
@@ -367,3 +369,32 @@ def test_two_streams_of_the_same_hosts_share_no_key():
     p.left.send(b"same")
     q.left.send(b"same")
     assert p.left.outgoing() != q.left.outgoing()
+
+
+def test_an_expelled_host_gets_no_answer():
+    p = pair()
+    right = Channel.responder(p.b.id, p.b.session, RING, p.b.rng.randbytes, {p.a.id})
+    assert reason(right, p.left.outgoing()) == "expelled"
+
+
+def test_greetings_and_records_have_the_documented_layout():
+    p = pair(ring_a=Keyring((KEY, OLD_KEY)))
+    a, b, hello = p.a, p.b, p.left.outgoing()
+    p.right.receive(hello)
+    answer = p.right.outgoing()
+    p.left.receive(answer)
+    assert hello[:12] == b"\x51\5\x12\x34" + bytes(4) + a.sealer.tag
+    assert answer[:12] == b"\x51\6\x12\x34" + bytes(4) + b.sealer.tag
+    assert hello[12:24] != answer[12:24]
+    asked, answered = open_greeting(KEY, hello), open_greeting(KEY, answer, a.id + a.session)
+    challenges = asked[32:48], answered[32:48]
+    assert asked == a.id + a.session + challenges[0] + bytes(16)
+    assert answered == b.id + b.session + challenges[1] + challenges[0]
+    cipher = AESGCM(stream_keys(KEY, (a.id, b.id), (a.session, b.session), challenges)[0])
+    p.left.send(BIG[:32766])
+    p.left.finish()
+    opened = [
+        cipher.decrypt(n.to_bytes(12), each[4:], each[:4])
+        for n, each in enumerate(records(p.left.outgoing()))
+    ]
+    assert opened == [b"\0" + BIG[:16383], b"\1" + BIG[16383:32766], b"\2"]

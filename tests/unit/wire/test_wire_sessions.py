@@ -1,0 +1,33 @@
+"""How a session goes from candidate to current to retired."""
+
+from meshd.wire.header import source_tags
+from meshd.wire.sessions import Sessions
+
+ME, A, B = b"m" * 16, b"a" * 16, b"b" * 16
+ONE, TWO, THREE = b"1" * 16, b"2" * 16, b"3" * 16
+
+
+def test_a_hello_makes_no_candidate_of_this_host_and_replaces_no_known_session():
+    table = Sessions(ME)
+    table.learn(A, ONE)
+    table.consider(B, ONE)
+    table.consider(ME, TWO)
+    assert (table.find(source_tags(ONE)), table.find(source_tags(TWO))) == (table.current(A), None)
+
+
+def test_a_session_belongs_to_the_host_that_proves_it_whoever_greeted_with_it():
+    table = Sessions(ME)
+    table.consider(B, ONE)
+    assert table.learn(A, ONE)
+    table.forget(B)
+    assert table.find(source_tags(ONE)).host == A
+
+
+def test_a_proof_retires_the_other_candidates_of_that_host_alone():
+    table = Sessions(ME)
+    for host, session in ((A, ONE), (A, TWO), (B, THREE)):
+        table.consider(host, session)
+    table.learn(A, ONE)
+    assert [table.is_retired(source_tags(each)) for each in (ONE, TWO, THREE)] == [False, True, False]
+    table.forget(A)
+    assert [table.find(source_tags(each)) is None for each in (ONE, TWO, THREE)] == [True, True, False]
