@@ -244,7 +244,7 @@ class RingKeys:
         return seal_answer(secret, question.question, answer, nothing, self._entropy(NONCE_BYTES))
 
     def _answer(self, key: bytes, question: bytes, now: float) -> bytes:
-        answer = Answer.GIVEN if now < self._use_at else Answer.IN_USE
+        answer = Answer.GIVEN if now < self._use_at < math.inf else Answer.IN_USE
         return seal_answer(key, question, answer, self._given, self._entropy(NONCE_BYTES))
 
 

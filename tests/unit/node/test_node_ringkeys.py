@@ -301,3 +301,11 @@ def test_an_invitation_does_not_replace_the_key_of_a_member():
     a.admit(b"i" * 32, b"b" * 16, question, None, 0.0)
     a.make(0.0, 1000)
     assert ask(host("b"), a) is Answer.GIVEN
+
+
+def test_a_key_that_its_giver_sends_with_already_is_sent_with_at_once():
+    a, b = host("a"), host("b")
+    a.make(0.0, 1000)
+    assert a.ring(100.0).keys == (a.key,)
+    assert ask(b, a, 100.0) is Answer.IN_USE
+    assert b.ring(100.0).primary == a.key
