@@ -174,6 +174,13 @@ class RingKeys:
         if public and host != self._me:
             self._publics.setdefault(host, public)
 
+    def _pair_key(self, host: HostId, ids: tuple[HostId, HostId]) -> bytes | None:
+        """Return the key in common with ``host``; None where its own key is not known, or is no key."""
+        try:
+            return pair_key(self._trust.secret, self._publics[host], ids)
+        except (KeyError, ValueError):
+            return None
+
     # --- asking ---------------------------------------------------------------------------------------------
     def due_to_ask(self, now: float) -> bool:
         """Return whether somebody is to be asked for the cluster's ring key now."""
@@ -184,9 +191,8 @@ class RingKeys:
 
     def ask(self, host: HostId, now: float) -> bytes | None:
         """Make the question whether ``host`` has a newer ring key; None where its own key is not known."""
-        if (public := self._publics.get(host)) is None or host in self.expelled:
+        if host in self.expelled or (key := self._pair_key(host, (self._me, host))) is None:
             return None
-        key = pair_key(self._trust.secret, public, (self._me, host))
         return self._question(Type.KEY_ASK, 0, key, b"", now)
 
     def ask_to_join(self, public: bytes, now: float) -> bytes:
@@ -211,6 +217,8 @@ class RingKeys:
         del self._questions[question_of(datagram)]
         if answer in (Answer.USED_UP, Answer.EXPIRED):
             return Answer(answer)
+        if answer not in (Answer.GIVEN, Answer.IN_USE):  # a later version's
+            return None
         if not (asked.joining or given.version > self._given.version):
             return None
         if not self.proved(given.version, given.expelled, given.signature):
@@ -225,9 +233,8 @@ class RingKeys:
         host = asker_of(datagram)
         if host in self.expelled:
             raise WireError("expelled")
-        if (public := self._publics.get(host)) is None:
+        if (key := self._pair_key(host, (host, self._me))) is None:
             raise WireError("no-host-key")
-        key = pair_key(self._trust.secret, public, (host, self._me))
         question = open_question(key, datagram)
         if question.version > self._given.version:
             return self.ask(host, now)

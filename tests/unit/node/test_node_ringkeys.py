@@ -11,7 +11,7 @@ from meshd.node.ringkeys import KEEP_S, USE_AFTER_S, RingKeys, Trust, check
 from meshd.wire.errors import WireError
 from meshd.wire.hostkeys import expulsion, public_key
 from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.ringask import Answer, Question, open_answer, open_question
+from meshd.wire.ringask import Answer, Given, Question, open_answer, open_question, seal_answer
 
 CLUSTER = b"c" * 16
 FIRST = RingKey(1, b"k" * 32)
@@ -309,3 +309,19 @@ def test_a_key_that_its_giver_sends_with_already_is_sent_with_at_once():
     assert a.ring(100.0).keys == (a.key,)
     assert ask(b, a, 100.0) is Answer.IN_USE
     assert b.ring(100.0).primary == a.key
+
+
+@pytest.mark.parametrize("public", [b"short", bytes(32)], ids=["short", "of low order"])
+def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
+    a = host("a")
+    a.know(b"d" * 16, public)
+    assert a.ask(b"d" * 16, 0.0) is None
+    with pytest.raises(WireError, match="own key is not known"):
+        a.asked(host("d").ask(b"a" * 16, 0.0), 0.0)
+
+
+def test_an_answer_that_this_version_does_not_know_brings_no_key():
+    joining, given = host("d"), Given(Version(0, 0, b""), RingKey(0, bytes(32)))
+    question = open_question(FIRST.secret, joining.ask_to_join(b"", 0.0)).question
+    assert joining.answered(seal_answer(FIRST.secret, question, 4, given, bytes(12)), 0.0) is None
+    assert joining.key == FIRST
