@@ -71,6 +71,7 @@ def write(path: Path, text: str) -> None:
     with refusals(path):
         os.close(write_new(temporary, text.encode()))
         temporary.replace(path)
+        sync_dir(path.parent)
 
 
 def write_new(path: Path, data: bytes) -> int:
@@ -86,3 +87,12 @@ def write_new(path: Path, data: bytes) -> int:
         path.unlink(missing_ok=True)  # a full disk needs the space
         raise
     return fd
+
+
+def sync_dir(path: Path) -> None:
+    """Make the names in a directory durable. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

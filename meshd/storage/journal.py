@@ -11,7 +11,7 @@ import structlog
 from meshd.errors import StateError
 from meshd.model import Item
 from meshd.storage.bootcopy import BootCopy
-from meshd.storage.files import write_new
+from meshd.storage.files import sync_dir, write_new
 from meshd.storage.journalfiles import (
     JOURNAL_MAGIC,
     Entry,
@@ -87,7 +87,7 @@ class Journal:
         os.close(write_new(path.with_suffix(".tmp"), data))
         _keep_as(path, REPLACED)
         path.with_suffix(".tmp").replace(path)
-        _sync_dir(self.directory)
+        sync_dir(self.directory)
 
     def _load_snapshot(self) -> list[Entry]:
         """Read the snapshot. Where it is damaged or missing, read the previous snapshot and the journal since."""
@@ -127,7 +127,7 @@ class Journal:
         os.ftruncate(self._fd, good)
         os.lseek(self._fd, good, os.SEEK_SET)
         os.fsync(self._fd)
-        _sync_dir(self.directory)
+        sync_dir(self.directory)
         self.size = good
 
     def append(self, entries: Iterable[Entry]) -> None:
@@ -164,7 +164,7 @@ class Journal:
         try:
             _keep_as(self._snapshot, ".prev")
             self._snapshot.with_suffix(".tmp").replace(self._snapshot)
-            _sync_dir(self.directory)
+            sync_dir(self.directory)
             _keep_as(self._path, ".prev")
             self._path.with_suffix(".tmp").replace(self._path)
         except BaseException:
@@ -172,7 +172,7 @@ class Journal:
             raise
         os.close(self._fd)
         self._fd, self.size = fd, len(JOURNAL_MAGIC)
-        _sync_dir(self.directory)
+        sync_dir(self.directory)
         if self._copy is not None:
             self._copy.compacted(self.directory)
 
@@ -218,11 +218,3 @@ def _refused(path: Path, error: ValueError) -> StateError:
     )
     hint = later if isinstance(error, LaterFormatError) else damaged
     return StateError(f"{path}: {error}; nothing was changed", hint)
-
-
-def _sync_dir(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

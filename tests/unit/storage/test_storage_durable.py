@@ -59,6 +59,7 @@ def test_a_file_is_synced_before_it_gets_its_name_and_the_name_before_anything_b
             "snapshot.tmp journal.tmp ->snapshot.prev ->snapshot disk ->journal.prev ->journal disk",
         ),
         (journal.keep_reserve, "reserve"),
+        (lambda: files.write(disk / "keyring", "key"), "keyring.tmp ->keyring disk"),
     ):
         steps.clear()
         act()

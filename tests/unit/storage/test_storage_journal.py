@@ -5,7 +5,6 @@ import os
 import threading
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -15,7 +14,6 @@ import trio.testing
 from meshd.errors import StateError, Unavailable
 from meshd.model import Attachment, Item, Key, Kind, MemberFacts, Opaque, Released, Version
 from meshd.runtime.diskwriter import DiskWriter
-from meshd.storage import journal as journal_module
 from meshd.storage.journal import Journal
 from meshd.storage.journalfiles import JOURNAL_MAGIC, _record_end, pack_entries, pack_record, unpack_entries
 
@@ -223,20 +221,6 @@ def test_a_crash_between_any_two_steps_of_a_compaction_loses_nothing(tmp_path, m
                     journal.compact([item(1), item(2)])
             journal.close()
             assert {i.id[-1] for i in loaded(path)[0]} == {1, 2}, f"{survived} steps, after {compactions}"
-
-
-def test_the_snapshots_name_is_on_disk_before_the_journal_that_it_replaces_goes(tmp_path, monkeypatch):
-    journal = Journal(tmp_path)
-    journal.load()
-    journal.append([item(1)])
-    steps = []
-    sync, rename = journal_module._sync_dir, os.rename
-    monkeypatch.setattr(journal_module, "_sync_dir", lambda path: (steps.append("sync"), sync(path)))
-    for name in ("rename", "replace"):
-        monkeypatch.setattr(os, name, lambda old, new: (steps.append(Path(new).name), rename(old, new)))
-    journal.compact([item(1)])
-    journal.close()
-    assert [step for step in steps if not step.endswith(".prev")] == ["snapshot", "sync", "journal", "sync"]
 
 
 def test_a_snapshot_that_is_missing_is_not_taken_for_a_first_start(tmp_path):
