@@ -7,6 +7,8 @@ from meshd.config import GossipSettings, Settings
 from meshd.errors import KernelError, Unavailable
 from meshd.model import Network
 from meshd.networks import encryption
+from meshd.networks.networks import create_network
+from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import World
 
 RED = Network("red", "overlay", (), options={"encrypted": "yes"})
@@ -40,3 +42,29 @@ def test_status_says_what_keeps_encrypted_networks_from_other_hosts(pair):
     (line,) = encryption.health(one)
     assert line.startswith("encrypted networks do not reach host2: two hosts behind NAT")
     assert line.endswith("forward UDP 17947 to this host")
+
+
+async def test_a_host_without_wireguard_makes_no_encrypted_network(pair):
+    one, _ = pair
+    one.wireguard.kind = lambda name: ""
+    with pytest.raises(Unavailable, match="it has no WireGuard"):
+        await create_network(one, NetworkRequest("red", options={"encrypted": ""}))
+    assert one.journal == []
+
+
+def test_trouble_of_the_tunnel_is_none_of_a_network_in_clear(pair):
+    one, _ = pair
+    one.reconciler.trouble_of_tunnel = KernelError("the tunnel is down")
+    assert encryption.trouble(one, Network("blue", "overlay", ())) is None
+    assert encryption.health(one) == ["encrypted networks reach no other host: the tunnel is down"]
+
+
+def test_nat_is_blamed_only_behind_nat_and_for_hosts_that_are_alive_and_known():
+    one, two, three = World(3).hosts
+    one.hosts[two.me] = msgspec.structs.replace(one.hosts[two.me], tunnel=b"k" * 32)
+    del one.hosts[three.me]
+    one.reconciler.silent_in_tunnel = frozenset({b"k" * 32})
+    assert encryption.health(one) == []
+    one.settings = Settings(gossip=GossipSettings(advertise="203.0.113.7"))
+    one.world.down.add(two.me)
+    assert encryption.health(one) == []

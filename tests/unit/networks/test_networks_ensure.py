@@ -1,5 +1,6 @@
 """A network that is asked for again is the one that is there, on every host and at the same moment too."""
 
+import msgspec
 import pytest
 import trio
 
@@ -7,7 +8,9 @@ from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.networks.ensure import ensure_network
 from meshd.networks.networks import ensure_default_bridge
+from meshd.networks.removal import remove_network
 from meshd.state.networks.request import NetworkRequest
+from tests.unit.addresses.owners import at_once, blue
 from tests.unit.fake_cluster import BOOT, World, attach
 
 BLUE = NetworkRequest("blue", subnets=("10.1.0.0/24",))
@@ -117,3 +120,59 @@ async def test_a_host_that_gives_no_address_still_has_its_default_bridge_and_mak
     assert (await ensure_default_bridge(one)).body.name == "bridge"
     with pytest.raises(Unavailable, match="no network can be made: its state was lost"):
         await ensure_network(one, BLUE)
+
+
+async def test_two_callers_on_one_host_get_one_network_and_other_conflicts_stay_errors():
+    (one,) = World().hosts
+    first, second = await at_once(ensure_network(one, BLUE), ensure_network(one, BLUE))
+    assert (first[1], second) == (True, (first[0], False))
+    with pytest.raises(Conflict, match="overlaps network blue"):
+        await ensure_network(one, NetworkRequest("red", subnets=BLUE.subnets))
+    one.allocation_stopped = "state lost"
+    assert await ensure_network(one, BLUE) == second
+
+
+async def test_neither_the_default_bridge_nor_a_network_that_is_being_removed_is_taken_for_the_one():
+    (one,) = blue(1, removing=True)
+    await ensure_default_bridge(one)
+    with pytest.raises(BadRequest, match="reserved"):
+        await ensure_network(one, NetworkRequest("bridge", "bridge"))
+    with pytest.raises(Conflict, match="network blue is being removed"):
+        await ensure_network(one, BLUE)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "driver", "waited"), [(1, "overlay", 0), (2, "bridge", 0), (2, "overlay", 0.1)]
+)
+async def test_a_twin_is_waited_for_only_where_another_host_could_make_one(
+    hosts, driver, waited, autojump_clock
+):
+    one, *_ = World(hosts).hosts
+    await ensure_network(one, NetworkRequest("blue", driver))
+    one.world.time -= 60  # nor by a clock that is far behind the creator's
+    await ensure_network(one, NetworkRequest("blue", driver))
+    assert trio.current_time() == waited
+
+
+async def test_a_host_removes_no_twin_that_it_did_not_make(autojump_clock):
+    one, two = World(2).hosts
+    made, _ = await ensure_network(one, BLUE)
+    twin = msgspec.structs.replace(made, id=bytes(16))
+
+    async def arrives():
+        await trio.sleep(0.01)
+        two.take(twin)
+
+    assert await at_once(ensure_network(two, BLUE), arrives()) == [None, (twin, False)]
+    assert two.journal == []
+
+
+async def test_a_network_that_is_removed_while_its_twin_is_waited_for_was_made_all_the_same(autojump_clock):
+    one, two = World(2).hosts
+
+    async def remove():
+        await trio.sleep(0.01)
+        return await remove_network(two, "blue")
+
+    removed, found = await at_once(ensure_network(one, BLUE), remove())
+    assert found == (removed, True)

@@ -1,22 +1,26 @@
 """Networks over hosts in memory; fake are kernel, journal and gossip (fake_cluster.py)."""
 
 import errno
+from ipaddress import ip_network
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 import trio
 
+from meshd.config import PoolSettings, Settings
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
 from meshd.housekeeping import tell_rivals
 from meshd.kernel.devices.vxlans import ForeignVxlan
-from meshd.model import Endpoint, Kind, Removed
+from meshd.model import Endpoint, Item, Kind, Network, Removed, Subnet, Version
 from meshd.networks import networks
 from meshd.networks.networks import create_network, ensure_default_bridge
 from meshd.networks.removal import finish_removals, keep_if_in_use, on_endpoint_gone, remove_network
 from meshd.networks.vxlans import explain
+from meshd.plan.names import NAME_HEX
+from meshd.state.networks.pools import ula48
 from meshd.state.networks.request import NetworkRequest
 from meshd.swim.suspicion import Suspicion
 from tests.unit.fake_cluster import BOOT, World, attach
@@ -358,3 +362,90 @@ async def test_what_stands_in_a_vxlan_devices_way_is_named(number, vxlans, line)
     host.kernel.vxlans = vxlans
     error = KernelError("device mv", errno=number, words="the kernel's words")
     assert line in (await explain(host, network, error)).what
+
+
+def record(hex_id, name, driver="overlay"):
+    body = Network(name, driver, (Subnet("10.1.0.0/24", "10.1.0.1"),))
+    return Item(Kind.NETWORK, bytes.fromhex(hex_id.ljust(32, "0")), Version(0, 0, bytes(16)), body)
+
+
+def test_a_network_that_this_version_cannot_read_is_found_only_for_its_endpoints():
+    (host,) = World().hosts
+    red, green, later = record("abcd01", "red"), record("abcd02", "green"), record("ff", "later", "geneve")
+    for item in (red, green, later):
+        host.take(item)
+    del host.networks[later.id]
+    assert (networks.live(host), networks.count(host)) == ([red, green], 4)
+    assert networks.known(host, later) == later
+    for text in ("later", later.id.hex()):
+        with pytest.raises(Conflict, match="network later cannot be used here: unknown driver 'geneve'"):
+            networks.resolve(host, text)
+        assert networks.of_endpoints(host, text) == later.id
+    with pytest.raises(NotFound):
+        networks.by_id(host, later.id)
+    with pytest.raises(NotFound, match="no network 'blue'"):
+        networks.resolve(host, "blue")
+    with pytest.raises(Conflict, match="abcd is the beginning of 2 network ids"):
+        networks.of_endpoints(host, "abcd")
+
+
+def test_a_name_or_a_whole_id_is_found_without_a_walk_and_the_name_goes_first():
+    (host,) = World().hosts
+    red = record("01", "red")
+    odd = record("02", red.id.hex())
+    for item in (red, odd):
+        host.take(item)
+    host.store.live = lambda _: pytest.fail("all networks were looked at")
+    assert [networks.resolve(host, text) for text in ("red", odd.id.hex(), red.id.hex())] == [red, odd, odd]
+
+
+def test_a_host_that_lost_its_state_takes_no_endpoints():
+    (host,) = World().hosts
+    host.allocation_stopped = "state lost"
+    with pytest.raises(Unavailable, match="no address can be given: state lost"):
+        networks.check_takes_endpoints(host, record("01", "red").body)
+
+
+def test_a_host_relies_on_itself_though_it_is_suspected():
+    one, two, three = World(3).hosts
+    suspect(one, one, three)
+    assert networks.relied_on(one) == sorted([one.me, two.me])
+
+
+async def test_an_overlay_comes_from_this_hosts_pools_and_clock_and_waits_for_no_device():
+    (host,) = World().hosts
+    host.settings = Settings(pools=PoolSettings(v4=("172.20.0.0/20",)))
+    network = (await create_network(host, NetworkRequest("blue", ipv6=True))).body
+    assert (network.subnets[0].cidr, network.creator, network.created_ms) == (
+        "172.20.0.0/20",
+        host.me,
+        host.wall_ms(),
+    )
+    assert ip_network(network.subnets[1].cidr).subnet_of(ula48(host.secret))
+    assert host.reconciler.settles == 0
+
+
+async def test_each_subnet_of_a_new_network_is_dealt_out():
+    one, two = World(2).hosts
+    item = await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24", "10.2.0.0/24")))
+    assert [view.block for view in networks.blocks(one, item) if view.owner == two.me] == [
+        "10.1.0.128/25",
+        "10.2.0.128/25",
+    ]
+
+
+@pytest.mark.parametrize("driver", ["overlay", "bridge"])
+async def test_a_new_id_gives_other_device_names_than_any_before_also_a_removed_ones(driver):
+    (host,) = World().hosts
+    await create_network(host, NetworkRequest("red"))
+    old = await create_network(host, NetworkRequest("old", driver))
+    await remove_network(host, "old")
+    drawn = iter([old.id[: NAME_HEX // 2].ljust(16, b"x"), b"n" * 16])
+    host.entropy = lambda _: next(drawn)
+    assert (await create_network(host, NetworkRequest("blue"))).id == b"n" * 16
+
+
+async def test_another_bridge_network_is_not_taken_for_the_default_one():
+    (host,) = World().hosts
+    await create_network(host, NetworkRequest("lan", "bridge"))
+    assert (await ensure_default_bridge(host)).body.name == "bridge"

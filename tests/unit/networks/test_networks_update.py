@@ -10,17 +10,20 @@ import pytest
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from trio.testing import wait_all_tasks_blocked
 
 from meshd.addresses.asks import answer_for
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
 from meshd.messages import SubnetAsk
-from meshd.model import Forgotten, HostFacts, Item, Kind, Version, text_ip
+from meshd.model import Forgotten, HostFacts, Item, Kind, Removed, Version, text_ip
 from meshd.networks import networks, removal
 from meshd.networks.networks import create_network
 from meshd.networks.removal import keep_if_in_use, remove_network
 from meshd.networks.update import NetworkUpdate, update_network
 from meshd.state.networks.request import NetworkRequest
+from meshd.swim.suspicion import Suspicion
+from tests.unit.addresses.owners import NET, blue
 from tests.unit.fake_cluster import BOOT, World, attach
 
 
@@ -431,3 +434,94 @@ async def test_subnets_that_are_added_at_once_are_counted_one_after_the_other(dr
         for n in range(3):
             nursery.start_soon(add, f"10.2.{n}.0/24")
     assert len(subnets(one)) == 16
+
+
+@pytest.mark.parametrize(
+    ("driver", "wanted", "settles"),
+    [
+        ("bridge", more("10.2.0.0/24"), 1),
+        ("bridge", more(labels={"a": "b"}), 0),
+        ("overlay", more("10.2.0.0/24"), 0),
+    ],
+)
+async def test_only_a_bridges_new_subnet_waits_for_the_kernel(driver, wanted, settles):
+    (one,) = World().hosts
+    await made(one.world, "10.1.0.0/24", driver=driver)
+    one.reconciler.settles = 0
+    await update_network(one, "blue", wanted)
+    assert one.reconciler.settles == settles
+
+
+async def test_what_is_there_is_not_written_again_and_a_gateway_left_open_may_be_any():
+    (one,) = World().hosts
+    network = await made(one.world, "10.1.0.0/24", gateways=("10.1.0.9",), labels={"a": "b"})
+    assert await update_network(one, "blue", more("10.1.0.0/24", labels={"a": "b"})) == network
+    assert len(one.journal) == 1
+
+
+async def test_a_bad_label_keeps_the_subnet_from_being_added():
+    (one,) = blue(1)
+    with pytest.raises(BadRequest):
+        await update_network(one, "blue", more("10.2.0.0/24", labels={"": "x"}))
+    assert one.journal == []
+
+
+@pytest.mark.parametrize(
+    ("before", "clock_s", "after"),
+    [(5, 900, 900), (900, 5, 901), (5, 2**40, 2**32 - 2**20), (2**33 + 5, 900, 2**33 + 900)],
+)
+async def test_the_version_of_new_labels_is_the_clocks_above_the_last_and_below_a_removal(
+    before, clock_s, after
+):
+    one, two = blue(2)
+    two.take(msgspec.structs.replace(networks.by_id(two, NET), version=Version(0, before, one.me)))
+    two.wall_ms = lambda: clock_s * 1000
+    assert (await update_network(two, "blue", more(labels={"a": "b"}))).version == Version(0, after, two.me)
+
+
+async def test_new_labels_do_not_write_added_subnets_into_the_record():
+    (one,) = blue(1)
+    for wanted in (more("10.2.0.0/24"), more(labels={"a": "b"})):
+        await update_network(one, "blue", wanted)
+    assert subnets(one) == ["10.1.0.0/24", "10.2.0.0/24"]
+
+
+@pytest.mark.parametrize("dead", [True, False])
+@pytest.mark.parametrize("wanted", [more("10.2.0.0/24"), more(labels={"a": "b"})])
+async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wanted, dead):
+    (one,) = blue(1)
+    body = Removed("blue") if dead else msgspec.structs.replace(one.networks[NET], removing=True)
+
+    async def refused():
+        with pytest.raises(Conflict, match="network blue was removed meanwhile"):
+            await update_network(one, "blue", wanted)
+
+    async with trio.open_nursery() as nursery, one.locks.planning:
+        nursery.start_soon(refused)
+        await wait_all_tasks_blocked()
+        one.take(Item(Kind.NETWORK, NET, Version(0, 2**32, one.me), body, dead=dead))
+    assert one.journal == []
+
+
+async def test_no_subnet_is_added_before_the_creator_is_known():
+    (one,) = blue(1, granted=False)
+    with pytest.raises(Unavailable, match="who made network blue is not known here yet"):
+        await update_network(one, "blue", more("10.2.0.0/24"))
+
+
+@pytest.mark.parametrize("granted", [True, False])
+async def test_a_host_that_is_not_the_creator_adds_no_subnet_for_another(granted):
+    one, two = blue(2, granted=granted)
+    ask = SubnetAsk(1, NET, ("10.2.0.0/24",))
+    assert (await answer_for(two, one.me, ask)).refusal.startswith("only the host that made a network")
+    await remove_network(one, "blue")
+    assert (await answer_for(two, one.me, ask)).refusal == "the network is not known here, or was removed"
+
+
+async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share():
+    one, two, three = blue(3)
+    one.members[three.me].suspicion = Suspicion(incarnation=1, since=one.now(), scale=1)
+    asks = [SubnetAsk(1, NET, ("10.2.0.0/24",), ("10.2.0.9",)), SubnetAsk(2, NET, ("10.3.0.0/24",))]
+    answers = [await answer_for(one, two.me, ask) for ask in asks * 2]
+    assert [answer.grants[0].body.opens[0].gateway for answer in answers] == ["10.2.0.9", "10.3.0.1"] * 2
+    assert [[item.body.owner for item in batch] for batch in one.journal] == [[one.me, two.me]] * 2

@@ -1,0 +1,51 @@
+"""Which VXLAN devices of others are in a network's way."""
+
+import errno
+
+import pytest
+from msgspec.structs import replace
+
+from meshd.errors import KernelError
+from meshd.kernel.devices.vxlans import ForeignVxlan
+from meshd.model import Endpoint
+from meshd.networks.vxlans import explain, taken
+from tests.unit.addresses.owners import NET, blue
+
+
+@pytest.fixture
+def host():
+    (one,) = blue(1)
+    devices = [("far", 7, 8472, 4), ("other", 8, 4789, 4), ("four", 7, 4789, 4), ("six", 7, 4789, 6)]
+    one.kernel.vxlans = [ForeignVxlan(*device, external=False) for device in devices]
+    return one
+
+
+async def test_devices_of_the_underlays_family_count_which_is_ipv4_until_it_is_known(host):
+    host.hosts[host.me] = replace(host.hosts[host.me], vtep=bytes(16))
+    assert await taken(host, encrypted=False) == {7: "device six of this host"}
+    del host.hosts[host.me]
+    assert await taken(host, encrypted=False) == {
+        7: "device four of this host",
+        8: "device other of this host",
+    }
+
+
+@pytest.mark.parametrize(
+    ("number", "options", "device"),
+    [
+        (errno.EEXIST, {}, "four"),
+        (errno.EEXIST, {"encrypted": "yes"}, "six"),
+        (errno.EADDRINUSE, {"encrypted": "yes"}, "six"),
+    ],
+)
+async def test_neither_the_network_itself_nor_one_of_another_number_is_blamed(host, number, options, device):
+    network = host.networks[NET] = replace(host.networks[NET], options=options)
+    host.networks[b"r" * 16] = replace(network, name="red", vni=9)
+    for id_ in (NET, b"r" * 16, b"?" * 16):
+        host.endpoints[id_] = Endpoint(id_, host.me, "web", 2, (), bytes(6), "eth0")
+    assert f"by device {device} " in (await explain(host, network, KernelError("mv", errno=number))).what
+
+
+async def test_an_error_that_says_what_to_do_stays(host):
+    error = KernelError("device mv", "rename it", errno=errno.EEXIST)
+    assert await explain(host, host.networks[NET], error) is error
