@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.model import Key, Version
+from meshd.spread import digest
 from meshd.spread.digest import BUCKET_ITEMS, SPLITS_A_PUT, DigestTable, bucket_of
 
 SECRET = b"s" * 32
@@ -106,3 +107,36 @@ def test_growing_costs_each_item_a_few_buckets_and_at_every_moment_the_table_is_
             assert (made.root, made.hashes(made.count)) == (small.root, small.hashes(made.count))
     assert made.count >= 128
     assert max(split) < 2 * SPLITS_A_PUT * 10 * BUCKET_ITEMS, "a few buckets, however many there are"
+
+
+def test_the_digest_of_an_item_is_fixed_for_all_versions():
+    made = table([(Key(4, b"i" * 16), Version(1, 2, b"w" * 16))])
+    made.remove(Key(4, b"?" * 16))
+    assert made.root.hex() == "a7df710301c6787a4194e2edff0f36e2"
+    assert made.hashes(1) == made.root[8:]
+    assert made.hashes(4) == bytes(8) + made.root[8:] + bytes(16)
+
+
+def spread_out(count):
+    return [(Key(3, bytes([n * 37 % 256]) * 16), Version(1, 0, bytes(16))) for n in range(count)]
+
+
+def test_buckets_double_above_sixteen_items_each_up_to_what_a_message_can_name(monkeypatch):
+    monkeypatch.setattr(digest, "MAX_BUCKETS", 8)
+    assert [table(spread_out(n)).count for n in (16, 17, 32, 33, 65, 66, 200)] == [1, 2, 2, 4, 4, 8, 8]
+
+
+def test_a_split_that_has_begun_is_finished_without_what_was_removed_meanwhile():
+    entries = spread_out(65)
+    made = table(entries)
+    for key, _ in entries[5:]:
+        made.remove(key)
+    made.put(*entries[0])
+    assert (made.count, made.hashes(8)) == (8, table(entries[:5]).hashes(8))
+    assert [*made.keys_in(range(8), 8)] == [key for key, _ in entries[:5]]
+
+
+def test_no_item_is_looked_at_for_the_hashes_of_as_many_buckets_or_fewer(monkeypatch):
+    made = table(spread_out(40))
+    monkeypatch.delattr(digest, "bucket_of")
+    assert [len(made.hashes(count)) for count in (4, 2)] == [32, 16]

@@ -1,9 +1,10 @@
 """Three steps find any difference between two stores, however it came about."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.messages import Want
+from meshd.messages import Stamps, Want
 from meshd.model import Item, Kind, MemberFacts, Removed, Version
 from meshd.spread import repair
 from meshd.spread.digest import bucket_of
@@ -97,3 +98,39 @@ def test_a_bucket_too_full_for_a_datagram_is_found_out_before_it_is_listed():
     assert looked_up == []
     few = repair.few_stamps(store, [0, 1, 2], 256, most_buckets=8, limit=20)
     assert [stamp.id[0] for message in few for stamp in message.stamps] == [0, 1, 2]
+
+
+def test_equal_stores_differ_in_no_message_of_many():
+    store = filled({1: 1, 200: 1})
+    messages = repair.bucket_messages(store, 2048)
+    assert [(each.first, len(each.hashes), repair.differing(store, each)) for each in messages] == [
+        (0, 8192, []),
+        (1024, 8192, []),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "pages"),
+    [
+        ([], []),
+        ([2, 1, 1], [((0, 1), 3), ((2,), 1)]),
+        ([4, 1], [((0,), 4), ((1,), 1)]),
+        ([0, 0, 0, 0], [((0, 1, 2), 0), ((3,), 0)]),
+    ],
+)
+def test_a_message_holds_whole_buckets_up_to_a_limit_of_stamps_and_of_buckets(sizes, pages):
+    store = filled({16 * bucket + n: 1 for bucket, size in enumerate(sizes) for n in range(size)})
+    messages = repair.stamp_messages(store, range(len(sizes)), 16, 3)
+    assert [(each.buckets, len(each.stamps)) for each in messages] == pages
+
+
+def test_what_just_fits_goes_by_datagram():
+    store = filled({0: 1, 200: 1, 201: 1})
+    assert len(repair.few_stamps(store, [0, 1], 2, most_buckets=2, limit=2)) == 2
+    assert repair.few_stamps(store, [0, 1], 2, most_buckets=2, limit=1) is None
+
+
+def test_buckets_named_twice_or_out_of_range_and_unknown_keys_add_nothing():
+    store = filled({1: 1})
+    assert repair.compare(store, Stamps(count=1, buckets=(0, 0, 1), stamps=())) == ([item(1, 1)], [])
+    assert repair.wanted(store, Want((item(2, 1).key, item(1, 1).key))) == [item(1, 1)]

@@ -74,3 +74,11 @@ def test_news_goes_to_who_came_and_no_more_to_who_went():
     for gone in (far, rings.neighbours()[0]):
         rings.remove(gone)
         assert gone not in told()
+
+
+def test_neighbours_are_fixed_for_all_versions_and_one_more_host_is_told():
+    rings = rings_of(HOSTS[0], HOSTS)
+    assert [HOSTS.index(host) for host in rings.neighbours()] == [35, 9, 7, 25, 52]
+    others = sorted({*HOSTS[1:]} - {*rings.neighbours()})
+    for seed in range(3):
+        assert rings.targets(Random(seed), None) == (*rings.neighbours(), *Random(seed).sample(others, 1))
