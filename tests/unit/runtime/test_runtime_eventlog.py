@@ -1,17 +1,42 @@
 """What this host tells of its kernel and of other hosts."""
 
-import msgspec
+from types import SimpleNamespace
 
-from meshd.model import Endpoint, Item, Kind, MemberFacts, Network, Subnet, Version
-from meshd.plan.changes.ops import DelLink
-from meshd.runtime.eventlog import REPAIRS_NAMED_MAX, STALE_EVENTS_MAX
+import msgspec
+import pytest
+
+from meshd.model import (
+    Endpoint,
+    Forgotten,
+    Item,
+    Key,
+    Kind,
+    MemberFacts,
+    Network,
+    Released,
+    Removed,
+    Subnet,
+    Version,
+)
+from meshd.plan.changes.ops import DelForwardAccepts, DelLink, PutForwardAccepts
+from meshd.plan.objects import ForwardChain
+from meshd.runtime.eventlog import REPAIRS_NAMED_MAX, STALE_EVENTS_MAX, EventLog
+from meshd.state.addresses.singles import singles_of
+from meshd.state.store import Change
+from meshd.swim import events as swim
 from meshd.swim.events import MemberAlive, MemberDegraded, MemberFailed
+from tests.unit.fake_cluster import World
 from tests.unit.runtime.test_runtime_cluster import FACTS, ME, OTHER, PEER, cluster
 
 __all__ = ["cluster"]
 
 NET = b"n" * 16
 ABOUT = MemberFacts("p", bytes((192, 0, 2, 2)), 7947, b"s" * 16)
+
+
+@pytest.fixture
+def host():
+    return World().hosts[0]
 
 
 def events(cluster, *left_out):
@@ -91,3 +116,91 @@ async def test_a_network_that_waits_for_its_last_endpoint_to_go_was_not_updated(
     for counter, body in enumerate((network, labelled, msgspec.structs.replace(labelled, removing=True))):
         await cluster.commit([Item(Kind.LOCAL_NETWORK, NET, Version(0, counter, ME), body)])
     assert [event["kind"] for event in events(cluster)] == ["network-created", "network-updated"]
+
+
+def test_events_of_members_have_their_fields(host):
+    for event, kind, fields in (
+        (MemberAlive(PEER, ABOUT, 1, ""), "alive", {"was": None}),
+        (MemberAlive(PEER, ABOUT, 1, "left"), "alive", {"was": "left"}),
+        (swim.MemberSuspect(PEER, 1, host.me), "suspect", {"accuser": "host1"}),
+        (swim.MemberLeft(PEER, ABOUT, 1, "alive"), "left", {}),
+        (swim.MemberChanged(PEER, ABOUT, 1, restarted=True), "changed", {"restarted": True}),
+        (MemberDegraded(PEER, degraded=False), "degraded", {"degraded": False}),
+        (swim.MemberRestarting(PEER, 30.0), "restarting", {"duration_s": 30.0}),
+    ):
+        EventLog(host).membership(event)
+        assert events(host)[-1] == {"kind": f"member-{kind}", "host": "70707070", "id": PEER.hex(), **fields}
+
+
+def test_no_rest_is_counted_where_all_are_named(host):
+    known(host, *map(endpoint, range(32)))
+    EventLog(host).membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    assert [event["name"] for event in events(host, "member-failed")] == [f"e{n}" for n in range(32)]
+    EventLog(host).fought_over({("link", name): 0 for name in "hgfedcba"}.keys())
+    objects = [f"link {name}" for name in "abcdefgh"]
+    assert host.alarms == {"kernel-fight": f"another program changes what meshd sets: {'; '.join(objects)}"}
+    assert events(host)[-1] == {"kind": "kernel-fight", "count": 8, "objects": objects}
+
+
+def test_accepts_in_another_firewall_are_told_as_they_come_and_go(host):
+    chain = ForwardChain("ip", "filter", "FORWARD")
+    EventLog(host).passed_through([PutForwardAccepts(chain), DelForwardAccepts(chain)])
+    assert events(host) == [
+        {"kind": kind, "chain": "ip filter FORWARD"} for kind in ("forward-opened", "forward-left")
+    ]
+
+
+BLUE = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), labels={"a": "b"})
+NETWORKS, ENDPOINTS = (Kind.NETWORK, Kind.LOCAL_NETWORK), (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
+OF_BLUE = {"network": "blue"}
+OF_E5 = {**OF_BLUE, "host": "70707070", "host_id": PEER.hex(), "name": "e5", "ips": ["10.1.0.5"]}
+
+
+@pytest.mark.parametrize(
+    ("kinds", "before", "writer", "after", "told", "fields"),
+    [
+        ([Kind.FORGOTTEN], None, ME, Forgotten("o", "p"), "host-forgotten", {"host": "o", "by": "p"}),
+        ([Kind.FORGOTTEN], Forgotten("o", "h"), ME, Forgotten("o", "p"), "", {}),
+        (NETWORKS, Removed("blue"), ME, BLUE, "network-created", OF_BLUE),
+        (NETWORKS, BLUE, ME, BLUE, "network-updated", {**OF_BLUE, "subnets": ["10.1.0.0/24"], "labels": {"a": "b"}}),
+        (NETWORKS, BLUE, ME, Removed("blue"), "network-removed", OF_BLUE),
+        (NETWORKS, BLUE, ME, None, "network-removed", OF_BLUE),
+        (NETWORKS, None, ME, Removed("blue"), "network-removed", OF_BLUE),
+        (NETWORKS, Removed("blue"), ME, None, "", {}),
+        (ENDPOINTS, Released(NET, 5), PEER, endpoint(5), "endpoint-added", OF_E5),
+        (ENDPOINTS, Released(NET, 5), bytes(16), endpoint(5), "endpoint-added", OF_E5),
+        (ENDPOINTS, Released(NET, 5), OTHER, endpoint(5), "endpoint-moved", {**OF_E5, "from_host": "6f6f6f6f"}),
+        (ENDPOINTS, endpoint(5), OTHER, endpoint(5), "", {}),
+        (ENDPOINTS, endpoint(5), PEER, Released(NET, 5), "endpoint-removed", OF_E5),
+        (ENDPOINTS, None, PEER, Released(NET, 5), "", {}),
+    ],
+)  # fmt: skip
+def test_a_record_that_changes_is_one_event_at_most(host, kinds, before, writer, after, told, fields):
+    known(host)
+    for kind in kinds:
+        items = (
+            body
+            and Item(
+                kind, b"i" * 16, Version(0, 0, writer), body, isinstance(body, Removed | Released), writer
+            )
+            for body in (after, before)
+        )
+        EventLog(host).changed(Change(Key(kind, b"i" * 16), *items))
+    assert events(host) == [{"kind": told, "id": "69" * 16, **fields} for _ in kinds if told]
+
+
+@pytest.mark.parametrize(
+    ("space", "size", "what"),
+    [(NET, 1, "10.1.0.8"), (NET, 8, "10.1.0.8 to 10.1.0.15"), (singles_of(NET), 8, "8 addresses")],
+)
+def test_space_that_was_given_twice_is_told_once(host, space, size, what):
+    known(host)
+    twice = SimpleNamespace(grants=(b"1", b"2"), holders=(host.me, OTHER), donor=PEER, start=8, size=size)
+    host.grants = SimpleNamespace(quarantined=lambda _: [twice])
+    for _ in range(2):
+        EventLog(host).contradictions(space)
+    (text,) = host.alarms.values()
+    assert text.startswith(f"{what} of network blue: host 70707070 gave it to both host1 and 6f6f6f6f, ")
+    assert events(host) == [
+        {"kind": "conflict", "alarm": "quarantine", **OF_BLUE, "hosts": ["host1", "6f6f6f6f"], "text": text}
+    ]

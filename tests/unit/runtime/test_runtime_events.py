@@ -66,3 +66,12 @@ async def test_what_nobody_watches_any_more_is_let_go():
     with events.subscribe():
         pass
     assert not events._watchers
+
+
+async def test_a_watcher_has_room_for_the_history_and_as_many_events_again():
+    events = bus()
+    for count, first in ((512, "tick"), (513, "resync")):
+        with events.subscribe() as watcher:
+            for _ in range(count):
+                events.publish("tick")
+            assert await anext(watcher) == {"time": 1234.5, "kind": first}

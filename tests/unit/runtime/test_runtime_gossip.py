@@ -1,15 +1,20 @@
 """The gossip socket: bursts that must fit, and what status says of datagrams that the kernel refuses to send."""
 
+import errno
 import socket
 from types import SimpleNamespace
 
+import pytest
 import trio
 import trio.testing
 
 from meshd.config import DATAGRAM_MAX_BYTES
+from meshd.errors import ConfigError
 from meshd.model import Address
+from meshd.runtime import wakeups
 from meshd.runtime.gossip import SEND_ERROR_TOLD_S, Gossip, bind, keep_junk_out
 from meshd.wire.header import VERSION
+from tests.unit.steps import raising
 
 BURST = 800
 
@@ -19,7 +24,7 @@ class Sends:
 
     def __init__(self):
         self.sealer = SimpleNamespace(tag=b"tag1")
-        self._left = [(b"x", Address("255.255.255.255", 9))]
+        self._left = [(b"x", Address("127.255.255.255", 9))]
 
     def take_datagrams(self):
         left, self._left = self._left, []
@@ -39,7 +44,7 @@ async def test_a_datagram_that_the_kernel_refused_is_told_with_its_words_and_not
         gossip = Gossip(Sends(), sock, print)
         assert gossip.trouble() == ""
         gossip.pump()
-        assert gossip.trouble() == "a datagram to 255.255.255.255:9 could not be sent: Permission denied"
+        assert gossip.trouble() == "a datagram to 127.255.255.255:9 could not be sent: Permission denied"
         await trio.sleep(SEND_ERROR_TOLD_S)
         assert (gossip.trouble(), gossip.send_errors) == ("", 1)
 
@@ -87,7 +92,7 @@ async def test_once_the_session_is_renewed_datagrams_to_it_alone_get_past_the_ke
         for renewed in (False, True):
             if renewed:
                 node.sealer.tag = b"tag2"
-                node._left = [(b"x", Address("255.255.255.255", 9))]
+                node._left = [(b"x", Address("127.255.255.255", 9))]
                 gossip.pump()
             for tag in (b"tag1", b"tag2"):
                 peer.sendto(to(tag), sock.getsockname())
@@ -154,20 +159,34 @@ async def test_a_datagram_is_heard_as_long_as_the_underlay_allows_and_at_the_new
         nursery.cancel_scope.cancel()
 
 
-async def test_only_a_probe_is_sent_unfragmented():
-    sent, discover = [], 10  # IP_MTU_DISCOVER
+@pytest.mark.parametrize(
+    ("family", "level", "options"),
+    [
+        (socket.AF_INET, socket.IPPROTO_IP, {10: 3}),  # IP_MTU_DISCOVER: IP_PMTUDISC_PROBE
+        (socket.AF_INET6, socket.IPPROTO_IPV6, {23: 3, socket.IPV6_DONTFRAG: 1}),
+    ],
+)
+async def test_only_a_probe_is_sent_unfragmented_and_one_too_large_is_no_error(family, level, options):
+    sent = []
 
     class Watched(socket.socket):
-        def sendto(self, data, to):
-            sent.append((data, self.getsockopt(socket.IPPROTO_IP, discover)))
+        def options(self):
+            return {name: self.getsockopt(level, name) for name in options}
 
-    with Watched(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        usual = sock.getsockopt(socket.IPPROTO_IP, discover)
-        node = Hears((b"probe", Address("127.0.0.1", 9)))
+        def sendto(self, data, to):
+            sent.append((data, self.options()))
+            if data == b"probe":
+                raise OSError(errno.EMSGSIZE, "too large")
+
+    with Watched(family, socket.SOCK_DGRAM) as sock:
+        usual, node = sock.options(), Hears((b"probe", Address("127.0.0.1", 9)))
+        gossip = Gossip(node, sock, print)
+        gossip.underlay(1500)
+        assert sent == [(b"probe", options)]
         node._left = [(b"news", Address("127.0.0.1", 9))]
-        Gossip(node, sock, print).pump()
-    assert sent == [(b"probe", 3), (b"news", usual)]
-    assert usual != 3
+        gossip.pump()
+    assert (sent[1:], gossip.sent, gossip.send_errors) == ([(b"news", usual)], 1, 0)
+    assert usual != options
 
 
 async def test_answers_to_a_new_session_are_let_in_before_its_first_datagram_leaves(monkeypatch):
@@ -178,3 +197,95 @@ async def test_answers_to_a_new_session_are_let_in_before_its_first_datagram_lea
         monkeypatch.setattr(gossip, "_send", lambda datagram, _: done.append(datagram))
         gossip.pump()
     assert done == [b"tag1", b"x"]
+
+
+class Tells(Hears):
+    """A node that has an event for its start, for each tick and for each batch of datagrams: their sizes."""
+
+    def __init__(self):
+        super().__init__()
+        self.events = ["start"]
+
+    def take_events(self):
+        left, self.events = self.events, []
+        return left
+
+    def tick(self, now):
+        super().tick(now)
+        self.events.append("tick")
+
+    def receive_all(self, datagrams, now):
+        self.events.append([len(datagram) for datagram, _ in datagrams])
+
+
+async def test_an_event_that_a_handler_causes_waits_for_those_before_it():
+    node, handled = Tells(), []
+
+    def handle(event):
+        if event == "start":
+            node.events.append("caused")
+            gossip.pump()
+        handled.append(event)
+
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        gossip = Gossip(node, sock, handle)
+        node.events.append("second")
+        gossip.pump()
+    assert handled == ["start", "second", "caused"]
+
+
+async def test_start_ticks_and_each_64_reads_are_acted_on_at_once(autojump_clock, monkeypatch):
+    """A datagram that is too large stays so, and an ICMP error costs nothing but its read."""
+    node, handled, filtered, errors = Tells(), [], [], [ConnectionRefusedError()]
+    node.due, node.swim.next_probe = 2.0, 0.25
+    monkeypatch.setattr("meshd.runtime.gossip.keep_junk_out", lambda _, tag: filtered.append(tag))
+
+    class Local(socket.socket):
+        def getsockopt(self, *_):
+            return 0
+
+        def recvfrom(self, size):
+            if errors:
+                raise errors.pop()
+            return self.recv(size), ("127.0.0.1", 9)
+
+    near, far = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    with Local(fileno=near.detach()) as sock, far:
+        async with trio.open_nursery() as nursery:
+            gossip = Gossip(node, sock, lambda event: handled.append((trio.current_time(), event)))
+            nursery.start_soon(gossip.run)
+            await trio.sleep(3)
+            gossip.underlay(576)
+            for size in (*[1] * 63, 2000):
+                far.send(bytes(size))
+            await trio.sleep(1)
+            nursery.cancel_scope.cancel()
+    assert handled == [(0, "start"), (2, "tick"), (3, [1] * 63), (3, [1233])]
+    assert (gossip.received, filtered, wakeups.after(1)) == (64, [b"tag1"], 5.25)
+
+
+async def test_refused_datagrams_are_logged_less_and_less_often(monkeypatch):
+    logged, node = [], Sends()
+    monkeypatch.setattr(
+        "meshd.runtime.gossip.log", SimpleNamespace(warning=lambda _, times, **__: logged.append(times))
+    )
+    node._left *= 9
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        Gossip(node, sock, print).pump()
+    assert logged == [1, 2, 4, 8]
+
+
+@pytest.mark.parametrize(
+    ("number", "kind", "what", "hint"),
+    [
+        (errno.EADDRINUSE, socket.SOCK_STREAM, "gossip.port: TCP [::1]:9 is in use by another program", "sport = :9"),
+        (errno.EACCES, socket.SOCK_DGRAM, "gossip.port: cannot use UDP [::1]:9: no", "1024 or more"),
+        (errno.EINVAL, socket.SOCK_DGRAM, "gossip.bind: cannot use UDP [::1]:9: no", "that this host has"),
+    ],
+)  # fmt: skip
+def test_a_port_that_cannot_be_taken_names_the_setting_to_change(monkeypatch, number, kind, what, hint):
+    monkeypatch.setattr("meshd.runtime.sockets.bind", raising(OSError(number, "no")))
+    with pytest.raises(ConfigError) as caught:
+        bind(Address("::1", 9), kind)
+    assert caught.value.what == f"{what}; nothing was started"
+    assert hint in caught.value.hint

@@ -1,5 +1,7 @@
 """When the tunnel of encrypted networks is put right, and when it goes. The kernel is one in memory."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
@@ -8,6 +10,7 @@ from meshd.model import HostFacts
 from meshd.plan import tunnel
 from meshd.plan.tunnel import ROUTES, Seen, SeenPeer
 from meshd.runtime.tunnels import Tunnels
+from tests.unit.steps import raising
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 MARK = "0badcafe"
@@ -107,3 +110,44 @@ def test_a_daemon_that_lost_its_state_takes_down_nothing_before_it_is_in_sync(tu
     assert kernel.removed == 0
     tunnels.drop(None, deletions=True)
     assert kernel.removed == 1
+
+
+def test_peers_that_an_earlier_daemon_had_go_only_once_in_sync(tunnels, kernel):
+    Tunnels(kernel, ME, MARK, None).ensure(MORE, deletions=False)
+    for deletions, peers in ((False, 2), (True, 1)):
+        tunnels.ensure(WANT, deletions=deletions, look=True)
+        assert len(kernel.seen.peers) == peers
+    kernel.refuses = KernelError("nothing is to be written")
+    tunnels.ensure(WANT, deletions=True, look=True)
+    assert tunnels.trouble is None
+
+
+def test_a_removal_that_is_refused_is_tried_again_and_the_tunnel_may_come_and_go_once_more(tunnels, kernel):
+    for times in (1, 2):
+        tunnels.ensure(WANT, deletions=False)
+        assert tunnels.findings(WANT) == []
+        kernel.remove = raising(KernelError("busy"))
+        tunnels.drop(None, deletions=False)
+        assert tunnels.trouble.what == "busy"
+        del kernel.remove
+        tunnels.drop(None, deletions=False)
+        assert (tunnels.trouble, kernel.removed) == (None, times)
+
+
+def test_silent_peers_are_named_once_they_had_time_and_nothing_is_said_of_a_tunnel_that_is_not_wanted(
+    tunnels, kernel, monkeypatch
+):
+    now, calling = 1000.0, tunnel.wanted(ME, b"a" * 32, 9, MARK, HOSTS, {PEER})
+    monkeypatch.setattr("meshd.runtime.tunnels.time", SimpleNamespace(monotonic=lambda: now))
+    tunnels.ensure(calling, deletions=False)
+    ((key, peer),) = calling.peers.items()
+    kernel.seen.peers[key] = SeenPeer(peer.address, peer.endpoint, peer.port, peer.keepalive, float("inf"))
+    for unanswered in (set(), {key}):
+        now += tunnel.SILENT_S
+        tunnels.ensure(calling, deletions=False, look=True)
+        assert tunnels.unanswered == unanswered
+    kernel.refuses, kernel.bar = KernelError("first"), raising(KernelError("second"))
+    tunnels.ensure(MORE, deletions=False)
+    assert tunnels.trouble.what == "first"
+    assert tunnels.ensure(None, deletions=False, look=True) == []
+    assert (tunnels.trouble, tunnels.unanswered, tunnels.by) == (None, set(), "")

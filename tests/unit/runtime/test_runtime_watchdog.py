@@ -179,3 +179,20 @@ async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(
     await reconciler.diff()
     assert await rounds(loop, 3, mock_clock) == 3
     nursery.cancel_scope.cancel()
+
+
+async def test_a_long_start_is_no_stall_and_a_stall_and_its_end_are_logged_once(
+    autojump_clock, nursery, monkeypatch
+):
+    watchdog, fed, logged = Watchdog(PERIOD_S), Fed(), []
+    log = SimpleNamespace(error=lambda _, loops: logged.append(loops), warning=logged.append)
+    monkeypatch.setattr("meshd.runtime.watchdog.log", log)
+    names = ["gossip", "api", "cni", "docker"]
+    assert {watchdog.loop(name).every_s for name in names} == {3.75}
+    await trio.sleep(100)
+    nursery.start_soon(watchdog.run, fed, "WATCHDOG=1")
+    await trio.sleep(40)
+    for name in names:
+        watchdog.loop(name).goes_round()
+    await trio.sleep(15)
+    assert (fed.times, logged) == ([100, 107.5, 115, 145, 152.5], [names, "the watchdog is fed again"])

@@ -2,6 +2,7 @@
 
 import gc
 import threading
+import weakref
 
 import pytest
 import trio
@@ -84,3 +85,11 @@ def test_a_job_that_outlives_the_loop_wakes_nobody():
     job = trio.run(handed_over)
     job.do()
     assert job.outcome() == 3
+
+
+async def test_one_thread_does_all_jobs_does_not_keep_the_process_and_keeps_nothing_of_a_job():
+    worker, freed = Worker("meshd-test-one"), threading.Event()
+    await worker.run(int)
+    weakref.finalize(await worker.run(set), freed.set)
+    assert freed.wait(60)
+    assert [thread.daemon for thread in threading.enumerate() if thread.name == "meshd-test-one"] == [True]

@@ -1,0 +1,244 @@
+"""What each step of the reconciler covers, whom it tells, and where the tunnel comes in. Kernel in memory, virtual time."""
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+from meshd.errors import KernelError
+from meshd.kernel.netlink.watch import KernelEvent, Overrun
+from meshd.model import Bridge
+from meshd.plan import names
+from meshd.plan.changes import ops
+from meshd.plan.changes.rowevents import Told
+from meshd.plan.objects import ForwardState
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.tunnels import Tunnels
+from tests.fake_kernel import refused
+from tests.plan_world import BLUE, OVERLAY, RED, C, id_of
+from tests.unit.runtime.test_runtime_reconcile import FORWARD_CHAIN, ROW, Coming, Rig, lose
+from tests.unit.runtime.test_runtime_tunnels import MARK, ME, WANT, FakeWireguard
+from tests.unit.steps import Steps, raising
+
+pytestmark = pytest.mark.usefixtures("inline_threads")
+WEB, LAN = id_of("web"), b"l" * 16
+
+
+class TunnelRig(Rig):
+    """One with a tunnel, which is wanted while ``encrypted`` or an endpoint comes to RED. ``compared``: when the kernel
+    was read since the start, each time for ``cost`` seconds of the processor."""
+
+    def __init__(self):
+        super().__init__()
+        self.encrypted, self.cost, self.bridges, self.compared, self.told = False, 0.0, {}, [], []
+        self.world.networks[RED] = replace(OVERLAY, name="red", vni=5002)
+        self.wireguard = FakeWireguard()
+        self.tunnels = Tunnels(
+            self.wireguard, ME, MARK, lambda coming: WANT if self.encrypted or RED in coming else None
+        )
+        self.send_event, events = trio.open_memory_channel(1000)
+        self.reconciler = Reconciler(
+            self.kernel, events, lambda: replace(self.world.view(), bridges=self.bridges),
+            deletions_allowed=lambda: self.allowed, on_repair=self.repairs.append, on_fight=self.fights.append,
+            on_others=lambda: self.told.append("others"), on_forward_accepts=self.forward_chains.append,
+            on_tunnel_repair=self.told.append, tunnels=self.tunnels, used=lambda: self.used,
+        )  # fmt: skip
+
+    def before_each_dump(self, act):
+        dump = self.kernel.dump
+        self.kernel.dump = lambda *args, **more: (act(), dump(*args, **more))[1]
+
+    def count(self):
+        self.compared.append(round(trio.current_time(), 3))
+        self.used += self.cost
+
+    async def change(self, *what):
+        self.reconciler.changed(*what)
+        with trio.fail_after(0.001):
+            await self.reconciler.settled()
+
+
+@pytest.fixture
+async def rig(nursery):
+    rig = TunnelRig()
+    await rig.reconciler.start()
+    rig.before_each_dump(rig.count)
+    nursery.start_soon(rig.reconciler.run)
+    await trio.testing.wait_all_tasks_blocked()
+    return rig
+
+
+async def test_nobody_waits_for_a_reconciler_whose_start_failed(autojump_clock):
+    rig = TunnelRig()
+    rig.kernel.dump = raising(refused(1))
+    with pytest.raises(KernelError):
+        await rig.reconciler.start()
+    await rig.change()
+
+
+async def test_a_change_covers_what_it_names_and_no_more(rig, autojump_clock):
+    rig.world.endpoint("cache", BLUE, C, "10.1.0.130")
+    for what, right in (((RED,), False), ((BLUE, WEB), False), ((BLUE,), True)):
+        await rig.change(*what)
+        assert rig.right() == right
+    rig.bridges[LAN] = Bridge("lan0", b"\2" * 6)
+    await rig.change()
+    assert "lan0" in rig.kernel.state.links
+    rig.bridges.clear()
+    await rig.change(None, WEB)
+    assert rig.right()
+
+
+async def test_an_attach_takes_one_turn_of_the_kernels_thread(rig, monkeypatch, autojump_clock):
+    steps, coming = Steps(monkeypatch), Coming(rig)
+    steps.watch("turn", rig.reconciler, "in_kernel_thread")
+    async with coming.begin():
+        coming.record()
+    await trio.sleep(1)
+    assert steps == ["turn"]
+
+
+@pytest.mark.parametrize("differs", ["endpoint", "attachment"])
+async def test_a_record_that_is_not_what_was_coming_is_followed(rig, differs, autojump_clock):
+    coming = Coming(rig)
+    async with coming.begin():
+        if differs == "endpoint":
+            coming.endpoint = replace(coming.endpoint, mac=b"\2" * 6)
+        else:
+            coming.attachment = replace(coming.attachment, host_if="mhdeadbeef")
+            rig.kernel.plug("mhdeadbeef")
+        coming.record()
+        await rig.reconciler.settled()
+    assert rig.right()
+
+
+async def test_on_a_busy_host_what_only_the_second_look_finds_is_no_difference(rig, autojump_clock):
+    def meanwhile():
+        rig.reconciler.changed(RED)
+        if rig.compared:
+            del rig.kernel.state.neigh[ROW]
+
+    rig.before_each_dump(meanwhile)
+    assert (await rig.reconciler.diff())["missing"] == []
+
+
+@pytest.mark.parametrize(
+    ("event", "told", "compared"),
+    [
+        (Overrun(), ["others"], [1]),
+        (KernelEvent("link", 2, "eth0"), ["others"], []),
+        (KernelEvent("link", 2, "lan0"), ["others"], [0.02]),
+        (KernelEvent("address", 2, "lan0"), ["others"], []),
+        (KernelEvent("neighbour", 2, "eth0"), [], []),
+        (KernelEvent("route", 2, "eth0"), [], [0.02]),
+        (KernelEvent("neighbour", 2, ""), [], [0.02]),
+        (KernelEvent("link", 2, "mo11111111"), [], [0.02]),
+        (KernelEvent("link", 2, f"{names.CONTAINER_DEVICE}11111111"), [], []),
+        (KernelEvent("neighbour", 2, "mo11111111", row=ROW), [], [0.02]),
+        (KernelEvent("neighbour", 2, "mo11111111", told=Told()), [], [0.02]),
+    ],
+)
+async def test_an_event_is_passed_on_or_compared_by_whose_device_it_is_about(
+    rig, event, told, compared, autojump_clock
+):
+    rig.bridges[LAN] = Bridge("lan0", b"\2" * 6)
+    rig.event(event)
+    await trio.sleep(5)
+    assert (rig.told, rig.compared) == (told, compared)
+    rig.event()
+    await trio.sleep(1)
+    assert rig.compared == [*compared, 5.02]
+
+
+async def test_events_without_end_put_a_comparison_off_for_a_second_at_most(rig, autojump_clock):
+    for _ in range(70):
+        rig.event()
+        await trio.sleep(0.015)
+    await trio.sleep(1)
+    assert rig.compared == [1, 1.055]
+
+
+async def test_a_comparison_is_followed_by_a_rest_of_four_times_its_cost(rig, autojump_clock):
+    rig.used, rig.cost = 100.0, 1.0
+    for _ in range(2):
+        rig.event()
+        await trio.sleep(3)
+    assert rig.compared == [0.02, 4.02]
+
+
+async def test_a_refusal_is_tried_again_after_waits_that_double_whatever_changes_meanwhile(
+    rig, autojump_clock
+):
+    rig.kernel.apply = raising(refused(5))
+    lose(rig, ROW)
+    for _ in range(4):
+        await trio.sleep(0.1)
+        await rig.change(RED)
+    await trio.sleep(65)
+    assert (rig.compared, rig.repairs) == ([0.02, 0.52, 1.52, 3.52, 7.52, 15.52, 31.52, 61.52], [])
+
+
+async def test_withheld_deletions_are_asked_about_once_a_second_without_a_dump(rig, autojump_clock):
+    rig.allowed = False
+    rig.world.release("db")
+    await rig.change(BLUE)
+    await trio.sleep(3.5)
+    rig.allowed = True
+    await rig.change(RED)
+    await trio.sleep(10)
+    assert (rig.compared, rig.right()) == ([4], True)
+
+
+async def test_a_links_grace_counts_from_when_it_was_missed(rig, autojump_clock):
+    del rig.kernel.state.links[names.veth(WEB)]
+    await trio.sleep(31)
+    assert [rig.reconciler.vanished(now) for now in (59, 60)] == [[], [WEB]]
+    rig.world.attachments[WEB] = replace(rig.world.attachments[WEB], parent="eth1", parent_index=7)
+    await trio.sleep(30)
+    assert [*rig.reconciler.orphans()] == [WEB]
+    rig.reconciler.changed(BLUE, WEB)
+    assert rig.reconciler.orphans() == {}, "it may have been attached anew"
+
+
+async def test_accepts_are_told_of_once_they_are_in_and_when_a_change_takes_them_out(rig, autojump_clock):
+    put = ops.PutForwardAccepts(FORWARD_CHAIN)
+    rig.kernel.state.forward_chains[FORWARD_CHAIN] = ForwardState(shut=True, accepts=0)
+    for rig.kernel.refuse in ({put: refused(1)}, {}):
+        rig.event()
+        await trio.sleep(1)
+    await rig.change()
+    view = rig.world.view
+    rig.world.view = lambda: replace(view(), open_forward=False)
+    await rig.change()
+    assert rig.forward_chains == [[put], [ops.DelForwardAccepts(FORWARD_CHAIN)]]
+
+
+async def test_the_tunnel_is_there_before_what_needs_it_and_goes_after_that(rig, monkeypatch, autojump_clock):
+    steps = Steps(monkeypatch)
+    steps.watch("tunnel", rig.wireguard, "apply")
+    steps.watch("devices", rig.kernel, "apply")
+    steps.watch("no tunnel", rig.wireguard, "remove")
+    async with Coming(rig, network=RED, ip="10.2.0.3").begin():
+        assert (steps.take(), rig.reconciler.tunnel_by()) == (["tunnel", "devices"], "kernel")
+    assert steps == ["devices", "no tunnel"]
+    async with Coming(rig, network=RED, ip="10.2.0.3").begin():
+        rig.kernel.apply = raising(refused(5))
+    assert rig.wireguard.removed == 1, "its devices are still there"
+
+
+async def test_a_tunnel_that_was_refused_or_changed_is_shown_and_put_right(rig, autojump_clock):
+    assert (await rig.reconciler.diff())["missing"] == []
+    rig.encrypted, rig.wireguard.refuses = True, KernelError("no")
+    await rig.change()
+    assert rig.reconciler.tunnel_trouble() is rig.wireguard.refuses
+    rig.wireguard.refuses = None
+    await trio.sleep(1)
+    assert rig.reconciler.tunnel_trouble() is None
+    rig.wireguard.seen = replace(rig.wireguard.seen, routes=frozenset({"address", "way"}))
+    (missing,) = (await rig.reconciler.diff())["missing"]
+    await trio.sleep(30)
+    assert rig.told == [[("route", missing.what)]]
+    rig.tunnels.unanswered = {b"key"}
+    assert rig.reconciler.tunnel_unanswered() == {b"key"}
+    without = Rig().reconciler
+    assert (without.tunnel_by(), without.tunnel_unanswered()) == ("", set())
