@@ -100,7 +100,8 @@ class Upstream:
             await others.ended.wait()
             if others.failed:
                 return None
-        kept = self._kept.get(key)
+        whole = bytes([stream]) + packet[2:]  # an answer also depends on EDNS: size, DNSSEC, cookie
+        kept = self._kept.get(whole)
         if kept is not None and kept[0] > self._clock():
             return packet[:2] + kept[1]
         if len(self._asking) >= UNDER_WAY_MAX:
@@ -111,7 +112,7 @@ class Upstream:
             if answer is None:
                 mine.failed = True
                 return None
-            self._keep(key, answer)
+            self._keep(whole, answer)
             return packet[:2] + answer[2:]
         finally:
             del self._asking[key]
@@ -153,7 +154,7 @@ class Upstream:
 
 
 def _key(question: Question, *, stream: bool) -> bytes:
-    """Return what two questions have in common that have one answer."""
+    """Return what two questions have in common that are not asked at the same time."""
     flags = question.flags & (message.CHECKING_DISABLED | message.RECURSION_DESIRED)
     return bytes([stream, question.edns]) + flags.to_bytes(2, "big") + question.section
 
