@@ -152,9 +152,8 @@ class Resolver:
         self.waits = bool(passed)
         try:
             for host in () if passed else NAME_SERVERS:
-                own += [
-                    bind(Address(host, NAME_PORT), kind) for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM)
-                ]
+                own.append(bind(Address(host, NAME_PORT), socket.SOCK_DGRAM))
+                own.append(bind(Address(host, NAME_PORT), socket.SOCK_STREAM))
         except OSError as error:
             for sock in own:
                 sock.close()
