@@ -99,6 +99,8 @@ def test_a_reversed_address_is_read(ip):
 @pytest.mark.parametrize(
     "name",
     ["", "web", "in-addr.arpa", "1.2.0.192.in-addr", "300.2.0.192.in-addr.arpa", "x.2.0.192.in-addr.arpa",
+     "0001.2.0.192.in-addr.arpa", "1.2.0.192.example.org", "1.1.2.0.192.in-addr.arpa", "0." * 32 + "ip6.int",
+     "0." * 33 + "ip6.arpa",
      "0x1.2.0.192.in-addr.arpa", "1.0.ip6.arpa", "g" + ".0" * 31 + ".ip6.arpa", "00" + ".0" * 31 + ".ip6.arpa"],
 )  # fmt: skip
 def test_other_names_ask_for_no_address(name):
@@ -110,3 +112,79 @@ def test_a_name_is_packed_as_dnspython_packs_it():
     for wrong in ("", "a..b", "a" * 64, ".".join(["a" * 60] * 5)):
         with pytest.raises(ValueError):
             pack_name(wrong)
+
+
+PLAIN, EDNS = (query(id=7, use_edns=edns).to_wire() for edns in (False, 0))
+
+
+def changed(packet, at, value):
+    return packet[:at] + bytes([value]) + packet[at + 1 :]
+
+
+def asking(*lengths):
+    """Return a question for a name with labels of these lengths."""
+    return PLAIN[:12] + b"".join(bytes([length]) + b"a" * length for length in lengths) + PLAIN[-5:]
+
+
+def test_a_question_is_read_only_where_every_part_is_in_its_place():
+    wrong = {
+        "no question": changed(PLAIN, 5, 0),
+        "an answer": changed(PLAIN, 7, 1),
+        "an authority": changed(PLAIN, 9, 1),
+        "two additional records": changed(EDNS, 11, 2),
+        "another class": changed(PLAIN, 20, 3),
+        "OPT with a name": changed(EDNS, 21, 1),
+        "not OPT": changed(EDNS, 23, 250),
+        "long label": asking(64),
+        "long name": asking(63, 63, 63, 62),
+        "more behind the question": PLAIN + b"\0",
+        "more behind OPT": EDNS + b"\0",
+        **{f"{size} bytes": EDNS[:size] for size in range(len(EDNS))},
+    }
+    assert [why for why, packet in wrong.items() if read(packet)] == []
+    assert len(read(asking(63, 63, 63, 61)).name) == 253
+    assert read(changed(EDNS, 31, 4) + bytes(4)) == (0x0100, "web", 1, PLAIN[12:], 1232, True)
+
+
+def test_a_request_has_a_whole_header_that_is_no_answers():
+    assert [*map(message.is_request, (PLAIN[:12], PLAIN[:11], changed(PLAIN, 2, 0x81)))] == [
+        True,
+        False,
+        False,
+    ]
+
+
+def test_an_answer_repeats_the_flags_that_are_the_askers_and_says_what_this_server_takes():
+    reply = dns.message.from_wire(
+        answer(b"id", read(query(flags=0x013F, payload=4096).to_wire()), message.NXDOMAIN)
+    )
+    assert (dns.flags.to_text(reply.flags), reply.rcode(), reply.payload) == ("QR AA RD RA CD", 3, 1232)
+
+
+@pytest.mark.parametrize(
+    ("asked", "records", "most", "told"),
+    [(PLAIN, 99, None, 30), (EDNS, 99, None, 75), (EDNS, 2, 64, 2), (EDNS, 2, 63, 1)],
+    ids=["plain", "edns", "just fits", "a byte short"],
+)
+def test_an_answer_has_the_records_that_fit_and_says_whether_there_are_more(asked, records, most, told):
+    some = [Record(message.A, 5, number.to_bytes(4)) for number in range(records)]
+    reply = dns.message.from_wire(answer(b"id", read(asked), message.NOERROR, some, most=most))
+    assert (len(reply.answer[0]), reply.answer[0].ttl, bool(reply.flags & dns.flags.TC)) == (
+        told,
+        5,
+        told < records,
+    )
+
+
+def test_the_lifetime_of_an_authority_counts_and_opt_has_none():
+    reply = dns.message.make_response(query(use_edns=0))
+    reply.authority.append(dns.rrset.from_text("org.", 40, "IN", "SOA", "a. b. 1 2 3 4 50"))
+    assert lifetime(reply.to_wire(), 300, 5) == 40
+
+
+def test_the_longest_name_and_the_highest_address_are_valid():
+    longest = ".".join(["a" * 63] * 3 + ["b" * 59, "c"])
+    assert len(pack_name(longest)) == 255
+    with pytest.raises(ValueError):
+        pack_name(longest + "c")
+    assert reversed_address("255.0.0.10.in-addr.arpa") == bytes((10, 0, 0, 255))

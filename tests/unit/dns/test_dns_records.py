@@ -67,3 +67,12 @@ def test_the_longest_name_still_fits_behind_our_domain():
     assert read_name(longest) == longest
     with pytest.raises(BadRequest):
         read_name(longest + "a")
+
+
+async def test_a_record_is_written_once_under_the_id_that_all_versions_give_it_and_removed_alone():
+    (host,) = World().hosts
+    for name in ("db", "web", "web"):
+        await add(host, RecordRequest(name, "192.0.2.9"))
+    await remove(host, "db")
+    (left,) = host.store.live(Kind.RECORD)
+    assert (left.id.hex(), left.version) == ("2c8d507cecad8a97007d43e4164728da", (0, 0, host.me))

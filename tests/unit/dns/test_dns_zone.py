@@ -125,3 +125,18 @@ def test_names_follow_endpoints_that_change_and_go():
     names.put(b"1", renamed, None)
     names.put(b"2", first, None)
     assert (names._named, names._at) == ({}, {})
+
+
+def test_a_name_with_a_dot_stands_before_a_networks_and_an_address_is_told_once_for_five_seconds():
+    zone = site((BLUE, "web.blue", "10.1.0.5"), (BLUE, "web.blue", "10.1.0.5"), (BLUE, "web", "10.1.0.6"))
+    assert zone.answer(Question(0, "web.blue", 1, b""), (BLUE,), Random(1)) == (
+        0,
+        [(1, 5, bytes((10, 1, 0, 5)))],
+    )
+
+
+def test_an_ipv6_address_leads_back_too_and_other_pointers_are_the_sites():
+    asked = Question(0, ip_address("fd00:1::5").reverse_pointer, 12, b"")
+    assert WEB.answer(asked, (RED, BLUE), Random(1)) == (0, [(12, 5, b"\3Web\4Blue\4mesh\x08internal\0")])
+    assert ask(WEB, "_http._tcp.example.org", message.PTR) is None
+    assert ask(WEB, "web", 28) == {"fd00:1::5"}
