@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from meshd import config
 from meshd.__main__ import main
 from meshd.config import Settings, own_name, parse, seeds_family
 from meshd.errors import ConfigError
@@ -132,6 +133,24 @@ BAD = [
         '[pools]\nv6 = ["fe80::/64"]',
         "f: pools.v6: fe80::/64 cannot be used: fe80::/10 is link-local addresses",
     ),
+    ('[metrics]\nlisten = "127.0.0.1:x"', f"f: metrics.listen: '127.0.0.1:x' is not HOST:PORT, {FORM}"),
+    ('[metrics]\nlisten = "localhost"', "f: metrics.listen: 'localhost' is not an IPv4 or IPv6 address"),
+    ('[docker]\nsocket = "d.sock"', "f: docker.socket: 'd.sock' is not an absolute path"),
+    ('[host]\ndocker_plugin_socket = "p"', "f: host.docker_plugin_socket: 'p' is not an absolute path"),
+    ('[host]\nstate_dir = "/\\u0000"', "f: host.state_dir: '/\\x00' is not an absolute path"),
+    (
+        f'[host]\nrun_dir = "/{"é" * 45}"',
+        f"f: host.run_dir: /{'é' * 45}/api.sock is too long: a socket's path has at most 98 bytes",
+    ),
+    ('[host]\nname = "-a"', "f: host.name: '-a' is not a host name"),
+    (f'[gossip]\nbind = "{"e" * 16}"', f"f: gossip.bind: '{'e' * 16}' is not an IPv4 or IPv6 address"),
+    ("[gossip]\nfailed_rows_age_h = -1", "f: gossip.failed_rows_age_h: expected `float` >= 0.0"),
+    ("[vxlan]\nport = 0", "f: vxlan.port: expected `int` >= 1"),
+    ("[vxlan]\nport = 65536", "f: vxlan.port: expected `int` <= 65535"),
+    ("[wireguard]\nport = 0", "f: wireguard.port: expected `int` >= 1"),
+    ("[wireguard]\nport = 65536", "f: wireguard.port: expected `int` <= 65535"),
+    ("log = 1", "f: log: expected a table, got `int`"),
+    ('[log]\nformat = "Warn"', "f: log.format: invalid enum value 'Warn' (allowed: auto, console, json)"),
     ("[host]\nname = 1", "f: host.name: expected `str`, got `int`"),
     ("host = 1", "f: host: expected a table, got `int`"),
     ('[gossip]\nseeds = "192.0.2.2:7947"', "f: gossip.seeds: expected an array, got `str`"),
@@ -285,3 +304,41 @@ def test_a_hostname_that_is_no_name_is_an_error_with_a_remedy(hostname):
 
 def test_v6_seeds_are_written_in_brackets():
     assert parse('[gossip]\nseeds = ["[2001:db8::1]:7947"]', "f").gossip.seeds == ("[2001:db8::1]:7947",)
+
+
+def test_no_table_takes_an_unknown_key():
+    for table in Settings.__struct_fields__:
+        with pytest.raises(ConfigError, match=f"f: {table}.typo: unknown key"):
+            parse(f"[{table}]\ntypo = 1", "f")
+
+
+@pytest.mark.parametrize(
+    "prefix", ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/4", "::/8", "fe80::/10", "ff00::/8"]
+)  # fmt: skip
+def test_no_pool_has_addresses_of_a_special_purpose(prefix):
+    with pytest.raises(ConfigError, match=f"cannot be used: {prefix} is "):
+        parse(f'[pools]\nv{6 if ":" in prefix else 4} = ["{prefix}"]', "f")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f'[host]\nname = "1.a-{"B" * 59}"\ndocker_plugin_socket = ""',
+        f'[gossip]\nbind = "{"E" * 15}"\nfailed_rows_age_h = 0\nport = 65535',
+        '[gossip]\nbind = "169.254.0.9"\nadvertise = "192.0.2.9"\nseeds = ["host2"]',
+        '[metrics]\nlisten = "[::]"\n[dns]\nupstream = ["192.0.2.1", "2001:db8::1"]',
+    ],
+)
+def test_what_is_unusual_is_no_mistake(text):
+    assert parse(text, "f") != Settings()
+
+
+def test_numbers_that_hosts_of_two_versions_must_agree_on_stay():
+    """With another, they refuse each other's messages and grants, or do not know their own routes after an upgrade."""
+    agreed = {
+        "PROBE_PERIOD_S": 1, "RESTART_MAX_S": 60, "INCARNATION_MAX": 2**53, "ITEM_MAX_BYTES": 65536,
+        "DATAGRAM_MAX_BYTES": 1232, "PLAINTEXT_MAX_BYTES": 1192, "STREAM_RECORD_BYTES": 16384,
+        "STREAM_BLOB_MAX_BYTES": 69632, "ARRAY_MAX": 1024, "GRANT_DEPTH_MAX": 2, "GRANT_DEPTH_MAX_ONE": 64,
+        "VNI_MAX": 16_777_215, "SUBNETS_MAX": 16, "ROUTE_PROTOCOL": 109,
+    }  # fmt: skip
+    assert {name: getattr(config, name) for name in agreed} == agreed

@@ -1,15 +1,19 @@
 """What the daemon's log looks like to the journal: read back by a socket in the journal's place."""
 
+import json
+import os
 import socket
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import structlog
 
 from meshd import journald, log
 from meshd.config import LogSettings
+from tests.unit.steps import raising
 
 ROOT = Path(__file__).parents[2]
 
@@ -56,7 +60,7 @@ def test_a_terminal_does_not_obey_what_a_client_called_something() -> None:
 
 
 def test_what_fails_again_and_again_is_told_once_and_then_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
-    output, now = log._Output(), 0.0
+    output, now = log._Output(), 5000.0
     monkeypatch.setattr(log.time, "monotonic", lambda: now)
 
     def said(error: str, **more: bool) -> bool:
@@ -71,7 +75,9 @@ def test_what_fails_again_and_again_is_told_once_and_then_seldom(monkeypatch: py
     assert [said("disk full", seldom=True), said("disk full", seldom=True)] == [True, False]
     assert said("disk broken", seldom=True)
     assert said("disk full"), "only what is marked is held back"
-    now = log.SELDOM_S
+    now += 3599
+    assert not said("disk full", seldom=True)
+    now += 1
     assert [said("disk full", seldom=True), said("disk full", seldom=True)] == [True, False]
 
 
@@ -113,3 +119,90 @@ def test_only_where_standard_error_is_the_journal_do_entries_go_there(
             assert '"who": "world"' in done.stderr
             with pytest.raises(BlockingIOError):
                 journal.recv(1)
+
+
+@pytest.fixture
+def logger(monkeypatch):
+    """Return a function that configures a log of the test's own, and returns its one logger."""
+    configured = []
+    monkeypatch.delenv("JOURNAL_STREAM", raising=False)
+    monkeypatch.setattr(log, "_output", output := log._Output())
+    monkeypatch.setattr(structlog, "is_configured", lambda: bool(configured))
+    monkeypatch.setattr(
+        structlog,
+        "configure",
+        lambda logger_factory, **rest: configured.append(structlog.wrap_logger(logger_factory(), **rest)),
+    )
+
+    def configure(**settings):
+        log.configure(LogSettings(**settings))
+        (only,) = configured
+        return only
+
+    yield configure
+    if output.journal:
+        output.journal.close()
+
+
+@pytest.fixture
+def stderr(tmp_path, monkeypatch):
+    """A buffered file that takes the place of standard error. ``written`` returns what has reached it since the last time."""
+    with open(tmp_path / "stderr", "w") as file, open(file.name) as reader:
+        file.written = reader.read
+        for module in (log, journald):
+            monkeypatch.setattr(module, "sys", SimpleNamespace(stderr=file))
+        yield file
+
+
+def test_a_logger_follows_the_level_and_writes_json_with_time_and_traceback(logger, stderr):
+    levels = ["debug", "info", "warning", "error"]
+    for at, level in enumerate(levels):
+        for method in levels * 2:
+            getattr(logger(level=level), method)(method, at=at, seldom=True, exc_info=OSError("no"))
+        lines = [json.loads(line) for line in stderr.written().splitlines()]
+        assert all(line.pop("timestamp").endswith("Z") for line in lines)
+        assert lines == [
+            {"event": each, "level": each, "at": at, "exception": "OSError: no"} for each in levels[at:]
+        ]
+
+
+@pytest.mark.parametrize(
+    ("form", "terminal", "begins"), [("auto", False, "{"), ("auto", True, "\x1b"), ("json", True, "{"), ("console", False, "2")]
+)  # fmt: skip
+def test_a_terminal_gets_colours_unless_json_is_asked_for_and_an_entry_is_one_line(
+    logger, stderr, form, terminal, begins
+):
+    stderr.isatty = lambda: terminal
+    logger(format="console")
+    logger(format=form).info("one\ntwo", count=2)
+    assert [line[0] for line in stderr.written().splitlines()] == [begins]
+
+
+def test_the_journal_gets_entries_while_it_is_there_and_no_format_is_set(
+    logger, stderr, tmp_path, monkeypatch
+):
+    status = os.fstat(stderr.fileno())
+    monkeypatch.setenv("JOURNAL_STREAM", f"{status.st_dev}:{status.st_ino}")
+    monkeypatch.setattr(journald, "SOCKET", str(tmp_path / "s"))
+    assert journald.connect(os.environ) is None
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as journal:
+        journal.bind(journald.SOCKET)
+        assert journald.connect({"JOURNAL_STREAM": "1:2"}) is None
+        for level, priority in {"debug": "7", "info": "6", "critical": "2"}.items():
+            getattr(logger(level="debug"), level)("said", none=None, zero=0, odd="\udcff")
+            assert fields(journal.recv(999)).items() >= {
+                ("PRIORITY", priority),
+                ("MESSAGE", "said zero=0 odd=?"),
+            }
+        logger(format="json").info("json")
+        assert json.loads(stderr.written())["event"] == "json"
+        for _ in range(100):
+            logger().info("x" * 50_000)
+            if unread := stderr.written():
+                break
+        assert unread == "x" * 50_000 + "\n", "a journal that does not read holds nothing up"
+    logger().info("gone")
+    assert stderr.written() == "gone\n"
+    stderr.write = raising(OSError())
+    for form in ("auto", "json"):
+        logger(format=form).info("lost")

@@ -15,6 +15,9 @@ from meshd.seed import Seed, parse
         ("host2", Seed("host2", 7947), 0),
         ("host2.example.com.:1", Seed("host2.example.com.", 1), 0),
         ("10-0-0-2.web_1.example", Seed("10-0-0-2.web_1.example", 7947), 0),
+        ("host2:65535", Seed("host2", 65535), 0),
+        ("h" * 63, Seed("h" * 63, 7947), 0),
+        ("a." * 126 + "a", Seed("a." * 126 + "a", 7947), 0),
         ("2a.de", Seed("2a.de", 7947), 0),
     ],
 )
@@ -32,6 +35,8 @@ def test_a_seed_is_an_address_or_a_name(text, seed, family):
         ("3221225986", "is neither"),
         ("0xc0000202", "is neither"),
         ("192.0.2.256:7947", "is neither"),
+        ("192.0.2.2.", "is neither"),
+        ("a-", "is neither"),
         ("-a", "is neither"),
         ("a..b", "is neither"),
         ("h" * 64, "is neither"),

@@ -31,6 +31,9 @@ def test_bytes_that_are_no_text_are_named_with_their_line(ends):
         ("\u2013", "U+2013 (en dash): write -"),
         ("\uff17", "U+FF17 (fullwidth digit seven): write 7"),
         ("\u0667", "U+0667 (arabic-indic digit seven): write 7"),
+        ("\uff1d", "U+FF1D (fullwidth equals sign): write ="),
+        ("\u3001", "U+3001 (ideographic comma): write ,"),
+        ("\u3002", "U+3002 (ideographic full stop): write ."),
         ("größer, ²", ""),
     ],
 )

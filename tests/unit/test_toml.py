@@ -24,6 +24,11 @@ BAD = [
     ),
     ("```toml\n[host]\n```", "not TOML: Invalid statement (at line 1, column 1): there is '```toml'"),
     ("a = 1\na = 2", "not TOML: Cannot overwrite a value (at line 2, column 6)"),
+    (
+        f"a = {'b' * 21}  # don\u2019t",
+        f"not TOML: Invalid value (at line 1, column 5): there is '{'b' * 20}'",
+    ),
+    ('a = " b"', "a: ' b' has white space around it: leave that out"),
     ("a =", "not TOML: Invalid value (at line 1, column 4)"),
     ('[gossip]\nbind = "192.0.2.1 "', "gossip.bind: '192.0.2.1 ' has white space around it: leave that out"),
     (
@@ -53,3 +58,10 @@ def test_a_word_without_quotes_is_an_error_that_says_how_words_are_written():
 
 def test_a_path_may_hold_whatever_can_be_seen():
     assert read('a = "/srv/l\u2019été"', "f") == {"a": "/srv/l\u2019été"}
+
+
+@pytest.mark.parametrize("text", ["a = 1\na = 2", "port = \uff17"])
+def test_other_errors_say_nothing_of_quotes(text):
+    with pytest.raises(ConfigError) as caught:
+        read(text, "f")
+    assert caught.value.hint == ""

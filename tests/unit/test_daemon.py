@@ -1,0 +1,321 @@
+"""The order in which the daemon starts and stops. It runs in this process, with a kernel in memory."""
+
+import contextlib
+import math
+import os
+import signal
+import socket
+import time
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.testing
+
+from meshd import daemon, startup
+from meshd.addresses.confirmations import Holds
+from meshd.api.activation import Passed
+from meshd.api.server import ApiServer
+from meshd.cni.server import Cni
+from meshd.dns.server import Resolver
+from meshd.docker.containernames import ContainerNames
+from meshd.errors import KernelError, StateError, Unavailable
+from meshd.hosts.checksums import Offload
+from meshd.hosts.ownaddress import OwnAddress
+from meshd.hosts.seeds import Seeds
+from meshd.plan.host.forwarding import Forwarding
+from meshd.runtime import notify
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.gossip import Gossip
+from meshd.runtime.lag import Lag
+from meshd.runtime.reconcile import Reconciler
+from meshd.runtime.streams import Streams
+from meshd.storage import identity
+from tests.unit.steps import Steps, raising
+from tests.unit.test_startup import passes, server
+
+__all__ = ["server"]
+
+pytestmark = pytest.mark.usefixtures("inline_threads")
+
+FORWARDING = Forwarding(v4=True, v6=True)
+EARLY_TASKS = {
+    "gossip": (Gossip, "run"),
+    "lag": (Lag, "run"),
+    "clock": (daemon.rollback, "watch"),
+    "grants": (Holds, "run"),
+    "seeds": (Seeds, "run"),
+    "streams": (Streams, "serve"),
+    "container names": (ContainerNames, "run"),
+}
+LATE_TASKS = {
+    "bridges": (daemon.Keeper, "run"),
+    "address": (OwnAddress, "run"),
+    "checksums": (Offload, "run"),
+    "housekeeping": (daemon.housekeeping, "run"),
+    "names": (Resolver, "run"),
+    "watchdog": (daemon.Watchdog, "run"),
+    "status": (daemon, "keep_told"),
+}
+"""Those that begin once the kernel is adopted."""
+TASKS = {**EARLY_TASKS, **LATE_TASKS, "metrics": (daemon.metricsport, "serve")}
+
+
+class Process:
+    """The daemon's process and its service manager. ``steps``: what it did and told the manager."""
+
+    def __init__(self, server, monkeypatch):
+        self.server, self.steps = server, Steps(monkeypatch)
+        self.passed, self.tuned, self.left = [], {}, None
+        self._ready = trio.Event()
+        self._send, self._signals = trio.open_memory_channel(math.inf)
+        self._stand_in_for_the_system(monkeypatch)
+        self._stand_in_for_the_kernel()
+        self._watch_steps()
+
+    def _stand_in_for_the_system(self, monkeypatch):
+        def tuning(*names):
+            return SimpleNamespace(
+                **{name: lambda *args, name=name: self.tuned.update({name: args}) for name in names}
+            )
+
+        monkeypatch.setattr(daemon, "gc", tuning("set_threshold", "freeze"))
+        monkeypatch.setattr(daemon, "sys", tuning("setswitchinterval"))
+        monkeypatch.setattr(daemon, "ctypes", SimpleNamespace(CDLL=lambda _: tuning("mallopt")))
+        monkeypatch.setattr(daemon, "signal", SimpleNamespace(**vars(signal) | vars(tuning("signal"))))
+        monkeypatch.setattr(daemon.logging, "configure", tuning("log").log)
+        monkeypatch.setattr(daemon.activation, "passed", lambda: contextlib.nullcontext(Passed(self.passed)))
+        in_this_loop = {"run": lambda main, *args: main(*args), "open_signal_receiver": self._receive}
+        monkeypatch.setattr(daemon, "trio", SimpleNamespace(**vars(trio) | in_this_loop))
+        monkeypatch.setattr(daemon, "notify", self._notify)
+        monkeypatch.setattr(notify, "notify", self._notify)
+        monkeypatch.setenv("WATCHDOG_USEC", "30000000")
+        monkeypatch.setenv("WATCHDOG_PID", str(os.getpid()))
+
+    def _stand_in_for_the_kernel(self):
+        kernel, steps = self.server, self.steps
+        kernel.watch = lambda: steps.append("watch kernel") or contextlib.nullcontext(kernel.events)
+        kernel.close = lambda: steps.append("close kernel")
+        kernel.forwarding = lambda: FORWARDING
+        kernel.names = SimpleNamespace(clear=lambda: steps.append("end redirect of names"))
+        kernel.fastpath = SimpleNamespace(clear=lambda: steps.append("end fast path"))
+        steps.watch("open kernel", daemon, "Namespace", lambda port: kernel)
+        steps.skip("read ahead", kernel, "read_ahead")
+
+    def _watch_steps(self):
+        steps = self.steps
+        for name, task in TASKS.items():
+            steps.skip(name, *task)
+        steps.watch("lock", identity, "lock")
+        steps.watch("load", startup, "load")
+        steps.watch("look for twin", startup, "apart_from_twin")
+        steps.watch("tell of state", startup, "tell_of_state")
+        steps.watch("publish", Cluster, "publish_facts")
+        steps.watch("underlay", Gossip, "underlay")
+        steps.skip("default bridge", daemon.housekeeping, "ensure_bridge")
+        steps.skip("release other boots", daemon.detach, "release_other_boots")
+        steps.skip("sweep", daemon.lan, "sweep")
+        steps.skip("recover ports", daemon.ports, "recover")
+        steps.skip("keep Docker's addresses", daemon.binding, "keep_all_aux")
+        steps.watch("serve", ApiServer, "serve")
+        steps.watch("adopt", Reconciler, "start")
+        steps.skip("catch up", Cni, "catch_up")
+        steps.watch("stop serving", ApiServer, "stop")
+        steps.skip("stop ports", daemon.ports, "stop")
+        steps.watch("flush", daemon.DiskWriter, "flush")
+
+    def _receive(self, *numbers):
+        self._received = numbers
+        return self._signals
+
+    def _notify(self, first, *more):
+        self.steps.append(first)
+        self.steps.args[first] = more
+        if first == "READY=1":
+            self._ready.set()
+        return True
+
+    async def signal(self, number):
+        assert number in self._received
+        self._send.send_nowait(number)
+        await trio.testing.wait_all_tasks_blocked()
+
+    async def main(self):
+        self.left = await daemon.main(self.server.settings, self.server.source)
+        assert self._ready.is_set()
+
+    @contextlib.asynccontextmanager
+    async def running(self):
+        """Yield the cluster once the daemon is ready. ``start``: the steps until then."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.main)
+            await self._ready.wait()
+            await trio.testing.wait_all_tasks_blocked()
+            self.start = self.steps.take()
+            yield self.steps.args["publish"][0]
+            nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+def process(server, monkeypatch):
+    return Process(server, monkeypatch)
+
+
+def sockets(server):
+    return sorted(path.name for path in server.folder.rglob("*.sock"))
+
+
+async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then_is_ready(
+    process, server, mock_clock
+):
+    server.configure("[vxlan]\nport = 4790")
+    async with process.running() as cluster:
+        assert [step for step in process.start if step not in TASKS] == [
+            "STATUS=loading the state", "lock", "open kernel", "watch kernel", "read ahead", "load", "look for twin",
+            "tell of state", "publish", "underlay", "default bridge", "release other boots", "sweep", "recover ports",
+            "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting what the kernel holds", "adopt",
+            "catch up", "READY=1",
+        ]  # fmt: skip
+        assert TASKS.keys() - process.start == {"metrics"}
+        assert LATE_TASKS.keys() <= {*process.start[process.start.index("adopt") :]}
+        assert (cluster.ready, cluster.forwarding, sockets(server)) == (
+            True,
+            FORWARDING,
+            ["api.sock", "cni.sock"],
+        )
+        args = process.steps.args
+        assert (args["open kernel"], args["underlay"][1], args["seeds"][2]) == (
+            (4790,),
+            1400,
+            cluster.node.use_seeds,
+        )
+        assert args["READY=1"] == ("STATUS=h: hosts: 1 alive; 0 endpoints here; kernel in sync",)
+        watchdog, *feeding = args["watchdog"]
+        assert (watchdog.period_s, feeding) == (30, [daemon.notify, "WATCHDOG=1"])
+        assert watchdog.stalled(1000) == ["gossip", "netlink", "api", "cni"]
+        with pytest.raises(StateError, match="another meshd runs"):
+            identity.lock(server.state_dir)
+    assert process.tuned.pop("signal") == (signal.SIGHUP, signal.SIG_IGN), "a reload must not end a start"
+    assert process.tuned.keys() == {"log", "set_threshold", "freeze", "mallopt", "setswitchinterval"}
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+async def test_a_daemon_that_is_stopped_tells_its_peers_first_and_flushes_after_the_last_request(
+    process, server, number, mock_clock
+):
+    server.configure('[metrics]\nlisten = "127.0.0.1"', plugin=server.folder / "docker.sock")
+    async with process.running() as cluster:
+        assert ("metrics" in process.start, sockets(server)) == (
+            True,
+            ["api.sock", "cni.sock", "docker.sock"],
+        )
+        assert "docker" in process.steps.args["watchdog"][0].stalled(1000)
+        process.steps.watch("announce", cluster.node, "restarting")
+        process.steps.watch("send", cluster.gossip, "pump")
+        await process.signal(number)
+        assert process.steps == [
+            "announce", "send", "STOPPING=1", "stop serving", "stop ports", "stop serving", "stop serving", "flush",
+            "end redirect of names", "end fast path", "close kernel",
+        ]  # fmt: skip
+        assert (process.left, process.steps.args["announce"], sockets(server)) == (False, (0.0, 30.0), [])
+
+
+async def test_a_host_that_has_left_ends_a_second_after_its_kernel_is_empty(process, mock_clock):
+    async with process.running() as cluster:
+        emptied = trio.Event()
+        cluster.reconciler.changed()
+        await cluster.reconciler.settled()
+        cluster.reconciler.settled = emptied.wait
+        await passes(mock_clock, 5)
+        cluster.left.set()
+        await passes(mock_clock, 5)
+        emptied.set()
+        await passes(mock_clock, 0.75)
+        assert process.steps == []
+        await passes(mock_clock, 0.25)
+        assert process.left is True
+
+
+async def test_a_disk_that_hangs_holds_up_a_stop_for_a_second(process, mock_clock):
+    process.steps.watch("flush", daemon.DiskWriter, "flush", lambda _: trio.Event().wait())
+    async with process.running():
+        await passes(mock_clock, 5)
+        assert process.steps == []
+        await process.signal(signal.SIGTERM)
+        await passes(mock_clock, 1)
+        assert process.left is False
+
+
+async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_them_after_a_stop(
+    process, server, mock_clock
+):
+    server.configure(plugin=server.folder / "docker.sock")
+    with contextlib.ExitStack() as stack:
+        for name in ("api", "cni", "docker", "dns", "other"):
+            sock = stack.enter_context(socket.create_server(str(server.folder / name), family=socket.AF_UNIX))
+            sock.setblocking(False)
+            process.passed.append((name, sock))
+        process.steps.watch("api", daemon.server, "open_api")
+        process.steps.watch("cni", daemon, "open_cni")
+        async with process.running() as cluster:
+            passed, args = dict(process.passed), process.steps.args
+            assert ([name for name, sock in process.passed if sock.fileno() < 0], sockets(server)) == (
+                ["other"],
+                [],
+            )
+            assert args["api"][2] + args["cni"][2] + args["names"][1] == [
+                passed["api"],
+                passed["cni"],
+                passed["dns"],
+            ]
+            cluster.dns.waits = True
+            await process.signal(signal.SIGTERM)
+            assert process.steps[-3:] == ["flush", "end fast path", "close kernel"]
+
+
+@pytest.mark.parametrize(("value", "hours"), [("9", 9), ("-1", 72)])
+async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_that_fails(
+    process, server, value, hours, mock_clock
+):
+    async with process.running() as cluster:
+        server.source.write_text(f"{server.source.read_text()}failed_rows_age_h = {value}")
+        before = time.monotonic_ns() // 1000
+        await process.signal(signal.SIGHUP)
+        assert (process.steps, cluster.settings.gossip.failed_rows_age_h) == (
+            ["RELOADING=1", "READY=1"],
+            hours,
+        )
+        (when,) = process.steps.args["RELOADING=1"]
+        assert before <= int(when.removeprefix("MONOTONIC_USEC=")) <= time.monotonic_ns() // 1000
+
+
+async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
+    process.steps.watch("publish", Cluster, "publish_facts", raising(Unavailable("full")))
+    process.steps.watch("release", daemon.detach, "release_other_boots", raising(Unavailable("full")))
+    async with process.running() as cluster:
+        assert cluster.ready
+
+
+async def test_a_socket_for_docker_that_cannot_be_served_is_an_alarm_until_it_can(
+    process, server, mock_clock
+):
+    plugin = server.folder / "docker.sock"
+    plugin.mkdir()
+    server.configure(plugin=plugin)
+    async with process.running() as cluster:
+        assert cluster.alarms["no-docker"].endswith(": systemctl restart meshd, which brings it")
+        plugin.rmdir()
+        await passes(mock_clock, 30)
+        assert cluster.alarms == {}
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"), [(KernelError("no"), KernelError), (KeyError(), ExceptionGroup)]
+)
+async def test_an_error_for_the_operator_ends_the_daemon_by_itself_and_a_fault_with_its_traceback(
+    process, error, raised, mock_clock
+):
+    process.steps.watch("gossip", Gossip, "run", raising(ExceptionGroup("tasks", [error])))
+    with pytest.raises(raised):
+        await process.main()
+    assert process.steps[-1] == "close kernel"

@@ -1,0 +1,95 @@
+"""What the daemon's command starts, and how it ends."""
+
+import gc
+import io
+import os
+import sys
+
+import pytest
+
+from meshd import __version__, daemon
+from meshd.__main__ import main
+from meshd.docker import namesender
+from meshd.errors import ConfigError, Expelled, StateError
+from meshd.storage import files
+from tests.unit.steps import raising
+
+
+@pytest.fixture(autouse=True)
+def started(monkeypatch):
+    """Nothing is read or started; what would be started is listed."""
+    found = []
+    monkeypatch.setattr(files, "read_operators", lambda _: '[docker]\nsocket = "/engine"')
+    monkeypatch.setattr(
+        daemon, "main", lambda said, path: found.append((said.docker.socket, str(path), gc.isenabled()))
+    )
+    monkeypatch.setattr(namesender, "main", found.append)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("argv", "what"),
+    [
+        ([], [("/engine", "/etc/meshd/meshd.toml", True)]),
+        (["--config", "f"], [("/engine", "f", True)]),
+        (["--docker-names"], ["/engine"]),
+        (["--check"], []),
+    ],
+)
+def test_the_command_starts_what_it_is_asked_for(started, argv, what):
+    assert (main(argv), started) == (0, what)
+
+
+@pytest.mark.parametrize(
+    ("run", "status", "said"),
+    [
+        (lambda *_: True, 10, ""),
+        (raising(Expelled("forgotten")), 10, "error: forgotten\n"),
+        (raising(ConfigError("wrong", "mend it")), 2, "error: wrong\nhint: mend it\n"),
+        (raising(StateError("damaged")), 1, "error: damaged\n"),
+    ],
+)
+def test_the_status_tells_systemd_why_the_daemon_ended(monkeypatch, capsys, run, status, said):
+    monkeypatch.setattr(daemon, "main", run)
+    assert (main([]), *capsys.readouterr()) == (status, "", said)
+
+
+def test_the_version_is_shown(capsys):
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main(["--version"])
+    assert capsys.readouterr().out == f"meshd {__version__}\n"
+
+
+def test_what_the_terminal_cannot_show_goes_as_its_escape(monkeypatch):
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "ascii"))
+    main(["--config", "é", "--check"])
+    assert sys.stdout.buffer.getvalue() == b"\\xe9: ok\n"
+
+
+def test_a_check_needs_no_standard_output(monkeypatch):
+    monkeypatch.setattr(sys, "stdout", None)
+    assert main(["--check"]) == 0
+
+
+def unread_pipe():
+    read, write = os.pipe()
+    os.close(read)
+    return write
+
+
+@pytest.mark.parametrize(
+    ("stream", "target", "asked", "status", "said"),
+    [
+        ("stdout", unread_pipe, "--check", 141, ""),
+        ("stdout", lambda: "/dev/full", "--check", 1, "error: standard output cannot be written: No space left on device\n"),
+        ("stderr", unread_pipe, "--wrong", 2, ""),
+    ],
+)  # fmt: skip
+def test_an_answer_that_is_lost_changes_the_status_and_a_lost_error_does_not(
+    monkeypatch, capsys, stream, target, asked, status, said
+):
+    with open(target(), "w") as file, monkeypatch.context() as patched:
+        patched.setattr(sys, stream, file)
+        with pytest.raises(SystemExit) as ended:
+            main([asked])
+    assert (ended.value.code, capsys.readouterr().err) == (status, said)

@@ -1,0 +1,68 @@
+"""What hosts of all versions must agree on about records and messages, and how values are shown."""
+
+from pathlib import Path
+from typing import Annotated, get_args, get_origin
+
+import msgspec
+import pytest
+
+from meshd import messages, model
+from meshd.model import Address, text_first, text_ip
+
+
+def shown(kind):
+    """Show a type with its bounds."""
+    if isinstance(kind, msgspec.Meta):
+        bounds = {name: getattr(kind, name) for name in ("ge", "le", "min_length", "max_length")}
+        return " ".join(f"{name}={bound}" for name, bound in bounds.items() if bound is not None)
+    origin, parts = get_origin(kind), [*map(shown, get_args(kind))]
+    if origin is Annotated:
+        return " ".join(parts)
+    return f"{origin.__name__}[{', '.join(parts)}]" if origin else getattr(kind, "__name__", "...")
+
+
+def fields():
+    for form in (
+        *model.Extensible.__subclasses__(),
+        model.Subnet,
+        model.BridgePort,
+        messages.View,
+        messages.Stamp,
+        *messages.MESSAGE_TYPES,
+    ):
+        if form.__module__ not in (model.__name__, messages.__name__):
+            continue
+        for place, field in enumerate(msgspec.structs.fields(form)):
+            default = "" if field.default is msgspec.NODEFAULT else f" = {field.default!r}"
+            if field.name != "rest":
+                yield f"{form.__name__} {place} {field.name}: {shown(field.type)}{default}"
+
+
+def test_each_field_keeps_its_place_its_bounds_and_its_default():
+    """A narrower bound refuses what an older host wrote; with a wider one, that host refuses whole datagrams. A new field
+    gets its line in fields.txt."""
+    assert [*fields()] == Path(__file__).with_name("fields.txt").read_text().splitlines()
+
+
+def test_numbers_with_a_meaning_on_disk_keep_it():
+    assert (model.MOVED, model.HOST_NETNS, model.UNKNOWN_NETNS, model.FIRST_LOCAL_KIND) == (
+        2**32,
+        0,
+        2**63 - 1,
+        32,
+    )
+    assert {rank.name: rank for rank in model.Rank} == {"ALIVE": 0, "FAILED": 1, "LEFT": 2}
+
+
+@pytest.mark.parametrize(("host", "text"), [("192.0.2.1", "192.0.2.1:9"), ("2001:db8::1", "[2001:db8::1]:9")])
+def test_an_address_is_shown_as_it_is_written(host, text):
+    packed = Address(host, 0).packed
+    assert (text_ip(packed), str(Address.unpack(packed, 9))) == (host, text)
+
+
+def test_of_many_the_first_are_shown_and_the_rest_counted():
+    assert [text_first(found, 2, str.upper) for found in ("a", "ab", "abc")] == [
+        "A",
+        "A, B",
+        "A, B and 1 more",
+    ]

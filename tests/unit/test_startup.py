@@ -1,0 +1,318 @@
+"""What a start makes of the disk and of the host's address. Sockets are on loopback, the kernel is in memory."""
+
+import contextlib
+import os
+import shutil
+import socket
+import time
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+from meshd import __version__, config, startup
+from meshd.errors import Expelled, StateError
+from meshd.hosts import ownaddress, twins
+from meshd.hosts.seeds import Seeds
+from meshd.kernel.host.underlay import Underlay
+from meshd.kernel.netlink.watch import KernelEvent
+from meshd.messages import Query
+from meshd.model import Address, Endpoint, Forgotten, HostFacts, Item, Kind, MemberFacts, Version
+from meshd.node.core import ALONE_S
+from meshd.plan import names
+from meshd.plan.changes.fight import FIGHT_REPAIRS_PER_MIN
+from meshd.plan.objects import ForwardChain, ForwardState
+from meshd.runtime.streams import FAILURES
+from meshd.runtime.watchdog import Watchdog
+from meshd.wire import hostkeys, keys
+from tests.unit.endpoints.test_endpoints_killed import Machine, blue_with_web
+from tests.unit.steps import Steps
+
+pytestmark = pytest.mark.usefixtures("inline_threads")
+RING = keys.Keyring((keys.RingKey(1, b"k" * 32),))
+PEER, PORT = b"p" * 16, 17946
+HERE, THERE = (socket.inet_ntoa((127 << 24 | os.getpid() << 2 | last).to_bytes(4)) for last in (1, 2))
+"""Addresses of loopback that no other run of the tests has."""
+
+
+class Server(Machine):
+    """A host's files, and its kernel with all that a start asks of it."""
+
+    def __init__(self, folder):
+        super().__init__(folder / "state")
+        self.folder, self.source, self.address = folder, folder / "meshd.toml", HERE
+        self.send_event, self.events = trio.open_memory_channel(10)
+        self.state_dir.mkdir(mode=0o700)
+        (folder / "run").mkdir()
+        (folder / "keyring").write_text(keys.format_keyring(RING))
+        self.configure()
+
+    def configure(self, more="", plugin=""):
+        """Write the settings; ``more`` begins in [gossip]."""
+        self.source.write_text(
+            f'[host]\nname = "h"\nstate_dir = "{self.state_dir}"\nrun_dir = "{self.folder}/run"\n'
+            f'docker_plugin_socket = "{plugin}"\n[gossip]\nport = {PORT}\nkeyring = "{self.folder}/keyring"\n{more}'
+        )
+        self.settings = config.parse(self.source.read_text(), "f")
+
+    def underlay(self, wanted, mark):
+        self.asked = wanted, mark
+        return Underlay(self.address, "card0", 1400, ())
+
+    def offload(self, cards):
+        return ["offloading"]
+
+    def wireguard(self, secret):
+        return SimpleNamespace(secret=secret, remove=lambda name, prefix: None, kind=lambda name: "")
+
+    def load(self, *records):
+        """Load the state and end. ``records`` are written first: kind, body, and the id if it is not this host's."""
+        with contextlib.ExitStack() as stack:
+            host = startup.load(self.settings, stack)
+            for kind, body, *other in records:
+                id_ = other[0] if other else host.who.host
+                writer = body.session if kind == Kind.MEMBER else id_
+                host.journal.append([Item(kind, id_, Version(1, 0, writer), body)])
+            return host
+
+    @contextlib.asynccontextmanager
+    async def started(self):
+        with contextlib.ExitStack() as stack:
+            host = startup.load(self.settings, stack)
+            self.place = await startup.find_place(self.settings, host, self, stack)
+            self.host = await startup.apart_from_twin(self.settings, host, self.place, stack)
+            self.watchdog = Watchdog(30)
+            cluster, self.writer, self.keeper = startup.connect(
+                self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
+            )
+            startup.tell_of_state(cluster, self.host)
+            for event in cluster.node.take_events():
+                cluster.on_event(event)
+            yield cluster
+
+    @contextlib.asynccontextmanager
+    async def reconciling(self):
+        async with self.started() as cluster, trio.open_nursery() as nursery:
+            cluster.start(nursery)
+            nursery.start_soon(self.writer.run, cluster.store.everything)
+            await cluster.publish_facts(ownaddress.host_facts(cluster, self.place.underlay))
+            await cluster.reconciler.start()
+            nursery.start_soon(cluster.reconciler.run)
+            yield cluster
+            nursery.cancel_scope.cancel()
+
+
+def open_in(folder):
+    """Return the files below a folder that this process has open."""
+    files = (os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd"))
+    return [file for file in files if file.startswith(f"{folder}/")]
+
+
+@pytest.fixture
+def server(tmp_path_factory, monkeypatch):
+    made = Server(tmp_path_factory.mktemp("host"))  # short enough for sockets
+    made.files = {"/etc/machine-id": "machine", "/proc/sys/kernel/random/boot_id": "b"}
+    monkeypatch.setattr(startup, "read", made.files.__getitem__)
+    yield made
+    assert open_in(made.folder) == []
+
+
+def member(host):
+    return MemberFacts("h", Address(host, 0).packed, PORT, b"s" * 16)
+
+
+def test_a_small_file_is_read_without_its_line_end_and_a_missing_one_is_empty(tmp_path):
+    (tmp_path / "id").write_text("abc\n")
+    assert [startup.read(str(tmp_path / name)) for name in ("id", "none")] == ["abc", ""]
+
+
+def test_the_first_key_makes_the_clusters_secret_and_the_operators_file_is_needed_once(server):
+    first = server.load()
+    assert (first.who.secret, first.ring, first.operator) == (keys.cluster_secret(RING.primary), RING, b"")
+    (server.folder / "keyring").unlink()
+    again = server.load()
+    assert (again.who, again.ring) == (replace(first.who, new=False), RING)
+
+
+def test_secret_and_operator_are_as_told_at_the_join_until_the_hosts_record_names_another_operator(server):
+    (server.folder / "cluster.toml").write_text(f'operator = "{"6f" * 32}"\nsecret = "{"73" * 32}"')
+    host = server.load((Kind.HOST, HostFacts("h", bytes(4), 4789, 1500, operator=b"n" * 32)))
+    assert (host.who.secret, host.operator) == (b"s" * 32, b"o" * 32)
+    assert server.load().operator == b"n" * 32
+
+
+def test_a_host_that_was_forgotten_does_not_start(server):
+    server.load((Kind.FORGOTTEN, Forgotten("p", "h"), PEER))
+    server.load((Kind.FORGOTTEN, Forgotten("h", "p")))
+    with pytest.raises(Expelled, match="nothing was started") as caught:
+        server.load()
+    assert caught.value.hint == f"to come again as a new host: move {server.state_dir} away, then start meshd"
+
+
+def test_a_journal_that_cannot_be_opened_is_an_error_with_its_name(server):
+    server.load()
+    shutil.rmtree(server.folder / "run")
+    (server.state_dir / "journal").unlink()
+    (server.state_dir / "journal").symlink_to("nowhere/journal")
+    with pytest.raises(StateError, match="state/journal"):
+        server.load()
+
+
+@pytest.mark.parametrize(("known", "waits"), [((), [3.0]), ((PEER,), [])])
+async def test_only_a_host_that_knows_no_other_waits_for_the_names_of_its_seeds(
+    server, monkeypatch, known, waits, mock_clock
+):
+    waited = []
+    Steps(monkeypatch).watch("look", Seeds, "look", lambda _, seconds: waited.append(seconds))
+    server.load((Kind.MEMBER, member(HERE)), *((Kind.MEMBER, member(THERE), id_) for id_ in known))
+    async with server.started():
+        assert waited == waits
+
+
+@pytest.mark.parametrize(("address", "seed"), [(HERE, THERE), ("::1", "::1")], ids=["v4", "v6"])
+async def test_a_host_takes_both_ports_at_its_address_and_greets_seeds_of_that_family(
+    server, address, seed, mock_clock
+):
+    server.address = address
+    server.configure(f'bind = "card0"\nseeds = ["{THERE}:9", "[::1]:9"]')
+    async with server.started() as cluster:
+        sockets = server.place.udp, server.place.tcp
+        assert [sock.getsockname()[:2] for sock in sockets] == [(address, PORT)] * 2
+        wanted, mark = server.asked
+        assert (wanted.bind, len(wanted.seeds), mark) == ("card0", 2, cluster.mark)
+        assert cluster.named_seeds.addresses == [(seed, 9)]
+        cluster.node.tick(1.0)
+        assert {to for _, to in cluster.node.take_datagrams()} == {(seed, 9)}
+    assert [sock.fileno() for sock in sockets] == [-1, -1]
+
+
+async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_session_each_time(
+    server, mock_clock
+):
+    server.configure(f'advertise = "{THERE}"')
+    facts = HostFacts("h", member(THERE).address, 4789, 1500, operator=b"o" * 32)
+    who, before = server.load((Kind.HOST, facts)).who, time.time()
+    async with server.started() as cluster:
+        said, tunnel = cluster.members[who.host].facts, hostkeys.tunnel_secret(who.key)
+        assert said == MemberFacts(
+            "h", facts.vtep, PORT, said.session, __version__, hostkeys.public_key(who.key)
+        )
+        assert int(before) <= cluster.node.swim.incarnation / 1000 <= time.time()
+        assert (cluster.wireguard.secret, cluster.tunnel_key) == (tunnel, hostkeys.public_key(tunnel))
+        assert cluster.hosts == {who.host: replace(facts, vtep=member(HERE).address)}
+        assert (cluster.operator, cluster.boot_id, cluster.secret) == (b"o" * 32, "b", who.secret)
+        assert (cluster.mark, cluster.seeds()) == (names.cluster_mark(cluster.cluster_id), [(THERE, PORT)])
+        assert (cluster.offload.devices, cluster.alarms) == (["offloading"], {})
+        assert server.watchdog.stalled(1000) == ["gossip", "netlink"]
+        assert (server.state_dir / "reserve").exists()
+    async with server.started() as cluster:
+        assert cluster.members[who.host].facts.session != said.session
+
+
+@pytest.mark.parametrize(
+    ("was_at", "answers", "copy"), [(HERE, True, False), (THERE, False, False), (THERE, True, True)],
+    ids=["stayed", "moved", "copied"],
+)  # fmt: skip
+async def test_a_host_whose_identity_answers_at_its_former_address_begins_anew(
+    server, monkeypatch, was_at, answers, copy, mock_clock
+):
+    steps = Steps(monkeypatch)
+    steps.watch("ask", twins, "answers", lambda *_: answers)
+    facts = HostFacts("h", bytes(4), 4789, 1500, operator=b"o" * 32)
+    before = server.load((Kind.MEMBER, member(was_at)), (Kind.HOST, facts)).who
+    async with server.started() as cluster:
+        assert (cluster.me != before.host, cluster.secret, cluster.operator) == (
+            copy,
+            before.secret,
+            b"o" * 32,
+        )
+        assert ([*cluster.hosts], [*cluster.alarms]) == (
+            ([], ["cloned-image"]) if copy else ([before.host], [])
+        )
+        assert open_in(server.state_dir) == [f"{server.state_dir}/journal"]
+        assert not steps or steps.args["ask"] == (server.place.udp, before.host, RING, (THERE, PORT))
+
+
+@pytest.mark.parametrize(
+    ("harm", "rebooted", "alarms"),
+    [
+        ("first start", False, []),
+        ("none", True, []),
+        ("deleted", True, ["rolled-back"]),
+        ("damaged", True, ["rolled-back"]),
+        ("deleted", False, ["state-restored"]),
+        ("another machine", True, ["cloned-image"]),
+    ],
+)
+async def test_what_happened_to_the_state_is_told(server, harm, rebooted, alarms, mock_clock):
+    journal = server.state_dir / "journal"
+    if harm != "first start":
+        server.load((Kind.HOST, HostFacts("first", bytes(4), 4789, 1500)), (Kind.MEMBER, member(HERE)))
+    if harm == "deleted":
+        journal.unlink()
+    elif harm == "damaged":
+        journal.write_bytes(journal.read_bytes().replace(b"first", b"worst"))
+    elif harm == "another machine":
+        server.files["/etc/machine-id"] = "other"
+    if rebooted:
+        shutil.rmtree(server.folder / "run")
+    async with server.started() as cluster:
+        assert [*cluster.alarms] == alarms
+
+
+async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_another_was_meant(
+    server, tmp_path_factory, mock_clock
+):
+    other = Server(tmp_path_factory.mktemp("host"))
+    other.address = THERE
+    async with server.started() as here, other.started() as there, trio.open_nursery() as nursery:
+        nursery.start_soon(there.streams.serve)
+        question = Address(THERE, PORT), Query("weather", b"")
+        (reply,) = await here.streams.query(there.me, *question)
+        assert "no question about 'weather'" in reply.error
+        with pytest.raises(FAILURES):
+            await here.streams.query(PEER, *question)
+        there.node.sealer.expel(here.me)
+        with pytest.raises(FAILURES):
+            await here.streams.query(there.me, *question)
+        nursery.cancel_scope.cancel()
+
+
+async def passes(clock, seconds):
+    await trio.testing.wait_all_tasks_blocked()
+    clock.jump(seconds)
+    await trio.testing.wait_all_tasks_blocked()
+
+
+@pytest.mark.parametrize("doubt", ["", "not in sync", "void endpoint", "endpoint without attachment"])
+async def test_a_device_without_a_record_is_deleted_only_without_any_doubt(server, mock_clock, doubt):
+    server.plug("mhdeadbeef")
+    async with server.reconciling() as cluster:
+        if doubt == "void endpoint":
+            cluster.voided[PEER] = None
+        elif doubt == "endpoint without attachment":
+            cluster.endpoints[PEER] = Endpoint(PEER, cluster.me, "web", 5, (), bytes(6), "eth0")
+        await passes(mock_clock, ALONE_S - 1 if doubt == "not in sync" else ALONE_S)
+        assert ("mhdeadbeef" in server.state.links) == bool(doubt)
+
+
+async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, mock_clock, monkeypatch):
+    async with server.reconciling() as cluster:
+        await blue_with_web(cluster)
+        steps, before = Steps(monkeypatch), len(cluster.events.kept())
+        steps.skip("address", cluster.own_address, "changed")
+        steps.skip("bridges", server.keeper, "changed")
+        server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
+        await passes(mock_clock, 1)
+        assert steps.take() == ["address", "bridges"]
+        for _ in range(1 + FIGHT_REPAIRS_PER_MIN):
+            server.state.forward_chains[ForwardChain("ip", "filter", "FORWARD")] = ForwardState(
+                shut=True, accepts=0
+            )
+            server.send_event.send_nowait(KernelEvent("route", 0, ""))
+            await passes(mock_clock, 5)
+        assert steps == ["bridges"] * FIGHT_REPAIRS_PER_MIN
+        told = [event["kind"] for event in cluster.events.kept()[before:]]
+        assert told == ["forward-opened", *["kernel-repaired"] * FIGHT_REPAIRS_PER_MIN, "kernel-fight"]
