@@ -7,6 +7,8 @@ That the real daemon answers so is what the lab tests show (tests/lab).
 import contextlib
 import json
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,7 +16,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from meshctl import terminal
 from meshctl.main import cli
+from meshctl.setup import systemd
 
 Answer = tuple[int, object] | bytes | Callable[["Request"], "tuple[int, object] | bytes"]
 
@@ -118,3 +122,73 @@ def meshctl(tmp_path: Path) -> Callable[..., Result]:
         return CliRunner().invoke(cli, args, **kwargs)  # type: ignore[arg-type]
 
     return run
+
+
+@pytest.fixture(autouse=True)
+def booted(monkeypatch, tmp_path) -> Path:
+    """No test may touch this machine's own units: systemd runs just where a test makes this directory."""
+    monkeypatch.setattr(systemd, "BOOTED", tmp_path / "systemd")
+    return tmp_path / "systemd"
+
+
+class Programs:
+    """Takes the place of ``subprocess.run``, and starts nothing. ``answers`` maps the start of a command line to (status,
+    output, errors), to an exception, or to an iterator of these. Other commands succeed without a word."""
+
+    def __init__(self) -> None:
+        self.answers: dict[str, object] = {}
+        self.called: list[str] = []
+        self.timeouts: list[float | None] = []
+
+    def __call__(self, command, *, capture_output=False, text=False, check=False, timeout=None, **_):
+        line = " ".join(command)
+        self.called.append(line)
+        self.timeouts.append(timeout)
+        answer = next((each for start, each in self.answers.items() if line.startswith(start)), (0, "", ""))
+        if isinstance(answer, Iterator):
+            answer = next(answer)
+        if isinstance(answer, Exception):
+            raise answer
+        assert capture_output, "standard output is meshctl's alone"
+        status, *words = answer
+        done = subprocess.CompletedProcess(
+            command, status, *(each if text else each.encode() for each in words)
+        )
+        if check:
+            done.check_returncode()
+        return done
+
+
+@pytest.fixture
+def programs(monkeypatch) -> Programs:
+    made = Programs()
+    monkeypatch.setattr(subprocess, "run", made)
+    return made
+
+
+class Clock:
+    """Takes the place of a module's ``time``. It moves only while somebody sleeps."""
+
+    def __init__(self) -> None:
+        self.slept = 0.0
+
+    def monotonic(self) -> float:
+        return 1000 + self.slept
+
+    def sleep(self, seconds: float) -> None:
+        self.slept += seconds
+        assert self.slept < 3600, "it waits for ever"
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+@pytest.fixture
+def on_terminal(monkeypatch) -> None:
+    """A person reads the output, on a terminal with colours and 80 columns."""
+    monkeypatch.setattr(terminal, "shows", lambda stream: stream is sys.stdout)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.delenv("NO_COLOR", raising=False)

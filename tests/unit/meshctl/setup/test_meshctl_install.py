@@ -18,6 +18,14 @@ ROOT = Path(__file__).parents[4]
 SCRIPTS = sysconfig.get_path("scripts")
 
 
+@pytest.fixture
+def meshctl(meshctl, programs, booted):
+    """Below another root only files change, also where systemd runs."""
+    booted.mkdir()
+    yield meshctl
+    assert programs.called == []
+
+
 def test_all_texts_come_with_the_wheel():
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
     names = {*PLACES, "accept-ra", "apply-sysctl", "forget"}
@@ -132,8 +140,9 @@ def test_a_unit_runs_programs_whose_folder_is_named_with_what_means_something_to
 
 
 @pytest.mark.parametrize("command", [["install"], ["uninstall"], ["uninstall", "--purge"]])
-def test_units_of_a_package_are_left_alone(meshctl, tmp_path, command):
-    packaged = tmp_path / "lib/systemd/system/meshd.service"
+@pytest.mark.parametrize("library", ["lib", "usr/lib"])
+def test_units_of_a_package_are_left_alone(meshctl, tmp_path, command, library):
+    packaged = tmp_path / library / "systemd/system/meshd.service"
     there = {packaged, tmp_path / "var/lib/meshd/journal"}
     for path in there:
         path.parent.mkdir(parents=True)
@@ -149,6 +158,10 @@ def test_what_pip_left_beside_a_package_can_be_taken_away(meshctl, tmp_path):
     packaged = tmp_path / "lib/systemd/system/meshd.service"
     packaged.parent.mkdir(parents=True)
     packaged.touch()
+    (tmp_path / PLACES["meshd.socket"]).unlink()
+    assert meshctl("uninstall", "--purge", "--root", str(tmp_path)).exit_code == 1, (
+        "the state is the package's"
+    )
     assert meshctl("uninstall", "--root", str(tmp_path)).exit_code == 0
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == [packaged]
 
@@ -169,6 +182,8 @@ ME = {"name": "host1", "self": True, "state": "alive"}
         ([ME], ""),
         ([ME, {"name": "host2", "state": "left"}], ""),
         ([ME, {"name": "host2", "state": "alive"}], "host1"),
+        ([{"name": "host2", "state": "suspect"}, ME], "host1"),
+        ([ME, {"name": "host2", "state": "failed"}], ""),
         (Unreachable("no daemon"), ""),
     ],
 )
@@ -184,7 +199,10 @@ def test_who_is_still_counted_on(rows, name):
 
 
 @pytest.mark.parametrize("runtime", ["cni", "netavark"])
-def test_a_runtimes_executable_that_is_installed_already_is_said_to_be(meshctl, tmp_path, runtime):
+def test_a_runtimes_executable_that_is_installed_already_is_said_to_be(
+    meshctl, tmp_path, monkeypatch, runtime
+):
+    monkeypatch.setattr("meshctl.commands.cni.build", Path.read_bytes)
     for said in ("", f"note: {tmp_path}/meshd is installed already\n"):
         done = meshctl("-o", "json", runtime, "install", "--dir", str(tmp_path))
         assert (done.exit_code, done.stderr) == (0, said)

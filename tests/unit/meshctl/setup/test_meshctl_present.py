@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshctl.setup import join, systemd
+from meshctl.setup import join
+from meshctl.setup.present import read_existing
 from meshctl.setup.token import Token, decode, encode, new_key
 
 KEY = new_key(bytes(34))
@@ -15,8 +16,7 @@ ME = {"name": "host2", "state": "alive", "self": True}
 
 @pytest.fixture(autouse=True)
 def etc(monkeypatch, tmp_path):
-    """No test may touch this machine's own units, or heed its state."""
-    monkeypatch.setattr(systemd, "BOOTED", tmp_path / "systemd")
+    """No test may heed this machine's own state."""
     monkeypatch.setattr(join, "STATE_DIR", str(tmp_path / "state"))
     return tmp_path / "etc"
 
@@ -29,6 +29,7 @@ def written(etc: Path) -> dict[str, str]:
     ("command", "said"),
     [
         (["init", "--bind", "127.0.0.1", "--port", "8000", "--name", "one"], "this host is the first of its cluster already"),
+        (["init", "--bind", "127.0.0.1", "--port", "7947", "--advertise", "203.0.113.7"], "this host is the first of its cluster already"),
         (["join", TOKEN, "--bind", "127.0.0.1", "--name", "one"], "this host is in that cluster already"),
     ],
 )  # fmt: skip
@@ -82,6 +83,7 @@ def test_init_again_says_what_the_daemon_knows_by_now_but_not_another_cluster_s(
     [
         (["--name", "two"], "name is one, not two"),
         (["--bind", "127.0.0.2"], "bind is 127.0.0.1, not 127.0.0.2"),
+        (["--advertise", "203.0.113.7"], "advertise is not set, not 203.0.113.7"),
     ],
 )
 @pytest.mark.parametrize("command", [["init"], ["join", TOKEN]])
@@ -113,3 +115,46 @@ def test_a_host_of_another_cluster_joins_none_and_founds_none(meshctl, etc):
 def test_the_whole_command_may_be_pasted_as_the_token(meshctl, etc, pasted):
     assert meshctl("join", *pasted, "--name", "two", "--config-dir", str(etc)).exit_code == 0
     assert written(etc)["keyring"] == f"{KEY}\n"
+
+
+def test_the_daemons_live_keys_come_before_the_operators_wherever_both_lie(tmp_path):
+    (tmp_path / "live").mkdir()
+    (tmp_path / "live/keyring").write_text(f"# 9999{KEY[4:]}\rAB01: {KEY[5:]}\r0002{KEY[4:]}\n")
+    (tmp_path / "keys").write_text(KEY)
+    (tmp_path / "cluster.toml").write_text('operator = "aa"\nsecret = "bb"')
+    (tmp_path / "meshd.toml").write_text(
+        f'host.state_dir = "{tmp_path}/live"\ngossip.keyring = "{tmp_path}/keys"'
+    )
+    found = read_existing(tmp_path, str(tmp_path / "state"))
+    assert (found.keys, found.operator, found.secret) == (
+        (f"ab01{KEY[4:]}", f"0002{KEY[4:]}", KEY),
+        "aa",
+        "bb",
+    )
+
+
+@pytest.mark.parametrize(("config", "keyring"), [("", "# none"), ("host = 1", KEY), ("[host", KEY)])
+def test_files_without_a_key_or_without_sense_are_no_setup(tmp_path, config, keyring):
+    (tmp_path / "meshd.toml").write_text(config)
+    (tmp_path / "keyring").write_text(keyring)
+    assert read_existing(tmp_path, str(tmp_path / "state")) is None
+
+
+def test_what_the_files_leave_out_is_compared_with_its_default(meshctl, monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "one")
+    meshctl("init", "--bind", "127.0.0.1")
+    assert meshctl("init", "--name", "one").exit_code == 0
+    assert (
+        ": name is one, not two; port is 7947, not 8000;"
+        in meshctl("init", "--name", "two", "--port", "8000").stderr
+    )
+
+
+def test_after_a_rotation_init_tells_the_new_key_and_join_knows_the_old(meshctl, tmp_path):
+    first = json.loads(meshctl("-o", "json", "init", "--bind", "127.0.0.1").stdout)["token"]
+    (tmp_path / "state").mkdir()
+    (tmp_path / "state/keyring").write_text(KEY)
+    with (tmp_path / "meshd/cluster.toml").open("a") as told:
+        told.write(f'secret = "{"b" * 64}"\n')
+    assert decode(meshctl("init").stdout) == decode(first)._replace(key=KEY, secret="b" * 64)
+    assert meshctl("join", first).stderr == "note: this host is in that cluster already\n"

@@ -16,7 +16,7 @@ from typing import Self
 import pytest
 
 from meshctl.namespaces.netlink import Address, Interface, Link
-from meshctl.setup import files, join, ownaddress, systemd
+from meshctl.setup import files, join, ownaddress
 from meshctl.setup.operator import public_key
 from meshctl.setup.token import Token, decode, encode, new_key
 
@@ -37,12 +37,9 @@ def open_directory():
 
 
 @pytest.fixture(autouse=True)
-def booted(monkeypatch, tmp_path):
-    """No test may touch this machine's own units, or heed its state: systemd is running just where a test makes this
-    directory."""
-    monkeypatch.setattr(systemd, "BOOTED", tmp_path / "systemd")
+def _state(monkeypatch, tmp_path):
+    """No test may heed this machine's own state."""
     monkeypatch.setattr(join, "STATE_DIR", str(tmp_path / "state"))
-    return tmp_path / "systemd"
 
 
 class Kernel:
@@ -154,6 +151,7 @@ def test_people_see_the_next_steps(meshctl, tmp_path):
         "on each further host, as root:",
     ]
     assert decode(lines[4].removeprefix("  meshctl join ")).seeds == ("127.0.0.1:7947",)
+    assert public_key(lines[6]) == decode(lines[4]).operator
 
 
 def test_the_command_to_start_the_daemon_can_be_pasted(meshctl, tmp_path):
@@ -449,7 +447,8 @@ def test_behind_nat_the_token_and_the_configuration_have_the_address_that_leads_
 
 
 @pytest.mark.parametrize(
-    ("advertise", "why"), [("0.0.0.0", "leads to no host"), ("fe80::1", "leads to no host"), ("2001:db8::9", "is IPv6, and")]
+    ("advertise", "why"), [("0.0.0.0", "leads to no host"), ("fe80::1", "leads to no host"),
+                           ("224.0.0.1", "leads to no host"), ("2001:db8::9", "is IPv6, and")]
 )  # fmt: skip
 def test_an_advertised_address_that_nobody_reaches_is_refused(meshctl, tmp_path, advertise, why):
     result = meshctl(
@@ -471,3 +470,122 @@ def test_a_setup_that_is_killed_halfway_leaves_no_configuration_without_its_key(
     monkeypatch.setattr(os, "link", killed)
     assert meshctl("init", "--bind", "127.0.0.1").exit_code != 0
     assert [path.name for path in (tmp_path / "meshd").iterdir()] == ["keyring"]
+
+
+INVITED = CARRIED._replace(operator="a" * 64, secret="b" * 64)
+
+
+@pytest.mark.parametrize(
+    ("flags", "once", "seconds"),
+    [
+        (["--once"], True, 0),
+        (["--expires", "2h"], False, 7200),
+        (["--once", "--expires", "0.2"], True, 1),
+        (["--expires", "0"], False, 0),
+    ],
+)
+def test_a_token_for_one_host_or_for_a_time_is_an_invitation(daemon, meshctl, flags, once, seconds):
+    daemon.answers["POST /v1/invitations"] = (201, INVITED._asdict())
+    assert decode(meshctl("token", *flags).stdout) == INVITED
+    assert [request.body for request in daemon.requests] == [{"once": once, "expires_s": seconds}]
+
+
+def test_an_earlier_daemon_tells_only_seeds_and_key(daemon, meshctl):
+    daemon.answers["GET /v1/token"] = (200, {"seeds": CARRIED.seeds, "key": KEY})
+    assert decode(meshctl("token").stdout) == Token(CARRIED.seeds, KEY)
+
+
+@pytest.mark.parametrize(
+    ("health", "said"),
+    [
+        (None, []),
+        (["the disk is full"], []),
+        (["the disk is full", "the token was used"], ["error: the token was used"]),
+    ],
+)
+def test_join_fails_where_its_invitation_is_refused(daemon, meshctl, health, said):
+    daemon.answers |= {"GET /v1/members": (200, [ME, OTHER]), "GET /v1/status": (200, {"health": health})}
+    result = meshctl("join", encode(INVITED))
+    assert (result.exit_code, result.stderr.splitlines()[:1]) == (len(said), said)
+
+
+def test_join_does_not_wait_for_a_daemon_that_refuses(daemon, meshctl):
+    daemon.answers["GET /v1/members"] = (403, {"error": "not for you"})
+    assert meshctl("join", encode(CARRIED)).stderr == "error: not for you\n"
+
+
+@pytest.mark.parametrize(("first", "reply"), [(False, (200, [ME])), (True, (503, {}))])
+def test_join_again_waits_while_the_host_knows_too_little(daemon, meshctl, clock, monkeypatch, first, reply):
+    monkeypatch.setattr(join, "time", clock)
+    token = encode(decode(meshctl("init").stdout) if first else CARRIED)
+    replies = iter([(200, [ME, OTHER]), reply, (200, [ME, OTHER])])
+    daemon.answers["GET /v1/members"] = lambda _: next(replies, b"")
+    for _ in range(2):
+        assert meshctl("join", token).stdout.endswith("joined: this host sees host1\n")
+
+
+@pytest.mark.parametrize(("bind", "said"), [("127.0.0.1", FOR_THIS_MACHINE), ("192.0.2.7", ""), ("eth0", "")])
+def test_join_warns_of_an_address_that_nobody_reaches(meshctl, bind, said):
+    result = meshctl("join", encode(CARRIED), "--bind", bind)
+    assert (result.exit_code, result.stderr, "joined" in result.stdout) == (0, said, False)
+
+
+def test_join_advertises_no_address_of_a_family_that_the_tokens_hosts_lack(meshctl):
+    result = meshctl("join", encode(Token(CARRIED.seeds[:1], KEY)), "--advertise", "2001:db8::9")
+    assert result.stderr.startswith("error: --advertise: 2001:db8::9 is IPv6, and 192.0.2.1 is not")
+
+
+def test_behind_nat_the_hosts_other_addresses_do_not_matter(meshctl, kernel):
+    kernel.held.append("10.0.0.2/24 eth1")
+    assert meshctl("init", "--advertise", "203.0.113.7").stderr == ""
+
+
+def test_init_again_finds_the_address_that_it_chose(meshctl):
+    assert decode(meshctl("init").stdout) == decode(meshctl("init").stdout)
+
+
+@pytest.mark.parametrize(
+    ("kind", "port", "offered"),
+    [("dummy", "", False), ("vxlan", "", False), ("bridge", "veth", False), ("bridge", "tun", False),
+     ("bridge", "vxlan", False), ("bridge", "", True), ("bond", "veth", True)],
+)  # fmt: skip
+def test_only_links_with_other_hosts_behind_them_are_offered(kernel, kind, port, offered):
+    kernel.held += ["10.0.0.2/24 other", "10.255.0.1/32 lo"]
+    links = kernel.interfaces() | {3: Interface("other", kind, 0), 4: Interface("port", port, 3)}
+    kernel.interfaces = lambda: links
+    assert ownaddress.of_first_host(None) == ("192.0.2.7", "eth0", ["10.0.0.2 (other)"] if offered else [])
+
+
+def test_a_temporary_address_gives_way_to_the_stable_one_of_its_link_and_network(kernel):
+    kernel.held = [
+        "fd00::1/64 eth0",
+        "2001:db8::5/64 eth1",
+        "2001:db8::8/64 eth0",
+        "2001:db8::9/64 eth0",
+        "fd01::8/64 eth2",
+    ]
+    addresses = [each._replace(stable=not str(each.at.ip).endswith("::8")) for each in kernel.addresses()]
+    kernel.addresses = lambda: addresses
+    assert ownaddress.of_first_host(None) == ("2001:db8::9", "eth0", ["2001:db8::5 (eth1)"])
+    assert ownaddress.of_first_host("eth0") == ("2001:db8::9", "eth0", [])
+    assert ownaddress.of_first_host("eth2") == ("fd01::8", "eth2", [])
+
+
+def test_without_a_default_route_the_kernel_chooses_among_the_addresses_of_the_one_card(kernel):
+    kernel.source = lambda _, index=0: {2: "2001:db8::8"}.get(index)
+    assert ownaddress.of_first_host(None) == ownaddress.of_first_host("eth0") == ("2001:db8::8", "eth0", [])
+
+
+def test_a_link_local_ipv4_address_will_do_and_a_loopback_address_on_a_card_is_none(kernel, meshctl):
+    kernel.held = ["127.0.0.9/8 eth1", "169.254.0.7/16 eth0"]
+    assert (
+        ownaddress.of_first_host("169.254.0.7").address
+        == ownaddress.of_first_host(None).address
+        == "169.254.0.7"
+    )
+    assert "eth1 has no address" in meshctl("join", encode(CARRIED), "--bind", "eth1").stderr
+
+
+def test_a_route_to_one_of_the_tokens_hosts_is_enough(kernel, meshctl):
+    del kernel.ways["192.0.2.1"]
+    assert meshctl("join", encode(CARRIED)).exit_code == 0

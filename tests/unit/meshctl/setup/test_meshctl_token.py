@@ -190,3 +190,47 @@ def test_a_mangled_token_is_one_clear_line_and_status_2(meshctl, tmp_path, text,
 def test_what_could_not_be_read_is_never_written(token):
     with pytest.raises(ValueError):
         encode(token)
+
+
+def test_a_token_is_written_as_every_version_reads_it():
+    assert encode(Token(TOKEN.seeds[:1], KEY)) == (
+        "meshd1.eyJzZWVkcyI6WyIxOTIuMC4yLjE6Nzk0NyJdLCJrZXkiOiIwMDAxOkFnTUVCUVl"
+        "IQ0FrS0N3d05EZzhRRVJJVEZCVVdGeGdaR2hzY0hSNGZJQ0U9In1RvDA_"
+    )
+    fields = {
+        "seeds": ("192.0.2.1:65535",) * 16,
+        "key": KEY,
+        "v6": TOKEN.v6,
+        "operator": "a" * 64,
+        "secret": "b" * 64,
+    }
+    assert decode(sealed({**fields, "newer": 1})) == decode(encode(Token(**fields))) == Token(**fields)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"seeds": ["192.0.2.1:1"] * 17}, {"seeds": ["[::11:1"]}, {"seeds": ["1::1]:1"]}, {"key": f"{KEY}\n"},
+        {"key": f"0{KEY}"}, {"v6": ["10.0.0.0/8"]}, {"operator": "a" * 63}, {"secret": "g" * 64}, {"newer": "x" * 3000},
+    ],
+)  # fmt: skip
+def test_one_wrong_field_spoils_a_token(wrong):
+    refusal(sealed({**TOKEN._asdict(), **wrong}))
+
+
+def test_the_unused_bits_of_the_last_character_count_too():
+    text = sealed(b"{ }")
+    assert "damaged" in refusal(text[:-1] + ALPHABET[ALPHABET.index(text[-1]) + 1])
+    assert "damaged" in refusal("meshd1.")
+
+
+def test_reading_skips_empty_lines_before_a_token_and_waits_for_none_after_it():
+    lines = typed(f"\n\n{TEXT}\nwhat follows")
+    assert (read(lines), lines.read()) == (TOKEN, "what follows")
+
+
+def test_input_without_end_is_not_read_to_its_end():
+    lines = typed("y" * 40_000)
+    with pytest.raises(WrongUsage):
+        read(lines)
+    assert lines.read()
