@@ -155,7 +155,7 @@ def _bits(bytes_s: float) -> str:
     """Write a rate as network people do."""
     rate, unit = 8 * bytes_s, "bit/s"
     for larger in ("kbit/s", "Mbit/s", "Gbit/s"):
-        if rate < 1000:
+        if round(rate) < 1000:
             break
         rate, unit = rate / 1000, larger
-    return f"{rate:.3g} {unit}" if rate < 1000 else f"{rate:.0f} {unit}"
+    return f"{rate:.3g} {unit}" if round(rate) < 1000 else f"{rate:.0f} {unit}"
