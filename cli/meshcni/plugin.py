@@ -475,8 +475,8 @@ def say(sock: _socket.socket, packed: bytes) -> int:
         return int.from_bytes(answer[20:24], sys.byteorder)
     code = -int.from_bytes(answer[16:20], sys.byteorder, signed=True)
     if code:
-        words = answer[40:].rstrip(b"\0").decode(errors="replace") if answer[38:40] == number(1, 2) else ""
-        raise OSError(code, words or posix.strerror(code))
+        words = answer[40:].partition(b"\0")[0] if answer[38:40] == number(1, 2) else b""
+        raise OSError(code, words.decode(errors="replace") or posix.strerror(code))
     return 0
 
 
