@@ -131,15 +131,18 @@ def parse(
     chunks: Iterable[bytes], now: Callable[[], float] = time.time
 ) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
     """Read a dump: the device's public key and port, and its peers. ``now``: unix seconds."""
-    key, port, peers = b"", 0, dict[bytes, SeenPeer]()
+    key, port, peers = b"", 0, dict[bytes, dict[int, bytes]]()
     for chunk in chunks:
         for _, _, start, end in frames.split(chunk):
             said = frames.attributes(chunk, start + _BODY_AT, end)
             key = said.get(WGDEVICE_A_PUBLIC_KEY, key)
             port = _number(said.get(WGDEVICE_A_LISTEN_PORT), port)
             for peer in _elements(said.get(WGDEVICE_A_PEERS, b"")):
-                peers[peer[WGPEER_A_PUBLIC_KEY]] = _seen(peer, now())
-    return key, port, peers
+                # A peer whose addresses do not fit comes again in the next message, with its key and those alone.
+                begun = peers.get(peer[WGPEER_A_PUBLIC_KEY], {})
+                allowed = begun.get(WGPEER_A_ALLOWEDIPS, b"") + peer.get(WGPEER_A_ALLOWEDIPS, b"")
+                peers[peer[WGPEER_A_PUBLIC_KEY]] = begun | peer | {WGPEER_A_ALLOWEDIPS: allowed}
+    return key, port, {its_key: _seen(peer, now()) for its_key, peer in peers.items()}
 
 
 def _request(family: int, name: str, more: bytes) -> bytes:

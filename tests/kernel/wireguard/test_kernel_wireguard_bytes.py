@@ -188,3 +188,13 @@ def test_only_an_unknown_family_means_no_wireguard_and_it_is_asked_for_again(soc
     sockets.script += [acknowledged(1, errno.EPERM), acknowledged(2, errno.ENOENT), known(3)]
     assert refusal(kernel.exists)[0] == errno.EPERM
     assert [kernel.exists(), kernel.exists()] == [False, True]
+
+
+def test_a_peer_whose_addresses_go_on_in_the_next_message_is_read_whole():
+    key, *settings, allowed = told(KEY, V4, handshake=1000)["attrs"]
+    for begun, address in (((allowed[0], []), INSIDE), (allowed, b"")):
+        parts = ([key, *settings, begun], [key, allowed])
+        chunks = [encoded([("WGDEVICE_A_PEERS", [{"attrs": part}])]) for part in parts]
+        assert messages.parse(chunks, now=lambda: 1030.0)[2] == {
+            KEY: SeenPeer(address, V4.endpoint, 17947, 25, 30.0)
+        }
