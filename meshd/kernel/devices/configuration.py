@@ -334,6 +334,8 @@ def _message(thing: Thing, kind: int, flags: int, source: Device, target: Device
         head = (head[0], target.number, *head[2:])
     elif thing.kind == NEWNEXTHOP:
         attrs[NHA_OIF] = _U32.pack(target.number)
+        if NHA_ENCAP in attrs:  # the kernel refuses it without the flag
+            attrs[NHA_ENCAP | frames.NESTED] = attrs.pop(NHA_ENCAP)
     else:
         if RTA_OIF in attrs:
             attrs[RTA_OIF] = _U32.pack(target.number)
