@@ -1,10 +1,12 @@
 """What this kernel can make is asked of it, and nothing is made by that."""
 
 import contextlib
+import errno
 import subprocess
 
 from meshd.kernel.devices import supported
 from meshd.kernel.netlink.netlink import Netlink
+from tests.kernel.inplace import NEWLINK
 
 
 def test_kinds_that_ip_can_make_are_there_the_others_are_not_and_none_is_made(netns):
@@ -29,3 +31,11 @@ def test_kinds_that_ip_can_make_are_there_the_others_are_not_and_none_is_made(ne
     lacking = netns.call(asked)
     assert lacking.keys() == {kind for kind in supported.KINDS if not makes(kind)}
     assert netns.run("ip", "-br", "link").stdout == before
+
+
+def test_each_kind_that_a_network_may_need_is_asked_for(here):
+    here.link.refuse(NEWLINK, errno.EOPNOTSUPP, times=5)
+    assert [*supported.lacking(here.link)] == ["vxlan", "macvlan", "ipvlan", "vlan", "wireguard"]
+    here.link.refuse(NEWLINK, errno.EOPNOTSUPP, b"ipvlan")
+    here.link.refuse(NEWLINK, errno.EINVAL)
+    assert supported.lacking(here.link) == {"ipvlan": "ipvlan networks"}

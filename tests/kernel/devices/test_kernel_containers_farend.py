@@ -1,0 +1,127 @@
+"""Endpoints' devices in containers, seen and deleted from outside."""
+
+import errno
+import threading
+
+import pytest
+
+from meshd.kernel.devices import farend
+from meshd.kernel.devices.containers import ContainerDevices
+from meshd.kernel.devices.farend import FarEnd
+from meshd.plan import names
+from tests.kernel.inplace import DELLINK, GETLINK, card, refusal
+from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK
+
+NAME, GETNSID = "mue0e0e0e0", 90
+
+
+def macvlan(box, n=0):
+    alias = names.container_device_alias(MARK, NETWORK, ENDPOINTS[n])
+    return f"link add lan{n} index {20 + n} link eth0 type macvlan\nlink set lan{n} alias {alias} netns {box.path}"
+
+
+def pair(name, box, ifname, alias=ALIAS):
+    return f"link add {name} up type veth peer name {ifname} netns {box.path}\nlink set {name} alias {alias}"
+
+
+@pytest.fixture
+def box(here):
+    box = here.another()
+    here.ip(card("eth0", 5), macvlan(box))
+    return box
+
+
+@pytest.fixture
+def devices(here):
+    return ContainerDevices(here.link)
+
+
+def test_ours_are_those_on_a_card_of_this_host_and_they_are_asked_for_each_time(here, box, devices):
+    here.another().ip(card("eth0", 5), macvlan(box, 1))
+    assert devices.where(NAME) is None
+    assert [seen.name for seen in devices.look()] == ["lan0"]
+    assert (devices.found, devices.where(NAME)) == ({NAME: (0, 20)}, (0, 20))
+    for change in ("link del lan0", "link add other index 20 type bridge"):
+        box.ip(change)
+        assert devices.where(NAME) is None
+    assert (devices.delete(NAME), devices.found, here.link.sent) == (None, {}, [])
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+def test_where_there_were_none_nobody_looks_until_one_is_made_or_deleted(here, devices, deleted):
+    assert devices.look() == []
+    box = here.another()
+    here.ip(card("eth0", 5), macvlan(box))
+    assert devices.look() == []
+    if deleted:
+        assert (devices.delete(NAME), box.devices(), devices.found) == (None, {}, {})
+    else:
+        devices.expected()
+        assert [len(devices.look()), len(devices.look())] == [1, 1]
+
+
+@pytest.mark.usefixtures("box")
+def test_deleting_a_known_device_reads_no_other(here, devices):
+    devices.look()
+    here.link.asked.clear()
+    assert (devices.delete(NAME), len(here.link.asked)) == (None, 1)
+
+
+@pytest.mark.usefixtures("box")
+def test_a_refused_deletion_is_an_error_only_while_the_device_is_found(here, devices):
+    here.link.refuse(DELLINK, errno.EPERM)
+    assert devices.delete(NAME).errno == errno.EPERM
+    here.link.refuse(GETLINK, errno.EINVAL, after=1)  # its namespace ends
+    assert devices.delete(NAME) is None
+
+
+@pytest.mark.usefixtures("box")
+def test_a_namespace_that_cannot_be_read_does_not_hide_the_others(here, devices):
+    here.ip(macvlan(here.another(), 1))
+    here.link.refuse(GETLINK, errno.EACCES, times=1)
+    assert [seen.name for seen in devices.look()] == ["lan1"]
+    here.link.refuse(GETNSID, errno.EPERM, after=1)
+    assert refusal(devices.look)[0] == errno.EPERM
+
+
+def test_a_hosts_end_is_found_by_namespace_name_and_mark(here, devices):
+    box, other = here.another(), here.another()
+    here.ip(
+        pair("mh0", box, "eth0"),
+        pair("mh1", box, "eth1"),
+        pair("mh2", other, "eth0"),
+        pair("mh3", box, "eth3", "theirs"),
+    )
+    with box.entered():
+        pid = threading.get_native_id()
+        assert [devices.ends_at(pid, name, "meshd:") for name in ("eth0", "eth3")] == [["mh0"], []]
+        here.link.refuse(GETLINK, errno.ENODEV, after=1)
+        assert devices.ends_at(pid, "eth0", "meshd:") == []
+
+
+def test_a_container_has_ended_where_its_device_or_its_namespace_is_gone(here, box, devices):
+    here.ip(pair("mh0", box, "eth0"), pair("unasked", box, "eth1"), card("mh1", 30))
+    ends = {"mh0": 0, "mh1": 0, "mh2": 0, NAME: 5, "mu11111111": 5, "mu22222222": 77}
+    assert devices.ended(ends) == {"mh2", "mu11111111"}
+    here.link.refuse(GETNSID, errno.EPERM)  # pairs need no look into all namespaces
+    here.link.refuse(GETLINK, errno.EACCES, after=1, times=1)
+    assert devices.ended({"mh0": 0, "mh2": 0}) == {"mh2"}
+    here.link.refuse(GETLINK, errno.EINVAL, after=1)
+    assert devices.ended({"mh0": 0, "mh1": 0}) == {"mh0"}
+
+
+def test_a_far_end_has_its_own_addresses_and_is_up_with_both_ends(here, box):
+    here.ip(pair("mh0", box, "eth3"))
+    box.ip("addr add 10.1.0.2/24 dev eth3", "addr add fd01::2/64 dev eth3", "addr add 10.2.0.2/24 dev lan0")
+    here.link.restless = True
+    assert farend.read(here.link, "mh0") == FarEnd("eth3", False, ("10.1.0.2", "fd01::2"))
+    box.ip("link set eth3 up", "link set lan0 up")
+    assert farend.read(here.link, "mh0").up
+    here.ip("link set mh0 down")
+    assert not farend.read(here.link, "mh0").up
+    assert farend.read_at(here.link, 0, 20) == FarEnd("lan0", True, ("10.2.0.2",))
+    assert [
+        farend.read(here.link, "gone"),
+        farend.read(here.link, "eth0"),
+        farend.read_at(here.link, 0, 99),
+    ] == [None] * 3
