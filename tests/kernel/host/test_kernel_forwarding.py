@@ -1,5 +1,6 @@
 """Forwarding and router advertisements, with a router that really advertises."""
 
+import errno
 import shutil
 import subprocess
 import sys
@@ -8,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from meshd.kernel.host.forwarding import read_forwarding
 from meshd.kernel.namespace import Namespace
-from meshd.plan.host.forwarding import Device, advice
+from meshd.plan.host.forwarding import Device, Forwarding, advice
+from tests.kernel.layout import ALIAS
 
 ADVERTISE = """
 import socket, struct, sys
@@ -194,3 +197,30 @@ def said(line):
     """The knobs of the command that a line names."""
     words = line.partition("run: sysctl -w ")[2].split()
     return [word.removeprefix("net/ipv6/conf/").split("=") for word in words]
+
+
+def test_the_hosts_own_devices_are_told_by_name_each_with_what_routers_gave_it(here):
+    expiring = "valid_lft 900 preferred_lft 900"
+    here.ip(
+        *(f"link add {name} up type bridge" for name in ("static", "routed", "lan", "ours")),
+        f"link set ours alias {ALIAS}\nlink set lan alias {ALIAS}:lan",
+        f"addr add fd01::1/64 dev static\naddr add fe80::1/64 dev static {expiring}",
+        f"addr add 10.1.0.1/24 dev static {expiring}",
+        "route add ::/0 dev static\nroute add fd09::/48 dev static proto ra",
+        "route add ::/0 dev routed proto ra table 7",
+        f"addr add fd02::1/64 dev lan {expiring}",
+    )
+    for knob, value in {
+        "ipv4/ip_forward": 1,
+        "ipv6/conf/lan/forwarding": 1,
+        "ipv6/conf/routed/accept_ra": 2,
+    }.items():
+        here.sysctl(knob, value)
+    devices = (
+        Device("lan", True, 1, False, True),
+        Device("routed", False, 2, True, False),
+        Device("static", False, 1, False, False),
+    )
+    assert read_forwarding(here.link) == Forwarding(True, False, devices)
+    here.link.refuse(82, errno.EOPNOTSUPP)  # RTM_GETNETCONF
+    assert read_forwarding(here.link) == Forwarding(False, False, devices)

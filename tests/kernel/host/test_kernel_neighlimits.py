@@ -1,11 +1,15 @@
 """The kernel's neighbour limits, read by netlink and compared with what /proc says."""
 
 import socket
+import struct
+import types
 from pathlib import Path
 
 import pytest
 
+from meshd.kernel.host import neighlimits
 from meshd.kernel.namespace import Namespace
+from meshd.kernel.netlink import frames
 
 
 @pytest.mark.parametrize(("family", "tree"), [(socket.AF_INET, "ipv4"), (socket.AF_INET6, "ipv6")])
@@ -17,3 +21,18 @@ def test_the_limits_are_what_sysctl_says(family, tree):
         limit = namespace.neighbour_limits()[family]
     assert limit.most == int(proc.read_text())
     assert limit.refused >= 0
+
+
+def test_both_families_are_told_in_any_namespace(here):
+    assert neighlimits.read(here.link).keys() >= {socket.AF_INET, socket.AF_INET6}
+
+
+def test_how_often_a_table_was_full_is_its_last_counter_where_the_kernel_has_it():
+    def table(family, most, counters, kind=64):
+        limits = frames.attribute(3, struct.pack("=I", 1)) + frames.attribute(4, struct.pack("=I", most))
+        stats = frames.attribute(7, struct.pack(f"={counters}Q", *range(100, 100 + counters)))
+        return frames.request(kind, 0, struct.pack("=B3x", family) + limits + stats)
+
+    of_a_device = frames.request(64, 0, struct.pack("=B3x", 2))
+    chunks = [table(2, 1024, 11), of_a_device + table(7, 1, 11, kind=1) + table(10, 4096, 10)]
+    assert neighlimits.read(types.SimpleNamespace(dump=lambda _: chunks)) == {2: (1024, 110), 10: (4096, 0)}

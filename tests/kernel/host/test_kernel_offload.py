@@ -1,15 +1,20 @@
 """What a card is left to compute, read from real devices whose features are switched; what a device stands on."""
 
+import ctypes
+import errno
 import ipaddress
 import os
 import resource
 import socket
 import struct
+import types
 
 import pytest
 import trio
 
 from meshd.hosts.checksums import OFFLOAD_PORT, answered
+from meshd.kernel.devices import linkdump
+from meshd.kernel.host import offload as module
 from meshd.kernel.host.offload import CHECKSUMS, Device
 from meshd.kernel.namespace import Namespace
 from meshd.plan.host.ownaddress import Wanted
@@ -99,3 +104,77 @@ def test_a_bridge_stands_on_its_card_and_not_on_containers_ports(host):
     assert host.call(host.kernel.underlay, Wanted("192.0.2.10"), "6d657368").cards == ("br0", "card")
     host.run("ip", "addr", "add", "192.0.2.11/24", "dev", "eth0")
     assert host.call(host.kernel.underlay, Wanted("192.0.2.11"), "6d657368").cards == ("eth0",)
+
+
+def test_below_a_device_are_its_ports_and_its_parent_in_this_namespace():
+    def device(index, name, kind="", master=0, peer=0, nsid=linkdump.NOT_ELSEWHERE):
+        return linkdump.Seen(index, name, "", kind, True, 1500, b"", master, peer, nsid, True, b"", {}, None)
+
+    seen = [
+        device(1, "unrelated"),
+        device(2, "br0", "bridge"),
+        device(3, "bond0.7", "vlan", master=2, peer=4),
+        device(4, "bond0", "bond"),
+        device(5, "eth0", master=4, peer=5),
+        device(6, "mh0", "veth", master=2, peer=1),
+        device(7, "mv0", "vxlan", master=2),
+        device(8, "guest", "macvlan", peer=1, nsid=0),
+    ]
+    assert module.stack(seen, [2]) == ["br0", "bond0.7", "bond0", "eth0"]
+    assert module.stack(seen, [99, 8, 6]) == ["guest", "mh0"]
+
+
+@pytest.fixture
+def ethtool(monkeypatch):
+    """What cards answer, by name and command: no virtual device has a maker's address."""
+    answers = {}
+
+    def ioctl(_sock, request, ifreq):
+        name, at = struct.unpack_from("16sP", ifreq)
+        name = name.rstrip(b"\0").decode()
+        command = "present" if request == 0x8927 else ctypes.c_uint32.from_address(at).value
+        if (name, command) not in answers:
+            raise OSError(errno.EOPNOTSUPP, "no")
+        if command == "present":
+            return bytes(18) + answers[name, command] + bytes(16)
+        return ctypes.memmove(at + 4, answers[name, command], len(answers[name, command]))
+
+    monkeypatch.setattr(module, "fcntl", types.SimpleNamespace(ioctl=ioctl))
+    return answers
+
+
+@pytest.mark.parametrize(
+    ("feature", "computes"),
+    [
+        ("tx-checksum-ip-generic", True),
+        ("tx-checksum-ipv4", True),
+        ("tx-checksum-ipv6", True),
+        ("tx-udp_tnl-csum-segmentation", False),
+    ],
+)
+def test_the_last_of_many_features_is_read_also_of_a_card_that_names_no_driver(ethtool, feature, computes):
+    called = ["tx-udp_tnl-segmentation", *["other"] * 31, feature]
+    ethtool["eth0", 0x37] = struct.pack("=12xI", 33)
+    ethtool["eth0", 0x1B] = bytes(8) + b"".join(name.encode().ljust(32, b"\0") for name in called)
+    ethtool["eth0", 0x3A] = struct.pack("=4x8I", 3, 3, 2, 1, 0, 0, 1, 0)
+    (found,) = module.read(0, ["gone", "eth0"])
+    assert (found, found.computes) == (Device("eth0", "", (feature,)), computes)
+
+
+def test_the_first_makers_address_goes_before_the_present_one_of_the_first_device(ethtool, monkeypatch):
+    for name, mac in {"bond0": bytes(6), "eth0": b"\0maker", "eth1": b"second"}.items():
+        ethtool[name, 0x20] = struct.pack("=I", 6) + mac
+    ethtool |= {("br0", "present"): b"bridge", ("lo", "present"): bytes(6)}
+    assert module.address(["br0", "bond0", "eth0", "eth1"]) == b"\0maker"
+    assert [module.address(["br0", "bond0"]), module.address(["lo", "br0"])] == [b"bridge", b""]
+
+    def exhausted(*_):
+        raise OSError(errno.EMFILE, "no")
+
+    monkeypatch.setattr(socket, "socket", exhausted)
+    assert module.address(["br0"]) == b""
+
+
+def test_a_first_device_that_is_gone_does_not_hide_a_makers_address(ethtool):
+    ethtool["eth0", 0x20] = struct.pack("=I", 6) + b"\0maker"
+    assert module.address(["gone", "eth0"]) == b"\0maker"

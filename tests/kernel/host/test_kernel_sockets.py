@@ -1,11 +1,15 @@
 """Which ports this host's own sockets have: iproute2's ss is not asked, the sockets are real."""
 
 import contextlib
+import errno
+import os
 import socket
+import struct
 
 import pytest
 
 from meshd.kernel.host.sockets import Listener, listeners
+from tests.kernel.inplace import refusal
 
 TCP, UDP = 6, 17
 V6 = bytes(15) + b"\x01"
@@ -61,3 +65,34 @@ def test_the_kernels_own_vxlan_socket_shows_too(netns):
     netns.run("ip", "link", "add", "vx9", "type", "vxlan", "id", "9", "dstport", "4789", "local", "127.0.0.1")
     netns.run("ip", "link", "set", "vx9", "up")
     assert [(found.protocol, found.port) for found in netns.call(listeners)] == [(UDP, 4789)]
+
+
+def test_a_mapped_address_is_one_of_ipv4_and_a_socket_has_its_owner(here):
+    here.ip("link set lo up")
+    with socket.socket(socket.AF_INET6) as sock:
+        os.fchown(sock.fileno(), 1234, -1)
+        sock.bind(("::ffff:127.0.0.1", 8080))
+        sock.listen()
+        assert listeners() == [
+            Listener(TCP, (4,), bytes((127, 0, 0, 1)), 8080, 1234, os.fstat(sock.fileno()).st_ino)
+        ]
+
+
+@pytest.mark.parametrize("number", [errno.ENOENT, errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT])
+def test_what_the_kernel_lacks_has_no_ports_and_all_else_is_asked_for(sockets, number):
+    sockets.script.append(OSError(number, "no"))
+    assert (listeners(), sockets.left_open()) == ([], [])
+    assert [struct.unpack_from("=BB2xI", each, 16) for each in sockets.opened[0].sends] == [
+        (family, protocol, 1 << state)
+        for protocol, state in ((TCP, 10), (UDP, 7), (132, 10))
+        for family in (2, 10)
+    ]
+    sockets.refused[4] = number
+    assert listeners() == []
+
+
+def test_any_other_refusal_is_an_error(sockets):
+    sockets.script.append(OSError(errno.ENOMEM, "no"))
+    assert (refusal(listeners)[0], sockets.left_open()) == (errno.ENOMEM, [])
+    sockets.refused[4] = errno.EMFILE
+    assert refusal(listeners)[0] == errno.EMFILE

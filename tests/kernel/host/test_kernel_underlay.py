@@ -6,12 +6,14 @@ import time
 import pytest
 
 from meshd.errors import ConfigError
-from meshd.kernel.host.underlay import source_towards
+from meshd.kernel.host.underlay import read_underlay, source_towards
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import netlink
+from meshd.kernel.rows import addresses
 from meshd.model import Address
 from meshd.plan.host.ownaddress import Wanted
-from tests.kernel.layout import ALIAS, MARK
+from tests.kernel.inplace import card
+from tests.kernel.layout import ALIAS, MARK, ip
 
 
 @pytest.fixture
@@ -272,3 +274,82 @@ def test_prefixes_on_our_own_devices_are_not_the_hosts_and_those_on_another_clus
     assert "10.9.0.0/24" not in underlay(host, "192.0.2.10").routes
     host.run("ip", "link", "set", "mo00000001", "alias", ALIAS.replace(MARK, "ffffffff"))
     assert "10.9.0.0/24" in underlay(host, "192.0.2.10").routes
+
+
+def test_addresses_lead_outward_unless_their_device_is_ours_or_has_only_containers_behind_it(here):
+    ports = {"veth": "docker0", "tun": "docker0", "vxlan": "docker0", "": "lan"}
+    holders = ["lo", "dummy0", "flannel", "docker0", "ours", "lan", "eth0"]
+    here.link.kinds = {"dummy0": "dummy", "flannel": "vxlan", "ours": "macvlan", "eth0": ""} | {
+        f"p{kind}": kind for kind in ports
+    }
+    here.ip(
+        *(f"link add {name} type bridge" for name in holders[1:]),
+        *(f"link add p{kind} master {master} type veth" for kind, master in ports.items()),
+        *(f"addr add 10.{n}.0.1/24 dev {name}" for n, name in enumerate(holders)),
+        f"link set ours alias {ALIAS}\nlink set lan alias {ALIAS}:lan",
+    )
+    for wanted in (Wanted("p", card="eth0"), Wanted(before=ip("10.5.0.1"), card="p")):
+        held = read_underlay(here.link, wanted, MARK).held
+        assert {each.card for each in held if each.outward} == {"lan", "eth0"}
+        assert [(each.card, each.ip, each.prefix) for each in held if each.here] == [
+            ("lan", ip("10.5.0.1"), 24)
+        ]
+
+
+def test_which_addresses_are_told_and_which_of_them_last(here, monkeypatch):
+    told = [(99, "10.1.0.1", 0, 0), (1, "10.1.0.1", 0, 0x01), (1, "fe80::1", 253, 0)]
+    told += [(1, f"fd01::{flags:x}", 0, flags) for flags in (0x01, 0x20, 0x40, 0x80)]
+    seen = [addresses.Seen(index, ip(text), 24, scope, flags, None) for index, text, scope, flags in told]
+    monkeypatch.setattr(addresses, "read", lambda _link: seen)
+    held = read_underlay(here.link, Wanted("10.1.0.1"), MARK).held
+    assert [(str(ipaddress.ip_address(each.ip)), each.lasting) for each in held] == [
+        ("10.1.0.1", True), ("fd01::1", False), ("fd01::20", False), ("fd01::40", False), ("fd01::80", True),
+    ]  # fmt: skip
+
+
+def test_packets_of_an_address_on_lo_leave_by_the_default_routes_of_its_family(here):
+    here.ip(
+        *(card(f"eth{n}", 5 + n, f"mtu {1300 + n}") for n in range(3)),
+        "addr add 10.1.0.1 dev lo\naddr add fd01::1 dev lo nodad\naddr add 10.2.0.1/24 dev eth0",
+        "route add default nexthop dev eth2 nexthop dev eth1\nroute add ::/0 dev eth2",
+    )
+    found = [read_underlay(here.link, Wanted(bind), MARK) for bind in ("10.1.0.1", "fd01::1", "10.2.0.1")]
+    assert [(each.mtu, each.cards) for each in found] == [
+        (1301, ("eth2", "eth1")),
+        (1302, ("eth2",)),
+        (1300, ("eth0",)),
+    ]
+
+
+def test_a_prefix_is_the_hosts_unless_all_its_ways_are_ours_or_lo(here):
+    here.sysctl("ipv4/nexthop_compat_mode", 0)  # so a route by a nexthop object names no device
+    here.ip(
+        card("eth0", 5),
+        f"link set far5 alias {ALIAS}\nlink set lo up\naddr add 10.9.0.1 dev eth0",
+        *(
+            f"route add {to} dev eth0"
+            for to in ("224.0.0.0/4", "127.1.0.0/16", "169.254.0.0/16", "default", "10.1.0.0/24")
+        ),
+        "route add 10.1.0.0/16 nexthop dev far5 nexthop dev eth0",
+        "route add 10.2.0.0/16 nexthop dev far5 nexthop dev lo",
+        "nexthop add id 7 dev eth0\nroute add 10.3.0.0/16 nhid 7",
+    )
+    assert read_underlay(here.link, Wanted("10.9.0.1"), MARK).routes == (
+        "10.1.0.0/16",
+        "10.1.0.0/24",
+        "10.3.0.0/16",
+    )
+
+
+def test_a_source_is_asked_for_by_the_named_card_and_there_is_none_towards_the_host_itself(here):
+    here.ip(
+        card("eth0", 5),
+        "link set lo up\naddr add 10.1.0.1/24 dev far5\naddr add fd01::1/64 dev far5 nodad",
+        "addr add 10.2.0.1/24 dev eth0\naddr add 10.3.0.1/24 dev eth0",
+        "route add 10.9.0.0/16 via 10.1.0.9\nroute add 10.9.0.0/16 via 10.3.0.9 metric 5",
+    )
+    found = [source_towards(here.link, ip(to)) for to in ("10.9.0.1", "fd01::9", "10.1.0.1", "10.8.0.1")]
+    assert found == [ip("10.1.0.1"), ip("fd01::1"), None, None]
+    seeds = (ip("10.9.0.1"),)
+    chosen = [read_underlay(here.link, Wanted(bind, seeds=seeds), MARK).address for bind in (None, "eth0")]
+    assert chosen == ["10.1.0.1", "10.3.0.1"]
