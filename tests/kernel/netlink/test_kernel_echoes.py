@@ -1,9 +1,12 @@
 """Which events are taken for our own; no kernel is needed for that."""
 
+import types
+
 import pytest
 
 from meshd.kernel.netlink import echoes as module
 from meshd.kernel.netlink.echoes import Echoes
+from meshd.plan.objects import Link
 
 MACS = [b"\x02\0\0\0" + n.to_bytes(2, "big") for n in range(6)]
 
@@ -97,3 +100,76 @@ def test_devices_that_nothing_was_ever_told_of_are_no_memory(monkeypatch):
         now[0] += 1.0
     assert len(echoes._devices) <= 8
     assert echoes.take_device("mh49", None)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = types.SimpleNamespace(now=100.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+UP, DOWN = (Link("mo0", "bridge", "", 1400, up=up) for up in (True, False))
+WITH_MAC = Link("mo0", "bridge", "", 1400, mac=MACS[0])
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize(("final", "states"), [(UP, [None, DOWN, WITH_MAC]), (None, [UP, DOWN, None])])
+def test_a_devices_events_are_ours_until_it_is_as_noted(echoes, final, states):
+    echoes.device("mo0", final)
+    assert (echoes.take_device("mo1", UP), echoes.leaving("mo1")) == (False, False)
+    for state in states:
+        assert (echoes.expected(), echoes.leaving("mo0"), echoes.take_device("mo0", state)) == (
+            True,
+            final is None,
+            True,
+        )
+    assert (echoes.expected(), echoes.leaving("mo0"), echoes.take_device("mo0", final)) == (False,) * 3
+
+
+def test_a_devices_note_ends_after_two_seconds(echoes, clock):
+    echoes.device("mo0", None)
+    for clock.now, ours in ((102.0, True), (102.1, False)):
+        assert (echoes.expected(), echoes.leaving("mo0"), echoes.take_device("mo0", UP)) == (ours,) * 3
+    echoes.device("mo1", None)
+    assert (echoes.take_device("mo1", None), echoes.expected()) == (True, False)
+    echoes.at_work = True
+    assert echoes.expected()
+
+
+@pytest.mark.usefixtures("clock")
+def test_devices_are_noted_however_many_until_events_are_lost_or_nobody_listens(echoes):
+    for number in range(1100):
+        echoes.device(f"mo{number}", None)
+    assert echoes.leaving("mo0")
+    echoes.forget()
+    echoes.listens = False
+    echoes.device("mo1", None)
+    echoes.run("self", True, 7, MACS, 100)
+    assert (echoes.expected(), echoes.take_row(("self", True, 7, MACS[0], 100))) == (False, False)
+
+
+def test_a_row_that_is_noted_twice_or_crossed_off_takes_no_room(echoes, monkeypatch):
+    monkeypatch.setattr(module, "ECHOES_MAX", 3)
+    kept, *others = [("self", True, 7, mac, 100) for mac in MACS]
+    echoes.rows([kept])
+    for note in others:
+        echoes.rows([note, note])
+        assert echoes.take_row(note)
+    assert echoes.take_row(kept)
+
+
+def test_our_sockets_stay_ours_and_of_processes_the_last_eight(echoes):
+    echoes.port(1)
+    for process_id in range(10, 20):
+        echoes.child(process_id)
+    assert [*filter(echoes.is_port, range(30))] == [1, *range(12, 20)]
+
+
+def test_a_devices_events_are_skipped_only_while_it_is_filled(echoes):
+    filled = []
+    with echoes.filling(7):
+        echoes.fill = filled.append
+    with echoes.filling(0), pytest.raises(KeyError), echoes.filling(8):
+        raise KeyError
+    assert filled == [8, 0]

@@ -1,0 +1,29 @@
+"""Where attributes and messages begin and end."""
+
+import struct
+
+import pytest
+
+from meshd.kernel.netlink import frames
+
+
+def head(size, kind):
+    return struct.pack("=HH", size, kind)
+
+
+def test_an_attribute_is_padded_and_its_length_is_without_that():
+    assert frames.attribute(3, b"a") + frames.nested(4, b"") == head(5, 3) + b"a\0\0\0" + head(4, 0x8004)
+
+
+@pytest.mark.parametrize(
+    "rest", [b"", b"\5\0", head(3, 9) + head(4, 8), head(6, 9) + b"x"], ids=["none", "half", "short", "long"]
+)
+def test_attributes_are_read_without_their_flags_up_to_a_broken_one(rest):
+    data = b"skip" + head(5, 0x4003) + b"a\0\0\0" + head(4, 0x8004) + rest
+    assert frames.attributes(data + head(4, 7), 4, len(data)) == {3: b"a", 4: b""}
+
+
+@pytest.mark.parametrize("rest", [b"", bytes(15), struct.pack("=I12x", 15)], ids=["none", "half", "short"])
+def test_messages_are_walked_over_their_padding_up_to_a_broken_one(rest):
+    chunk = frames.request(20, 0x400, b"a") + bytes(3) + frames.request(3, 0, b"") + rest
+    assert [*frames.split(chunk)] == [(20, 0x401, 0, 17), (3, 1, 20, 36)]

@@ -1,0 +1,354 @@
+"""What each single message of the kernel becomes, and whose it is. The devices are real; the messages are made here."""
+
+import errno
+import os
+import socket
+import struct
+
+import pytest
+import trio
+import trio.testing
+
+from meshd.kernel.devices import linkwrite
+from meshd.kernel.netlink import frames
+from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.watch import KernelEvent, Overrun, Watch
+from meshd.plan.changes.rowevents import Told
+from meshd.plan.objects import FdbKey, FdbTarget, Link, NeighKey
+from tests.kernel.inplace import (
+    DELADDR,
+    DELLINK,
+    DELNEIGH,
+    DELROUTE,
+    NEWADDR,
+    NEWLINK,
+    NEWNEIGH,
+    NEWROUTE,
+    refusal,
+)
+from tests.kernel.layout import ip
+
+BRIDGE, VXLAN, PEER = "mo00000005", "mv00000006", "mp00000008"
+MAC, OWN_MAC, IP = b"\2" * 6, b"\4" * 6, ip("10.1.0.2")
+US, SOMEBODY, NETFILTER = 4711, 4712, 12
+REACHABLE, STATIC, PERMANENT, MARKED = 0x02, 0x40, 0x80, 0x10
+
+
+def message(kind, head, attrs, by=0):
+    body = head + b"".join(
+        frames.attribute(at, struct.pack("=I", value) if isinstance(value, int) else value)
+        for at, value in attrs.items()
+        if value
+    )
+    return struct.pack("=IHHII", 16 + len(body), kind, 0, 0, by) + body
+
+
+def fdb(kind=NEWNEIGH, index=6, state=PERMANENT, flags=MARKED, mac=MAC, dst=b"", master=0, nhid=0, by=0):
+    return message(
+        kind, struct.pack("=B3xiHBx", 7, index, state, flags), {2: mac, 1: dst, 9: master, 13: nhid}, by
+    )
+
+
+def neighbour(kind=NEWNEIGH, index=5, state=PERMANENT, flags=MARKED, mac=MAC, by=0):
+    return message(kind, struct.pack("=B3xiHBx", 2, index, state, flags), {1: IP, 2: mac}, by)
+
+
+def address(kind=NEWADDR, by=0):
+    return message(kind, struct.pack("=BB2xi", 2, 24, 5), {2: IP}, by)
+
+
+def route(kind=NEWROUTE, protocol=109, by=0):
+    return message(kind, struct.pack("=B4xB6x", 2, protocol), {4: 5}, by)
+
+
+def link(name, kind=NEWLINK, index=20, flags=0, more=None, by=0):
+    return message(kind, struct.pack("=4xiI4x", index, flags), {3: name.encode()} | (more or {}), by)
+
+
+def port(index, kind=NEWLINK):
+    return message(kind, struct.pack("=B3xi8x", 7, index), {12: frames.attribute(4, b"\1")})
+
+
+def firewall(kind, table, more=None, by=0, subsystem=10):
+    return message(subsystem << 8 | kind, bytes(4), {1: table + b"\0"} | (more or {}), by)
+
+
+@pytest.fixture
+def echoes(here, monkeypatch):
+    async def at_once(function, *args):  # a thread of trio's would stay in this namespace
+        return function(*args)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
+    monkeypatch.setattr("meshd.kernel.netlink.echoes.ECHO_DEVICE_S", 3600)
+    here.ip(
+        f"link add {BRIDGE} index 5 type bridge",
+        f"link add {VXLAN} index 6 address {OWN_MAC.hex(':')} master {BRIDGE} type vxlan id 7 dstport 4789",
+        f"link add guest index 7 master {BRIDGE} type vxlan id 8 dstport 4789",
+    )
+    made = Echoes()
+    made.port(US)
+    return made
+
+
+@pytest.fixture
+def watch(echoes):
+    with Watch(echoes, own=True, port_id=US, table="meshd-7") as made:
+        yield made
+
+
+def announce(*messages, protocol=0, group=1):
+    """Send to a group, as the kernel does. It ignores what is no request."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as sock:
+        for each in messages:
+            sock.sendto(each, (0, 1 << group - 1))
+
+
+def timed(watch):
+    """Return all events that there are, each with the virtual time at which it came."""
+
+    async def collect():
+        found = []
+        with trio.move_on_after(60):
+            while True:
+                found.append((await anext(aiter(watch)), trio.current_time()))
+        return found
+
+    return trio.run(collect, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def told(watch, *messages, **where):
+    announce(*messages, **where)
+    return [event for event, _ in timed(watch)]
+
+
+def test_a_rows_event_names_it_and_says_where_it_leads(watch):
+    own, bridges, near = FdbKey(VXLAN, MAC, "self"), FdbKey(VXLAN, MAC, "master"), NeighKey(BRIDGE, IP)
+    group, ports = b"\1" * 6, FdbKey(VXLAN, OWN_MAC, "master")
+    rows = {
+        fdb(dst=IP): (6, own, Told(FdbTarget(dst=IP))),
+        fdb(DELNEIGH, dst=IP): (6, own, Told(gone=True)),
+        fdb(mac=group, dst=IP, flags=0): (6, FdbKey(VXLAN, group, "self"), Told()),
+        fdb(mac=OWN_MAC, flags=0): (6, FdbKey(VXLAN, OWN_MAC, "self"), Told()),
+        fdb(master=5, state=REACHABLE): (6, bridges, Told(FdbTarget(), bridge=BRIDGE)),
+        fdb(master=5, flags=0): (6, bridges, Told(bridge=BRIDGE)),
+        fdb(master=5, mac=OWN_MAC, state=STATIC, flags=0): (6, ports, Told(bridge=BRIDGE)),
+        fdb(master=5, mac=OWN_MAC): (6, ports, Told(FdbTarget(local=True), bridge=BRIDGE)),
+        fdb(master=5, index=7): (5, FdbKey("guest", MAC, "master"), Told(bridge=BRIDGE)),
+        neighbour(): (5, near, Told(MAC)),
+        neighbour(state=REACHABLE, flags=0, by=SOMEBODY): (5, near, Told()),
+        neighbour(DELNEIGH, state=0, flags=0, mac=b""): (5, near, Told(gone=True)),
+    }
+    assert told(watch, b"".join(rows)) == [
+        KernelEvent(
+            "neighbour" if key is near else "fdb",
+            index,
+            {5: BRIDGE, 6: VXLAN}[index],
+            says.gone,
+            False,
+            key,
+            says,
+        )
+        for index, key, says in rows.values()
+    ]
+
+
+def test_what_the_kernel_does_by_itself_or_on_others_devices_is_no_event(watch):
+    for what, said in {
+        "another's row": fdb(index=7),
+        "another's neighbour": neighbour(index=7),
+        "a learnt row": fdb(master=5, state=REACHABLE, flags=0),
+        "an aged row": fdb(DELNEIGH, master=5, state=REACHABLE, flags=0),
+        "a learnt neighbour": neighbour(state=REACHABLE, flags=0),
+        "a multicast filter": fdb(mac=b"\1" * 6),
+        "a port's own MAC": fdb(master=5, mac=OWN_MAC, flags=0),
+        "that of a port not known yet": fdb(master=5, index=99, flags=0),
+        "another's route": route(protocol=4),
+        "a rule": message(32, bytes(12), {}),
+        "a port that leaves": port(6, DELLINK),
+        "an unknown port": port(99),
+        "a bridge as its own port": port(5),
+    }.items():
+        assert told(watch, said) == [], what
+
+
+def test_addresses_and_routes_of_both_families_are_heard(watch):
+    for group in (3, 5, 7, 9, 11):
+        events = told(watch, address(), address(DELADDR), route(), route(DELROUTE), group=group)
+        assert events == [
+            KernelEvent(what, 5, BRIDGE, gone) for what in ("address", "route") for gone in (False, True)
+        ]
+    assert (events[0].overrun, Overrun().overrun) == (False, True)
+
+
+def test_a_change_is_ours_once_for_its_note(watch, echoes):
+    notes = {
+        fdb(dst=IP): ("self", True, 6, MAC, IP),
+        fdb(nhid=9): ("self", True, 6, MAC, 9),
+        fdb(DELNEIGH, dst=IP): ("self", False, 6, MAC, None),
+        fdb(master=5): ("master", True, 6, MAC, None),
+        neighbour(): ("neigh", True, 5, IP, None),
+        neighbour(DELNEIGH): ("neigh", False, 5, IP, None),
+        address(): ("addr", True, 5, IP, 24),
+        address(DELADDR): ("addr", False, 5, IP, 24),
+    }
+    for said, note in notes.items():
+        echoes.row(note)
+        assert [event.mine for event in told(watch, said, said)] == [True, False], note
+
+
+def test_what_our_socket_did_is_ours_and_uses_its_note_up(watch, echoes):
+    ours = [address(by=US), route(by=US), neighbour(by=US), link("eth0", by=US)]
+    assert [event.mine for event in told(watch, *ours)] == [True] * 4
+    echoes.rows([("addr", True, 5, IP, 24), ("neigh", True, 5, IP, None)])
+    told(watch, *ours)
+    assert [event.mine for event in told(watch, address(), neighbour())] == [False] * 2
+
+
+def test_what_goes_with_a_device_that_we_delete_is_ours_and_what_comes_is_not(watch, echoes):
+    echoes.device(BRIDGE, None)
+    gone = [address(DELADDR), route(DELROUTE), neighbour(DELNEIGH)]
+    assert [event.mine for event in told(watch, *gone, address(), route(), neighbour())] == [True] * 3 + [
+        False
+    ] * 3
+
+
+def test_a_device_is_ours_until_it_is_as_noted(watch, echoes):
+    def shim(kind=NEWLINK, flags=0):
+        return link("ms0", kind, flags=flags, more={18: frames.attribute(1, b"macvlan"), 5: 7, 10: master})
+
+    for master, name in ((0, None), (5, BRIDGE)):  # noqa: B007 - the messages have it
+        echoes.device("ms0", Link("ms0", "macvlan", "", 0, master=name, parent="guest"))
+        assert [event.mine for event in told(watch, shim(), shim(flags=1), shim())] == [True, True, False]
+    echoes.device("ms0", None)
+    assert [(event.gone, event.mine) for event in told(watch, shim(DELLINK), shim())] == [
+        (True, True),
+        (False, False),
+    ]
+
+
+def test_a_device_is_told_only_where_something_shows(watch):
+    plain = link("eth0")
+    assert told(watch, plain, plain, link("eth0", flags=0x40)) == [KernelEvent("link", 20, "eth0")]
+    for changed in (link("eth1"), link("eth0", flags=1), *(link("eth0", more={at: 9}) for at in (1, 4, 10))):
+        assert [event.gone for event in told(watch, changed, plain)] == [False, False]
+    assert told(watch, port(6), port(6)) == [KernelEvent("link", 6, VXLAN)]
+
+
+def test_a_device_is_ours_while_it_has_a_name_like_ours(watch):
+    for said, events, ours in (
+        (link("mo00000020"), [("mo00000020", False)], True),
+        (link("mo00000021"), [("mo00000021", False)], True),
+        (link("mpls0"), [("mo00000021", True)], False),
+        (link("mpls1"), [("mpls1", False)], False),
+        (link(PEER), [], True),
+        (link("eth0"), [("eth0", False)], False),
+        (link("mo00000020", DELLINK), [("mo00000020", True)], False),
+    ):
+        assert [(event.name, event.gone) for event in told(watch, said)] == events
+        assert bool(told(watch, neighbour(index=20))) == ours
+
+
+def test_of_the_firewall_our_tables_and_others_forward_chains_are_told(watch):
+    for said, mine in (
+        (firewall(6, b"meshd-7"), [False]),
+        (firewall(6, b"meshd-7", by=US), [True]),
+        (firewall(6, b"meshd", {4: b"expressions"}), []),
+        (firewall(6, b"meshd-7", subsystem=9), []),
+        (firewall(15, b"meshd-7"), []),
+        (firewall(3, b"filter", {4: b"hook"}), [False]),
+        (firewall(5, b"filter", {3: b"DOCKER-USER\0"}), [False]),
+        (firewall(3, b"filter", {3: b"other\0"}), []),
+        (firewall(8, b"filter", {7: b"open_forward"}) + firewall(8, b"filter"), [False]),
+    ):
+        assert told(watch, said, protocol=NETFILTER, group=7) == [
+            KernelEvent("firewall", mine=each) for each in mine
+        ]
+
+
+def test_the_daemons_watch_tells_only_what_others_did(echoes):
+    with Watch(echoes, port_id=US) as watch:
+        echoes.row(("addr", True, 5, IP, 24))
+        assert told(watch, address(by=US), address()) == [KernelEvent("address", 5, BRIDGE)]
+        changes = (firewall(6, b"meshd", by=by) for by in (US, SOMEBODY))
+        assert told(watch, *changes, protocol=NETFILTER, group=7) == [KernelEvent("firewall")]
+
+
+def test_the_kernel_keeps_back_our_neighbours_others_routes_and_new_rows_of_a_device_being_filled(
+    sockets, echoes
+):
+    dropped = [neighbour(by=US), route(protocol=4), route(DELROUTE, protocol=4)]
+    passed = [
+        neighbour(index=6),
+        neighbour(DELNEIGH, by=US),
+        fdb(index=7, by=US),
+        fdb(DELNEIGH),
+        route(),
+        route(DELROUTE),
+        address(),
+    ]
+    with Watch(echoes, port_id=US):
+        announce(*dropped)
+        with echoes.filling(6):
+            announce(fdb(), *dropped, *passed)
+        announce(fdb())
+        assert [sockets.opened[0].recv(1000) for _ in range(len(passed) + 1)] == [*passed, fdb()]
+
+
+def test_events_are_gathered_once_and_only_while_we_change_something(watch, echoes, monkeypatch):
+    monkeypatch.setattr("meshd.kernel.netlink.watch.EVENTS_PER_READ", 2)
+    for echoes.at_work, delay in ((False, 0), (True, 0.005), (True, 0.005)):
+        announce(*[address()] * 5)
+        assert [at for _, at in timed(watch)] == [delay] * 5
+
+
+def test_a_burst_is_read_in_turns_with_the_firewalls_events(watch):
+    announce(firewall(6, b"meshd-7"), protocol=NETFILTER, group=7)
+    events = told(watch, *[address()] * 1000)
+    assert (len(events), events.index(KernelEvent("firewall"))) == (1001, 256)
+
+
+def test_after_a_loss_devices_are_read_anew_until_that_succeeds(here, sockets, watch, echoes):
+    here.link.transact([linkwrite.change(linkwrite.named("mv00000007"), 7)])
+    sockets.opened[0].recv(1 << 16)
+    echoes.row(("addr", True, 5, IP, 24))
+    announce(address())
+    sockets.script.append(OSError(errno.ENOBUFS, ""))
+    sockets.refused[0] = errno.EMFILE
+    assert [event for event, _ in timed(watch)] == [Overrun(), KernelEvent("address", 5, BRIDGE)]
+    sockets.refused.clear()
+    sockets.script.append(OSError(errno.ENOMEM, ""))
+    assert timed(watch) == []
+    assert [event.name for event in told(watch, neighbour(index=7))] == ["mv00000007"]
+    opened = len(sockets.opened)
+    assert (timed(watch), len(sockets.opened), len(sockets.left_open())) == ([], opened, 2)
+
+
+def test_events_from_before_a_loss_do_not_overwrite_the_devices_read_after_it(sockets, watch, monkeypatch):
+    monkeypatch.setattr("meshd.kernel.netlink.watch.EVENTS_PER_READ", 2)
+    sockets.script.append(OSError(errno.ENOBUFS, ""))
+    told(watch, address(), link("former", index=5))
+    assert told(watch, address()) == [KernelEvent("address", 5, BRIDGE)]
+
+
+def test_another_error_of_the_socket_is_no_overrun(sockets, watch):
+    sockets.script.append(OSError(errno.EIO, "broken"))
+    with pytest.raises(OSError, match="broken"):
+        told(watch, address())
+
+
+def test_a_watch_does_without_netfilter_and_leaves_nothing_open_however_it_ends(sockets, echoes):
+    sockets.refused[NETFILTER] = errno.EMFILE
+    assert refusal(Watch, echoes) == (errno.EMFILE, "watching the kernel: Too many open files")
+    sockets.refused[NETFILTER] = errno.EPROTONOSUPPORT
+    sockets.script.append(OSError(errno.ENOMEM, ""))
+    assert refusal(Watch, echoes)[0] == errno.ENOMEM
+    before = {*os.listdir("/proc/self/fd")}
+    with Watch(echoes, port_id=US) as watch:
+        (sock,) = sockets.left_open()
+        assert (sock.getblocking(), sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)) == (
+            False,
+            128 << 20,
+        )
+        assert len(told(watch, address())) == 1
+    assert {*os.listdir("/proc/self/fd")} <= before
+    assert (echoes.listens, echoes.fill) == (False, None)
