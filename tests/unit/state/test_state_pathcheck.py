@@ -99,3 +99,24 @@ def test_of_many_differing_hosts_some_are_named_and_the_rest_counted():
     hosts = {id_: HostFacts(f"h{n:02}", bytes(4), 1, 9000 if n else 1500) for n, id_ in enumerate(ids)}
     (found,) = mismatches(ids[0], ids, hosts, {}, {}, lambda id_: hosts[id_].name)
     assert found.text.endswith("h05 9000 and 14 more hosts something else; set the same on all")
+
+
+def test_a_host_that_does_not_know_its_own_underlay_compares_nothing():
+    assert check(mtus=(0, 1500, 9000)) == []
+    for known in (A, B):
+        assert (
+            mismatches(A, (A, B), {known: HostFacts("h", bytes(4), 1, 1500)}, {b"n": BLUE}, {}, NAMES.get)
+            == []
+        )
+
+
+def test_findings_are_the_same_in_whatever_order_hosts_and_networks_are_known():
+    found = check(
+        mtus=(1500, 9000, 1400), paths=(1400, 1300), alive=(C, B, A), networks=(BLUE, network("red"))
+    )
+    assert [(each.kind, each.hosts, each.carried, each.needed) for each in found] == [
+        ("differ", ("host1", "host2", "host3"), 1400, 9000),
+        ("narrow", ("host1", "host2"), 1400, 1500),
+        ("narrow", ("host1", "host3"), 1300, 1500),
+    ]
+    assert "network red needs" in found[1].text

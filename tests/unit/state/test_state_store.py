@@ -4,6 +4,7 @@ import ipaddress
 from itertools import permutations
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,6 +21,7 @@ from meshd.model import (
     MemberFacts,
     Rank,
     Released,
+    Removed,
     Version,
 )
 from meshd.state.store import Store
@@ -301,3 +303,47 @@ def test_which_local_endpoints_have_ended_is_known_without_a_walk(steps):
             s.merge(msgspec.structs.replace(item, kind=Kind.LOCAL_ENDPOINT))
         dead = {item.id for item in s.all(Kind.LOCAL_ENDPOINT) if item.dead}
         assert s.ended_locals() == dead
+
+
+def test_a_bridge_network_is_local_too():
+    s = store()
+    item = Item(Kind.LOCAL_NETWORK, NET, Version(0, 0, ME), Removed("lan"), dead=True)
+    s.merge(item)
+    assert (s.digest, s.drop(item.key)) == (store().digest, item)
+
+
+def test_an_ended_local_endpoint_is_remembered_when_its_attachment_is_dropped():
+    s = store()
+    ended = msgspec.structs.replace(endpoint(1, dead=True), kind=Kind.LOCAL_ENDPOINT)
+    s.merge(ended)
+    s.drop(Key(Kind.ATTACHMENT, ended.id))
+    assert s.ended_locals() == {ended.id}
+
+
+def written(letters, *more):
+    """A store with an endpoint for each letter, in this order: Live, Dead, or dead after it has Moved."""
+    s = store()
+    for n, letter in enumerate(letters, 1):
+        s.merge(endpoint(n, dead=letter != "L", counter=MOVED if letter == "M" else 0))
+    for item in more:
+        s.merge(item)
+    return s
+
+
+@pytest.mark.parametrize("letters", ["LM" + "D" * 64, "L" * 70 + "D" * 70, "D" * 70 + "L" * 70], ids=len)
+def test_tombstones_stay_until_they_are_more_than_64_and_than_what_must_be_kept(letters):
+    assert written(letters, host(0, 0)).collect(ME) == []
+
+
+def test_only_what_is_kept_below_the_last_tombstone_is_written_anew():
+    assert written("LDM" + "D" * 64 + "L", host(0, 0)).collect(ME) == [
+        endpoint(1, counter=1, seq=69),
+        endpoint(3, counter=MOVED + 1, dead=True, seq=70),
+    ]
+
+
+@pytest.mark.parametrize("above", ["", "L"])
+def test_the_floor_rises_to_the_last_tombstone_in_the_hosts_own_record(above):
+    raised = msgspec.structs.replace(host(65, 4), version=Version(65, 4, ME))
+    assert written("D" * 65 + above, host(0, 3)).collect(ME) == [raised]
+    assert written("D" * 65 + above).collect(ME) == [], "it has none yet"

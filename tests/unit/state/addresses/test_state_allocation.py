@@ -18,6 +18,7 @@ from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.layout import Layout
+from meshd.state.addresses.singles import singles_of
 from meshd.state.addresses.usage import Usage
 
 NET = b"N" * 16
@@ -300,3 +301,65 @@ def test_blocks_that_are_no_prefix_are_cut_into_prefixes_and_quarantine_has_no_o
         BlockView("10.1.0.12/31", None, 0),
         BlockView("10.1.0.14/31", D, 1),
     ]
+
+
+def test_the_first_address_of_a_block_is_used_again_and_a_neighbours_is_not():
+    world = World((8, 2, B))
+    world.use(9)
+    for at, index in enumerate((7, 10, 8)):
+        world.release(index, at)
+    assert world.choose(B) == 8
+
+
+def test_unconfirmed_space_outside_the_range_is_not_waited_for():
+    world = World((8, 4, B), ip_range=("10.1.0.0/29",))
+    world.hand(8, 2, C, B, world.book.held_by(NET, B)[0][0])
+    with pytest.raises(NeedBlock):
+        world.choose(C)
+
+
+def test_an_address_names_its_own_quarantine_and_not_the_one_before():
+    with pytest.raises(Unavailable, match=r"quarantined: .* host4"):
+        World((8, 1, B), (8, 1, C), (9, 1, B), (9, 1, D)).choose(want=9)
+
+
+def test_a_split_index_is_nobodys_and_blocks_that_touch_are_shown_as_one():
+    world = World((8, 2, B), (10, 2, B), (12, 2, singles_of(NET)), (14, 2, B))
+    assert holdings(world.space, world.book, world.usage) == [Holding(A, 6, 6), Holding(B, 5, 5)]
+    assert blocks_view(world.space, world.book, world.usage) == [
+        BlockView("10.1.0.0/29", A, 6),
+        BlockView("10.1.0.8/30", B, 4),
+        BlockView("10.1.0.14/31", B, 1),
+    ]
+
+
+def test_owners_are_ordered_by_what_they_can_give_then_by_what_they_have_then_by_id():
+    world = World((3, 1, D), (4, 1, C), (5, 11, B))
+    world.hand(8, 8, b"E" * 16, B, world.book.held_by(NET, B)[0][0])
+    world.use(2)
+    assert b"".join(each.owner[:1] for each in holdings(world.space, world.book, world.usage)) == b"BCDEA"
+
+
+@pytest.mark.parametrize(
+    ("used", "released", "expected"),
+    [
+        ((9, 10, 11), {9: 990.0}, False),
+        ((9, 10, 11), {12: 0.0}, False),
+        ((8, 9, 10, 11), {}, False),
+        ((9, 10, 11), {8: 990.0}, False),
+        ((9, 10, 11, 12, 13), {}, True),
+        ((9, 10), {12: 990.0, 14: 990.0, 11: 990.0, 2: 990.0}, True),
+    ],
+)
+def test_low_water_counts_no_address_twice_nor_one_that_has_cooled_or_is_excluded(used, released, expected):
+    world = World((8, 5, B), exclude=("10.1.0.8", "10.1.0.13"))
+    for index, at in released.items():
+        world.release(index, at)
+    world.use(*used)
+    assert low_water(world.space, world.book, world.usage, B, 1000.0) is expected
+
+
+def test_a_fifth_of_own_space_is_low_water():
+    world = World((8, 5, B))
+    world.use(8, 9, 10, 11)
+    assert low_water(world.space, world.book, world.usage, B, 0.0)

@@ -308,3 +308,67 @@ def test_the_chain_grows_to_two_and_prefers_space_that_can_be_handed_on_in_turn(
     book = deep_book()
     (item,) = hand_on(book, space(), B, D, busy=(), live=3)
     assert book.grant(item.body.parent).owner == B
+
+
+def handed(*steps, successors=()):
+    """A book of A's /20 after each (start, size, owner) was handed on in turn."""
+    book = book_of(genesis(NET, 4096, A, successors))
+    for start, size, owner in steps:
+        donor, leaf = book.block_of(NET, start)
+        book.add(grant_item(Grant(NET, start, size, owner, donor, leaf.grant)))
+    return book
+
+
+def confirmed(*steps):
+    book = handed(*steps)
+    for key in book.sound_ones(NET):
+        book.confirm(key)
+    return book
+
+
+def test_the_first_grant_is_no_demand():
+    assert block_size(handed(), space(), A, 3) == 64
+
+
+def test_an_address_that_ends_in_zero_is_handed_on_alone_only_by_name():
+    book = handed((255, 2, B))
+    assert spans(hand_on(book, space(), B, C, busy=(), live=3)) == [(C, 255, 1)]
+    with pytest.raises(Unavailable, match="no free address"):
+        hand_on(book, space(), B, C, busy={255}, live=3)
+    assert spans(hand_on(book, space(), B, C, exact=256, busy=(), live=3)) == [(C, 256, 1)]
+    assert spans(hand_on(book, space(), A, C, exact=0, size=4, busy=(), live=3)) == [(C, 0, 4)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ([(16, 32, B), (64, 8, B)], (68, 4)),
+        ([(16, 8, B), (64, 8, B)], (68, 4)),
+        ([(16, 8, B), (64, 2, B)], (20, 4)),
+        ([(4, 8, B)], (8, 4)),
+        ([(16, 32, B), (64, 8, C), (64, 8, B)], (44, 4)),
+    ],
+)
+def test_the_largest_block_is_cut_from_the_end_of_the_smallest_gap_that_may_be_handed_on(steps, expected):
+    assert spans(hand_on(confirmed(*steps), space(), B, D, size=4, busy=(), live=3)) == [(D, *expected)]
+
+
+def test_confirmed_space_is_handed_on_while_other_space_waits():
+    book = handed((16, 8, B), (64, 8, B), successors=[D])
+    book.confirm(book.owned(NET, B)[0].grant)
+    assert spans(hand_on(book, space(), B, C, busy=(), live=3)) == [(C, 20, 4)]
+
+
+def test_a_block_at_the_end_of_its_chain_goes_only_back():
+    book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
+    assert spans(hand_on(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
+    with pytest.raises(Unavailable, match="was handed on 2 times"):
+        hand_on(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
+    with pytest.raises(Unavailable, match="has no free address"):
+        hand_on(book, space(), C, D, busy={64}, live=4)
+
+
+def test_an_unused_block_is_named_again_whatever_its_neighbours_do_but_not_outside_the_range():
+    book = handed((16, 8, B))
+    assert spans(hand_on(book, space(), A, B, busy={15, 24}, live=3)) == [(B, 16, 8)]
+    assert spans(hand_on(book, space(ip_range=("10.1.0.64/26",)), A, B, busy=(), live=3)) == [(B, 124, 4)]

@@ -2,6 +2,7 @@
 restored from an old copy or that run twice, partitions and lost messages."""
 
 import random
+import sys
 
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -116,8 +117,9 @@ def test_no_question_is_longer_than_a_message_may_be():
     grants = [Grant(NET, at, 1, B, A, grant_id(first)) for at in range(40)]
     book = book_of(first, *grants)
     waiting = watched(B, book, *grants)
-    asked = [key for _ in range(3) for key in waiting.due(0.0, {D}, ()).get(D, [])]
-    assert len(asked) == len({*asked}) == 40
+    asked = [waiting.due(0.0, {D}, ())[D] for _ in range(3)]
+    assert [*map(len, asked)] == [16, 16, 8]
+    assert len({key for keys in asked for key in keys}) == 40
     assert HOLD_IDS_MAX == 16
 
 
@@ -416,3 +418,28 @@ TestSuccessions.settings = settings(
 
 def test_a_genesis_grant_names_its_successors():
     assert {*genesis(NET, 16, A, HOSTS).body.successors} < {B, C, D, E}
+
+
+def test_neither_an_unknown_grant_nor_the_first_is_followed():
+    assert len(watched(A, book_of(GENESIS), GENESIS, TO_B)) == 0
+
+
+def test_a_grant_that_is_confirmed_does_not_hasten_the_next_question_about_another():
+    other = Grant(NET, 4, 4, B, A, grant_id(GENESIS))
+    waiting = watched(B, book_of(GENESIS, TO_B, other), TO_B, other)
+    waiting.due(100.0, {D}, {E})
+    waiting.heard(D, [grant_id(TO_B)])
+    waiting.watch(grant_id(TO_B))
+    waiting.follow(grant_id(TO_B))
+    assert waiting.take_confirmed({E}) == [grant_id(TO_B)], "what was heard is kept"
+    assert [waiting.due(now, {D}, {E}) for now in (100.4, 100.5)] == [{}, {D: [grant_id(other)]}]
+
+
+def test_nothing_is_kept_of_the_questions_about_a_confirmed_grant():
+    book = book_of(GENESIS, TO_B)
+    waiting = watched(B, book, TO_B)
+    before = sys.getrefcount(D)
+    waiting.due(0.0, {D}, ())
+    waiting.take_confirmed({D, E})
+    after = sys.getrefcount(D)
+    assert after <= before

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.model import NO_PARENT, Grant, Item, Kind, Version
-from meshd.state.addresses.grants import Block, GrantBook, grant_id, grant_item
+from meshd.state.addresses.grants import Block, GrantBook, Quarantine, grant_id, grant_item
 
 NET, OTHER = b"N" * 16, b"O" * 16
 A, B, C, D = (bytes([letter]) * 16 for letter in b"ABCD")
@@ -235,3 +235,45 @@ def test_space_handed_back_is_the_donors_again():
     to_b = child(GENESIS, 0, 16, B)
     book = book_of(GENESIS, to_b, child(to_b, 8, 8, A))
     assert owners(book) == [B] * 8 + [A] * 24
+
+
+@pytest.mark.parametrize(
+    ("changed", "taken"),
+    [
+        ({"size": 0}, False),
+        ({"size": 2**63 - 8}, True),
+        ({"size": 2**63 - 7}, False),
+        ({"successors": (b"B",)}, False),
+    ]
+    + [({field: b"short"}, False) for field in ("network", "owner", "donor", "parent")],
+)
+def test_a_grant_with_the_right_hash_is_taken_only_with_whole_ids_and_a_size_that_fits(changed, taken):
+    assert GrantBook().add(grant_item(msgspec.structs.replace(child(GENESIS, 8, 8, B), **changed))) is taken
+
+
+def test_the_item_of_a_grant_is_the_same_on_all_hosts_of_all_versions():
+    grant = Grant(NET, 0, 32, A, A, NO_PARENT, (B, C))
+    id_ = bytes.fromhex("6489e0c687b28372b5783e58f7e6c5c8")
+    assert grant_item(grant) == Item(Kind.GRANT, id_, Version(0, 0, bytes(16)), grant)
+
+
+def test_a_grant_that_is_unknown_waits_or_begins_before_its_parent_has_no_chain_and_no_confirmers():
+    to_b = child(GENESIS, 8, 8, B)
+    early, unknown = child(to_b, 7, 2, C), child(to_b, 8, 4, C)
+    waiting = child(unknown, 8, 1, D)
+    book = book_of(GENESIS, to_b, early, waiting)
+    assert book.invalid == {grant_id(early): "outside its parent"}
+    for key in map(grant_id, (early, unknown, waiting)):
+        assert (book.chain(key), book.confirmers(key), book.sound(key)) == ((), frozenset(), False)
+
+
+def test_only_grants_that_overlap_contradict_each_other_in_whatever_order_they_came():
+    wide, inner = child(GENESIS, 8, 8, B), child(GENESIS, 10, 2, C)
+    beside = [child(GENESIS, 16, 4, D), child(GENESIS, 4, 4, D)]
+    first, second = sorted((wide, inner), key=grant_id)
+    book = book_of(GENESIS, inner, *beside, wide)
+    assert book.quarantined(NET) == [
+        Quarantine(10, 2, A, (grant_id(first), grant_id(second)), (first.owner, second.owner))
+    ]
+    assert book.sound_ones(NET) == [*map(grant_id, beside)]
+    assert [block.start for block in book.owned(NET, D)] == [4, 16]

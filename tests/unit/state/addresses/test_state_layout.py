@@ -262,3 +262,53 @@ def test_a_removed_network_has_no_layout():
 def test_an_aligned_block_is_named_by_its_prefix():
     assert space(V4, V6).block_text(64, 32) == "10.1.0.64/27"
     assert space(V6).block_text(0x100, 256) == "fd00:1::100/120"
+
+
+def test_a_layout_is_kept_until_too_many_are(monkeypatch):
+    one, other = (
+        Item(Kind.NETWORK, id_, Version(0, 0, ID), Network("blue", "overlay", (V4,)))
+        for id_ in (ID, ID[::-1])
+    )
+    monkeypatch.setattr("meshd.state.addresses.layout.NETWORKS_KEPT", 1)
+    first = Layout.of(one)
+    assert Layout.of(one) is first
+    Layout.of(other)
+    second = Layout.of(one)
+    assert second is not first
+    monkeypatch.undo()
+    Layout.of(other)
+    assert Layout.of(one) is second
+
+
+def test_what_is_outside_the_subnets_has_no_addresses_and_cannot_be_wanted():
+    layout = laid(V4, V6)
+    assert (layout.ips(256), layout.spaces[0].part(300, 400)) == ((), (300, 300))
+    assert layout.wanted(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
+    with pytest.raises(BadRequest, match="in no subnet"):
+        layout.wanted(["10.1.0.9", "fd00:2::9"])
+
+
+def test_an_ipv6_subnet_goes_with_the_ipv4_one_that_it_starts_with_and_not_with_an_earlier_one():
+    later = Subnet("fd00:2::/64", "fd00:2::1", 256)
+    assert laid(V4, V6, SECOND, later).ips(300) == (packed("10.2.0.44"), packed("fd00:2::2c"))
+    assert laid(V4, SECOND, later).ips(9) == (packed("10.1.0.9"),)
+
+
+def test_a_subnet_that_was_opened_twice_has_one_space():
+    assert [one.start for one in laid(V4, SECOND, SECOND).spaces] == [0, 256]
+
+
+def test_a_space_outside_the_ipv6_range_gives_nothing_by_itself():
+    assert [one.auto for one in laid(V4, V6, SECOND, ip_range=("fd00:1::100/120",)).spaces] == [
+        (0, 0),
+        (256, 384),
+    ]
+
+
+def test_a_turned_ipv6_subnet_begins_its_range_in_the_first_space_and_skips_its_own_zero():
+    first, second = laid(
+        V4, V6, SECOND, ip_range=("10.1.0.64/26", "fd00:1::8:0/112"), options={RANGE_FIRST: "yes"}
+    ).spaces
+    assert (first.texts(64)[1], second.texts(256)[1]) == ("fd00:1::8:0/64", "fd00:1::8:c0/64")
+    assert [index for index in range(256) if first.looks_like_network(index)] == [0, 64]
+    assert (first.reserved, first.usable(2, 128), first.usable(65, 128)) == ((0, 1, 255), 125, 63)

@@ -9,6 +9,7 @@ from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import (
     BEYOND,
+    filed,
     known_by,
     number,
     place_of,
@@ -82,3 +83,12 @@ def test_a_parted_index_is_nobodys_for_good():
     for host in (A, B):
         with pytest.raises(ValueError, match="by its owner"):
             split(book, NET, 16, host)
+
+
+def test_where_single_addresses_are_filed_is_fixed_for_all_versions():
+    singles = bytes.fromhex("0395b0f27e126d23f3b94be70d08a512")
+    assert (singles_of(NET), place_of(packed("10.1.0.9"))) == (singles, 0x218180895F6F6B18)
+    assert [filed(NET, known) for known in (9, 2**62, 2**62 + 9)] == [(NET, 9), (singles, 0), (singles, 9)]
+    book = GrantBook()
+    book.add(grant_item(Grant(NET, 0, 256, A, A, NO_PARENT)))
+    assert root(book, NET).body == Grant(singles, 0, 2**62, A, A, NO_PARENT)

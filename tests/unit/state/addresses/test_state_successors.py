@@ -117,3 +117,22 @@ def test_the_order_of_successors_does_not_depend_on_the_order_of_the_grants():
         for grant in order:
             seen.add(grant_item(grant))
         assert seen.successors(NET) == (E, D, C)
+
+
+def test_only_as_many_successors_are_named_as_are_lacking_and_none_that_has_gone():
+    assert len(naming(book(), NET, A, {A, B, C, D}, {E}).body.successors) == 1
+    assert naming(book(), NET, A, {A, D, E}, {E}) is None
+    assert naming(GrantBook(), NET, A, {A, B}, ()) is None
+
+
+def test_a_successor_that_has_taken_over_names_another_in_its_place():
+    grants = book(taken := Grant(NET, 0, 128, D, A, grant_id(GENESIS)))
+    grants.confirm(grant_id(taken))
+    assert naming(grants, NET, D, {B, D, E}, {A}).body == Grant(NET, 0, 1, D, D, grant_id(taken), (B,))
+
+
+def test_nothing_goes_to_the_giver_itself_and_a_grant_without_its_parent_has_no_line():
+    assert transfers(book(), [NET], A, lambda _: A) == []
+    assert successor_of_leaving(book(), grant_id(GENESIS), D, {D, E}, []) == E
+    orphan = Grant(NET, 0, 1, B, C, b"?" * 16)
+    assert [*line(book(orphan), grant_id(orphan))] == []

@@ -153,3 +153,34 @@ def test_the_indices_in_use_are_sorted_however_many_come_at_once_and_whatever_go
         if number % 311 == 0:
             assert list(usage.of(NET).used) == sorted(held)
     assert list(usage.of(NET).used) == sorted(held)
+
+
+def test_reservations_are_undone_to_an_earlier_state_or_handed_to_another_endpoint():
+    usage = Usage()
+    for network, index in ((NET, 9), (NET, 9), (OTHER, 7), (NET, 8)):
+        usage.reserve(network, index, E1)
+    usage.restore(E1, usage.places(E1)[:2])
+    assert view(usage, 0.0) == ([9], [])
+    usage.hand(E1, E2)
+    assert (usage.places(E1), usage.places(E2)) == ((), ((NET, 9), (OTHER, 7)))
+    assert (usage.of(NET).holders, usage.of(NET).released) == ({9: (E2,)}, {})
+    assert [usage.uses(E2, network) for network in (NET, OTHER, b"?" * 16)] == [True, True, False]
+
+
+def test_an_index_is_released_when_its_last_holder_goes_and_not_before():
+    usage = Usage()
+    usage.observe(live(E1, 9), 0.0)
+    usage.keep(E2, live(E2, 9).body)
+    usage.observe(dead(E1, 9), 1.0)
+    assert (usage.of(NET).holders, usage.of(NET).released, usage.places(E1)) == ({9: (E2,)}, {}, ())
+    usage.forget(E2, 2.0)
+    assert usage.of(NET).released == {9: 2.0}
+
+
+def test_an_endpoint_with_both_addresses_of_a_split_index_holds_it_once():
+    usage = Usage()
+    usage.observe(live(E2, 10), 0.0)
+    usage.keep(E1, msgspec.structs.replace(live(E1, 9).body, apart=(9, 9)))
+    assert usage.of(NET).holders == {9: (E1,), 10: (E2,)}
+    usage.forget(E1, 1.0)
+    assert view(usage, 1.0) == ([10], [9])

@@ -101,3 +101,12 @@ def test_other_flags_are_named_with_both_values(before, asked, what):
 def test_an_address_that_is_none_is_refused_as_at_the_first_time():
     with pytest.raises(BadRequest, match="host bits"):
         differences(made(), NetworkRequest("blue", subnets=("10.1.0.1/24",)))
+
+
+def test_order_spelling_and_repetition_are_no_difference():
+    subnets, options = ("10.1.0.0/24", "fd00::/64"), {"default-route": "no", "allow": "forwarding"}
+    ranges, exclude = ("FD00::/121", "10.1.0.0/25"), ("fd00::0:9", "10.1.0.9", "10.1.0.9")
+    there = made(subnets=subnets, ip_range=ranges, exclude=exclude, options=options)
+    turned = dict(reversed(options.items()))
+    again = NetworkRequest("blue", subnets=subnets, ip_range=ranges, exclude=exclude, options=turned)
+    assert differences(there, again) == []

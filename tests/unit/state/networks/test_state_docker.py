@@ -1,10 +1,11 @@
 """What ``docker network create`` asks for, and whether a network that is there fits."""
 
 import pytest
+from msgspec.structs import replace
 
-from meshd.errors import Conflict
+from meshd.errors import BadRequest, Conflict
 from meshd.model import Network, Subnet
-from meshd.state.networks.docker import check_kind
+from meshd.state.networks.docker import Wanted, check_fit, check_kind, filed_under, read
 from meshd.state.networks.request import NetworkRequest
 
 V4 = Subnet("10.1.0.0/24", "10.1.0.1")
@@ -30,3 +31,74 @@ def test_a_network_of_another_kind_is_refused_with_both_values(network, asked, w
         check_kind(network, NetworkRequest("n", **asked))
     assert caught.value.what == f"network {network.name} has subnet 10.1.0.0/24 already; its {words}"
     assert ("another LAN" in caught.value.hint) == words.startswith("parent")
+
+
+V6 = Subnet("fd00:1::/64", "fd00:1::1")
+
+
+def test_what_docker_leaves_open_or_says_alike_fits():
+    rich = replace(
+        BLUE, subnets=(V4, V6), internal=True, host_access=True, broadcast=True, options={"vip": "x"}
+    )
+    check_kind(rich, NetworkRequest("n"))
+    check_kind(
+        rich, NetworkRequest("n", mtu=1450, vni=7, host_access=True, broadcast=True, options={"vip": "x"})
+    )
+    check_kind(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
+    check_fit(rich, Wanted("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
+    for network in (rich, BLUE):
+        check_fit(network, Wanted("id", {}, (V4,)))
+
+
+@pytest.mark.parametrize(
+    ("network", "wanted", "words"),
+    [
+        (replace(BLUE, removing=True), {}, "is being removed"),
+        (BLUE, {"subnets": (V4, V6)}, "and Docker would use fd00:1::/64"),
+        (BLUE, {"subnets": (Subnet(V4.cidr, "10.1.0.9"),)}, "is 10.1.0.1 on every host, not 10.1.0.9"),
+        (BLUE, {"internal": True}, "is not internal"),
+        (BLUE, {"ipv6": True}, "has no IPv6 subnet"),
+    ],
+)
+def test_a_network_that_is_not_what_docker_believes_is_refused(network, wanted, words):
+    with pytest.raises(Conflict, match=words):
+        check_fit(network, replace(Wanted("id", {}, (V4,)), **wanted))
+
+
+@pytest.mark.parametrize(
+    ("options", "wanted", "asked"),
+    [
+        ({}, {"aux": ("10.1.0.9",), "internal": True}, {"exclude": ("10.1.0.9",), "internal": True}),
+        ({"mtu": "1400", "vni": "16777215"}, {"ipv6": True}, {"mtu": 1400, "vni": 16777215, "ipv6": True}),
+        ({"com.docker.network.driver.mtu": "1400"}, {}, {"mtu": 1400}),
+        ({"host-access": "yes", "broadcast": "false"}, {}, {"host_access": True}),
+        ({"host-access": "no", "broadcast": "true"}, {}, {"broadcast": True}),
+        (
+            {"driver": "ipvlan", "parent": "eth0", "mode": "l3"},
+            {},
+            {"driver": "ipvlan", "parent": "eth0", "mode": "l3"},
+        ),
+        ({"encrypted": "true"}, {}, {"options": {"encrypted": "yes"}}),
+    ],
+)
+def test_all_that_docker_says_is_in_the_request(options, wanted, asked):
+    assert read(Wanted("0123456789ABCDEF", options, (V4, Subnet(V6.cidr, "")), **wanted)) == NetworkRequest(
+        "0123456789ab",
+        subnets=(V4.cidr, V6.cidr),
+        gateways=(V4.gateway,),
+        labels={"com.docker.network.id": "0123456789ABCDEF"},
+        **asked,
+    )
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("speed", "9"), ("broadcast", "1"), ("mtu", "-1"), ("mtu", "²"), ("vni", "1" * 10)]
+)
+def test_an_unknown_option_or_value_is_refused_by_name(key, value):
+    with pytest.raises(BadRequest, match=f"option {key} "):
+        read(Wanted("id", {key: value}, (V4,)))
+
+
+def test_dockers_id_is_filed_alike_by_all_versions_and_one_that_is_no_name_is_called_by_that():
+    assert filed_under("-").hex() == "27c7367e70a13f751afa786c2c888b9b"
+    assert read(Wanted("-", {}, ())).name == "27c7367e70a1"

@@ -2,8 +2,9 @@
 
 import pytest
 
+from meshd import config
 from meshd.config import VNI_MAX
-from meshd.errors import BadRequest, Conflict
+from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import HostFacts, Network, Subnet
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.encap import VNI_MIN, plan_mtu, plan_vni
@@ -140,3 +141,49 @@ def test_where_ipv6_does_not_fit_the_underlay_what_works_is_named(driver, wanted
 def test_the_smallest_mtus_are_allowed():
     assert plan_mtu("overlay", 576, ipv6=False, creator=A, hosts={}) == 576
     assert plan_mtu("overlay", 1280, ipv6=True, creator=A, hosts={}) == 1280
+
+
+def test_automatic_vnis_wrap_around_until_all_are_in_use(monkeypatch):
+    monkeypatch.setattr(config, "VNI_MAX", 4099)
+    numbers = {4096, 4097, 4098, 4099}
+    for free in numbers:
+        assert plan_vni(A, None, Claims(), dict.fromkeys(numbers - {free}, "a device")) == free
+    with pytest.raises(Unavailable, match="every vni is in use"):
+        plan_vni(A, None, Claims(), dict.fromkeys(numbers, "a device"))
+
+
+def test_what_just_fits_is_allowed():
+    assert plan_mtu("bridge", 65535, ipv6=False, creator=A, hosts={}) == 65535
+    assert plan_mtu("overlay", None, ipv6=True, creator=A, hosts={A: host("host1", 1330)}) == 1280
+    assert plan_mtu("overlay", None, ipv6=True, creator=A, hosts={}, encrypted=True) == 1370
+
+
+@pytest.mark.parametrize(
+    ("driver", "wanted", "underlay", "encrypted", "why", "hint"),
+    [
+        ("overlay", None, 600, False, "of which VXLAN takes 50", "raise the underlay's MTU by 26 or more"),
+        (
+            "overlay",
+            None,
+            684,
+            True,
+            "VXLAN and WireGuard take 130",
+            "raise the underlay's MTU by 32 or more",
+        ),
+        (
+            "bridge",
+            None,
+            570,
+            False,
+            "host1's underlay has 570 bytes",
+            "raise the underlay's MTU by 6 or more",
+        ),
+        ("bridge", 500, 576, False, "needs 576", "leave --mtu out to get what the underlay carries"),
+    ],
+)
+def test_where_ipv4_does_not_fit_what_works_is_named(driver, wanted, underlay, encrypted, why, hint):
+    with pytest.raises(BadRequest, match=f"{why}$") as caught:
+        plan_mtu(
+            driver, wanted, ipv6=False, creator=A, hosts={A: host("host1", underlay)}, encrypted=encrypted
+        )
+    assert caught.value.hint == hint

@@ -32,3 +32,7 @@ def test_a_network_in_clear_pays_for_vxlan_alone():
 def test_the_option_has_one_spelling_in_records(said, meant):
     assert spelled({"encrypted": said, "vip": "x"}) == {"vip": "x"} | ({"encrypted": meant} if meant else {})
     assert spelled({}) == {}
+
+
+def test_a_packet_needs_room_for_wireguards_padding():
+    assert [overlay_needs(mtu, V4, encrypted=True) for mtu in (1354, 1355, 1370)] == [1484, 1500, 1500]

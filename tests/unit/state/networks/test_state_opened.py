@@ -116,6 +116,9 @@ def test_added_subnets_stay_in_the_order_of_their_addition_whatever_order_their_
         (opening("10.2.0.0/24", opens=(Subnet("ten", "10.2.0.1", 5),)), "opens what is no subnet"),
         (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.3.0.1", 5),)), "its gateway is in another subnet"),
         (opening("10.2.0.0/24", start=0), "its space is not that of its subnets"),
+        (opening("10.2.0.0/24", donor=B), "opens a subnet without being the creator's"),
+        (opening("10.2.0.0/24", start=0, parent=NO_PARENT), "genesis by another than the creator"),
+        (opening("10.2.0.0/24", start=512, opens=(Subnet("10.2.0.0/24", "10.2.0.1", 512),)), "its space is not that of its subnets"),
         (opening("10.2.0.0/24", size=512), "its space is not that of its subnets"),
         (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.2.0.1", 7),)), "its space is not that of its subnets"),
     ],
@@ -202,3 +205,25 @@ def test_a_genesis_grant_covers_all_spaces_of_a_network_made_with_several_subnet
         A,
         B,
     ]
+
+
+def test_the_place_and_the_id_of_an_added_subnet_are_fixed_for_all_versions():
+    grant = opening("fd00:2::/64", network=blue(V6))
+    assert (grant.start, grant_id(grant).hex()) == (0x10F961D45E000000, "1cb20a617cb9850ab31cebc695de0c8d")
+
+
+def test_a_pair_has_as_many_indices_as_its_ipv4_subnet():
+    assert space_size(plan(blue(), "10.2.0.0/15", "fd00:2::/64")[::-1]) == 2**17
+
+
+@pytest.mark.parametrize(
+    ("changed", "why"),
+    [
+        ({"gateway": "fd00:3::1"}, "its gateway is in another subnet"),
+        ({"start": 0}, "its space is not that of its subnets"),
+    ],
+)
+def test_both_subnets_of_a_pair_are_checked(changed, why):
+    four, six = plan(blue(), "10.2.0.0/24", "fd00:2::/64")
+    grant = opening("10.2.0.0/24", opens=(four, msgspec.structs.replace(six, **changed)))
+    assert book_of(GENESIS, grant).invalid == {grant_id(grant): why}

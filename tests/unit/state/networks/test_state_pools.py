@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import Unavailable
-from meshd.state.networks.pools import default_v4, default_v6, ula48
+from meshd.state.networks.pools import default_v4, default_v6, in_brief, ula48
 from meshd.state.networks.prefixes import Prefixes, Taken
 
 NETS = [bytes([n]) * 16 for n in range(60)]
@@ -111,3 +111,44 @@ def test_ula48_follows_from_the_secret_and_is_locally_assigned():
     assert ula48(b"a" * 32) == ula48(b"a" * 32) != ula48(b"b" * 32)
     assert ula48(b"a" * 32).subnet_of(net("fd00::/8"))
     assert ula48(b"a" * 32).prefixlen == 48
+
+
+def test_a_clusters_ula_is_fixed_for_all_versions():
+    assert ula48(b"a" * 32) == net("fdf7:c6cb:7567::/48")
+
+
+@pytest.mark.parametrize(("driver", "thirds"), [("overlay", {0, 1}), ("bridge", {2})])
+def test_overlays_take_the_lower_half_of_the_pools_and_bridges_the_upper(driver, thirds):
+    four, six = [f"10.{n}.0.0/24" for n in range(3)], [f"fd0{n}::/64" for n in range(3)]
+    assert {four.index(str(default_v4(id_, driver, four, []))) for id_ in NETS[:12]} == thirds
+    assert {six.index(str(default_v6(id_, driver, six, b"", []))) for id_ in NETS[:12]} == thirds
+
+
+@pytest.mark.parametrize("free", range(8))
+def test_the_last_free_prefix_is_found_though_what_is_taken_reaches_beyond_a_pool(free):
+    pools = ["10.0.8.0/23", "10.0.0.0/22", "10.0.12.0/23"]
+    wanted = [prefix for pool in pools for prefix in net(pool).subnets(new_prefix=24)][free]
+    others = taken(*net("10.0.0.0/16").address_exclude(wanted))
+    assert {default_v4(id_, "bridge", pools, others) for id_ in NETS[:12]} == {wanted}
+
+
+@pytest.mark.parametrize(
+    ("most", "told"),
+    [
+        (7, "192.0.2.0/24 fd00:1::/64 10.9.0.0/16 10.1.1.0/24 10.1.0.0/24 198.51.100.0/24 2001:db8::/64"),
+        (6, "10.1.0.0/24 10.1.1.0/24 10.9.0.0/16 fd00:1::/64 192.0.2.0/24 198.51.100.0/24"),
+        (5, "10.1.0.0/23 10.9.0.0/16 fd00:1::/64 192.0.2.0/24 198.51.100.0/24"),
+        (2, "10.0.0.0/12 fd00:1::/64"),
+    ],
+)
+def test_of_too_many_routes_those_in_the_pools_come_first_and_the_longest_are_widened(most, told):
+    routes = [
+        "192.0.2.0/24",
+        "fd00:1::/64",
+        "10.9.0.0/16",
+        "10.1.1.0/24",
+        "10.1.0.0/24",
+        "198.51.100.0/24",
+        "2001:db8::/64",
+    ]
+    assert " ".join(in_brief(routes, [net("10.0.0.0/8"), net("fd00::/8")], most)) == told

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.state.networks.prefixes import Prefixes, Taken, meeting, prefix_taken
+from meshd.state.networks.prefixes import Prefixes, Taken, free_from, meeting, prefix_taken
 
 
 def net(text):
@@ -66,3 +66,25 @@ def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
 def test_default_routes_and_nonsense_take_nothing(text, prefix):
     found = prefix_taken(text, "route")
     assert found == (Taken(net(prefix), "route") if prefix else None)
+
+
+def prefixes(*texts):
+    return Prefixes(Taken(net(text), text) for text in texts)
+
+
+def test_the_largest_around_a_prefix_is_named_and_a_neighbour_is_not():
+    taken = prefixes("10.1.1.0/24", "10.1.0.0/16")
+    assert taken.meeting(net("10.1.1.128/25")).what == "10.1.0.0/16"
+    assert taken.meeting(net("10.0.0.0/16")) is None
+
+
+def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
+    taken = [
+        prefixes("10.0.0.0/25"),
+        prefixes("10.0.0.0/24", "10.0.2.0/24", "10.0.1.0/24", "10.0.0.64/26", "10.0.4.0/24"),
+    ]
+    assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.3.0")
+    taken[1].remove(Taken(net("10.0.1.0/24"), "10.0.1.0/24"))
+    assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.1.0")
+    assert taken[1].meeting(net("10.0.1.128/25")) is None
+    assert taken[1].meeting(net("10.0.2.128/25")).what == "10.0.2.0/24"

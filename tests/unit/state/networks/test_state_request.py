@@ -13,7 +13,14 @@ from meshd.state.networks.claims import Claims
 from meshd.state.networks.lan import vlan_of
 from meshd.state.networks.pools import ula48
 from meshd.state.networks.prefixes import meeting
-from meshd.state.networks.request import NetworkRequest, check_addable, plan_network, taken_prefixes
+from meshd.state.networks.request import (
+    KIND_OF_DRIVER,
+    NetworkRequest,
+    check_addable,
+    plan_network,
+    taken_prefixes,
+    unreadable,
+)
 
 ID, A, B = b"N" * 16, b"A" * 16, b"B" * 16
 SECRET = b"s" * 32
@@ -98,6 +105,7 @@ def test_a_network_that_is_the_lan_gets_an_ipv6_subnet_as_any_does(driver):
         ((), False, [4]),
         ((), True, [4, 6]),
         (("172.16.0.0/24",), True, [4, 6]),
+        (("fd00:1::/64", "172.16.0.0/24"), True, [4, 6]),
         (("fd00:1::/64",), False, [6]),
         (("fd00:1::/64",), True, [6]),
         (("fd00:1::/64", "172.16.0.0/24"), False, [4, 6]),
@@ -183,6 +191,15 @@ REFUSED = [
     ({"driver": "bridge", "options": {"encrypted": ""}}, BadRequest, "unknown option 'encrypted' of a bridge network"),
     ({"options": {"speed": "9"}}, BadRequest, "unknown option 'speed' of an overlay network"),
     ({"driver": "bridge", "vni": 9}, BadRequest, "a bridge network has no vni"),
+    ({"driver": "bridge", "broadcast": True}, BadRequest,
+     "broadcast is nothing to ask of a bridge network: its frames for all reach all anyway"),
+    (LAN | {"host_access": True, "broadcast": True}, BadRequest,
+     "broadcast is nothing to ask of a macvlan network: the LAN carries what it carries"),
+    ({"internal": True, "host_access": True}, BadRequest,
+     "an internal network keeps its endpoints away from every host, and host access lets them reach this one"),
+    ({"options": {"routed": "ipv4"}}, BadRequest, "routed=ipv4 needs a subnet that is led to this host from outside"),
+    ({"options": {"routed": "ipv4"}, "internal": True}, BadRequest,
+     "nothing leaves an internal network, so that routed has no meaning"),
     ({"vni": 77}, Conflict, "vni 77 is used by network blue"),
     ({"mtu": 1400}, BadRequest, "mtu 1400 does not fit: host2's underlay has 1400 bytes, of which VXLAN takes 50"),
     ({"mtu": 1000, "ipv6": True}, BadRequest, "mtu 1000 is too small: IPv6 (RFC 8200) needs 1280"),
@@ -277,7 +294,7 @@ def test_what_only_an_overlay_can_have_is_refused_elsewhere_with_the_reason(driv
 @pytest.mark.parametrize(
     ("name", "read"),
     [("eth0.10", ("eth0", 10)), ("bond0.4094", ("bond0", 4094)), ("a.b.7", ("a.b", 7)), ("eth0", None),
-     ("eth0.0", None), ("eth0.4095", None), ("eth0.x", None), (".7", None)],
+     ("eth0.1", ("eth0", 1)), ("eth0.0", None), ("eth0.4095", None), ("eth0.x", None), (".7", None)],
 )  # fmt: skip
 def test_a_parent_with_a_number_behind_a_dot_is_a_vlan_sub_interface(name, read):
     assert vlan_of(name) == read
@@ -327,3 +344,121 @@ def test_a_removed_lan_leaves_its_subnet_to_others():
     assert meeting(ipaddress.ip_network("10.44.0.0/24"), taken)
     del there[YARD.id]
     assert not meeting(ipaddress.ip_network("10.44.0.0/24"), [*there.prefixes(), *there.prefixes("eth7")])
+
+
+def accepted(**request):
+    try:
+        plan(subnets=("10.45.0.0/24",), **request)
+    except BadRequest:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "drivers"),
+    [
+        ("default-route", ("yes", "no"), "overlay bridge macvlan ipvlan"),
+        ("check-subnet", ("yes", "no"), "macvlan ipvlan"),
+        ("isolate-ports", ("yes", "no"), "bridge"),
+        ("vip", ("10.45.0.9",), "overlay bridge"),
+        ("allow", ("forwarding",), "overlay bridge"),
+        ("routed", ("ipv4",), "overlay bridge"),
+        ("encrypted", ("yes",), "overlay"),
+    ],
+)
+def test_each_option_has_its_values_and_its_drivers(key, values, drivers):
+    for value in values:
+        assert [
+            each for each in KIND_OF_DRIVER if accepted(driver=each, options={key: value})
+        ] == drivers.split()
+    assert not accepted(driver=drivers.split()[0], options={key: "maybe"})
+
+
+def test_only_a_bridge_network_is_kept_from_other_hosts():
+    assert [driver for driver, kind in KIND_OF_DRIVER.items() if kind != Kind.NETWORK] == ["bridge"]
+
+
+@pytest.mark.parametrize(
+    ("request_", "modes"),
+    [
+        ({"driver": "macvlan"}, [None, "bridge", "private", "vepa", "passthru"]),
+        ({"driver": "ipvlan"}, [None, "l2", "l3", "l3s"]),
+        ({"driver": "macvlan", "host_access": True}, [None, "bridge", "vepa"]),
+    ],
+)
+def test_each_driver_has_its_modes_and_host_access_needs_one_that_lets_frames_back(request_, modes):
+    every = [None, "bridge", "private", "vepa", "passthru", "l2", "l3", "l3s"]
+    assert [mode for mode in every if accepted(mode=mode, **request_)] == modes
+
+
+def test_a_parent_has_a_name_that_the_kernel_allows():
+    names = ["", ".", "..", "a b", "a:1", "a%d", "a", "a" * 15]
+    assert [name for name in names if accepted(driver="macvlan", parent=name)] == ["a", "a" * 15]
+
+
+def test_labels_may_be_as_many_and_as_long_as_the_limits_say_in_bytes():
+    assert accepted(labels={"k" * 255: "v" * 1024, **{str(n): "" for n in range(63)}})
+    full = dict.fromkeys("abcdefghijklmnop", "v" * 1023)
+    assert accepted(labels=full)
+    assert not accepted(labels=full | {"a": "é" * 512})
+
+
+def test_options_decide_on_mtu_and_broadcast():
+    network = plan(subnets=("10.45.0.0/24",), options={"encrypted": "", "vip": "10.45.0.9"})
+    assert (network.mtu, network.broadcast) == (1258, True)
+
+
+def test_a_bridges_default_keeps_clear_of_other_hosts_routes_in_both_families():
+    hosts = {B: HostFacts("host2", bytes(4), 4789, 1500, routes=("10.0.1.0/24", "fd00:0:0:1::/64"))}
+    network = plan(
+        driver="bridge", ipv6=True, hosts=hosts, pools=PoolSettings(v4=("10.0.0.0/23",), v6=("fd00::/63",))
+    )
+    assert [subnet.cidr for subnet in network.subnets] == ["10.0.0.0/24", "fd00::/64"]
+
+
+def test_a_request_is_written_without_what_was_left_open():
+    assert msgspec.json.encode(NetworkRequest("x", mtu=1400)) == b'{"name":"x","mtu":1400}'
+
+
+def test_ipv6_is_added_only_where_its_packets_fit():
+    both = [ipaddress.ip_network(cidr) for cidr in ("10.45.0.0/24", "fd00::/64")]
+    for mtu, prefixes in ((0, both), (1280, both), (1279, both[:1])):
+        check_addable(msgspec.structs.replace(BLUE.body, mtu=mtu), prefixes, claims([]), HOSTS, A)
+    with pytest.raises(BadRequest, match="has an mtu of 1279"):
+        check_addable(msgspec.structs.replace(BLUE.body, mtu=1279), both, claims([]), HOSTS, A)
+
+
+def test_another_lans_subnet_may_be_added_unless_either_has_host_access():
+    other, same = plan(parent="eth8", **LAN), [ipaddress.ip_network("10.44.0.0/24")]
+    check_addable(other, same, claims([YARD]), HOSTS, A)
+    for mine in (True, False):
+        there = Claims([(YARD.id, msgspec.structs.replace(YARD.body, host_access=not mine))])
+        with pytest.raises(Conflict, match="overlaps network yard"):
+            check_addable(msgspec.structs.replace(other, host_access=mine), same, there, HOSTS, A)
+
+
+def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_subnet_from_all():
+    later = [msgspec.structs.replace(YARD, body=msgspec.structs.replace(YARD.body, driver="macvtap"))]
+    assert accepted(networks=later, driver="ipvlan", parent="eth7")
+    with pytest.raises(Conflict, match="overlaps network yard"):
+        plan(networks=later, driver="ipvlan", parent="eth8", subnets=("10.44.0.0/24",))
+
+
+@pytest.mark.parametrize(
+    ("changed", "why"),
+    [
+        ({"vni": 2**24 - 1}, ""),
+        ({"driver": "ipvlan", "options": {"parent": "eth0", "range-first": "yes"}}, ""),
+        ({"vni": 2**24}, "vni 16777216 is above 16777215"),
+        ({"driver": "geneve"}, "unknown driver 'geneve'"),
+        ({"driver": "ipvlan", "options": {"mode": "l4"}}, "ipvlan has no mode 'l4'"),
+        ({"options": {"default-route": "no", "mode": "x"}}, "unknown option 'mode' of an overlay network"),
+        ({"options": {"routed": "ipx"}}, "routed: 'ipx' is no family"),
+        (
+            {"subnets": (Subnet("10.1.0.5/24", "10.1.0.1"),)},
+            "subnet '10.1.0.5/24': 10.1.0.5/24 has host bits set",
+        ),
+    ],
+)
+def test_a_peers_network_that_cannot_be_used_says_why(changed, why):
+    assert unreadable(ID, msgspec.structs.replace(BLUE.body, **changed)) == why

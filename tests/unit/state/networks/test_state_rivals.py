@@ -86,3 +86,19 @@ def test_it_finds_one_where_and_only_where_two_overlap(drawn):
     assert got <= overlapping
     assert bool(got) == bool(overlapping)
     assert {id_ for pair in got for id_ in pair} == {id_ for pair in overlapping for id_ in pair}
+
+
+def test_rivals_are_the_same_in_whatever_order_networks_are_known():
+    assert rivals({IDS[1]: net(vni=7), IDS[0]: net(vni=7)}) == [Rivals(IDS[0], IDS[1], "vni 7")]
+
+
+def test_a_network_is_not_its_own_rival_nor_one_by_what_is_no_prefix():
+    assert found(net("10.1.0.0/24", "10.1.0.0/25", vni=1), net("0.0.0.0/0", vni=2)) == []
+
+
+def test_two_on_one_lan_are_told_once_however_many_other_lans_there_are():
+    for parent in (None, "eth0.10"):
+        twins = [lan("192.0.2.0/24", parent=parent)] * 2
+        assert found(*twins, lan("10.1.0.0/24", parent="eth1"), by=lan_rivals) == [
+            Rivals(IDS[0], IDS[1], "192.0.2.0/24")
+        ]

@@ -50,3 +50,8 @@ def test_a_part_of_what_the_hosts_lan_has_may_be_the_containers():
     assert part_of_a_lan(host, subnets, frozenset()).routes == routes
     assert part_of_a_lan(host, subnets, frozenset({16})).routes == (V6, "10.0.0.0/8", "0.0.0.0/0", "rubbish")
     assert part_of_a_lan(host, subnets, frozenset({4, 16})).routes == (V6, "rubbish")
+
+
+def test_a_route_elsewhere_stays_and_one_with_host_bits_is_read():
+    host = HostFacts("host1", bytes(4), 4789, 1500, routes=("10.2.0.0/16", "10.1.0.5/16"))
+    assert part_of_a_lan(host, [ipaddress.ip_network(V4)], frozenset({4})).routes == ("10.2.0.0/16",)

@@ -190,6 +190,7 @@ NET30 = "10.1.0.0/30"
         (("10.1.0.0/24",), {"ip_range": ("10.1.0.9/25",)}, "ip-range 10.1.0.9/25 has host bits set"),
         (("10.1.0.0/24",), {"ip_range": ("10.1.0.0",)}, "ip-range '10.1.0.0' has no prefix length"),
         (("10.1.0.0/24",), {"ip_range": ("10.1.0.0/23",)}, "ip-range 10.1.0.0/23 is outside the subnets (10.1.0.0/24)"),
+        (("10.1.0.0/24",), {"ip_range": ("10.2.0.0/25",)}, "ip-range 10.2.0.0/25 is outside the subnets (10.1.0.0/24)"),
         (("10.1.0.0/24",), {"ip_range": ("fd00::/80",)}, "ip-range fd00::/80 is outside the subnets (10.1.0.0/24)"),
         (
             ("10.1.0.0/24",),
@@ -248,3 +249,34 @@ def test_no_automatic_address_looks_like_a_networks():
     with pytest.raises(Full):
         choose(space, book, usage, HOST, 0.0)
     assert choose(space, book, usage, HOST, 0.0, want=256) == 256, "who asks for one gets it"
+
+
+def test_what_is_just_within_the_limits_is_taken():
+    assert len(parse_subnets([f"10.{n}.0.0/24" for n in range(16)])) == 16
+    exclude = tuple(f"fd00::{n:x}" for n in range(1, 257))
+    assert plan("fd00::/64", exclude=exclude).subnets[0].gateway == "fd00::101"
+    assert plan("10.1.0.0/24", ip_range=("10.1.0.0/24",)).ip_range == ("10.1.0.0/24",)
+    assert len(plan(NET30, "10.2.0.0/30", exclude=("10.1.0.2",)).subnets) == 2, "one has an address left"
+
+
+def test_the_last_address_of_an_ipv6_subnet_may_be_its_gateway():
+    for wanted in ({"gateways": ("fd00::3",)}, {"exclude": ("fd00::1", "fd00::2")}):
+        network = plan("fd00::/126", "fd01::/64", "fd02::/64", **wanted)
+        assert [(s.gateway, s.start) for s in network.subnets] == [
+            ("fd00::3", 0),
+            ("fd01::1", 65536),
+            ("fd02::1", 131072),
+        ]
+
+
+@pytest.mark.parametrize(
+    ("six", "short", "length"),
+    [
+        (("fd00::/121", "fd01::/64"), "10.1.0.0/24", 120),
+        (("fd00::/64", "fd01::/120"), "10.2.0.0/24 and 10.3.0.0/24", 119),
+    ],
+)
+def test_an_ipv6_subnet_that_is_too_small_is_told_what_it_must_hold(six, short, length):
+    with pytest.raises(BadRequest, match=f"holds fewer addresses than {short}$") as caught:
+        plan("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", *six)
+    assert caught.value.hint == f"use a /{length} or a larger one, such as a /64"

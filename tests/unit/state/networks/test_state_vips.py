@@ -36,6 +36,7 @@ def test_addresses_and_prefixes_of_both_families_may_be_named():
         ("10.1.0.5/24", "option vip: '10.1.0.5/24' is neither an address nor a prefix without host bits"),
         ("fe80::1%eth0", "option vip: 'fe80::1%eth0' is neither an address nor a prefix without host bits"),
         ("10.1.0.0/25", "option vip names more than 64 addresses"),
+        ("10.1.0.64/26,10.1.0.9", "option vip names more than 64 addresses"),
         ("10.2.0.5", "virtual address 10.2.0.5 is outside the subnets (10.1.0.0/24)"),
         ("10.1.0.1", "virtual address 10.1.0.1 is the gateway, which is every host's"),
         ("10.1.0.255", "virtual address 10.1.0.255 is the broadcast address of subnet 10.1.0.0/24"),
@@ -59,3 +60,8 @@ def test_a_record_that_cannot_be_read_names_none():
     )
     assert packed(Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),))) == ()
     assert len(parse("10.1.0.0/26")) == 64
+
+
+def test_the_last_address_of_an_ipv6_subnet_may_be_one_and_a_range_keeps_the_option():
+    network = plan("fd00::ff:ffff", "fd00::/104", ip_range=("fd00::8:0/112",))
+    assert network.options == {"vip": "fd00::ff:ffff", "range-first": "yes"}
