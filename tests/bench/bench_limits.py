@@ -140,12 +140,17 @@ def first(count: int) -> None:
         api = Unix(host.socket)
         step(host, "first endpoint there", attach, api, "big", 1, goal="to reach: 2")
         step(host, "second", attach, api, "big", 2)
+        move(host, [names.peer(bytes.fromhex(attach(api, "big", 3)))], lab.container("stays"))
         for _ in range(2):
             step(host, "meshctl endpoint ls", command, host, "endpoint", "ls", goal="to reach: 3")
             step(host, "GET /v1/endpoints", api.call, "GET", "/v1/endpoints")
             step(host, "meshctl diff", command, host, "diff", goal="to reach: 3")
+        line("memory at most so far", peak_mb(host), "MB")
+        host.run(
+            "ip", "link", "set", names.bridge(bytes.fromhex(network)), "mtu", "1300"
+        )  # a full comparison follows
         time.sleep(RESTED_S)
-        line("memory", resident_mb(host.pid), "MB", "to reach: 300")
+        line("memory after a repair", resident_mb(host.pid), "MB", "to reach: 300")
         line("memory at most", peak_mb(host), "MB")
 
 

@@ -89,10 +89,18 @@ class KernelCache:
             repairs = [op for op in todo if op not in owed and not _adapts(op, before)]
         self.fights.note(repairs, found, now)
         kernels.let_go(before)
-        if not todo and not kernels.size(self._unwanted) and len(found.fdb) == len(whole.fdb):
-            read, found.fdb = objects.Kernel(fdb=found.fdb), whole.fdb  # the same rows: they are kept once
-            kernels.let_go(read)
+        if not any(op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(todo, held)):
+            self._share_rows(whole)
         return todo, repairs
+
+    def _share_rows(self, whole: objects.Kernel) -> None:
+        """Where the kernel has just the wanted rows, keep them once: 30 MB at 100,000 endpoints. Only if no op is about a row."""
+        have, read = self.have, objects.Kernel()
+        if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):  # a lost port's row has no op
+            read.fdb, have.fdb = have.fdb, whole.fdb
+        if not self._unwanted.neigh:
+            read.neigh, have.neigh = have.neigh, whole.neigh
+        kernels.let_go(read)
 
     def touched(self, rows: Mapping[RowKey, Told], now: float) -> tuple[list[ops.Op], bool]:
         """Take in events about rows that somebody else changed. Returns the ops that repair them, and whether
