@@ -115,10 +115,11 @@ async def test_eight_split_indices_are_tried_besides_those_known_to_be_in_use():
     assert [place for _, place in two.asked] == [place_of(bytes((10, 1, 0, n))) for n in range(18, 26)]
 
 
-async def test_an_address_of_a_range_comes_with_what_shares_its_index():
-    (one,) = blue(1, V4, V6)
+async def test_an_address_of_a_range_comes_from_own_space_with_what_shares_its_index():
+    one, two = blue(2, V4, V6)
+    give(two, 16, 2)
     found = await allot_within(recipient(one), ip_network("fd00:1::10/126"))
-    assert found == Allotted(16, packed("10.1.0.16", "fd00:1::10"))
+    assert found == Allotted(18, packed("10.1.0.18", "fd00:1::12"))
 
 
 async def test_of_a_range_without_indices_sixteen_addresses_are_tried_that_are_not_excluded_used_or_resting():

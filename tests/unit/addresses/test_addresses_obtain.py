@@ -252,3 +252,23 @@ async def test_a_range_without_indices_is_refused():
     (one,) = blue(1, V4, V6)
     with pytest.raises(BadRequest, match="no address in fd00:1::1:0/126 is given out"):
         await reserve_within(recipient(one), ip_network("fd00:1::1:0/126"))
+
+
+async def test_confirmers_are_not_waited_for_again_after_an_owner_gave_nothing(autojump_clock):
+    one, two, three = blue(3, successors=1)
+    give(two, 8, 1)
+
+    async def confirmed(_):
+        await trio.sleep(2)
+        return {three.me}
+
+    one.allocation_stopped, two.asks.confirmed = "state lost", confirmed
+    with pytest.raises(Unavailable, match="may not be used yet: host3"):
+        await reserve(recipient(two))
+    assert trio.current_time() == 2
+
+
+async def test_an_owner_that_is_not_known_as_a_member_yet_is_asked_for_an_address_of_a_range():
+    one, two = blue(2)
+    del two.members[one.me]
+    assert await reserve_within(recipient(two), ip_network("10.1.0.16/32")) == 16

@@ -39,6 +39,9 @@ def test_whatever_comes_changes_and_goes_the_index_says_what_a_walk_would(steps)
             assert found.pop(id_, None) == plain.pop(id_, None)
         assert found == plain
     for boot in BOOTS:
+        assert found.within(boot, 7) == {
+            i for i, a in plain.items() if (a.boot_id, a.netns_cookie) == (boot, 7)
+        }
         for at in {place_of(c, i, o) for c in COOKIES for i in ("eth0", "eth1") for o in OWNERS}:
             there = [id_ for id_, a in plain.items() if (a.boot_id, place(a)) == (boot, at)]
             assert sorted(found.at(boot, at)) == sorted(there)

@@ -277,7 +277,7 @@ def deep_book():
     ("me", "args", "busy", "line"),
     [
         (A, {"exact": 5}, {5}, "10.1.0.5 of network blue is in use or was just released"),
-        (A, {"exact": 4, "size": 4}, {6}, "10.1.0.6 of network blue is in use or was just released"),
+        (A, {"exact": 4, "size": 4}, {6, 7}, "10.1.0.6 of network blue is in use or was just released"),
         (A, {"exact": 1}, (), "10.1.0.1 of network blue is reserved: the gateway"),
         (A, {"exact": 1030}, (), "10.1.4.6 of network blue is not this host's to hand on"),
         (

@@ -268,12 +268,12 @@ def test_a_grant_that_is_unknown_waits_or_begins_before_its_parent_has_no_chain_
 
 
 def test_only_grants_that_overlap_contradict_each_other_in_whatever_order_they_came():
-    wide, inner = child(GENESIS, 8, 8, B), child(GENESIS, 10, 2, C)
+    wide, inner = child(GENESIS, 8, 8, B), child(GENESIS, 8, 2, C)
     beside = [child(GENESIS, 16, 4, D), child(GENESIS, 4, 4, D)]
     first, second = sorted((wide, inner), key=grant_id)
     book = book_of(GENESIS, inner, *beside, wide)
     assert book.quarantined(NET) == [
-        Quarantine(10, 2, A, (grant_id(first), grant_id(second)), (first.owner, second.owner))
+        Quarantine(8, 2, A, (grant_id(first), grant_id(second)), (first.owner, second.owner))
     ]
     assert book.sound_ones(NET) == [*map(grant_id, beside)]
     assert [block.start for block in book.owned(NET, D)] == [4, 16]

@@ -312,3 +312,13 @@ def test_a_turned_ipv6_subnet_begins_its_range_in_the_first_space_and_skips_its_
     assert (first.texts(64)[1], second.texts(256)[1]) == ("fd00:1::8:0/64", "fd00:1::8:c0/64")
     assert [index for index in range(256) if first.looks_like_network(index)] == [0, 64]
     assert (first.reserved, first.usable(2, 128), first.usable(65, 128)) == ((0, 1, 255), 125, 63)
+
+
+def test_a_space_reserves_its_first_index_for_a_gateway_and_none_behind_its_last():
+    turned = space(
+        Subnet("fd00:1::/64", "fd00:1::ffff:ffff:ffff:0"),
+        ip_range=("fd00:1::ffff:ffff:ffff:0/112",),
+        options={RANGE_FIRST: "yes"},
+    )
+    assert (turned.reserved, turned.reasons) == ((0,), ("the gateway",))
+    assert space(V4, V6, exclude=("fd00:1::100",)).reserved == (0, 1, 255)

@@ -61,6 +61,8 @@ def test_an_endpoint_of_single_addresses_is_known_by_one_that_nobody_had_with_it
 def test_single_addresses_begin_with_the_creator_and_its_successors_whoever_works_it_out():
     book = GrantBook()
     assert root(book, NET) is None
+    with pytest.raises(ValueError, match="by its owner"):
+        split(book, NET, 16, A)
     first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
     assert book.add(first)
     found = root(book, NET)

@@ -1,6 +1,7 @@
 """Which indices are in use, and since when others are free, from endpoint items alone."""
 
 import random
+import sys
 
 import msgspec
 import pytest
@@ -184,3 +185,17 @@ def test_an_endpoint_with_both_addresses_of_a_split_index_holds_it_once():
     assert usage.of(NET).holders == {9: (E1,), 10: (E2,)}
     usage.forget(E1, 1.0)
     assert view(usage, 1.0) == ([10], [9])
+
+
+@pytest.mark.parametrize("attached", [True, False])
+def test_nothing_is_kept_of_an_endpoint_that_was_forgotten_or_refused(attached):
+    usage, id_ = Usage(), bytes(range(16))
+    before = sys.getrefcount(id_)
+    usage.reserve(NET, 9, id_)
+    if attached:
+        usage.observe(dead(id_, 9), 0.0)
+        usage.forget(id_, 0.0)
+    else:
+        usage.restore(id_, ())
+    after = sys.getrefcount(id_)
+    assert after == before

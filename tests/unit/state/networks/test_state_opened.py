@@ -227,3 +227,13 @@ def test_both_subnets_of_a_pair_are_checked(changed, why):
     four, six = plan(blue(), "10.2.0.0/24", "fd00:2::/64")
     grant = opening("10.2.0.0/24", opens=(four, msgspec.structs.replace(six, **changed)))
     assert book_of(GENESIS, grant).invalid == {grant_id(grant): why}
+
+
+def test_of_added_subnets_only_those_that_overlap_are_named_with_what_they_share():
+    first = opening("10.2.0.0/23")
+    other = opening("10.3.0.0/24", after=first)
+    inner = opening("10.2.1.0/24", after=other)
+    book = book_of(GENESIS, first, other, inner)
+    assert [(each.start, each.size) for each in book.quarantined(NET)] == [(inner.start, 256)]
+    assert [book.owner_of(NET, grant.start) for grant in book.opened(NET)] == [None, A, None]
+    assert book.genesis(NET) == GENESIS

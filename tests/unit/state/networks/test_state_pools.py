@@ -88,7 +88,8 @@ def test_an_empty_pool_is_named():
 
 
 def test_a_pool_smaller_than_a_subnet_is_given_whole():
-    assert default_v4(NETS[0], "overlay", ["192.168.7.0/24"], []) == net("192.168.7.0/24")
+    for driver in ("overlay", "bridge"):
+        assert default_v4(NETS[0], driver, ["192.168.7.0/24"], []) == net("192.168.7.0/24")
 
 
 def test_the_v6_default_is_a_64_of_the_pool_or_of_the_clusters_ula():

@@ -10,7 +10,7 @@ from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
 from meshd.model import HostFacts, Item, Kind, Network, Removed, Subnet, Version
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.claims import Claims
-from meshd.state.networks.lan import vlan_of
+from meshd.state.networks.lan import MODES, OWN_MAC_MODES, ROUTED_MODES, vlan_of
 from meshd.state.networks.pools import ula48
 from meshd.state.networks.prefixes import meeting
 from meshd.state.networks.request import (
@@ -303,6 +303,7 @@ def test_a_parent_with_a_number_behind_a_dot_is_a_vlan_sub_interface(name, read)
 def test_what_containers_are_allowed_to_send_is_checked_and_said_to_all_where_it_must_be():
     assert not plan(options={"allow": "forwarding,dhcp-server"}).broadcast
     assert plan(options={"allow": "router-advertisements"}).broadcast
+    assert plan(options={"allow": "forwarding, router-advertisements"}).broadcast
     assert not plan(driver="bridge", options={"allow": "router-advertisements"}).broadcast
     with pytest.raises(BadRequest, match="'all' is nothing to allow"):
         plan(options={"allow": "all"})
@@ -462,3 +463,8 @@ def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_sub
 )
 def test_a_peers_network_that_cannot_be_used_says_why(changed, why):
     assert unreadable(ID, msgspec.structs.replace(BLUE.body, **changed)) == why
+
+
+def test_passthru_and_ipvlan_have_the_parents_mac_and_of_these_two_modes_have_no_arp():
+    assert {*MODES["macvlan"], *MODES["ipvlan"]} - {*OWN_MAC_MODES} == {"passthru", "l2", "l3", "l3s"}
+    assert {*ROUTED_MODES} == {"l3", "l3s"}

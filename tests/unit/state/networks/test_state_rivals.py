@@ -102,3 +102,11 @@ def test_two_on_one_lan_are_told_once_however_many_other_lans_there_are():
         assert found(*twins, lan("10.1.0.0/24", parent="eth1"), by=lan_rivals) == [
             Rivals(IDS[0], IDS[1], "192.0.2.0/24")
         ]
+
+
+def test_a_subnet_that_gives_out_nothing_has_no_rival():
+    ranged = lan("192.0.2.0/24", "fd00::/64", ip_range=("fd00::100/120",))
+    ranged = msgspec.structs.replace(
+        ranged, subnets=(*ranged.subnets, Subnet("10.2.0.0/24", "10.2.0.1", 256))
+    )
+    assert found(ranged, lan("192.0.2.0/24"), by=lan_rivals) == []
