@@ -4,6 +4,7 @@ import functools
 import inspect
 import json
 import secrets
+import signal
 import time
 import zlib
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from _pytest.runner import runtestprotocol
 
 from tests.mutants.bugs import places
 
+RECORDED_S = 60  # a test that takes longer is left out
 CACHE = Path(".cache/mutants")
 FOLDERS = (
     "tests/unit",
@@ -62,9 +64,9 @@ def outdated() -> dict[Path, int]:
     return {path: text for path, text in now.items() if load(path).get("text") != text}
 
 
-def passes(item: pytest.Item, following: pytest.Item | None = None) -> bool:
+def passes(item: pytest.Item) -> bool:
     item.repr_failure = lambda *_: "failed"  # a traceback takes longer than most tests
-    return not any(report.failed for report in runtestprotocol(item, log=False, nextitem=following))
+    return not any(report.failed for report in runtestprotocol(item, log=False))
 
 
 class Recorder:
@@ -90,8 +92,11 @@ class Recorder:
         if before and before.text == text:
             return before
         begun = time.monotonic() - _queued_s()
+        signal.signal(signal.SIGALRM, lambda *_: pytest.fail("hangs"))
+        signal.alarm(RECORDED_S)
         with self._coverage.collect():
             passed = passes(item)
+        signal.alarm(0)
         seconds, data, reached = time.monotonic() - _queued_s() - begun, self._coverage.get_data(), {}
         for file in data.measured_files():
             path = Path(file).relative_to(Path.cwd())
