@@ -4,6 +4,7 @@ import pytest
 
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import InUse
 from meshd.model import Item, Kind, Version
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
@@ -53,3 +54,36 @@ async def test_what_moved_and_was_attached_there_twice_stays_gone_for_a_host_tha
     deaf.take = hears
     world.heal()
     assert [found.id in host.endpoints for host in world.hosts] == [False] * 3
+
+
+async def test_the_order_of_aliases_and_ports_makes_no_difference():
+    (host,) = World().hosts
+    await made(host)
+    first = await attach(
+        host, ask(ips=BOTH, aliases=("a", "b"), published=("81:80", "53:53/udp"), allow=("forwarding",))
+    )
+    again = ask(
+        ips=BOTH[::-1], aliases=("b", "a", "b"), published=("53:53/udp", "81:80"), allow=("forwarding",)
+    )
+    assert await attach(host, again) == first._replace(created=False)
+
+
+async def test_a_runtimes_endpoint_is_shown_to_meshctl_and_refused_to_another_runtime():
+    (host,) = World().hosts
+    await made(host)
+    first = await attach(host, ask(), "cni/blue/c1/eth0")
+    assert (await attach(host, ask())).id == first.id
+    with pytest.raises(InUse, match=r"attached already: cni/blue/c1/eth0$") as caught:
+        await attach(host, ask(), "cni/blue/c2/eth0")
+    assert caught.value.holders == (first.id,)
+
+
+async def test_an_endpoint_of_a_network_that_is_not_known_is_named_with_that_networks_id():
+    (host,) = World().hosts
+    blue = await made(host)
+    first = await attach(host, ask())
+    await networks.create_network(host, NetworkRequest("red"))
+    del host.networks[blue.id]
+    with pytest.raises(InUse, match=f"of network {blue.id.hex()}$") as caught:
+        await attach(host, AttachRequest("red", Netns(7, BOOT)))
+    assert caught.value.holders == (first.id,)

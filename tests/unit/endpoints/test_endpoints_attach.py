@@ -1,30 +1,24 @@
-"""Attach and detach over hosts in memory; fake are kernel, journal and gossip (fake_cluster.py)."""
+"""Attach over hosts in memory; fake are kernel, journal and gossip (fake_cluster.py)."""
 
 import errno
 import os
 
-import msgspec
 import pytest
 import trio
 import trio.testing
 
 from meshd.addresses.asks import answer_for
 from meshd.addresses.space import fetch_first
-from meshd.endpoints import hostaccess
 from meshd.endpoints.detach import (
     detach,
-    detach_all,
-    detach_all_ahead,
-    find,
-    release_other_boots,
-    release_vanished,
 )
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
 from meshd.kernel.devices.links import PeerSpec
 from meshd.messages import BlockAnswer, BlockAsk
-from meshd.model import MOVED, Attachment, Endpoint, Key, Kind, Released, text_ip
+from meshd.model import MOVED, Attachment, Endpoint, Kind, Version, text_ip
 from meshd.networks import networks
+from meshd.plan import names
 from meshd.plan.changes.ops import PutAddr, PutLink
 from meshd.plan.desired import host_end
 from meshd.plan.objects import Addr, Link
@@ -188,20 +182,6 @@ async def test_what_cannot_be_is_refused_with_nothing_changed(request_, error, w
     with pytest.raises(error, match=words):
         await attach(host, request_)
     assert (len(host.journal), host.kernel.links, free_counts(host)) == (before, {}, {})
-
-
-@pytest.mark.parametrize("ifname", ["", "a" * 16, "a/b", "a b", "a:b", "eth0\n", "ä", "a%d"])
-def test_an_interface_name_that_the_kernel_refuses_does_not_decode(ifname):
-    with pytest.raises(msgspec.ValidationError, match="ifname"):
-        msgspec.convert(
-            {"network": "n", "netns": {"cookie": 1, "boot_id": "b"}, "ifname": ifname}, AttachRequest
-        )
-
-
-@pytest.mark.parametrize("name", ["", "-a", ".a", "a/b", "a" * 64, "a b", "a\n"])
-def test_a_name_that_dns_could_not_carry_does_not_decode(name):
-    with pytest.raises(msgspec.ValidationError, match="name"):
-        msgspec.convert({"network": "n", "netns": {"cookie": 1, "boot_id": "b"}, "name": name}, AttachRequest)
 
 
 async def test_a_mac_that_somebody_on_the_network_has_is_refused_naming_whom():
@@ -609,151 +589,87 @@ async def test_a_detach_that_comes_twice_does_not_end_what_has_the_address_by_th
     assert host.attachments[found.id].netns_cookie == 8
 
 
-# --- going ----------------------------------------------------------------------------------------------------
-async def test_detach_ends_the_record_the_link_and_the_attachment_and_is_idempotent():
-    world = World(2)
-    one, two = world.hosts
-    network = await made(one)
-    found = await attach(one, ask())
-    assert found.id in two.endpoints
-    assert await detach(one, found.id)
-    assert (one.kernel.links, one.attachments, one.endpoints, two.endpoints) == ({}, {}, {}, {})
-    dead = two.store.get(Kind.ENDPOINT, found.id)
-    assert dead.body == Released(network.id, found.endpoint.index)
-    assert dead.seq == 2
-    assert one.store.get(Kind.ATTACHMENT, found.id) is None
-    assert not await detach(one, found.id)
-    again = await attach(one, ask())
-    assert again.created
-    assert again.endpoint.index != found.endpoint.index  # released addresses rest
-
-
-@pytest.mark.parametrize("end", [detach_all, detach_all_ahead])
-async def test_many_that_end_together_are_one_record_each_turn_and_the_links_go_too(
-    end, monkeypatch, nursery
-):
-    monkeypatch.setattr("meshd.endpoints.detach.DETACHED_TOGETHER", 4)
-    (host,) = World().hosts
-    host.world.nursery = nursery
-    await made(host, host_access=True)
-    ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 10)]
-    await hostaccess.keep(host, host.store.get(Kind.NETWORK, host.networks.named("blue")))
-    assert len(host.attachments) == 10
-    before = len(host.journal)
-    async with trio.open_nursery() as others:
-        others.start_soon(end, host, [*host.attachments])
-        others.start_soon(end, host, reversed(ids))  # neither waits for the other for ever
-    assert len(host.journal) - before <= 6
-    await trio.testing.wait_all_tasks_blocked()
-    assert (host.attachments, host.endpoints, host.kernel.links) == ({}, {}, {})
-
-
-async def test_an_endpoint_that_was_written_anew_during_its_detach_is_gone_all_the_same(monkeypatch):
+async def test_an_endpoint_that_comes_back_to_its_only_host_leaves_no_lasting_tombstone():
     (host,) = World().hosts
     await made(host)
-    found = await attach(host, ask())
-    item = host.store.get(Kind.ENDPOINT, found.id)
-    anew = msgspec.structs.replace(item, version=item.version._replace(counter=1), seq=99)
-    commit = host.commit
-
-    async def overtaken(items, forget=()):
-        host.take(anew)  # as collecting tombstones does
-        await commit(items, forget)
-
-    monkeypatch.setattr(host, "commit", overtaken)
-    assert await detach(host, found.id)
-    assert host.endpoints == {}
-    assert host.store.get(Kind.ENDPOINT, found.id).dead
-
-
-async def test_an_endpoint_of_another_host_is_detached_there():
-    world = World(2)
-    one, two = world.hosts
-    await made(one)
-    found = await attach(one, ask(name="web"))
-    with pytest.raises(Conflict, match="endpoint web is on host1"):
-        await detach(two, found.id)
-    assert found.id in two.endpoints
-
-
-async def test_detach_frees_the_address_even_if_the_kernel_keeps_the_link():
-    (host,) = World().hosts
-    await made(host)
-    found = await attach(host, ask())
-    host.kernel.fail_delete = REFUSED_BY_KERNEL
-    assert await detach(host, found.id)
-    assert host.endpoints == {}
-
-
-async def test_a_link_that_vanished_releases_its_endpoint():
-    (host,) = World().hosts
-    await made(host)
-    found = await attach(host, ask())
-    host.kernel.links.clear()
-    await release_vanished(host, [found.id, b"?" * 16])
-    assert (host.endpoints, host.attachments) == ({}, {})
-
-
-async def test_an_endpoint_that_came_back_while_others_vanished_ones_were_released_stays():
-    """It was restarted with its address, and so has the same id."""
-    (host,) = World().hosts
-    await made(host)
-    first = await attach(host, ask(cookie=7))
-    second = await attach(host, ask(cookie=8, ips=("10.1.0.7",)))
-    host.kernel.links.clear()
-    settled = host.reconciler.settled
-
-    async def meanwhile():
-        host.reconciler.settled = settled
-        await detach(host, second.id)
-        assert (await attach(host, ask(cookie=9, ips=("10.1.0.7",)))).id == second.id
-
-    host.reconciler.settled = meanwhile
-    await release_vanished(host, [first.id, second.id])
-    assert [attachment.netns_cookie for attachment in host.attachments.values()] == [9]
-
-
-async def test_what_another_boot_left_is_released_in_one_write_and_the_rest_stays():
-    (host,) = World().hosts
-    await made(host)
-    for cookie in (1, 2, 3):
-        await attach(host, ask(cookie=cookie))
-    host.boot_id = "another boot"
-    kept = await attach(host, ask(cookie=4, boot="another boot"))
-    batches = len(host.journal)
-    assert await release_other_boots(host) == 3
-    assert len(host.journal) == batches + 1
-    assert set(host.endpoints) == {kept.id}
-    assert await release_other_boots(host) == 0
-
-
-async def test_the_same_cookie_of_another_boot_is_another_namespace():
-    (host,) = World().hosts
-    await made(host)
-    first = await attach(host, ask())
-    host.boot_id = "another boot"
-    second = await attach(host, ask(boot="another boot"))
-    assert second.created
-    assert second.id != first.id
-
-
-async def test_local_tombstones_do_not_pile_up():
-    (host,) = World().hosts
-    await networks.ensure_default_bridge(host)
-    for _ in range(200):
-        found = await attach(host, ask("bridge"))
+    for turn in range(2):
+        found = await attach(host, ask(ips=("10.1.0.5",)))
+        assert host.store.get(Kind.ENDPOINT, found.id).version == Version(host.wall_ms() + turn, 0, host.me)
         await detach(host, found.id)
-    assert sum(item.dead for item in host.store.all(Kind.LOCAL_ENDPOINT)) < 70
 
 
-async def test_find_wants_a_whole_id_of_a_live_endpoint():
+@pytest.mark.parametrize("driver", ["overlay", "bridge"])
+async def test_an_address_that_several_had_comes_with_the_id_of_the_last(driver):
+    (host,) = World().hosts
+    await made(host, driver=driver, subnet="10.1.0.0/30")
+    for _ in range(3):
+        host.world.time += 1
+        last = await attach(host, ask())
+        await detach(host, last.id)
+    assert (await attach(host, ask(ips=("10.1.0.2",)))).id == last.id
+
+
+async def test_a_former_id_is_not_used_where_another_endpoint_has_its_device_name():
     (host,) = World().hosts
     await made(host)
-    found = await attach(host, ask())
-    assert find(host, found.id.hex()) == found.id
-    for text in ("", "zz", found.id.hex()[:8], "00" * 16):
-        with pytest.raises(NotFound):
-            find(host, text)
-    assert isinstance(found.endpoint, Endpoint)
-    assert isinstance(found.attachment, Attachment)
-    assert Key(Kind.ATTACHMENT, found.id) == host.store.get(Kind.ATTACHMENT, found.id).key
+    former = await attach(host, ask(ips=("10.1.0.5",)))
+    await detach(host, former.id)
+    drawn = iter([former.id[:8] + bytes(8), b"n" * 16])
+    host.entropy = lambda size: next(drawn)
+    await attach(host, ask(cookie=8))
+    assert (await attach(host, ask(ips=("10.1.0.5",)))).id == b"n" * 16
+
+
+# --- the records ----------------------------------------------------------------------------------------------
+async def test_the_records_say_all_that_was_asked_for():
+    (host,) = World().hosts
+    network = await made(host)
+    host.entropy = lambda size: b"\xab" * size
+    request = ask(
+        ifname="net1", boot="", name="web", aliases=("b", "a"), published=("81:80",), allow=("forwarding",)
+    )
+    found = await attach(host, request, "cni/blue/c1/net1", caller=4711)
+    assert host.endpoints[found.id] == Endpoint(
+        network.id, host.me, "web", 2, (bytes((10, 1, 0, 2)),), names.endpoint_mac(found.id), "net1",
+        ("b", "a"), ("81:80/tcp",), 1_700_001_000_000,
+    )  # fmt: skip
+    assert host.attachments[found.id] == Attachment(
+        BOOT, 7, "/run/netns/7", "net1", "mhabababab", "mpabababab", "cni/blue/c1/net1", allow=("forwarding",)
+    )
+    assert host.locks.callers == {found.id: 4711}
+
+
+async def test_a_mac_is_one_networks_and_never_its_gateways():
+    (host,) = World().hosts
+    gateway = names.gateway_mac((await made(host)).id).hex(":")
+    await made(host, "red", subnet="10.2.0.0/24")
+    with pytest.raises(Conflict, match="is the gateway's of network blue"):
+        await attach(host, ask(mac=gateway))
+    for cookie, network in enumerate(("blue", "red"), 1):
+        await attach(host, ask(network, cookie, mac="02:00:00:00:00:01"))
+    assert (host.locks.macs, host.locks.callers) == ({}, {})
+
+
+async def test_an_encrypted_network_takes_no_endpoint_without_a_working_tunnel():
+    (host,) = World().hosts
+    await made(host, options={"encrypted": "yes"})
+    host.reconciler.trouble_of_tunnel = KernelError("the tunnel's port is taken")
+    with pytest.raises(KernelError, match="the tunnel's port is taken"):
+        await attach(host, ask())
+    host.wireguard.kind = lambda name: ""
+    with pytest.raises(Unavailable, match="it has no WireGuard"):
+        await attach(host, ask())
+    assert (host.kernel.links, host.endpoints, free_counts(host)) == ({}, {}, {})
+
+
+async def test_the_attach_that_leaves_little_space_fetches_more_in_the_background():
+    one, two = World(2).hosts
+    await made(one, subnet="10.1.0.0/29")
+    jobs = []
+    two.background = lambda *job: jobs.append(job)
+    for cookie in (1, 2, 3):
+        await attach(two, ask(cookie=cookie))
+    assert two.asked == []
+    fetch, *args = jobs[-1]
+    await fetch(*args)
+    assert two.asked == [(one.me, None)]

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from meshd.endpoints.gone import make_way
+from meshd.endpoints.gone import gone, make_way
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, InUse
 from meshd.model import Kind
@@ -177,3 +177,33 @@ async def test_a_device_that_a_runtime_has_put_back_holds_nothing():
     host.locks.left.add(found.id)
     again = await attach(host, ask(8, published=("8080:80",)))
     assert [*host.attachments] == [again.id]
+
+
+async def test_neither_the_host_itself_nor_an_endpoint_that_is_not_here_counts_as_gone():
+    (host,) = World().hosts
+    await networks.create_network(host, NetworkRequest("blue", host_access=True))
+    found = await attach(host, ask(7))
+    host.kernel.links.clear()
+    assert await gone(host, [*host.attachments, b"?" * 16]) == {found.id}
+
+
+async def test_a_full_network_makes_way_although_other_containers_run():
+    host = await host_with("10.1.0.0/29")
+    ended, *running = [await attach(host, ask(cookie)) for cookie in range(1, 6)]
+    host.kernel.links.pop(ended.attachment.host_if)
+    new = await attach(host, ask(8))
+    assert {*host.attachments} == {each.id for each in (*running, new)}
+
+
+async def test_nothing_is_tried_again_where_the_holder_could_not_be_released():
+    host = await host_with()
+    found = await attach(host, ask(7))
+    host.kernel.links.clear()
+    del host.endpoints[found.id]
+    errors = [InUse("taken", "", [found.id])]
+
+    async def attempt():
+        raise errors.pop()
+
+    with pytest.raises(InUse):
+        await make_way(host, attempt)

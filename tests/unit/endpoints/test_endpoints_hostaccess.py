@@ -2,17 +2,18 @@
 
 import msgspec
 import pytest
+import trio
 
 from meshd.endpoints import hostaccess
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import Conflict, Unavailable
-from meshd.model import HOST_NETNS, Kind
+from meshd.errors import Conflict, KernelError, Unavailable
+from meshd.model import HOST_NETNS, Attachment, Endpoint, Item, Kind, Version
 from meshd.networks.networks import create_network, live
 from meshd.plan import names
 from meshd.plan.desired import desired
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.unit.fake_cluster import BOOT, REFUSED_BY_KERNEL, World, attach, free_counts
 
 
 def ask(cookie):
@@ -132,3 +133,58 @@ async def test_other_networks_have_none():
     await attach(one, ask(1))
     await hostaccess.keep_all(one)
     assert own(one) == []
+
+
+async def without_its_own():
+    """A host with a container, whose own endpoint is due."""
+    (host,) = World().hosts
+    network = await made(host.world, subnets=("10.1.0.0/24",))
+    await attach(host, ask(1))
+    await detach(host, *own(host), force=True)
+    return host, network
+
+
+async def test_it_is_made_once_however_many_see_to_it_and_is_called_after_the_host():
+    host, network = await without_its_own()
+    host.bare_name = lambda _: "rack 1/a.b"
+    host.journal.clear()
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(hostaccess.keep, host, network)
+    (id_,), device, now = own(host), names.host(network.id), host.wall_ms()
+    ips, mac, version = (bytes((10, 1, 0, 4)),), names.endpoint_mac(id_), Version(now, 0, host.me)
+    endpoint = Endpoint(network.id, host.me, "rack-1-a.b", 4, ips, mac, device, created_ms=now)
+    attachment = Attachment(BOOT, HOST_NETNS, "", device, names.veth(id_), device)
+    assert host.journal == [
+        [
+            Item(Kind.ENDPOINT, id_, version, endpoint, origin=host.me, seq=4),
+            Item(Kind.ATTACHMENT, id_, version, attachment),
+        ]
+    ]
+
+
+async def test_its_address_is_free_again_where_the_disk_refuses():
+    host, network = await without_its_own()
+    host.disk_full = True
+    with pytest.raises(Unavailable):
+        await hostaccess.keep(host, network)
+    assert free_counts(host) == {network.id: 1}
+
+
+async def test_it_goes_again_with_an_attach_that_fails():
+    (host,) = World().hosts
+    await made(host.world)
+    host.kernel.fail_create = REFUSED_BY_KERNEL
+    async with trio.open_nursery() as host.world.nursery:
+        with pytest.raises(KernelError):
+            await attach(host, ask(1))
+    assert (host.attachments, free_counts(host)) == ({}, {})
+
+
+async def test_an_endpoint_without_an_attachment_does_not_keep_it():
+    (host,) = World().hosts
+    network = await made(host.world)
+    del host.attachments[(await attach(host, ask(1))).id]
+    for _ in range(2):
+        await hostaccess.keep(host, network)
+        assert own(host) == []

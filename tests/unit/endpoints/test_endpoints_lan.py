@@ -2,27 +2,32 @@
 fake with a LAN on it: who has which address, which devices there are."""
 
 import ipaddress
+from contextlib import suppress
+from functools import partial
 
 import msgspec
 import pytest
 import trio.testing
+from msgspec.structs import replace
 
 from meshd.endpoints import hostaccess, lan
-from meshd.endpoints.detach import detach
+from meshd.endpoints.detach import detach, detach_all
 from meshd.endpoints.gone import make_way
 from meshd.endpoints.orphans import Orphans, namespace_ended
 from meshd.endpoints.records import fresh_endpoint_id
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import BadRequest, Conflict, KernelError
+from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.kernel.devices.lan import ContainerDevice
-from meshd.model import HOST_NETNS, text_ip
+from meshd.model import HOST_NETNS, Attachment, text_ip
 from meshd.networks import networks
 from meshd.plan import names
+from meshd.plan.changes.ops import SetFirewall
 from meshd.plan.desired import desired
 from meshd.plan.host.parents import Parent, missing_feature
 from meshd.plan.objects import Route
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach, free_counts
+from tests.unit.fake_cluster import BOOT, REFUSED_BY_KERNEL, World, attach, free_counts
+from tests.unit.interleave import after, before, waits_for
 
 ETH = Parent("eth0", index=2, mtu=1500, mac=b"\x02ether", addresses=("10.44.0.1/24",))
 STRANGER = bytes.fromhex("025566778899")
@@ -462,3 +467,207 @@ async def test_a_host_reaches_its_own_containers_on_the_lan_by_a_device_of_its_o
     await hostaccess.keep(cluster, network)
     assert shim not in desired(cluster.view()).links
     assert free_counts(cluster) == {}
+
+
+async def test_the_hosts_own_device_goes_before_the_vlan_sub_interface_that_it_is_on(autojump_clock):
+    cluster, seen = lab(), []
+    network = await make(cluster, parent="eth0.10", host_access=True)
+    made = await attach(cluster, ask())
+    shim = names.shim(network.id)
+    assert made.warnings == ()
+    await detach(cluster, made.id)
+    assert [*cluster.attachments.values()] == [
+        Attachment(BOOT, HOST_NETNS, "", shim, shim, shim, parent="eth0.10")
+    ]
+    before(
+        cluster.reconciler, "settled", lambda: seen.append(([*cluster.attachments], [*cluster.kernel.links]))
+    )
+    await hostaccess.keep(cluster, network)
+    assert (seen, cluster.kernel.links) == ([([], ["eth0.10"])], {})
+
+
+# --- what is asked for, and what the LAN is asked ---------------------------------------------------------------
+async def test_a_macvlan_has_the_mac_that_is_asked_for_and_no_guard(autojump_clock):
+    cluster = lab()
+    network = await make(cluster, mode="vepa", mtu=1400)
+    with pytest.raises(BadRequest, match="allow: nothing is guarded on a macvlan network like yard"):
+        await attach(cluster, ask(allow=("forwarding",)))
+    made = await attach(cluster, ask(mac="02:00:00:00:00:07"))
+    (device,) = cluster.kernel.links.values()
+    assert (device.mac.hex(), device.mode, device.mtu) == ("020000000007", "vepa", 1400)
+    assert made.warnings == ("yard: this host and the endpoint do not reach each other",)
+    assert (cluster.reconciler.told[-1], cluster.reconciler.settles) == ((network.id, made.id), 0)
+
+
+@pytest.mark.parametrize(
+    ("held", "patience_s", "expected"),
+    [
+        ({}, 9, [("ask", 0), ("ask", 0.1), ("ask", 0.2), ("forget", 0.3)]),
+        ({packed("10.44.0.9"): STRANGER}, 9, [("ask", 0), ("forget", 0.05)]),
+        ({}, 0.12, [("ask", 0), ("ask", 0.1), ("forget", 0.12)]),
+    ],
+    ids=["free", "taken", "given up"],
+)
+async def test_the_lan_is_asked_three_times_at_most_and_no_question_stays(
+    autojump_clock, held, patience_s, expected
+):
+    cluster, seen = lab(), []
+    await make(cluster)
+
+    def note(what, index, ips):
+        assert (index, ips) == (2, (packed("10.44.0.9"),))
+        seen.append((what, round(trio.current_time(), 3)))
+        return {}
+
+    fake = cluster.kernel.lan
+    fake.ask, fake.forget, fake.held = partial(note, "ask"), partial(note, "forget"), held
+    fake.devices["eth0"] = replace(ETH, solicits="soon")  # which does not matter without IPv6
+    with trio.move_on_after(patience_s), suppress(Conflict):
+        await attach(cluster, ask(ips=("10.44.0.9",)))
+    assert seen == expected
+
+
+async def test_a_card_that_goes_while_it_is_waited_for_is_waited_for_no_longer(autojump_clock):
+    cluster = lab()
+    network = await make(cluster, subnets=("10.44.0.0/24", "fd44::/64"), gateways=())
+    card = cluster.kernel.lan.devices["eth0"] = replace(ETH, solicits="soon")
+    after(cluster.reconciler, "in_kernel_thread", cluster.kernel.lan.devices.clear)
+    async with lan.place(cluster, network, None) as where:
+        assert (where.parent, trio.current_time()) == (card, 0.05)
+
+
+async def test_a_strangers_address_is_asked_for_once_although_no_other_is_left(autojump_clock):
+    cluster = lab()
+    await make(cluster, ip_range=("10.44.0.8/31",))
+    cluster.kernel.lan.held = {packed(f"10.44.0.{n}"): STRANGER for n in (8, 9)}
+    with pytest.raises(Unavailable, match="full"):
+        await attach(cluster, ask())
+    assert (cluster.kernel.lan.asked, free_counts(cluster)) == (["10.44.0.8", "10.44.0.9"], {})
+
+
+# --- who uses a parent -----------------------------------------------------------------------------------------
+@pytest.mark.parametrize("named", [{}, {"parent": "eth1"}])
+@pytest.mark.parametrize("noted", [True, False])
+async def test_a_parents_users_are_known_also_where_an_earlier_version_did_not_note_it(
+    autojump_clock, named, noted
+):
+    cluster = lab()
+    cluster.kernel.lan.devices["eth1"] = replace(ETH, name="eth1", index=3)
+    await make(cluster, **named)
+    made = await attach(cluster, ask())
+    for cookie, name in enumerate(("blue", "unknown"), 6):
+        other = await networks.create_network(cluster, NetworkRequest(name))
+        await attach(cluster, ask(name, cookie))
+    del cluster.networks[other.id]
+    if not noted:
+        cluster.attachments[made.id] = replace(made.attachment, parent="")
+    await lan.tend(cluster)
+    assert [await lan.users(cluster, name) for name in ("eth0", "eth1")] == (
+        [[], ["yard"]] if named else [["yard"], []]
+    )
+
+
+def refuse(*_):
+    raise REFUSED_BY_KERNEL
+
+
+async def test_a_noted_parent_stays_in_use_when_the_default_route_moves_or_goes(autojump_clock):
+    cluster = lab()
+    await make(cluster)
+    made = await attach(cluster, ask())
+    cluster.kernel.lan.parent = lambda name: replace(ETH, name="eth1")
+    assert [await lan.users(cluster, name) for name in ("eth0", "eth1")] == [["yard"], []]
+    cluster.attachments[made.id], cluster.kernel.lan.parent = replace(made.attachment, parent=""), refuse
+    assert await lan.users(cluster, "eth0") == []
+
+
+@pytest.mark.parametrize(("parent", "may"), [("eth0", False), ("eth0.10", True), ("", True)])
+def test_only_a_vlan_sub_interface_or_an_unnoted_parent_may_be_ours(parent, may):
+    assert lan.may_be_made_for(parent) is may
+
+
+async def test_a_vlan_sub_interface_is_kept_while_an_endpoint_is_made_on_it(autojump_clock):
+    cluster = lab()
+    network = await make(cluster, parent="eth0.10")
+    async with lan.place(cluster, network, None):
+        await lan.sweep(cluster)
+        assert [*cluster.kernel.links] == ["eth0.10"]
+    assert await waits_for(cluster.locks.lan, lan.sweep, cluster)
+    assert cluster.kernel.links == {}
+
+
+async def test_devices_on_a_parent_are_made_once_and_one_at_a_time(autojump_clock):
+    cluster, made = lab(), []
+    await make(cluster, parent="eth0.10")
+    fake, make_vlan = cluster.kernel.lan, cluster.kernel.lan.make_vlan
+    fake.make_vlan = lambda *said: made.append((*said[:3], cluster.locks.lan.locked())) or make_vlan(*said)
+    fake.make_container_device = lambda device: made.append((device.kind, cluster.locks.lan.locked()))
+    await attach(cluster, ask())
+    del fake.devices["eth0.10"]
+    for _ in range(2):
+        await Orphans().look(cluster)
+    assert made == [("eth0.10", 2, 10, True), ("macvlan", True), ("eth0.10", 2, 10, True)]
+
+
+async def test_no_vlan_sub_interface_is_made_on_a_card_that_is_gone(autojump_clock):
+    cluster = lab()
+    await make(cluster, parent="eth0.10")
+    cluster.kernel.lan.devices.clear()
+    with pytest.raises(Conflict, match="eth0"):
+        await attach(cluster, ask())
+    assert cluster.kernel.lan.devices == {}
+
+
+@pytest.mark.parametrize("parent", ["eth0", "eth0.10"])
+async def test_a_parent_of_the_operators_that_is_refused_is_not_deleted(autojump_clock, parent):
+    cluster, deleted = lab(), []
+    await make(cluster, parent=parent)
+    cluster.kernel.lan.devices[parent], cluster.kernel.delete_link = (
+        replace(ETH, name=parent, up=False),
+        deleted.append,
+    )
+    with pytest.raises(Conflict):
+        await attach(cluster, ask())
+    assert deleted == []
+
+
+async def test_a_vlan_sub_interface_goes_where_its_last_user_ends_together_with_others(autojump_clock):
+    cluster = lab()
+    await make(cluster, parent="eth0.10")
+    await networks.create_network(cluster, NetworkRequest("blue"))
+    await detach_all(cluster, [(await attach(cluster, each)).id for each in (ask(), ask("blue", 6))])
+    assert cluster.kernel.links == {}
+
+
+async def test_what_the_kernel_refuses_of_vlan_sub_interfaces_fails_neither_housekeeping_nor_a_detach(
+    autojump_clock,
+):
+    cluster = lab()
+    await make(cluster, parent="eth0.10")
+    made = await attach(cluster, ask())
+    cluster.kernel.lan.parent = refuse
+    await lan.tend(cluster)
+    assert await detach(cluster, made.id)
+
+
+@pytest.mark.parametrize("step", ["make_vlan", "ask", "make_container_device"])
+async def test_an_attach_that_fails_leaves_nothing_whenever_its_caller_goes(autojump_clock, step):
+    cluster = lab()
+    await make(cluster, parent="eth0.10")
+    cluster.disk_full, take = True, getattr(cluster.kernel.lan, step)
+    with trio.CancelScope() as caller, suppress(Unavailable):
+        setattr(cluster.kernel.lan, step, lambda *said: caller.cancel() or take(*said))
+        await attach(cluster, ask())
+    assert (cluster.kernel.links, free_counts(cluster)) == ({}, {})
+
+
+async def test_an_endpoint_that_the_firewall_refuses_loses_its_device_although_its_caller_goes(
+    autojump_clock,
+):
+    cluster = lab()
+    await make(cluster, host_access=True)
+    cluster.reconciler.refused = {SetFirewall(""): REFUSED_BY_KERNEL}
+    with trio.CancelScope() as caller, suppress(KernelError):
+        after(cluster.reconciler, "settled", caller.cancel)
+        await attach(cluster, ask())
+    assert cluster.kernel.links == {}

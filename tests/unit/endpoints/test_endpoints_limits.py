@@ -70,3 +70,20 @@ def test_a_table_that_was_full_is_named_but_not_for_what_was_before_the_start():
     before = {V4: NeighLimit(1024, 5)}
     assert neighbour_trouble({}, {V4: NeighLimit(1024, 5)}, before) == ""
     assert "was full 2 times" in neighbour_trouble({}, {V4: NeighLimit(1024, 7)}, before)
+
+
+def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighbour(monkeypatch):
+    monkeypatch.setattr("meshd.endpoints.limits.BRIDGE_PORTS_MAX", 1)
+    (host,) = World().hosts
+    host.endpoints[b"e" * 16] = Endpoint(b"n" * 16, host.me, "web", 2, (bytes(4),), bytes(6), "eth0")
+    host.attachments[b"a" * 16] = Attachment(BOOT, 1, "", "eth0", "mh1", "mp1")
+    check_ports(host, b"n" * 16, "blue", "bridge")
+    assert neighbours_needed(host) == {V4: 0, V6: 0}
+
+
+def test_tables_of_other_families_and_overflows_of_unknown_age_are_passed_over():
+    limits = {socket.AF_BRIDGE: NeighLimit(0, 0), V4: NeighLimit(1000, 9)}
+    assert neighbour_trouble({V4: 799}, limits, {}) == ""
+    assert "keeps 1000 neighbours: raise net.ipv4.neigh.default.gc_thresh3" in neighbour_trouble(
+        {V4: 800}, limits, {}
+    )

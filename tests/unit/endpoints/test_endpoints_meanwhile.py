@@ -2,6 +2,8 @@
 
 import msgspec
 import pytest
+import trio
+from msgspec.structs import replace
 
 from meshd.endpoints.detach import detach
 from meshd.errors import Conflict, KernelError
@@ -12,6 +14,7 @@ from meshd.plan.changes.ops import PutLink
 from meshd.plan.objects import Link
 from tests.unit.endpoints.test_endpoints_attach import ask, made
 from tests.unit.fake_cluster import REFUSED_BY_KERNEL, World, attach, free_counts
+from tests.unit.interleave import after, before
 
 
 def removed(network):
@@ -75,3 +78,47 @@ async def test_what_the_kernel_refuses_after_the_records_were_written_ends_the_e
     with pytest.raises(KernelError):
         await attach(host, ask())
     assert (host.kernel.links, [*host.attachments], [*host.endpoints]) == ({}, [], [])
+
+
+async def test_a_network_whose_removal_begins_meanwhile_gets_no_endpoint():
+    (host,) = World().hosts
+    network = await made(host)
+    closing = replace(
+        network, version=network.version._replace(counter=1), body=replace(network.body, removing=True)
+    )
+    meanwhile(host, lambda: host.take(closing))
+    with pytest.raises(Conflict, match="network blue was removed meanwhile"):
+        await attach(host, ask())
+    assert nothing_is_left(host)
+
+
+async def test_a_bridge_network_whose_record_is_dropped_meanwhile_gets_no_endpoint():
+    (host,) = World().hosts
+    network = await made(host, driver="bridge")
+    meanwhile(host, lambda: host.store.drop(network.key))
+    with pytest.raises(Conflict, match="network blue was removed meanwhile"):
+        await attach(host, ask())
+
+
+async def test_an_attach_under_a_former_id_can_be_waited_for_by_that_id(nursery):
+    (host,) = World().hosts
+    await made(host)
+    former = await attach(host, ask(ips=("10.1.0.9",)))
+    await detach(host, former.id)
+    goes_on = trio.Event()
+    before(host, "commit", goes_on.wait)
+    nursery.start_soon(attach, host, ask(ips=("10.1.0.9",)))
+    await trio.testing.wait_all_tasks_blocked()
+    goes_on.set()
+    assert await host.locks.attached([former.id])
+    assert [*host.endpoints] == [former.id]
+
+
+async def test_an_endpoint_that_is_on_disk_keeps_its_address_when_the_caller_goes():
+    (host,) = World().hosts
+    network = await made(host)
+    with trio.CancelScope() as caller:
+        after(host, "commit", caller.cancel)
+        after(host, "commit", trio.lowlevel.checkpoint)
+        await attach(host, ask())
+    assert (len(host.endpoints), free_counts(host)) == (1, {network.id: 1})

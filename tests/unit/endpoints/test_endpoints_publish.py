@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from meshd.endpoints.detach import detach
-from meshd.endpoints.publish import Choice, choose
+from meshd.endpoints.publish import Choice, Taken, choose, read, reserved
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import BadRequest, Conflict, KernelError
+from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.kernel.firewall.nft import Elsewhere
 from meshd.kernel.host.sockets import Listener
 from meshd.model import text_ip
@@ -194,3 +194,86 @@ async def test_an_endpoint_that_the_firewall_does_not_know_goes_again(op):
     with pytest.raises(KernelError, match="no nft"):
         await attach(host, ask("8080:80"))
     assert host.attachments == {}
+
+
+async def test_all_sockets_in_the_way_are_listed_but_those_that_hold_the_ports_for_the_endpoint():
+    host = await host_with_network()
+    host.kernel.sockets = [
+        Listener(TCP, (4,), ip, port, 0, port) for ip, port in ((None, 80), (HERE, 81), (None, 82))
+    ]
+    for own, where, inodes in ((set(), "every address", [80, 81, 82]), ({80}, "192.0.2.1", [81, 82])):
+        with pytest.raises(Taken, match=f"uid 0 on {where}$") as caught:
+            await attach(host, ask("192.0.2.1:80-82:80-82"), own_sockets=own)
+        assert caught.value.inodes == inodes
+
+
+async def test_on_a_network_of_both_families_a_socket_of_either_is_in_the_way():
+    (host,) = World().hosts
+    await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24", "fd00:1::/64")))
+    for family in (4, 6):
+        host.kernel.sockets = [Listener(TCP, (family,), None, 8080, 0)]
+        await refused(host, Conflict, "taken by a socket", "8080:80")
+    await refused(host, BadRequest, "overlay networks' traffic", "[::]:4789:80/udp")
+
+
+async def test_only_the_address_of_another_living_host_cannot_come_here():
+    host, dead, unknown, _ = World(4).hosts
+    await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
+    host.world.down.add(dead.me)
+    del host.hosts[unknown.me]
+    host.kernel.addresses.clear()
+    made = await attach(host, ask(*(f"192.0.2.{n}:80:80" for n in (3, 1, 2))))
+    assert [line.split()[1] for line in made.warnings] == ["192.0.2.1", "192.0.2.2", "192.0.2.3"]
+
+
+async def chosen_ports(host, *inner, last=9009, anywhere=False, fixed=()):
+    """Choose a host port from 9000 on for each port of a container. A random choice begins at the ninth."""
+    host.entropy = lambda size: (8).to_bytes(size, "big")
+    wanted = [Choice(Publication.parse(f"9000:{port}"), last, anywhere) for port in inner]
+    return {str(one) for one in await choose(host, wanted, map(Publication.parse, fixed))}
+
+
+async def test_a_chosen_port_is_the_first_that_nobody_has_or_is_about_to_have():
+    host = await host_with_network()
+    host.kernel.sockets = [
+        Listener(TCP, (4,), None, 9000, 0),
+        Listener(UDP, (4,), None, 9000, 0),
+        Listener(UDP, (4,), None, 9004, 0),
+    ]
+    await attach(host, ask("9001:80"))
+    with reserved(host, [Publication.parse("9002:80")], b"e" * 16):
+        assert await chosen_ports(host, 80, 81, fixed=["9003:22"]) == {"9003:22/tcp", "9004-9005:80-81/tcp"}
+
+
+async def test_random_ports_lie_side_by_side_and_wrap_around():
+    host = await host_with_network()
+    host.kernel.sockets = [Listener(TCP, (4,), None, 9008, 0)]
+    assert await chosen_ports(host, 80, "53/udp", 22, anywhere=True) == {
+        "9009:80/tcp",
+        "9000:53/udp",
+        "9001:22/tcp",
+    }
+
+
+async def test_a_full_range_gives_its_first_port_where_it_was_named_and_an_error_where_not():
+    host = await host_with_network()
+    await attach(host, ask("9000-9009:80-89"))
+    assert await chosen_ports(host, 80) == {"9000:80/tcp"}
+    with pytest.raises(Unavailable, match="every port from 9000 to 9009 of this host is in use"):
+        await chosen_ports(host, 80, anywhere=True)
+
+
+async def test_the_loop_gets_its_turn_while_many_ports_are_read_or_chosen():
+    host = await host_with_network()
+
+    async def at_once(function):
+        return function()
+
+    host.reconciler.in_kernel_thread = at_once
+    ports = [f"{port}:{port}" for port in range(1, 1026)]
+    with trio.testing.assert_checkpoints():
+        await read(ports)
+    with trio.testing.assert_checkpoints():
+        await chosen_ports(host, *range(1, 501), last=9999, anywhere=True)
+    with pytest.raises(BadRequest):
+        await read([*ports, "7:80"])

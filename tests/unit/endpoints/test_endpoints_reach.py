@@ -3,6 +3,7 @@ messages go by a list."""
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from meshd.endpoints.detach import detach
 from meshd.endpoints.reach import WAIT_S, Reach, away
@@ -170,4 +171,38 @@ async def test_a_host_answers_once_its_kernel_has_what_was_asked_about_and_not_a
         await reach.asked(peer, RowsAsk(endpoint, seq))
     await detach(one, item.id)
     await reach.asked(one.me, RowsAsk(item.id, item.seq))
+    assert world.said == []
+
+
+async def test_a_host_that_has_answered_is_not_asked_again_and_the_other_every_tenth_of_a_second(
+    world, autojump_clock
+):
+    one, two, three = world.hosts
+    await attach(three, ask(3))
+    reach, item, asked = Reach(one), item_of(world), {two.me: [], three.me: []}
+
+    def send(to, messages):
+        asked[to].append(round(trio.current_time(), 3))
+        assert len(asked[to]) < 9
+        if to == two.me:
+            reach.told(to, RowsTold(item.id, item.seq))
+
+    one.send = send
+    assert await waited(reach, item.id) == ([three.me], 0.5)
+    assert (asked[two.me], asked[three.me][:5]) == ([0], [0, 0.1, 0.2, 0.3, 0.4])
+
+
+async def test_nobody_is_away_who_is_no_member_or_where_the_network_is_the_lan(world):
+    one, two, _ = world.hosts
+    found, was = world.found[0], one.members.pop(two.me)
+    assert away(one, found.id) == []
+    one.members[two.me] = Member(two.me, was.version._replace(counter=Rank.FAILED), was.facts)
+    one.networks[found.network.id] = replace(found.network.body, driver="macvlan")
+    assert away(one, found.id) == []
+
+
+async def test_a_tombstone_is_not_said_to_be_in_the_kernel(world):
+    one, two, _ = world.hosts
+    await detach(one, world.found[0].id)
+    await Reach(two).asked(one.me, RowsAsk(world.found[0].id, item_of(world).seq))
     assert world.said == []

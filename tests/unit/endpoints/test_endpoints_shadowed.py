@@ -1,6 +1,7 @@
 """A service that takes a port after an endpoint has published it is told of: nothing reaches it."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -9,6 +10,7 @@ from meshd.kernel.host.sockets import Listener
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import BOOT, World, attach
+from tests.unit.interleave import before
 
 TCP, UDP = 6, 17
 V6 = bytes(15) + b"\1"
@@ -70,4 +72,36 @@ async def test_the_one_address_that_cannot_be_published_stays_the_hosts():
 async def test_a_runtime_may_hold_its_containers_ports():
     host, _ = await host_with("8080:80", owner="cni/blue/c1/eth0")
     host.kernel.sockets = [Listener(TCP, (4,), None, 8080, 0)]
+    assert await shadowed(host) == ""
+
+
+async def test_sockets_are_not_read_where_nothing_is_published():
+    host, found = await host_with()
+    host.attachments[b"?" * 16] = replace(found.attachment, netns_cookie=8, host_if="mh1")
+    host.kernel.listeners = None
+    assert await shadowed(host) == ""
+
+
+async def test_sockets_behind_dockers_ports_are_named_once_each_in_order_and_four_at_most():
+    host, _ = await host_with("80-89:80-89", owner="docker/n/e", subnets=("fd00:1::/64",))
+    await attach(host, AttachRequest("blue", Netns(8, BOOT)))
+    host.kernel.sockets = [Listener(TCP, (4, 6), None, port, 0) for port in (84, 83, 82, 81, 80, 80)]
+    named = (
+        f"{port}/tcp on every address (uid 0) over IPv6, which endpoint web has" for port in range(80, 84)
+    )
+    assert f": {', '.join(named)} and 1 more;" in await shadowed(host)
+
+
+async def test_a_socket_of_both_families_loses_the_one_that_is_published():
+    host, _ = await host_with("[::]:8080:80", subnets=("10.1.0.0/24", "fd00:1::/64"))
+    host.kernel.sockets = [Listener(TCP, (4, 6), None, 8080, 0)]
+    assert "(uid 0) over IPv6, which" in await shadowed(host)
+
+
+@pytest.mark.parametrize("view", ["endpoints", "attachments", "networks"])
+async def test_what_ends_while_the_sockets_are_read_hides_none(view):
+    host, found = await host_with("8080:80")
+    host.kernel.sockets = [Listener(TCP, (4,), None, 8080, 0)]
+    id_ = found.network.id if view == "networks" else found.id
+    before(host.reconciler, "in_kernel_thread", lambda: getattr(host, view).pop(id_))
     assert await shadowed(host) == ""

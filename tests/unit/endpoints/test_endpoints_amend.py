@@ -1,0 +1,110 @@
+"""What may change of an endpoint while it lives: names, namespace and published ports."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from meshd.endpoints.amend import place, publish_ports, rename
+from meshd.endpoints.detach import detach
+from meshd.errors import Conflict, KernelError, NotFound
+from meshd.kernel.host.sockets import Listener
+from meshd.model import Kind
+from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
+from meshd.plan.elements import element
+from meshd.plan.publish import Publication
+from tests.unit.endpoints.test_endpoints_attach import ask, made
+from tests.unit.fake_cluster import REFUSED_BY_KERNEL, World, attach
+from tests.unit.interleave import after, before, waits_for
+
+WEB = b"w" * 16
+OLD, NEW = (Publication.parse("80:80"),), (Publication.parse("80:80"), Publication.parse("443:443"))
+
+
+@pytest.fixture
+async def host():
+    """The first of two hosts, with an endpoint that publishes port 80."""
+    host, _ = World(2).hosts
+    await made(host)
+    entropy, host.entropy = host.entropy, lambda size: WEB
+    await attach(host, ask(name="web", published=("80:80",)))
+    host.entropy = entropy
+    return host
+
+
+async def test_a_change_is_the_next_version_of_the_record_on_all_hosts(host):
+    was = host.store.get(Kind.ENDPOINT, WEB)
+    assert await waits_for(host.locks.plugging(WEB), rename, host, WEB, "shop", ("www",))
+    body, version = replace(was.body, name="shop", aliases=("www",)), was.version._replace(counter=1)
+    assert host.world.hosts[1].store.get(Kind.ENDPOINT, WEB) == replace(
+        was, version=version, body=body, seq=2
+    )
+
+
+async def test_the_namespace_is_noted_in_the_attachment_alone(host):
+    was = host.store.get(Kind.ATTACHMENT, WEB)
+    await place(host, WEB, "docker:a")
+    body, version = replace(was.body, netns_path="docker:a"), was.version._replace(counter=1)
+    assert host.journal[-1] == [replace(was, version=version, body=body)]
+
+
+async def test_what_changes_nothing_writes_nothing(host):
+    host.journal.clear()
+    await rename(host, WEB, "web", ())
+    await place(host, WEB, "/run/netns/7")
+    await place(host, b"?" * 16, "/run/netns/7")
+    await publish_ports(host, WEB, OLD)
+    assert host.journal == []
+
+
+async def test_only_a_live_endpoint_of_this_host_is_changed(host):
+    with pytest.raises(NotFound):
+        await rename(host.world.hosts[1], WEB, "shop", ())
+    await detach(host, WEB)
+    with pytest.raises(NotFound):
+        await publish_ports(host, WEB, NEW)
+
+
+async def test_an_endpoints_own_ports_are_not_in_its_way_and_the_firewall_is_waited_for(host):
+    programmed = []
+    before(host.reconciler, "settled", lambda: programmed.append(host.endpoints[WEB].published))
+    await publish_ports(host, WEB, NEW)
+    assert programmed == [("80:80/tcp", "443:443/tcp")]
+
+
+@pytest.mark.parametrize("holder", ["socket", "endpoint"])
+async def test_none_is_published_where_one_port_is_taken(host, holder):
+    if holder == "socket":
+        host.kernel.sockets = [Listener(6, (4,), None, 443, 0)]
+    else:
+        await attach(host, ask(cookie=8, published=("443:443",)))
+    with pytest.raises(Conflict, match=f"port 443/tcp .* {holder}"):
+        await publish_ports(host, WEB, NEW)
+    assert host.endpoints[WEB].published == ()
+
+
+@pytest.mark.parametrize("op", [SetFirewall(""), PutElement(element("everywhere4", b"\6", b"\0P"), b"")])
+async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_caller_has_gone(host, op):
+    host.reconciler.refused = {op: REFUSED_BY_KERNEL}
+    await publish_ports(host, WEB, ())
+
+    def goes():
+        caller.cancel()
+        before(host, "commit", trio.lowlevel.checkpoint)
+
+    after(host.reconciler, "settled", goes)
+    with trio.CancelScope() as caller, pytest.raises(KernelError):
+        await publish_ports(host, WEB, NEW)
+    assert host.endpoints[WEB].published == ()
+
+
+@pytest.mark.parametrize(
+    "op",
+    [
+        DelElement(element("everywhere4", b"\6", b"\0P")),
+        PutElement(element("forwarding", b"mh00000000", bytes(6)), b""),
+    ],
+)
+async def test_other_refusals_of_the_kernel_keep_no_port_from_being_published(host, op):
+    host.reconciler.refused = {op: REFUSED_BY_KERNEL}
+    await publish_ports(host, WEB, NEW)
+    assert host.endpoints[WEB].published == ("80:80/tcp", "443:443/tcp")

@@ -1,0 +1,253 @@
+"""How endpoints end, over hosts in memory (fake_cluster.py)."""
+
+from functools import partial
+
+import msgspec
+import pytest
+import trio
+import trio.testing
+
+from meshd.endpoints import hostaccess
+from meshd.endpoints.detach import (
+    detach,
+    detach_ahead,
+    detach_all,
+    detach_all_ahead,
+    find,
+    release_other_boots,
+    release_vanished,
+)
+from meshd.errors import Conflict, MeshdError, NotFound, Unavailable
+from meshd.model import Attachment, Endpoint, Key, Kind, Released
+from meshd.networks import networks
+from tests.unit.endpoints.test_endpoints_attach import ask, made
+from tests.unit.fake_cluster import REFUSED_BY_KERNEL, World, attach
+from tests.unit.interleave import waits_for
+
+
+async def test_detach_ends_the_record_the_link_and_the_attachment_and_is_idempotent():
+    world = World(2)
+    one, two = world.hosts
+    network = await made(one)
+    found = await attach(one, ask())
+    assert found.id in two.endpoints
+    assert await detach(one, found.id)
+    assert (one.kernel.links, one.attachments, one.endpoints, two.endpoints) == ({}, {}, {}, {})
+    dead = two.store.get(Kind.ENDPOINT, found.id)
+    assert dead.body == Released(network.id, found.endpoint.index)
+    assert dead.seq == 2
+    assert one.store.get(Kind.ATTACHMENT, found.id) is None
+    assert not await detach(one, found.id)
+    again = await attach(one, ask())
+    assert again.created
+    assert again.endpoint.index != found.endpoint.index  # released addresses rest
+
+
+@pytest.mark.parametrize("end", [detach_all, detach_all_ahead])
+async def test_many_that_end_together_are_one_record_each_turn_and_the_links_go_too(
+    end, monkeypatch, nursery
+):
+    monkeypatch.setattr("meshd.endpoints.detach.DETACHED_TOGETHER", 4)
+    (host,) = World().hosts
+    host.world.nursery = nursery
+    await made(host, host_access=True)
+    ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 10)]
+    await hostaccess.keep(host, host.store.get(Kind.NETWORK, host.networks.named("blue")))
+    assert len(host.attachments) == 10
+    before = len(host.journal)
+    async with trio.open_nursery() as others:
+        others.start_soon(end, host, [*host.attachments])
+        others.start_soon(end, host, reversed(ids))  # neither waits for the other for ever
+    assert len(host.journal) - before <= 6
+    await trio.testing.wait_all_tasks_blocked()
+    assert (host.attachments, host.endpoints, host.kernel.links) == ({}, {}, {})
+
+
+async def test_an_endpoint_that_was_written_anew_during_its_detach_is_gone_all_the_same(monkeypatch):
+    (host,) = World().hosts
+    await made(host)
+    found = await attach(host, ask())
+    item = host.store.get(Kind.ENDPOINT, found.id)
+    anew = msgspec.structs.replace(item, version=item.version._replace(counter=1), seq=99)
+    commit = host.commit
+
+    async def overtaken(items, forget=()):
+        host.take(anew)  # as collecting tombstones does
+        await commit(items, forget)
+
+    monkeypatch.setattr(host, "commit", overtaken)
+    assert await detach(host, found.id)
+    assert host.endpoints == {}
+    assert host.store.get(Kind.ENDPOINT, found.id).dead
+
+
+async def test_an_endpoint_of_another_host_is_detached_there():
+    world = World(2)
+    one, two = world.hosts
+    await made(one)
+    found = await attach(one, ask(name="web"))
+    with pytest.raises(Conflict, match="endpoint web is on host1"):
+        await detach(two, found.id)
+    assert found.id in two.endpoints
+
+
+async def test_detach_frees_the_address_even_if_the_kernel_keeps_the_link():
+    (host,) = World().hosts
+    await made(host)
+    found = await attach(host, ask())
+    host.kernel.fail_delete = REFUSED_BY_KERNEL
+    assert await detach(host, found.id)
+    assert host.endpoints == {}
+
+
+async def test_a_link_that_vanished_releases_its_endpoint():
+    (host,) = World().hosts
+    await made(host)
+    found = await attach(host, ask())
+    host.kernel.links.clear()
+    await release_vanished(host, [found.id, b"?" * 16])
+    assert (host.endpoints, host.attachments) == ({}, {})
+
+
+async def test_an_endpoint_that_came_back_while_others_vanished_ones_were_released_stays():
+    """It was restarted with its address, and so has the same id."""
+    (host,) = World().hosts
+    await made(host)
+    first = await attach(host, ask(cookie=7))
+    second = await attach(host, ask(cookie=8, ips=("10.1.0.7",)))
+    host.kernel.links.clear()
+    settled = host.reconciler.settled
+
+    async def meanwhile():
+        host.reconciler.settled = settled
+        await detach(host, second.id)
+        assert (await attach(host, ask(cookie=9, ips=("10.1.0.7",)))).id == second.id
+
+    host.reconciler.settled = meanwhile
+    await release_vanished(host, [first.id, second.id])
+    assert [attachment.netns_cookie for attachment in host.attachments.values()] == [9]
+
+
+async def test_what_another_boot_left_is_released_in_one_write_and_the_rest_stays():
+    (host,) = World().hosts
+    await made(host)
+    for cookie in (1, 2, 3):
+        await attach(host, ask(cookie=cookie))
+    host.boot_id = "another boot"
+    kept = await attach(host, ask(cookie=4, boot="another boot"))
+    batches = len(host.journal)
+    assert await release_other_boots(host) == 3
+    assert len(host.journal) == batches + 1
+    assert set(host.endpoints) == {kept.id}
+    assert await release_other_boots(host) == 0
+
+
+async def test_the_same_cookie_of_another_boot_is_another_namespace():
+    (host,) = World().hosts
+    await made(host)
+    first = await attach(host, ask())
+    host.boot_id = "another boot"
+    second = await attach(host, ask(boot="another boot"))
+    assert second.created
+    assert second.id != first.id
+
+
+async def test_local_tombstones_do_not_pile_up():
+    (host,) = World().hosts
+    await networks.ensure_default_bridge(host)
+    for _ in range(200):
+        found = await attach(host, ask("bridge"))
+        await detach(host, found.id)
+    assert sum(item.dead for item in host.store.all(Kind.LOCAL_ENDPOINT)) < 70
+
+
+async def test_find_wants_a_whole_id_of_a_live_endpoint():
+    (host,) = World().hosts
+    await made(host)
+    found = await attach(host, ask())
+    assert find(host, found.id.hex()) == found.id
+    for text in ("", "zz", found.id.hex()[:8], "00" * 16):
+        with pytest.raises(NotFound):
+            find(host, text)
+    assert isinstance(found.endpoint, Endpoint)
+    assert isinstance(found.attachment, Attachment)
+    assert Key(Kind.ATTACHMENT, found.id) == host.store.get(Kind.ATTACHMENT, found.id).key
+
+
+async def one_attached():
+    (host,) = World().hosts
+    await made(host, driver="bridge")
+    return host, await attach(host, ask())
+
+
+async def test_a_detach_waits_for_whoever_works_on_the_same_interface():
+    host, found = await one_attached()
+    assert await waits_for(host.locks.place((7, "eth0")), detach, host, found.id)
+
+
+async def test_of_two_detaches_at_once_one_ends_the_record_and_says_so_before_the_link_goes():
+    host, found = await one_attached()
+    seen, answers = [], []
+
+    def ended():
+        seen.append((len(host.endpoints), len(host.kernel.links)))
+
+    async def caller():
+        answers.append(await detach(host, found.id, ended=ended))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(caller)
+        nursery.start_soon(caller)
+    assert (seen, answers) == ([(0, 1)], [True, False])
+
+
+async def test_who_detaches_ahead_hears_of_errors_until_the_end_is_on_disk_and_the_log_of_later_ones(nursery):
+    host, found = await one_attached()
+    logged = []
+
+    async def guarded(job):
+        try:
+            await job()
+        except MeshdError as error:
+            logged.append(error)
+
+    async def refuse():
+        raise REFUSED_BY_KERNEL
+
+    host.background, host.reconciler.settled = partial(nursery.start_soon, guarded), refuse
+    host.disk_full = True
+    with pytest.raises(Unavailable):
+        await detach_ahead(host, found.id)
+    assert len(host.kernel.links) == 1
+    host.disk_full = False
+    assert [await detach_ahead(host, found.id) for _ in range(2)] == [True, False]
+    assert logged == [REFUSED_BY_KERNEL]
+
+
+async def test_an_attachment_without_an_endpoint_is_forgotten_and_nothing_is_written_for_neither():
+    host, found = await one_attached()
+    host.store.drop(Key(Kind.LOCAL_ENDPOINT, found.id))
+    del host.endpoints[found.id]
+    host.journal.clear()
+    assert [await detach(host, found.id) for _ in range(2)] == [False, False]
+    await detach_all(host, [found.id])
+    assert (host.journal, host.kernel.links) == ([[Key(Kind.ATTACHMENT, found.id)]], {})
+
+
+async def test_fifty_endpoints_end_in_one_record():
+    (host,) = World().hosts
+    await made(host)
+    ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 52)]
+    host.journal.clear()
+    await detach_all(host, ids)
+    assert [len(batch) for batch in host.journal] == [100, 2]
+
+
+async def test_the_last_local_tombstones_are_kept(monkeypatch):
+    monkeypatch.setattr("meshd.endpoints.detach.TOMBSTONES_MIN", 2)
+    (host,), kept = World().hosts, []
+    await made(host, driver="bridge")
+    for _ in range(5):
+        await detach(host, (await attach(host, ask())).id)
+        kept.append(len(host.store.ended_locals()))
+    assert kept == [1, 2, 3, 1, 2]
