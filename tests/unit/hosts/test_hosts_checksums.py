@@ -2,8 +2,11 @@
 
 import msgspec
 import pytest
+import trio
+from msgspec.structs import replace
 
-from meshd.hosts.checksums import ALARM, OFFLOAD_TRIES, Offload, trial
+from meshd.hosts import checksums
+from meshd.hosts.checksums import ALARM, OFFLOAD_TRIES, Offload, answered, trial, trouble
 from meshd.kernel.host.offload import Device
 from meshd.model import Attachment, Endpoint, text_ip
 from meshd.networks import networks
@@ -126,3 +129,74 @@ async def test_the_family_is_named_where_the_other_one_fares_otherwise():
         await offload.look(first, ask)
     assert offload.detail(first.host_name) == "wrong at host2 (IPv6); right at host2 (IPv4)"
     assert "arrive wrong at host2 (IPv6): TCP and UDP" in first.alarms[ALARM]
+
+
+async def test_a_verdict_of_wrong_takes_four_packets_of_each_kind():
+    ask, asked = kernel(whole=[False], bare=[True])
+    await trial(bytes(4), bytes(4), ask)
+    assert [checksum for *_, checksum in asked] == [True, False] * 4
+
+
+async def test_one_way_is_tried_every_five_seconds(autojump_clock, monkeypatch):
+    world, times = await overlay(), []
+
+    async def ask(*_):
+        times.append(trio.current_time())
+        return True
+
+    monkeypatch.setattr(checksums, "answered", ask)
+    with trio.move_on_after(11):
+        await Offload().run(world.hosts[0])
+    assert times == [0, 5, 10]
+
+
+@pytest.mark.parametrize(
+    ("network", "theirs", "tried"),
+    [
+        ({"driver": "macvlan"}, {}, set()),
+        ({"host_access": False}, {}, set()),
+        ({}, {"ifname": "eth0"}, set()),
+        ({}, {"ips": (bytes((10, 1, 0, 12)),)}, {"10.1.0.12"}),
+    ],
+)
+async def test_only_a_hosts_own_addresses_on_an_overlay_are_tried(network, theirs, tried):
+    host, offload = (await overlay(hosts=2)).hosts[0], Offload()
+    ((id_, blue),) = host.networks.items()
+    host.networks[id_] = replace(blue, **network)
+    host.endpoints[b"\2" * 16] = replace(host.endpoints[b"\2" * 16], **theirs)
+    ask, asked = kernel(whole=[True])
+    for _ in range(2):
+        await offload.look(host, ask)
+    assert {target for _, target, _ in asked} == tried
+
+
+async def test_hosts_that_answer_nothing_are_no_alarm_and_four_of_them_are_named():
+    host, offload = (await overlay(hosts=6)).hosts[0], Offload()
+    for _ in range(10):
+        await offload.look(host, kernel(whole=[False], bare=[False])[0])
+    assert (offload.detail(host.host_name), host.alarms) == (
+        "no answer from host2, host3, host4, host5 and 1 more",
+        {},
+    )
+
+
+def test_the_remedy_has_a_command_for_each_card():
+    assert "off && ethtool -K eth1 " in trouble([CARD, replace(CARD, name="eth1")], ["host2"])
+    assert "that leave by this host arrive wrong" in trouble([], ["host2"])
+
+
+@pytest.mark.parametrize("replies", [True, False])
+async def test_a_service_that_has_the_port_counts_only_where_it_replies(monkeypatch, replies):
+    loopback = bytes((127, 0, 0, 1))
+    with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as service:
+        await service.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(checksums, "OFFLOAD_PORT", service.getsockname()[1])
+        monkeypatch.setattr(checksums, "OFFLOAD_ANSWER_S", 60 if replies else 0)
+
+        async def echo():
+            await service.sendto(*await service.recvfrom(99))
+
+        async with trio.open_nursery() as nursery:
+            if replies:
+                nursery.start_soon(echo)
+            assert await answered(loopback, loopback, offload=True) is replies

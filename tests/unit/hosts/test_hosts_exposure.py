@@ -33,3 +33,11 @@ def test_a_secret_that_others_may_open_is_told_until_it_is_closed(files, mode):
 def test_one_that_is_not_there_is_nobodys_to_read(files):
     files[0].unlink()
     assert exposed(files) == ""
+
+
+def test_both_keyrings_and_the_identity_are_secrets_and_all_open_ones_are_named(files, tmp_path):
+    assert files == [tmp_path / name for name in ("keyring", "state/keyring", "state/identity")]
+    for file in files:
+        file.chmod(0o602)
+    files[0].unlink()
+    assert f"{files[1]} (mode 0602), {files[2]} (mode 0602):" in exposed(files)

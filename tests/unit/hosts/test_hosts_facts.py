@@ -2,8 +2,11 @@
 
 import ipaddress
 
+from meshd.config import parse
 from meshd.hosts.ownaddress import HOST_ROUTES_MAX, host_facts
+from meshd.kernel.host import offload
 from meshd.kernel.host.underlay import Underlay
+from meshd.model import HostFacts
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import World
@@ -23,3 +26,16 @@ async def test_no_default_subnet_is_laid_over_any_route_of_a_host_that_has_hundr
             assert not any(subnet.overlaps(ipaddress.ip_network(route)) for route in pods)
     few = (*fabric[1:], *pods[:1])
     assert host_facts(host, Underlay("192.0.2.1", "eth0", 1500, few)).routes == few
+
+
+def test_a_hosts_record_has_its_settings_its_card_and_the_address_that_leads_to_it(monkeypatch):
+    (host,) = World().hosts
+    host.settings = parse(
+        '[gossip]\nadvertise = "192.0.2.7"\n[vxlan]\nport = 8472\n[wireguard]\nport = 9000', "f"
+    )
+    monkeypatch.setattr(offload, "address", lambda cards: "+".join(cards).encode())
+    underlay = Underlay("10.0.0.2", "bond0", 1400, ("10.0.0.0/24",), cards=("a", "b"))
+    assert host_facts(host, underlay) == HostFacts(
+        "host1", bytes((192, 0, 2, 7)), 8472, 1400, routes=("10.0.0.0/24",), card="bond0", hardware=b"a+b",
+        tunnel=b"w" * 32, tunnel_port=9000,
+    )  # fmt: skip

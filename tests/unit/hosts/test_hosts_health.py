@@ -1,13 +1,19 @@
 """What a host tells its operator and its service manager of itself."""
 
+import pytest
 import trio
 
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import KernelError
 from meshd.hosts import health, mtuwatch, rollback
 from meshd.hosts.health import STATUS_S, keep_told, status_line
 from meshd.model import Network, Rank, Subnet
+from meshd.networks.networks import create_network
 from meshd.node.pathmtu import Path
+from meshd.plan.host.forwarding import Forwarding
+from meshd.state.networks.request import NetworkRequest
 from meshd.swim.members import Member
-from tests.unit.fake_cluster import World
+from tests.unit.fake_cluster import World, attach
 
 
 def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_see_to():
@@ -62,8 +68,61 @@ def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
 async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(autojump_clock, nursery):
     (host,), renewed = World().hosts, []
     host.node.renew = lambda why, now: renewed.append(why)
-    host.gossip.pump = lambda: None
+    host.gossip.pump = lambda: renewed.append(trio.current_time())
     clocks = rollback.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
     nursery.start_soon(rollback.watch, host, clocks)
     await trio.sleep(2.5 * rollback.REST_S)
-    assert len(renewed) == 3
+    first, later = "the wall clock was set by +2.0 s", "the wall clock was set by +122.0 s"
+    assert renewed == [first, 1, later, 62, later, 123]
+
+
+async def test_health_has_a_line_from_each_source():
+    host, other = World(2).hosts
+    for cookie, (name, subnet) in enumerate(
+        {"four": "10.1.0.0/24", "six": "fd00:1::/64", "gone": "10.2.0.0/24"}.items(), 1
+    ):
+        last = await create_network(host, NetworkRequest(name, subnets=(subnet,)))
+        await attach(host, AttachRequest(name, Netns(cookie)))
+    del host.networks[last.id]
+    await create_network(host, NetworkRequest("elsewhere"))
+    host.alarms["disk"], host.gossip.trouble = "the disk is full", lambda: "nothing can be sent"
+    host.paths, host.forwarding = {other.me: Path(other.me, 1400, 1500)}, Forwarding(v4=False, v6=False)
+    host.mtu.look(host)
+    host.reconciler.trouble_of_tunnel = KernelError("no tunnel")
+    host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
+    starts = [
+        "the disk is full",
+        "the path from host1 to host2",
+        "encrypted networks reach no other host",
+        "IPv4 is not forwarded on this host: endpoints of network four do",
+        "IPv6 is not forwarded on this host: endpoints of network six do",
+        "nothing can be sent",
+        "NAT changes this host's address",
+    ]
+    assert [line[: len(start)] for line, start in zip(health.health(host), starts, strict=True)] == starts
+    assert "; 3 endpoints here; kernel in sync; 7 to see to" in status_line(host)
+    assert "; 0 endpoints here" in status_line(other)
+
+
+@pytest.mark.parametrize(("narrow", "more"), [(5, []), (6, ["1 more paths are as narrow"])])
+def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow, more):
+    host, *others = World(narrow + 1).hosts
+    host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
+    host.paths = {other.me: Path(other.me, 1400, 1500) for other in others}
+    host.mtu.look(host)
+    events = host.events.kept()
+    assert host.mtu.lines() == [event["text"] for event in events[:5]] + more
+    assert [events[0][key] for key in ("mismatch", "hosts", "carried", "needed")] == [
+        "narrow",
+        ["host1", "host2"],
+        1400,
+        1500,
+    ]
+
+
+async def test_a_clock_that_nobody_sets_costs_no_session(autojump_clock):
+    (host,), renewed = World().hosts, []
+    host.node.renew = lambda why, now: renewed.append(why)
+    with trio.move_on_after(5):
+        await rollback.watch(host, rollback.Clocks(trio.current_time, trio.current_time))
+    assert renewed == []

@@ -60,3 +60,19 @@ def test_a_file_that_is_wrong_is_named(told):
         ConfigError, match=r"gossip\.prot: unknown key.*; meshd goes on with the settings it has"
     ):
         told("", "[gossip]\nprot = 1")
+
+
+@pytest.mark.parametrize(
+    ("text", "advertise", "bind"),
+    [("", "192.0.2.1", "192.0.2.1"), ('[gossip]\nadvertise = "192.0.2.7"', "192.0.2.7", None)],
+)
+def test_the_address_that_peers_know_stands_for_bind_unless_another_is_advertised(
+    told, text, advertise, bind
+):
+    found, _ = told(text, text)
+    assert (found["gossip.advertise"].value, found["gossip.bind"].value) == (advertise, bind)
+
+
+def test_what_a_removed_name_will_be_is_not_known_before_the_restart(told):
+    found, path = told('[host]\nname = "host1"', "")
+    assert found["host.name"] == inforce.Setting("host.name", "host1", path, None, "restart")

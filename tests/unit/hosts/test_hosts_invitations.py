@@ -1,24 +1,22 @@
-"""Tokens for one host, or for some time; who may expel, and what is said where nobody may."""
+"""Tokens for one host, or for some time."""
 
 import itertools
 
+import msgspec
 import pytest
 import trio
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from meshd.errors import BadRequest, Conflict, NotFound
-from meshd.hosts import expel, invitations
-from meshd.model import Address, Forgotten, Invitation, Item, Kind, Version, text_id
-from meshd.node import JoinAsked, Trust
+from meshd.errors import BadRequest, Unavailable
+from meshd.hosts import invitations
+from meshd.model import Address, Invitation, Kind
+from meshd.node import JoinAsked, NotInvited, Trust
 from meshd.node.ringkeys import RingKeys
-from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.keys import parse_keyring
 from meshd.wire.ringask import Answer
 from tests.unit.fake_cluster import World
 
 A, B = b"a" * 16, b"b" * 16
 DAY_S = 24 * 3600
-OPERATOR = Ed25519PrivateKey.from_private_bytes(b"o" * 32)
 
 
 def invitation(once=False, expires_ms=0, admitted=()):
@@ -95,75 +93,65 @@ async def test_of_two_hosts_that_come_at_once_by_a_token_for_one_one_is_let_in()
     assert {who: why_not is None for who, why_not in told} == {A: let_in == A, B: let_in == B}
 
 
-async def test_expelling_takes_the_operator_s_signature_for_this_host():
-    world = World(2)
-    host, other = world.hosts
-    host.learn(other)
-    with pytest.raises(Conflict, match="has no operator's key"):
-        expel.draft(host, other.name)
-    host.operator = OPERATOR.public_key().public_bytes_raw()
-    with pytest.raises(NotFound):
-        expel.draft(host, "nobody")
-    draft = expel.draft(host, other.name)
-    assert (draft.host, draft.number, draft.operator) == (other.name, 1, host.operator.hex())
-    signature = OPERATOR.sign(bytes.fromhex(draft.text))
-    assert signed(host.operator, signature, bytes.fromhex(draft.text))
-    for request in (
-        expel.ExpelRequest(draft.id, 2, signature.hex()),
-        expel.ExpelRequest(draft.id, 1, OPERATOR.sign(b"else").hex()),
-    ):
-        with pytest.raises(
-            BadRequest, match="not the operator's signature for this host; nothing was changed"
-        ):
-            await expel.expel(host, request)
-    assert host.forgotten == {}
+async def test_a_host_is_written_down_once_and_before_it_is_answered():
+    (host,) = World().hosts
+    token = await invitations.invite(host, invitations.InviteRequest(expires_s=60))
+    key, made_ms, told = parse_keyring(token, "token").primary, host.wall_ms(), []
+    host.node.admit = lambda secret, who, question, why_not, source, now: told.append(
+        (secret, who, source.host)
+    )
+    host.gossip.pump = lambda: told.append("sent")
+    host.disk_full = True
+    with pytest.raises(Unavailable):
+        await invitations.admit(host, coming(A, token))
+    host.disk_full = False
+    host.world.time -= 5  # the clock is set back
+    for name in (A, A, B):
+        await invitations.admit(host, coming(name, token))
+    assert told == [step for name in (A, A, B) for step in ((key.secret, name, "192.0.2.9"), "sent")]
+    (record,) = host.store.live(Kind.INVITATION)
+    assert record.body == Invitation(key.id, key.secret, False, made_ms + 60_000, (A, B))
 
 
-async def test_a_host_is_expelled_though_one_whose_clock_is_ahead_has_forgotten_it(monkeypatch):
-    world = World(3)
-    host, other, thief = world.hosts
-    host.operator = OPERATOR.public_key().public_bytes_raw()
-    ahead_ms = host.wall_ms() + 1000 * DAY_S
-    forgotten = Forgotten(thief.name, other.name, ahead_ms)
-    await other.commit([Item(Kind.FORGOTTEN, thief.me, Version(0, ahead_ms, other.me), forgotten)])
-
-    async def change(_):
-        pass  # the ring key is another test's
-
-    monkeypatch.setattr(expel.ringkeys, "change", change)
-    draft = expel.draft(host, thief.name)
-    signature = OPERATOR.sign(bytes.fromhex(draft.text))
-    await expel.expel(host, expel.ExpelRequest(draft.id, draft.number, signature.hex(), leave_out=True))
-    for each in (host, other):
-        assert each.forgotten[thief.me].signature == signature
+async def test_tokens_with_one_key_id_are_told_apart_by_their_secrets():
+    (host,) = World().hosts
+    entropy, told = host.entropy, answers_of(host)
+    host.entropy = lambda size: b"id" if size == 2 else entropy(size)
+    tokens = [await invitations.invite(host, invitations.InviteRequest(once=True)) for _ in range(2)]
+    for name, token in zip((A, B), tokens, strict=True):
+        await invitations.admit(host, coming(name, token))
+    assert told == [(A, None), (B, None)]
 
 
-def test_an_expulsion_counts_above_one_that_a_former_operator_signed():
-    world = World(2)
-    host, thief = world.hosts
-    host.operator = OPERATOR.public_key().public_bytes_raw()
-    former = Forgotten(thief.name, host.name, 1, 3, bytes(64))
-    host.take(Item(Kind.FORGOTTEN, thief.me, Version(3, 1, host.me), former))
-    assert expel.draft(host, thief.name).number == 4
+@pytest.mark.parametrize(
+    ("later_s", "answers"), [(DAY_S, [Answer.EXPIRED, Answer.USED_UP, None]), (DAY_S + 1, [None])]
+)
+async def test_an_ended_token_is_remembered_for_a_day_and_an_unused_one_for_ever(later_s, answers):
+    (host,) = World().hosts
+    once, told = invitations.InviteRequest(once=True), answers_of(host)
+    tokens = [
+        await invitations.invite(host, each) for each in (invitations.InviteRequest(expires_s=60), once, once)
+    ]
+    host.world.time += 60
+    await invitations.admit(host, coming(A, tokens[1]))
+    host.world.time += later_s
+    await invitations.invite(host, once)
+    for token in tokens:
+        await invitations.admit(host, coming(B, token))
+    assert [why_not for _, why_not in told[1:]] == answers
 
 
-async def test_a_new_operator_signs_anew_whom_the_former_one_expelled():
-    world = World(2)
-    host, thief = world.hosts
-    host.operator = b"f" * 32
-    former = Forgotten(thief.name, host.name, 1, 3, bytes(64))
-    host.take(Item(Kind.FORGOTTEN, thief.me, Version(3, 1, host.me), former))
+@pytest.mark.parametrize(
+    ("why", "words"), [(Answer.EXPIRED, "has expired"), (Answer.USED_UP, "was for one host")]
+)
+def test_a_host_that_is_not_let_in_tells_its_operator_why(why, words):
+    (host,) = World().hosts
+    invitations.tell_refused(host, NotInvited(why))
+    assert host.alarms["invitation"].startswith(f"the token {words}")
 
-    async def obey(key):
-        host.operator = key
 
-    host.obey = obey
-    key = OPERATOR.public_key().public_bytes_raw()
-    text = expulsion(host.cluster_id, thief.me, 3)
-    signatures = {text_id(thief.me): OPERATOR.sign(text).hex()}
-    with pytest.raises(Conflict, match="trusts another operator's key already"):
-        await expel.obey(host, expel.OperatorRequest(key.hex(), signatures))
-    await expel.obey(host, expel.OperatorRequest(key.hex(), signatures, replace=True))
-    record = host.store.get(Kind.FORGOTTEN, thief.me)
-    assert record.version == Version(3, 2, host.me)
-    assert signed(host.operator, record.body.signature, text)
+def test_a_token_lasts_a_leap_year_at_most():
+    msgspec.convert({"expires_s": 366 * DAY_S}, invitations.InviteRequest)
+    for wrong in (-1, 366 * DAY_S + 1):
+        with pytest.raises(msgspec.ValidationError):
+            msgspec.convert({"expires_s": wrong}, invitations.InviteRequest)

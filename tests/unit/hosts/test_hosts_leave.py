@@ -1,5 +1,8 @@
 """Leaving and being forgotten, over clusters in memory (fake_cluster.py)."""
 
+from contextlib import suppress
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 import trio
@@ -7,15 +10,30 @@ import trio
 from meshd.addresses.asks import answer_for
 from meshd.endpoints.request import AttachRequest
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.hosts.leave import ForgetRequest, end_forgotten, forget, hand_on, name_successors, take_over
+from meshd.hosts.leave import (
+    Farewell,
+    ForgetRequest,
+    Handed,
+    end_forgotten,
+    forget,
+    hand_on,
+    leave,
+    name_successors,
+    named,
+    take_over,
+    told,
+    waiting_for,
+)
 from meshd.messages import BlockAsk
 from meshd.model import Attachment, Endpoint, Forgotten, Item, Kind, MemberFacts, Rank, Version
 from meshd.networks.networks import create_network
+from meshd.state.addresses.singles import singles_of
 from meshd.state.addresses.successors import chosen
 from meshd.state.networks.request import NetworkRequest
 from meshd.swim.members import Member
 from meshd.swim.suspicion import Suspicion
 from tests.unit.fake_cluster import BOOT, World, attach
+from tests.unit.interleave import after, before
 from tests.unit.runtime.test_runtime_cluster import ME, PEER, cluster
 
 __all__ = ["cluster"]
@@ -344,3 +362,146 @@ async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoi
     cluster.node._take(gone, PEER, cluster.now())
     cluster.gossip.pump()
     assert (dict(cluster.endpoints), cluster.voided) == ({}, {})
+
+
+async def leaving():
+    """The second of two hosts, with an endpoint, and the steps that it takes besides writing."""
+    world, steps = World(2), []
+    await blue(world)
+    host = world.hosts[1]
+    await attach(host, ask())
+    host.stop_allocation = lambda kind, why: steps.append(("stop", kind, len(host.endpoints)))
+    host.resume_allocation = lambda kind: steps.append(("resume", kind))
+    host.node.leave, host.gossip.pump = lambda now: steps.append("leave"), lambda: steps.append("pump")
+    host.left = SimpleNamespace(set=lambda: steps.append("end"))
+    return host, steps
+
+
+async def test_a_leaving_host_stops_allocating_releases_hands_on_says_good_bye_and_ends():
+    host, steps = await leaving()
+    before(
+        host.asks,
+        "held_by",
+        lambda: steps.append(("confirm", len(host.endpoints), host.locks.planning.locked())),
+    )
+    assert await leave(host) == Farewell([Handed("blue", "10.1.0.128 to 10.1.0.255", "host1")], [])
+    assert steps == [("stop", "leaving", 1), ("confirm", 0, True), "leave", "pump", "end"]
+
+
+@pytest.mark.parametrize(("patience_s", "ended_s"), [(99, 30), (7, 7)])
+async def test_a_leave_that_is_held_up_for_half_a_minute_or_given_up_changes_nothing(
+    autojump_clock, patience_s, ended_s
+):
+    host, steps = await leaving()
+    with (
+        host.locks.attaching(b"n" * 16, "blue", b"e" * 16),
+        trio.move_on_after(patience_s),
+        suppress(Unavailable),
+    ):
+        await leave(host)
+    assert (steps[1:], len(host.endpoints), trio.current_time()) == ([("resume", "leaving")], 1, ended_s)
+
+
+@pytest.mark.parametrize(("in_sync", "ended_s", "compared"), [(True, 0, [(None, None)]), (False, 30, [])])
+async def test_a_forgotten_host_clears_its_kernel_only_in_sync_and_ends_either_way(
+    autojump_clock, in_sync, ended_s, compared
+):
+    host, steps = await leaving()
+    host.node.in_sync, host.reconciler.told = lambda now: in_sync, []
+    await end_forgotten(host, Forgotten("host2", "host1"))
+    assert (trio.current_time(), host.reconciler.told, steps) == (ended_s, compared, ["leave", "pump", "end"])
+
+
+@pytest.mark.parametrize(("signature", "how"), [(b"", "forgotten"), (b"s", "expelled")])
+def test_a_host_is_told_how_where_and_when_it_was_given_up(signature, how):
+    said = told(Forgotten("host2", "host1", 1_700_000_000_999, 1, signature))
+    assert said.startswith(f"this host was {how} on host1 at 2023-11-14 22:13:20 UTC:")
+
+
+@pytest.mark.parametrize("how", ["leaves", "is forgotten"])
+async def test_a_creators_single_addresses_go_to_its_successor_too_and_are_not_listed(how):
+    one, two = (world := World(2)).hosts
+    network = (await create_network(one, NetworkRequest("blue", subnets=["10.1.0.0/24", "fd00:1::/64"]))).id
+    own = (await create_network(two, NetworkRequest("red", subnets=["10.2.0.0/24", "fd00:2::/64"]))).id
+    if how == "leaves":
+        handed = (await hand_on(one)).handed_on
+    else:
+        fail(world, 0)
+        await forget(two, ForgetRequest("host1", fenced=True))
+        await take_over(two)
+        _, handed = await forget(two, ForgetRequest("host1"))
+    assert sorted(each.network for each in handed) == ["blue", "red"]
+    assert free_at(two, singles_of(network)) > 0 == free_at(two, singles_of(own))
+
+
+async def test_neighbouring_blocks_are_one_line_and_one_address_is_no_range():
+    world, network = await made_alone(2)
+    one, two = world.hosts
+    for start, size in ((8, 4), (12, 2), (20, 1)):
+        await answer_for(one, two.me, BlockAsk(1, network, size, exact=True, start=start))
+    assert [each.block for each in (await hand_on(two)).handed_on] == ["10.1.0.8 to 10.1.0.13", "10.1.0.20"]
+
+
+async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_and_size():
+    world = World(2)
+    network, two = await blue(world), world.hosts[1]
+    size = free_at(two, network)
+    after(two, "commit", lambda: two.networks.pop(network))
+    assert (await hand_on(two)).handed_on == [Handed(network.hex(), f"{size} addresses", "host1")]
+
+
+async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
+    one, two, three = (world := World(3)).hosts
+    await blue(world)
+    fail(world, 1)
+    _, due = await forget(three, ForgetRequest("host2", fenced=True))
+    assert [waiting_for(three, each.me) for each in (one, three)] == [[two.me], []]
+    one.journal.clear()
+    for _ in range(2):
+        await take_over(one)
+    assert (await forget(one, ForgetRequest("host2")))[1] == due
+    assert (waiting_for(three, one.me), len(one.journal)) == ([], 1)
+
+
+async def test_a_failed_successor_is_said_to_be_away():
+    world = World(3)
+    await blue(world)
+    for number in (0, 1):
+        fail(world, number)
+    _, (block,) = await forget(world.hosts[2], ForgetRequest("host2", fenced=True))
+    assert (block.to, block.away) == ("host1", "failed")
+
+
+def test_a_name_of_a_living_host_and_of_one_that_left_means_neither():
+    one, two = World(2).hosts
+    one.members[b"n" * 16] = Member(b"n" * 16, Version(1, Rank.LEFT, b"n" * 16), one.members[two.me].facts)
+    with pytest.raises(Conflict, match="host2 is 2 hosts") as caught:
+        named(one, "host2")
+    assert caught.value.hint == "say the id"
+
+
+async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_record_is_written(monkeypatch):
+    monkeypatch.setattr("meshd.hosts.leave.GRANTS_ASKED", 2)
+    world, network = await made_alone(2)
+    (one, two), steps = world.hosts, []
+    for start in (8, 16):
+        await answer_for(one, two.me, BlockAsk(1, network, 4, exact=True, start=start))
+    known = [*one.grants.sound_ones(network)]
+
+    async def held_by(asked, within_s):
+        steps.append([item.id for item in asked[two.me]])
+        return []
+
+    one.asks.held_by = held_by
+    before(one, "commit", lambda: steps.append(one.grants.successors(network)))
+    await name_successors(one)
+    assert steps == [known[:2], known[2:], (two.me,)]
+    assert two.grants.successors(network) == (two.me,)
+
+
+async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
+    world, network = await made_alone(2)
+    one = world.hosts[0]
+    before(one.asks, "held_by", lambda: setattr(one, "allocation_stopped", "state lost"))
+    await name_successors(one)
+    assert one.grants.successors(network) == ()

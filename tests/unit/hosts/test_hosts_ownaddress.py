@@ -6,15 +6,17 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 
 from meshd.config import parse
-from meshd.errors import ConfigError, KernelError
+from meshd.errors import ConfigError, KernelError, Unavailable
 from meshd.hosts import ownaddress
 from meshd.hosts.ownaddress import CARD_WAIT_S, OwnAddress, at_start, own_facts, wanted
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
-from meshd.plan.host.ownaddress import Held
+from meshd.plan.host.ownaddress import Held, Wanted
 from meshd.state.store import Store
+from meshd.swim.members import Member
 from tests.unit.fake_cluster import World
 
 
@@ -92,6 +94,7 @@ async def test_a_card_that_loses_its_address_again_is_waited_for_again(monkeypat
         nursery.cancel_scope.cancel()
 
 
+SO_GET_FILTER = 26
 ME, PEER = b"\x01" * 16, b"\x02" * 16
 OWN, OTHER, SEED = Address("192.0.2.1", 7947), Address("192.0.2.2", 7947), Address("192.0.2.3", 7947)
 FACTS = HostFacts("h", OWN.packed, 4789, 1450, routes=("192.0.2.0/24",), card="eth1")
@@ -131,7 +134,7 @@ class NoAddressYet:
 def test_a_daemon_starts_before_its_address_is_there(bind):
     known = store((PEER, OTHER))
     found = at_start(NoAddressYet(), wanted(known, ME, bind, []), own_facts(known, ME), "mark")
-    assert (found.address, found.device, found.mtu, found.up) == ("192.0.2.1", "eth1", 1450, False)
+    assert found == Underlay("192.0.2.1", "eth1", 1450, ("192.0.2.0/24",), up=False)
 
 
 @pytest.mark.parametrize("bind", ["eth0", "192.0.2.9"])
@@ -180,7 +183,12 @@ async def test_a_host_that_moves_takes_its_sockets_along_before_it_tells_its_pee
     assert udp.getsockname()[0] == tcp.socket.getsockname()[0] == "127.0.0.2"
     assert [name for name, *_ in follower.did] == ["udp", "tcp", "vtep", "move", "pump", "publish", "mtu"]
     assert follower.did[3][1] == Address("127.0.0.2", 0)
-    assert follower.offload.devices == ["eth0"]
+    assert follower.did[2] == ("vtep", bytes((127, 0, 0, 2)))
+    assert (follower.offload.devices, follower.forwarding) == (["eth0"], "on")
+    assert udp.getsockopt(socket.SOL_SOCKET, SO_GET_FILTER, 1024), "the new socket keeps junk out too"
+    assert follower.events.kept() == [
+        {"time": 1234.5, "kind": "address-changed", "before": "127.0.0.1", "address": "127.0.0.2"}
+    ]
     follower.did.clear()
     await follower.own._look()
     assert [name for name, *_ in follower.did] == ["publish", "mtu"], "it is there by now"
@@ -224,3 +232,112 @@ async def test_a_peer_in_the_network_of_another_card_is_told_of_unless_the_opera
     follower.settings = parse('[gossip]\nbind = "eth0"', "f")
     await follower.own._look()
     assert follower.alarms == {}
+
+
+SIX = Address("2001:db8::3", 7947)
+
+
+@pytest.mark.parametrize(("seeds", "family"), [([], 0), ([SEED], 4), ([SEED, SIX], 0)])
+def test_seeds_decide_the_family_where_all_have_one(seeds, family):
+    greeted = tuple(seed.packed for seed in seeds)
+    assert wanted(store((PEER, OTHER)), ME, "eth2", seeds) == Wanted(
+        bind="eth2", family=family, before=OWN.packed, card="eth1", seeds=greeted, peers=(OTHER.packed,)
+    )
+
+
+@pytest.mark.parametrize(("seeds", "facts"), [([], None), ([SEED], FACTS)])
+def test_a_start_without_an_address_needs_both_the_hosts_record_and_its_former_address(seeds, facts):
+    with pytest.raises(ConfigError):
+        at_start(NoAddressYet(), wanted(store(), ME, None, seeds), facts, "mark")
+
+
+async def run_for(host, seconds):
+    with trio.move_on_after(seconds):
+        await host.own.run()
+
+
+def failing(host, error):
+    """Have each look at the underlay fail. Returns what was looked for."""
+    asked = []
+
+    def underlay(want, mark):
+        asked.append(want)
+        raise error
+
+    host.kernel.underlay = underlay
+    return asked
+
+
+@pytest.mark.parametrize(
+    ("error", "alarm", "waited"),
+    [
+        (
+            ConfigError("no address", "set one"),
+            "peers cannot reach this host: no address: set one",
+            [True] * 2,
+        ),
+        (Unavailable("no disk"), "peers cannot reach this host: no disk", [False] * 2),
+        (KernelError("no answer"), "whether peers can reach this host is not known: no answer", [False] * 2),
+    ],
+)
+async def test_only_a_minute_without_an_address_ends_the_wait_for_the_card(
+    follower, autojump_clock, error, alarm, waited
+):
+    asked = failing(follower, error)
+    await run_for(follower, 61.5)
+    assert (follower.alarms, [want.waited for want in asked]) == ({"underlay": alarm}, [False] * 60 + waited)
+
+
+@pytest.mark.parametrize(("bound", "family"), [(OTHER, 4), (SIX, 6)])
+@pytest.mark.parametrize("seeds", [[], [SEED]], ids=["known", "not known yet"])
+async def test_a_running_host_keeps_its_family_and_once_known_its_address(
+    follower, autojump_clock, bound, family, seeds
+):
+    follower.me, follower.store, follower.named_seeds.addresses = ME, store(), seeds
+    follower.settings, follower.own = parse('[gossip]\nbind = "eth2"', "f"), OwnAddress(follower, bound)
+    asked = failing(follower, ConfigError("no address"))
+    await run_for(follower, 0.5)
+    assert [(want.bind, want.family, want.before) for want in asked] == [
+        ("eth2", family, b"" if seeds else bound.packed)
+    ]
+
+
+async def test_a_slow_look_is_followed_by_a_long_rest_which_a_change_ends_once_it_has_settled(
+    follower, autojump_clock, nursery
+):
+    looks = []
+
+    async def publish(facts):
+        looks.append(trio.current_time())
+        await trio.sleep(0.5)
+
+    follower.publish_facts = publish
+    await trio.sleep(10)
+    nursery.start_soon(follower.own.run)
+    await trio.sleep_until(400)
+    follower.own.changed()
+    await trio.sleep(10)
+    assert looks == [10, 312.5, 400.02]
+
+
+async def test_neither_a_failed_peer_nor_the_host_itself_is_in_another_network(follower, autojump_clock):
+    follower.members[PEER] = Member(
+        PEER, Version(1, Rank.FAILED, PEER), MemberFacts("p", OTHER.packed, 7947, PEER)
+    )
+    follower.there = replace(follower.there, held=(Held(bytes((192, 0, 2, 9)), 24, "eth1"),))
+    await run_for(follower, 1)
+    assert follower.alarms == {}
+
+
+async def test_the_udp_socket_is_closed_where_the_tcp_port_is_taken(follower, autojump_clock, monkeypatch):
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+
+        def bind(address, kind):
+            if kind == socket.SOCK_STREAM:
+                raise ConfigError("taken")
+            return udp
+
+        monkeypatch.setattr(ownaddress, "bind", bind)
+        follower.there = Underlay("127.0.0.2", "eth0", 1500, ())
+        await run_for(follower, 0.5)
+        assert udp.fileno() == -1

@@ -34,4 +34,14 @@ async def test_all_hosts_paths_come_in_one_order_with_gaps_where_nobody_answers(
     found = await paths.between(hosts[0], [host.me for host in hosts])
     assert found.hosts == [a, b, c]
     assert found.rtt_ms == [[None, 0.2, None], [0.3, None, 0.4], [None, None, None]]
-    assert found.flaws == [paths.Flaw(b, a, 1400), paths.Flaw(b, c, 0)]
+    assert msgspec.to_builtins(found.flaws) == [
+        {"from": b, "to": a, "mtu": 1400},
+        {"from": b, "to": c, "mtu": 0},
+    ]
+
+
+async def test_a_path_that_is_not_measured_or_loses_udp_is_told_so_and_a_dead_hosts_not_at_all():
+    first, second, dead = World(3).hosts
+    first.world.down.add(dead.me)
+    first.members[second.me].unanswered_since = 1
+    assert await queries.ask(first, first.me, "paths", None, dict) == {text_id(second.me): [None, 0, 0, True]}

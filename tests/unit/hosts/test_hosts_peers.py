@@ -1,5 +1,7 @@
 """Living hosts of one name, and a host that hears nobody, are told of."""
 
+import re
+
 import msgspec
 import pytest
 
@@ -103,3 +105,19 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     assert solitude.look(one).endswith(
         "; host2 has this host's own address, 192.0.2.1: give one of them another"
     )
+
+
+def test_a_host_that_hears_one_other_is_never_lonely():
+    one, _ = (world := World(2)).hosts
+    solitude = Solitude()
+    for world.time in (0, 1000):
+        assert solitude.look(one) == ""
+
+
+def test_shared_names_are_in_order_and_four_at_most():
+    world = World(10)
+    for number, name in enumerate("eeddccbbaa"):
+        called(world, number, name)
+    said = namesakes(world.hosts[0].members.values())
+    assert re.findall(r"(\w) \(", said) == ["a", "b", "c", "d"]
+    assert ") and 1 more;" in said

@@ -80,9 +80,10 @@ async def test_a_host_that_lives_has_left_or_was_elsewhere_has_no_successor(diff
         assert unsettled(host) == ""
 
 
-async def test_it_waits_until_nothing_of_the_one_befores_endpoints_is_left_in_the_kernel():
+@pytest.mark.parametrize("named", [names.veth, names.peer, names.container_device])
+async def test_it_waits_until_nothing_of_the_one_befores_endpoints_is_left_in_the_kernel(named):
     _, old, new = reinstalled()
-    stale = [Finding("link", f"dev {names.veth(b'e' * 16)}", "no record")]
+    stale = [Finding("link", f"dev {named(b'e' * 16)}", "no record")]
 
     async def diff():
         return {"missing": [], "stale": stale, "foreign": []}
@@ -93,3 +94,24 @@ async def test_it_waits_until_nothing_of_the_one_befores_endpoints_is_left_in_th
     stale[:] = [Finding("link", "dev br-lan", "the bridge of an operator that nobody knows of any more")]
     await succeed(new)
     assert [*new.forgotten] == [old.me]
+
+
+@pytest.mark.parametrize("doubt", ["shared address", "no old record", "no new record"])
+async def test_in_doubt_nobody_is_given_up_and_the_kernel_is_not_read(doubt):
+    _, old, new = reinstalled()
+    new.reconciler.diff = None
+    if doubt == "shared address":
+        new.alarms[SHARED] = "two hosts have one address"
+    else:
+        del new.hosts[old.me if doubt == "no old record" else new.me]
+    await succeed(new)
+    assert not new.forgotten
+
+
+def test_two_living_hosts_are_enough_to_tell_and_a_failed_one_replaces_nobody():
+    world, _, new = reinstalled(name="host9")
+    host = world.hosts[0]
+    world.down.add(world.hosts[1].me)
+    assert unsettled(host)
+    host.members[new.me] = Member(new.me, Version(1, Rank.FAILED, new.me), host.members[new.me].facts)
+    assert unsettled(host) == ""

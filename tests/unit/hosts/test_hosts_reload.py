@@ -1,6 +1,7 @@
 """Which changed settings are used at once and which at the next start. With a daemon: tests/lab/runtimes/test_lab_unit.py."""
 
 import os
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -9,9 +10,13 @@ import structlog
 
 from meshd import log as logging
 from meshd.config import LogSettings, Settings, parse
+from meshd.errors import ConfigError
 from meshd.hosts import reload as reloading
 from meshd.hosts.reload import LIVE, RESTART, Changed, _keyring_notes, differences, reload, using
-from tests.unit.fake_cluster import World
+from meshd.hosts.seeds import Seeds
+from meshd.model import Address
+from meshd.wire.keys import Keyring, RingKey, format_keyring
+from tests.unit.fake_cluster import RING, World
 
 EVERY_KEY = {
     f"{table.name}.{key.name}"
@@ -22,6 +27,10 @@ EVERY_KEY = {
 
 def test_every_live_key_exists():
     assert LIVE < EVERY_KEY
+    assert sorted(LIVE) == [
+        "firewall.open_forward", "gossip.advertise", "gossip.failed_rows_age_h", "gossip.seeds", "log.format",
+        "log.level", "pools.v4", "pools.v6",
+    ]  # fmt: skip
 
 
 def test_settings_that_are_equal_do_not_differ():
@@ -111,3 +120,49 @@ def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_nothing_le
     assert reloaded('seeds = ["192.0.2.2"]') == ([], [])
     assert host.alarms == {}
     assert [event["kind"] for event in host.events.kept()] == ["reloaded"], "only where anything changed"
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """A host with its files in ``tmp_path``. ``used``: what its log and its core were given."""
+    (host,) = World().hosts
+    host.source, host.used = tmp_path / "meshd.toml", []
+    host.source.write_text(f'[gossip]\nkeyring = "{tmp_path}/keyring"\n')
+    host.settings, host.named_seeds = parse(host.source.read_text(), "f"), Seeds([])
+    host.node.use_seeds, host.node.measure_paths = host.used.append, lambda now: None
+    host.own_address, host.use = SimpleNamespace(changed=lambda: None), partial(setattr, host, "settings")
+    monkeypatch.setattr(logging, "configure", host.used.append)
+    return host
+
+
+def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_is_wrong(host, tmp_path):
+    more = 'seeds = ["192.0.2.2"]\n[log]\nlevel = "debug"\n[host]\nname = "a"'
+    host.source.write_text(host.source.read_text() + more)
+    (tmp_path / "keyring").write_text("rubbish")
+    with pytest.raises(ConfigError):
+        reload(host)
+    assert (host.used, host.settings.gossip.seeds, host.alarms) == ([], (), {})
+    (tmp_path / "keyring").unlink()
+    assert reload(host).notes == []
+    assert host.used == [LogSettings(level="debug"), [Address("192.0.2.2", 7947)]]
+    assert host.alarms["restart-needed"].endswith(': host.name (the default now, "a" then)')
+    assert [event["changed"] for event in host.events.kept()] == [["gossip.seeds", "log.level"]]
+
+
+SECOND = RingKey(7, b"s" * 32)
+
+
+@pytest.mark.parametrize(
+    ("keys", "notes"),
+    [
+        ((RING.primary, SECOND), []),
+        ((SECOND,), ["is not the ring in use"]),
+        ((RING.primary, RingKey(7, b"x" * 32)), ["has key 0007, which this host does not use"]),
+    ],
+)
+def test_a_keyring_file_that_differs_from_the_live_ring_is_noted(host, tmp_path, keys, notes):
+    host.node.sealer.keyring = Keyring((RING.primary, SECOND))
+    (tmp_path / "keyring").write_text(format_keyring(Keyring(keys)))
+    assert [note.partition(": ")[0] for note in reload(host).notes] == [
+        f"{tmp_path}/keyring {note}" for note in notes
+    ]

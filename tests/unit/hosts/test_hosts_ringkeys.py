@@ -2,10 +2,18 @@
 
 import msgspec
 import pytest
+import trio
+from msgspec.structs import replace
 
-from meshd.errors import Conflict
+from meshd.errors import Conflict, Unavailable
 from meshd.hosts import ringkeys
-from tests.unit.fake_cluster import World
+from meshd.hosts.ringkeys import ListedKey, RingFile, RotateRequest
+from meshd.model import Forgotten, Kind, Rank, Version
+from meshd.storage import files
+from meshd.swim.members import Member
+from meshd.wire.keys import Keyring, RingKey, parse_keyring
+from tests.unit.fake_cluster import RING, World
+from tests.unit.interleave import before
 
 
 def with_key(host, other):
@@ -43,3 +51,108 @@ def test_hosts_that_obey_another_operator_are_named_where_one_is_expelled():
     ) as refused:
         ringkeys.check_all_follow(first, without=third.me)
     assert first.operator.hex() in refused.value.hint
+
+
+NEW = RingKey(7, b"n" * 32)
+
+
+def rotating(folder, hosts=3):
+    """Hosts of this version. The first can make a ring key, keeps it in ``folder``, and notes its steps in its journal."""
+    host, *others = World(hosts).hosts
+    for each in (host, *others):
+        with_key(host, each)
+
+    def rotate(now, wall_ms):
+        record = host.node.ring.make(now, wall_ms)
+        host.node.sealer.keyring = Keyring((RING.primary, host.node.ring.key))
+        return record
+
+    host.node.rotate, host.ring_file = rotate, RingFile(str(folder), RING)
+    host.gossip.pump = lambda: host.journal.append("pump")
+    return host, *others
+
+
+def kept(folder):
+    return parse_keyring((folder / "keyring").read_text(), "keyring")
+
+
+async def test_a_new_key_is_on_disk_before_anybody_is_told_of_it(tmp_path):
+    host, *_ = rotating(tmp_path)
+    before(host, "commit", lambda: host.journal.append(kept(tmp_path)))
+    listed = await ringkeys.rotate(host, RotateRequest())
+    (record,) = host.store.live(Kind.RING_KEY)
+    assert host.journal == ["pump", host.node.sealer.keyring, [record]]
+    assert record.version.counter == host.wall_ms()
+    assert listed == [ListedKey("3f2a", "primary", 3), ListedKey(f"{record.body.key_id:04x}", "installed", 0)]
+
+
+async def test_a_host_is_left_out_only_where_the_operator_says_so(tmp_path):
+    host, old, _ = rotating(tmp_path)
+    host.learn(old)
+    with pytest.raises(Conflict):
+        await ringkeys.rotate(host, RotateRequest())
+    assert host.journal == []
+    assert len(await ringkeys.rotate(host, RotateRequest(leave_out=True))) == 2
+
+
+@pytest.mark.parametrize("due", [False, True])
+async def test_a_host_makes_a_key_by_itself_only_when_one_is_due(tmp_path, due):
+    host, *_ = rotating(tmp_path)
+    host.node.ring_key_due = lambda now: due
+    await ringkeys.change_if_due(host)
+    assert len([*host.store.live(Kind.RING_KEY)]) == due
+
+
+async def test_a_ring_that_could_not_be_kept_is_not_announced_and_is_written_later(tmp_path):
+    host, *_ = rotating(tmp_path)
+    (tmp_path / "keyring").mkdir()
+    with pytest.raises(Unavailable, match="the ring key cannot be kept: ") as caught:
+        await ringkeys.change(host)
+    assert "nothing was started" not in caught.value.what
+    assert host.journal == ["pump"]
+    (tmp_path / "keyring").rmdir()
+    await host.ring_file.keep(host)
+    assert kept(tmp_path) == host.node.sealer.keyring
+
+
+async def test_a_ring_is_written_once_however_many_keep_it(tmp_path, monkeypatch):
+    (host,), written = rotating(tmp_path, 1), []
+    monkeypatch.setattr(files, "write", lambda path, text: written.append(path))
+    await host.ring_file.keep(host)
+    host.node.sealer.keyring = Keyring((NEW,))
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(host.ring_file.keep, host)
+    assert written == [tmp_path / "keyring"]
+
+
+def test_keys_are_listed_with_the_living_hosts_that_send_with_them():
+    host, late, dead = World(3).hosts
+    host.world.down.add(dead.me)
+    host.node.sealer.keyring, host.node.sealer.ring_key_of = (
+        Keyring((RING.primary, NEW)),
+        {late.me: 7, dead.me: 7}.get,
+    )
+    assert ringkeys.listed(host) == [ListedKey("3f2a", "primary", 1), ListedKey("0007", "retired", 1)]
+
+
+def test_a_failed_host_needs_the_new_key_and_one_that_is_gone_for_good_does_not():
+    host, failed, left, forgotten = World(4).hosts
+    with_key(host, host)
+    for other, rank in ((failed, Rank.FAILED), (left, Rank.LEFT)):
+        host.members[other.me] = Member(other.me, Version(1, rank, other.me), host.members[other.me].facts)
+    host.forgotten[forgotten.me] = Forgotten("host4", "host1")
+    with pytest.raises(Conflict, match=r"^host2 ran"):
+        ringkeys.check_all_follow(host)
+
+
+def test_after_an_expulsion_each_new_key_needs_one_operator_on_all_living_hosts(tmp_path):
+    host, other, dead, unknown = rotating(tmp_path, 4)
+    for each in (other, dead):
+        host.hosts[each.me] = replace(host.hosts[each.me], operator=b"x" * 32)
+    host.world.down.add(dead.me)
+    del host.hosts[unknown.me]
+    host.node.ring.expelled[b"t" * 16] = Forgotten("thief", "host1")
+    with pytest.raises(Conflict, match=r"^host2: another operator"):
+        ringkeys.check_all_follow(host)
+    ringkeys.check_all_follow(host, without=other.me)

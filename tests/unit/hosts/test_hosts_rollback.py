@@ -7,8 +7,15 @@ from meshd.hosts.rollback import Clocks
 
 @pytest.mark.parametrize(
     ("passed", "set_by", "step"),
-    [(1.0, 0.0, 0.0), (1.0, 0.0005, 0.0), (3600.0, 0.0, 0.0), (1.0, 600.0, 600.0), (1.0, -2.0, -2.0)],
-    ids=["nothing", "slewed", "asleep", "forward", "back"],
+    [
+        (1.0, 0.0, 0.0),
+        (1.0, 0.0005, 0.0),
+        (3600.0, 0.0, 0.0),
+        (1.0, 600.0, 600.0),
+        (1.0, -1.0, -1.0),
+        (1.0, 0.875, 0.0),
+    ],
+    ids=["nothing", "slewed", "asleep", "forward", "back", "a little"],
 )
 def test_only_a_clock_that_was_set_has_made_a_step_and_is_told_of_once(passed, set_by, step):
     now = {"wall": 1_800_000_000.0, "boot": 100.0}

@@ -1,7 +1,9 @@
 """Seeds may be names: looked up side by side, again while nobody else is alive, and never waited for."""
 
 import socket
+import threading
 
+import pytest
 import trio
 
 from meshd.config import SOLITUDE_TOLD_S
@@ -121,3 +123,70 @@ async def test_a_name_of_several_hosts_is_elsewhere_unless_this_host_is_all_that
     seeds = Seeds(["all", "own", "192.0.2.3:7947"], Resolver(all=[ONE.host, TWO.host], own=[ONE.host]))
     await seeds.look()
     assert seeds.elsewhere(ONE) == ["all (192.0.2.2, 192.0.2.3)", str(TWO)]
+
+
+@pytest.mark.parametrize(("hosts", "period_s"), [(1, 10), (2, 600)])
+async def test_names_are_looked_up_often_while_alone_and_else_seldom(autojump_clock, hosts, period_s):
+    resolver, told = Resolver(host2=[ONE.host]), []
+    seeds = Seeds(["host2:7000", "192.0.2.3"], resolver)
+    with trio.move_on_after(2.5 * period_s):
+        await seeds.run(World(hosts).hosts[0], lambda found: told.append((trio.current_time(), found)))
+    assert told == [(turn * period_s, [Address(ONE.host, 7000), TWO]) for turn in range(3)]
+    assert resolver.asked == ["host2"] * 3
+
+
+async def test_a_host_that_has_met_another_does_not_blame_its_seeds(autojump_clock):
+    host, _ = World(2).hosts
+    host.now = trio.current_time
+    with trio.move_on_after(700):
+        await Seeds(["192.0.2.9"]).run(host, lambda _: None)
+    assert host.alarms == {}
+
+
+@pytest.mark.parametrize("error", [UnicodeError("label too long"), OSError("label too long")])
+async def test_an_error_without_a_number_is_told_in_its_words_until_the_seed_is_dropped(error):
+    async def refuse(name):
+        raise error
+
+    seeds = Seeds(["b", "a"], refuse)
+    seeds.family = 4
+    await seeds.look()
+    assert "names: a (label too long), b (label too long);" in seeds.trouble()
+    seeds.use(["a"])
+    seeds.use(["a", "b"])
+    assert "names: a (label too long);" in seeds.trouble()
+
+
+@pytest.mark.parametrize("found", [[ONE.host], None])
+async def test_a_seed_that_is_dropped_while_it_is_looked_up_stays_dropped(found):
+    async def reloaded_meanwhile(name):
+        seeds.use([])
+        return await Resolver(host2=found)(name)
+
+    seeds = Seeds(["host2"], reloaded_meanwhile)
+    await seeds.look()
+    assert (seeds.addresses, seeds.trouble()) == ([], "")
+
+
+async def test_a_name_keeps_its_addresses_over_a_reload_and_any_family_will_do_at_first():
+    seeds = Seeds(["host2"], Resolver(host2=[SIX.host]))
+    await seeds.look()
+    seeds.use(["host2", "192.0.2.3"])
+    assert (seeds.addresses, seeds.trouble()) == ([SIX, TWO], "")
+    seeds.family = 6
+    assert seeds.addresses == [SIX]
+
+
+async def test_a_resolver_that_hangs_is_left_behind(monkeypatch):
+    released, ended, loop = threading.Event(), [], trio.lowlevel.current_trio_token()
+
+    def hangs(*_, **__):
+        loop.run_sync_soon(caller.cancel)
+        ended.append(released.wait(30))
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", hangs)
+    with trio.CancelScope() as caller:
+        await resolve("host2")
+    assert ended == []
+    released.set()

@@ -1,5 +1,6 @@
 """Who is asked whether a disk is a copy, and whose answer counts."""
 
+import errno
 import os
 import socket
 
@@ -9,9 +10,11 @@ import trio
 from meshd.hosts import twins
 from meshd.model import Address, Item, Kind, MemberFacts, Rank, Version
 from meshd.runtime.gossip import bind
+from meshd.swim.events import Cloned
 from meshd.wire.errors import WireError
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.seal import Sealer
+from tests.unit.fake_cluster import World
 
 RING = Keyring((RingKey(1, b"k" * 32),))
 ME, OTHER = b"m" * 16, b"o" * 16
@@ -79,3 +82,29 @@ async def test_only_its_own_identity_with_the_clusters_key_tells_a_copy_that_it_
                 nursery.start_soon(answer, asked, host, ring)
             assert await twins.answers(asking, ME, RING, there) == found
             nursery.cancel_scope.cancel()
+
+
+async def test_an_address_without_a_route_is_asked_four_times_and_is_no_twins(autojump_clock):
+    asked = []
+
+    class NoRoute(socket.socket):
+        def sendto(self, datagram, to):
+            asked.append(to)
+            raise OSError(errno.ENETUNREACH, "no route")
+
+    with NoRoute(type=socket.SOCK_DGRAM) as udp:
+        assert not await twins.answers(udp, ME, RING, THERE)
+    assert (asked, trio.current_time()) == ([THERE] * 4, pytest.approx(1.6))
+
+
+def test_another_port_is_another_address():
+    assert twins.former_address(record(HERE), HERE._replace(port=7000)) == HERE
+
+
+@pytest.mark.parametrize("yields", [True, False])
+def test_the_daemon_that_came_second_gives_way_and_the_other_raises_an_alarm(yields):
+    (host,), spawned = World().hosts, []
+    host.spawn = lambda *job: spawned.append(job)
+    twins.found(host, Cloned(b"s" * 16, record(THERE).body, yields))
+    assert spawned == [(twins.give_way, host.settings.host.state_dir, "192.0.2.2")] * yields
+    assert [*host.alarms] == ["cloned"] * (not yields)

@@ -1,10 +1,13 @@
 """Addresses that two hosts have, that NAT changes or that never meet are told of, with what was seen and no more."""
 
+import re
+
 import pytest
 
-from meshd.hosts.whereabouts import HEARD_S, Shared, Translated, families, unanswered
-from meshd.model import Address, MemberFacts, Rank, Version
+from meshd.hosts.whereabouts import HEARD_S, Lasting, Shared, Translated, Whereabouts, families, unanswered
+from meshd.model import Address, Forgotten, MemberFacts, Rank, Version
 from meshd.swim.members import Member
+from tests.unit.fake_cluster import World
 
 
 def member(number, address="", *, heard=None, incarnation=1, unanswered=None):
@@ -118,6 +121,9 @@ def test_hosts_of_the_other_family_are_named(mine, theirs):
     here = member(1, mine)
     assert families(here, [member(3, mine[:-1] + "3")]) == ""
     said = families(here, [member(2, theirs), member(3, mine[:-1] + "3")])
+    assert (
+        "an IPv6 address and these an IPv4" if ":" in mine else "an IPv4 address and these an IPv6"
+    ) in said
     assert f"never meet: host2 (02020202 at {theirs});" in said
 
 
@@ -131,3 +137,47 @@ def test_what_answers_by_tcp_alone_is_told_with_the_way_on_which_datagrams_are_l
     assert other.startswith(
         "datagrams to host3 (03030303 at 192.0.2.3) are not answered, TCP is, and none has come"
     )
+
+
+def test_what_was_seen_twice_lasts_for_a_minute():
+    lasting = Lasting()
+    assert [lasting.look(found, now) for found, now in (("a", 0), ("a", 1), ("", 61), ("", 62))] == [
+        [],
+        ["a"],
+        ["a"],
+        [],
+    ]
+
+
+def test_nat_is_not_named_once_the_host_advertises_the_right_address():
+    translated, outside = Translated(), {member(2).id: Address("203.0.113.7", 7947)}
+    said = [
+        translated.look([member(2, at, heard=now), member(3, heard=now)], outside, now)
+        for now, at in enumerate(("10.0.0.2", "10.0.0.2", "203.0.113.7"))
+    ]
+    assert [*map(bool, said)] == [False, True, False]
+
+
+def test_a_host_that_starts_again_at_this_hosts_address_has_begun_there():
+    shared = Shared()
+    said = [shared.look(ME, [member(2, "192.0.2.1", incarnation=n)], n, settled=True) for n in (1, 2)]
+    assert [*map(bool, said)] == [False, True]
+
+
+def test_hosts_are_named_in_order_and_four_at_most():
+    said = families(member(1, "2001:db8::1"), map(member, range(6, 1, -1)))
+    assert re.findall(r"host\d|\d more", said) == ["host2", "host3", "host4", "host5", "1 more"]
+
+
+def test_each_trouble_has_its_own_alarm_and_a_host_that_is_gone_causes_none():
+    (host,), whereabouts = World().hosts, Whereabouts()
+    addresses = {2: "192.0.2.2", 3: "192.0.2.2", 4: "10.0.0.4", 5: "2001:db8::5", 6: "2001:db8::6"}
+    host.forgotten[member(6).id] = Forgotten("host6", "host1")
+    for host.world.time in (1, 2):
+        host.members |= {member(n).id: member(n, at, heard=host.now()) for n, at in addresses.items()}
+        said = whereabouts.look(host, {member(4).id: Address("203.0.113.7", 7947)}, settled=True)
+    assert {kind: re.findall(r"host\d", text) for kind, text in said.items()} == {
+        "shared-address": ["host2", "host3"],
+        "translated-address": ["host4"],
+        "address-families": ["host5"],
+    }
