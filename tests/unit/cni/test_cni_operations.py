@@ -1,4 +1,4 @@
-"""CNI by the specification's tables, over a cluster in memory (tests/unit/fake_cluster.py): what each operation
+"""CNI by the specification's tables, over a cluster in memory (tests/unit/fake_cluster.py): what an ADD
 answers in each version, and each error's code. Nothing is plumbed here; tests/lab/runtimes/test_lab_cni.py does that."""
 
 import json
@@ -6,22 +6,25 @@ from pathlib import Path
 
 import pytest
 import trio
+from structlog.testing import CapturingLogger
 
 from meshcni import plugin
+from meshd.api.exchange import Request
 from meshd.cni import records
 from meshd.cni.config import VERSIONS
+from meshd.cni.operations import Cni
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
+from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
+from meshd.kernel.devices import inside
 from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Kind
 from meshd.networks import networks
-from meshd.plan import names
-from meshd.plan.changes.ops import PutLink, SetFirewall
-from meshd.plan.objects import Link
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.cni.cni_calls import NETNS, Runtime, address_dump, default_dump, link_answer
+from tests.unit.cni.cni_calls import NETNS, ROOT, Runtime, address_dump, default_dump, link_answer
+from tests.unit.endpoints.test_endpoints_lan import FakeLan, make
 from tests.unit.fake_cluster import BOOT, World, attach, free_counts
+from tests.unit.interleave import waits_for
 
 V4, V6 = "10.1.0.0/24", "fd00:1::/64"
 
@@ -352,6 +355,14 @@ ERRORS = [
     ({}, {"ifname": "e" * 16}, 4, "CNI_IFNAME"),
     ({}, {"args": "IP"}, 4, "CNI_ARGS"),
     ({}, {"args": "FOO=bar"}, 4, "FOO is unknown"),
+    ({}, {"args": "IgnoreUnknown=1;=x"}, 4, "is not of the form KEY=VALUE"),
+    ({}, {"args": "IgnoreUnknown=0;FOO=bar"}, 4, "FOO is unknown"),
+    ({"name": 5}, {}, 7, "name: 5"),
+    ({"name": "n" * 256}, {}, 7, "is not the name of a network configuration"),
+    ({"network": ""}, {}, 7, "is not a network's name"),
+    ({"args": {"cni": 5}}, {}, 7, "args.cni: 5"),
+    ({"prevResult": {"routes": [{}, 5]}}, {}, 7, "prevResult.routes"),
+    ({"prevResult": {"interfaces": 5}}, {}, 7, "prevResult.interfaces"),
     ({"name": ""}, {}, 7, "name"),
     ({"name": "a/b"}, {}, 7, "name"),
     ({"network": "nowhere"}, {}, 7, "nowhere"),
@@ -381,7 +392,7 @@ async def test_what_the_caller_gets_wrong_has_the_specifications_code(
     found, said = await runtime.code("ADD", config, **where)
     assert found == code, said
     assert says in said
-    assert (mine(host), free_counts(host)) == ([], {})
+    assert (mine(host), free_counts(host), host.reconciler.told) == ([], {}, [])
 
 
 @pytest.mark.parametrize(
@@ -473,354 +484,6 @@ async def test_while_meshd_starts_add_and_check_are_to_be_tried_again_and_a_del_
     assert mine(host) == []
 
 
-# --- DEL --------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize(
-    "config",
-    [
-        {},
-        {"prevResult": {}},
-        {"prevResult": None},
-        {"nework": "x"},
-        {"network": "gone"},
-        {"ipam": {"type": "x"}},
-    ],
-)
-async def test_a_del_needs_neither_namespace_nor_prevresult_and_may_come_again(host, runtime, config):
-    await runtime.call("ADD")
-    for _ in range(2):
-        assert await runtime.call("DEL", config, netns="") is None
-    assert (mine(host), host.attachments) == ([], {})
-    await trio.testing.wait_all_tasks_blocked()
-    assert host.kernel.links == {}
-
-
-async def test_a_del_of_what_nobody_knows_succeeds_and_ends_nothing_else(host, runtime):
-    await runtime.call("ADD")
-    for other in ({"container": "c2"}, {"ifname": "eth1"}):
-        assert await runtime.call("DEL", **other) is None
-    assert await runtime.call("DEL", {"name": "green"}) is None
-    assert len(mine(host)) == 1
-
-
-async def test_a_del_answers_before_the_link_is_gone_and_the_place_stays_taken_until_then(host, runtime):
-    await runtime.call("ADD")
-    (attachment,) = host.attachments.values()
-    may_go = trio.Event()
-    real = host.reconciler.in_kernel_thread
-
-    async def slow(function, *args):
-        if function == host.kernel.delete_link:
-            await may_go.wait()
-        return await real(function, *args)
-
-    host.reconciler.in_kernel_thread = slow
-    await runtime.call("DEL")
-    assert attachment.host_if in host.kernel.links
-    assert host.journal[-1][0].dead
-    added = []
-    async with trio.open_nursery() as nursery:
-
-        async def add():
-            added.append(await runtime.call("ADD"))
-
-        nursery.start_soon(add)
-        await trio.testing.wait_all_tasks_blocked()
-        assert added == []
-        may_go.set()
-    assert attachment.host_if not in host.kernel.links
-    assert len(mine(host)) == 1
-
-
-async def test_a_del_ends_the_add_that_a_runtime_gave_up_and_that_is_still_under_way(host, runtime):
-    """The runtime's deadline killed the executable, not the daemon's half of it: then comes the DEL. It does not wait for
-    what the ADD waits for."""
-    settled, outcome = host.reconciler.settled, []
-
-    async def add():
-        outcome.append(await runtime.code("ADD", {"runtimeConfig": {"ips": ["10.1.0.7"]}}))
-
-    async with trio.open_nursery() as nursery:
-        host.reconciler.settled = trio.sleep_forever
-        nursery.start_soon(add)
-        await trio.testing.wait_all_tasks_blocked()
-        assert free_counts(host) != {}
-        host.reconciler.settled = settled
-        with trio.fail_after(5):
-            await runtime.call("DEL")
-    assert outcome[0][0] == 11
-    assert (mine(host), host.kernel.links, free_counts(host)) == ([], {}, {})
-
-
-async def test_a_del_ends_what_an_add_has_on_disk_already(host, runtime):
-    goes_on, commit = trio.Event(), host.commit
-
-    async def slow(items, forget=()):
-        host.commit = commit
-        with trio.CancelScope(shield=True):  # as the real one: once begun it runs to its end
-            await goes_on.wait()
-            await commit(items, forget)
-
-    host.commit = slow
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(runtime.code, "ADD")
-        await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(runtime.call, "DEL")
-        await trio.testing.wait_all_tasks_blocked()
-        goes_on.set()
-    await trio.testing.wait_all_tasks_blocked()
-    assert (mine(host), host.kernel.links) == ([], {})
-
-
-async def test_an_add_that_comes_while_the_one_before_it_is_under_way_makes_its_link_anew(host, runtime):
-    """The link of the first was born in the namespace after the second had looked there, and nobody set it up."""
-    runtime.pid = 4711
-    goes_on, settled = trio.Event(), host.reconciler.settled
-
-    async def slow():
-        await goes_on.wait()
-        await settled()
-
-    host.reconciler.settled = slow
-    config = b'{"cniVersion":"1.1.0","name":"blue","type":"meshd"}'
-    second = []
-
-    async def again():
-        second.extend(await runtime.raw("ADD", config))
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(runtime.raw, "ADD", config)
-        await trio.testing.wait_all_tasks_blocked()
-        nursery.start_soon(again)
-        await trio.testing.wait_all_tasks_blocked()
-        goes_on.set()
-    tags = [tag for tag, _ in second]
-    assert b"n" not in tags
-    assert b"h" not in tags  # nothing to move from the host's namespace
-    assert len(mine(host)) == len(host.kernel.links) == 1
-
-
-async def test_a_del_that_the_disk_refuses_is_to_be_tried_again(host, runtime):
-    await runtime.call("ADD")
-    host.disk_full = True
-    assert (await runtime.code("DEL"))[0] == 11
-    assert len(mine(host)) == 1
-
-
-async def test_what_was_left_for_the_daemon_is_done_before_anything_else(host, runtime, tmp_path):
-    await runtime.call("ADD")
-    environment = b"CNI_COMMAND=DEL\0CNI_CONTAINERID=c1\0CNI_IFNAME=eth0"
-    config = b'{"cniVersion":"1.0.0","name":"blue","type":"meshd"}'
-    queued = tmp_path / "cni-del" / "00000000000000000001-7"
-    queued.write_bytes(plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", config)]))
-    (tmp_path / "cni-del" / "2-7").write_bytes(b"rubbish")
-    runtime.cookie = 8
-    await runtime.call("ADD")  # of the same container: the old DEL must not end it
-    assert len(mine(host)) == 1
-    assert [a.netns_cookie for a in host.attachments.values()] == [8]
-    assert list((tmp_path / "cni-del").iterdir()) == []
-
-
-async def test_what_was_left_stays_while_the_disk_refuses(host, runtime, tmp_path):
-    await runtime.call("ADD")
-    environment = b"CNI_COMMAND=DEL\0CNI_CONTAINERID=c1\0CNI_IFNAME=eth0"
-    config = b'{"cniVersion":"1.0.0","name":"blue","type":"meshd"}'
-    (tmp_path / "cni-del" / "1-7").write_bytes(
-        plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", config)])
-    )
-    host.disk_full = True
-    await runtime.cni.catch_up()
-    assert len(list((tmp_path / "cni-del").iterdir())) == 1
-    host.disk_full = False
-    await runtime.cni.catch_up()
-    assert (mine(host), list((tmp_path / "cni-del").iterdir())) == ([], [])
-
-
-# --- GC ---------------------------------------------------------------------------------------------------------
-async def test_gc_frees_exactly_what_is_not_in_the_list(host, runtime):
-    for number in range(1, 5):
-        runtime.cookie = number
-        await runtime.call("ADD", container=f"c{number}")
-    runtime.cookie = 4
-    await runtime.call("ADD", container="c4", ifname="eth1")
-    runtime.cookie = 9
-    await runtime.call("ADD", {"name": "other", "network": "blue"}, container="c9")
-    await attach(host, AttachRequest("blue", Netns(10, BOOT), name="by-hand"))
-    kept = [
-        {"containerID": "c2", "ifname": "eth0"},
-        {"containerID": "c4", "ifname": "eth1"},
-        {"containerID": "zz", "ifname": "eth0"},
-    ]
-    assert (
-        await runtime.call(
-            "GC", {"cni.dev/valid-attachments": kept, "cni.dev/attachments": []}, container="", ifname=""
-        )
-        is None
-    )
-    left = sorted(a.owner for a in host.attachments.values())
-    assert left == ["", "cni/blue/c2/eth0", "cni/blue/c4/eth1", "cni/other/c9/eth0"]
-    assert len(mine(host)) == 4
-
-
-@pytest.mark.parametrize("none", [[], None], ids=["empty", "null, as Go writes it"])
-async def test_gc_of_an_empty_list_frees_all_of_that_configuration_alone(host, runtime, none):
-    await runtime.call("ADD")
-    await attach(host, AttachRequest("blue", Netns(10, BOOT), name="by-hand"))
-    await runtime.call("GC", {"cni.dev/valid-attachments": none}, container="", ifname="")
-    assert [endpoint.name for endpoint in mine(host)] == ["by-hand"]
-
-
-@pytest.mark.parametrize(
-    "said", [{}, {"cni.dev/valid-attachments": {}}, {"cni.dev/valid-attachments": [{"ifname": "eth0"}]}]
-)
-async def test_gc_without_a_good_list_frees_nothing(host, runtime, said):
-    await runtime.call("ADD")
-    assert (await runtime.code("GC", said, container="", ifname=""))[0] == 7
-    assert len(mine(host)) == 1
-
-
-async def test_gc_that_the_disk_refuses_is_to_be_tried_again_and_says_how_many_are_left(host, runtime):
-    for number in (1, 2, 3):
-        runtime.cookie = number
-        await runtime.call("ADD", container=f"c{number}")
-    kept = {"cni.dev/valid-attachments": [{"containerID": "c3", "ifname": "eth0"}]}
-    host.disk_full = True
-    code, said = await runtime.code("GC", kept, container="", ifname="")
-    assert (code, len(mine(host))) == (11, 3)
-    assert said.startswith("2 of 2 are not freed: ")
-    host.disk_full = False
-    assert await runtime.code("GC", kept, container="", ifname="") == (0, "")
-    assert [a.owner for a in host.attachments.values()] == ["cni/blue/c3/eth0"]
-
-
-# --- CHECK ------------------------------------------------------------------------------------------------------
-async def test_a_container_that_is_deleted_while_it_is_checked_is_unknown(host, runtime, monkeypatch):
-    told = await runtime.call("ADD")
-
-    async def settled():
-        monkeypatch.undo()
-        await runtime.call("DEL")
-
-    monkeypatch.setattr(host.reconciler, "settled", settled)
-    assert (await runtime.code("CHECK", {"prevResult": told}))[0] == 3
-
-
-async def attached(host, runtime):
-    told = await runtime.call("ADD")
-    (endpoint,) = mine(host)
-    runtime.link = link_answer(endpoint.mac)
-    runtime.addresses = address_dump((endpoint.ips[0], 24), (endpoint.ips[1], 64))
-    v6 = bytes.fromhex("fd000001") + bytes(11) + b"\1"
-    runtime.routes = default_dump((bytes((10, 1, 0, 1)), 4, 0), (v6, 4, 1024))
-    host.kernel.moved = {a.peer_if for a in host.attachments.values()}
-    return told, endpoint
-
-
-async def test_check_finds_nothing_wrong_right_after_an_add(host, runtime):
-    told, _ = await attached(host, runtime)
-    assert await runtime.call("CHECK", {"prevResult": told}) is None
-
-
-@pytest.mark.parametrize(
-    ("change", "says"),
-    [
-        ("no link", "there is no interface eth0"),
-        ("mac", "has MAC 02:61:61:61:61:61, not"),
-        ("down", "eth0 is down"),
-        ("address", "eth0 does not have fd00:1::2/64"),
-        ("route", "the default route by 10.1.0.1 is missing"),
-        ("cookie", "another namespace"),
-        ("host end", "is gone"),
-        ("refused", "operation not supported"),
-        ("prevResult", "prevResult does not say 10.1.0.2/24"),
-    ],
-)
-async def test_check_says_what_is_wrong(host, runtime, change, says):
-    told, endpoint = await attached(host, runtime)
-    (attachment,) = host.attachments.values()
-    match change:
-        case "no link":
-            runtime.link = b""
-        case "mac":
-            runtime.link = link_answer(b"\2aaaaa")
-        case "down":
-            runtime.link = link_answer(endpoint.mac, up=False)
-        case "address":
-            runtime.addresses = address_dump((endpoint.ips[0], 24))
-        case "route":
-            runtime.routes = default_dump((bytes((10, 1, 0, 99)), 4, 0))
-        case "cookie":
-            runtime.cookie = 99
-        case "host end":
-            host.kernel.links.clear()
-        case "refused":
-            op = PutLink(Link(attachment.host_if, "veth", "x", 1450))
-            host.reconciler.refused = {op: KernelError("device", errno=95, words="operation not supported")}
-        case "prevResult":
-            told["ips"][0]["address"] = "10.1.0.99/24"
-    code, said = await runtime.code("CHECK", {"prevResult": told})
-    assert code == 103
-    assert says in said
-
-
-async def test_a_later_plugin_may_have_taken_the_default_route_away(host, runtime):
-    told, _ = await attached(host, runtime)
-    told["routes"] = []
-    runtime.routes = b""
-    assert await runtime.code("CHECK", {"prevResult": told}) == (0, "")
-
-
-async def test_check_of_what_is_not_attached(host, runtime):
-    assert (await runtime.code("CHECK", {"prevResult": {}}))[0] == 3
-    await runtime.call("ADD")
-    assert (await runtime.code("CHECK"))[0] == 7  # no prevResult
-    code, said = await runtime.code("CHECK", {"name": "green", "prevResult": {"ips": []}})
-    assert code == 3
-    assert "it is attached by blue" in said
-
-
-# --- versions, STATUS -------------------------------------------------------------------------------------------
-@pytest.mark.parametrize(
-    ("command", "since"),
-    [("ADD", "0.3.1"), ("DEL", "0.3.1"), ("CHECK", "0.4.0"), ("GC", "1.1.0"), ("STATUS", "1.1.0")],
-)
-async def test_an_operation_that_a_version_does_not_have_is_incompatible(runtime, command, since):
-    for version in VERSIONS:
-        config = {"cniVersion": version, "cni.dev/valid-attachments": []}
-        has = VERSIONS.index(version) >= VERSIONS.index(since)
-        assert ((await runtime.code(command, config))[0] == 1) is not has, version
-
-
-def not_supported(device):
-    return {PutLink(Link(device, "bridge", "x", 1450)): KernelError(f"device {device}", errno=95, words="no")}
-
-
-async def test_status_speaks_of_the_network_that_is_asked_about(host, runtime):
-    assert await runtime.code("STATUS", container="", ifname="") == (0, "")
-    assert (await runtime.code("STATUS", {"network": "nowhere"}))[0] == 50
-    blue = networks.resolve(host, "blue")
-    host.reconciler.refused = not_supported("mo1234567")
-    assert (await runtime.code("STATUS"))[0] == 0
-    host.reconciler.refused = not_supported(names.vxlan(blue.id))
-    assert (await runtime.code("STATUS"))[0] == 51
-    host.reconciler.refused = {SetFirewall(""): KernelError("nftables", errno=95, words="no")}
-    assert (await runtime.code("STATUS"))[0] == 51
-
-
-async def test_what_only_keeps_new_containers_away_does_not_have_kubelet_evict_those_that_run(host, runtime):
-    await networks.create_network(host, NetworkRequest("tiny", "overlay", ("10.3.0.0/30",)))
-    tiny = {"name": "tiny"}
-    await runtime.call("ADD", tiny)
-    runtime.cookie = 8
-    assert (await runtime.code("ADD", tiny, container="c2"))[0] == 11
-    assert (await runtime.code("STATUS", tiny))[0] == 0
-    host.allocation_stopped = "its state was lost"
-    assert (await runtime.code("STATUS"))[0] == 0
-    host.allocation_stopped = ""
-    host.draining = True
-    assert (await runtime.code("ADD", container="c2"))[0] == 11
-    assert (await runtime.code("STATUS"))[0] == 0
-
-
 # --- the records ------------------------------------------------------------------------------------------------
 async def test_another_protocol_or_path_is_refused(runtime):
     for newer in ([(b"V", b"2")], [(b"V", b"1"), (b"Z", b"what the next version sends")]):
@@ -847,3 +510,133 @@ async def test_the_documented_list_is_one_that_works(host, runtime):
     assert ours.pop("type") == "meshd"
     assert ours["socket"] == plugin.SOCKET
     assert (await runtime.call("ADD", ours, version=said["cniVersion"]))["ips"]
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", "/cni"), ("POST", "/v1/endpoints")])
+async def test_the_socket_answers_nothing_but_the_executables_request(runtime, method, path):
+    with pytest.raises(NotFound, match="this socket is for the CNI executable"):
+        await runtime.cni.handle(Request(ROOT, method, path, {}, b""))
+
+
+async def test_changes_refusals_faults_and_queued_requests_are_logged(host, runtime, tmp_path):
+    log = CapturingLogger()
+    runtime.cni = Cni(host, tmp_path, log=log)
+    (tmp_path / "cni-del/1").write_bytes(b"rubbish")
+    for command in ("ADD", "STATUS", "DEL", "CHECK", "GC"):
+        await runtime.code(command, {"cni.dev/valid-attachments": []})
+    host.kernel.fail_create = RuntimeError("a fault")
+    await runtime.code("ADD")
+    assert [(call.kwargs.get("verb", call.args[0]), call.kwargs.get("result")) for call in log.calls] == [
+        ("queued request done", 7),
+        ("cni-add", "ok"),
+        ("cni-del", "ok"),
+        ("cni-check", 3),
+        ("cni-gc", "ok"),
+        ("cni request failed", None),
+        ("cni-add", 102),
+    ]
+    assert log.calls[1].kwargs["object"] == "c1 eth0"
+
+
+# --- what the executable is to do -------------------------------------------------------------------------------
+def configured(**said):
+    return json.dumps({"cniVersion": "1.1.0", "name": "blue"} | said).encode()
+
+
+async def test_each_direction_is_limited_at_its_own_end(host, runtime):
+    limits = {
+        "ingressRate": 8_000_000,
+        "ingressBurst": 800_000,
+        "egressRate": 4_000_000,
+        "egressBurst": 400_000,
+    }
+    told = await runtime.raw("ADD", configured(runtimeConfig={"bandwidth": limits}))
+    steps = inside.shape(
+        *host.kernel.links, "eth0", ingress=(8_000_000, 800_000), egress=(4_000_000, 400_000)
+    )
+    assert told[-5:-2] == plugin.unpack(records.done(steps=steps))[:3]
+
+
+async def test_a_container_with_another_way_out_gets_rules_for_its_addresses(runtime):
+    alone = await runtime.raw("ADD", configured())
+    runtime.cookie, runtime.routes = 8, default_dump((bytes((192, 0, 2, 1)), 3, 0))
+    assert len(await runtime.raw("ADD", configured())) > len(alone)
+
+
+async def test_a_link_that_waits_on_the_host_is_moved_also_by_an_executable_that_is_seen(runtime):
+    await runtime.call("ADD")
+    runtime.pid = 4711
+    assert [tag for tag, _ in await runtime.raw("ADD", configured())][:3] == [b"n", b"h", b"h"]
+
+
+async def test_an_endpoint_on_the_lan_has_no_end_on_the_host_and_is_moved_by_its_caller(
+    autojump_clock, host, runtime
+):
+    host.kernel.lan, runtime.pid = FakeLan(host), 4711
+    await make(host)
+    assert (await runtime.code("ADD", {"name": "yard", "runtimeConfig": {"bandwidth": {"ingressRate": 1}}}))[
+        0
+    ] == 2
+    answer = await runtime.raw(
+        "ADD", configured(name="yard", runtimeConfig={"bandwidth": {"egressRate": 8000}})
+    )
+    told, (endpoint,) = json.loads(dict(answer)[b"O"]), mine(host)
+    assert (answer[0][0], [*host.locks.callers.values()]) == (b"h", [4711])
+    assert told["interfaces"] == [
+        {"name": "eth0", "mac": endpoint.mac.hex(":"), "mtu": 1500, "sandbox": NETNS}
+    ]
+    host.kernel.links.clear()  # the device is in the container by now
+    runtime.link, runtime.addresses = link_answer(endpoint.mac), address_dump((endpoint.ips[0], 24))
+    assert await runtime.code("CHECK", {"name": "yard", "prevResult": told | {"routes": []}}) == (0, "")
+
+
+async def test_on_an_internal_network_meshd_is_the_name_server_unless_another_is_named(host, runtime):
+    await networks.create_network(host, NetworkRequest("apart", subnets=("10.2.0.0/24",), internal=True))
+    for said in ({"search": ["test"]}, {"nameservers": ["10.2.0.53"]}):
+        told = await runtime.call("ADD", {"name": "apart", "dns": said})
+        assert told["dns"] == {"nameservers": ["169.254.53.53"]} | said
+
+
+@pytest.mark.parametrize("change", ["boot", "record", "interface"])
+async def test_an_endpoint_that_is_not_what_the_container_has_is_detached_first(host, runtime, change):
+    await runtime.call("ADD")
+    (former,) = host.attachments
+    if change == "boot":
+        host.boot_id = "another"
+    elif change == "record":
+        del host.endpoints[former]
+    else:
+        runtime.link = link_answer(b"\2other")
+    (tag, _), *_ = await runtime.raw("ADD", configured())
+    assert (former in host.attachments, tag) == (False, b"a" if change == "interface" else b"h")
+
+
+async def test_an_interface_is_looked_at_again_only_once_its_detach_has_ended(host, runtime):
+    runtime.link = link_answer(b"\2other")
+    host.kernel.ends_at = None  # no process is known in the namespace
+    assert await waits_for(host.locks.place((7, "eth0")), runtime.raw, "ADD", configured())
+    assert (await runtime.raw("ADD", configured()))[0] == (b"a", b"")
+
+
+async def test_a_port_of_a_container_that_is_gone_goes_to_the_next(host, runtime):
+    ports = {"runtimeConfig": {"portMappings": [{"hostPort": 80, "containerPort": 80}]}}
+    for runtime.cookie in (1, 2):
+        await runtime.call("ADD", ports, container=f"c{runtime.cookie}")
+        host.kernel.links.clear()
+    assert [endpoint.name for endpoint in mine(host)] == ["c2"]
+
+
+async def test_an_attachment_without_an_endpoint_is_unknown_and_publishes_nothing(host, runtime):
+    told = await runtime.call("ADD")
+    del host.endpoints[next(iter(host.attachments))]
+    assert (await runtime.code("CHECK", {"prevResult": told}))[0] == 3
+    await runtime.call(
+        "ADD", {"runtimeConfig": {"portMappings": [{"hostPort": 80, "containerPort": 80}]}}, ifname="eth1"
+    )
+
+
+async def test_an_add_that_fails_as_its_caller_goes_leaves_no_link(host, runtime, monkeypatch):
+    with trio.CancelScope() as caller:
+        monkeypatch.setattr("meshd.cni.operations.result", lambda *_: caller.cancel() or 1 / 0)
+        await runtime.code("ADD")
+    assert (mine(host), host.kernel.links) == ([], {})

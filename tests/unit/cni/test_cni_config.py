@@ -1,0 +1,133 @@
+"""What a runtime may say, and which request comes of it."""
+
+import hashlib
+import json
+
+import pytest
+
+from meshd.cni.config import (
+    CniRefusal,
+    Dns,
+    arguments,
+    container,
+    endpoint_name,
+    given_name,
+    ifname,
+    read_config,
+    shown,
+    valid,
+    wish,
+)
+from meshd.endpoints.request import Netns
+
+
+def config(**said):
+    return read_config(json.dumps({"cniVersion": "1.1.0", "name": "blue"} | said).encode(), "ADD")
+
+
+def wished(cni_args="", **said):
+    return wish(config(**said), arguments({"CNI_ARGS": cni_args}), "eth0", Netns(7))
+
+
+@pytest.mark.parametrize("version", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
+def test_all_keys_of_the_specification_and_comments_are_taken(version):
+    said = {
+        "cniVersions": [],
+        "disableGC": True,
+        "ipMasq": True,
+        "ipam": {},
+        "socket": "/s",
+        "_comment": "",
+        "a/b": 1,
+    }
+    assert config(cniVersion=version, **said).version == version
+
+
+def test_an_unknown_key_is_answered_with_those_that_an_operator_may_write():
+    with pytest.raises(CniRefusal) as caught:
+        config(bridge="cni0")
+    assert "network, socket, capabilities, dns, ipMasq" in caught.value.hint
+
+
+def test_the_longest_names_and_the_deepest_nesting_are_taken():
+    deep = json.loads("[" * 31 + "]" * 31)
+    assert config(name="n" * 255, _deep=deep).network == container({"CNI_CONTAINERID": "n" * 255})
+    assert ifname({"CNI_IFNAME": "A_.-0" * 3}) == "A_.-0" * 3
+    with pytest.raises(CniRefusal, match="nested deeper than 32"):
+        config(_deep=[deep])
+
+
+def test_an_error_shows_eighty_characters_of_what_was_said():
+    assert [shown("x" * count) for count in (78, 79)] == [f"'{'x' * 78}'", f"'{'x' * 79}..."]
+
+
+def test_arguments_are_read_without_blanks_and_empty_pairs():
+    assert arguments({"CNI_ARGS": "; ip = a ;;K8S_X=b=c;IgnoreUnknown=0"}) == {
+        "ip": "a",
+        "K8S_X": "b=c",
+        "IgnoreUnknown": "0",
+    }
+
+
+@pytest.mark.parametrize("word", ["1", "True", "yes", "ON"])
+def test_unknown_arguments_pass_where_the_runtime_says_so(word):
+    assert arguments({"CNI_ARGS": f"FOO=bar;IgnoreUnknown={word}"})["FOO"] == "bar"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "third", "mac"),
+    [("a", "b", "c", "a"), ("", "b", "c", "b"), ("", "", "c", "c"), ("", "", "", None)],
+)
+def test_who_may_say_a_mac_first(first, second, third, mac):
+    assert (
+        wished(f"MAC={third}", runtimeConfig={"mac": first}, args={"cni": {"mac": second}}).request.mac == mac
+    )
+
+
+def test_an_argument_names_an_address_of_each_family():
+    assert wished("IP=10.1.0.7/24, FD00::7,").request.ips == ("10.1.0.7", "fd00::7")
+
+
+def test_port_mappings_are_read_as_go_writes_them_and_once_each():
+    mapping = {"HostPort": 65535, "ContainerPort": 1, "Protocol": "", "HostIP": None}
+    said = [mapping, mapping | {"HostIP": "2001:db8::1", "Protocol": "UDP"}, mapping]
+    assert wished(runtimeConfig={"portMappings": said}).request.published == (
+        "65535:1/tcp",
+        "[2001:db8::1]:65535:1/udp",
+    )
+
+
+@pytest.mark.parametrize(
+    ("said", "aliases"), [(["a"], ("a",)), ({"blue": ["a"], "red": ["b"]}, ("a",)), ({"red": ["b"]}, ())]
+)
+def test_aliases_are_a_list_or_those_under_the_configurations_name(said, aliases):
+    assert wished(network="red", runtimeConfig={"aliases": said}).request.aliases == aliases
+
+
+def test_the_runtimes_dns_replaces_the_configurations():
+    static = {"Nameservers": ["a"], "domain": "b", "search": ["c"], "options": ["d"]}
+    assert wished(dns=static, runtimeConfig={"dns": {}}).dns == Dns(("a",), "b", ("c",), ("d",))
+    assert wished(dns=static, runtimeConfig={"dns": {"servers": ["e"]}}).dns == Dns(("e",))
+
+
+@pytest.mark.parametrize(
+    ("pod", "start"), [("p" * 64, "p" * 54 + "-"), ("a b", "a-b-"), ("_.-web", "web-"), ("ää", "")]
+)
+def test_a_pods_name_that_does_not_fit_ends_in_its_hash(pod, start):
+    assert endpoint_name(pod) == start + hashlib.blake2b(pod.encode(), digest_size=4).hexdigest()
+
+
+@pytest.mark.parametrize(
+    ("id_", "kept"),
+    [("x" * 63, True), ("x" * 64, False), ("a" * 11, True), ("a" * 12, False), ("a" * 12 + "x", True)],
+)
+def test_a_containers_id_is_its_name_unless_it_is_long_or_drawn(id_, kept):
+    assert endpoint_name(given_name(id_)) == (id_ if kept else None)
+
+
+def test_gc_keeps_what_its_list_names_and_needs_one():
+    key = "cni.dev/valid-attachments"
+    assert valid(config(**{key: [{"containerID": "c", "ifname": "eth0"}]})) == {("c", "eth0")}
+    assert valid(config(**{key: None})) == set()
+    with pytest.raises(CniRefusal, match="missing; nothing was freed"):
+        valid(config())
