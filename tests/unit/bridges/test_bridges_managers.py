@@ -1,0 +1,34 @@
+"""Where network managers' files are looked for. What they mean: tests/unit/plan/host/test_plan_managers.py."""
+
+import pytest
+
+from meshd.bridges import managers
+from meshd.plan.host.bridges import Card
+from meshd.plan.host.managers import Owner
+
+
+@pytest.fixture
+def put(tmp_path, monkeypatch):
+    monkeypatch.setattr(managers, "ROOT", tmp_path)
+
+    def write(path, text):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(text)
+
+    return write
+
+
+def test_the_netdev_file_that_networkd_prefers_is_named(put):
+    for folder in ("usr/lib", "usr/local/lib", "run", "etc"):
+        for name in ("2.netdev", "1.netdev", "3.netdev", "0.netdev.old"):
+            put(f"{folder}/systemd/network/{name}", "[NetDev]\nName=br0\nKind=bridge\n")
+        assert managers.maker("br0") == Owner("systemd-networkd", f"/{folder}/systemd/network/1.netdev")
+
+
+def test_the_main_interfaces_file_counts_and_of_the_others_those_that_it_takes_in(put):
+    put("etc/network/interfaces", "iface eth0 inet dhcp\n")
+    put("etc/network/interfaces.d/x", "iface eth1 inet dhcp\n")
+    assert [managers.owner(Card(name)) for name in ("eth0", "eth1")] == [
+        Owner("ifupdown", "/etc/network/interfaces", dhcp=True),
+        None,
+    ]
