@@ -290,3 +290,61 @@ async def test_without_the_setting_a_program_of_its_own_reads_the_names_once_the
             daemon.cancel_scope.cancel()
         await ended.wait()
         listener.close()
+
+
+@pytest.fixture
+def sender(monkeypatch):
+    """What the sender says on each connection before it falls silent, or the error of connecting."""
+    said = []
+
+    async def connect(_path):
+        what = said.pop(0) if said else b""
+        if isinstance(what, Exception):
+            raise what
+        ours, theirs = trio.testing.memory_stream_pair()
+        await theirs.send_all(what)
+        return ours
+
+    monkeypatch.setattr(trio, "open_unix_socket", connect)
+    return said
+
+
+WEB = f'[{{"endpoint":"{EP}","name":"web"}}]\n'.encode()
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [trio.TooSlowError(), ZeroDivisionError(), PermissionError(13, "no"), b" " * 201],
+    ids=["late", "a fault", "closed", "an endless line"],
+)
+async def test_the_sender_is_asked_again_after_any_trouble(autojump_clock, sender, monkeypatch, trouble):
+    monkeypatch.setattr(containernames, "LINE_MAX_BYTES", 200)
+    monkeypatch.setattr(containernames, "API_READ_BYTES", 50)
+    sender += [trouble, WEB.rjust(201)]
+    async with site() as (cluster, _, nursery):
+        cluster.settings = config.Settings()
+        nursery.start_soon(ContainerNames(cluster).run)
+        await trio.testing.wait_all_tasks_blocked()
+        assert (len(sender), cluster.told) == (1, {})
+        await trio.sleep(11)
+        assert named(cluster) == ("web", ())
+
+
+async def test_names_are_read_once_docker_has_an_endpoint_and_given_to_its_own_alone(autojump_clock, sender):
+    sender.append(b'[{"endpoint":"ended"}]\n' + WEB)
+    (cluster,) = World().hosts
+    await networks.create_network(cluster, NetworkRequest("blue"))
+    names = ContainerNames(cluster)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(names.run)
+        await trio.sleep(60)
+        assert len(sender) == 1
+        for cookie, owner in enumerate((f"cni/{NET}/{EP}", f"docker/{NET}/{EP}", f"docker/{NET}/ended"), 1):
+            made = await attach(cluster, AttachRequest("blue", Netns(cookie, BOOT), name="old"), owner)
+        cluster.endpoints.pop(made.id)
+        names.wanted.set()
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert sorted(
+        (cluster.attachments[id_].owner[:3], each.name) for id_, each in cluster.endpoints.items()
+    ) == [("cni", "old"), ("doc", "web")]

@@ -2,6 +2,9 @@
 
 import pytest
 
+from meshd.docker.plugin import PoolsAsked
+from meshd.docker.protocol import PoolGiven, RequestPool
+from meshd.errors import Conflict
 from meshd.model import text_ip
 from tests.unit.docker.test_docker_driver import EP, EP2, NET, NET2, Engine, World, blue, site
 
@@ -53,3 +56,23 @@ async def test_of_lans_with_one_subnet_docker_keeps_its_own_and_has_to_name_anot
         (made,) = cluster.endpoints.keys() - before
         assert cluster.networks[cluster.endpoints[made].network].options["parent"] == parent
         assert text_ip(cluster.endpoints[made].ips[0]) == "10.44.0.2", "each LAN has its own"
+
+
+def test_the_only_free_pool_is_to_be_named_too_and_the_count_begins_anew():
+    pools, call = PoolsAsked(), (RequestPool(), PoolGiven("id", "10.9.0.0/24", {}))
+    for _ in range(2):
+        pools.answered(*call)
+        pools.answered(*call)
+        with pytest.raises(Conflict) as refused:
+            pools.answered(*call)
+        assert refused.value.hint == "add --subnet 10.9.0.0/24"
+
+
+async def test_the_id_that_docker_keeps_of_a_pool_has_the_network_only_where_that_was_named():
+    engine = await site()
+    (network,) = engine.cluster.networks
+    for asked, id_ in (
+        ({"Options": {"network": "blue"}}, f"{network.hex()}|10.1.0.0/20|"),
+        ({"Pool": "10.1.0.0/20", "SubPool": "10.1.1.0/24"}, "|10.1.0.0/20|10.1.1.0/24"),
+    ):
+        assert (await engine.well("IpamDriver.RequestPool", asked))["PoolID"] == id_

@@ -1,0 +1,104 @@
+"""What is asked of Docker's engine, what is made of answers that are wrong or late, and the program that passes names on."""
+
+import json
+import socket
+from urllib.parse import unquote
+
+import pytest
+import trio
+import trio.testing
+
+from meshd.docker import engine, namesender
+from meshd.docker.engine import Called, Refused
+
+OK = b"HTTP/1.1 200 OK\r\n\r\n"
+WEB = b'{"Name":"/web","NetworkSettings":{"Networks":{"blue":{"EndpointID":"e1"},"red":{}}}}'
+
+
+class Canned:
+    """An engine in memory. ``answers``: by path. After the answer to ``hangs`` it keeps silent instead of closing."""
+
+    def __init__(self):
+        self.answers = {
+            "/events": OK,
+            "/containers/json": OK + b'[{"Id":"c1"}]',
+            "/containers/c1/json": OK + WEB,
+        }
+        self.asked, self.hangs = [], None
+
+    async def connect(self, _path):
+        client, server = trio.testing.memory_stream_pair()
+
+        async def answer():
+            method, target, _ = client.send_stream.get_data_nowait().decode().split(" ", 2)
+            assert method == "GET"
+            self.asked.append(target)
+            path = target.partition("?")[0]
+            await server.send_all(self.answers.get(path, b"HTTP/1.1 404 No\r\n\r\n" + WEB))
+            if path != self.hangs:
+                await server.send_eof()
+
+        client.send_stream.send_all_hook = answer
+        return client
+
+
+@pytest.fixture
+def canned(monkeypatch):
+    found = Canned()
+    monkeypatch.setattr(trio, "open_unix_socket", found.connect)
+    monkeypatch.setattr(engine, "BODY_MAX_BYTES", 100)
+    return found
+
+
+async def followed():
+    with trio.move_on_after(11):
+        return [some async for some in engine.follow("engine")]
+
+
+async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone_ends_nothing(
+    autojump_clock, canned
+):
+    events = b'\r\n{"Type":"network","Actor":{"ID":"n1"}}\n{"Type":"container","Actor":{"ID":"a/b"}}\n'
+    canned.answers |= {"/events": OK + events + b" " * 100, "/containers/c1/json": OK + WEB.ljust(100)}
+    assert await followed() == [[], [Called("e1", "web")], []]
+    first, *others = canned.asked
+    assert others == ["/containers/json", "/containers/c1/json", "/containers/a%2Fb/json"]
+    filters = json.loads(unquote(first.removeprefix("/events?filters=")))
+    assert filters == {"type": ["network", "container"], "event": ["connect", "start", "rename"]}
+
+
+@pytest.mark.parametrize(
+    ("path", "answer", "error"),
+    [
+        ("/events", b"", trio.TooSlowError),
+        ("/events", b"HTTP/1.1 500 No\r\n\r\n", Refused),
+        ("/events", OK + b" " * 101, Refused),
+        ("/containers/json", OK + b"[", trio.TooSlowError),
+        ("/containers/json", OK + b" " * 101, Refused),
+    ],
+)
+async def test_a_late_wrong_or_overlong_answer_is_given_up(autojump_clock, canned, path, answer, error):
+    canned.answers[path], canned.hangs = answer, path
+    with pytest.raises(error):
+        await followed()
+
+
+@pytest.mark.parametrize(
+    ("answer", "hangs", "tries"),
+    [(b"", "/events", 1), (b"", None, 3), (b"HTTP/1.1 500 No\r\n\r\n", None, 3)],
+    ids=["silent", "closed", "refused"],
+)
+async def test_the_sender_tries_the_engine_again_and_ends_with_a_daemon_that_was_killed(
+    autojump_clock, canned, answer, hangs, tries
+):
+    canned.answers["/events"], canned.hangs = answer, hangs
+    daemon, to = socket.socketpair()
+    async with trio.open_nursery() as nursery:
+        with daemon:
+            nursery.start_soon(namesender.send, "engine", to)
+            await trio.sleep(14)
+            assert len(canned.asked) == tries
+            canned.answers["/events"] = OK
+            await trio.sleep(2)
+            unread = daemon.recv(100, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    assert unread == b'[]\n[{"endpoint":"e1","name":"web"}]\n'

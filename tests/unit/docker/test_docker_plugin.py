@@ -1,0 +1,148 @@
+"""Calls of dockerd that come late, twice or with fields left out, and what the audit log has of all."""
+
+import json
+
+import pytest
+
+from meshd.docker import driver, plugin
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import BadRequest
+from meshd.networks.removal import remove_network
+from tests.unit.docker.test_docker_driver import EP, EP2, NET, NET2, Engine, blue, site
+from tests.unit.fake_cluster import BOOT, World, attach, free_counts
+
+IDS = {"NetworkID": NET, "EndpointID": EP}
+DUAL = ("10.1.0.0/20", "fd00:1::/64")
+
+
+@pytest.mark.parametrize("ports", [[], [{}]])
+async def test_changes_and_refusals_are_logged_and_calls_without_effect_are_not(ports):
+    engine = await site()
+    await engine.run(ip="10.1.0.7", ports=ports)
+    await engine.well("NetworkDriver.ProgramExternalConnectivity", IDS)
+    await engine.stop()
+    await engine.stop()
+    await engine.refused("NetworkDriver.Join", IDS | {"EndpointID": EP * 2})
+    await engine.well("NetworkDriver.DeleteNetwork", {"NetworkID": NET})
+    verbs = ["attach", "publish", "unpublish", "detach"] if ports else ["attach", "detach"]
+    assert [(line["verb"], line["object"], line["result"]) for line in engine.log.lines] == [
+        ("docker-network-create", NET, "ok"),
+        ("docker-address", f"{engine.pools[NET, 4]} 10.1.0.7", "ok"),
+        *((f"docker-{verb}", f"{NET} {EP}", "ok") for verb in verbs),
+        ("NetworkDriver.Join", f"{NET} {EP}", "not-found"),
+        ("docker-network-remove", NET, "ok"),
+    ]
+    assert engine.cluster.locks.left == set()
+
+
+@pytest.mark.parametrize(("hint", "sentence"), [("", "no way"), ("try\nthis", "no way; try this")])
+def test_a_refusal_is_one_sentence(hint, sentence):
+    assert json.loads(plugin.refuse(BadRequest("no\nway", hint)).body) == {"Err": sentence, "Error": sentence}
+
+
+async def test_options_and_interface_may_be_null():
+    engine = Engine(World().hosts[0])
+    await engine.well(
+        "NetworkDriver.CreateNetwork",
+        {"NetworkID": NET, "IPv4Data": [{"Pool": DUAL[0]}], "IPv6Data": [{"Pool": "::/0"}]},
+    )
+    made = await engine.well("NetworkDriver.CreateEndpoint", IDS)
+    assert (made["Interface"]["Address"], made["Interface"]["AddressIPv6"]) == ("10.1.0.2/20", "")
+
+
+async def test_addresses_that_docker_gave_are_not_answered_and_its_namespace_is_recorded():
+    engine = await site(subnets=DUAL)
+    made = await engine.run(families=(4, 6))
+    assert (made["Interface"]["Address"], made["Interface"]["AddressIPv6"]) == ("", "")
+    assert [each.netns_path for each in engine.cluster.attachments.values()] == [
+        "docker:/var/run/docker/netns/1"
+    ]
+
+
+async def test_an_attachment_without_its_endpoint_is_no_endpoint_to_docker():
+    engine = await site()
+    await engine.run(ports=[{}])
+    engine.cluster.endpoints.pop(next(iter(engine.cluster.attachments)))
+    assert await engine.well("NetworkDriver.EndpointOperInfo", IDS) == {"Value": {}}
+    assert await engine.well("NetworkDriver.RevokeExternalConnectivity", IDS) == {}
+    assert "meshd has no endpoint" in await engine.refused("NetworkDriver.Join", IDS)
+
+
+async def test_an_address_is_free_again_where_the_host_began_to_drain_before_its_endpoint_came():
+    engine = await site()
+    given = await engine.well("IpamDriver.RequestAddress", {"PoolID": engine.pools[NET, 4]})
+    engine.cluster.draining = True
+    assert "draining" in await engine.refused("NetworkDriver.CreateEndpoint", IDS | {"Interface": given})
+    assert free_counts(engine.cluster) == {}
+
+
+@pytest.mark.parametrize(
+    ("spaces", "interface", "blamed"),
+    [
+        (("meshd", "meshd"), {"Address": "10.1.0.7/20"}, False),
+        (("LocalDefault", "meshd"), {"Address": "10.1.0.7/20"}, True),
+        (("LocalDefault", "meshd"), {"MacAddress": "02:00:00:00:00:07"}, False),
+    ],
+)
+async def test_dockers_own_ipam_is_blamed_only_for_an_address_that_it_gave(spaces, interface, blamed):
+    engine = await site(subnets=DUAL)
+    await engine.run(ip="10.1.0.7", mac="02:00:00:00:00:07")
+    v4, v6 = ([{"AddressSpace": space, "Pool": pool}] for space, pool in zip(spaces, DUAL, strict=True))
+    await engine.well("NetworkDriver.CreateNetwork", {"NetworkID": NET2, "IPv4Data": v4, "IPv6Data": v6})
+    body = {"NetworkID": NET2, "EndpointID": EP2, "Interface": interface}
+    assert ("Docker's own IPAM" in await engine.refused("NetworkDriver.CreateEndpoint", body)) == blamed
+
+
+async def test_too_many_ports_are_refused_before_any_is_chosen(monkeypatch):
+    monkeypatch.setattr(driver, "PUBLISHED_PORTS_MAX", 2)
+    engine, anywhere = await site(), {"HostPort": 0, "HostPortEnd": 0}
+    assert "3 published ports of one container" in (await engine.run(ports=[anywhere] * 3))["Err"]
+    assert "Err" not in await engine.run(EP2, ports=[anywhere, {"HostPortEnd": 0}])
+    named, drawn = sorted(
+        int(text.split(":")[0]) for each in engine.cluster.endpoints.values() for text in each.published
+    )
+    assert (named, drawn >= 49153) == (8080, True)
+
+
+async def test_the_pool_of_a_removed_network_gives_no_address_and_takes_any_back():
+    engine = await site()
+    await remove_network(engine.cluster, "blue")
+    await blue(engine.cluster, "red")
+    for pool, words in (
+        (engine.pools[NET, 4], "the network that had subnet 10.1.0.0/20 was removed"),
+        ("|10.9.0.0/24|", "no network has subnet 10.9.0.0/24"),
+        ("", "no pool of meshd's"),
+    ):
+        assert words in await engine.refused("IpamDriver.RequestAddress", {"PoolID": pool})
+        assert await engine.well("IpamDriver.ReleaseAddress", {"PoolID": pool, "Address": "10.1.0.7"}) == {}
+
+
+async def test_docker_ends_no_endpoint_of_another_runtime_or_host_by_releasing_its_address():
+    engine = await site(2)
+    for host, ip in zip(engine.cluster.world.hosts, ("10.1.0.7", "10.1.0.8"), strict=True):
+        await attach(host, AttachRequest("blue", Netns(7, BOOT), ips=(ip,)))
+        host.kernel.links.clear()
+        await engine.well("IpamDriver.ReleaseAddress", {"PoolID": engine.pools[NET, 4], "Address": ip})
+    assert len(engine.endpoints()) == 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "left", "call", "stays"),
+    [
+        ("overlay", False, "ReleaseAddress", False),
+        ("macvlan", False, "ReleaseAddress", True),
+        ("macvlan", True, "ReleaseAddress", False),
+        ("overlay", True, "RequestAddress", False),
+    ],
+)
+async def test_a_device_that_is_not_here_ends_its_endpoint_unless_it_may_be_in_the_container(
+    autojump_clock, kind, left, call, stays
+):
+    engine = Engine(World().hosts[0])
+    await engine.create(ipam={}, pool="10.44.0.0/24", options={"driver": kind})
+    await engine.run(ip="10.44.0.7")
+    engine.cluster.kernel.links_exist = lambda _: set()
+    if left:
+        await engine.well("NetworkDriver.Leave", IDS)
+    await engine.well(f"IpamDriver.{call}", {"PoolID": engine.pools[NET, 4], "Address": "10.44.0.7"})
+    assert len(engine.endpoints()) == stays
