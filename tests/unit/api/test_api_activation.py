@@ -107,3 +107,32 @@ async def test_a_client_that_comes_while_the_daemon_restarts_is_answered_by_the_
 
         await daemon(answered)
     assert (tmp_path / "api.sock").is_socket()
+
+
+def test_the_name_server_takes_udp_and_tcp_and_what_nobody_takes_is_closed(unit):
+    with (
+        socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as udp,
+        socket.create_server(("127.0.0.1", 0)) as tcp,
+    ):
+        give(udp, tcp, unit)
+    with passed(variables("dns:dns", 3), FIRST_FD) as found:
+        first, second = found.take("dns")
+        with first, second:
+            assert (first.type, second.type) == (socket.SOCK_DGRAM, socket.SOCK_STREAM)
+    with pytest.raises(OSError, match="Bad file"):
+        os.fstat(FIRST_FD + 2)
+    assert found.close() == []
+
+
+def test_a_socket_without_a_name_is_unknown_and_a_count_that_is_none_passes_nothing(unit):
+    give(unit)
+    for count, names in (("x", []), (1, ["unknown"])):
+        with passed(variables("", count), FIRST_FD) as found:
+            assert found.close() == names
+
+
+def test_a_unix_socket_for_names_and_a_closed_descriptor_are_refused(unit):
+    give(unit)
+    for why in ("no socket of UDP or TCP", "Bad file descriptor"):
+        with pytest.raises(Unavailable, match=why), passed(variables("dns", 1), FIRST_FD):
+            raise AssertionError("unreachable")

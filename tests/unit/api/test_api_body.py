@@ -1,11 +1,12 @@
 import json
+from typing import Annotated
 
 import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.api.body import JSON_DEPTH, decode, depth
+from meshd.api.body import JSON_DEPTH, convert, decode, depth
 from meshd.errors import BadRequest
 
 
@@ -98,3 +99,38 @@ def test_a_file_from_windows_may_be_sent_as_it_is(encoding):
 def test_what_is_no_json_is_named():
     with pytest.raises(BadRequest, match=r"\(byte 1\): there is '\\u201cname"):
         decode("{\u201cname\u201d: 1}".encode(), Form)
+
+
+class Described(msgspec.Struct):
+    word: Annotated[str, "a note", msgspec.Meta(pattern="^a"), msgspec.Meta(description="a word")] = "a"
+    bare: Annotated[str, msgspec.Meta(pattern="^a")] = "a"
+    inner: "Described | None" = None
+
+
+@pytest.mark.parametrize(
+    ("body", "line"),
+    [
+        (b'{"word":"b"}', "word: not a word"),
+        (b'{"word":1}', "word: expected `str`, got `int`"),
+        (b'{"bare":"b"}', "bare: expected `str` matching regex '^a'"),
+        (b'{"inner":{"bare":"b"}}', "inner.bare: expected `str` matching regex '^a'"),
+        (b"{", "body: not JSON: Input data was truncated"),
+        (b"x" * 99, f"body: not JSON: JSON is malformed: invalid character (byte 0): there is '{'x' * 30}'"),
+        ('\ufeff{"word":"b"}'.encode("utf-16-be"), "word: not a word"),
+    ],
+)
+def test_an_error_adds_a_description_or_an_excerpt_only_where_there_is_one(body, line):
+    with pytest.raises(BadRequest) as caught:
+        decode(body, Described)
+    assert caught.value.what == line
+
+
+@pytest.mark.parametrize(("where", "field"), [("", "cookie"), ("args", "args.cookie")])
+def test_a_wrong_part_of_a_request_is_named_by_its_place(where, field):
+    with pytest.raises(BadRequest, match=f"^{field}: expected `int`, got `str`$"):
+        convert({"key": {"cookie": "1"}}, dict[str, Inner], where)
+
+
+def test_counting_stops_at_the_first_depth_that_is_too_much():
+    assert depth(b"[" * 100, 16) == 17
+    assert depth(b"[" + b"{}," * 100 + b"[]]", 16) == 2

@@ -3,12 +3,18 @@
 import subprocess
 import sys
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from meshd import __version__
 from meshd.api.metrics import render
+from meshd.endpoints.request import AttachRequest, Netns
 from meshd.model import Rank
+from meshd.networks.networks import create_network
 from meshd.plan.objects import Finding
-from tests.unit.fake_cluster import World
+from meshd.runtime.cluster import Figures
+from meshd.state.networks.request import NetworkRequest
+from tests.unit.fake_cluster import BOOT, World, attach
 
 
 def page(cluster):
@@ -39,3 +45,42 @@ def test_every_figure_is_there_under_its_name():
 def test_a_daemon_that_nobody_scrapes_does_not_load_the_client():
     code = "import sys, meshd.daemon; sys.exit('prometheus_client' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+async def test_each_figure_comes_from_its_own_source():
+    here, there = World(2).hosts
+    made = [await create_network(here, NetworkRequest(name)) for name in ("blue", "red")]
+    for cookie, (host, name) in enumerate([(here, "red"), *[(there, "blue")] * 2, *[(here, "blue")] * 3], 1):
+        last = await attach(host, AttachRequest(name, Netns(cookie, BOOT)))
+    here.endpoints.pop(last.id)
+    here.networks.pop(made[1].id)
+    here.alarms, here.failed_since, here.ready = {"disk": "full", "names": "none"}, {there.me: 900.5}, False
+    here.figures = lambda: Figures(
+        sent=0,
+        received=0,
+        send_errors=11,
+        core={"Ping": 5},
+        repairs={},
+        fights=12,
+        journal_bytes=0,
+        lag_s=0,
+        lag_worst_s=0,
+    )
+    here.node.agreed_at = 987
+    samples = page(here)[1]
+    del samples["meshd_networks",]
+    assert {key: value for key, value in samples.items() if value} == {
+        ("meshd_info", __version__): 1, ("meshd_endpoints",): 5, ("meshd_local_endpoints",): 4, ("meshd_health_findings",): 2,
+        ("meshd_kernel_fights",): 12, ("meshd_disagreement_seconds",): 13, ("meshd_ring_keys",): 1, ("meshd_members", "alive"): 2,
+        ("meshd_datagrams_send_errors_total",): 11, ("meshd_member_failed_since_seconds", "host2"): 1_700_000_900.5,
+        ("meshd_alarm", "disk"): 1, ("meshd_alarm", "names"): 1, ("meshd_network_endpoints", "blue"): 2,
+    }  # fmt: skip
+    kinds = [key[1] for key in samples if key[0] == "meshd_repairs_total"]
+    assert kinds == ["addr", "fdb", "link", "neigh", "nexthop", "nft", "route"]
+
+
+@pytest.mark.parametrize(("hosts", "ago_s"), [(1, 100), (2, -1)])
+def test_a_host_that_is_alone_or_has_just_agreed_does_not_disagree(hosts, ago_s):
+    here = World(hosts).hosts[0]
+    here.node.agreed_at = here.now() - ago_s
+    assert page(here)[1]["meshd_disagreement_seconds",] == 0

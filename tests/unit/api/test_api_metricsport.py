@@ -4,6 +4,7 @@ import socket
 from unittest.mock import MagicMock
 
 import trio
+import trio.testing
 
 from meshd.api import metrics, metricsport
 from meshd.config import MetricsSettings, Settings
@@ -29,12 +30,16 @@ async def test_metrics_and_readiness_are_served_and_nothing_that_changes_or_name
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(metricsport.serve, cluster_at(port))
-        await trio.sleep(0.05)
+        nursery.start_soon(metricsport.serve, cluster := cluster_at(port))
+        await trio.testing.wait_all_tasks_blocked()
         page = await ask(port, "GET /metrics")
         assert page.startswith("HTTP/1.1 200")
         assert page.endswith("meshd_ready 1.0\n")
-        assert (await ask(port, "GET /healthz")).startswith("HTTP/1.1 200")
+        assert "Content-Type: text/plain; version=0.0.4; charset=utf-8" in await ask(port, "HEAD /metrics")
+        for ready, status, body in ((True, "200", "ready"), (False, "503", "not ready")):
+            cluster.ready = ready
+            page = await ask(port, "GET /healthz")
+            assert (page.split()[1], page.splitlines()[-1]) == (status, body)
         for line in ("GET /v1/token", "POST /metrics", "DELETE /healthz", "GET /v1/status"):
             assert (await ask(port, line)).startswith("HTTP/1.1 404"), line
         nursery.cancel_scope.cancel()

@@ -143,6 +143,7 @@ async def test_without_a_group_only_root_reads():
         ("GET", "/v1", 404, None),
         ("GET", "/v1/", 404, None),
         ("GET", "/v1/networks/", 404, None),
+        ("DELETE", "/v1/endpoints/", 404, None),
         ("GET", "/v1/networks/a/b", 404, None),
         ("GET", "/v1/status/", 404, None),
         ("POST", "/metrics", 405, "GET, HEAD"),

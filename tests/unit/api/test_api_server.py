@@ -4,6 +4,7 @@
 import json
 import os
 import shutil
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,6 +12,8 @@ import trio
 from meshd.api.server import open_api
 from meshd.docker.server import DockerServer
 from meshd.errors import Conflict
+from meshd.runtime.watchdog import Loop
+from tests.unit.api.test_api_http import HEAD, LAST, Site, parse
 from tests.unit.fake_cluster import BOOT, World
 
 WEB = {"network": "blue", "name": "web", "netns": {"cookie": 7, "boot_id": BOOT}}
@@ -107,3 +110,45 @@ async def test_dockers_socket_is_served_once_its_place_is_free_and_the_alarm_is_
         await plugin.stop()
     assert "exists and is not a socket" in told[0]
     assert told[-1] == ""
+
+
+@pytest.mark.parametrize(
+    ("uid", "gid", "groups", "known", "given"),
+    [
+        (0, 0, [], "meshd", [4711]),
+        (7, 4711, [], "meshd", [4711]),
+        (7, 7, [4711], "meshd", [4711]),
+        (7, 7, [], "meshd", []),
+        (0, 0, [], "other", []),
+    ],
+)
+async def test_the_socket_is_group_meshds_where_the_daemon_can_give_it_to_that(
+    tmp_path, monkeypatch, uid, gid, groups, known, given
+):
+    chowned = []
+    monkeypatch.setattr(
+        "meshd.api.server.os",
+        SimpleNamespace(geteuid=lambda: uid, getegid=lambda: gid, getgroups=lambda: groups),
+    )
+    monkeypatch.setattr("grp.getgrnam", {known: SimpleNamespace(gr_gid=4711)}.__getitem__)
+    monkeypatch.setattr(os, "chown", lambda _path, _uid, group: chowned.append(group))
+    loop = Loop()
+    api = await open_api(World().hosts[0], tmp_path, loop=loop)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(api.serve)
+        assert ((tmp_path / "api.sock").stat().st_mode & 0o777, chowned) == (0o660, given)
+        await trio.testing.wait_all_tasks_blocked()
+        assert loop.last
+        await api.stop()
+        assert os.listdir(tmp_path) == []
+
+
+async def test_a_member_of_group_meshd_reads_and_a_body_has_a_mebibyte_at_most(tmp_path, monkeypatch):
+    monkeypatch.setattr("grp.getgrnam", lambda _: SimpleNamespace(gr_gid=os.getegid()))
+    monkeypatch.setattr("meshd.api.server.Access.may_change", lambda *_: False)
+    api, site = await open_api(World().hosts[0], tmp_path), Site(str(tmp_path / "api.sock"), None, None)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(api.serve)
+        assert parse(await site.say(LAST % b"healthz"))[0][0] == 200
+        assert b"larger than 1048576 bytes" in await site.say(HEAD + b"Content-Length: 1048577\r\n\r\n")
+        await api.stop()

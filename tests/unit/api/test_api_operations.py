@@ -1,0 +1,225 @@
+"""Routes of an operator's commands: what each passes on, answers and logs."""
+
+import json
+import threading
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from meshd.api import report, routes
+from meshd.api.credentials import Peer
+from meshd.api.errors import error_response
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import ConfigError, Conflict
+from meshd.model import Kind, Rank
+from meshd.plan.objects import Finding
+from tests.unit.api.test_api_routes import BLUE, WEB, Site
+from tests.unit.diagnose.asking import Streams, ranked
+from tests.unit.fake_cluster import BOOT, attach
+
+
+@pytest.fixture
+async def site():
+    """web on host1, which is asked, and db on host2. host3 does not answer."""
+    site = Site(3)
+    one, two, three = site.world.hosts
+    one.streams, one.node.address_of = Streams(site.world), lambda host: one.members[host].address
+    one.streams.silent = {three.me}
+    await site.ask("POST", "/v1/networks", BLUE)
+    _, site.web = await site.ask("POST", "/v1/endpoints", WEB)
+    site.db = await attach(two, AttachRequest("blue", Netns(7, BOOT), name="db"))
+    return site
+
+
+@pytest.mark.parametrize(
+    ("query", "hosts"), [("", {""}), ("?host=host2", {"host2"}), ("?all=1", {"host1", "host2", "host3"})]
+)
+async def test_the_doctor_examines_this_host_another_or_all(site, query, hosts):
+    assert {line["host"] for line in (await site.ask("GET", f"/v1/doctor{query}"))[1]} == hosts
+
+
+async def test_a_report_has_each_hosts_own_part_or_why_it_has_none(site, monkeypatch):
+    _, found = await site.ask("GET", "/v1/report?all=1")
+    texts = found["host2"]
+    assert texts.pop("firewall.txt") == "table inet meshd {}\n"
+    assert "\nmeshd_ready 1.0\n" in texts.pop("metrics.txt")
+    assert [each["name"] for each in json.loads(texts.pop("endpoints.json"))] == ["db"]
+    same = ("status", "members", "networks", "diff", "events", "keys")
+    assert texts.keys() == {f"{name}.json" for name in (*same, "doctor", "settings")}
+    for name in same:
+        assert json.loads(found["host1"][f"{name}.json"]) == (await site.ask("GET", f"/v1/{name}"))[1]
+    assert found["host3"]["error.txt"].startswith("host host3 does not answer")
+    monkeypatch.setattr(report, "TEXT_MAX_CHARS", 5)
+    _, found = await site.ask("GET", "/v1/report")
+    assert {host: texts["firewall.txt"] for host, texts in found.items()} == {"host1": "table"}
+
+
+async def test_a_path_has_the_ends_that_were_asked_for(site):
+    _, found = await site.ask("GET", "/v1/trace?from=web&to=db")
+    assert (found["source"]["name"], found["target"]["name"]) == ("web", "db")
+    _, found = await site.ask("POST", "/v1/trace", {"from": "web", "to": "10.1.0.99"})
+    assert found["verdict"] == "no endpoint on blue has the address 10.1.0.99"
+
+
+@pytest.mark.parametrize(
+    ("asked", "body", "error"),
+    [
+        ("GET /v1/trace?from=web", None, "to: missing"),
+        ("GET /v1/trace?from=&to=db", None, "from: missing"),
+        ("POST /v1/trace", {"from": "a", "to": "b", "port": 65536}, "port: expected `int` <= 65535"),
+        ("POST /v1/ping", {"to": "host1"}, "host1 is this host itself"),
+        ("DELETE /v1/bridges/ports/eth0", None, "bridge: missing"),
+        ("POST /v1/bridges/confirm", {"now": 1}, "now: unknown field"),
+        ("POST /v1/reload", {"now": 1}, "now: unknown field"),
+        ("GET /v1/endpoints?host=nosuch", None, "no host 'nosuch'"),
+        ("GET /v1/endpoints?netns_cookie=\u0667", None, "netns_cookie: not a decimal number"),
+        ("GET /v1/endpoints?netns_cookie=" + "1" * 21, None, "netns_cookie: not a decimal number"),
+    ],
+)
+async def test_what_is_wrong_with_a_request_is_named(asked, body, error):
+    assert (await Site().ask(*asked.split(), body))[1]["error"] == error
+
+
+async def test_endpoints_are_found_by_boot_and_by_a_host_that_is_no_member(site):
+    host = site.db.endpoint.host
+    del site.cluster.members[host]
+    for query, names in (
+        (f"host={host.hex()}", ["db"]), (f"boot_id={BOOT}", ["web"]), ("boot_id=other&netns_cookie=7", []), (f"netns_cookie={2**64 - 1}", []),
+    ):  # fmt: skip
+        assert [each["name"] for each in (await site.ask("GET", f"/v1/endpoints?{query}"))[1]] == names
+
+
+async def test_a_failed_host_of_the_network_is_away(site):
+    ranked(site.cluster, site.world.hosts[1], Rank.FAILED)
+    assert (await site.ask("GET", f"/v1/endpoints/reached/{site.web['id']}"))[1] == {
+        "silent": [],
+        "away": ["host2"],
+    }
+    assert (await site.ask("POST", "/v1/drain"))[1] == {"draining": True, "endpoints": 1}
+
+
+@pytest.mark.parametrize(("pid", "caller"), [(0, 0), (5, 99)])
+async def test_only_a_caller_that_waits_in_the_namespace_is_watched(monkeypatch, pid, caller):
+    monkeypatch.setattr(routes, "attach", attached := AsyncMock(side_effect=Conflict("no")))
+    await Site().ask("POST", "/v1/endpoints", WEB | {"netns": {"cookie": 7, "pid": pid}})
+    assert attached.call_args.args[1].caller == caller
+
+
+async def test_a_network_is_removed_although_a_container_that_is_gone_was_on_it():
+    site = Site()
+    await site.ask("POST", "/v1/networks", BLUE)
+    await site.ask("POST", "/v1/endpoints", WEB)
+    site.cluster.kernel.links.clear()
+    assert await site.ask("DELETE", "/v1/networks/blue") == (200, {"removed": True})
+
+
+async def test_a_name_is_given_to_addresses_and_taken_from_one():
+    site = Site()
+    for last, status in ((8, 201), (9, 201), (9, 200)):
+        told, shown = await site.ask("POST", "/v1/dns", {"name": "DB", "address": f"192.0.2.{last}"})
+        assert (told, shown["name"]) == (status, "db")
+    assert await site.ask("DELETE", "/v1/dns/db?address=192.0.2.8") == (200, {"removed": True})
+    assert [item.body.ip[-1] for item in site.cluster.store.live(Kind.RECORD)] == [9]
+    site.cluster.records = {"b": [bytes((192, 0, 2, 9)), bytes((192, 0, 2, 8))], "a": [bytes(16)]}
+    assert (await site.ask("GET", "/v1/dns"))[1] == [
+        {"name": "a", "addresses": ["::"]},
+        {"name": "b", "addresses": ["192.0.2.8", "192.0.2.9"]},
+    ]
+
+
+async def test_the_diff_has_the_ports_of_bridges_too(monkeypatch):
+    site = Site()
+    site.cluster.reconciler.found["foreign"] = [Finding("addr", "x", "not ours")]
+    assert (await site.ask("GET", "/v1/diff"))[1]["in_sync"] is True
+    site.cluster.reconciler.found["stale"] = [Finding("addr", "y", "old")]
+    assert (await site.ask("GET", "/v1/diff"))[1]["in_sync"] is False
+    monkeypatch.setattr(routes.keeper, "findings", AsyncMock(return_value=[Finding("port", "eth0", "gone")]))
+    assert (await site.ask("GET", "/v1/diff"))[1]["missing"] == [
+        {"object": "port", "what": "eth0", "why": "gone"}
+    ]
+
+
+@pytest.mark.parametrize(("body", "leave_out"), [(None, False), ({"leave_out": True}, True)])
+async def test_a_new_key_needs_no_body(monkeypatch, body, leave_out):
+    monkeypatch.setattr(routes.ringkeys, "rotate", AsyncMock(side_effect=lambda _, wanted: wanted))
+    assert await Site().ask("POST", "/v1/keys/rotate", body) == (200, {"leave_out": leave_out})
+
+
+@pytest.mark.parametrize(
+    ("module", "verb", "more"),
+    [(routes.leave, "forget", {}), (routes.expel, "expel", {"number": 1, "signature": "0" * 128})],
+)
+async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkeypatch, module, verb, more):
+    site = Site()
+    member = site.cluster.members[site.world.hosts[1].me]
+    monkeypatch.setattr(module, verb, AsyncMock(return_value=(member, ["a block"])))
+    answer = {"id": member.id.hex(), "name": "host2", "blocks": ["a block"]}
+    assert await site.ask("POST", f"/v1/{verb}", {"host": "host2", **more}) == (200, answer)
+
+
+async def test_an_invitation_has_its_own_key_and_names_this_host_alone(monkeypatch):
+    monkeypatch.setattr(routes.invitations, "invite", AsyncMock(return_value="0002:a2V5"))
+    token = {"seeds": ["192.0.2.1:7947"], "key": "0002:a2V5", "v6": [], "operator": "", "secret": "73" * 32}
+    assert await Site().ask("POST", "/v1/invitations", {}) == (201, token)
+
+
+async def test_a_reload_that_fails_says_that_nothing_was_changed(monkeypatch):
+    def broken(_):
+        raise ConfigError("wrong", "mend it")
+
+    monkeypatch.setattr(routes, "reload", broken)
+    assert (await Site().ask("POST", "/v1/reload"))[1] == {
+        "error": "wrong; nothing was changed",
+        "hint": "mend it",
+        "code": "config",
+    }
+
+
+def test_an_error_brings_the_commands_that_its_hint_speaks_of():
+    assert json.loads(error_response(Conflict("no", "run:", lines=["a\nb", "c"])).body)["lines"] == [
+        "a b",
+        "c",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("asked", "body", "verb", "about"),
+    [
+        ("GET /v1/status", None, "get", "/v1/status"),
+        ("PATCH /v1/networks/blue", None, "network-update", "blue"),
+        ("DELETE /v1/endpoints/" + "a" * 201, None, "detach", "a" * 200),
+        ("POST /v1/bridges", {"name": "a" * 201}, "bridge-create", "a" * 200),
+        ("DELETE /v1/bridges/br0", None, "bridge-remove", "br0"),
+        ("POST /v1/bridges/ports", {"bridge": "br0", "interface": "eth0"}, "bridge-port-add", "br0 eth0"),
+        ("DELETE /v1/bridges/ports/eth0", None, "bridge-port-remove", "eth0"),
+        ("POST /v1/dns", {"name": 7, "netns": 7}, "name-add", ""),
+        ("DELETE /v1/dns/db", None, "name-remove", "db"),
+        *((f"POST /v1/{verb}", {"host": "host2"}, verb, "host2") for verb in ("forget", "expel")),
+        *((f"POST /v1/{verb}", None, verb, "") for verb in ("drain", "undrain", "reload")),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+async def test_a_refusal_is_logged_with_what_was_asked_for(asked, body, verb, about):
+    site = Site()
+    await site.ask(*asked.split(), body, Peer(7, 7, 1))
+    (line,) = site.log.lines
+    assert (line["verb"], line["object"], line["error"]) == (verb, about, "uid 7 may not use this socket")
+
+
+async def test_a_look_that_fails_is_no_line_of_the_audit_log():
+    site = Site()
+    site.cluster.reconciler.diff = AsyncMock(side_effect=ZeroDivisionError)
+    await site.ask("GET", "/v1/networks/nosuch")
+    with pytest.raises(ZeroDivisionError):
+        await site.ask("GET", "/v1/diff")
+    assert site.log.lines == []
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/v1/report"])
+async def test_the_metrics_client_is_not_imported_in_the_loops_thread(monkeypatch, path):
+    threads = {}
+    imports = SimpleNamespace(import_module=lambda name: threads.update({name: threading.get_ident()}))
+    monkeypatch.setattr(routes.metrics, "importlib", imports)
+    assert (await Site().ask("GET", path))[0] == 200
+    assert threads["prometheus_client"] != threading.get_ident()
