@@ -118,6 +118,12 @@ DROP = {
     "dhcp offer": lambda s: v4(s, s.v4(1), 67, 68),
     "dhcp offer from another port": lambda s: v4(s, s.v4(1), 1067, 68),
     "dhcpv6 reply": lambda s: v6(s, s.v6(1), lambda mark: frames.udp(547, 546, mark)),
+    "dhcp offer to a relay": lambda s: v4(s, s.v4(1), 67, 67),
+    "dhcpv6 reply to a relay": lambda s: v6(s, s.v6(1), lambda mark: frames.udp(547, 547, mark)),
+    "dhcpv6 reply from another port": lambda s: v6(s, s.v6(1), lambda mark: frames.udp(1547, 546, mark)),
+    "arp in a neighbour's frame": lambda s: (
+        lambda mark: s.mac(2) + s.mac(3) + arp(s, s.mac(1), s.v4(1))(mark)[12:]
+    ),
     "tagged router advertisement": lambda s: tagged(
         v6(s, link_local(s.mac(1)), lambda mark: frames.icmp6(RA, bytes(12) + mark), 58)
     ),
@@ -129,7 +135,7 @@ DROP = {
 ALLOWED = {
     "forwarding": {"a neighbour's address", "the gateway's address", "a neighbour's v6 address"},
     "router-advertisements": {"router advertisement"},
-    "dhcp-server": {"dhcp offer", "dhcp offer from another port", "dhcpv6 reply"},
+    "dhcp-server": {name for name in DROP if name.startswith("dhcp")},
 }
 """What each word of ``--opt allow=`` lets through of what is dropped."""
 

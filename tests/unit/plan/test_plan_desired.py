@@ -4,16 +4,27 @@ from itertools import permutations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
-from meshd.model import Network, Subnet
+from meshd.model import HOST_NETNS, Bridge, Network, Subnet
 from meshd.plan import names
-from meshd.plan.desired import View, desired, desired_parts, member_elements, outward
+from meshd.plan.desired import (
+    View,
+    desired,
+    desired_parts,
+    forward_chains,
+    member_elements,
+    network_mtu,
+    outward,
+)
 from meshd.plan.elements import element
 from meshd.plan.firewall import link_local
 from meshd.plan.objects import (
     Addr,
     FdbKey,
     FdbTarget,
+    ForwardChain,
+    ForwardState,
     Kernel,
     Link,
     NeighKey,
@@ -42,6 +53,8 @@ from tests.plan_world import (
 )
 
 V6 = bytes.fromhex("fd000000000000000000000000000042")
+OWN_V6, OWN_MAC = V6[:-1] + b"\3", b"\2own00"
+DUAL = replace(OVERLAY, subnets=(*OVERLAY.subnets, Subnet("fd00::/64", "")))
 
 
 def test_one_overlay_on_two_hosts_is_exactly_this():
@@ -378,3 +391,116 @@ def test_what_leads_outside_is_told_by_family():
     lan = Network("lan", "macvlan", OVERLAY.subnets)
     assert outward([OVERLAY, dark, lan], 4) == [OVERLAY.name]
     assert outward([OVERLAY, dark, lan], 6) == []
+
+
+def test_a_network_with_both_families_leads_outside_by_both():
+    assert outward([DUAL], 4) == outward([DUAL], 6) == ["blue"]
+
+
+def test_an_operators_bridge_is_one_device_whose_mtu_follows_its_ports():
+    view = replace(World().view(), bridges={LAN: Bridge("br0", b"\2abcde")})
+    link = Link("br0", "bridge", f"meshd:c1c2c3c4:{'33' * 16}:lan", 0, mac=b"\2abcde")
+    assert desired_parts(view)[LAN].kernel == Kernel(links={"br0": link})
+
+
+@pytest.mark.parametrize(
+    ("tables", "allowed", "shut", "accepts"),
+    [("ours", True, True, 2), ("", True, True, 0), ("ours", False, True, 0), ("ours", True, False, 0)],
+)
+def test_accepts_go_only_into_chains_that_would_drop_our_packets(tables, allowed, shut, accepts):
+    view, chain = replace(World().view(), open_forward=allowed), ForwardChain("ip", "filter", "FORWARD")
+    assert forward_chains(view, tables, {chain: ForwardState(shut, 1)}) == {
+        chain: ForwardState(shut, accepts)
+    }
+
+
+@pytest.mark.parametrize(
+    ("network", "hosts"), [(BRIDGE, HOSTS), (OVERLAY, {}), (OVERLAY, {A: replace(HOSTS[A], underlay_mtu=0)})]
+)
+def test_without_a_tunnel_or_a_known_underlay_the_mtu_is_ethernets(network, hosts):
+    assert network_mtu(World(hosts=hosts).view(), replace(network, mtu=0)) == 1500
+
+
+def with_the_host(network, *ips):
+    """Return a world with web, db, an endpoint of an earlier boot, and the host itself with ``ips``."""
+    world = blue_on_two_hosts()
+    world.networks[BLUE] = network
+    own, old = (
+        world.endpoint("own", BLUE, A, *ips, mac=OWN_MAC),
+        world.endpoint("old", BLUE, A, "10.1.0.4", V6),
+    )
+    world.attachments[own] = replace(world.attachments[own], netns_cookie=HOST_NETNS, parent="eth1")
+    world.endpoints[old] = replace(world.endpoints[old], published=("80:80/tcp",))
+    del world.attachments[old]
+    return world
+
+
+def test_the_host_on_an_overlay_has_a_device_of_its_own_with_the_routes():
+    kernel = desired(with_the_host(DUAL, "10.1.0.3", OWN_V6).view())
+    own, bridge, port = "mox11111111", "mo11111111", names.veth(id_of("own"))
+    assert kernel.links[own] == Link(
+        own, "veth", names.alias(MARK, BLUE), 1450, OWN_MAC, peer=port, narrow=True
+    )
+    assert (kernel.links[bridge].narrow, kernel.links[bridge].localnet) == (True, False)
+    assert (kernel.links[port].peer, kernel.links[port].shortcut.ips) == (own, ())
+    assert kernel.addrs.keys() == {
+        Addr(bridge, ip4("10.1.0.1"), 32), Addr(own, ip4("10.1.0.3"), 20), Addr(own, OWN_V6, 64), Addr(own, link_local(OWN_MAC), 64),
+    }  # fmt: skip
+    name = port.encode()
+    assert {of for of in kernel.elements if of.key.startswith(name)} == {
+        element("own", name), element("targets4", name, ip4("10.1.0.3")), element("targets6", name, OWN_V6),
+    }  # fmt: skip
+    pairs = {
+        element("same", one.encode(), other.encode()) for one in (own, bridge) for other in (own, bridge)
+    }
+    assert pairs | {element(which, own.encode()) for which in ("bridges", "ways")} <= kernel.elements.keys()
+
+
+def test_the_host_on_a_macvlan_network_has_a_route_to_each_endpoint_here_in_its_family():
+    world = with_the_host(replace(DUAL, driver="macvlan", options={"mode": "vepa"}), "10.1.0.3")
+    part, shim, source = desired_parts(world.view())[BLUE], "ms11111111", ip4("10.1.0.3")
+    link = Link(
+        shim, "macvlan", names.alias(MARK, BLUE), 1450, OWN_MAC, narrow=True, parent="eth1", mode="vepa"
+    )
+    assert (part.kernel.links[shim], [*part.kernel.addrs]) == (link, [Addr(shim, source, 32)])
+    assert part.kernel.routes.keys() == {Route(shim, ip4(ip), source) for ip in ("10.1.0.2", "10.1.0.4")}
+    assert part.local.keys() == {*map(id_of, ("web", "own", "old"))}
+
+
+def test_of_an_unknown_network_only_containers_here_are_guarded():
+    world = with_the_host(DUAL, "10.1.0.3")
+    world.networks.clear()
+    world.endpoint("far", RED, B, "10.2.0.2")
+    parts = desired_parts(world.view())
+    assert [of for of in parts[BLUE].kernel.elements if of.set == "ports"] == [
+        element("ports", names.veth(id_of("web")).encode())
+    ]
+    assert (parts[RED].unknown, parts[RED].omitted) == (False, {})
+
+
+@pytest.mark.parametrize(
+    "network", [BRIDGE, replace(OVERLAY, broadcast=True), replace(OVERLAY, options={"vip": "10.1.0.9"})]
+)
+def test_there_is_no_fast_path_without_a_tunnel_that_takes_known_frames_alone(network):
+    world = blue_on_two_hosts()
+    world.networks[BLUE] = network
+    kernel = desired(world.view())
+    assert {link.shortcut for link in kernel.links.values()} == {None}
+    assert all(link.port.locked and not link.port.learning for link in kernel.links.values() if link.vxlan)
+    assert bool(kernel.neigh) == (network is not BRIDGE)
+
+
+def test_a_network_without_a_default_route_has_its_gateway_and_the_name_server_of_each_family():
+    world = blue_on_two_hosts()
+    world.networks[BLUE] = replace(DUAL, options={"default-route": "no"})
+    kernel, v4, v6 = desired(world.view()), ip4("169.254.53.53"), bytes.fromhex("fd53" + "00" * 13 + "53")
+    assert {addr.ip: addr.prefix for addr in kernel.addrs} == {
+        ip4("10.1.0.1"): 20,
+        v4: 32,
+        v6: 128,
+        link_local(names.gateway_mac(BLUE)): 64,
+    }
+    assert [(route.source, route.prefix, route.table) for route in kernel.routes] == [
+        (v4, 20, 7953),
+        (v6, 64, 7953),
+    ]

@@ -234,3 +234,40 @@ def test_nft_lists_the_rules_as_they_were_written():
         return sorted(re.sub(r"[\s,]+", " ", text).split())
 
     assert words(listed.stdout) == words(table())
+
+
+@pytest.mark.parametrize(
+    ("vxlan", "whose"),
+    [(4789, "tcp dport 7947 iifname @bridges drop"), (8472, 'tcp dport 7947 iifname "mo*" drop')],
+)
+def test_the_hosts_own_ports_are_closed_to_all_containers_only_on_another_port(vxlan, whose):
+    assert whose in table(vxlan=vxlan).partition("chain containers")[2]
+    assert ('iifname "mo*" oifname' in table(vxlan=vxlan)) == (vxlan != 4789)
+
+
+def test_each_set_is_in_one_table_and_there_is_no_element_without_tables():
+    declared = re.findall(r"\t(?:set|map) (\w+) \{", table())
+    assert len(declared) == len({*declared})
+    assert firewall.script("", everything()) == ""
+
+
+def test_an_endpoint_that_publishes_is_known_by_its_own_addresses_in_both_families():
+    found = said(everything())
+    assert found == found | {
+        "selves4": ["10.1.0.2 . 10.1.0.2"], "selves6": ["::2 . ::2"], "routed4": ["10.1.0.2"], "open4": ["10.1.0.2 . tcp . 80"],
+    }  # fmt: skip
+
+
+def test_only_a_bridge_network_isolates_its_ports():
+    assert not firewall.isolates_ports(Network("blue", "overlay", (), options={"isolate-ports": "yes"}))
+
+
+def test_a_key_is_padded_only_where_it_has_several_fields_and_is_shown_without_data():
+    assert elements.element("vnis", b"abc").key == b"abc"
+    port = elements.element("everywhere4", b"\x84", b"\0\x50")
+    assert (port.key, elements.text(port)) == (b"\x84\0\0\0\0\x50\0\0", "sctp . 80")
+
+
+def test_a_port_published_for_one_family_is_open_in_that_one_alone():
+    web = published("0.0.0.0:53:53/udp", "[::]:54:54/udp").endpoints[id_of("web")]
+    assert said(firewall.routed_elements(web, {4}))["open4"] == ["10.1.0.2 . udp . 53"]

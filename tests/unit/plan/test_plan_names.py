@@ -20,6 +20,9 @@ B2SUM_GATEWAY = "2614eb6795"  # printf gateway, then 16 zero bytes | b2sum -l 40
         (names.veth, ENDPOINT, "mhfedcba98"),
         (names.peer, ENDPOINT, "mpfedcba98"),
         (names.host, NETWORK, "mox01234567"),
+        (names.shim, NETWORK, "ms01234567"),
+        (names.container_device, ENDPOINT, "mufedcba98"),
+        (names.tunnel, ENDPOINT, "mwfedcba98"),
     ],
 )
 def test_a_device_is_named_by_its_kind_and_eight_digits_of_its_id(make, id_, name):
@@ -52,6 +55,8 @@ def test_macs_are_the_same_in_every_release():
     # Two releases in one cluster, or one after an upgrade, must agree: these values may never change.
     assert names.endpoint_mac(bytes(16)).hex() == "02" + B2SUM_ZEROS
     assert names.gateway_mac(bytes(16)).hex() == "02" + B2SUM_GATEWAY
+    assert names.vtep_mac(bytes(16), b"a" * 16).hex() == "02d27b00e0f2"
+    assert names.lan_bridge_mac(bytes(16)).hex() == "022c2f6318b1"
 
 
 def test_the_mark_names_cluster_and_network_and_is_read_back():
@@ -84,3 +89,7 @@ def test_a_containers_device_is_told_from_others_and_from_another_clusters():
         "",
     )
     assert {names.alias_endpoint(text, mark) for text in others} == {None}
+
+
+def test_an_operators_bridge_is_known_by_both_ends_of_its_alias():
+    assert [*map(names.is_lan_bridge, ("meshd:0:1:lan", "meshd:0:1", "office:lan"))] == [True, False, False]

@@ -9,7 +9,7 @@ from meshd.config import ARRAY_MAX, PUBLISHED_PORTS_MAX
 from meshd.errors import BadRequest
 from meshd.plan import names
 from meshd.plan.desired import desired
-from meshd.plan.publish import PUBLISHED_RANGE_MAX, Publication, Published, parse_all, shown
+from meshd.plan.publish import PUBLISHED_RANGE_MAX, Publication, Published, joined, parse_all, recorded, shown
 from tests.plan_world import blue_on_two_hosts, id_of
 
 WRITTEN = {
@@ -66,6 +66,7 @@ CLASHES = {
     ("0.0.0.0:80:80", "[::]:80:80"): None,
     ("192.0.2.1:80:80", "192.0.2.2:80:80"): None,
     ("192.0.2.1:80:80", "80:80"): 80,
+    ("192.0.2.1:80:80", "192.0.2.1:80:81"): 80,
     ("192.0.2.1:80:80", "[2001:db8::1]:80:80"): None,
     ("70-80:1-11", "80-90:1-11"): 80,
     ("70-79:1-10", "80-90:1-11"): None,
@@ -155,3 +156,39 @@ def test_only_a_container_with_published_ports_gets_back_what_it_sends_there_its
     for published, back in (((), False), (("80:8080/tcp",), True)):
         world.endpoints[web] = msgspec.structs.replace(world.endpoints[web], published=published)
         assert desired(world.view()).links[names.veth(web)].port.hairpin == back
+
+
+def test_a_range_is_found_at_its_own_ports_and_protocol_alone():
+    published = Published()
+    published.put(b"e", ["30-33:80-83"])
+    assert [
+        (protocol, port) for protocol in (6, 17) for port in range(70) if [*published.at(protocol, port)]
+    ] == [(6, port) for port in (30, 31, 32, 33)]
+
+
+def test_what_cannot_be_read_is_shown_also_behind_a_full_range():
+    assert shown(["1-1024:1-1024/tcp", "?"]) == ["1-1024:1-1024/tcp", "?"]
+
+
+def test_ports_are_joined_by_address_family_and_protocol():
+    forms = (
+        "{0}:{0}/tcp",
+        "0.0.0.0:{0}:{0}/tcp",
+        "192.0.2.1:{0}:{0}/tcp",
+        "192.0.2.2:{0}:{0}/tcp",
+        "{0}:{0}/udp",
+    )
+    found = joined(Publication.parse(form.format(port)) for port in (2, 1, 2) for form in forms)
+    assert [*map(str, found)] == [form.format("1-2") for form in forms]
+
+
+@pytest.mark.parametrize(
+    "other", ["0.0.0.0:3:2", "0.0.0.0:2:3", "0.0.0.0:2:2/udp", "[::]:2:2", "192.0.2.1:2:2"]
+)
+def test_a_port_that_differs_in_anything_continues_no_range(other):
+    assert not Publication.parse(other).follows(Publication.parse("0.0.0.0:1:1"))
+
+
+def test_as_many_ports_as_a_record_holds_are_kept_as_they_were_said():
+    said = tuple(Publication(0, None, port, port, 1, 6) for port in range(1, 1025))
+    assert recorded(said) == said

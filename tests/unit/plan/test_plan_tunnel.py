@@ -111,6 +111,7 @@ def test_what_differs_is_named_as_ip_names_it():
         "route fd6d:6573:6864:bad:cafe::/80 dev mwaaaaaaaa",
         "peer fd6d:6573:6864:bad:cafe:bbbb:bbbb:bbbb dev mwaaaaaaaa",
     ]
+    assert next(tunnel.findings(want, Seen())).why == "not in the kernel"
     down = msgspec.structs.replace(as_wanted(want), device=msgspec.structs.replace(want.device, up=False))
     assert [one.why for one in tunnel.findings(want, down)] == ["is set otherwise"]
 
@@ -123,3 +124,26 @@ def test_a_host_behind_nat_knows_whom_it_calls_in_vain():
     want = wanted(MORE, called={PEER})
     assert tunnel.unanswered(want, as_wanted(want)) == set()
     assert tunnel.unanswered(want, as_wanted(want, silent_s=float("inf"))) == {b"b" * 32}
+
+
+def test_neither_this_hosts_old_key_nor_a_clone_with_its_key_is_a_peer():
+    assert wanted({ME: facts("x", 1), PEER: facts("a", 2)}).peers == {}
+
+
+@pytest.mark.parametrize(
+    ("seen", "set_again"),
+    [
+        ({"address": bytes(16)}, True),
+        ({"keepalive": 25}, True),
+        ({"silent_s": 999}, False),
+        ({"silent_s": 180, "port": 9}, False),
+        ({"silent_s": 181, "port": 9}, True),
+    ],
+)
+def test_a_peer_is_set_again_where_it_differs_and_not_for_silence_alone(seen, set_again):
+    assert bool(steps(wanted(), as_wanted(wanted(), **seen))) == set_again
+
+
+@pytest.mark.parametrize(("silent_s", "keys"), [(180, set()), (181, {b"b" * 32})])
+def test_only_a_wanted_peer_is_unanswered_and_after_three_minutes(silent_s, keys):
+    assert tunnel.unanswered(wanted(called={PEER}), as_wanted(wanted(MORE), silent_s)) == keys

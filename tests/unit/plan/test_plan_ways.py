@@ -24,6 +24,7 @@ def test_each_address_has_a_table_with_its_network_and_the_gateway():
         Rule(OWN, v4.table, "10.1.0.2"),
     ]
     assert SERVERS < SPECIFIC < OWN < 32766, "the main table's priority"
+    assert (v4.table, MAIN) == (0x6DBEF934, 254), "rules of an earlier attach lead there"
 
 
 def test_a_published_udp_port_is_answered_its_way_by_a_server_that_names_no_address():

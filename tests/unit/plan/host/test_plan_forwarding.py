@@ -25,7 +25,9 @@ def test_each_family_that_is_off_is_told_with_its_command():
 
 
 def test_what_keeps_the_default_route_goes_first():
-    (line,) = advice(Forwarding(True, False, (LEARNS,)), (), ["blue"])
+    static = Device("eth1", False, 1, False, False)
+    v4, line = advice(Forwarding(False, False, (LEARNS, static)), ["blue"], ["blue"])
+    assert v4.endswith("run: sysctl -w net/ipv4/ip_forward=1")
     assert line.endswith("run: sysctl -w net/ipv6/conf/eth0/accept_ra=2 net/ipv6/conf/all/forwarding=1")
 
 
@@ -33,6 +35,7 @@ def test_what_keeps_the_default_route_goes_first():
     ("forwarding", "accept_ra", "ra_route", "autoconf", "told"),
     [
         (True, 1, True, True, True),
+        (True, 1, True, False, True),
         (True, 1, False, True, True),  # the kernel dropped the route already
         (True, 1, False, False, False),  # nothing ever came from advertisements
         (True, 2, True, True, False),

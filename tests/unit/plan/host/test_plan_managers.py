@@ -26,6 +26,11 @@ MAC = "02:00:00:00:00:01"
             CONFIGURED.format("/run/systemd/network/10-netplan-eth0.network"),
             Owner(NETPLAN, "/run/systemd/network/10-netplan-eth0.network"),
         ),
+        *(
+            (f"ADMIN_STATE={state}\nNETWORK_FILE=f", Owner(NETWORKD, "f"))
+            for state in ("configuring", "failed", "linger")
+        ),
+        (CONFIGURED.format(""), None),
         ("ADMIN_STATE=unmanaged\nOPER_STATE=carrier\n", None),
         ("ADMIN_STATE=unmanaged\nNETWORK_FILE=/usr/lib/systemd/network/00-meshd.network\n", None),
         ("", None),
@@ -44,7 +49,7 @@ def test_networkd(text, owner):
             Owner(NETWORK_MANAGER, "u", metric=101),
         ),
         ("[device]\nmanaged=true\n", None),
-        ("[device]\nmanaged=false\n", None),
+        ("[device]\nmanaged=false\nconnection-uuid=u\n", None),
         ("", None),
     ],
 )
@@ -73,11 +78,13 @@ def test_ifupdown():
         assert managers.ifupdown(INTERFACES, "F", other) is None
     assert managers.ifupdown_ports(INTERFACES, "br7")
     assert not managers.ifupdown_ports(INTERFACES, "eth0")
+    assert managers.ifupdown_ports("iface br7 inet manual\n  bridge-ports none", "br7")
+    assert not managers.ifupdown_ports("iface\niface br7 inet manual\n  mtu 9000", "br7")
 
 
 def test_what_an_interfaces_file_takes_in():
     present = ["/etc/network/interfaces.d/a", "/etc/network/more.d/b", "/etc/network/if-up.d/c"]
-    assert managers.sources(INTERFACES, "/etc/network", present) == present[:2]
+    assert managers.sources(INTERFACES * 2, "/etc/network", present) == present[:2]
 
 
 def test_files_are_found_by_ifindex_and_by_name(tmp_path):
@@ -115,7 +122,8 @@ def test_files_are_found_by_ifindex_and_by_name(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "file, first", [("50-all.network", "10-"), ("05-eth.network", "00-"), ("00-a.network", "0-")]
+    "file, first",
+    [("50-all.network", "10-"), ("05-eth.network", "00-"), ("10-br0.network", "00-"), ("00-a.network", "0-")],
 )
 def test_networkd_takes_our_files_before_the_cards_own_which_is_kept_but_for_what_it_matches(
     file, first, tmp_path
@@ -150,3 +158,37 @@ def test_every_manager_has_its_own_lines_and_they_are_shell(owner):
 
 def test_a_bridge_of_nobodys_gets_a_port_by_hand():
     assert managers.add_port_there(None, "virbr0", "eth0")[0].startswith("ip link set eth0 master virbr0")
+
+
+@pytest.mark.parametrize(
+    ("program", "last"),
+    [
+        (NETWORKD, "networkctl reload"),
+        (NETWORK_MANAGER, "nmcli connection up br0-eth0"),
+        (NETPLAN, "add eth0 to bridges: br0: interfaces: in /etc/netplan, then netplan try"),
+        (IFUPDOWN, "add eth0 to bridge_ports of iface br0 in f, then ifdown br0; ifup br0"),
+    ],
+)
+def test_a_port_is_added_by_the_bridges_own_manager(program, last):
+    assert managers.add_port_there(Owner(program, "f"), "br0", "eth0")[-1] == last
+
+
+@pytest.mark.parametrize("program", [NETWORKD, NETWORK_MANAGER, NETPLAN])
+def test_a_managers_bridge_takes_the_place_of_ours_and_has_the_cards_mac_and_metric(program):
+    _, first, *others = managers.have_it_make(Owner(program, "f", metric=101), "br0", "eth0", MAC)
+    assert (first, MAC in others[0], "metric:101" in others[1]) == (
+        "meshctl bridge rm br0",
+        True,
+        program == NETWORK_MANAGER,
+    )
+
+
+def test_advice_speaks_of_a_file_a_card_and_a_lease_only_where_there_is_one():
+    assert [managers.told(owner, "eth0") for owner in (Owner(NETPLAN), Owner(NETPLAN, "f"), Owner(NETWORK_MANAGER, "u"))] == [
+        "netplan looks after eth0", "netplan (f) looks after eth0", "NetworkManager (connection u) looks after eth0",
+    ]  # fmt: skip
+    assert managers.keep_off(Owner(NETWORK_MANAGER), "br0")[0] == (
+        r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0\n' >/etc/NetworkManager/conf.d/meshd-br0.conf"
+    )
+    for dhcp in (False, True):
+        assert ("its lease" in managers.at_boot(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp

@@ -18,7 +18,7 @@ def test_a_device_that_is_missing_while_its_parent_is_there_is_none():
 
 def test_a_card_that_is_gone_or_another_of_its_name_took_it_along():
     attachments = {ONE: on("eth1", 7), TWO: on("eth2", 8), THREE: on("", 0)}
-    found = orphans([ONE, THREE], attachments, {1: "lo"})
+    found = orphans([bytes(16), ONE, THREE], attachments, {1: "lo"})
     assert list(found) == [ONE]
     assert found[ONE].startswith("its parent eth1 went away, and took")
     found = orphans(attachments, attachments, {1: "lo", 8: "eth2", 9: "eth1"})

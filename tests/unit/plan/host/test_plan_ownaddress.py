@@ -174,3 +174,34 @@ def test_a_peer_in_the_network_of_another_card_is_found(address, peers, found):
     told = held(PUBLIC, PRIVATE, V6, "172.17.0.1/16 docker0 inward")
     said = beside(packed(address), told, map(packed, peers))
     assert (said and (str(ipaddress.ip_address(said[0])), said[1].card)) == found
+
+
+def test_of_a_named_cards_addresses_the_one_used_before_is_kept():
+    told = [PRIVATE, "10.0.0.3/24 eth1"]
+    assert chosen(told, TWO_CARDS, here="eth1", bind="eth1", before="10.0.0.3") == "10.0.0.3"
+
+
+@pytest.mark.parametrize("known", [{"before": "10.0.0.2"}, {"card": "eth1"}])
+def test_a_host_waits_only_where_it_knows_both_its_address_and_its_card(known):
+    assert chosen([PUBLIC], TWO_CARDS, **known) == "203.0.113.2"
+
+
+def test_without_any_route_a_temporary_address_is_passed_over():
+    assert chosen(["fd00::2/64 eth1 passing", V6], kernel()) == "2001:db8::2"
+    assert chosen(["fd00::2/64 eth0 passing", V6], kernel(), here="eth0", bind="eth0") == "2001:db8::2"
+
+
+def test_the_way_to_a_seed_comes_before_the_way_to_a_peer():
+    assert chosen([PUBLIC, PRIVATE], TWO_CARDS, seeds=["10.0.0.1"], peers=["203.0.113.1"]) == "10.0.0.2"
+
+
+@pytest.mark.parametrize(
+    ("other", "peer"),
+    [
+        (f"{PRIVATE} passing", "10.0.0.1"),
+        ("10.0.0.2/24 eth0", "10.0.0.1"),
+        ("203.0.113.3/24 eth1", "203.0.113.1"),
+    ],
+)
+def test_a_temporary_address_the_same_card_and_the_same_network_are_no_second_way(other, peer):
+    assert beside(packed("203.0.113.2"), held(PUBLIC, other), [packed(peer)]) is None

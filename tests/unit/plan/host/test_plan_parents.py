@@ -56,6 +56,7 @@ def test_each_rule_is_one_line_that_names_parent_and_network(asked, words):
     "asked",
     [
         Asked(yard(), ETH, (), False),
+        Asked(yard(), parent(addresses=("10.9.0.1/24", "192.0.2.1/25")), (), False),
         Asked(yard(), ETH, (Other("red", "macvlan", "bridge"),), True),
         Asked(yard(mtu=0), parent(mtu=1400), (), False),
         Asked(yard(subnets=("10.9.0.0/24",)), parent(addresses=()), (), False),
@@ -105,3 +106,9 @@ def test_a_missing_feature_is_named_as_people_and_as_the_kernel_call_it(kind):
     error = parents.missing_feature(kind)
     assert parents.FEATURES[kind] in error.what
     assert parents.MODULES[kind] in error.what
+    assert ("-d macvlan" in error.hint) == (kind == "ipvlan")
+
+
+def test_a_carrier_that_is_missing_is_not_said_to_be_down():
+    with pytest.raises(Conflict, match="made: eth9 does not exist"):
+        parents.check_carrier(Parent("eth9", missing=True, up=False), "yard", "eth9.10")
