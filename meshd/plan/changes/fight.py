@@ -19,6 +19,7 @@ FIGHT_WINDOW_S = 60.0  # for that count; a fight ends after as long without a re
 FIGHT_BACKOFF_S = 60.0  # a fought-over object is left alone for this long, doubling to FIGHT_BACKOFF_MAX_S
 FIGHT_BACKOFF_MAX_S = 900.0  # a program that loops costs us one write in a quarter of an hour
 
+_DOUBLINGS_MAX = 32  # a float overflows at 1,024, and a fight may have more rounds
 _GUARDS = (SetFirewall, PutElement, DelElement)
 
 
@@ -72,7 +73,8 @@ class Fights:
         return held
 
     def _give_in(self, named: Named, rounds: int, now: float) -> None:
-        wait = min(FIGHT_BACKOFF_S * 2.0 ** (rounds - 1), FIGHT_BACKOFF_MAX_S) if rounds else 0.0
+        doubled = FIGHT_BACKOFF_S * 2.0 ** min(rounds - 1, _DOUBLINGS_MAX)
+        wait = min(doubled, FIGHT_BACKOFF_MAX_S) if rounds else 0.0
         self.going[named] = Fight(now + wait, rounds)
 
     def _forget(self, now: float) -> None:
