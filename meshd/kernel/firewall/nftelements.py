@@ -59,15 +59,13 @@ def delete(table: str, elements: Mapping[Element, bytes]) -> list[bytes]:
 def forget(family: str, table: str, name: str, keys: Iterable[bytes]) -> list[bytes]:
     """Pack messages that delete keys from a set that rules fill. Only existing keys can be deleted, so each is
     added first."""
-    packed = b"".join(
-        frames.nested(
-            NFTA_LIST_ELEM, frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, key))
-        )
-        for key in keys
-    )
-    body = head(FAMILIES[family]) + _where(table, name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
-    kinds = ((NFT_MSG_NEWSETELEM, frames.CREATE), (NFT_MSG_DELSETELEM, 0)) if packed else ()
-    return [frames.request(SUBSYSTEM << 8 | kind, flags, body) for kind, flags in kinds]
+    messages = []
+    for some in _chunks([Element(name, key) for key in keys]):
+        listed = frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, b"".join(_element(each, b"") for each in some))
+        body = head(FAMILIES[family]) + _where(table, name) + listed
+        for kind, flags in ((NFT_MSG_NEWSETELEM, frames.CREATE), (NFT_MSG_DELSETELEM, 0)):
+            messages.append(frames.request(SUBSYSTEM << 8 | kind, flags, body))
+    return messages
 
 
 def dump_request(table: str, name: str) -> bytes:
