@@ -192,6 +192,9 @@ class FastPath:
         had = {use for use in (*less, *more) if self._uses[use]}
         self._uses.subtract(less)
         self._uses.update(more)
+        for use in less:
+            if not self._uses[use]:
+                del self._uses[use]
         was = {of: value for each in old.values() for of, value in each.elements.items()}
         puts = {of: value for each in new.values() for of, value in each.elements.items()}
         deletes = {of: b"" for of, value in was.items() if not self._uses[of] or puts.get(of, value) != value}
