@@ -132,9 +132,9 @@ class ForwardAccepts:
     def _place(self, rule: dict[str, Any]) -> tuple[str, str] | None:
         """Return which of our accepts a rule is. iptables-restore loses comments, so the rule itself is compared
         too. Another cluster's accepts differ by their comment."""
-        said = [part for part in rule.get("expr", ()) if "counter" not in part and "xt" not in part]
+        said = [part for part in rule.get("expr", ()) if "counter" not in part and not _is_comment(part)]
         comment = rule.get("comment", "")
-        if len(said) != 2 or "accept" not in said[1] or "match" not in said[0]:
+        if len(said) != 2 or "accept" not in said[1] or said[0].get("match", {}).get("op") != "==":
             return None
         if comment != self._comment and _SOMEBODYS.fullmatch(comment):
             return None
@@ -151,6 +151,11 @@ class ForwardAccepts:
         return (
             FORWARD_ACCEPTS + 1 if len(found) == FORWARD_ACCEPTS and found != sorted(PLACES) else len(found)
         )
+
+
+def _is_comment(part: dict[str, Any]) -> bool:
+    """Tell whether a part of a rule is iptables' comment. An extension that nft does not name is taken for one."""
+    return "xt" in part and (not isinstance(part["xt"], dict) or part["xt"].get("name") == "comment")
 
 
 def list_others(echoes: Echoes, what: list[str]) -> list[dict[str, Any]]:
