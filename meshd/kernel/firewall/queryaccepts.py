@@ -46,8 +46,8 @@ def allow(echoes: Echoes, *, write: bool) -> None:
 
 
 def _shut(echoes: Echoes) -> Iterator[tuple[str, tuple[str, ...], list[dict[str, Any]]]]:
-    """Yield others' input chains that drop what they do not know: each with the families that pass it, and all rules of its
-    table. Where these name our server, they are taken to accept the queries."""
+    """Yield others' input chains that drop what they do not know: each with the families that pass it, and the rules of its
+    table, without our accepts in other chains. Where these name our server, they are taken to accept the queries."""
     for chain in [item["chain"] for item in list_others(echoes, ["chains"]) if "chain" in item]:
         family, table, name = chain["family"], chain["table"], chain["name"]
         if chain.get("hook") != "input" or family not in FAMILIES or table.startswith(MARK):
@@ -55,6 +55,7 @@ def _shut(echoes: Echoes) -> Iterator[tuple[str, tuple[str, ...], list[dict[str,
         rules = [item["rule"] for item in list_others(echoes, ["table", family, table]) if "rule" in item]
         own = [rule for rule in rules if rule["chain"] == name]
         if chain.get("policy") == "drop" or (own and ends_all(own[-1])):
+            rules = [rule for rule in rules if rule["chain"] == name or rule.get("comment") != COMMENT]
             yield f"{family} {table} {name}", tuple(SERVERS) if family == "inet" else (family,), rules
 
 
