@@ -68,9 +68,9 @@ class PacketWatch:
         except OSError as error:
             raise KernelError("watching packets", errno=error.errno or 0, words=str(error)) from None
         self._watches[name] = events
-        self._sweep()
         try:
             events.setblocking(False)
+            self._sweep()
             events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTRACE)
             self._firewall.run(self._no_table(name) + self._text(name, flows))
         except (OSError, KernelError):
@@ -222,7 +222,7 @@ def bare(source: bytes, target: bytes) -> list[str]:
     """Match the same probes outside a tunnel."""
     ip = "ip" if len(source) == 4 else "ip6"
     ends = f"{ip} saddr {text_ip(source)} {ip} daddr {text_ip(target)}"
-    ping = "icmp" if ip == "ip" else "ipv6-icmp"
+    ping = "icmp" if ip == "ip" else "icmpv6"
     return [
         f"{ends} {what}"
         for what in (f"meta l4proto {ping}", "tcp flags & syn == syn", f"udp dport {PROBE_PORT}")
