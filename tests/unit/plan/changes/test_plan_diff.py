@@ -74,7 +74,7 @@ def test_an_operators_bridge_is_deleted_where_it_was_removed_here_and_never_for_
     """The host's own addresses may be on it."""
     have = Kernel()
     have.links["br0"] = Link("br0", "bridge", names.lan_bridge_alias("deadbeef", bytes(16)), mtu=1500)
-    assert diff(Kernel(), have, deletions=True) == []
+    assert diff(Kernel(), have, deletions=True) == diff(Kernel(), have, deletions=True, gone=Kernel()) == []
     assert diff(Kernel(), have, deletions=True, gone=have) == [ops.DelLink("br0")]
 
 
@@ -157,7 +157,7 @@ def test_rows_that_name_an_earlier_versions_nexthop_get_the_address_and_their_fr
 
 def test_a_nexthop_that_a_row_left_as_it_is_uses_is_not_deleted():
     had = of_an_earlier_version()
-    kept = Kernel(fdb={key: target for key, target in had.fdb.items() if target.nhid}, links=had.links)
+    kept = Kernel(fdb=had.fdb, links=had.links)
     assert ops.DelNexthop not in map(type, diff(kept, had, deletions=True))
 
 
@@ -241,6 +241,87 @@ def test_a_bridges_row_that_is_the_bridges_own_or_a_local_endpoints_is_made_anew
     taken.fdb[FdbKey(dev, key.mac, "master")] = FdbTarget(local=True)
     local = ops.PutFdb(key, FdbTarget(local=True))
     assert diff(full, taken, deletions=False) == [local, ops.DelFdb(key), ops.PutFdb(key, full.fdb[key])]
+
+
+def test_a_port_that_left_its_bridge_keeps_its_own_rows():
+    _, row = diff(wanted(), spoiled(VXLAN, master=None), deletions=True)
+    assert row.key.where == "master"
+
+
+def test_a_bridge_that_is_made_anew_gets_its_ports_and_rows_again_and_takes_stale_ones_along():
+    have = spoiled(BRIDGE, kind="vxlan")
+    have.addrs[Addr(BRIDGE, IPS[1], 24)] = None
+    have.neigh[NeighKey(BRIDGE, IPS[1])] = MACS[1]
+    have.fdb[FdbKey(VXLAN, MACS[1], "master")] = FdbTarget()
+    todo = diff(wanted(), have, deletions=True)
+    assert kinds(todo) == ["RemakeLink", "PutLink", "PutLink", "PutAddr", "PutFdb", "PutFdb", "PutNeigh"]
+
+
+def test_a_port_whose_bridge_goes_has_only_its_own_rows_to_delete():
+    have = wanted()
+    gone = Kernel(links={BRIDGE: have.links[BRIDGE]}, fdb=have.fdb)
+    (own,) = (key for key in have.fdb if key.where == "self")
+    assert diff(Kernel(), have, deletions=False, gone=gone) == [ops.DelFdb(own), ops.DelLink(BRIDGE)]
+
+
+def test_a_device_of_another_kind_in_a_veths_place_is_left_and_gets_no_row():
+    have = spoiled(VETH, kind="bridge")
+    have.fdb = {key: target for key, target in have.fdb.items() if key.dev != VETH}
+    assert diff(wanted(), have, deletions=True) == []
+
+
+@pytest.mark.parametrize(("parent", "todo"), [(None, []), ("eth0", ["PutLink"])])
+def test_a_macvlan_is_adjusted_only_where_it_is_the_hosts_own(parent, todo):
+    want, have = (Kernel({"m": Link("m", "macvlan", "", mtu, parent=parent)}) for mtu in (1400, 1500))
+    assert kinds(diff(want, have, deletions=True)) == todo
+
+
+def test_only_the_first_device_with_the_mark_and_kind_of_an_absent_one_is_renamed():
+    def devices(**marks):
+        return Kernel({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
+
+    have = devices(mo1="1", d="1", c="2", b="2")
+    have.links["a"] = Link("a", "vxlan", "2", 0)
+    todo = diff(devices(mo1="1", mo2="2"), have, deletions=True)
+    assert todo == [ops.RenameLink("b", "mo2"), *map(ops.DelLink, "acd")]
+    assert "b" in have.links, "what was found is not changed"
+
+
+def test_a_route_comes_after_its_source_address_and_goes_before_it():
+    want, have = (
+        Kernel(addrs={Addr("m", ip, 32): None}, routes={Route("m", IPS[0], ip): None}) for ip in IPS[1:]
+    )
+    assert kinds(diff(want, have, deletions=True)) == ["PutAddr", "PutRoute", "DelRoute", "DelAddr"]
+
+
+@pytest.mark.parametrize(
+    ("where", "target", "dev", "there"),
+    [
+        ("master", FdbTarget(), VETH, FdbTarget()),
+        ("master", FdbTarget(local=True), VETH, FdbTarget(local=True)),
+        ("self", FdbTarget(dst=bytes(4)), VETH, FdbTarget(local=True)),
+        ("self", FdbTarget(dst=bytes(4)), VXLAN, FdbTarget()),
+        ("self", FdbTarget(nhid=7), VXLAN, FdbTarget(dst=bytes(4))),
+    ],
+)
+def test_any_other_row_is_neither_made_anew_nor_moved(where, target, dev, there):
+    key = FdbKey(VXLAN, MACS[1], where)
+    have = Kernel(fdb={FdbKey(dev, MACS[1], "self" if dev == VXLAN else "master"): there})
+    assert diff(Kernel(fdb={key: target}), have, deletions=False) == [ops.PutFdb(key, target)]
+
+
+def test_tables_that_are_made_anew_take_stale_elements_along():
+    want = Kernel(firewall="new", elements={ELEMENTS[1]: b"1", ELEMENTS[0]: b"0"})
+    todo = diff(want, Kernel(firewall="old", elements={ELEMENTS[2]: b""}), deletions=True)
+    assert todo == [ops.SetFirewall("new", ((ELEMENTS[0], b"0"), (ELEMENTS[1], b"1")))]
+
+
+def test_nexthops_go_once_the_rows_that_name_them_go_or_their_device_does():
+    had = of_an_earlier_version()
+    rows = {key: target for key, target in had.fdb.items() if target.nhid}
+    for also, count in (({}, 0), ({"fdb": rows}, 2), ({"links": {VXLAN: had.links[VXLAN]}}, 2)):
+        todo = diff(Kernel(), had, deletions=False, gone=Kernel(nexthops=had.nexthops, **also))
+        assert kinds(todo).count("DelNexthop") == count
 
 
 # --- property: carried out on a strict kernel, the difference leaves none --------------------------------------

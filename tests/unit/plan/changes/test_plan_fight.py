@@ -9,7 +9,6 @@ from meshd.plan import elements
 from meshd.plan.changes import kinds, ops
 from meshd.plan.changes.diff import diff
 from meshd.plan.changes.fight import (
-    FIGHT_BACKOFF_MAX_S,
     FIGHT_BACKOFF_S,
     FIGHT_REPAIRS_PER_MIN,
     FIGHT_WINDOW_S,
@@ -42,12 +41,7 @@ def without(*devices):
 
 @pytest.mark.parametrize(
     "times, every, going",
-    [
-        (FIGHT_REPAIRS_PER_MIN - 1, 1.0, False),
-        (FIGHT_REPAIRS_PER_MIN, 1.0, True),
-        (FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S / (FIGHT_REPAIRS_PER_MIN - 1), True),
-        (20 * FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S / (FIGHT_REPAIRS_PER_MIN - 1) + 1, False),
-    ],
+    [(4, 1.0, False), (5, 1.0, True), (5, 15.0, True), (100, 15.1, False)],
 )
 def test_so_many_repairs_of_one_object_in_a_minute_are_a_fight(times, every, going):
     assert bool(fought(times, every).going) is going
@@ -70,12 +64,11 @@ def test_an_object_fought_over_is_held_for_a_time_and_no_other_is():
 
 def test_who_goes_on_is_given_in_to_for_longer_each_time_up_to_a_limit():
     fights, now, waits = fought(FIGHT_REPAIRS_PER_MIN), FIGHT_REPAIRS_PER_MIN - 1.0, []
-    for _ in range(8):
+    for _ in range(1100):
         waits.append(fights.held([PUT], WHOLE, now)[PUT])
         now += waits[-1]
         fights.note([PUT], WHOLE, now)  # it was written and undone at once
-    assert waits[:3] == [FIGHT_BACKOFF_S, 2 * FIGHT_BACKOFF_S, 4 * FIGHT_BACKOFF_S]
-    assert waits[-1] == FIGHT_BACKOFF_MAX_S
+    assert waits == [60, 120, 240, 480] + [900] * 1096
 
 
 def test_a_minute_of_peace_ends_it_and_the_next_one_starts_anew():
@@ -155,8 +148,34 @@ def test_elements_and_accepts_are_fought_over_by_name_whatever_becomes_of_their_
 def test_memory_is_bounded_where_everything_is_flushed():
     todo = [ops.PutNeigh(NeighKey("mo11111111", n.to_bytes(4, "big")), bytes(6)) for n in range(20_000)]
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo)
-    assert len(fights._times) == len(fights.going) < 20_000
+    assert len(fights._times) == len(fights.going) == 1024
+    fights.note([], WHOLE, 1000.0)
+    assert fights._times == fights.going == {}
 
 
 def test_the_object_is_called_as_people_call_it():
     assert list(fought(FIGHT_REPAIRS_PER_MIN).going) == [NAMED]
+
+
+BRIDGE, VXLAN = WHOLE.links["mo11111111"], WHOLE.links["mv11111111"]
+
+
+@pytest.mark.parametrize(
+    ("todo", "counted"),
+    [
+        ([ops.PutLink(BRIDGE), ops.PutLink(VXLAN), PUT], 2),
+        ([ops.RemakeLink(BRIDGE, ""), ops.PutLink(VXLAN), PUT], 1),
+        ([ops.RemakeLink(BRIDGE, ""), ops.RemakeLink(VXLAN, ""), PUT], 2),
+    ],
+)
+def test_a_port_counts_unless_it_only_lost_its_bridge_and_a_device_that_is_there_holds_up_nothing(
+    todo, counted
+):
+    assert [*fought(5, todo=todo).held(todo, WHOLE, 5.0)] == todo[:counted]
+
+
+def test_a_port_that_waits_for_its_bridge_still_gets_its_own_rows():
+    found, todo = without(BRIDGE.name)
+    (row,) = (ops.PutFdb(key, target) for key, target in WHOLE.fdb.items() if key.where == "self")
+    held = fought(5, todo=todo, found=found).held([*todo, row], found, 5.0)
+    assert (ops.PutLink(VXLAN) in held, row in held) == (True, False)

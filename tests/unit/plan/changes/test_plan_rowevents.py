@@ -39,6 +39,7 @@ def test_what_is_wanted_is_found_by_its_key(parts):
         (FdbKey("eth9", REMOTE, "master"), "mo99999999", None),  # another bridge's
         (FdbKey("eth9", b"\2" * 6, "master"), BRIDGE, None),
         (FdbKey(VXLAN, LOCAL, "self"), "", None),
+        (FdbKey(VXLAN, LOCAL, "self"), BRIDGE, None),
         (NEIGHBOUR, "", None),
     ],
 )

@@ -118,3 +118,23 @@ def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint
 def test_what_the_host_itself_had_on_a_network_is_given_up_with_its_port():
     mine = Endpoint(bytes(16), bytes(16), "host1", 2, (WEB, ip("fd00::2")), MAC, "mox11111111")
     assert doubt({}, own_port_elements("mh11111111", mine)) == Doubt(given_up=frozenset(mine.ips))
+
+
+def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_in_doubt():
+    web, routed = ip("fd00::2"), ip("fd00::3")
+    whole = {
+        elements.element("everywhere6", bytes((UDP,)), port(53)): elements.data("everywhere6", web, port(54)),
+        elements.element("publish4", OLD, bytes((TCP,)), port(80)): elements.data("publish4", WEB, port(81)),
+        elements.element("targets6", b"mh1", web): b"",
+        elements.element("targets6", b"mh2", routed): b"",
+        elements.element("routed6", routed): b"",
+        elements.element("vips6", web): b"",
+    }
+    ports = (Published(None, UDP, 53, web, 54), Published(OLD, TCP, 80, WEB, 81))
+    assert made_anew(whole) == Doubt(ports, bare={web})
+
+
+def test_an_ipv6_address_that_begins_like_the_loopback_is_not_this_hosts():
+    assert not is_stale(
+        connection("7f00::1", OLD), Doubt((Published(None, UDP, 53, ip("fd00::2"), 53),)), HOST
+    )
