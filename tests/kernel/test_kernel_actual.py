@@ -3,15 +3,18 @@
 import pytest
 import trio
 
+from meshd.kernel.devices import linkdump
 from meshd.kernel.namespace import Namespace
-from meshd.plan.changes.ops import PutAddr
-from meshd.plan.objects import Dump, Finding, Kernel
+from meshd.plan.changes.ops import DelRoute, PutAddr, PutFdb, PutNeigh, PutRoute
+from meshd.plan.objects import BROADCAST, Addr, Dump, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
 from tests.kernel.layout import (
+    ALIAS,
     BRIDGE,
     MARK,
     VXLAN,
     differences,
     host_end,
+    ip,
     kernel,
     mac,
     program,
@@ -192,3 +195,143 @@ def test_a_finding_says_why(host):
     host.run("ip", "link", "add", "mo99999999", "type", "bridge")
     (finding,) = dump(host).foreign
     assert finding == Finding("link", "mo99999999", "is named like ours, without our mark")
+
+
+# --- devices that iproute2 made, with our mark ---------------------------------------------------------------------
+@pytest.fixture
+def marked(netns):
+    """A bridge with a VXLAN device, and the host's own devices on an overlay and on a LAN."""
+    marks = "".join(f"link set {name} alias {ALIAS} up\n" for name in ("mo1", "mv1", "mox1", "ms1"))
+    batch(netns, f"""
+        link add mo1 type bridge
+        link add mv1 master mo1 address 02:00:00:00:00:01 type vxlan id 5 dstport 4789 local 192.0.2.1
+        link add card up type veth peer mox1
+        link add ms1 link card type macvlan
+        {marks}""")  # fmt: skip
+    with netns.call(Namespace) as netns.kernel:
+        yield netns
+
+
+def batch(netns, lines, program="ip"):
+    netns.run(program, "-batch", "-", input=lines)
+
+
+def test_addresses_and_routes_are_ours_by_protocol_device_and_table(marked):
+    v4, v6 = ip("10.0.0.1"), ip("fd00::1")
+    addrs = [Addr("mo1", ip("fe80::1"), 64), Addr("mo1", v4, 32), Addr("mox1", v4, 24), Addr("ms1", v6, 128)]
+    routes = [
+        Route("mox1", ip("10.1.0.0"), v4, 16),
+        Route("ms1", ip("10.0.0.2"), v4),
+        Route("ms1", ip("fd00::2"), v6),
+        Route("mo1", ip("10.2.0.0"), v4, 24, 7953),
+        Route("mo1", ip("fd02::"), v6, 64, 7953),
+    ]
+    todo = [*map(PutAddr, [*addrs, Addr("mv1", v4, 32)]), *map(PutRoute, routes)]
+    assert marked.call(marked.kernel.apply, todo) == []
+    batch(marked, """
+        address add 10.3.0.1/24 dev ms1
+        address add fe80::2/64 dev ms1
+        route add 10.4.0.0/24 dev ms1
+        route add default dev ms1
+        route add 10.5.0.0/24 nexthop dev ms1 nexthop dev mox1
+        route add 10.6.0.0/24 dev mo1 proto 109
+        route add 10.7.0.0/24 dev ms1 proto 109 table 7953
+    """)  # fmt: skip
+    found = dump(marked).ours
+    assert (found.addrs.keys(), found.routes.keys()) == ({*addrs}, {*routes})
+    assert foreign(marked) == {
+        ("address", "10.0.0.1/32 dev mv1"), ("address", "10.3.0.1/24 dev ms1"), ("route", "10.4.0.0/24 dev ms1"),
+    }  # fmt: skip
+    assert marked.call(marked.kernel.apply, [*map(DelRoute, routes)]) == []
+    assert dump(marked).ours.routes == {}
+
+
+def test_where_the_kernel_tells_no_protocol_every_address_on_our_bridge_is_ours(marked, monkeypatch):
+    batch(marked, "address add 10.0.0.1/24 dev mo1")
+    monkeypatch.setattr("meshd.kernel.rows.addresses.IFA_PROTO", 999)
+    assert [*dump(marked).ours.addrs] == [Addr("mo1", ip("10.0.0.1"), 24)]
+
+
+def test_rows_and_neighbours_are_foreign_unless_the_kernel_may_have_made_them(marked):
+    batch(marked, """
+        nexthop add id 1 via 192.0.2.9 fdb
+        nexthop add id 2 group 1 fdb
+        neigh add 10.0.0.1 dev mo1 lladdr 02:00:00:00:00:07 nud noarp
+        neigh add fd00::1 dev ms1 lladdr 02:00:00:00:00:07 nud permanent extern_learn
+        neigh add 10.0.0.2 dev mo1 lladdr 02:00:00:00:00:07 nud stale
+        neigh add 10.0.0.3 dev mo1 lladdr 01:00:5e:00:00:07 nud noarp
+        neigh add 10.0.0.4 dev mo1 lladdr 00:00:00:00:00:00 nud noarp
+    """)  # fmt: skip
+    rows = {
+        "02:00:00:00:00:05 dev mox1 self": "",
+        "02:00:00:00:00:02 dev mv1 master": "permanent",
+        "02:00:00:00:00:03 dev mv1 nhid 2 self": "",
+        "01:00:5e:00:00:04 dev mv1 dst 192.0.2.9 self": "",
+    }
+    lines = "".join(f"fdb add {row} {how}\n" for row, how in rows.items())
+    batch(marked, lines + "fdb replace 02:00:00:00:00:01 dev mv1 master static\n", "bridge")
+    assert foreign(marked) == {
+        *(("fdb", row) for row in (*rows, "02:00:00:00:00:01 dev mv1 master")),
+        *(
+            ("neighbour", f"{where} lladdr 02:00:00:00:00:07")
+            for where in ("10.0.0.1 dev mo1", "fd00::1 dev ms1")
+        ),
+    }
+
+
+def test_what_is_on_an_operators_bridge_is_the_hosts_own_and_no_route_is_read_for_it(netns, monkeypatch):
+    batch(
+        netns, f"link add br0 type bridge\nlink set br0 alias {ALIAS}:lan\naddress add 10.0.0.1/24 dev br0\n"
+    )
+    monkeypatch.delattr("meshd.kernel.rows.hostroutes.read")
+    netns.run("nft", "table ip t { chain c { type filter hook forward priority 0; policy drop; }; }")
+    with netns.call(Namespace) as netns.kernel:
+        found = dump(netns)
+    assert ([*found.ours.links], found.ours.addrs, found.foreign) == (["br0"], {}, [])
+    assert [*map(str, found.ours.forward_chains)] == ["ip t c"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({"kind": "vlan", "alias": ALIAS}, None),
+        ({"kind": "tun", "alias": ALIAS, "name": "mw00000000"}, None),
+        ({"kind": "tun", "alias": ALIAS}, f"carries the mark {ALIAS}"),
+        ({"kind": "tun", "name": "mw00000000"}, "is named like ours, without our mark"),
+        ({"peer": 1}, None),
+        ({"peer": 1, "nsid": 0}, "is named like ours, without our mark"),
+        ({"peer": 1, "alias": "mine"}, "is named like ours, without our mark"),
+    ],
+)
+def test_our_vlan_our_tunnel_and_the_other_end_of_our_pair_are_neither_compared_nor_foreign(
+    netns, monkeypatch, fields, why
+):
+    read = linkdump.read
+
+    def two_devices(link):
+        ours = read(link)[0]._replace(name="mh1", kind="veth", alias=ALIAS)
+        return [ours, ours._replace(**{"ifindex": 99, "name": "mp00000000", "alias": ""} | fields)]
+
+    monkeypatch.setattr(linkdump, "read", two_devices)
+    with netns.call(Namespace) as netns.kernel:
+        found = dump(netns)
+    assert [*found.ours.links] == ["mh1"]
+    assert [one.why for one in found.foreign if one.object == "link"] == ([why] if why else [])
+
+
+def test_rows_that_are_as_expected_are_crossed_off_and_left_out_but_for_the_rows_for_all(marked):
+    host, other = (FdbTarget(dst=ip(text)) for text in ("192.0.2.2", "192.0.2.3"))
+    right, wrong = (FdbKey("mv1", mac(n), "self") for n in (0, 1))
+    for_all = FdbKey("mv1", BROADCAST, "self", host.dst)
+    v4, v6 = (NeighKey("mo1", ip(text)) for text in ("10.0.0.2", "fd00::2"))
+    todo = [
+        *(PutFdb(key, host) for key in (right, wrong, for_all)),
+        PutNeigh(v4, mac(0)),
+        PutNeigh(v6, mac(0)),
+    ]
+    assert marked.call(marked.kernel.apply, todo) == []
+    expected = dump(marked).ours
+    expected.fdb[wrong], expected.neigh[v6] = other, mac(1)
+    found = marked.call(lambda: marked.kernel.dump(MARK, expected=[Kernel(), expected])).ours
+    assert (found.fdb, found.neigh) == ({wrong: host, for_all: host}, {v6: mac(0)})
+    assert (expected.fdb, expected.neigh) == ({wrong: other, for_all: host}, {v6: mac(1)})

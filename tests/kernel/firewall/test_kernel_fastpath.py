@@ -68,10 +68,10 @@ class Friends:
             frames.ip4(src or s.v4(of), s.v4(to), frames.udp(*ports, mark)),
         )
 
-    def good6(self, of, to):
+    def good6(self, of, to, *, src=None, ports=(1, 2)):
         s = self.site
         return lambda mark: frames.ether(
-            s.mac(to), s.mac(of), frames.IP6, frames.ip6(s.v6(of), s.v6(to), frames.udp(1, 2, mark))
+            s.mac(to), s.mac(of), frames.IP6, frames.ip6(src or s.v6(of), s.v6(to), frames.udp(*ports, mark))
         )
 
     def close(self):
@@ -105,6 +105,14 @@ def test_what_a_container_sends_as_itself_takes_the_short_way_and_nothing_else_d
     assert not friends.sent(friends.good(1, 3, src=s.v4(2)))
     assert not friends.sent(friends.good(1, 3, ports=(67, 1))), "as a DHCP server"
     assert not friends.sent(friends.good(1, 3, ports=(1, 68)))
+    assert not friends.sent(friends.good6(1, 3, src=s.v6(2)))
+    assert not friends.sent(friends.good6(1, 3, ports=(547, 1))), "as a DHCPv6 server"
+    assert not friends.sent(friends.good6(1, 3, ports=(1, 546)))
+    assert friends.sent(
+        lambda mark: frames.ether(
+            s.mac(3), s.mac(1), frames.IP, frames.ip4(s.v4(1), s.v4(3), frames.syn(67, 68, mark), 6)
+        )
+    ), "TCP is no DHCP"
     assert not friends.sent(
         lambda mark: frames.ether(
             s.mac(3),
@@ -142,6 +150,7 @@ def test_an_endpoint_that_comes_here_is_sought_on_no_other_host_any_more(friends
         return s.mac(3).hex().lstrip("0") in s.host.run("nft", "list", "set", "netdev", TABLE, name).stdout
 
     assert (known("asked"), known("near")) == (True, False)
+    assert "expires" in s.host.run("nft", "list", "set", "netdev", TABLE, "asked").stdout
     port, fastpath = names.veth(end(2)), s.kernel.fastpath
     moved = msgspec.structs.replace(fastpath.wanted[port], mac=s.mac(3))
     fastpath.put(Link(port, "veth", "", 0, shortcut=moved))

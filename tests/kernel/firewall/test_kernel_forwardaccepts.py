@@ -1,5 +1,6 @@
 """Others' forward chains: which would drop our packets, and the one pair of accepts that goes there."""
 
+import errno
 import json
 import shutil
 import subprocess
@@ -7,11 +8,15 @@ import time
 
 import pytest
 
-from meshd.kernel.firewall.forwardaccepts import COMMENT
+from meshd.errors import KernelError
+from meshd.kernel.firewall import nfttool
+from meshd.kernel.firewall.forwardaccepts import COMMENT, ForwardAccepts, ends_all
 from meshd.kernel.namespace import Namespace
+from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan.changes.findings import findings
 from meshd.plan.changes.ops import DelForwardAccepts, PutForwardAccepts
 from meshd.plan.objects import FORWARD_ACCEPTS, Dump, ForwardChain, ForwardState, Kernel
+from tests.kernel.scripted import refusal
 
 DOCKER = """
 table ip filter {
@@ -49,6 +54,8 @@ OPEN = """
 table inet other {
     chain forward { type filter hook forward priority filter; policy accept;
         ip daddr 198.51.100.1 drop
+    }
+    chain empty { type filter hook forward priority filter; policy accept;
     }
     chain input { type filter hook input priority filter; policy drop;
     }
@@ -343,3 +350,81 @@ def test_a_look_leaves_no_legacy_table_where_there_was_none(host):
     assert forward_chains(host) == {}
     for family in ("ip", "ip6"):
         assert host.run("sh", "-c", f"cat /proc/net/{family}_tables_names 2>/dev/null || true").stdout == ""
+
+
+# --- what counts as ours, and as the end of a chain ------------------------------------------------------------------
+def test_rules_of_others_that_resemble_our_accepts_stay(host):
+    chain = CASES["ufw"][1]
+    host.run(
+        "iptables-nft", "-A", "FORWARD", "-o", "mo+", "-m", "conntrack", "--ctstate", "NEW", "-j", "ACCEPT"
+    )
+    theirs = (
+        'iifname != "mo*" accept',
+        'iifname "mo*" drop',
+        'iifname "mo*" tcp dport 80 accept',
+        'iifname "mo*" accept comment "meshd-8472: open_forward"',
+        'iifname "mo*"',
+        'iifname "mx*" accept',
+        "ip saddr 192.0.2.1 accept",
+        "meta mark set 1 accept",
+    )
+    host.run("nft", "; ".join(f"add rule {chain} {rule}" for rule in theirs))
+    before = rules(host, chain)
+    assert forward_chains(host) == {}
+    do(host, DelForwardAccepts(chain), DelForwardAccepts(ForwardChain("ip", "filter", "gone")))
+    assert rules(host, chain) == before
+
+
+def test_two_accepts_for_one_direction_are_not_the_pair(host):
+    chain = CASES["ufw"][1]
+    host.run(
+        "nft",
+        "-f",
+        "-",
+        input=UFW + UFW.replace("table ip", "table bridge").replace("ct state related,established", ""),
+    )
+    for count in (1, 3):
+        host.run("nft", f'add rule {chain} iifname "mo*" accept')
+        assert forward_chains(host) == {chain: ForwardState(shut=True, accepts=count)}
+
+
+def test_chains_are_listed_only_after_a_commit_and_never_without_nftables(netns, monkeypatch):
+    generations, outputs = [1, 1, None, 2, 2], ['{"nftables": []}', "rubbish", "rubbish"]
+    monkeypatch.setattr(nfttool, "run", lambda *_, **__: outputs.pop(0))
+    accepts = ForwardAccepts(Echoes(), lambda: generations.pop(0), "meshd")
+    assert [netns.call(accepts.read) for _ in range(3)] == [{}] * 3
+    for _ in range(2):
+        with pytest.raises(KernelError, match="not JSON"):
+            netns.call(accepts.read)
+
+
+@pytest.mark.parametrize(("number", "words"), [(errno.EPERM, "flags owner"), (errno.ENOMEM, "ENOMEM")])
+def test_only_a_forbidden_change_is_put_down_to_an_owner(monkeypatch, number, words):
+    def read_only(echoes, arguments, script="", **_):
+        if script:
+            raise refusal(number)
+        return '{"nftables": []}'
+
+    monkeypatch.setattr(nfttool, "run", read_only)
+    accepts = ForwardAccepts(Echoes(), lambda: 1, "meshd")
+    accepts.leave(CASES["ufw"][1])
+    with pytest.raises(KernelError, match=words):
+        accepts.open(CASES["ufw"][1])
+
+
+@pytest.mark.parametrize(
+    ("rule", "ends"),
+    [
+        ("counter log drop", True),
+        ("reject", True),
+        ("xt:comment xt:LOG xt:NFLOG xt:REJECT", True),
+        ("match drop", False),
+        ("xt:conntrack xt:REJECT", False),
+        ("xt:MARK", False),
+        ("accept", False),
+        ("counter", False),
+    ],
+)
+def test_a_rule_ends_all_if_it_refuses_without_a_condition(rule, ends):
+    parts = [{"xt": {"name": word[3:]}} if ":" in word else {word: None} for word in rule.split()]
+    assert ends_all({"expr": parts}) is ends

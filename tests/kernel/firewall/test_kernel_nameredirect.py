@@ -110,3 +110,55 @@ def test_where_nothing_changed_nothing_is_asked_again(host, monkeypatch):
     netns.call(kernel.names.lead, [SITE])
     monkeypatch.setattr("meshd.kernel.firewall.nfttool.run", None)
     netns.call(kernel.names.lead, [SITE])
+
+
+def test_the_table_leads_both_families_and_protocols_from_our_bridges_and_all_of_it_goes_again(host):
+    netns, kernel = host
+
+    def state():
+        shown = netns.run("sh", "-c", "ip -o address; ip rule; ip -6 rule; nft -s -y list ruleset").stdout
+        return " ".join(shown.split())
+
+    before = state()
+    netns.call(kernel.names.lead, [SITE, "2001:db8::53"])
+    both, found = "meta l4proto { tcp, udp }", state()
+    query = f"{both} th dport 53 meta nfproto @alive jump led"
+    for part in (
+        "lo inet 169.254.53.53/32",
+        "lo inet6 fd53::53/128",
+        "53: from 169.254.53.53 lookup 7953",
+        "53: from fd53::53 lookup 7953",
+        "timeout 6s",
+        f'hook prerouting priority -105; policy accept; iifname "mo*" {query}',
+        "hook output priority -105; policy accept;",
+        "ip daddr 169.254.53.53 udp dport 7953 update @alive",
+        "ip6 daddr fd53::53 udp dport 7953 update @alive",
+        f"ip daddr 169.254.53.53 {query}",
+        f"ip6 daddr fd53::53 {query}",
+        f"ip daddr {{ 169.254.53.53, 192.0.2.53 }} {both} dnat ip to 169.254.53.53:7953",
+        f"ip6 daddr {{ 2001:db8::53, fd53::53 }} {both} dnat ip6 to [fd53::53]:7953",
+    ):
+        assert part in found
+    netns.call(kernel.names.clear)
+    assert state() == before
+
+
+def test_a_commit_of_somebody_else_leaves_the_table_and_a_changed_setting_counts_at_once(host):
+    netns, kernel = host
+    netns.call(kernel.names.lead, [SITE])
+    netns.run("nft", f"table ip filter {{ chain INPUT {{ {POLICY} }}; }}; add chain inet meshd_names kept")
+    netns.call(kernel.names.lead, [SITE])
+    netns.run("nft", "list chain inet meshd_names kept")
+    with pytest.raises(KernelError, match="drops what containers ask"):
+        netns.call(lambda: kernel.names.lead([SITE], opens=False))
+
+
+def test_the_servers_addresses_go_though_nft_fails_and_come_back(host, monkeypatch):
+    netns, kernel = host
+    netns.call(kernel.names.lead, [SITE])
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.which", lambda *_, **__: None)
+        netns.call(kernel.names.clear)
+    assert NAME_SERVERS[0] not in netns.run("ip", "address").stdout
+    netns.call(kernel.names.lead, [SITE])
+    assert NAME_SERVERS[0] in netns.run("ip", "address").stdout

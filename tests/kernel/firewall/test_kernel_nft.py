@@ -9,7 +9,7 @@ import time
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import fastpath, nfttool
+from meshd.kernel.firewall import fastpath, nftelements, nfttool, packetwatch
 from meshd.kernel.firewall.nft import UNKNOWN, Elsewhere, Firewall
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import frames, netlink
@@ -17,6 +17,7 @@ from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.plan.elements import declarations, element
 from meshd.plan.firewall import member_elements, render
+from tests.kernel.scripted import Scripted, no_sockets, raising, refusal
 
 WAIT_S = 60.0
 TEXT = render(gossip_port=7947, vxlan_port=4789)
@@ -346,5 +347,124 @@ def test_no_rule_needs_the_file_of_protocols_names_that_minimal_systems_lack(net
     """Debian has it in netbase. nft itself knows tcp, udp, icmp and icmpv6."""
     fast = "\n".join(declarations("netdev"))
     tables = TEXT + f"table netdev fast {{\n{fast}\n{fastpath._RULES}}}\n"
+    for match in (*packetwatch.bare(FIRST, FIRST), *packetwatch.bare(bytes(16), bytes(16))):
+        tables += f"add rule inet meshd input {match}\n"
     load = "mount --bind /dev/null /etc/protocols && exec nft -f -"
     netns.run("unshare", "--mount", "sh", "-c", load, input=tables)
+
+
+SMALL = "table inet meshd {\n" + "".join(declarations("inet")) + "chain c { counter; }\n}\n"
+"""The sets without the rules, which is quick to load."""
+
+
+def test_tables_are_set_and_elements_written_only_where_they_differ(host):
+    firewall = host.firewall
+    steps = [(SMALL, None), (SMALL, {}), (SMALL, ELEMENTS)]
+    assert [host.call(firewall.set, *step) for step in steps] == [True, False, True]
+    host.call(firewall.current)[1].clear()  # the caller's own copy
+    before = host.call(firewall.generation)
+    host.call(firewall.change, ELEMENTS, member_elements([THIRD]))
+    assert host.call(firewall.commit, []) == []
+    assert (host.call(firewall.generation), firewall.elements) == (before, ELEMENTS)
+
+
+def test_what_was_read_or_committed_here_is_not_listed_again(host, monkeypatch):
+    def known():
+        with monkeypatch.context() as patch:
+            patch.setattr(netlink.Netlink, "dump", None)
+            return host.call(host.firewall.current)
+
+    host.call(restarted(host).set, SMALL, MEMBERS)
+    host.call(host.firewall.current, SMALL)[1].clear()
+    assert known() == (SMALL, MEMBERS)
+    host.call(host.firewall.run, "add table ip other\n")
+    host.call(host.firewall.change, MEMBERS, {})
+    assert known() == (SMALL, MEMBERS)
+    assert [host.call(host.firewall.has, family, "other") for family in ("ip", "inet")] == [True, False]
+    host.call(host.firewall.set, "")
+    assert known() == ("", {})
+
+
+def test_a_refused_transaction_or_a_script_of_ours_hides_no_commit_of_somebody_else(host):
+    host.call(host.firewall.set, SMALL, ELEMENTS)
+    (refused,) = host.call(host.firewall.commit, nftelements.put("nosuch", MEMBERS))
+    assert refused.errno == errno.ENOENT
+    host.run("nft", "flush map inet meshd everywhere4")
+    assert host.call(host.firewall.current) == (SMALL, MEMBERS)
+    host.run("nft", "flush set inet meshd members4")
+    host.call(host.firewall.run, "add table ip other\n")
+    assert host.call(host.firewall.current) == (SMALL, {})
+
+
+def test_counters_do_not_break_the_seal_and_tables_without_one_are_unknown(host):
+    text = SMALL.replace("counter;", "type filter hook output priority 0; counter;")
+    text += "table ip meshd { set ports { type ipv4_addr; }; set more { type ipv4_addr; }; }\n"
+    host.run("nft", "-f", "-", input=text)
+    assert host.call(host.firewall.current, text) == (UNKNOWN, {})
+    host.call(host.firewall.set, text)
+    host.run("ping", "-c1", "127.0.0.1")
+    assert host.call(restarted(host).current, text) == (text, {})
+
+
+def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_table(host, monkeypatch):
+    host.run("nft", "-f", "-", input=SMALL.replace("meshd", "meshd-1") + """
+        add element inet meshd-1 publish4 { 192.0.2.1 . tcp . 80 : 10.0.0.2 . 1 }
+        add element inet meshd-1 publish6 { :: . udp . 81 : fd00::2 . 1 }
+        add element inet meshd-1 everywhere6 { sctp . 82 : fd00::2 . 1 }
+        delete map inet meshd-1 everywhere4
+        table bridge meshd-2; table inet meshd_names; table inet other
+    """)  # fmt: skip
+    assert host.call(host.firewall.elsewhere) == [
+        Elsewhere("meshd-1", 17, (4, 6), None, 1),
+        Elsewhere("meshd-1", 6, (4,), FIRST, 80),
+        Elsewhere("meshd-1", 17, (6,), bytes(16), 81),
+        Elsewhere("meshd-1", 132, (6,), None, 82),
+    ]
+    monkeypatch.setattr(nftelements, "dump_request", raising(refusal(errno.ENOBUFS)))
+    with pytest.raises(KernelError, match="ENOBUFS"):
+        host.call(host.firewall.elsewhere)
+
+
+def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_an_error(monkeypatch):
+    firewall = Firewall(Echoes())
+    no_sockets(monkeypatch, errno.EPROTONOSUPPORT)
+    firewall.change(MEMBERS, {})
+    assert (firewall.generation(), firewall.current(), firewall.elsewhere()) == (None, ("", {}), [])
+    assert firewall.commit([b"message"]) == []
+    no_sockets(monkeypatch, errno.EMFILE)
+    with pytest.raises(KernelError, match="Too many open files"):
+        firewall.current()
+
+
+def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(monkeypatch):
+    link, firewall = Scripted().opened_by_all(monkeypatch), Firewall(Echoes())
+    for number in (errno.EINVAL, errno.EOPNOTSUPP):
+        link.listed = refusal(number)
+        assert (firewall.generation(), firewall.current()) == (None, ("", {}))
+    link.listed = refusal(errno.ENOBUFS)
+    with pytest.raises(KernelError, match="ENOBUFS"):
+        firewall.current()
+
+
+def test_elements_beyond_one_transaction_are_each_written_once(host, monkeypatch):
+    host.call(host.firewall.set, SMALL, ELEMENTS)
+    for module in ("meshd.config", "meshd.kernel.firewall.nft"):
+        monkeypatch.setattr(f"{module}.NETLINK_BATCH_BYTES", 10)
+    monkeypatch.setattr(nfttool, "run", None)
+    host.call(host.firewall.change, {PORT: bytes(8)}, MEMBERS)
+    monkeypatch.undo()
+    assert host.call(host.firewall.current) == (SMALL, {PORT: bytes(8)})
+
+
+def test_the_seal_holds_where_the_ruleset_is_saved_and_loaded_again(host):
+    text = "table inet meshd { chain c { counter; }; }\n"
+    host.call(host.firewall.set, text)
+    host.run("nft", "-f", "-", input="flush ruleset\n" + host.run("nft", "list", "ruleset").stdout)
+    assert host.call(restarted(host).current, text) == (text, {})
+    assert host.call(restarted(host).current, SMALL) == (UNKNOWN, {})
+
+
+def test_tables_that_nft_lists_as_rubbish_are_unknown(host, monkeypatch):
+    host.run("nft", "add table inet meshd")
+    monkeypatch.setattr(nfttool, "run", lambda *_: "rubbish")
+    assert host.call(host.firewall.current, TEXT) == (UNKNOWN, {})

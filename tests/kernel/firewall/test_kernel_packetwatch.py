@@ -1,13 +1,19 @@
 """How far probes get and which rule drops them, as the kernel tells it, for packets in a tunnel and bare ones."""
 
+import errno
 import socket
 import struct
+import time
 
+import handmade as frames
 import pytest
 
+from meshd.errors import KernelError
 from meshd.kernel.firewall import packetwatch
 from meshd.kernel.firewall.packetwatch import Sight
 from meshd.kernel.namespace import Namespace
+from tests.kernel.onehost import WAIT_S, packet_socket
+from tests.kernel.scripted import netlink_sockets, no_sockets
 
 PORT = 4789
 ENDS = {
@@ -126,3 +132,95 @@ def test_a_routed_probe_is_seen_until_it_leaves_or_is_rejected(host, make_netns)
         netns.call(kernel.packets.begin, "a", flows)
         ends[0].run("ping", "-c", "1", "-W", "1", "10.2.0.2", check=False)
         assert netns.call(kernel.packets.end, "a") == {"out": Sight(frozenset(stages), dropped)}
+
+
+@pytest.mark.parametrize(
+    ("family", "inner", "plain", "ping", "at"),
+    [
+        (4, "@th,336,32 0x{} @th,368,32 0x{} @th,312,8", "ip saddr 10.8.0.1 ip daddr 10.8.0.2", (1, "icmp"), 400),
+        (6, "@th,304,128 0x{} @th,432,128 0x{} @th,288,8", "ip6 saddr fd00::1 ip6 daddr fd00::2", (58, "icmpv6"), 560),
+    ],
+)  # fmt: skip
+def test_probes_are_pings_first_segments_and_datagrams_to_discard(family, inner, plain, ping, at):
+    inner = "udp dport 8472 " + inner.format(*(end.hex() for end in ENDS[family]))
+    assert packetwatch.in_tunnel(*ENDS[family], 8472) == [
+        f"{inner} {ping[0]}", f"{inner} 6 @th,{at + 104},8 & 2 == 2", f"{inner} 17 @th,{at + 16},16 9",
+    ]  # fmt: skip
+    assert packetwatch.bare(*ENDS[family]) == [
+        f"{plain} meta l4proto {ping[1]}", f"{plain} tcp flags & syn == syn", f"{plain} udp dport 9",
+    ]  # fmt: skip
+
+
+def test_packets_between_hosts_are_matched_by_the_peers_address_and_the_receivers_port():
+    assert packetwatch.between_hosts("192.0.2.2", 7, sent=True) == "ip daddr 192.0.2.2 udp dport 7"
+    assert packetwatch.between_hosts("fd00::2", 7, sent=False) == "ip6 saddr fd00::2 udp dport 7"
+
+
+FLOWS = {"out": [f"udp dport {PORT}"]}
+
+
+def test_a_watch_marks_up_to_a_quota_at_the_first_hooks_and_sees_its_own_packets_alone(host):
+    netns, kernel = host
+    netns.run(
+        "nft",
+        "-f",
+        "-",
+        input=DROP.replace("drop", "counter drop\n accept") + "table bridge meshd_watch_dead\n",
+    )
+    netns.call(kernel.packets.begin, "a", FLOWS)
+    listed = netns.run("nft", "-s", "list", "ruleset").stdout
+    assert [listed.count(text) for text in ("quota 64 kbytes", "goto out", "_dead")] == [2, 4, 0]
+    netns.call(kernel.packets.begin, "b", {"other": ["udp dport 1"]})
+    send(netns, b"")
+    assert netns.call(kernel.packets.end, "b") == {}
+    dropped = "'udp dport 4789 counter drop' in chain input of table inet other"
+    assert netns.call(kernel.packets.end, "a") == {"out": Sight({"sent", "leaves", "arrives"}, dropped)}
+    assert netns.call(kernel.packets.end, "a") == {}
+    assert netns.run("nft", "list", "tables").stdout == "table inet other\n"
+
+
+@pytest.mark.parametrize(("rule", "told"), [("drop", "a rule"), ("policy drop", "policy drop")])
+def test_the_chain_is_named_though_events_were_lost_and_nft_fails(host, monkeypatch, rule, told):
+    netns, kernel = host
+    netns.run("nft", f"table inet other {{ chain taken {{ type filter hook input priority 0; {rule}; }}; }}")
+    monkeypatch.setattr(packetwatch, "RECEIVE_BYTES", 32768)
+    netns.call(kernel.packets.begin, "a", FLOWS)
+    for _ in range(30):
+        send(netns, b"")
+    monkeypatch.setattr("shutil.which", lambda *_, **__: None)
+    assert netns.call(kernel.packets.end, "a")["out"].dropped == f"{told} in chain taken of table inet other"
+
+
+@pytest.mark.parametrize("table", ["other", "meshd_watch_dead"])
+def test_a_watch_that_cannot_begin_keeps_no_socket(host, monkeypatch, table):
+    netns, kernel = host
+    netns.run("nft", f"add table inet {table}")
+    monkeypatch.setattr("shutil.which", lambda *_, **__: None)
+    with pytest.raises(KernelError, match="not installed"):
+        netns.call(kernel.packets.begin, "a", FLOWS)
+    assert netlink_sockets(netns) == 2, "for devices and for tables"
+    no_sockets(monkeypatch, errno.EMFILE)
+    with pytest.raises(KernelError, match="watching packets"):
+        netns.call(kernel.packets.begin, "a", FLOWS)
+
+
+def test_a_frame_that_a_bridge_drops_has_reached_no_stage(host):
+    netns, kernel = host
+    netns.run("ip", "-batch", "-", input="""
+        link add br0 up type bridge
+        link add v0 up type veth peer v1
+        link set v1 up
+        link set v1 master br0
+    """)  # fmt: skip
+    netns.run("nft", "table bridge other { chain c { type filter hook prerouting priority -300; drop; }; }")
+    netns.call(kernel.packets.begin, "a", FLOWS)
+    deadline = time.monotonic() + WAIT_S
+    while netns.json("bridge", "-j", "link")[0]["state"] != "forwarding":
+        assert time.monotonic() < deadline
+    with packet_socket(netns, "v0") as out:
+        out.send(
+            frames.ether(b"\4" * 6, b"\2" * 6, frames.IP, frames.ip4(*ENDS[4], frames.udp(1, PORT, b"")))
+        )
+    assert netns.call(kernel.packets.end, "a") == {
+        "out": Sight(dropped="'drop' in chain c of table bridge other")
+    }

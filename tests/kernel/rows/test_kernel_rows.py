@@ -1,6 +1,7 @@
 """Hand-packed messages, read by others: pyroute2's decoder and iproute2."""
 
 import ipaddress
+import itertools
 
 import pytest
 from hypothesis import given
@@ -236,3 +237,85 @@ def test_iproute2_shows_the_rows_with_our_marks(link, vxlan_bridge):
         assert neighbours[ip]["lladdr"] == remote.hex(":")
         assert neighbours[ip]["state"] == ["PERMANENT"]
         assert "extern_learn" in neighbours[ip]
+
+
+def test_rows_for_all_are_added_and_deleted_host_by_host(link, vxlan_bridge):
+    index = {"vx0": link.index_of("vx0")}
+    keys = [FdbKey("vx0", BROADCAST, "self", bytes([192, 0, 2, n])) for n in (1, 2, 3)]
+    messages = rows.put_fdb([(key, FdbTarget(dst=key.to)) for key in keys], index, replace=True)
+    assert link.transact(messages + rows.del_fdb(keys[1:2], index)) == [None] * 4
+    shown = vxlan_bridge.json("bridge", "-j", "fdb")
+    assert sorted(row["dst"] for row in shown if "dst" in row) == ["192.0.2.1", "192.0.2.3"]
+
+
+@pytest.mark.parametrize(("ip", "family"), [(b"\1" * 4, 2), (b"\1" * 16, 10)])
+def test_a_request_for_one_row_names_it_in_either_family(ip, family):
+    mac = b"\2" * 6
+    messages = [
+        *rows.del_fdb([FdbKey("a", BROADCAST, "self", ip)], INDEX),
+        *rows.del_neigh([NeighKey("a", ip)], INDEX),
+    ]
+    assert [*rows.parse(b"".join(rows.get_fdb([FdbKey("a", mac, "self")], INDEX) + messages))] == [
+        rows.Row(29, 7, 3, 0, 0x02, BROADCAST, ip, None, 0),
+        rows.Row(29, family, 3, 0, 0, b"", ip, None, 0),
+    ]
+
+
+def test_a_row_is_packed_the_same_whatever_comes_before_it():
+    keys = [FdbKey(dev, b"\2" * 6, where) for dev in "ab" for where in ("self", "master")]
+    keys.append(FdbKey("a", BROADCAST, "self", SAME.dst))
+    targets = (SAME, FdbTarget(dst=bytes(4)), FdbTarget(), FdbTarget(local=True), FdbTarget(nhid=7))
+    for first, second in itertools.permutations(itertools.product(keys, targets), 2):
+        alone = rows.put_fdb([first], INDEX) + rows.put_fdb([second], INDEX)
+        assert rows.put_fdb([first, second], INDEX) == alone
+        run = rowruns.put_fdb(*zip(first, second, strict=True), INDEX)
+        assert run is None or run.data == b"".join(alone)
+
+
+@pytest.mark.parametrize(
+    ("kind", "master", "state", "flags", "target"),
+    [
+        ("vxlan", 0, 0x80, 0x12, SAME),
+        ("vxlan", 0, 0x80, 0x02, None),
+        ("vxlan", 9, 0x40, 0x10, FdbTarget()),
+        ("vxlan", 9, 0x80, 0x10, FdbTarget(local=True)),
+        ("vxlan", 9, 0x40, 0, None),
+        ("veth", 9, 0x40, 0, FdbTarget(local=True)),
+        ("veth", 9, 0x40, 0x10, FdbTarget(local=True)),
+        ("veth", 9, 0x02, 0x10, FdbTarget()),
+        ("veth", 9, 0x80, 0, None),
+        ("veth", 0, 0x40, 0x12, None),
+        ("bridge", 9, 0x40, 0x10, None),
+    ],
+)
+def test_which_mark_makes_a_row_ours_depends_on_its_device(kind, master, state, flags, target):
+    row = rows.Row(28, 7, 3, state, flags, BROADCAST, SAME.dst, None, master)
+    assert rows.fdb_target(row, kind) == target
+    assert rows.fdb_key(row, "a") == FdbKey("a", BROADCAST, *(["master"] if master else ["self", SAME.dst]))
+
+
+def test_a_neighbour_is_ours_where_it_is_permanent_and_marked():
+    some = (
+        rows.Row(28, 2, 3, *marks, b"mac", None, None, 0) for marks in ((0x80, 0x10), (0x80, 0), (0x40, 0x10))
+    )
+    assert [*map(rows.neigh_mac, some)] == [b"mac", None, None]
+
+
+def test_a_message_or_an_attribute_without_a_length_ends_the_walk():
+    row = dumped(b"\2" * 6, 1, (0x80, 0x12), (rows.NDA_DST, SAME.dst), 7, bytes(4))
+    chunk = row + bytes(64) + row
+    assert len([*rows.parse(chunk)]) == len([*fdbdump.read([chunk], {1: ("mv1", "vxlan")})]) == 1
+
+
+@pytest.mark.parametrize(("flags", "parsed"), [(0x12, 1), (0x02, 3)])
+def test_of_alike_rows_one_is_parsed_where_they_are_ours_and_each_where_not(flags, parsed):
+    macs = [bytes([2, n] * 3) for n in range(3)]
+    chunk = b"".join(dumped(mac, 1, (0x80, flags), (rows.NDA_DST, SAME.dst), mac[1], b"") for mac in macs)
+    found = [*fdbdump.read([chunk], {1: ("mv1", "vxlan")})]
+    assert [key.mac for key, _, _ in found] == macs
+    assert len({row for _, _, row in found}) == parsed
+
+
+def test_rows_that_end_in_something_else_than_their_age_are_not_taken_for_alike():
+    pairs = [(FdbKey("a", b"\2" * 6, "self"), FdbTarget(dst=n.to_bytes(16))) for n in (1, 2)]
+    assert [found[:2] for found in fdbdump.read(rows.put_fdb(pairs, INDEX), {3: ("a", "vxlan")})] == pairs

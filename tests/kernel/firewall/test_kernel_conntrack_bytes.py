@@ -1,0 +1,150 @@
+"""Which dumps of connections are asked for, how they are read, and what names a connection that is deleted. The numbers
+are those of linux/netfilter/nfnetlink_conntrack.h."""
+
+import errno
+import struct
+
+import pytest
+
+from meshd.errors import KernelError
+from meshd.kernel.firewall.conntrack import Conntrack
+from meshd.kernel.netlink.frames import attribute, nested, request
+from meshd.plan.changes.tracked import Doubt, Published
+from tests.kernel.layout import ip
+from tests.kernel.scripted import Scripted, no_sockets, raising, refusal
+
+NEW, GET, DELETE = 0x100, 0x101, 0x102
+HOST, CLIENT, WEB, OLD = map(ip, ("192.0.2.1", "198.51.100.9", "10.0.0.2", "10.0.0.3"))
+CLIENT6, WEB6 = ip("2001:db8::9"), ip("fd00::2")
+PORT = Published(None, 17, 53, WEB, 5353)
+GIVEN_UP = Doubt(given_up=frozenset({WEB}))
+UDP_53 = nested(2, attribute(1, b"\x11") + attribute(3, b"\0\x35"))
+
+
+def message(kind, family, body=b""):
+    return request(kind, 0, bytes([family, 0, 0, 0]) + body)
+
+
+def way(src, dst, sport=4000, dport=53):
+    first = 1 if len(src) == 4 else 3
+    ports = attribute(1, b"\x11") + attribute(2, sport.to_bytes(2)) + attribute(3, dport.to_bytes(2))
+    return nested(1, attribute(first, src) + attribute(first + 1, dst)) + nested(2, ports)
+
+
+def connection(original, reply, more=b"", family=2, kind=NEW):
+    return message(kind, family, nested(1, original) + nested(2, reply) + more)
+
+
+def filtered(family, which, fields, flags):
+    return message(
+        GET, family, nested(which, fields) + nested(25, attribute(which, struct.pack("=I", flags)))
+    )
+
+
+def counted(count):
+    return message(0x105, 0, b"" if count is None else attribute(1, count.to_bytes(4)))
+
+
+def forget(changed):
+    return Conntrack().forget(changed, lambda: {HOST})
+
+
+@pytest.fixture
+def link(monkeypatch):
+    return Scripted().opened_by_all(monkeypatch)
+
+
+ALL, ALL6, TO_PORT = message(GET, 0), message(GET, 10), filtered(2, 1, UDP_53, 0x28)
+FROM_WEB = [filtered(2, which, nested(1, attribute(1, WEB)), 1) for which in (1, 2)]
+OUTWARD = connection(way(WEB, CLIENT), way(CLIENT, WEB))
+OUTWARD6 = connection(way(WEB6, CLIENT6), way(CLIENT6, WEB6), family=10)
+
+
+@pytest.mark.parametrize(
+    ("changed", "count", "dumps"),
+    [
+        (Doubt(), 1, []),
+        (GIVEN_UP, 0, []),
+        (GIVEN_UP, 10_000, [ALL]),
+        (GIVEN_UP, 10_001, FROM_WEB),
+        (Doubt(bare=frozenset({WEB})), None, [ALL]),
+        (Doubt((PORT._replace(address=HOST),)), None, [filtered(2, 1, UDP_53 + nested(1, attribute(2, HOST)), 0x2A)]),
+        (Doubt((PORT._replace(address=CLIENT6, ip=WEB6),)), None, [filtered(10, 1, UDP_53, 0x28)]),
+        (Doubt((PORT,) * 5, frozenset({WEB, WEB6, CLIENT6})), None, [*[TO_PORT] * 5, *FROM_WEB, ALL6]),
+        (Doubt((PORT,) * 6, frozenset({WEB, WEB6})), None, [ALL]),
+        (Doubt((PORT,) * 5, frozenset({WEB, OLD})), None, [ALL]),
+    ],
+)  # fmt: skip
+def test_many_connections_are_dumped_with_up_to_eight_filters_and_none_has_an_ipv6_address(
+    link, changed, count, dumps
+):
+    link.got = counted(count)
+    assert (forget(changed), link.dumps) == (0, dumps)
+
+
+TO_OLD = connection(way(CLIENT, HOST), way(OLD, CLIENT, 5353, 4000))
+MANY = frozenset(bytes([10, 0, 0, n]) for n in range(100))
+CASES = {
+    "given up": (GIVEN_UP, OUTWARD, 1),
+    "given up, v6": (Doubt(given_up=frozenset({WEB6})), OUTWARD6, 1),
+    "one of two": (Doubt(given_up=frozenset({WEB, OLD})), OUTWARD, 1),
+    "given up with many": (Doubt(given_up=MANY), OUTWARD, 1),
+    "bare": (Doubt(bare=MANY), OUTWARD, 1),
+    "bare, v6": (Doubt(bare=frozenset({WEB, WEB6})), OUTWARD6, 1),
+    "masqueraded": (Doubt(bare=MANY), connection(way(WEB, CLIENT), way(CLIENT, HOST)), 0),
+    "bare to the host": (Doubt(bare=MANY), connection(way(WEB, HOST), way(HOST, WEB)), 0),
+    "led elsewhere": (Doubt((PORT,)), TO_OLD, 1),
+    "first of two on a port": (Doubt((PORT, PORT._replace(address=CLIENT))), TO_OLD, 1),
+    "led right": (Doubt((PORT._replace(ip=OLD),)), TO_OLD, 0),
+    "no connection": (GIVEN_UP, connection(way(WEB, CLIENT), way(CLIENT, WEB), kind=DELETE), 0),
+    "no reply": (GIVEN_UP, connection(way(WEB, CLIENT), b""), 0),
+    "no source": (GIVEN_UP, connection(nested(1, attribute(2, WEB)) + UDP_53, way(WEB, CLIENT)), 0),
+    "no destination": (GIVEN_UP, connection(nested(1, attribute(1, WEB)) + UDP_53, way(CLIENT, WEB)), 0),
+    "no protocol": (GIVEN_UP, connection(way(WEB, CLIENT)[:20], way(CLIENT, WEB)), 0),
+    "no ports": (GIVEN_UP, connection(*[way(WEB, CLIENT)[:20] + nested(2, attribute(1, b"\1"))] * 2), 1),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_an_outdated_connection_is_deleted_once_whichever_dumps_have_it(link, case):
+    changed, listed, stale = CASES[case]
+    for count in (1, 20_000):
+        link.got, link.listed, link.changes = counted(count), [message(NEW, 2), listed], []
+        assert forget(changed) == len(link.changes) == stale
+
+
+def test_a_connection_is_deleted_by_family_tuple_id_and_zone(link):
+    named = attribute(12, b"\0\0\0\7") + attribute(18, b"\0\5")
+    link.listed = [connection(way(WEB6, CLIENT6), way(CLIENT6, WEB6), named + attribute(3, bytes(4)), 10)]
+    Conntrack().forget(Doubt(given_up=frozenset({WEB6})), raising(AssertionError("no address matters")))
+    assert link.changes == [message(DELETE, 10, nested(1, way(WEB6, CLIENT6)) + named)]
+
+
+def test_a_connection_that_ended_meanwhile_is_no_error_and_any_other_refusal_is(link):
+    link.listed, link.refused = [OUTWARD], refusal(errno.ENOENT)
+    assert forget(GIVEN_UP) == 1
+    link.refused = refusal(errno.EPERM)
+    with pytest.raises(KernelError, match="forgetting connections: EPERM"):
+        forget(GIVEN_UP)
+
+
+def test_a_kernel_without_ctnetlink_has_nothing_to_forget_but_a_failed_dump_is_an_error(link):
+    for number in (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT):
+        link.listed = refusal(number)
+        assert forget(GIVEN_UP) == 0
+    link.listed = refusal(errno.ENOBUFS)
+    with pytest.raises(KernelError, match="ENOBUFS"):
+        forget(GIVEN_UP)
+
+
+def test_a_socket_that_cannot_be_opened_is_a_kernel_error(monkeypatch):
+    no_sockets(monkeypatch, errno.EMFILE)
+    with pytest.raises(KernelError) as refused:
+        forget(GIVEN_UP)
+    assert refused.value.errno == errno.EMFILE
+
+
+def test_a_buffer_without_the_bytes_in_question_is_not_taken_apart(link, monkeypatch):
+    link.got, link.listed = counted(1), [TO_OLD]
+    monkeypatch.delattr("meshd.kernel.netlink.frames.split")
+    assert forget(GIVEN_UP) == 0

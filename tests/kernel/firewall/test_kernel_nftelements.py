@@ -1,0 +1,32 @@
+"""Elements of sets as messages."""
+
+from meshd.kernel.firewall import nftelements
+from meshd.plan.elements import data, element
+
+ELEMENTS = {
+    element("everywhere4", b"\6", n.to_bytes(2)): data("everywhere4", n.to_bytes(4), b"\0P")
+    for n in range(501)
+}
+
+
+def test_what_is_packed_is_read_again_at_500_elements_a_message():
+    read = [dict(nftelements.parse("everywhere4", message)) for message in nftelements.put("t", ELEMENTS)]
+    assert [*map(len, read)] == [500, 1]
+    assert read[0] | read[1] == ELEMENTS
+
+
+def test_other_messages_and_an_attribute_without_a_length_have_no_elements():
+    one = {element("members4", bytes(4)): b""}
+    (put,), (delete,) = nftelements.put("t", one), nftelements.delete("t", one)
+    assert next(nftelements.parse("members4", delete + put[:-16] + bytes(16)), None) is None
+
+
+def test_nothing_to_change_is_no_message():
+    assert nftelements.put("t", {}) == nftelements.forget("netdev", "t", "asked", []) == []
+
+
+def test_keys_that_may_be_absent_are_added_and_then_deleted():
+    one = {element("near", b"\2" * 6): b""}
+    assert nftelements.forget("netdev", "t", "near", [b"\2" * 6]) == nftelements.put(
+        "t", one
+    ) + nftelements.delete("t", one)

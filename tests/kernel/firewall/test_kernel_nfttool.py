@@ -1,0 +1,56 @@
+"""How nft is run and what its failures mean. A shell script stands in for it."""
+
+import errno
+import os
+
+import pytest
+
+from meshd.errors import KernelError
+from meshd.kernel.firewall import nfttool
+from meshd.kernel.netlink.echoes import Echoes
+
+
+@pytest.fixture
+def program(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "nft").touch(0o700)
+    return tmp_path / "nft"
+
+
+def test_nft_gets_arguments_and_script_and_its_process_is_known_as_ours(program):
+    program.write_text('#!/bin/sh\nread line; echo $$ "$@" $line; echo warning >&2')
+    echoes = Echoes()
+    pid, *said = nfttool.run(echoes, ["-f", "-"], "script\n").split()
+    assert said == ["-f", "-", "script"]
+    assert echoes.is_port(int(pid))
+
+
+def test_nft_is_found_where_the_path_lacks_sbin(program):
+    program.unlink()
+    assert nfttool.run(Echoes(), ["--version"]).startswith("nftables v")
+
+
+@pytest.mark.parametrize(
+    ("text", "number", "words"),
+    [
+        ("#!/bin/sh\nprintf '\\nfirst\\nsecond' >&2; exit 1", errno.EINVAL, "first"),
+        ("#!/bin/sh\necho Operation not permitted >&2; exit 1", errno.EPERM, "Operation not permitted"),
+        ("#!/bin/sh\nexit 3", errno.EINVAL, "nft exited 3"),
+        ("#!/bin/sh\nkill -9 $$", errno.EINVAL, "nft exited -9"),
+        ("no program", errno.ENOEXEC, "nft cannot be run: Exec format error"),
+    ],
+)
+def test_a_failure_has_the_first_line_that_nft_said(program, text, number, words):
+    program.write_text(text)
+    with pytest.raises(KernelError) as failed:
+        nfttool.run(Echoes(), [], about="listing")
+    assert (failed.value.errno, failed.value.what) == (number, f"listing: {words}")
+
+
+def test_an_nft_that_hangs_is_ended(program, tmp_path, monkeypatch):
+    os.mkfifo(tmp_path / "never")
+    program.write_text(f"#!/bin/sh\nread line < {tmp_path}/never")
+    monkeypatch.setattr(nfttool, "NFT_TIMEOUT_S", 0.001)
+    with pytest.raises(KernelError) as failed:
+        nfttool.run(Echoes(), [])
+    assert failed.value.errno == errno.ETIMEDOUT

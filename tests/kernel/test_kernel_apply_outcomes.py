@@ -1,0 +1,170 @@
+"""What the applier makes of each answer, what it tells the fast path and conntrack, and which events it expects."""
+
+import errno
+from unittest.mock import Mock, call
+
+import pytest
+
+from meshd.errors import KernelError
+from meshd.kernel.apply import Applier
+from meshd.kernel.firewall.conntrack import Conntrack
+from meshd.kernel.netlink import frames
+from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.rows import addresses, rows
+from meshd.plan.changes import ops
+from meshd.plan.changes.tracked import Doubt, Published
+from meshd.plan.elements import data, element
+from meshd.plan.objects import Addr, FdbKey, FdbTarget, ForwardChain, Link, NeighKey, Route
+from tests.kernel.layout import ip
+from tests.kernel.scripted import Scripted, raising, refusal
+
+INDEX = {"mv1": 5}
+IP, OTHER, MAC = ip("192.0.2.2"), ip("192.0.2.3"), b"\2" * 6
+SELF, MASTER, DST = FdbKey("mv1", MAC, "self"), FdbKey("mv1", MAC, "master"), FdbTarget(dst=IP)
+NEIGHBOUR, ADDR = NeighKey("mv1", IP), Addr("mv1", IP, 24)
+BUSY = refusal(errno.EBUSY)
+
+
+class Rig(Scripted):
+    """An applier around a scripted socket. ``sends``: how many messages each send had."""
+
+    def __init__(self):
+        super().__init__()
+        self.links, self.firewall, self.accepts, self.fastpath = (Mock() for _ in range(4))
+        self.links.indices.return_value, self.firewall.elements = INDEX, {}
+        self.echoes, self.sends, self.filled, self.answers = Echoes(), [], [], []
+        self.echoes.listens, self.echoes.fill = True, self.filled.append
+        self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes, self.fastpath)
+
+    def transact(self, messages):
+        assert self.echoes.at_work
+        self.sends += [len(messages)] if messages else []
+        return [self.answers.pop(0) if self.answers else None for _ in super().transact(messages)]
+
+    def transact_run(self, packed, count):
+        return self.transact([bytes(packed[start:end]) for _, _, start, end in frames.split(packed)])
+
+    def apply(self, *todo, errors=()):
+        """Return the errno of each failed op. ``errors``: for the first messages, 0 for a success."""
+        self.answers = [refusal(number) if number else None for number in errors]
+        return {op: error.errno for op, error in self.applier.apply(todo)}
+
+
+@pytest.fixture
+def rig(monkeypatch):
+    made = Rig()
+    made.doubts = []
+    monkeypatch.setattr(Conntrack, "forget", lambda _, changed, local: made.doubts.append((changed, local())))
+    return made
+
+
+@pytest.mark.parametrize(
+    ("op", "number", "fails"),
+    [
+        (ops.DelFdb(SELF), errno.ENOENT, False),
+        (ops.DelNeigh(NEIGHBOUR), errno.ENODEV, False),
+        (ops.DelRoute(Route("mv1", IP, IP)), errno.ESRCH, False),
+        (ops.DelAddr(ADDR), errno.EADDRNOTAVAIL, False),
+        (ops.DelFdb(MASTER), errno.EOPNOTSUPP, False),
+        (ops.DelFdb(MASTER), errno.EPERM, True),
+        (ops.DelFdb(SELF), errno.EOPNOTSUPP, True),
+        (ops.DelNexthop(7), errno.EOPNOTSUPP, True),
+        (ops.PutFdb(SELF, DST), errno.ENODEV, True),
+        (ops.PutAddr(ADDR), errno.EEXIST, True),
+    ],
+)
+def test_a_refusal_is_a_failure_unless_there_was_nothing_to_delete(rig, op, number, fails):
+    assert rig.apply(op, errors=[number]) == ({op: number} if fails else {})
+
+
+@pytest.mark.parametrize("number", [0, errno.ENOMEM])
+def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_decides(rig, number):
+    op = ops.PutFdb(SELF, DST)
+    assert rig.apply(op, errors=[errno.EEXIST, errno.ENOENT, number]) == ({op: number} if number else {})
+    assert rig.changes[1:] == rows.del_fdb([SELF], INDEX) + rows.put_fdb([(SELF, DST)], INDEX, replace=True)
+    assert rig.echoes.take_row(("self", False, 5, MAC, None))
+
+
+@pytest.mark.parametrize(
+    ("op", "note"),
+    [
+        (ops.PutFdb(SELF, DST), ("self", True, 5, MAC, IP)),
+        (ops.PutFdb(SELF, FdbTarget(nhid=7)), ("self", True, 5, MAC, 7)),
+        (ops.MoveFdb(SELF, DST), ("self", True, 5, MAC, IP)),
+        (ops.DelFdb(MASTER), ("master", False, 5, MAC, None)),
+        (ops.DelNeigh(NEIGHBOUR), ("neigh", False, 5, IP, None)),
+        (ops.PutAddr(ADDR), ("addr", True, 5, IP, 24)),
+        (ops.DelAddr(ADDR), ("addr", False, 5, IP, 24)),
+    ],
+)
+def test_an_event_that_names_no_sender_is_expected(rig, op, note):
+    assert rig.apply(op) == {}
+    assert rig.echoes.take_row(note)
+
+
+def many(count, *targets):
+    return [(FdbKey("mv1", (n + 1).to_bytes(6), "self"), targets[n % len(targets)]) for n in range(count)]
+
+
+@pytest.mark.parametrize("kind", [ops.PutFdb, ops.MoveFdb])
+@pytest.mark.parametrize(
+    "targets", [[DST], [FdbTarget(nhid=7)], [DST, FdbTarget(dst=OTHER)], [DST, FdbTarget(dst=bytes(16))]]
+)
+def test_many_rows_go_200_in_a_send_in_their_order_and_their_events_are_expected(rig, kind, targets):
+    pairs = many(201, *targets)
+    todo = [ops.PutAddr(ADDR), ops.DelFdb(SELF), *(kind(*pair) for pair in pairs), ops.DelAddr(ADDR)]
+    assert rig.apply(*todo, errors=[0, 0, 0, errno.ENOMEM]) == {todo[3]: errno.ENOMEM}
+    assert (rig.sends, rig.filled) == ([2, 200, 1, 1], [])
+    assert rig.changes[2:-1] == rows.put_fdb(pairs, INDEX, replace=kind is ops.MoveFdb)
+    assert all(rig.echoes.take_row(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs)
+
+
+def test_events_of_10_000_fdb_rows_on_one_device_are_kept_in_the_kernel_and_not_expected(rig):
+    todo = [ops.PutFdb(SELF, DST)] * 10_000 + [ops.PutNeigh(NEIGHBOUR, MAC)] * 10_000
+    assert rig.apply(*todo) == {}
+    assert rig.filled == [5, 0]
+    assert not rig.echoes.take_row(("self", True, 5, MAC, IP))
+
+
+def test_work_ends_also_where_the_kernel_cannot_be_asked(rig):
+    rig.links.indices = raising(BUSY)
+    with pytest.raises(KernelError):
+        rig.apply(ops.DelFdb(SELF))
+    assert not rig.echoes.at_work
+
+
+def test_a_device_is_made_anew_only_once_it_is_gone_and_the_fast_path_hears_of_successes_alone(rig):
+    stays, lost, made = (ops.RemakeLink(Link(name, "vxlan", "", 0), "") for name in ("mv3", "mv2", "mv1"))
+    rig.links.delete.side_effect = [[BUSY, None, None], [BUSY, None]]
+    rig.links.ensure.return_value = [refusal(errno.ENOMEM), None]
+    failed = rig.apply(stays, lost, made, ops.DelLink("mh1"), ops.DelLink("mh2"), ops.PutFdb(SELF, DST))
+    assert failed == {stays: errno.EBUSY, lost: errno.ENOMEM, ops.DelLink("mh1"): errno.EBUSY}
+    rig.links.ensure.assert_called_once_with([lost.link, made.link])
+    rig.links.indices.assert_called_once_with(["mv1"], {"mv1"})
+    assert rig.fastpath.mock_calls == [call.put(made.link), call.drop("mh2"), call.settle()]
+
+
+def test_only_the_guards_of_a_device_that_was_not_deleted_stay(rig):
+    rig.links.delete.return_value = rig.links.ensure.return_value = [BUSY]
+    guard, other = (ops.DelElement(element("ports", name)) for name in (b"mh1", b"mh2"))
+    failing = [ops.PutLink(Link("mh2", "veth", "", 0)), ops.DelLink("mh1"), ops.SetFirewall(""), guard]
+    leave = ops.DelForwardAccepts(ForwardChain("ip", "filter", "FORWARD"))
+    assert [*rig.apply(*failing, other, ops.SetFirewall("text"), leave)] == failing
+    assert rig.firewall.mock_calls == [call.change({}, {other.key: b""}), call.set("text", {})]
+
+
+def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig):
+    port, leads = element("everywhere4", b"\6", b"\0\7"), data("everywhere4", IP, b"\0\x08")
+    own, virtual = (element("targets4", b"mh1", each) for each in (IP, OTHER))
+    rig.listed, rig.firewall.elements = addresses.put([ADDR], INDEX), {element("vips4", OTHER): b""}
+    todo = [
+        ops.PutElement(port, leads),
+        *map(ops.DelElement, (own, virtual)),
+        ops.SetFirewall("text", ((own, b""),)),
+    ]
+    assert rig.apply(*todo) == {}
+    assert rig.firewall.change.mock_calls == [call({port: leads}, {}), call({}, {own: b"", virtual: b""})]
+    rig.firewall.change, rig.firewall.set.return_value = raising(BUSY), False
+    assert rig.apply(*todo) == dict.fromkeys(todo[:3], errno.EBUSY)
+    doubts = [Doubt((Published(None, 6, 7, IP, 8),)), Doubt(given_up={IP}), Doubt(bare={IP})]
+    assert rig.doubts == [(each, {IP}) for each in doubts]
