@@ -27,7 +27,7 @@ from meshd.messages import (
     Suspect,
     View,
 )
-from meshd.model import Kind, Rank
+from meshd.model import Item, Kind, Network, Rank, Version
 from meshd.node import (
     BlockAnswered,
     BlockAsked,
@@ -44,8 +44,8 @@ from meshd.node import (
     SyncWanted,
 )
 from meshd.state.store import Change
-from meshd.swim.events import MemberDegraded, WildClaim
-from meshd.wire.codec import encode_item, encode_message, join
+from meshd.swim.events import MemberDegraded, Paused, WildClaim
+from meshd.wire.codec import encode_item, encode_message, encode_probe, join
 from meshd.wire.errors import WireError
 from meshd.wire.header import Type
 
@@ -98,6 +98,20 @@ def test_a_datagram_of_several_messages_has_1232_bytes_at_most(size, answers):
     plaintext = join([encode_message(Nack(1)), encode_message(MtuProbe(8, bytes(size - 50)))])
     datagram = here.peer(1).sealer.seal(host(0), plaintext, probe=True)
     assert (len(datagram), here.receive(1, datagram)) == (size, answers)
+
+
+def test_a_probe_alone_may_be_longer():
+    here = Among(1)
+    datagram = here.peer(1).sealer.seal(host(0), encode_probe(8, 8000), probe=True)
+    assert here.receive(1, datagram) == [(1, MtuAck(8))]
+
+
+@pytest.mark.parametrize("kind", [Kind.LOCAL_NETWORK, Kind.NETWORK])
+def test_a_local_record_is_told_to_the_driver_alone(kind):
+    here, item = Among(1), Item(kind, ID, Version(0, 1, b""), Network("n", "bridge", ()))
+    here.node.put([item], here.now)
+    assert here.events() == [Changed(Change(item.key, item, None), None)]
+    assert here.sent() == ([(1, News((item,)))] if kind == Kind.NETWORK else [])
 
 
 def test_messages_to_one_host_share_a_datagram_in_their_order():
@@ -215,13 +229,15 @@ def test_the_answer_to_a_hello_has_both_incarnations(n, known):
     assert (greeted.incarnation, greeted.my_incarnation_there) == (5001, known)
 
 
-@pytest.mark.parametrize(("known", "then"), [(BOOT, BOOT), (5000, 5001), (INCARNATION_MAX + 1, BOOT)])
+@pytest.mark.parametrize(
+    ("known", "then"), [(BOOT, BOOT), (5000, 5001), (INCARNATION_MAX, BOOT), (INCARNATION_MAX + 1, BOOT)]
+)
 def test_a_host_goes_above_the_incarnation_at_which_a_greeted_peer_knows_it(known, then):
     here = Among(1)
     here.peer(1).knows = known
     here.greeted(1)
     assert here.store.get(Kind.MEMBER, host(0)) == member(0, incarnation=then)
-    assert here.events(WildClaim) == []
+    assert here.events(WildClaim) == [WildClaim(host(0), known)] * (known == INCARNATION_MAX)
 
 
 def test_a_twin_that_answers_a_hello_is_no_peer():
@@ -276,6 +292,12 @@ def test_a_streams_answer_tells_where_this_host_was_seen(seen, kept):
     here.node.stream_pong(host(1), 1, here.now, seen)
     assert here.node.seen_at == ({host(1): seen} if kept else {})
     assert here.events() == [SyncWanted(host(1), address(1))]
+
+
+def test_a_pause_that_a_streams_answer_shows_is_told_at_once():
+    here = Among(1)
+    here.node.stream_pong(host(1), 1, here.node.swim.deadline() + 5)
+    assert here.events(Paused) == [Paused(pytest.approx(5))]
 
 
 def by_stream_alone(here, seconds, *silent):

@@ -180,6 +180,8 @@ def test_a_host_is_in_sync_once_two_living_peers_agree_and_after_a_loss_once_two
             assert not here.node.in_sync(here.now + 1000)
             agree(here, n)
         assert here.node.in_sync(here.now)
+        here.ping(1, agrees=False)
+        assert here.node.in_sync(here.now), "later differences do not undo it"
         here.node.distrust("lost", here.now)
     assert [alarm.kind for alarm in here.events(Alarm)] == ["rolled-back", "relearnt", "rolled-back"]
     assert here.node.agreed_at == agreed_at

@@ -314,3 +314,20 @@ def test_a_paths_turn_neither_restarts_its_round_nor_leaves_a_retry_behind(monke
     wire.run(12.0)
     assert [size for _, _, size in wire.sent[:7]] == [1500] * 3 + [576] * 3 + [1500]
     assert {round(at % turn_s, 3) for at, _, _ in wire.sent[6:]} == {0.1}
+
+
+def test_a_search_whose_answers_contradict_each_other_ends_without_a_result():
+    wire = Wire(PEER)
+    wire.carries[PEER] = 1037
+    wire.run(1.8)
+    assert wire.sizes() == [1500] * 3 + [576] + [1038] * 3
+    wire.carries[PEER] = 1038
+    wire.run(1.0)
+    assert (wire.sizes()[-2:], wire.mtu(), wire.paths.measuring(PEER)) == ([1037, 1038], None, False)
+
+
+def test_each_answer_is_followed_by_the_next_size_at_once():
+    wire = Wire(PEER)
+    wire.carries[PEER] = 1400
+    wire.run(1.01)
+    assert wire.sizes() == [1500] * 3 + [576, 1038, 1269, 1384, 1442]

@@ -99,7 +99,7 @@ def test_an_expelled_host_and_a_stranger_get_nothing():
     a.make(0.0, 1000)
     with pytest.raises(WireError, match="expelled"):
         a.asked(c.ask(b"a" * 16, 0.0), 0.0)
-    assert a.ask(b"c" * 16, 0.0) is None
+    assert [a.ask(name * 16, 0.0) is None for name in (b"b", b"c")] == [False, True]
     stranger = host("d")
     with pytest.raises(WireError, match="own key is not known"):
         a.asked(stranger.ask(b"a" * 16, 0.0), 0.0)

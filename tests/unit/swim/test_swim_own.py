@@ -151,6 +151,7 @@ def test_a_clone_that_called_this_host_dead_is_answered_like_any_accuser():
     host = Driven(peers=(1,))
     host.observe(claim(ME, EPOCH + 1, Rank.FAILED, life=9))
     assert own_claims(host) == [EPOCH, EPOCH + 2]
+    assert host.swim.twin_heard_at == float("-inf")
     assert not host.happened(Cloned)
 
 

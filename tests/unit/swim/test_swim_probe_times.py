@@ -165,9 +165,13 @@ def test_a_retry_is_answered_by_its_target_with_its_nonce_once_and_within_its_pe
         assert len(host.happened(DigestSeen)) == read
     _, ping = host.probe()
     host.observe(claim(2, EPOCH + 1))
-    host.probe()
+    for _ in range(8):
+        _, probe = host.probe()
+        assert len(host.sent(Ping)) == 1, "who is back is not retried"
+        host.receive(2, ack(probe))
+    host.events.clear()
     host.receive(2, ack(ping))
-    assert len(host.happened(DigestSeen)) == 1
+    assert host.events == []
 
 
 def test_news_of_members_does_not_move_the_next_probe():
@@ -231,6 +235,13 @@ def test_its_own_suspicion_lasts_by_the_health_that_a_host_had_before_the_probe(
     assert until_the_verdict(host) == seconds
 
 
+def test_another_alive_claim_of_the_suspected_incarnation_does_not_stop_the_verdict():
+    host = Driven(peers=(1, 2))
+    host.receive(2, suspect(1, 2))
+    host.observe(claim(1, life=1))
+    assert until_the_verdict(host) == 4.5
+
+
 def test_a_suspicion_in_this_hosts_name_is_not_taken_from_others():
     host = Driven(peers=(1, 2))
     host.receive(2, suspect(1, 0))
@@ -287,7 +298,8 @@ def test_a_pause_ends_the_probe_and_the_help_that_were_under_way(alone):
     host.receive(2, PingReq(77, ONE))
     if alone:
         host.observe(claim(1, EPOCH, Rank.LEFT))
-    host.tick_at(host.now + 30.5)
+    host.now += 30.5
+    host.receive(2, Nack(1))
     assert host.swim.deadline() == pytest.approx(math.inf if alone else host.now + 0.5)
     host.run(0.6)
     assert (host.sent(Nack), host.sent(Suspect), len(host.happened(Paused))) == ([], [], 1)

@@ -34,7 +34,7 @@ def test_over_many_periods_a_host_meets_nearly_everybody():
 
 
 def test_offsets_use_the_whole_range():
-    assert {ring_offset(period, 5) for period in range(100)} == {1, 2, 3, 4}
+    assert {ring_offset(period, 5) for period in range(-50, 50)} == {1, 2, 3, 4}
 
 
 def test_a_host_alone_probes_nobody_and_one_that_left_is_not_probed():
