@@ -183,6 +183,9 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
             FORWARDING,
             ["api.sock", "cni.sock"],
         )
+        cluster.spawn(cluster.drain, True)
+        await trio.testing.wait_all_tasks_blocked()
+        assert cluster.draining, "features may start tasks"
         args = process.steps.args
         assert (args["open kernel"], args["underlay"][1], args["seeds"][2]) == (
             (4790,),

@@ -20,6 +20,7 @@ from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.netlink.watch import KernelEvent
 from meshd.messages import Query
 from meshd.model import Address, Endpoint, Forgotten, HostFacts, Item, Kind, MemberFacts, Version
+from meshd.node import Node, Trust
 from meshd.node.core import ALONE_S
 from meshd.plan import names
 from meshd.plan.changes.fight import FIGHT_REPAIRS_PER_MIN
@@ -294,7 +295,9 @@ async def test_a_device_without_a_record_is_deleted_only_without_any_doubt(serve
             cluster.voided[PEER] = None
         elif doubt == "endpoint without attachment":
             cluster.endpoints[PEER] = Endpoint(PEER, cluster.me, "web", 5, (), bytes(6), "eth0")
-        await passes(mock_clock, ALONE_S - 1 if doubt == "not in sync" else ALONE_S)
+        elif doubt == "not in sync":
+            cluster.node.in_sync = lambda now: False
+        await passes(mock_clock, ALONE_S)
         assert ("mhdeadbeef" in server.state.links) == bool(doubt)
 
 
@@ -316,3 +319,25 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
         assert steps == ["bridges"] * FIGHT_REPAIRS_PER_MIN
         told = [event["kind"] for event in cluster.events.kept()[before:]]
         assert told == ["forward-opened", *["kernel-repaired"] * FIGHT_REPAIRS_PER_MIN, "kernel-fight"]
+
+
+async def test_the_node_knows_the_wall_clock_and_the_operator_of_the_day_and_its_ring_is_kept(
+    server, mock_clock, monkeypatch
+):
+    given = {}
+    monkeypatch.setattr(startup, "Node", lambda **said: given.update(said) or Node(**said))
+    monkeypatch.setattr(startup, "Trust", lambda *said: given.update(trusts=said) or Trust(*said))
+    monkeypatch.setattr(startup, "time", SimpleNamespace(time=lambda: 5000.0, time_ns=time.time_ns))
+    mock_clock.jump(100)
+    async with server.started() as cluster:
+        cluster.operator = b"new"
+        key, cluster_id, operator = given["trusts"]
+        assert (key, cluster_id, operator(), given["wall_offset_s"]) == (
+            server.host.who.key,
+            cluster.cluster_id,
+            b"new",
+            4900,
+        )
+        cluster.node.sealer = SimpleNamespace(keyring=keys.Keyring((keys.RingKey(2, b"n" * 32),)))
+        await cluster.ring_file.keep(cluster)
+    assert server.load().ring.primary.id == 2

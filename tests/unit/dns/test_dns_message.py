@@ -86,7 +86,7 @@ def test_an_answer_is_kept_for_as_long_as_its_shortest_record_lives():
     assert lifetime(reply.to_wire()[:-3], 300, 5) == 0
 
 
-@pytest.mark.parametrize("ip", ["192.0.2.7", "2001:db8::7", "fd53::53"])
+@pytest.mark.parametrize("ip", ["192.0.2.7", "2001:db8::7", "fd53::53", "fd01:2345:6789:abce::"])
 def test_a_reversed_address_is_read(ip):
     import ipaddress
 

@@ -16,7 +16,7 @@ from meshd.dns import server
 from meshd.dns.server import Resolver
 from meshd.dns.upstream import receive_one
 from meshd.errors import KernelError
-from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
+from meshd.model import UNKNOWN_NETNS, Address, Attachment, Endpoint, Network, Rank, Subnet
 from tests.unit.dns.test_dns_upstream import framed, query, reply
 from tests.unit.fake_cluster import BOOT, World
 from tests.unit.steps import Steps, raising
@@ -255,3 +255,40 @@ async def test_a_stream_beyond_the_limit_waits_until_an_idle_one_is_closed(rig, 
         with trio.fail_after(20):
             assert await receive_one(await rig.connect(query("client")))
         assert (trio.current_time(), await receive_one(idle)) == (10, None)
+
+
+async def test_a_question_under_way_is_a_circle_only_where_this_host_asks_it(rig, mock_clock):
+    rig.resolver.upstream.is_asking = lambda _: True
+    async with rig.running():
+        assert await rig.send(query("example.org")) == [reply(query("example.org"))]
+        (answer,) = await rig.send(query("example.org"), source="127.0.0.1")
+        assert (dns.message.from_wire(answer).rcode(), rig.steps) == (2, ["ask"])
+
+
+async def test_answers_stand_ready_side_by_side_also_for_a_container_whose_namespace_is_not_known(
+    rig, mock_clock
+):
+    ((id_, attachment),) = rig.host.attachments.items()
+    rig.host.attachments[id_] = replace(attachment, netns_cookie=UNKNOWN_NETNS)
+    rig.steps.watch("work out", server.Zone, "answer")
+    async with rig.running():
+        assert [await rig.find(name) for name in ("client", "web") * 2] == [[2], []] * 2
+        assert rig.steps == ["work out"] * 2
+
+
+async def test_the_loop_has_its_turn_between_batches_of_names_at_the_start(rig, monkeypatch, mock_clock):
+    monkeypatch.setattr(server, "TAKEN_AT_ONCE", 1)
+    rig.put(5, "client", rig.other)
+    with trio.move_on_after(0):
+        await rig.resolver.serve([], [])
+    assert len(rig.resolver.zone().addresses("client", [NET])) == 1
+
+
+async def test_one_answer_makes_room_for_one_question(rig, monkeypatch, mock_clock):
+    monkeypatch.setattr(server, "ASKED_AT_ONCE", 2)
+    answers = trio.Semaphore(1)
+    rig.steps.watch("ask", rig.resolver.upstream, "ask", lambda *_, **__: answers.acquire())
+    async with rig.running():
+        for asked in (2, 1):
+            await rig.send(*[query("example.org")] * 3)
+            assert rig.steps.take() == ["ask"] * asked

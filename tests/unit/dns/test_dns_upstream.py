@@ -132,7 +132,11 @@ async def test_silent_resolvers_are_asked_in_turn_three_times_or_once_each(
 ):
     site.say = lambda _: []
     site.upstream.use([f"127.0.0.{last}" for last in servers])
-    assert (await site.ask(), trio.current_time()) == (None, 1.5 * len(asked))
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(site.ask)  # shares the failure
+            assert await site.ask() is None
+    assert trio.current_time() == 1.5 * len(asked)
     assert site.asked == [(f"127.0.0.{last}", 53, socket.AF_INET) for last in asked]
 
 
@@ -147,9 +151,9 @@ async def test_a_refusal_is_passed_on_only_where_no_try_brings_more(site, code, 
 
 
 async def test_a_resolver_that_became_the_first_is_not_asked_twice_for_that(site, autojump_clock):
-    site.upstream.use([f"127.0.0.{last}" for last in "123"])
     site.say = lambda packet: [reply(packet)] * (len(site.asked) == 2)
     for name in "ab":
+        site.upstream.use([f"127.0.0.{last}" for last in "123"])
         await site.ask(name)
     assert "".join(host[-1] for host, *_ in site.asked) == "12213"
 

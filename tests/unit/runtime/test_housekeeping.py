@@ -92,7 +92,8 @@ async def test_a_device_that_nobody_takes_into_the_container_is_given_time_whoev
     found, moved, since = await attached(host), set(), {}
     assert await never_moved(host, moved, since) == []
     host.world.time += VANISHED_GRACE_S
-    assert await never_moved(host, moved, since) == [found.id]
+    for _ in range(2):  # its release may fail
+        assert await never_moved(host, moved, since) == [found.id]
     await detach(host, found.id)
     assert (await attached(host)).id == found.id
     assert await never_moved(host, moved, since) == []

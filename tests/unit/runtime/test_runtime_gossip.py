@@ -42,6 +42,7 @@ class Sends:
 async def test_a_datagram_that_the_kernel_refused_is_told_with_its_words_and_not_for_ever(autojump_clock):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         gossip = Gossip(Sends(), sock, print)
+        await trio.sleep(100)
         assert gossip.trouble() == ""
         gossip.pump()
         assert gossip.trouble() == "a datagram to 127.255.255.255:9 could not be sent: Permission denied"

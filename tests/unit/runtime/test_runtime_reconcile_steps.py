@@ -12,6 +12,7 @@ from meshd.plan import names
 from meshd.plan.changes import ops
 from meshd.plan.changes.rowevents import Told
 from meshd.plan.objects import ForwardState
+from meshd.plan.view import View
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tunnels import Tunnels
 from tests.fake_kernel import refused
@@ -242,3 +243,28 @@ async def test_a_tunnel_that_was_refused_or_changed_is_shown_and_put_right(rig, 
     assert rig.reconciler.tunnel_unanswered() == {b"key"}
     without = Rig().reconciler
     assert (without.tunnel_by(), without.tunnel_unanswered()) == ("", set())
+
+
+async def test_the_kernels_thread_gets_a_copy_of_all_endpoints_unless_single_ones_changed(
+    rig, monkeypatch, autojump_clock
+):
+    steps = Steps(monkeypatch)
+    steps.watch("copy", View, "frozen")
+    for what, copies in (((), 1), ((BLUE,), 1), ((BLUE, WEB), 0)):
+        await rig.change(*what)
+        assert steps.take() == ["copy"] * copies
+
+
+async def test_who_waits_for_a_slow_kernel_sleeps(rig, monkeypatch, autojump_clock):
+    await rig.change()
+    Steps(monkeypatch).watch("turn", rig.reconciler, "in_kernel_thread", lambda _: trio.Event().wait())
+    with pytest.raises(trio.TooSlowError):
+        await rig.change()
+
+
+async def test_rows_are_read_ahead_for_a_diff(rig, monkeypatch, autojump_clock):
+    steps = Steps(monkeypatch)
+    for name in ("read_ahead", "dump"):
+        steps.watch(name, rig.kernel, name)
+    await rig.reconciler.diff()
+    assert steps == ["read_ahead", "dump"]

@@ -232,3 +232,21 @@ async def test_a_peer_that_does_not_read_is_given_up_after_30_seconds(nursery, a
     with pytest.raises(trio.TooSlowError), trio.move_on_after(60):
         await here.send([Done()])
     assert trio.current_time() == 30
+
+
+async def test_streams_of_both_directions_are_dropped_at_once(host, autojump_clock):
+    host.nursery.start_soon(host.streams.sync, B, AT)
+    host.connect()
+    await trio.sleep(1)
+    host.streams.drop()
+    await trio.sleep(1)
+    assert (host.told, host.counters) == ([(B, False, 1), "pump"], {"stream: cut-short": 1})
+
+
+async def test_a_page_can_be_interrupted_after_64_items(host, autojump_clock):
+    taken = []
+    host.sync_session = lambda peer, _: SyncSession(
+        STORE, peer, lambda items, _: (taken.extend(items), host.streams.drop())
+    )
+    await host.asked(OPEN, Done(), News((ITEM,) * 65))
+    assert len(taken) == 64
