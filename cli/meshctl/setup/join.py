@@ -79,7 +79,11 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         made = Token((seed(address, port),), new_key(os.urandom(34)), v6, public_key(code))
         _check_state(config_dir, made.key)
         write_new(config_dir, configuration(config_dir, made._replace(seeds=()), port, **own))
-        started = start(config_dir)
+        try:
+            started = start(config_dir)
+        except Failed as error:  # the code is kept nowhere, so a second init cannot show it
+            error.hint += "\nonce meshd runs, get an operator's code: meshctl key operator --replace"
+            raise
         _warn_of_loopback(address)
         if own["advertise"] is None:
             _warn_of_others(chosen, config_dir)

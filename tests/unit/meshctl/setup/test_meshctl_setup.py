@@ -320,7 +320,7 @@ def test_join_tells_virtual_machines_of_one_address_from_each_other(meshctl, tmp
 
 
 def test_init_says_which_address_it_chose_of_several(meshctl, tmp_path, kernel):
-    kernel.held = ["192.0.2.7/24 eth0", "10.0.0.2/24 eth1"]
+    kernel.held = ["10.0.0.2/24 eth1", "192.0.2.7/24 eth0"]
     result = meshctl("-o", "json", "init", "--config-dir", str(tmp_path / "etc"))
     assert decode(json.loads(result.stdout)["token"]).seeds == ("192.0.2.7:7947",)
     (warning,) = result.stderr.splitlines()
@@ -412,6 +412,7 @@ def test_a_unit_that_does_not_start_is_systemctl_s_own_words(meshctl, tmp_path, 
     assert result.stderr.splitlines() == [
         f"error: systemctl enable --quiet --now meshd: {words}",
         f"hint: the files are written; {remedy}",
+        "hint: once meshd runs, get an operator's code: meshctl key operator --replace",
     ]
 
 
