@@ -21,10 +21,6 @@ from meshd.cni import records
 from meshd.kernel.devices import inside
 from tests.kernel.conftest import Netns
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::ResourceWarning"
-)  # the executable leaves sockets to its exit
-
 V4, V6, GATEWAY = (ipaddress.ip_address(ip).packed for ip in ("10.1.0.2", "fd00::2", "10.1.0.1"))
 DEFAULT = inside.Route(ipaddress.ip_network("0.0.0.0/0"), GATEWAY)
 DONE = records.done(b'{"ips": []}')
@@ -54,13 +50,12 @@ class Runtime:
             threads = stack.enter_context(concurrent.futures.ThreadPoolExecutor(2))
             stack.callback(listener.shutdown, socket.SHUT_RDWR)
             threads.submit(self._serve, listener, iter(answers))
-            status = self.host.call(
-                threads.submit, plugin.main
-            ).result()  # a thread begins in its maker's namespace
+            # a thread begins in its maker's namespace
+            status = self.host.call(threads.submit, plugin.main).result()
         return status, json.loads((self.folder / "out").read_text() or "null")
 
     def _be_process(self, stack, variables):
-        """Give the plugin an environment, input and output of its own, and close its files at the end."""
+        """Give the plugin an environment, input and output of its own, and close its files and sockets at the end."""
         opened = set()
         stack.callback(lambda: [*map(os.close, opened)])
 
@@ -81,6 +76,8 @@ class Runtime:
             "fsync": lambda descriptor: self.synced.append((os.path.isdir(descriptor), self.queued())),
         }
         self.monkeypatch.setattr(plugin, "posix", SimpleNamespace(**vars(posix) | own))
+        closing = {"socket": lambda *args: stack.enter_context(socket.socket(*args))}
+        self.monkeypatch.setattr(plugin, "_socket", SimpleNamespace(**vars(socket) | closing))
 
     def _serve(self, listener, answers):
         while True:
@@ -225,3 +222,10 @@ def test_the_daemon_is_not_asked_about_what_cannot_be_entered(runtime, tmp_path,
     os.mkfifo(tmp_path / "fifo")
     _, told = runtime("ADD", CNI_NETNS=path.format(tmp_path))
     assert (told["code"], told["msg"].endswith(said), runtime.calls) == (code, True, [])
+
+
+def test_nothing_is_given_away_through_a_link_that_took_the_new_queues_place(runtime, tmp_path, monkeypatch):
+    (tmp_path / "roots").mkdir()
+    os.chown(tmp_path, 71, 72)
+    monkeypatch.setattr(posix, "mkdir", lambda path, _mode: os.symlink(tmp_path / "roots", path))
+    assert (runtime("DEL")[1]["code"], (tmp_path / "roots").stat().st_uid) == (5, 0)

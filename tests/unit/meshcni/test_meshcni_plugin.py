@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -435,3 +436,84 @@ def test_this_python_can_run_it_too(executable):
         check=False,
     )
     assert json.loads(done.stdout)["supportedVersions"] == list(VERSIONS)
+
+
+@pytest.fixture
+def sockets_closed(monkeypatch):
+    """The executable leaves its sockets to its exit."""
+    with contextlib.ExitStack() as stack:
+        closing = {"socket": lambda *args: stack.enter_context(socket.socket(*args))}
+        monkeypatch.setattr(plugin, "_socket", SimpleNamespace(**vars(socket) | closing))
+        yield
+
+
+@pytest.mark.usefixtures("sockets_closed")
+def test_a_daemon_that_hangs_may_have_taken_the_request_and_one_that_is_not_there_has_not(
+    monkeypatch, tmp_path
+):
+    def silence():
+        try:
+            plugin.ask(path, [])
+        except plugin.Silent as error:
+            return error.msg, error.asked
+
+    path = str(tmp_path / "cni.sock")
+    monkeypatch.setattr(plugin, "ANSWER_S", 0.001)
+    assert silence() == (f"meshd is not reachable at {path}: No such file or directory", False)
+    with socket.create_server(path, family=socket.AF_UNIX):
+        assert silence() == (f"meshd at {path} did not answer within 0 s", True)
+
+
+@pytest.mark.usefixtures("sockets_closed")
+@pytest.mark.parametrize("size", [0, 1 << 22], ids=["sent whole", "broken off"])
+def test_an_answer_counts_even_if_the_daemon_has_not_read_all(tmp_path, size):
+    def answer():
+        with listening.accept()[0] as connection:
+            connection.recv(1)
+            connection.sendall(GOOD)
+            connection.shutdown(socket.SHUT_RD)
+
+    with socket.create_server(str(tmp_path / "cni.sock"), family=socket.AF_UNIX) as listening:
+        thread = threading.Thread(target=answer, daemon=True)
+        thread.start()
+        assert plugin.ask(listening.getsockname(), [(b"C", bytes(size))]) == [(b"O", b""), (b".", b"")]
+        thread.join()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_byte_order_mark_and_space_around_a_configuration_are_no_part_of_it(encoding):
+    assert plugin.parse(plugin.utf8('\ufeff \t{"ä": 1.5}\r\n'.encode(encoding))) == {"ä": 1.5}
+
+
+@pytest.mark.parametrize(
+    ("raw", "details"),
+    [(b"", "it is empty"), (b"[" * 200_000, "it is nested too deep"),
+     (b"{} " + b"x" * 40, f"line 1, column 4: Extra data; there is '{'x' * 30}'"), (b"1" * 40, f"it is {'1' * 30}")],
+    ids=["empty", "deep", "more", "number"],
+)  # fmt: skip
+def test_only_the_start_of_a_mistake_is_shown(raw, details):
+    with pytest.raises(plugin.Fail) as caught:
+        plugin.parse(raw)
+    assert caught.value.details == details
+
+
+def test_the_defaults_are_the_units_socket_and_the_newest_version():
+    assert plugin.socket_of({}) == "/run/meshd/cni.sock"
+    assert json.loads(plugin.version({}, b""))["cniVersion"] == "1.1.0"
+    assert json.loads(plugin.error_result({"cniVersion": "9"}, plugin.Fail(1, "no")))["cniVersion"] == "1.1.0"
+
+
+def test_the_search_for_sockets_passes_over_processes_that_ended_and_keeps_no_file_open(monkeypatch):
+    monkeypatch.setenv("CNI_CONTAINERID", "c-nobodys")
+    monkeypatch.setattr(plugin.posix, "listdir", lambda _: [b"999999999", b"%d" % os.getpid()])
+    before = len(os.listdir("/proc/self/fd"))
+    found = plugin.own_sockets(b"1")
+    monkeypatch.undo()
+    assert (found, len(os.listdir("/proc/self/fd")) <= before) == (b"-", True)
+
+
+def test_a_python_that_has_setns_enters_by_it(monkeypatch):
+    entered = []
+    monkeypatch.setattr(plugin, "posix", SimpleNamespace(setns=lambda *args: entered.append(args)))
+    plugin.setns(-1, "/ns")
+    assert entered == [(-1, 0x40000000)]

@@ -1,0 +1,125 @@
+"""What `meshctl trace` sends, and what it takes for an answer. Between two containers: tests/kernel/host/test_kernel_probe.py."""
+
+import fnmatch
+import itertools
+import os
+import socket
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from meshctl.namespaces import probe
+
+HERE, THERE = "127.0.0.2", "127.0.0.3"
+
+
+@pytest.fixture
+def icmp(netns):
+    """A socket that sees all ICMP packets."""
+    with netns.call(socket.socket, socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as made:
+        made.settimeout(30)
+        yield made
+
+
+@pytest.fixture
+def server(netns):
+    with netns.call(socket.create_server, (THERE, 80)) as made:
+        made.settimeout(30)
+        yield made
+
+
+def requests(icmp):
+    """Return source and size of the echo requests since the last call."""
+    icmp.sendto(b"\xfe" * 8, (HERE, 0))  # of no known type: it marks the end
+    found = []
+    while (packet := icmp.recv(2000))[20] != 0xFE:
+        if packet[20] == 8:
+            found.append((socket.inet_ntoa(packet[12:16]), len(packet)))
+    return found
+
+
+@pytest.mark.parametrize("number", [b"\0\0\0\0", b"\xff\xff\xb3\x32"], ids=["one carry", "two carries"])
+def test_one_answered_probe_of_each_size_is_enough(netns, icmp, server, monkeypatch, number):
+    monkeypatch.setattr(probe, "time", SimpleNamespace(monotonic=lambda: 0))
+    monkeypatch.setattr(os, "urandom", lambda _: number)
+    for port, mtu, sizes in ((0, 0, [36]), (0, 1401, [36, 1401]), (80, 0, []), (80, 1400, [36, 1400])):
+        assert netns.call(probe.try_path, HERE, THERE, port, mtu) == {
+            "answer": "answered",
+            "full": bool(mtu) or None,
+        }
+        assert requests(icmp) == [(HERE, size) for size in sizes]
+    assert netns.call(probe.try_path, HERE, THERE, 81, 1400) == {"answer": "refused", "full": None}
+
+
+def test_a_server_that_answers_no_ping_in_three_says_nothing_of_large_packets(
+    netns, icmp, server, monkeypatch
+):
+    monkeypatch.setattr(probe, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    netns.call(Path("/proc/sys/net/ipv4/icmp_echo_ignore_all").write_text, "1")
+    assert netns.call(probe.try_path, HERE, THERE, 80, 1400) == {"answer": "answered", "full": None}
+    assert requests(icmp) == [(HERE, 36)] * 3
+
+
+def test_neither_its_own_request_nor_the_reply_to_another_answers_a_ping(netns, icmp, monkeypatch):
+    def monotonic():
+        icmp.sendto(b"\0\0\xff\xff\0\0\0\0", (HERE, 0))
+        return next(seconds)
+
+    seconds = itertools.count(0, 0.15)
+    monkeypatch.setattr(probe, "time", SimpleNamespace(monotonic=monotonic))
+    netns.call(Path("/proc/sys/net/ipv4/icmp_echo_ignore_all").write_text, "1")
+    assert netns.call(probe.try_path, HERE, HERE, 0, 0)["answer"] == "silent"
+
+
+def test_no_route_or_no_such_source_is_unreachable_and_a_host_that_is_not_found_is_silent(netns):
+    netns.run("ip", "route", "add", "unreachable", "192.0.2.9")
+    for port in (0, 80):
+        paths = ((HERE, "192.0.2.1"), ("fd00::9", "::1"), (HERE, "192.0.2.9"))
+        answers = [netns.call(probe.try_path, *path, port, 0)["answer"] for path in paths]
+        assert answers == ["unreachable", "unreachable", "silent"]
+
+
+def test_the_links_mtu_counts_and_not_what_the_kernel_believes_of_the_path(netns):
+    script = f"""
+        link set lo mtu 1400
+        route add local {THERE} dev lo table local mtu 1300
+        route delete local ::1 dev lo table local
+        route add local ::1 dev lo table local mtu 1300
+    """
+    netns.run("ip", "-batch", "-", input=script)
+    for path in ((HERE, THERE), ("::1", "::1")):
+        assert [netns.call(probe.try_path, *path, 0, mtu)["full"] for mtu in (1400, 1401)] == [True, False]
+
+
+def test_probes_go_on_until_the_body_ends(netns, icmp, server, monkeypatch):
+    monkeypatch.setattr(probe, "AGAIN_S", 0.001)
+    before = set(threading.enumerate())
+    with probe.going_on(netns.call, HERE, THERE, 80):
+        for _ in range(2):
+            with server.accept()[0] as connection:
+                assert connection.getpeername()[0] == HERE
+    with probe.going_on(netns.call, HERE, THERE, 0):
+        assert icmp.recvfrom(100)[1][0] == HERE
+    assert set(threading.enumerate()) <= before
+
+
+def test_the_search_for_a_mac_passes_over_what_is_no_namespace(netns, monkeypatch, tmp_path):
+    netns.run("ip", "link", "add", "sought", "address", "02:00:00:00:5e:07", "type", "bridge")
+    (tmp_path / "file").touch()
+    (tmp_path / "ended").symlink_to("nothing")
+    monkeypatch.setattr(probe, "PLACES", (f"{tmp_path}/*", f"/run/netns/{netns.name}"))
+
+    def found():
+        with probe.namespace_of("02:00:00:00:5e:07") as within:
+            return within and within(socket.if_nameindex)[-1][1]
+
+    assert found() == "sought"
+    monkeypatch.setattr(probe, "PLACES", ())
+    assert (found(), netns.call(found)) == (None, "sought")
+
+
+@pytest.mark.parametrize("path", ["/run/netns/web", "/run/docker/netns/4e3c", "/proc/71/ns/net"])
+def test_containers_are_sought_by_name_among_dockers_and_by_process(path):
+    assert any(fnmatch.fnmatch(path, place) for place in probe.PLACES)
