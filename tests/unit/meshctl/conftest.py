@@ -118,6 +118,7 @@ def meshctl(tmp_path: Path) -> Callable[..., Result]:
 
     def run(*args: str, **kwargs: object) -> Result:
         kwargs.setdefault("default_map", {"init": elsewhere, "join": elsewhere})
+        kwargs.setdefault("catch_exceptions", False)  # a traceback would pass for exit status 1
         kwargs.setdefault("env", {"MESHD_SOCKET": str(tmp_path / "api.sock")})
         return CliRunner().invoke(cli, args, **kwargs)  # type: ignore[arg-type]
 

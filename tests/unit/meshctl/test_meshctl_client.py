@@ -1,8 +1,10 @@
 """Every way in which the daemon can be away, refuse or answer nonsense has its line and its exit status."""
 
 import errno
+import http.client
 import os
 import socket
+import struct
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -196,3 +198,55 @@ def test_a_socket_that_the_caller_may_not_use_names_the_group(daemon, meshctl):
         os.seteuid(0)
     assert result.exit_code == 3
     assert result.stderr.splitlines()[1] == "hint: run as root or as a member of the group meshd"
+
+
+def test_a_connection_and_an_answer_are_waited_for_30_s_and_the_next_event_for_ever(daemon, monkeypatch):
+    found, request = [], http.client.HTTPConnection.request
+
+    def watched(connection, *args):
+        timeval = connection.sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.calcsize("ll"))
+        assert (struct.unpack("ll", timeval), connection.sock.gettimeout()) == ((30, 0), 30)
+        found.append(connection.sock)
+        request(connection, *args)
+
+    monkeypatch.setattr(http.client.HTTPConnection, "request", watched)
+    daemon.answers["GET /v1/events"] = CHUNKED
+    assert [found[0].gettimeout() for _ in client.Client(str(daemon.path)).lines("events")] == [None]
+
+
+def test_a_stream_may_have_empty_lines_and_end_with_its_connection(daemon):
+    daemon.answers["GET /v1/events"] = UNTIL_CLOSE + b"\n\n[1]\n"
+    assert [*client.Client(str(daemon.path)).lines("events")] == [[], [1]]
+
+
+def test_a_change_always_has_a_body_a_question_never_and_an_answer_need_not(daemon):
+    daemon.answers |= dict.fromkeys(("POST /v1/a", "GET /v1/a?b=0"), b"HTTP/1.1 204 \r\n\r\n")
+    asking = client.Client(str(daemon.path))
+    assert (asking.post("a"), asking.get("a", b=0, c=None)) == ((204, {}), {})
+    assert [(each.body, "content-type" in each.headers) for each in daemon.requests] == [
+        ({}, True),
+        (None, False),
+    ]
+
+
+@pytest.mark.parametrize(("error", "status"), [(BrokenPipeError, 1), (ConnectionResetError, 3)])
+def test_a_daemon_that_hangs_up_on_a_request_may_have_said_why(daemon, meshctl, monkeypatch, error, status):
+    request = http.client.HTTPConnection.request
+
+    def cut_off(*args):
+        request(*args)
+        raise error
+
+    monkeypatch.setattr(http.client.HTTPConnection, "request", cut_off)
+    daemon.answers[MEMBERS] = (503, {"error": "too many ask at once"})
+    result = meshctl("members")
+    assert (result.exit_code, "too many" in result.stderr, "hint" in result.stderr) == (
+        status,
+        status == 1,
+        False,
+    )
+
+
+def test_a_configuration_that_the_caller_cannot_look_at_is_not_said_to_be_missing(meshctl, monkeypatch):
+    monkeypatch.setattr(client, "CONFIG", "/dev/null/meshd.toml")
+    assert "hint: start it" in meshctl("members").stderr

@@ -77,7 +77,7 @@ def test_templates_are_docker_s_simplest(listed, template, lines):
 @pytest.mark.parametrize(
     "options",
     [["--filter", "name"], ["--filter", "nam=web"], ["--sort", "nam"], ["--format", "{{.Nam}}"], ["--format", "{{json .}}"],
-     ["-q", "-o", "json"], ["-q", "--format", "{{.Name}}"]],
+     ["--format", "{{.Name}} {{json .}}"], ["-q", "-o", "json"], ["-q", "--format", "{{.Name}}"]],
 )  # fmt: skip
 def test_what_cannot_be_met_is_wrong_usage_before_anything_is_asked(daemon, meshctl, options):
     result = meshctl("endpoint", "ls", *options)
@@ -93,3 +93,16 @@ def test_on_a_terminal_a_table_fits_and_has_colours_unless_nobody_wants_them(lis
     monkeypatch.setenv("NO_COLOR", "1")
     assert "\x1b" not in listed()
     assert DB["id"] in listed("-o", "wide")
+
+
+@pytest.mark.parametrize(
+    ("command", "path", "keys"),
+    [("members", "members", ["name"]), ("network ls", "networks", ["name"]), ("dns ls", "dns", ["name"]),
+     ("config", "settings", ["value"]), ("endpoint ls", "endpoints", ["name", "network", "host"])],
+)  # fmt: skip
+def test_every_list_cuts_long_names_to_the_terminal_unless_it_is_wide(
+    daemon, meshctl, on_terminal, command, path, keys
+):
+    daemon.answers[f"GET /v1/{path}"] = (200, [dict.fromkeys(keys, "x" * 90)])
+    assert 77 < max(map(len, meshctl(*command.split()).stdout.splitlines())) <= 80
+    assert meshctl(*command.split(), "-o", "wide").stdout.count("x" * 90) == len(keys)

@@ -1,18 +1,26 @@
 """What lasts says so on a terminal, once, and leaves no trace there; elsewhere nothing is written."""
 
+import contextlib
 import io
+import re
 import sys
+import threading
 
 import pytest
 
 from meshctl import progress as module
 from meshctl.progress import ERASED, progress
+from meshctl.setup.token import Token, encode, new_key
 
 
 class Stderr(io.StringIO):
     def __init__(self, terminal):
         super().__init__()
         self.terminal = terminal
+        self.shown = ""
+
+    def flush(self):
+        self.shown = self.getvalue()
 
     def isatty(self):
         return self.terminal
@@ -23,10 +31,13 @@ def test_what_lasts_says_so_on_a_terminal_and_is_erased(monkeypatch, terminal):
     written = Stderr(terminal)
     monkeypatch.setattr(sys, "stderr", written)
     monkeypatch.setattr(module, "PATIENCE_S", 0.001)
+    threads = set(threading.enumerate())
     with progress("leaving"), progress("waiting for meshd"):
-        while terminal and "leaving: 0 s" not in written.getvalue():
+        assert len(set(threading.enumerate()) - threads) == terminal
+        while terminal and "leaving: " not in written.shown:
             pass
-    assert written.getvalue().endswith(ERASED) is terminal
+    assert written.shown.endswith(ERASED) is terminal
+    assert bool(re.match(r"\r\x1b\[Kleaving: \d\d? s", written.shown)) is terminal
     assert "meshd" not in written.getvalue()
 
 
@@ -37,3 +48,23 @@ def test_what_is_done_at_once_says_nothing(monkeypatch):
     with progress("leaving"):
         pass
     assert written.getvalue() == ""
+
+
+@pytest.mark.parametrize(
+    ("where", "command", "said"),
+    [
+        ("client", ["members"], "waiting for meshd"),
+        ("commands.lifecycle", ["leave"], "leaving the cluster"),
+        (
+            "setup.join",
+            ["join", encode(Token(("127.0.0.2:1",), new_key(bytes(34))))],
+            "waiting for another member",
+        ),
+        ("setup.systemd", ["dns", "host"], "ip link set moresolved up"),
+    ],
+)
+def test_commands_that_wait_say_what_for(daemon, meshctl, programs, monkeypatch, where, command, said):
+    shown = []
+    monkeypatch.setattr(f"meshctl.{where}.progress", lambda what: contextlib.nullcontext(shown.append(what)))
+    meshctl(*command)
+    assert said in shown

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from meshctl.namespaces import resolver
 from meshctl.namespaces.resolver import MESHD, RESOLV_CONF, chosen
 from meshd.plan.names import NAME_SERVERS
 
@@ -42,3 +43,27 @@ def test_the_command_alone_reads_the_other_file():
     shown = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert shown.stdout == "nameserver 192.0.2.77\n"
     assert RESOLV_CONF.read_text() == before
+
+
+def test_lines_that_name_no_server_count_for_nothing():
+    odd = "\nnameserver\nnameserver nowhere\n# 192.0.2.1\n"
+    assert chosen(f"{odd}nameserver 127.0.0.1%lo\n", []) == f"{odd}nameserver {MESHD}\n"
+
+
+@pytest.mark.parametrize(
+    ("own", "first", "text"),
+    [
+        (SITE, "", None),
+        (STUB, "", "nameserver 192.0.2.1\n"),
+        (SITE, MESHD, f"nameserver {MESHD}\n{SITE}"),
+        (STUB, MESHD, f"nameserver {MESHD}\nnameserver 192.0.2.1\n"),
+    ],
+    ids=["site", "stub", "names and site", "names and stub"],
+)
+def test_the_networks_server_comes_before_those_in_the_hosts_files(monkeypatch, tmp_path, own, first, text):
+    (tmp_path / "own").write_text(own)
+    (tmp_path / "latin").write_bytes(b"# K\xf6ln")
+    (tmp_path / "behind").write_text("nameserver 192.0.2.1")
+    monkeypatch.setattr(resolver, "RESOLV_CONF", tmp_path / "own")
+    monkeypatch.setattr(resolver, "BEHIND", [tmp_path / name for name in ("missing", "latin", "behind")])
+    assert resolver.inside(first) == text

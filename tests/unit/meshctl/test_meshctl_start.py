@@ -1,12 +1,16 @@
 """What a command costs before it does anything: which modules it imports. A list, not a time."""
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+import meshctl.main
+from meshctl.__main__ import main
 
 CLI = Path(__file__).parents[3] / "cli"
 COSTLY = {
@@ -95,3 +99,18 @@ def test_closed_standard_output_is_an_error_and_closed_standard_error_keeps_the_
     assert (done.returncode, done.stderr) == (1, "error: standard output cannot be written: it is closed\n")
     done = run(["sh", "-c", 'exec "$@" 2>&-', "sh", *VERSION, "surplus"])
     assert (done.returncode, done.stdout) == (2, "")
+
+
+@pytest.mark.parametrize("handler", [signal.default_int_handler, signal.SIG_IGN], ids=["default", "ignored"])
+def test_the_command_runs_without_ssl_and_with_the_callers_handling_of_ctrl_c(monkeypatch, handler):
+    found = []
+    monkeypatch.setitem(sys.modules, "ssl", sys)
+    monkeypatch.setattr(
+        meshctl.main, "main", lambda: found.extend([signal.getsignal(signal.SIGINT), sys.modules["ssl"]])
+    )
+    before = signal.signal(signal.SIGINT, handler)
+    try:
+        main()
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert found == [handler, None]

@@ -63,3 +63,26 @@ def test_pairs_are_aligned():
 def test_no_terminal_obeys_a_path_that_a_command_prints(meshctl, tmp_path):
     result = meshctl("cni", "install", "--dir", str(tmp_path / "\x1b[31mred"))
     assert result.stdout == f"installed {tmp_path}/\\x1b[31mred/meshd\n"
+
+
+@pytest.mark.parametrize(
+    ("width", "line"),
+    [
+        (47, "abc  0123456789abcdef  0123456789ABCDEF  10,200"),
+        (46, "abc  0123456789abcdef  0123456789ABCDEF  10,.."),
+        (45, "abc  0123456..abcdef  0123456..ABCDEF  10,.."),
+        (38, "abc  01234..bcdef  01234..BCDEF  10,.."),
+        (10, "abc  012..def  012..DEF  10,.."),
+    ],
+)
+def test_lists_give_way_first_and_then_the_widest_columns_share_the_room(width, line):
+    row = ["abc", "0123456789abcdef", "0123456789ABCDEF", [10, 200]]
+    assert table("ABCD", [row], width=width, cut=(1, 0, 2), coloured=True)[1] == line
+
+
+def test_a_cell_that_just_fits_is_whole_and_letters_beside_an_escape_stay():
+    assert table("A", [["x" * 20], ["0123456789"], ["ä\x1b"]], width=10, cut=[0])[1:] == [
+        "xxxx..xxxx",
+        "0123456789",
+        "ä\\x1b",
+    ]

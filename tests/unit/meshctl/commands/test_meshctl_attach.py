@@ -205,6 +205,8 @@ def test_the_daemon_is_told_which_namespace_it_is_and_what_is_wanted(daemon, mes
         "8080:80",
         "--publish",
         "[2001:db8::1]:53:53/udp",
+        "--allow",
+        "forwarding",
     )
     assert meshctl("attach", "blue", "--netns", path, *flags).exit_code == 0
     asked, _ = daemon.requests
@@ -216,7 +218,7 @@ def test_the_daemon_is_told_which_namespace_it_is_and_what_is_wanted(daemon, mes
     )
     assert asked.body == {
         "network": "blue", "name": "web", "aliases": ["w", "www"], "ips": ["10.1.0.2"], "mac": MAC, "ifname": "net1",
-        "published": ["8080:80", "[2001:db8::1]:53:53/udp"],
+        "published": ["8080:80", "[2001:db8::1]:53:53/udp"], "allow": ["forwarding"],
         "netns": {"cookie": int(inside.stdout), "path": path, "pid": asked.body["netns"]["pid"]},
     }  # fmt: skip
 
@@ -415,6 +417,8 @@ def odd_paths(tmp_path):
         ("", "{} is not a network namespace"),
         ("/dev/zero", "{} is not a network namespace"),
         ("/proc/self/ns/mnt", "{} is a namespace of another kind, not a network namespace"),
+        ("ns/net", "no such network namespace: {}"),
+        ("/proc/none", "no such network namespace: {}"),
         ("/proc/999999999/ns/net", "no process has the id 999999999"),
     ],
 )
@@ -562,3 +566,27 @@ def test_an_endpoint_of_another_network_is_left_alone(daemon, meshctl):
 def test_a_detach_that_the_daemon_refuses_is_a_failure(daemon, meshctl, site):
     daemon.answers["GET /v1/endpoints"] = (503, {"error": "starting", "hint": "", "code": "unavailable"})
     assert meshctl("detach", "blue", "--netns", site.netns).exit_code == 1
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        ((200, {"removed": False}), "nothing to detach"),
+        ((200, {}), ENDPOINT),
+        ((404, {}), "nothing to detach"),
+        ((503, {"error": "the disk is full"}), "error: the disk is full"),
+    ],
+)
+def test_detach_tells_what_the_daemon_did(daemon, meshctl, answer, said):
+    daemon.answers["GET /v1/endpoints"] = (200, [{"id": ENDPOINT, "network": "blue"}])
+    daemon.answers[f"DELETE /v1/endpoints/{ENDPOINT}"] = answer
+    assert meshctl("detach", "blue", "--endpoint", ENDPOINT).output == f"{said}\n"
+
+
+@pytest.mark.parametrize(("network", "count"), [("blue", 2), ("red", 3)])
+def test_the_start_of_several_ids_detaches_none(daemon, meshctl, network, count):
+    there = [{"id": f"abab{n}", "network": name} for n, name in enumerate(["blue", "blue", "green"])]
+    daemon.answers["GET /v1/endpoints"] = (200, there)
+    assert meshctl("detach", network, "--endpoint", "abab").stderr.startswith(
+        f"error: abab means {count} endpoints"
+    )

@@ -56,7 +56,9 @@ def test_the_rest_asks_for_what_it_says(daemon, meshctl):
         "DELETE /v1/bridges/ports/eth0?bridge=br0": (200, {"removed": True}),
     }  # fmt: skip
     for command in (("create", "br0"), ("confirm",), ("port", "rm", "br0", "eth0"), ("rm", "br0")):
-        assert meshctl("bridge", *command).exit_code == 0
+        result = meshctl("-o", "json", "bridge", *command)
+        assert (result.exit_code, json.loads(result.stdout)) == (0, daemon.answers[daemon.asked()[-1]][1])
+        assert bool(result.stderr) == (command == ("confirm",))
     assert daemon.requests[0].body == {"name": "br0"}
     assert len(daemon.requests) == 5
 
@@ -100,6 +102,9 @@ def test_what_is_as_asked_already_is_said_and_no_error(daemon, meshctl):
     [(CONFIRMED, "note: no port waits for confirmation: those that are there stay\n"), (UNCONFIRMED, "")],
 )
 def test_to_confirm_again_is_no_error(daemon, meshctl, ports, said):
-    daemon.answers |= {"GET /v1/bridges": (200, [ports]), "POST /v1/bridges/confirm": (200, CONFIRMED)}
+    daemon.answers |= {
+        "GET /v1/bridges": (200, [CONFIRMED, ports]),
+        "POST /v1/bridges/confirm": (200, CONFIRMED),
+    }
     result = meshctl("-o", "json", "bridge", "confirm")
     assert (result.exit_code, json.loads(result.stdout), result.stderr) == (0, CONFIRMED, said)

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from meshctl import __version__
+
 HOST1 = {
     "id": "a1" * 16, "name": "host1", "address": "192.0.2.1", "port": 7947, "state": "alive", "incarnation": 7,
     "self": True, "degraded": False, "restarting": False, "rtt_ms": None, "version": "0.1.0", "last_seen_s": 0.0,
@@ -114,6 +116,10 @@ def test_forget_says_where_the_blocks_go(daemon, meshctl):
         "handed on: blue: 10.1.0.7 -> host1",
     ]
     assert meshctl("forget").exit_code == 2
+    meshctl("forget", "host2")
+    assert [each.body for each in daemon.requests] == [
+        {"host": "host2", "fenced": said} for said in (True, False)
+    ]
 
 
 def test_reload_says_what_is_used_now_and_what_needs_a_restart(daemon, meshctl):
@@ -135,12 +141,14 @@ def test_reload_says_what_is_used_now_and_what_needs_a_restart(daemon, meshctl):
 def test_version_works_without_a_daemon(meshctl):
     result = meshctl("-o", "json", "version")
     assert (result.exit_code, result.stderr) == (0, "")
-    assert json.loads(result.stdout)["daemon"] is None
+    assert json.loads(result.stdout) == {"version": __version__, "daemon": None}
+    assert meshctl("version").stdout.endswith("meshd:   not reachable\n")
 
 
 def test_version_names_the_daemon_s_too(daemon, meshctl):
     daemon.answers["GET /v1/version"] = (200, {"version": "9.9"})
     assert json.loads(meshctl("-o", "json", "version").stdout)["daemon"] == "9.9"
+    assert meshctl("version").stdout == f"meshctl: {__version__}\nmeshd:   9.9\n"
 
 
 METRICS = b"""# HELP meshd_members Hosts.
@@ -184,3 +192,28 @@ def test_forget_says_which_successor_is_not_there_and_what_to_do_if_it_never_wil
         "handed on: blue: 10.1.0.0 to 10.1.0.7 -> host4",
         "host4 has left: nobody uses what goes to it until it is back; if it never will be: meshctl forget host4 --fenced",
     ]
+
+
+@pytest.mark.parametrize(
+    ("asked", "command", "answer", "first"),
+    [
+        ("GET /v1/diff", "diff", {}, "in sync"),
+        ("GET /v1/diff", "diff", {"stale": ["row"]}, "STATE  OBJECT  WHAT  WHY\nstale  -       row   -"),
+        ("POST /v1/reload", "reload", {}, "nothing has changed"),
+        ("POST /v1/leave", "leave", {}, "this host has left the cluster and its daemon stops"),
+        ("POST /v1/forget", "forget a", {"name": "a"}, "host a is forgotten"),
+        ("GET /v1/bridges", "bridge ls", [{}], "NAME  STATE  PORTS\n-     -      -"),
+        ("GET /v1/members", "members --format {{.Address}}", [{"address": "::1"}, {"port": 1}], "::1\n-"),
+        ("GET /v1/members", "members --format {{.Notes}}", [{"draining": True, "forgotten": True}], "draining,forgotten"),
+        ("GET /v1/settings", "config --format {{.File}}{{.Change}}", [{"source": "default", "change": "reload"}], "-reload"),
+        ("GET /v1/settings", "config -q", [{"key": "log.level"}], "log.level"),
+    ],
+)  # fmt: skip
+def test_an_answer_with_few_fields_is_shown_too(daemon, meshctl, asked, command, answer, first):
+    daemon.answers[asked] = (200, answer)
+    assert meshctl(*command.split()).stdout.startswith(f"{first}\n")
+
+
+def test_on_a_terminal_what_is_missing_is_red(daemon, meshctl, on_terminal):
+    daemon.answers["GET /v1/diff"] = (200, {"missing": [FINDING]})
+    assert "\n\x1b[31mmissing\x1b[0m  fdb" in meshctl("diff").stdout

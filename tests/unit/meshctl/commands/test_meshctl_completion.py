@@ -1,5 +1,6 @@
 """Completion, asked the way that a shell asks."""
 
+import json
 import os
 import subprocess
 import sys
@@ -38,6 +39,19 @@ def test_bash_completes(words: list[str], expected: list[str]) -> None:
 @pytest.mark.parametrize(
     "shell, sign", [("zsh", "#compdef meshctl"), ("fish", "complete --no-files --command meshctl")]
 )
-def test_the_other_shells_get_theirs(shell: str, sign: str) -> None:
-    done = subprocess.run([BIN / "meshctl", "completion", shell], capture_output=True, text=True, check=True)
-    assert sign in done.stdout
+def test_the_other_shells_get_theirs(meshctl, shell: str, sign: str) -> None:
+    script = meshctl("completion", shell).stdout
+    assert sign in script
+    assert json.loads(meshctl("-o", "json", "completion", shell).stdout) == {"shell": shell, "script": script}
+
+
+@pytest.mark.parametrize(
+    ("words", "offered"), [("", "members"), ("network", "create"), ("nosuch", "members"), ("run -", "--name")]
+)
+def test_an_unfinished_line_is_completed_without_help_or_error(meshctl, words, offered):
+    at = len(words.removesuffix("-").split()) + 1
+    result = meshctl(
+        env={"_MESHCTL_COMPLETE": "bash_complete", "COMP_WORDS": f"meshctl {words}", "COMP_CWORD": str(at)}
+    )
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert f"plain,{offered}" in result.stdout.splitlines()

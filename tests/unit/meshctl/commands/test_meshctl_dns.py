@@ -1,7 +1,10 @@
 """What systemd-resolved is told, and in which order. What it makes of it: tests/real/test_real_systemd_names.py."""
 
+import json
+
 import pytest
 
+from meshctl.commands import dns
 from meshctl.errors import Failed
 from meshctl.setup import systemd
 
@@ -52,6 +55,38 @@ def test_where_it_refuses_a_part_all_is_taken_back(told, meshctl, setting):
 
 def test_where_it_does_not_run_nothing_is_changed(told, meshctl, monkeypatch):
     monkeypatch.setattr(systemd, "is_active", lambda _: False)
-    result = meshctl("dns", "host")
-    assert (result.exit_code, told) == (0, [])
+    result = meshctl("-o", "json", "dns", "host")
+    assert (result.exit_code, result.stdout, told) == (0, '{"device": ""}\n', [])
     assert "nothing was changed" in result.stderr
+
+
+@pytest.mark.parametrize(("device", "made"), [("monosuch", ["ip link add monosuch type bridge"]), ("lo", [])])
+def test_the_device_is_made_once_and_is_up_before_resolved_hears_of_it(
+    programs, meshctl, monkeypatch, device, made
+):
+    monkeypatch.setattr(dns, "DEVICE", device)
+    assert json.loads(meshctl("-o", "json", "dns", "host").stdout) == {"device": device}
+    assert programs.called[1 : -len(SETTINGS)] == [
+        *made, f"ip address replace 169.254.53.53/32 dev {device}", f"ip link set {device} up",
+    ]  # fmt: skip
+
+
+def test_a_revert_that_fails_too_does_not_hide_the_first_error(programs, meshctl):
+    programs.answers["resolvectl"] = (1, "", "denied")
+    assert meshctl("dns", "host").stderr.startswith("error: resolvectl default-route moresolved no: denied")
+
+
+@pytest.mark.parametrize(("status", "said"), [(201, ""), (200, "note: db leads to 192.0.2.9 already\n")])
+def test_a_name_is_given_and_listed(daemon, meshctl, status, said):
+    name = {"name": "db", "addresses": ["192.0.2.9"]}
+    daemon.answers |= {"POST /v1/dns": (status, name), "GET /v1/dns": (200, [name])}
+    result = meshctl("dns", "add", "db", "192.0.2.9")
+    assert (daemon.requests[0].body, result.stderr) == ({"name": "db", "address": "192.0.2.9"}, said)
+    assert result.stdout == meshctl("dns", "ls").stdout == "NAME  ADDRESSES\ndb    192.0.2.9\n"
+
+
+def test_a_name_is_taken_from_one_address_or_from_all_and_may_be_gone(daemon, meshctl):
+    daemon.answers["DELETE /v1/dns/db?address=192.0.2.9"] = (200, {"removed": True})
+    assert json.loads(meshctl("-o", "json", "dns", "rm", "db", "192.0.2.9").stdout) == {"removed": True}
+    assert json.loads(meshctl("-o", "json", "dns", "rm", "db").stdout) == {"removed": False}
+    assert daemon.asked()[1] == "DELETE /v1/dns/db"

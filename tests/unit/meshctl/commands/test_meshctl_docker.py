@@ -65,6 +65,9 @@ def test_a_name_that_docker_has_itself_needs_another() -> None:
         command_line({**BLUE, "name": "bridge"}, None, None)
     assert "--name meshd-bridge" in caught.value.hint
     assert command_line({**BLUE, "name": "bridge"}, None, "meshd-bridge")[-1] == "meshd-bridge"
+    for name in ("bridge", "none", "host"):
+        with pytest.raises(Failed, match=f"Docker has a network {name} of its own"):
+            command_line(BLUE, None, name)
 
 
 @pytest.fixture
@@ -119,7 +122,10 @@ def test_a_network_that_docker_knows_already_is_told_as_at_the_first_time(path: 
 @pytest.mark.parametrize(
     "other, what",
     [
-        ({"Driver": "bridge", "Options": {}}, "driver is bridge, not meshd; network is -, not blue"),
+        (
+            {"Driver": "bridge", "Options": None, "IPAM": {"Config": None}},
+            "driver is bridge, not meshd; network is -, not blue",
+        ),
         ({"Options": {"network": "red"}}, "network is red, not blue"),
         ({"Internal": True}, "internal is yes, not no"),
         ({"IPAM": {"Config": [{"Subnet": "10.9.0.0/20"}]}}, "10.9.0.0/20 is no subnet of blue"),
@@ -129,7 +135,7 @@ def test_another_network_of_that_name_is_named_with_the_difference(
     path: Path, other: dict[str, Any], what: str
 ) -> None:
     docker_that_has(path, {**THERE, **other})
-    done = run("blue")
+    done = run("blue", "-o", "json")
     assert (done.exit_code, done.stdout) == (1, "")
     assert (
         done.stderr.splitlines()[0] == f"error: Docker has another network blue: {what}; nothing was changed"
@@ -142,6 +148,8 @@ def test_another_network_of_that_name_is_named_with_the_difference(
         ("echo Error response from daemon: remote: no network >&2; exit 1", "no network", ""),
         ('echo \'Error response from daemon: plugin "meshd" not found\' >&2; exit 1', 'plugin "meshd" not found', "plugin socket"),
         ("echo Cannot connect to the Docker daemon at unix:///x >&2; exit 1", "cannot connect", "start Docker"),
+        ("echo plugin failed >&2; exit 1", "plugin failed", ""),
+        ("echo file not found >&2; exit 1", "file not found", ""),
         ("exit 125", "docker ended with status 125", ""),
     ],
 )  # fmt: skip
@@ -151,7 +159,7 @@ def test_a_refusal_is_told_in_dockers_words_without_its_prefixes(
     docker_that(path, script)
     done = run("blue")
     assert done.exit_code == 1
-    assert what in done.stderr
+    assert done.stderr.startswith(f"error: {what}")
     assert "Error response" not in done.stderr
     assert hint in done.stderr
     assert ("hint:" in done.stderr) == bool(hint)
@@ -162,3 +170,12 @@ def test_without_docker_the_command_to_run_is_told(path: Path) -> None:
     assert done.exit_code == 1
     assert "docker is not installed here" in done.stderr
     assert "docker network create --driver meshd" in done.stderr
+
+
+def test_the_same_engine_is_asked_for_the_network_that_it_has(path: Path, programs) -> None:
+    programs.answers["docker --host unix:///x network create"] = (1, "", "it already exists")
+    assert (
+        run("blue", "--host", "unix:///x", "--name", "azure").stderr
+        == "error: docker network inspect gave no answer\n"
+    )
+    assert programs.called[1:] == ["docker --host unix:///x network inspect azure"]

@@ -1,6 +1,9 @@
 """`meshctl events`: one event a line, and on over a daemon's restart."""
 
 import json
+import time
+
+import pytest
 
 from meshctl.commands import events
 
@@ -77,3 +80,40 @@ def test_following_a_daemon_that_does_not_come_back_is_status_3_after_the_events
     assert result.exit_code == 3
     assert json.loads(result.stdout) == EVENTS[0]
     assert result.stderr.splitlines()[1] == f"error: meshd at {daemon.path} ended the event stream"
+
+
+@pytest.mark.parametrize(("away", "status"), [(b"", 3), ((503, {"error": "starting"}), 1)])
+def test_a_daemon_is_waited_for_a_minute_from_when_it_stopped(
+    daemon, meshctl, clock, monkeypatch, away, status
+):
+    def stream(_request):
+        if clock.slept:
+            return away
+        clock.sleep(600)
+        return ndjson()
+
+    monkeypatch.setattr(events, "time", clock)
+    monkeypatch.setattr(events, "AGAIN_S", 7)
+    daemon.answers |= {"GET /v1/version": (200, {}), "GET /v1/events?follow=1": stream}
+    assert (meshctl("events", "-f").exit_code, clock.slept) == (status, 663)
+
+
+def test_all_events_that_a_daemon_keeps_are_known_when_it_tells_them_again(daemon, meshctl, monkeypatch):
+    monkeypatch.setattr(events, "AGAIN_S", 0)
+    answers = iter([ndjson(*({"kind": number} for number in range(512)))] * 2)
+    daemon.answers |= {
+        "GET /v1/version": (200, {}),
+        "GET /v1/events?follow=1": lambda _: next(answers, (400, {})),
+    }
+    assert meshctl("-o", "json", "events", "-f").stdout.count("\n") == 512
+
+
+def test_on_a_terminal_times_are_local_and_only_ids_are_cut(daemon, meshctl, on_terminal):
+    event = {"time": 1767225600, "kind": "added", "id": "ab" * 16, "key": "c" * 33}
+    daemon.answers["GET /v1/events?follow=0"] = ndjson(event, {"kind": "lost"})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "EAST-2")
+        time.tzset()
+        shown = meshctl("events").stdout
+    time.tzset()
+    assert shown == f"2026-01-01 02:00:00  added  id=abababab key={'c' * 33}\n-  lost\n"

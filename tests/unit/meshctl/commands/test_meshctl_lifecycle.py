@@ -5,6 +5,7 @@ import json
 import pytest
 
 from meshctl.commands import lifecycle
+from meshctl.main import DEFAULT_SOCKET
 from meshctl.setup import systemd
 
 
@@ -63,3 +64,25 @@ def test_to_drain_again_is_said_and_no_error(daemon, meshctl, command, before, s
     }
     result = meshctl("-o", "json", command)
     assert (result.exit_code, json.loads(result.stdout), result.stderr) == (0, answer, said)
+
+
+def test_leave_waits_for_the_units_daemon_alone_and_after_it_was_told(daemon, meshctl, monkeypatch):
+    waited = []
+    daemon.answers["POST /v1/leave"] = (200, {})
+    monkeypatch.setattr(systemd, "wait_left", lambda: waited.append(len(daemon.requests)))
+    meshctl("leave")
+    monkeypatch.setattr(lifecycle, "UNITS_SOCKET", str(daemon.path))
+    meshctl("leave")
+    assert waited == [2]
+
+
+def test_the_units_socket_is_the_default_one():
+    assert lifecycle.UNITS_SOCKET == DEFAULT_SOCKET == "/run/meshd/api.sock"
+
+
+def test_drain_says_how_many_endpoints_are_still_here(daemon, meshctl):
+    daemon.answers |= {
+        "GET /v1/status": (200, {"host": {"draining": False}}),
+        "POST /v1/drain": (200, {"endpoints": 2}),
+    }
+    assert meshctl("drain").stdout == "this host takes no new endpoints; 2 still here (meshctl endpoint ls)\n"

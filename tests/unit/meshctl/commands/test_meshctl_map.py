@@ -7,8 +7,11 @@ import http.client
 import json
 import re
 import signal
+import socket
+import socketserver
 import subprocess
 import sys
+from unittest.mock import ANY
 from urllib.parse import urlsplit
 
 import pytest
@@ -28,7 +31,13 @@ PATHS = {"hosts": ["a1" * 16], "rtt_ms": [[None]], "flaws": []}
 @pytest.fixture
 def cluster(daemon):
     """A daemon that knows no doctor."""
-    answers = {"status": STATUS, "members": [HOST1], "networks": [], "endpoints": [ENDPOINT], "paths": PATHS}
+    answers = {
+        "status": STATUS,
+        "members": [HOST1],
+        "networks": [],
+        "endpoints": [ENDPOINT, {"aliases": ["www"], "why": "gone"}],
+        "paths": PATHS,
+    }
     daemon.answers |= {f"GET /v1/{path}": (200, document) for path, document in answers.items()}
     return daemon
 
@@ -45,8 +54,10 @@ def test_the_file_has_what_the_daemon_said_and_no_name_can_leave_its_place(clust
     assert json.loads(result.stdout) == {"file": str(file), "bytes": file.stat().st_size}
     assert page.count("<script") == 2
     found = data_of(page)
-    assert found["now"]["members"] == [HOST1]
-    assert found["records"]["endpoints"][0]["name"] == EVIL
+    assert found["now"] == {"time": ANY, "status": STATUS, "members": [HOST1]}
+    kept = {field: ENDPOINT[field] for field in ("id", "name", "host_id", "network_id", "ips", "mac")}
+    assert found["records"] == {"networks": [], "endpoints": [kept, {"aliases": ["www"], "why": "gone"}]}
+    assert "GET /v1/members?all=0" in cluster.asked()
     assert found["checks"] == {"paths": PATHS, "error": "nothing is at /v1/doctor?all=1"}
 
 
@@ -55,7 +66,7 @@ def test_the_page_loads_nothing_and_runs_only_its_own_script(cluster, meshctl, t
     meshctl("map", str(file))
     page = file.read_text()
     (policy,) = re.findall('http-equiv="Content-Security-Policy" content="(.*?)"', page)
-    assert policy.startswith("default-src 'none'; ")
+    assert policy.startswith("default-src 'none'; connect-src 'self'; base-uri 'none'; form-action 'none'; ")
     assert "unsafe" not in policy
     for kind in ("script", "style"):
         (text,) = re.findall(f"<{kind}>(.*?)</{kind}>", page, re.DOTALL)
@@ -88,6 +99,7 @@ def test_it_is_served_to_whoever_has_the_url_until_ctrl_c(cluster):
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         try:
             url = urlsplit(running.stdout.readline().strip())
+            assert url.hostname == "127.0.0.1"
 
             def ask(path, method="GET", **headers):
                 connection = http.client.HTTPConnection(url.hostname, url.port, timeout=30)
@@ -125,3 +137,60 @@ def test_it_is_served_to_whoever_has_the_url_until_ctrl_c(cluster):
 )
 def test_only_addresses_cannot_be_led_elsewhere(host, is_one):
     assert names_address(host) is is_one
+
+
+@pytest.fixture
+def served(cluster, meshctl, monkeypatch):
+    """Serve one request in this process; return the head's lines and the body of the answer. ``{}`` in
+    ``path`` is the secret folder. ``gone``: the browser does not wait."""
+
+    def run(path, host="localhost", at="127.0.0.1:0", *, gone=False):
+        def serve(server):
+            browser.sendall(
+                f"GET {path.format(urlsplit(shown[0]).path)} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
+            )
+            if gone:
+                browser.shutdown(socket.SHUT_RD)
+            server.finish_request(connection, ("127.0.0.1", 1))
+            assert connection.gettimeout() == 10
+            assert re.fullmatch(
+                rf"http://{re.escape(at[:-1])}{server.server_address[1]}/[\w-]{{22}}/\n", shown[0]
+            )
+            connection.close()
+
+        shown, (browser, connection) = [], socket.socketpair()
+        monkeypatch.setattr("meshctl.output.write", shown.append)
+        monkeypatch.setattr(socketserver.BaseServer, "serve_forever", serve)
+        with browser, connection, browser.makefile("rb") as answer:
+            result = meshctl("map", "--serve", at)
+            assert (result.exit_code, result.stderr, connection.fileno()) == (0, "", -1)
+            head, _, body = answer.read().partition(b"\r\n\r\n")
+        return head.decode().split("\r\n"), body
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("path", "host", "status"),
+    [("{}", "localhost", 200), ("{}checks", "[::1]", 200), ("{}", "rebound.example", 403), ("{}else", "localhost", 404),
+     (f"/{'x' * 22}/now", "localhost", 404), ("{}records", "localhost", 502)],
+)  # fmt: skip
+def test_no_answer_is_cached_or_framed_or_gives_the_url_away(served, cluster, path, host, status):
+    del cluster.answers["GET /v1/networks"]
+    (first, *headers), body = served(path, host)
+    is_page = (path, status) == ("{}", 200)
+    assert int(first.split()[1]) == status
+    assert set(headers) >= {
+        f"Content-Type: {'text/html; charset=utf-8' if is_page else 'application/json'}",
+        f"Content-Length: {len(body)}",
+        "X-Content-Type-Options: nosniff",
+        "Referrer-Policy: no-referrer",
+        "Cache-Control: no-store",
+    }
+    assert any(line.endswith("; frame-ancestors 'none'") for line in headers) == is_page
+    assert data_of(body.decode()) == {} if is_page else "error" in json.loads(body)
+
+
+@pytest.mark.parametrize("at", ["127.0.0.1:0", "[::1]:0"])
+def test_in_either_family_a_browser_that_has_gone_is_no_error(served, at):
+    assert served("{}", at=at, gone=True)[1] == b""

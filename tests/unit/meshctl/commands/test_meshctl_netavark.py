@@ -1,10 +1,12 @@
 """What podman says in netavark's words, and what meshd is asked and answers. With podman: tests/lab/runtimes."""
 
 import json
+import sys
 
 import pytest
 
 from meshcni import plugin
+from meshctl import __version__
 from meshctl.client import Client
 from meshctl.commands import netavark
 from meshctl.errors import Failed
@@ -93,3 +95,138 @@ def test_a_container_is_attached_by_cni_and_podman_told_what_it_has_inside(monke
             }
         },
     }
+
+
+@pytest.fixture
+def ask(meshctl, monkeypatch):
+    """Call the plugin as netavark does; return its status and its answer."""
+    monkeypatch.setattr(plugin.posix, "environ", {})
+
+    def run(document, *words):
+        result = meshctl("netavark", "plugin", *words, input=json.dumps(document) if document else "")
+        return result.exit_code, json.loads(result.stdout or "null")
+
+    return run
+
+
+PLAIN = {"container_id": "c1", "network": {"name": "blue"}, "network_options": {"interface_name": "eth1"}}
+
+
+def test_info_needs_no_input_and_no_daemon(ask):
+    assert ask(None, "info") == (0, {"version": __version__, "api_version": "1.0.0"})
+
+
+@pytest.mark.parametrize(
+    ("said", "made"),
+    [
+        ({"internal": True}, {"internal": True}),
+        ({"ipv6_enabled": True}, {"ipv6": True}),
+        ({"subnets": [{"subnet": "10.1.0.0/24"}]}, {"subnets": ["10.1.0.0/24"]}),
+        (
+            {"name": "x", "options": {"network": "blue", "parent": "eth0", "mode": "l2"}},
+            {"parent": "eth0", "mode": "l2"},
+        ),
+    ],
+)
+def test_podmans_record_keeps_its_own_fields_and_leaves_addresses_to_meshd(daemon, ask, said, made):
+    daemon.answers["POST /v1/networks"] = (201, BLUE | {"internal": True})
+    wanted = {"name": "blue", "id": "p1", **said}
+    ours = {
+        "options": {"network": "blue"},
+        "subnets": [],
+        "ipam_options": {"driver": "none"},
+        "dns_enabled": False,
+    }
+    assert ask(wanted, "create") == (0, wanted | ours | {"internal": True})
+    plain = {"name": "blue", "subnets": [], "gateways": [], "internal": False, "ipv6": False, "options": {}}
+    assert daemon.requests[-1].body == plain | made
+
+
+def test_no_network_is_made_where_the_daemon_cannot_tell_whether_it_is_there(daemon, ask):
+    daemon.answers["GET /v1/networks/blue"] = (503, {"error": "starting"})
+    assert ask({"name": "blue"}, "create") == (1, {"error": "starting"})
+
+
+def test_setup_is_an_add_and_teardown_a_del_with_all_that_podman_said(ask, monkeypatch, tmp_path):
+    calls = []
+
+    def operation(config, raw):
+        assert json.loads(raw) == config
+        calls.append((dict(plugin.posix.environ), config))
+        links = [{"name": name, "mac": f"of {name}", "sandbox": "/ns"} for name in ("eth0", "eth1")]
+        return json.dumps({"interfaces": links, "ips": [], "dns": {"search": ["blue"]}}).encode()
+
+    monkeypatch.setattr(plugin, "COMMANDS", {"ADD": operation, "DEL": operation})
+    more = {
+        "network_options": {"interface_name": "eth1", "static_mac": "02:01", "aliases": ["www"]},
+        "port_mappings": [{"host_port": 8080, "container_port": 80}],
+    }
+    inside = {"eth1": {"mac_address": "of eth1", "subnets": []}}
+    assert ask(PLAIN | more, "setup", "/ns") == (
+        0,
+        {"dns_search_domains": ["blue"], "dns_server_ips": [], "interfaces": inside},
+    )
+    assert ask(PLAIN, "teardown", "/ns") == (0, None)
+    variables = {
+        b"CNI_CONTAINERID": b"c1",
+        b"CNI_NETNS": b"/ns",
+        b"CNI_IFNAME": b"eth1",
+        b"CNI_ARGS": b"IgnoreUnknown=1;K8S_POD_NAME=",
+    }
+    assert [told for told, _ in calls] == [
+        variables | {b"CNI_COMMAND": command} for command in (b"ADD", b"DEL")
+    ]
+    config = {
+        "cniVersion": "1.0.0",
+        "name": "blue",
+        "type": "meshd",
+        "network": "blue",
+        "socket": f"{tmp_path}/cni.sock",
+    }
+    port = {"hostPort": 8080, "containerPort": 80, "protocol": "tcp", "hostIP": ""}
+    assert [told for _, told in calls] == [
+        config | {"runtimeConfig": {"portMappings": [port], "ips": [], "mac": "02:01", "aliases": ["www"]}},
+        config | {"runtimeConfig": {"portMappings": [], "ips": [], "mac": "", "aliases": []}},
+    ]
+
+
+def test_a_result_may_name_no_name_server():
+    result = {"interfaces": [{"name": "eth1", "mac": "02:01", "sandbox": "/ns"}], "ips": []}
+    assert netavark.status(result, PLAIN)["dns_server_ips"] == []
+
+
+@pytest.mark.parametrize(
+    ("error", "said"),
+    [
+        (Failed("no", "do so"), "no (do so)"),
+        (plugin.Fail(7, "no", "do so"), "no (do so)"),
+        (plugin.Fail(7, "no"), "no"),
+        (OSError(28, "No space"), "no space"),
+    ],
+)
+def test_an_error_is_one_line_of_json_with_its_hint(ask, monkeypatch, error, said):
+    def fail(*_):
+        raise error
+
+    monkeypatch.setitem(plugin.COMMANDS, "DEL", fail)
+    assert ask(PLAIN, "teardown") == (1, {"error": said})
+
+
+@pytest.mark.parametrize("document", [None, {"a": 1}, [1]])
+def test_a_request_of_another_form_is_an_error_in_json_too(ask, document):
+    status, answer = ask(document, "setup")
+    assert status == 1
+    assert answer["error"].startswith("the request is not as netavark's plugin API has it: ")
+
+
+@pytest.mark.parametrize(
+    ("program", "command"), [("my ctl", "'{}/my ctl'"), ("__main__.py", "/python -m meshctl")]
+)
+def test_the_plugin_starts_the_meshctl_that_installed_it(meshctl, monkeypatch, tmp_path, program, command):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", [program])
+    monkeypatch.setattr(sys, "executable", "/python")
+    meshctl("netavark", "install", "--dir", str(tmp_path))
+    assert (
+        tmp_path / "meshd"
+    ).read_text() == f'#!/bin/sh\nexec {command.format(tmp_path)} netavark plugin "$@"\n'

@@ -32,6 +32,7 @@ MADE = {"name": "blue", "id": "aa" * 16, "driver": "overlay", "scope": "global",
             ["-d", "macvlan", "--parent", "eth0.10", "--mode", "vepa"],
             {"driver": "macvlan", "parent": "eth0.10", "mode": "vepa"},
         ),
+        (["--encrypted", "--opt", "vip"], {"options": {"encrypted": "yes", "vip": ""}}),
         (["--opt", "encrypted=", "--label", "a=b=c"], {"options": {"encrypted": ""}, "labels": {"a": "b=c"}}),
     ],
 )
@@ -71,6 +72,11 @@ def test_whoever_makes_a_network_on_the_lan_is_told_what_the_kernel_keeps_apart(
     )
     assert meshctl("network", "create", "blue", "-d", "ipvlan").stderr == line
     assert meshctl("network", "create", "blue").stderr == ""
+    macvlan = ("network", "create", "blue", "-d", "macvlan")
+    assert (
+        meshctl(*macvlan).stderr == f"{line[:-1]}; --host-access gives each host a device of its own there\n"
+    )
+    assert meshctl(*macvlan, "--host-access").stderr == ""
 
 
 def test_networks_are_a_table(daemon, meshctl):
@@ -79,6 +85,10 @@ def test_networks_are_a_table(daemon, meshctl):
         "NAME    DRIVER   SUBNETS      ENDPOINTS",
         "blue    overlay  10.1.0.0/20  0",
         "bridge  overlay  10.1.0.0/20  0",
+    ]
+    assert meshctl("network", "ls", "-o", "wide").stdout.splitlines()[:2] == [
+        f"NAME    {'ID':32}  DRIVER   SCOPE   STATE  SUBNETS      GATEWAYS  MTU   VNI   INTERNAL  ENDPOINTS",
+        f"blue    {'aa' * 16}  overlay  global  -      10.1.0.0/20  10.1.0.1  1450  4097  no        0",
     ]
 
 
@@ -216,3 +226,55 @@ def test_update_sends_what_is_to_change(daemon, meshctl, flags, asked):
 def test_update_with_nothing_or_nonsense_is_wrong_usage(daemon, meshctl, flags):
     assert meshctl("network", "update", "blue", *flags).exit_code == 2
     assert daemon.requests == []
+
+
+@pytest.mark.parametrize(("created", "shown"), [(0, "-"), (1.5, "1970-01-01T00:00:01.500Z")])
+def test_inspect_has_words_for_people_and_no_table_without_blocks(daemon, meshctl, created, shown):
+    daemon.answers["GET /v1/networks/blue"] = (
+        200,
+        {"heirs": ["host2"], "host_access": True, "created": created},
+    )
+    assert (
+        meshctl("network", "inspect", "blue").stdout
+        == f"host access: yes\ncreated:     {shown}\nsuccessors:  host2\n"
+    )
+
+
+def test_an_endpoint_is_shown_without_the_rare_fields_that_it_does_not_use(daemon, meshctl):
+    unused = {"why": "", "runtime": "", "runtime_id": "", "allow": []}
+    daemon.answers["GET /v1/endpoints"] = (
+        200,
+        [{"id": "ab", "aliases": [], **unused}, {"id": "cd", "runtime_id": "c1"}],
+    )
+    assert (
+        meshctl("endpoint", "inspect", "ab", "cd").stdout
+        == "id:      ab\naliases: -\n\nid:         cd\nruntime id: c1\n"
+    )
+
+
+def test_a_wide_list_has_the_container_as_its_runtime_shows_it(daemon, meshctl):
+    more = {
+        "id": "ab",
+        "mac": "02:01",
+        "published": ["80:80"],
+        "runtime": "docker",
+        "runtime_id": "0123456789abcdef",
+    }
+    daemon.answers["GET /v1/endpoints"] = (200, [ENDPOINTS[0] | more, {}])
+    assert meshctl("endpoint", "ls", "-o", "wide").stdout.splitlines() == [
+        "NAME  ID  NETWORK  HOST   IPS       STATE  ALIASES  MAC    PUBLISHED  RUNTIME",
+        "web   ab  blue     host1  10.1.0.2  up     www      02:01  80:80      docker 0123456789ab",
+        "-     -   -        -      -         -      -        -      -          -",
+    ]
+
+
+@pytest.mark.parametrize(("wanted", "found"), [("abcd", "abcd"), ("ab", "ef01")])
+def test_a_whole_id_goes_before_a_name_and_a_name_before_the_start_of_an_id(daemon, meshctl, wanted, found):
+    daemon.answers["GET /v1/endpoints"] = (200, [{"id": "abcd"}, {"id": "ef01", "name": wanted}])
+    assert json.loads(meshctl("-o", "json", "endpoint", "inspect", wanted).stdout)["id"] == found
+
+
+@pytest.mark.parametrize(("count", "more"), [(5, ""), (7, " and 2 more")])
+def test_of_many_endpoints_that_may_be_meant_five_are_named(daemon, meshctl, count, more):
+    daemon.answers["GET /v1/endpoints"] = (200, [{"id": f"a{n}", "host": "h"} for n in range(count)])
+    assert f", a4 on h{more}\n" in meshctl("endpoint", "inspect", "a").stderr

@@ -14,6 +14,10 @@ from typing import Any
 
 import pytest
 
+from meshctl.commands import attach
+from meshctl.namespaces import resolver
+from meshctl.namespaces.process import Child
+
 pytestmark = [
     pytest.mark.kernel,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it makes network namespaces"),
@@ -147,11 +151,12 @@ def test_the_exit_status_is_the_command_s_and_the_endpoint_goes(runner, command,
         (signal.SIGHUP, 43),
         (signal.SIGUSR1, 44),
         (signal.SIGUSR2, 45),
+        (signal.SIGQUIT, 46),
     ],
 )
 def test_signals_go_to_the_command_and_the_endpoint_still_goes(runner, number, status):
     traps = "trap 'exit 41' TERM; trap 'exit 42' INT; trap 'exit 43' HUP; trap 'exit 44' USR1; trap 'exit 45' USR2"
-    script = f"{traps}; echo ready; while :; do sleep 0.05; done"
+    script = f"{traps}; trap 'exit 46' QUIT; echo ready; while :; do sleep 0.05; done"
     with runner.start("run", "blue", "--", "bash", "-c", script, start_new_session=True) as process:
         assert process.stdout.readline() == "ready\n"
         process.send_signal(number)
@@ -352,3 +357,31 @@ def test_the_waiting_child_ends_with_its_parent(runner, tmp_path):
     os.close(child[0])
     assert ended == child
     assert not (tmp_path / "ran").exists()
+
+
+@pytest.fixture
+def unplumbed(daemon, monkeypatch):
+    """For a run in this process: the endpoint has a name server and no link, and each child is waited for."""
+    daemon.answers["POST /v1/endpoints"] = (201, {"id": ENDPOINT, "plumb": {"name_server": "169.254.53.53"}})
+    monkeypatch.setattr(attach, "plumb", lambda *_: None)
+    yield
+    with pytest.raises(ChildProcessError):
+        os.waitpid(int(daemon.requests[0].body["netns"]["path"].split("/")[2]), os.WNOHANG)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, meshctl, monkeypatch):
+    def run(child, resolv_conf):
+        print(resolv_conf.splitlines()[0], signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+        child.abandon()
+        return 7
+
+    monkeypatch.setattr(Child, "run", run)
+    result = meshctl("run", "blue", "true")
+    assert (result.exit_code, result.output, daemon.asked()) == (7, "nameserver 169.254.53.53 True\n", ASKED)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_signal_between_attach_and_command_removes_the_endpoint(unplumbed, daemon, meshctl, monkeypatch):
+    monkeypatch.setattr(resolver, "inside", lambda _: signal.raise_signal(signal.SIGTERM))
+    assert (meshctl("run", "blue", "true").exit_code, daemon.asked()) == (143, ASKED)

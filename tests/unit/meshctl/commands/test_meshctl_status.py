@@ -1,5 +1,7 @@
 """`meshctl status`: one line where all is well, otherwise a line for each thing that is wrong."""
 
+import pytest
+
 STATUS = {
     "ready": True, "host": {"id": "a1" * 16, "name": "host1", "address": "192.0.2.1", "draining": False},
     "cluster": {"id": "c3" * 4, "alive": 2, "suspect": 0, "failed": 0, "left": 0}, "digest": "d4" * 16, "networks": 4,
@@ -55,3 +57,46 @@ def test_verbose_tells_the_details(daemon, meshctl):
     assert lines["kernel"].strip() == "2 missing, 1 stale"
     assert lines["cluster"].strip() == "2 alive, 1 suspect, 7 failed; id None"
     assert lines["health"].strip() == "the disk is full\\x1b[2J: delete something"
+
+
+def test_verbose_has_a_line_for_draining_and_encryption_where_there_is_any(daemon, meshctl):
+    cards = [
+        {"device": "eth0", "result": "untested"},
+        {"device": "eth1", "result": "wrong", "computes": "kernel", "detail": "at host2"},
+    ]
+    more = {
+        "host": {**STATUS["host"], "draining": True},
+        "encryption": "the kernel",
+        "offload": cards,
+        "loop": None,
+    }
+    daemon.answers["GET /v1/status"] = (200, STATUS | more)
+    assert meshctl("status", "-v").stdout.splitlines() == [
+        "ready:       yes",
+        f"host:        host1 (192.0.2.1), id {'a1' * 16}",
+        "draining:    takes no new endpoints until meshctl undrain",
+        "cluster:     2 alive, 0 suspect, 0 failed; id c3c3c3c3",
+        f"digest:      {'d4' * 16}",
+        "networks:    4",
+        "endpoints:   1",
+        "kernel:      in sync",
+        "encryption:  WireGuard by the kernel",
+        "loop:        - late, at worst - within a minute",
+        "checksums:   untested: eth0",
+        "checksums:   wrong: eth1, computed by the kernel; at host2",
+        "primary key: 1f2e",
+    ]
+    daemon.answers["GET /v1/status"] = (200, {})
+    assert meshctl("status", "-v").stdout.count("\n") == 9
+    assert meshctl("status").stdout.startswith(
+        "- has 2 problems to see to; 0 hosts alive, 0 networks, 0 endpoints\n"
+    )
+
+
+@pytest.mark.parametrize(("state", "colour"), [("failed", 31), ("suspect", 33)])
+def test_either_state_of_hosts_is_a_problem_with_its_colour(daemon, meshctl, on_terminal, state, colour):
+    daemon.answers["GET /v1/status"] = (200, STATUS | {"cluster": {state: 5}, "host": {"draining": True}})
+    daemon.answers["GET /v1/members"] = (200, [{"name": name, "state": state} for name in "abcde"])
+    _, problem, last = meshctl("status").stdout.splitlines()
+    assert problem.startswith(f"\x1b[{colour}m{state}\x1b[0m: a, b, c, d, e: ")
+    assert last.startswith("draining: ")

@@ -1,5 +1,12 @@
 """How `meshctl trace` and `meshctl ping` tell a verdict. How it comes about: tests/lab/commands/test_lab_trace.py."""
 
+import contextlib
+import os
+
+import pytest
+
+from meshctl.namespaces import probe
+
 ENDS = {
     "source": {"ip": "10.1.0.2", "mac": "02:01"},
     "target": {"id": "", "ip": "192.0.2.9"},
@@ -37,3 +44,40 @@ def test_a_ping_begins_with_the_round_trip(daemon, meshctl):
     result = meshctl("ping", "host2")
     assert (result.exit_code, result.stdout.splitlines()[1]) == (0, "round trip  ok     -      0.4 ms")
     assert result.stdout.endswith("fine: both reach each other\n")
+    assert daemon.requests[0].body == {"to": "host2"}
+
+
+@pytest.mark.parametrize(
+    ("here", "user", "mac", "target", "flags", "tried"),
+    [
+        (True, 0, "02:01", "e5", [], ["10.1.0.2", "192.0.2.9", 0, 1450]),
+        (True, 0, "02:01", "", ["--port", "80"], ["10.1.0.2", "192.0.2.9", 80, 0]),
+        (False, 0, "02:01", "", [], None),
+        (True, 1000, "02:01", "", [], None),
+        (True, 0, "02:02", "", [], None),
+    ],
+)
+def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_watch(
+    daemon, meshctl, monkeypatch, here, user, mac, target, flags, tried
+):
+    watched = []
+
+    @contextlib.contextmanager
+    def going_on(_within, *path):
+        before = len(daemon.requests)
+        yield
+        watched.extend([*path, *daemon.asked()[before:]])
+
+    namespaces = {mac: lambda work: {"inside": work()}}
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    monkeypatch.setattr(probe, "namespace_of", lambda mac: contextlib.nullcontext(namespaces.get(mac)))
+    monkeypatch.setattr(probe, "try_path", lambda *path: path)
+    monkeypatch.setattr(probe, "going_on", going_on)
+    ends = ENDS | {"here": here, "target": {"id": target, "ip": "192.0.2.9"}}
+    steps = [{**STEPS[0], "state": "unknown"}, {**STEPS[0], "state": "newer"}]
+    daemon.answers |= {"GET /v1/trace": (200, ends), "POST /v1/trace": (200, WRONG | {"steps": steps})}
+    lines = meshctl("trace", "web", "db", *flags).stdout.splitlines()
+    assert [line.split()[1] for line in lines[1:3]] == ["?", "newer"]
+    _, asked = daemon.requests
+    assert (asked.body["port"], asked.body.get("reply")) == (80 if flags else 0, tried and {"inside": tried})
+    assert watched == ([*tried[:3], "POST /v1/trace"] if tried else [])

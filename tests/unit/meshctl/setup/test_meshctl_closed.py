@@ -1,7 +1,11 @@
 """Which folders stand between another user and a tree."""
 
+import os
+import subprocess
 import tempfile
 from pathlib import Path
+
+import pytest
 
 from meshctl.setup import closed
 
@@ -18,3 +22,26 @@ def test_each_outermost_closed_folder_is_named_once_with_the_trees_in_it():
         words = [word.removeprefix(f"{top}/") for word in closed.words([*trees, top / "link"])]
         assert words == ["a", "a/inner/one", "a/three", "/", "b", "b/two", "/"]
         assert [*map(closed.reachable, [*trees, top / "b"])] == [False, False, False, True, False]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it mounts")
+def test_of_a_closed_folder_only_the_needed_trees_are_shown(tmp_path):
+    for name in ("a/one/file", "a/two/file", "a/secret", "b/deep/three/file"):
+        (tmp_path / name).mkdir(parents=True)
+    words = [tmp_path / word for word in ("a", "a/one", "a/two", "/", "b", "b/deep/three", "/")]
+    script = f'{closed.SHOW}\npwd; cd "$1"; echo a/* a/*/* b/*/*/*; stat -c %a a'
+    command = [
+        "unshare",
+        "--mount",
+        "--propagation",
+        "private",
+        "sh",
+        "-euc",
+        script,
+        "sh",
+        *words,
+        "--",
+        tmp_path,
+    ]
+    shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    assert shown == "/\na/one a/two a/one/file a/two/file b/deep/three/file\n755\n"

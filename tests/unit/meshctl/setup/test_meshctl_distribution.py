@@ -21,7 +21,7 @@ def installed(folder, name, files):
 def site(tmp_path):
     """site-packages, where a former version had a module that the present one has not."""
     folder = tmp_path / "lib" / "site-packages"
-    installed(folder, FORMER, ["meshd/__init__.py", "meshd/gone/old.py", "../../bin/meshd"])
+    installed(folder, FORMER, ["meshd/__init__.py", "meshd/old.py", "meshd/gone/old.py", "../../bin/meshd"])
     return folder
 
 
@@ -31,6 +31,7 @@ def names(site):
 
 def test_the_former_record_goes_with_what_it_alone_had(site):
     installed(site, NAME, ["meshd/__init__.py", "meshd/new.py", "../../bin/meshd"])
+    (site / "meshd/old.py").unlink()  # whoever removed it by hand is not stopped
     assert forget_former(site)
     assert names(site) == [NAME]
     for file in ("meshd/__init__.py", "meshd/new.py", "../../bin/meshd"):

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshctl.errors import Unreachable
+from meshctl.setup import install
 from meshctl.setup.install import DOCKER_WANTS, PLACES, write
 from meshctl.setup.uninstall import member
 
@@ -129,7 +130,7 @@ def test_what_the_operator_masked_stays_so_and_the_null_device_keeps_its_mode(me
 
 
 def test_a_unit_runs_programs_whose_folder_is_named_with_what_means_something_to_systemd(tmp_path):
-    scripts = tmp_path / "my %n mesh" / "bin"
+    scripts = tmp_path / "my %n mesh \U0001f980" / "bin"
     scripts.mkdir(parents=True)
     for name in ("meshd", "meshctl"):
         (scripts / name).symlink_to("/bin/true")
@@ -207,3 +208,19 @@ def test_a_runtimes_executable_that_is_installed_already_is_said_to_be(
         done = meshctl("-o", "json", runtime, "install", "--dir", str(tmp_path))
         assert (done.exit_code, done.stderr) == (0, said)
         assert json.loads(done.stdout) == {"installed": f"{tmp_path}/meshd"}
+
+
+def test_any_other_link_is_replaced_or_removed_and_its_file_left_alone(meshctl, tmp_path):
+    unit, mine = tmp_path / PLACES["meshd.service"], tmp_path / "mine"
+    unit.parent.mkdir(parents=True)
+    mine.write_text("mine")
+    for command in ("uninstall", "install"):
+        unit.symlink_to(mine)
+        done = meshctl(command, "--root", str(tmp_path))
+        assert (done.stderr, unit.is_symlink(), mine.read_text()) == ("", False, "mine")
+
+
+def test_a_wheel_has_the_texts_in_the_package(monkeypatch, tmp_path):
+    (tmp_path / "meshctl/units").mkdir(parents=True)
+    monkeypatch.setattr(install, "__file__", str(tmp_path / "meshctl/setup/install.py"))
+    assert install.texts() == tmp_path / "meshctl/units"

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshctl.lab import cluster
+from meshctl.namespaces import resolver
 from meshctl.namespaces.netlink import Netlink
 from meshctl.setup import distribution, install, join, uninstall
 from meshctl.setup.operator import public_key
@@ -303,3 +304,12 @@ def test_a_plugin_goes_where_its_runtime_looks(meshctl, monkeypatch, runtime, pa
     monkeypatch.setattr("meshctl.commands.cni.source", lambda: Path("/srv/bin/meshd"))
     monkeypatch.setattr("meshctl.commands.netavark.own_command", lambda: ["meshctl"])
     assert meshctl(runtime, "install").output == f"installed {path}\n"
+
+
+@pytest.mark.parametrize(
+    "place", ["run/systemd/resolve/resolv.conf", "run/NetworkManager/no-stub-resolv.conf"]
+)
+def test_the_servers_behind_a_local_resolver_are_found_where_it_writes_them(within, tmp_path, place):
+    make(tmp_path / "etc/resolv.conf", "nameserver 127.0.0.53\n")
+    make(tmp_path / place, "nameserver 192.0.2.53\n")
+    assert within(resolver.inside) == "nameserver 192.0.2.53\n"
