@@ -176,7 +176,7 @@ def _fdb_is_the_kernels(row: rows.Row, own_macs: set[bytes]) -> bool:
 
 def _fdb_text(key: FdbKey, row: rows.Row) -> str:
     where = f"nhid {row.nhid} " if row.nhid is not None else f"dst {text_ip(row.dst)} " if row.dst else ""
-    return f"{text_mac(row.mac)} dev {key.dev} {where}{key.where}"
+    return f"{text_mac(key.mac)} dev {key.dev} {where}{key.where}"
 
 
 def _neighbours(

@@ -237,6 +237,9 @@ class KernelCache:
             return
         kernels.carry_out(self.have, op)
         if isinstance(op, ops.RenameLink):
+            kernels.rename(self._unwanted, {op.old: op.new})
+            for part in self._want.values():
+                kernels.subtract(self._unwanted, part.kernel)
             self._of_port = _by_port(self.have)
             self.vanished = {
                 id_: at

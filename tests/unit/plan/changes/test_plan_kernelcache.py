@@ -40,6 +40,14 @@ def test_rows_that_the_kernel_holds_as_wanted_are_kept_once():
     assert {*map(id, bench.cache.have.fdb)} == {*map(id, part.kernel.fdb)}
 
 
+def test_a_device_that_has_its_name_back_is_not_stale_but_for_what_is_unwanted_on_it():
+    bench = running()
+    bench.kernel.state.neigh[NeighKey(names.bridge(BLUE), ip4("10.1.0.99"))] = bytes([2] * 6)
+    bench.kernel.apply([ops.RenameLink(names.bridge(BLUE), "other")])
+    bench.compare(deletions=False)
+    assert bench.cache.counts() == {"missing": 0, "stale": 1}
+
+
 def test_a_remote_endpoint_costs_its_own_rows_and_no_more():
     bench = running()
     id_ = bench.world.endpoint("cache", BLUE, C, "10.1.0.130")
