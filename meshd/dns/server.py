@@ -125,6 +125,8 @@ class Resolver:
     def _asker(self, source: str) -> Asker | None:
         """Return who asks from an address: this host itself is on all networks; None for a stranger."""
         if source not in self._askers:
+            if len(self._askers) >= READY_MAX:  # an endpoint that may forward asks from any address
+                self._askers.clear()
             self._askers[source] = self._find_asker(source)
         return self._askers[source]
 

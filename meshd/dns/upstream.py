@@ -5,6 +5,7 @@ questions that are under way are asked once, but for answers that live no longer
 """
 
 import contextlib
+import hashlib
 import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -68,7 +69,8 @@ SILENT = (OSError, trio.BrokenResourceError)
 class _UnderWay:
     """A question that is being asked. ``failed``: nobody answered it."""
 
-    def __init__(self) -> None:
+    def __init__(self, about: bytes) -> None:
+        self.about = about
         self.ended = trio.Event()
         self.failed = False
 
@@ -91,28 +93,29 @@ class Upstream:
 
     def is_asking(self, question: Question) -> bool:
         """Tell whether a question is under way: if this host's own resolver brings it back, it goes in a circle."""
-        return _key(question, stream=False) in self._asking
+        about = _about(question, stream=False)
+        return any(each.about == about for each in self._asking.values())
 
     async def ask(self, packet: bytes, question: Question, *, stream: bool) -> bytes | None:
         """Return a resolver's answer to ``packet``, with its id; None where none answers. ``stream``: ask by TCP."""
-        key = _key(question, stream=stream)
+        # All but the id counts, since an answer also depends on EDNS: size, DNSSEC, cookie. That may be 64 KiB.
+        key = hashlib.sha256(bytes([stream]) + packet[2:]).digest()
         while (others := self._asking.get(key)) is not None:
             await others.ended.wait()
             if others.failed:
                 return None
-        whole = bytes([stream]) + packet[2:]  # an answer also depends on EDNS: size, DNSSEC, cookie
-        kept = self._kept.get(whole)
+        kept = self._kept.get(key)
         if kept is not None and kept[0] > self._clock():
             return packet[:2] + kept[1]
         if len(self._asking) >= UNDER_WAY_MAX:
             return None
-        mine = self._asking[key] = _UnderWay()
+        mine = self._asking[key] = _UnderWay(_about(question, stream=stream))
         try:
             answer = await self._ask_each(packet[2:], question, stream=stream)
             if answer is None:
                 mine.failed = True
                 return None
-            self._keep(whole, answer)
+            self._keep(key, answer)
             return packet[:2] + answer[2:]
         finally:
             del self._asking[key]
@@ -153,8 +156,8 @@ class Upstream:
         return refused
 
 
-def _key(question: Question, *, stream: bool) -> bytes:
-    """Return what two questions have in common that are not asked at the same time."""
+def _about(question: Question, *, stream: bool) -> bytes:
+    """Return what stays the same of a question when a resolver passes it on."""
     flags = question.flags & (message.CHECKING_DISABLED | message.RECURSION_DESIRED)
     return bytes([stream, question.edns]) + flags.to_bytes(2, "big") + question.section
 

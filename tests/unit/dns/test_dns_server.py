@@ -261,6 +261,13 @@ async def test_only_so_many_answers_stand_ready_however_many_names_are_asked_for
         assert 1 <= len(asked.resolver._ready) <= 4
 
 
+async def test_only_so_many_askers_are_remembered_however_many_addresses_ask(asked, monkeypatch):
+    monkeypatch.setattr(server, "READY_MAX", 4)
+    for number in range(20):
+        assert asked.resolver._asker(f"198.51.100.{number}") is None
+        assert 1 <= len(asked.resolver._askers) <= 4
+
+
 @pytest.fixture
 def beats(monkeypatch):
     """The sockets for which the firewall is told that somebody answers."""

@@ -204,3 +204,11 @@ async def test_messages_of_a_stream_are_told_apart_however_they_are_cut(piece):
 
     stream = SimpleNamespace(receive_some=receive_some)
     assert [await receive_one(stream) for _ in range(4)] == [b"", b"a" * 256, b"b", None]
+
+
+async def test_questions_that_cannot_share_an_answer_do_not_wait_for_each_other(site, nursery, mock_clock):
+    site.say = lambda packet: []
+    for size in (512, 1232, 1232):
+        nursery.start_soon(lambda size: site.ask(use_edns=0, payload=size), size)
+    await trio.testing.wait_all_tasks_blocked()
+    assert len(site.asked) == 2
