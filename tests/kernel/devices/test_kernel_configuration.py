@@ -151,6 +151,10 @@ def test_a_route_is_read_without_flags_that_only_the_kernel_may_set_and_with_a_s
     assert configuration.text(said) == "route default table 254"
 
 
+def test_a_route_that_does_not_expire_gets_no_lifetime():
+    assert configuration.read(Saying(route(ON_ETH0, (12, u32(0, 0, 0)))), 5) == [route(ON_ETH0)]
+
+
 @pytest.mark.parametrize("kind", [GETADDR, GETROUTE, GETNEIGH])
 def test_a_kernel_may_lack_nexthop_objects_and_nothing_else(here, kind):
     here.link.refuse(GETNEXTHOP, errno.EOPNOTSUPP)

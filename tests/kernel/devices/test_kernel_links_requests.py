@@ -271,3 +271,9 @@ def test_a_strangers_vxlan_device_is_told_once_and_has_its_port_in_its_families(
         ("vx4", [False, False, True]),
         ("vx6", [False, True, False]),
     ]
+
+
+def test_devices_are_read_each_once_while_containers_come_and_go(here):
+    here.link.restless = True
+    (lo,) = linkdump.read(here.link)
+    assert (lo.name, linkdump.to_link(lo, None)) == ("lo", None)

@@ -173,3 +173,22 @@ def test_a_devices_events_are_skipped_only_while_it_is_filled(echoes):
     with echoes.filling(0), pytest.raises(KeyError), echoes.filling(8):
         raise KeyError
     assert filled == [8, 0]
+
+
+@pytest.mark.usefixtures("clock")
+def test_notes_that_are_still_needed_are_not_walked_for_each_new_one(monkeypatch):
+    visits = []
+
+    class Counted(str):
+        def __hash__(self):
+            visits.append(self)
+            return 1
+
+    monkeypatch.setattr(module, "_SORTS_MAX", 4)
+    monkeypatch.setattr(module, "_DEVICES_MAX", 4)
+    echoes = Echoes()
+    echoes.listens = True
+    for name in (Counted("first"), *map(str, range(200))):
+        echoes.device(name, None)
+        echoes.run(name, True, 7, MACS, None)
+    assert len(visits) < 50
