@@ -116,6 +116,7 @@ async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
         )
     anew = [_signed_anew(cluster, key, host, signature) for host, signature in request.signatures.items()]
     await cluster.obey(key)
+    cluster.calm(DISAGREE)
     await cluster.commit(anew)
     return operator(cluster)
 
@@ -142,6 +143,7 @@ async def learn_operator(cluster: Cluster) -> None:
     heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
     if len(heard) == 1:
         await cluster.obey(heard.pop())
+        cluster.calm(DISAGREE)
     elif heard:
         keys = ", ".join(sorted(key.hex() for key in heard))
         cluster.alarm(

@@ -193,3 +193,18 @@ def test_a_malformed_expulsion_does_not_decode(wrong):
     msgspec.convert(right, expel.ExpelRequest)
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(right | wrong, expel.ExpelRequest)
+
+
+@pytest.mark.parametrize("settled_by", ["the operator", "the other hosts"])
+async def test_the_alarm_about_different_operators_ends_once_the_host_obeys_one(settled_by):
+    host = World(3).hosts[0]
+    obedient(host)
+    hears(host, [b"", KEY, b"x" * 32])
+    await expel.learn_operator(host)
+    assert "meshctl key trust KEY" in host.alarms["operators"]
+    if settled_by == "the operator":
+        await expel.obey(host, expel.OperatorRequest(KEY.hex()))
+    else:
+        hears(host, [b"", KEY, KEY])
+        await expel.learn_operator(host)
+    assert (host.operator, host.alarms) == (KEY, {})
