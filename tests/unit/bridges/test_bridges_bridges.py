@@ -2,6 +2,7 @@
 what is on them; the moves themselves are tested on a real one."""
 
 import time
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -36,7 +37,14 @@ def boottime(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def no_managers(monkeypatch, tmp_path):
+    """Managers' files are the test's, and are read in the loop: its clock would jump while a thread reads."""
+
+    async def inline(function, *args):
+        await trio.lowlevel.checkpoint()
+        return function(*args)
+
     monkeypatch.setattr(managers, "ROOT", tmp_path)
+    monkeypatch.setattr(bridges, "trio", SimpleNamespace(to_thread=SimpleNamespace(run_sync=inline)))
 
 
 def recorded(cluster, name):

@@ -240,3 +240,18 @@ async def test_what_is_removed_while_the_keeper_waits_is_not_put_back(site, remo
         if removed == "bridge":
             await bridges.forget(site.cluster, id_)
     assert site.kernel.moves == []
+
+
+async def test_each_port_is_tried_again_when_it_is_due(site, autojump_clock, nursery):
+    keeper = await confirmed(site)
+    await site.add("eth1")
+    await ports.confirm(site.cluster)
+    site.kernel.refuse = REFUSED
+    site.change("eth0", master="")
+    nursery.start_soon(keeper.run)
+    await trio.sleep(16)
+    site.kernel.moves.clear()
+    site.change("eth1", master="")
+    keeper.changed()
+    await trio.sleep(4)
+    assert [move.card for _, move in site.kernel.moves] == ["eth1"] * 3
