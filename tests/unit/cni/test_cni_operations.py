@@ -636,6 +636,7 @@ async def test_an_attachment_without_an_endpoint_is_unknown_and_publishes_nothin
 
 
 async def test_an_add_that_fails_as_its_caller_goes_leaves_no_link(host, runtime, monkeypatch):
+    runtime.cni.log = CapturingLogger()
     with trio.CancelScope() as caller:
         monkeypatch.setattr("meshd.cni.operations.result", lambda *_: caller.cancel() or 1 / 0)
         await runtime.code("ADD")

@@ -1,5 +1,8 @@
 """DEL and GC, and requests that were left for a daemon that did not run."""
 
+import weakref
+from types import SimpleNamespace
+
 import pytest
 import trio
 from structlog.testing import CapturingLogger
@@ -263,3 +266,17 @@ async def test_a_call_that_is_repeated_while_it_runs_is_not_given_up(host, runti
             await trio.testing.wait_all_tasks_blocked()
         goes_on.set()
     assert len(mine(host)) == (command == "ADD")
+
+
+async def test_nothing_is_kept_of_an_add_that_has_ended(runtime, monkeypatch):
+    scopes = weakref.WeakSet()
+
+    def scope(**said):
+        scopes.add(made := trio.CancelScope(**said))
+        return made
+
+    monkeypatch.setattr(
+        "meshd.cni.operations.trio", SimpleNamespace(CancelScope=scope, current_time=trio.current_time)
+    )
+    await runtime.call("ADD")
+    assert not scopes

@@ -207,3 +207,12 @@ async def test_nothing_is_tried_again_where_the_holder_could_not_be_released():
 
     with pytest.raises(InUse):
         await make_way(host, attempt)
+
+
+async def test_only_the_holder_makes_way_whoever_else_runs_or_is_gone():
+    host = await host_with()
+    holder, ended, lives = [await attach(host, ask(n, published=(f"808{n}:80",))) for n in (1, 2, 3)]
+    for each in (holder, ended):
+        host.kernel.links.pop(each.attachment.host_if)
+    new = await attach(host, ask(8, published=("8081:80",)))
+    assert {*host.attachments} == {ended.id, lives.id, new.id}

@@ -494,6 +494,7 @@ async def test_a_macvlan_has_the_mac_that_is_asked_for_and_no_guard(autojump_clo
         await attach(cluster, ask(allow=("forwarding",)))
     made = await attach(cluster, ask(mac="02:00:00:00:00:07"))
     (device,) = cluster.kernel.links.values()
+    assert made.attachment.parent_index == device.parent == 2
     assert (device.mac.hex(), device.mode, device.mtu) == ("020000000007", "vepa", 1400)
     assert made.warnings == ("yard: this host and the endpoint do not reach each other",)
     assert (cluster.reconciler.told[-1], cluster.reconciler.settles) == ((network.id, made.id), 0)
@@ -671,3 +672,20 @@ async def test_an_endpoint_that_the_firewall_refuses_loses_its_device_although_i
         after(cluster.reconciler, "settled", caller.cancel)
         await attach(cluster, ask())
     assert cluster.kernel.links == {}
+
+
+async def test_a_card_that_is_gone_is_not_made_again_and_a_detach_from_one_lists_no_vlans(autojump_clock):
+    cluster = lab()
+    await make(cluster, parent="eth0")
+    made = await attach(cluster, ask())
+    cluster.kernel.lan.devices, cluster.kernel.lan.vlans = {}, None
+    await lan.tend(cluster)
+    await detach(cluster, made.id)
+    assert cluster.kernel.lan.devices == cluster.kernel.links == {}
+
+
+async def test_an_overlay_uses_no_parent(autojump_clock):
+    cluster = lab()
+    await networks.create_network(cluster, NetworkRequest("blue"))
+    await attach(cluster, ask("blue"))
+    assert await lan.users(cluster, "eth0") == []

@@ -277,3 +277,13 @@ async def test_the_loop_gets_its_turn_while_many_ports_are_read_or_chosen():
         await chosen_ports(host, *range(1, 501), last=9999, anywhere=True)
     with pytest.raises(BadRequest):
         await read([*ports, "7:80"])
+
+
+async def test_a_port_from_a_named_range_does_not_part_random_ones():
+    host = await host_with_network()
+    host.entropy = bytes
+    wanted = [
+        Choice(Publication.parse(text), 9999, anywhere)
+        for text, anywhere in (("9000:80", True), ("22:22", False), ("9000:81", True))
+    ]
+    assert {*map(str, await choose(host, wanted))} == {"22:22/tcp", "9000-9001:80-81/tcp"}

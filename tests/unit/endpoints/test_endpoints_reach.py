@@ -1,6 +1,8 @@
 """Waiting until an endpoint reaches all others: whom, how long, and what a host answers. Fake is what fake_cluster.py says;
 messages go by a list."""
 
+import weakref
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -206,3 +208,18 @@ async def test_a_tombstone_is_not_said_to_be_in_the_kernel(world):
     await detach(one, world.found[0].id)
     await Reach(two).asked(one.me, RowsAsk(world.found[0].id, item_of(world).seq))
     assert world.said == []
+
+
+async def test_nothing_is_kept_of_a_wait_that_has_ended(world, autojump_clock):
+    class Id(bytearray):
+        """An id that can be weakly referenced."""
+
+        def __hash__(self):
+            return hash(bytes(self))
+
+    world.down.add(world.hosts[1].me)
+    reach, id_ = Reach(world.hosts[0]), Id(world.found[0].id)
+    kept = weakref.ref(id_)
+    await reach.wait(id_)
+    del id_
+    assert kept() is None

@@ -188,3 +188,29 @@ async def test_the_reservation_that_leaves_little_space_fetches_more():
         for _ in range(3):
             await reserve(two, ip_network("10.1.0.0/29"), network=small)
     assert two.asked[0] == (one.me, None)
+
+
+async def test_the_lan_is_not_asked_again_for_an_address_that_was_reserved(autojump_clock):
+    host = lab()
+    yard = await make(host)
+    earlier = await reserve(host, ip_network("10.44.0.0/24"), "10.44.0.9", network=yard)
+    await attach(host, AttachRequest("yard", Netns(7, BOOT), ips=("10.44.0.9",)), reserved=earlier)
+    assert host.kernel.lan.asked == ["10.44.0.9"] * 3
+
+
+async def test_on_the_lan_too_an_address_without_a_counterpart_is_reserved_alone(autojump_clock):
+    host = lab()
+    yard = await make(host, subnets=("10.44.0.0/24", str(V6)), gateways=())
+    assert ips(await reserve(host, V6, "fd00:1::dead:beef", network=yard)) == ["fd00:1::dead:beef"]
+
+
+@pytest.mark.parametrize(("driver", "more"), [("overlay", {}), ("macvlan", {"parent": "eth0"})])
+async def test_no_vlan_sub_interfaces_are_listed_for_a_reservation_that_can_have_none(
+    autojump_clock, driver, more
+):
+    host, jobs = lab(), []
+    yard = await make(host, driver, **more)
+    await reserve(host, ip_network("10.44.0.0/24"), network=yard)
+    host.background = lambda *job: jobs.append(job)
+    reserved.expire(host, 1060)
+    assert jobs == []

@@ -1,5 +1,7 @@
 """Whether checksums of overlay packets arrive right: whom a host tries, what the outcome means, what it says."""
 
+import socket
+
 import msgspec
 import pytest
 import trio
@@ -194,9 +196,22 @@ async def test_a_service_that_has_the_port_counts_only_where_it_replies(monkeypa
         monkeypatch.setattr(checksums, "OFFLOAD_ANSWER_S", 60 if replies else 0)
 
         async def echo():
-            await service.sendto(*await service.recvfrom(99))
+            payload, source = await service.recvfrom(99)
+            assert source[0] == "127.0.0.2"
+            await service.sendto(payload, source)
 
         async with trio.open_nursery() as nursery:
             if replies:
                 nursery.start_soon(echo)
-            assert await answered(loopback, loopback, offload=True) is replies
+            assert await answered(bytes((127, 0, 0, 2)), loopback, offload=True) is replies
+
+
+async def test_over_ipv4_the_packet_that_no_card_touches_has_no_checksum(monkeypatch):
+    loopback, so_no_check = bytes((127, 0, 0, 1)), 11
+    with socket.socket(type=socket.SOCK_DGRAM) as service, socket.socket(type=socket.SOCK_DGRAM) as sender:
+        service.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(checksums, "OFFLOAD_PORT", service.getsockname()[1])
+        monkeypatch.setattr(checksums, "OFFLOAD_ANSWER_S", 0)
+        monkeypatch.setattr(trio.socket, "socket", lambda *_: trio.socket.from_stdlib_socket(sender.dup()))
+        await answered(loopback, loopback, offload=False)
+        assert sender.getsockopt(socket.SOL_SOCKET, so_no_check)

@@ -505,3 +505,30 @@ async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
     before(one.asks, "held_by", lambda: setattr(one, "allocation_stopped", "state lost"))
     await name_successors(one)
     assert one.grants.successors(network) == ()
+
+
+async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on():
+    world, network = await made_alone(3)
+    (one, two, three), asked = world.hosts, []
+    await answer_for(one, two.me, BlockAsk(1, network, 4, exact=True, start=8))
+
+    async def held_by(grants, within_s):
+        asked.append(({*grants}, {item.id for items in grants.values() for item in items}, within_s))
+        return []
+
+    one.asks.held_by = three.asks.held_by = held_by
+    three.disk_full = True  # it owns nothing, so it has nothing to write
+    for host in (three, one):
+        await hand_on(host)
+    nothing, (hosts, grants, _) = asked
+    assert nothing == (set(), set(), 5)
+    assert (one.me in hosts, grants) == (False, {item.id for item in one.journal[-1]})
+
+
+async def test_a_successor_that_is_not_known_here_yet_is_shown_by_its_id():
+    one, _, three = (world := World(3)).hosts
+    await blue(world)
+    fail(world, 1)
+    del three.members[one.me]
+    _, (block,) = await forget(three, ForgetRequest("host2", fenced=True))
+    assert (block.to, block.away) == (one.me.hex()[:8], "")

@@ -1,6 +1,7 @@
 """The paths between all hosts: what each says of its own, in one order, and which lose packets."""
 
 import msgspec
+import trio
 
 from meshd.errors import Unavailable
 from meshd.hosts import paths, queries
@@ -45,3 +46,20 @@ async def test_a_path_that_is_not_measured_or_loses_udp_is_told_so_and_a_dead_ho
     first.world.down.add(dead.me)
     first.members[second.me].unanswered_since = 1
     assert await queries.ask(first, first.me, "paths", None, dict) == {text_id(second.me): [None, 0, 0, True]}
+
+
+async def test_the_loop_gets_its_turn_after_each_row(monkeypatch, nursery):
+    turns = []
+
+    async def ask(*_):
+        return {}
+
+    async def somebody_else():
+        for turn in range(99):
+            turns.append(turn)
+            await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(paths.queries, "ask", ask)
+    nursery.start_soon(somebody_else)
+    await paths.between(None, [bytes([number]) for number in range(20)])
+    assert len(turns) >= 20

@@ -75,6 +75,7 @@ def test_a_host_that_hears_none_of_those_it_knows_says_so_after_a_while_and_unti
     assert solitude.look(one) == ""
     world.time += 1
     assert solitude.look(one).startswith("none of the other hosts is heard: host2, host3; ")
+    assert "own address" not in solitude.look(one)
     world.down.remove(two.me)
     assert solitude.look(one) == ""
     world.down.add(two.me)

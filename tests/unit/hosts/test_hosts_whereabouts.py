@@ -181,3 +181,18 @@ def test_each_trouble_has_its_own_alarm_and_a_host_that_is_gone_causes_none():
         "translated-address": ["host4"],
         "address-families": ["host5"],
     }
+
+
+def test_one_datagram_is_seen_by_one_look():
+    translated, one = Translated(), member(2, heard=5)
+    assert [translated.look([one], {one.id: Address("203.0.113.7", 7947)}, now) for now in (5, 10)] == [
+        "",
+        "",
+    ]
+
+
+def test_a_host_that_moved_away_from_this_hosts_address_is_not_remembered():
+    shared = Shared()
+    for now, address in enumerate(("192.0.2.2", "192.0.2.1", "192.0.2.2")):
+        shared.look(ME, [member(2, address)], now, settled=True)
+    assert shared.look(member(1, "192.0.2.2"), [member(2)], 3, settled=True) == ""
