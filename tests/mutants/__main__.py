@@ -1,7 +1,8 @@
 """Puts bugs into the product, one at a time, and lists those that no unit or kernel test catches.
 
 A second run tries only what was not caught, against tests that are new or changed. Some bugs change nothing that anybody
-could see, and some are caught by simulations or labs alone: the list is for reading."""
+could see, and some are caught by simulations or labs alone: the list is for reading. After a change of the product,
+or of what tests share, remove .cache/mutants: to record all tests anew takes a few minutes."""
 
 import argparse
 import multiprocessing

@@ -12,7 +12,18 @@ from typing import NamedTuple
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 OPERATORS = {ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt}
 ARITHMETIC = {ast.Add: ast.Sub, ast.Sub: ast.Add, ast.Mult: ast.FloorDiv}
-CALLS = {"min": "max", "max": "min", "any": "all", "all": "any"}
+CALLS = {"min": "max", "max": "min", "any": "all", "all": "any", "reversed": "iter"}
+METHODS = {
+    "fullmatch": "match",
+    "match": "search",
+    "overlaps": "supernet_of",
+    "subnet_of": "overlaps",
+    "partition": "rpartition",
+    "rpartition": "partition",
+    "discard": "remove",
+    "lower": "__str__",
+    "strip": "lstrip",
+}
 SHOWN = 70  # characters of code in a bug's description
 
 
@@ -58,7 +69,7 @@ def bugs_of(path: Path) -> Iterator[Bug]:
             for node in (node for statement in function.body for node in _walk(statement)):
                 if function.name == "__init__" and isinstance(node, ast.Assign):
                     continue  # any use shows that an attribute is missing
-                for old, new, what in _changes(node):
+                for old, new, what in (*_changes(node), *_omissions(node), *_mix_ups(node, function)):
                     name = f"{function.name}: {what}"
                     alike[name] += 1
                     yield Bug(f"{name} {alike[name]}", what, place[old.lineno], top, function, old, new)
@@ -80,13 +91,15 @@ def put_in(bug: Bug, live: FunctionType) -> None:
 
 
 def _walk(node: ast.AST) -> Iterator[ast.AST]:
-    """Leave out the wording of errors and of the log."""
+    """Leave out annotations, and the wording of errors and of the log."""
     logs = isinstance(node, ast.Expr) and ast.unparse(node).lstrip("_").startswith(("log.", "super()."))
     if logs or isinstance(node, ast.JoinedStr | ast.Raise | ast.Assert):
         return
     yield node
+    types = getattr(node, "annotation", None), getattr(node, "returns", None)
     for child in ast.iter_child_nodes(node):
-        yield from _walk(child)
+        if child not in types:
+            yield from _walk(child)
 
 
 def _changes(node: ast.AST) -> Iterator[tuple[ast.AST, ast.AST, str]]:
@@ -126,6 +139,60 @@ def _changes(node: ast.AST) -> Iterator[tuple[ast.AST, ast.AST, str]]:
             yield node, ast.If(ast.Constant(True), node.body, []), f"not within `{_text(item)}`"
         case ast.ExceptHandler(type=ast.expr() as caught):
             yield caught, ast.Tuple([], ast.Load()), f"uncaught `{_text(caught)}`"
+
+
+def _omissions(node: ast.AST) -> Iterator[tuple[ast.AST, ast.AST, str]]:
+    """The same for one of several that is forgotten."""
+    match node:
+        case ast.For(iter=some) | ast.comprehension(iter=some, is_async=0) if not _binds(some):
+            yield some, _parsed(f"[*({ast.unparse(some)})][:1]"), f"only the first of `{_text(some)}`"
+        case ast.Continue():
+            yield node, ast.Break(), "break for continue"
+        case ast.Call(func=ast.Name(id="sorted"), args=[some]):
+            yield _becomes(node, func=_parsed("list"), keywords=[])
+        case ast.Call(keywords=keywords):
+            for gone in (each for each in keywords if not isinstance(each.value, ast.Constant)):
+                rest = [each for each in keywords if each is not gone]
+                yield node, _but(node, keywords=rest), f"not passed `{_text(gone)}`"
+        case ast.BinOp(op=ast.BitOr() | ast.BitAnd()):
+            yield node, node.left, f"only `{_text(node.left)}`"
+            yield node, node.right, f"only `{_text(node.right)}`"
+        case (
+            ast.Compare(comparators=[ast.Tuple() as some])
+            | ast.ExceptHandler(type=ast.Tuple() as some)
+            | (
+                (
+                    ast.List(ctx=ast.Load()) | ast.Set() | ast.Tuple(elts=[*_, ast.Starred()], ctx=ast.Load())
+                ) as some
+            )
+        ) if some.elts[1:]:
+            for gone in some.elts:
+                rest = [each for each in some.elts if each is not gone]
+                yield some, _but(some, elts=rest), f"left out `{_text(gone)}`"
+
+
+def _mix_ups(node: ast.AST, function: Function) -> Iterator[tuple[ast.AST, ast.AST, str]]:
+    """The same for one thing that is taken for a similar one."""
+    match node:
+        case ast.Attribute(attr=name) if name in METHODS:
+            yield _becomes(node, attr=METHODS[name])
+        case ast.Attribute(value=ast.Name(id=owner), attr=name, ctx=ast.Load()):
+            alike = [each.value for each in ast.walk(function) if getattr(each, "attr", "") == name]
+            for other in [each for each in alike if isinstance(each, ast.Name) and each.id != owner][:1]:
+                yield _becomes(node, value=_parsed(other.id))
+        case ast.UnaryOp(op=ast.Not(), operand=ast.Name(id=name)):
+            yield node, _parsed(f"{name} is None"), f"`{name} is None` for `not {name}`"
+        case ast.Subscript(slice=ast.Constant(value=0), ctx=ast.Load()):
+            yield _becomes(node, slice=ast.Constant(-1))
+        case ast.Assign(targets=[ast.Name(id=name)], value=value):
+            if any(isinstance(each, ast.Name) and each.id == name for each in ast.walk(value)):
+                yield node, ast.Pass(), f"unchanged by `{_text(node)}`"
+        case ast.AugAssign(target=target, value=value):
+            yield node, ast.Assign([target], value), f"assigned in `{_text(node)}`"
+
+
+def _parsed(text: str) -> ast.expr:
+    return ast.parse(text, mode="eval").body
 
 
 def _binds(node: ast.AST) -> bool:
