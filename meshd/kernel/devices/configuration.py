@@ -210,7 +210,7 @@ def key(thing: Thing) -> Key:
     if thing.kind == NEWNEXTHOP:
         return NEWNEXTHOP, thing.get(NHA_ID)
     ways = tuple(attrs for _, _, _, attrs in _hops(thing.get(RTA_MULTIPATH)))
-    what = (thing.get(RTA_DST), thing.get(RTA_TABLE), thing.get(RTA_PRIORITY), thing.get(RTA_GATEWAY))
+    what = tuple(map(thing.get, (RTA_DST, RTA_SRC, RTA_TABLE, RTA_PRIORITY, RTA_GATEWAY, RTA_VIA)))
     return NEWROUTE, thing.head[:4], thing.head[7], what, ways
 
 

@@ -182,6 +182,8 @@ def test_things_that_differ_in_one_respect_have_different_keys(here):
         ),
         *(f"route append 10.4.0.0/16 nexthop via 10.5.0.{n} nexthop dev eth1" for n in (1, 2)),
         *(f"route add {to} dev eth0 metric 5" for to in ("0.0.0.0/0", "::/0")),
+        *(f"route add fd05::/48 from fd0{n}::/48 dev eth0" for n in (6, 7)),
+        *(f"route append 10.4.0.0/16 via inet6 fe80::{n} dev eth0" for n in (1, 2)),
     ]
     assert len({*map(configuration.key, give(here, *lines))}) == len(lines)
 
@@ -246,7 +248,7 @@ def test_leased_are_the_ipv4_addresses_that_expire(here):
 
 
 def test_advertised_are_a_routers_routes_and_the_addresses_made_of_its_prefixes():
-    plain = [route(), address(), address((8, u32(0x80))), address((8, u32(0x100)), family=2)]
+    plain = [route(), address(), address((8, u32(0xFFF - 0x100))), address((8, u32(0x100)), family=2)]
     assert not configuration.advertised(plain)
     assert configuration.advertised([*plain, route(protocol=9)])
     assert configuration.advertised([*plain, address((8, u32(0x100)))])
