@@ -174,7 +174,10 @@ class Netlink:
     def dump_once(self, message: bytes, take: Callable[[bytes], None]) -> bool:
         """Send a dump request; hand each received buffer to ``take`` while the kernel fills the next. Return whether
         no change interrupted the dump. Raises KernelError."""
-        number, whole = self.begin_dump(message), True
+        try:
+            number, whole = self.begin_dump(message), True
+        except OSError as error:
+            raise _failed(error) from None
         while True:
             try:
                 chunk = self._receive()
@@ -195,7 +198,8 @@ class Netlink:
 
     def begin_dump(self, message: bytes) -> int:
         """Send a dump request; return its sequence number. The kernel queues the next buffer whenever one is
-        received, so the socket is empty only at the dump's end (net/netlink/af_netlink.c, netlink_recvmsg)."""
+        received, so the socket is empty only at the dump's end (net/netlink/af_netlink.c, netlink_recvmsg).
+        Raises OSError."""
         number = self._number(1)
         data = bytearray(message)
         kind, flags = struct.unpack_from("=HH", data, 4)

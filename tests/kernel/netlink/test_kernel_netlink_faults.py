@@ -128,6 +128,11 @@ def test_a_dump_that_lost_a_part_is_an_error_and_leaves_nothing_queued(sockets, 
     assert (refusal(link.dump, NOOP)[0], [*sockets.script]) == (errno.ENOBUFS, [])
 
 
+def test_a_dump_whose_request_cannot_be_sent_is_an_error(link):
+    link.close()
+    assert refusal(link.dump, NOOP) == (errno.EBADF, "talking to the kernel: Bad file descriptor")
+
+
 def test_an_answer_that_fills_the_buffer_is_read_and_a_larger_one_at_the_second_try(sockets, link):
     full, large = answer(1, body=HUGE[17:]), answer(3, body=HUGE[1:])
     sockets.script += [full, done(1), HUGE, done(2), large, done(3)]
