@@ -1,7 +1,7 @@
 """How nft is run and what its failures mean. A shell script stands in for it."""
 
 import errno
-import os
+import sys
 
 import pytest
 
@@ -48,9 +48,9 @@ def test_a_failure_has_the_first_line_that_nft_said(program, text, number, words
 
 
 def test_an_nft_that_hangs_is_ended(program, tmp_path, monkeypatch):
-    os.mkfifo(tmp_path / "never")
-    program.write_text(f"#!/bin/sh\nread line < {tmp_path}/never")
+    program.write_text(f"#!{sys.executable} -S\nimport time; time.sleep(10); open('{tmp_path}/woke', 'w')")
     monkeypatch.setattr(nfttool, "NFT_TIMEOUT_S", 0.001)
     with pytest.raises(KernelError) as failed:
         nfttool.run(Echoes(), [])
     assert failed.value.errno == errno.ETIMEDOUT
+    assert not (tmp_path / "woke").exists()

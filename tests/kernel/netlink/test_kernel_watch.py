@@ -89,6 +89,14 @@ async def until_sentinel(watch, grant):
     return [*found, *watch._queue]  # firewall events come by a socket of their own
 
 
+async def overrun(watch):
+    """Return what is told after a flood. The first event is read before the sentinel is made: until a socket that ran
+    over has been emptied, the kernel drops all events."""
+    with trio.fail_after(60):
+        first = await anext(watch)
+    return [first, *await until_sentinel(watch, lambda: None)]
+
+
 def observe(host, grant, *, own=False):
     """Return the events that ``grant`` causes, as the daemon's loop sees them."""
 
@@ -350,7 +358,7 @@ def test_an_overrun_is_told_and_the_watch_goes_on(host):
         with Watch(host.kernel._echoes, receive_bytes=1 << 16) as watch:
             host.kernel._echoes.row(ours)
             host.run("bridge", "-batch", "-", input=lines)  # while nobody reads
-            lost = await until_sentinel(watch, lambda: None)
+            lost = await overrun(watch)
             again = await until_sentinel(watch, lambda: host.run("ip", "link", "set", VXLAN, "mtu", "1300"))
             return lost, again
 
@@ -372,7 +380,7 @@ def test_devices_whose_events_were_lost_are_known_after_an_overrun(host):
         with Watch(host.kernel._echoes, receive_bytes=1 << 16) as watch:
             host.run("bridge", "-batch", "-", input=lines)  # while nobody reads
             host.run("ip", "link", "add", new, "type", "bridge")
-            assert Overrun() in await until_sentinel(watch, lambda: None)
+            assert Overrun() in await overrun(watch)
             return await until_sentinel(
                 watch, lambda: host.run("ip", "neigh", "add", *row.split(), "dev", new)
             )
