@@ -10,20 +10,28 @@ from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import BOOT, World, attach
 
 
-async def test_an_endpoint_whose_device_stands_is_taken_over_and_the_others_are_released():
+async def test_endpoints_whose_devices_stand_are_taken_over_and_the_others_are_released():
     world = World(2)
     one = world.hosts[0]
     await create_network(one, NetworkRequest("blue"))
-    here, ended = [await attach(one, AttachRequest("blue", Netns(cookie, BOOT))) for cookie in (1, 2)]
-    for each in (here, ended):
+    made = [await attach(one, AttachRequest("blue", Netns(n, BOOT), f"net{n}")) for n in range(1, 5)]
+    here, ended = made[:2], made[2:]
+    for each in made:
         one.store.drop(Key(Kind.ATTACHMENT, each.id))
         del one.attachments[each.id]
-    del one.kernel.links[ended.attachment.host_if]
-    assert {*lost(one)} == {here.id, ended.id}
+    for each in ended:
+        del one.kernel.links[each.attachment.host_if]
+    assert {*lost(one)} == {each.id for each in made}
     await adopt(one)
-    assert [*one.endpoints] == [here.id]
-    owner = f"unknown/{here.network.id.hex()}/{here.id.hex()}"
-    assert one.attachments == {here.id: replace(here.attachment, netns_cookie=UNKNOWN_NETNS, owner=owner)}
+    assert {*one.endpoints} == {each.id for each in here}
+    assert one.attachments == {
+        each.id: replace(
+            each.attachment,
+            netns_cookie=UNKNOWN_NETNS,
+            owner=f"unknown/{each.network.id.hex()}/{each.id.hex()}",
+        )
+        for each in here
+    }
     assert lost(one) == []
 
 

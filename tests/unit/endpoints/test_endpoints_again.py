@@ -87,3 +87,23 @@ async def test_an_endpoint_of_a_network_that_is_not_known_is_named_with_that_net
     with pytest.raises(InUse, match=f"of network {blue.id.hex()}$") as caught:
         await attach(host, AttachRequest("red", Netns(7, BOOT)))
     assert caught.value.holders == (first.id,)
+
+
+async def test_an_attachment_without_an_endpoint_does_not_hide_the_one_in_its_place():
+    (host,) = World().hosts
+    await made(host)
+    for _ in range(4):
+        first = await attach(host, ask())
+        assert await attach(host, ask()) == first._replace(created=False)
+        del host.endpoints[first.id]
+
+
+async def test_all_differences_are_named_also_where_one_of_two_addresses_is_the_same():
+    (host,) = World().hosts
+    await made(host)
+    await attach(host, ask(name="web", ips=BOTH))
+    with pytest.raises(InUse) as caught:
+        await attach(host, ask(name="db", ips=("10.1.0.9", "fd00:1::8")))
+    assert caught.value.what.endswith(
+        ": name is web, not db; ip is 10.1.0.9, fd00:1::9, not 10.1.0.9, fd00:1::8"
+    )

@@ -9,7 +9,7 @@ from meshd.endpoints.detach import detach
 from meshd.errors import Conflict, KernelError, NotFound
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Kind
-from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
+from meshd.plan.changes.ops import DelElement, DelLink, PutElement, SetFirewall
 from meshd.plan.elements import element
 from meshd.plan.publish import Publication
 from tests.unit.endpoints.test_endpoints_attach import ask, made
@@ -84,7 +84,7 @@ async def test_none_is_published_where_one_port_is_taken(host, holder):
 
 @pytest.mark.parametrize("op", [SetFirewall(""), PutElement(element("everywhere4", b"\6", b"\0P"), b"")])
 async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_caller_has_gone(host, op):
-    host.reconciler.refused = {op: REFUSED_BY_KERNEL}
+    host.reconciler.refused = {DelLink("mh00000000"): REFUSED_BY_KERNEL, op: REFUSED_BY_KERNEL}
     await publish_ports(host, WEB, ())
 
     def goes():

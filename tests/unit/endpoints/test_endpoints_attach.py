@@ -166,6 +166,7 @@ async def test_what_an_endpoint_may_send_besides_its_own_is_this_host_s_record_a
         (ask(mac="01:00:5e:00:00:01"), BadRequest, "mac: .* not a unicast"),
         (ask(mac="00:00:00:00:00:00"), BadRequest, "mac: .* not a unicast"),
         (ask(mac="02-00-00-00-00-01"), BadRequest, "mac: .* not of the form"),
+        (ask(mac="02:00:00:00:00:01:02"), BadRequest, "mac: .* not of the form"),
         (ask(mac="2:0:0:0:0:1"), BadRequest, "mac: .* not of the form"),
         (ask(ips=("10.9.0.1",)), BadRequest, "10.9.0.1 is in no subnet"),
         (ask(ips=("banana",)), BadRequest, "banana"),
@@ -188,9 +189,11 @@ async def test_a_mac_that_somebody_on_the_network_has_is_refused_naming_whom():
     world = World(2)
     one, two = world.hosts
     await made(one)
-    await attach(one, ask(name="web", mac="02:00:00:00:00:01"))
-    with pytest.raises(Conflict, match="endpoint web's on host1"):
-        await attach(two, ask(mac="02:00:00:00:00:01"))
+    for n in (1, 2):
+        await attach(one, ask(cookie=n, name=f"web{n}", mac=f"02:00:00:00:00:0{n}"))
+    for n in (1, 2):
+        with pytest.raises(Conflict, match=f"endpoint web{n}'s on host1"):
+            await attach(two, ask(mac=f"02:00:00:00:00:0{n}"))
 
 
 async def test_a_host_that_must_not_allocate_says_why():
@@ -284,6 +287,7 @@ async def test_where_ipv6_is_turned_off_the_refusal_says_how_to_turn_it_on():
     with pytest.raises(KernelError, match=r"^address ::1/64: ipv6: IPv6 is disabled") as caught:
         await attach(host, ask())
     assert "net.ipv6.conf.default.disable_ipv6=0" in caught.value.hint
+    assert caught.value.errno == errno.EACCES
 
 
 async def test_what_the_kernel_refuses_elsewhere_does_not_fail_an_attach():
@@ -673,3 +677,10 @@ async def test_the_attach_that_leaves_little_space_fetches_more_in_the_backgroun
     fetch, *args = jobs[-1]
     await fetch(*args)
     assert two.asked == [(one.me, None)]
+
+
+async def test_the_record_has_both_indices_of_addresses_that_do_not_share_one():
+    (host,) = World().hosts
+    await networks.create_network(host, NetworkRequest("blue", subnets=("10.1.0.0/24", "fd00:1::/64")))
+    found = await attach(host, ask(ips=("10.1.0.9", "fd00:1::8")))
+    assert host.endpoints[found.id].apart == (9, 8)

@@ -103,9 +103,9 @@ async def test_detach_frees_the_address_even_if_the_kernel_keeps_the_link():
 async def test_a_link_that_vanished_releases_its_endpoint():
     (host,) = World().hosts
     await made(host)
-    found = await attach(host, ask())
+    found, other = [await attach(host, ask(cookie=cookie)) for cookie in (7, 8)]
     host.kernel.links.clear()
-    await release_vanished(host, [found.id, b"?" * 16])
+    await release_vanished(host, [b"?" * 16, found.id, other.id])
     assert (host.endpoints, host.attachments) == ({}, {})
 
 
@@ -251,3 +251,46 @@ async def test_the_last_local_tombstones_are_kept(monkeypatch):
         await detach(host, (await attach(host, ask())).id)
         kept.append(len(host.store.ended_locals()))
     assert kept == [1, 2, 3, 1, 2]
+
+
+async def several_attached(count):
+    (host,) = World().hosts
+    await made(host)
+    return host, [
+        (await attach(host, ask(cookie=n, ips=(f"10.1.0.{n + 1}",)))).id for n in range(1, count + 1)
+    ]
+
+
+async def test_all_places_are_locked_and_then_all_ids_each_in_ascending_order():
+    host, ids = await several_attached(6)
+    locked, place, plugging = [], host.locks.place, host.locks.plugging
+    host.locks.place = lambda key: locked.append(key) or place(key)
+    host.locks.plugging = lambda key: locked.append(key) or plugging(key)
+    await detach_all(host, sorted(ids, reverse=True))
+    assert locked == [(cookie, "eth0") for cookie in range(1, 7)] + sorted(ids)
+
+
+async def test_one_of_many_that_moves_to_another_namespace_meanwhile_keeps_its_link():
+    host, ids = await several_attached(2)
+    async with trio.open_nursery() as nursery, host.locks.place((1, "eth0")):
+        nursery.start_soon(detach_all, host, ids)
+        await trio.testing.wait_all_tasks_blocked()
+        await detach(host, ids[1])
+        moved = await attach(host, ask(cookie=9, ips=("10.1.0.3",)))
+    assert ([*host.endpoints], [*host.kernel.links]) == (ids[1:], [moved.attachment.host_if])
+
+
+async def test_endpoints_are_ended_together_as_often_as_they_are_written_anew():
+    host, ids = await several_attached(2)
+    commit, live = host.commit, [*host.store.live(Kind.ENDPOINT)]
+    host.journal.clear()
+
+    async def overtaken_twice(items, forget=()):
+        for item in live if len(host.journal) < 2 else ():
+            version = item.version._replace(counter=items[0].version.counter + 1)
+            host.take(msgspec.structs.replace(item, version=version, seq=host.next_seq()))
+        await commit(items, forget)
+
+    host.commit = overtaken_twice
+    await detach_all(host, ids)
+    assert (host.endpoints, [len(batch) for batch in host.journal]) == ({}, [4, 2, 2])

@@ -216,3 +216,12 @@ async def test_only_the_holder_makes_way_whoever_else_runs_or_is_gone():
         host.kernel.links.pop(each.attachment.host_if)
     new = await attach(host, ask(8, published=("8081:80",)))
     assert {*host.attachments} == {ended.id, lives.id, new.id}
+
+
+async def test_all_are_gone_whose_link_ended_or_whose_device_nobody_will_take():
+    host = await host_with()
+    _, ended, left, killed = [await attach(host, ask(cookie)) for cookie in range(1, 5)]
+    del host.kernel.links[ended.attachment.host_if]
+    host.locks.left.add(left.id)
+    host.locks.callers[killed.id] = NOBODYS_PID
+    assert await gone(host, host.attachments) == {ended.id, left.id, killed.id}

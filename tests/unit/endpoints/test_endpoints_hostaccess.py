@@ -68,7 +68,7 @@ async def test_under_the_name_of_an_earlier_version_it_stays_who_it_is_and_is_ca
     await hostaccess.keep(one, network)
     assert own(one) == [mine]
     assert one.endpoints[mine] == two.endpoints[mine] == before
-    assert one.attachments[mine].peer_if == before.ifname
+    assert one.attachments[mine] == plugged.body
 
 
 async def test_nobody_detaches_it_by_hand_but_a_host_that_leaves_does():
@@ -188,3 +188,11 @@ async def test_an_endpoint_without_an_attachment_does_not_keep_it():
     for _ in range(2):
         await hostaccess.keep(host, network)
         assert own(host) == []
+
+
+async def test_a_host_has_one_on_each_such_network():
+    (host,) = World().hosts
+    for cookie, name in enumerate(("blue", "green"), 1):
+        await create_network(host, NetworkRequest(name, host_access=True))
+        await attach(host, AttachRequest(name, Netns(cookie, BOOT)))
+    assert sorted(host.endpoints[id_].network for id_ in own(host)) == sorted(host.networks)

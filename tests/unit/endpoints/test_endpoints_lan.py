@@ -614,7 +614,7 @@ async def test_no_vlan_sub_interface_is_made_on_a_card_that_is_gone(autojump_clo
     cluster = lab()
     await make(cluster, parent="eth0.10")
     cluster.kernel.lan.devices.clear()
-    with pytest.raises(Conflict, match="eth0"):
+    with pytest.raises(Conflict, match=r"eth0\.10.* network yard"):
         await attach(cluster, ask())
     assert cluster.kernel.lan.devices == {}
 

@@ -3,6 +3,7 @@
 import socket
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.endpoints.limits import BRIDGE_PORTS_MAX, check_ports, neighbour_trouble, neighbours_needed
 from meshd.endpoints.request import AttachRequest, Netns
@@ -53,9 +54,11 @@ async def test_other_hosts_and_own_endpoints_count_as_neighbours_to_learn():
     host, other, _ = World(hosts=3).hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24", "fd00:1::/64")))
     assert neighbours_needed(host) == {V4: 2, V6: 0}
-    for here in (host, other):
-        await attach(here, AttachRequest("blue", Netns(7, BOOT)))
-    assert neighbours_needed(host) == {V4: 3, V6: 1}
+    for cookie, here in enumerate((host, host, other), 1):
+        await attach(here, AttachRequest("blue", Netns(cookie, BOOT)))
+    assert neighbours_needed(host) == {V4: 4, V6: 2}
+    host.hosts[other.me] = replace(host.hosts[other.me], vtep=bytes(16))
+    assert neighbours_needed(host) == {V4: 3, V6: 3}
 
 
 def test_a_small_table_is_named_with_the_setting_that_makes_it_larger():

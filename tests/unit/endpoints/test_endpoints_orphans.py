@@ -1,11 +1,12 @@
 """Endpoints that lost their device with its parent: what an operator is told, and what an attach does meanwhile."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.endpoints.detach import release
 from meshd.endpoints.orphans import Orphans, namespace_ended
 from meshd.errors import Conflict
-from tests.unit.endpoints.test_endpoints_lan import ask, lab, make
+from tests.unit.endpoints.test_endpoints_lan import ETH, ask, lab, make
 from tests.unit.fake_cluster import attach
 from tests.unit.interleave import before, waits_for
 
@@ -64,3 +65,22 @@ def test_a_namespace_has_ended_only_where_its_path_surely_leads_nowhere(tmp_path
         False,
     ]
     assert not namespace_ended("docker:3f2a")
+
+
+async def test_each_is_released_with_its_namespace_or_else_an_event(autojump_clock, tmp_path):
+    cluster, _ = await orphaned(4)
+    ids = [*cluster.reconciler.lost]
+    for id_ in ids[2:]:
+        cluster.attachments[id_] = replace(cluster.attachments[id_], netns_path=str(tmp_path / "gone"))
+    await Orphans().look(cluster)
+    told = {bytes.fromhex(e["id"]) for e in cluster.events.kept() if e["kind"] == "endpoint-stale"}
+    assert told == {*cluster.endpoints} == {*ids[:2]}
+
+
+async def test_a_device_is_renewed_on_the_card_that_has_the_default_route_by_now(autojump_clock):
+    cluster, made = await orphaned()
+    cluster.kernel.lan.parent = lambda name: replace(ETH, name="eth1", index=3)
+    await attach(cluster, ask(cookie=1))
+    assert cluster.attachments[made.id] == replace(made.attachment, parent="eth1", parent_index=3)
+    event = cluster.events.kept()[-1]
+    assert (event["kind"], event["id"]) == ("endpoint-up", made.id.hex())

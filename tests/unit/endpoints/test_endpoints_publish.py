@@ -33,9 +33,10 @@ def ask(*published, cookie=7):
 
 
 async def refused(host, error, words, *published):
+    """Ask for these ports behind one that is free."""
     before = len(host.journal)
     with pytest.raises(error, match=words):
-        await attach(host, ask(*published, cookie=99))
+        await attach(host, ask("7:7", *published, cookie=99))
     assert len(host.journal) == before
     assert not any([*host.locks.publishing.clashing(one)] for one in EVERY_PORT)
     assert not host.kernel.links or len(host.kernel.links) == len(host.attachments)
@@ -166,7 +167,7 @@ async def test_another_hosts_own_address_is_refused():
 
 async def test_a_port_that_another_cluster_publishes_here_is_refused_and_never_chosen():
     host = await host_with_network()
-    host.kernel.elsewhere = [Elsewhere("meshd-8472", TCP, (4,), None, 8080)]
+    host.kernel.elsewhere = [Elsewhere("meshd-8472", TCP, (4,), None, port) for port in (22, 8080)]
     await refused(
         host, Conflict, r"port 8080/tcp .* another cluster's .* \(table inet meshd-8472\)", "8080:80"
     )
@@ -236,6 +237,7 @@ async def chosen_ports(host, *inner, last=9009, anywhere=False, fixed=()):
 async def test_a_chosen_port_is_the_first_that_nobody_has_or_is_about_to_have():
     host = await host_with_network()
     host.kernel.sockets = [
+        Listener(UDP, (6,), None, 9000, 0),
         Listener(TCP, (4,), None, 9000, 0),
         Listener(UDP, (4,), None, 9000, 0),
         Listener(UDP, (4,), None, 9004, 0),
@@ -287,3 +289,10 @@ async def test_a_port_from_a_named_range_does_not_part_random_ones():
         for text, anywhere in (("9000:80", True), ("22:22", False), ("9000:81", True))
     ]
     assert {*map(str, await choose(host, wanted))} == {"22:22/tcp", "9000-9001:80-81/tcp"}
+
+
+@pytest.mark.parametrize("address", [HERE, LOOPBACK])
+async def test_a_port_that_is_published_on_two_addresses_must_be_free_on_both(address):
+    host = await host_with_network()
+    host.kernel.sockets = [Listener(TCP, (4,), address, 80, 0)]
+    await refused(host, Taken, text_ip(address), "192.0.2.1:80:80", "127.0.0.1:80:80")

@@ -223,3 +223,14 @@ async def test_nothing_is_kept_of_a_wait_that_has_ended(world, autojump_clock):
     await reach.wait(id_)
     del id_
     assert kept() is None
+
+
+async def test_silent_hosts_and_those_that_are_away_are_named_in_the_order_of_their_ids(autojump_clock):
+    one, *others = World(7).hosts
+    await create_network(one, NetworkRequest("blue"))
+    found, *_ = [await attach(host, ask(1)) for host in (one, *others)]
+    one.send, ids = lambda to, messages: None, sorted(host.me for host in others)
+    assert await Reach(one).wait(found.id) == ids
+    for id_ in ids:
+        one.members[id_] = Member(id_, Version(1, Rank.FAILED, id_), one.members[id_].facts)
+    assert away(one, found.id) == ids
