@@ -23,7 +23,7 @@ async def texts(cluster: Cluster) -> dict[str, str]:
         "status": views.status(cluster),
         "members": views.members(cluster),
         "networks": views.all_networks(cluster),
-        "diff": views.diff(await cluster.reconciler.diff()),
+        "diff": await views.diff(cluster),
         "doctor": await doctor.examine(cluster),
         "events": cluster.events.kept(),
         "keys": ringkeys.listed(cluster),

@@ -16,7 +16,7 @@ from meshd.api.body import decode
 from meshd.api.credentials import Access
 from meshd.api.errors import WrongMethod
 from meshd.api.exchange import NDJSON, Request, Response, audit
-from meshd.bridges import bridges, keeper
+from meshd.bridges import bridges
 from meshd.bridges import ports as bridgeports
 from meshd.diagnose import doctor, trace
 from meshd.dns import records
@@ -211,9 +211,7 @@ async def _confirm_port(call: Call) -> Response:
 
 
 async def _diff(call: Call) -> Response:
-    found = await call.cluster.reconciler.diff()
-    ports = await keeper.findings(call.cluster)
-    return _json(views.diff({**found, "missing": [*found["missing"], *ports]}))
+    return _json(await views.diff(call.cluster))
 
 
 async def _events(call: Call) -> Response:

@@ -13,7 +13,7 @@ import trio
 
 from meshd import __version__
 from meshd.api import shapes
-from meshd.bridges import bridges
+from meshd.bridges import bridges, keeper
 from meshd.bridges.bridges import Found
 from meshd.bridges.ports import Added
 from meshd.endpoints.request import Attached
@@ -34,7 +34,6 @@ from meshd.model import (
 from meshd.networks import networks
 from meshd.plan import publish
 from meshd.plan.names import NAME_SERVERS
-from meshd.plan.objects import Finding
 from meshd.plan.ways import Way, leads_out, ways
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import NETWORKS_KEPT, Layout
@@ -428,8 +427,10 @@ def port_added(cluster: Cluster, added: Added) -> shapes.BridgePortAdded:
     return shapes.BridgePortAdded(**shown, warnings=list(added.warnings))
 
 
-def diff(findings: dict[str, list[Finding]]) -> shapes.DiffShape:
-    """Show what desired and actual kernel state differ in."""
+async def diff(cluster: Cluster) -> shapes.DiffShape:
+    """Show what desired and actual kernel state differ in, with the ports that bridges lack. Raises KernelError."""
+    found = await cluster.reconciler.diff()
+    findings = {**found, "missing": [*found["missing"], *await keeper.findings(cluster)]}
     return shapes.DiffShape(not findings["missing"] and not findings["stale"], **findings)
 
 

@@ -128,16 +128,28 @@ async def test_a_name_is_given_to_addresses_and_taken_from_one():
     ]
 
 
-async def test_the_diff_has_the_ports_of_bridges_too(monkeypatch):
-    site = Site()
-    site.cluster.reconciler.found["foreign"] = [Finding("addr", "x", "not ours")]
-    assert (await site.ask("GET", "/v1/diff"))[1]["in_sync"] is True
-    site.cluster.reconciler.found["stale"] = [Finding("addr", "y", "old")]
-    assert (await site.ask("GET", "/v1/diff"))[1]["in_sync"] is False
-    monkeypatch.setattr(routes.keeper, "findings", AsyncMock(return_value=[Finding("port", "eth0", "gone")]))
-    assert (await site.ask("GET", "/v1/diff"))[1]["missing"] == [
-        {"object": "port", "what": "eth0", "why": "gone"}
-    ]
+@pytest.mark.parametrize(
+    ("kind", "ports", "in_sync"),
+    [
+        ("foreign", (), True),
+        ("stale", (), False),
+        ("foreign", ("eth0",), False),
+        ("missing", ("eth0", "eth1"), False),
+    ],
+)
+async def test_the_diff_has_the_ports_of_bridges_too_also_in_a_report(kind, ports, in_sync):
+    site = Site(1)
+    site.cluster.reconciler.found[kind] = [Finding("addr", "x", "odd")]
+    site.cluster.bridges[b"b" * 16] = SimpleNamespace(
+        name="br0", ports=[SimpleNamespace(name=name) for name in ports]
+    )
+    diff = {"in_sync": in_sync, "missing": [], "stale": [], "foreign": []}
+    diff[kind] = [{"object": "addr", "what": "x", "why": "odd"}]
+    for name in ports:
+        why = f"{name}, a port of bridge br0, does not exist on this host"
+        diff["missing"].append({"object": "port", "what": f"dev {name} master br0", "why": why})
+    assert await site.ask("GET", "/v1/diff") == (200, diff)
+    assert json.loads((await site.ask("GET", "/v1/report"))[1]["host1"]["diff.json"]) == diff
 
 
 @pytest.mark.parametrize(("body", "leave_out"), [(None, False), ({"leave_out": True}, True)])
