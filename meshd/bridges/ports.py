@@ -30,6 +30,7 @@ STOP_S = 5.0  # of the 10 that systemd gives a stopping daemon
 
 ALARM, WAITS = "bridge-revert", "bridge-unconfirmed"
 REFUSED_NAMED = 3  # in one alarm
+PORTS_MAX = 64  # as many as model.Bridge may hold
 
 
 class PortRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -85,6 +86,9 @@ async def add(cluster: Cluster, request: PortRequest) -> Added:
         bridge_id, bridge = await _named(cluster, request.bridge, request.interface, adding=True)
         if any(port.name == request.interface for port in bridge.ports):
             return Added(await found(cluster, bridge_id), (), new=False)
+        if len(bridge.ports) >= PORTS_MAX:
+            what = f"bridge {bridge.name} has {PORTS_MAX} cards, and takes no more; nothing was changed"
+            raise Conflict(what, "take one out, or use another bridge")
         card, device = await look(cluster, request.interface), await look(cluster, bridge.name)
         await _check_may_join(cluster, card, device)
         owner = await _managed(card, device)

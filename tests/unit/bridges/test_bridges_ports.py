@@ -14,6 +14,7 @@ from meshd.model import BridgePort
 from meshd.plan import names
 from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
 from meshd.plan.host.managers import Owner
+from meshd.wire.items import decode_item, encode_item
 from tests.unit.bridges.test_bridges_bridges import (
     ETH_MAC,
     OTHER_MAC,
@@ -534,3 +535,16 @@ async def test_of_two_ports_the_one_that_is_named_is_meant(site, autojump_clock)
     assert not (await site.add("eth1")).new
     await ports.remove(site.cluster, "br0", "eth1")
     assert site.ports == [("eth0", False)]
+
+
+async def test_a_bridge_takes_as_many_cards_as_its_record_holds(site):
+    id_, bridge = recorded(site.cluster, "br0")
+    others = tuple(BridgePort(f"card{n}", OTHER_MAC, BOOT, 100 + n) for n in range(63))
+    await bridges.save(site.cluster, id_, replace(bridge, ports=others))
+    await site.add()
+    await ports.confirm(site.cluster)
+    with pytest.raises(Conflict, match="bridge br0 has 64 cards, and takes no more"):
+        await site.add("eth1")
+    assert not (await site.add()).new
+    (record,) = site.cluster.journal[-1]
+    assert len(decode_item(encode_item(record), local=True).body.ports) == 64
