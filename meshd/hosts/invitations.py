@@ -23,6 +23,7 @@ log = structlog.get_logger()
 
 REMEMBERED_MS = 24 * 3600 * 1000  # an ended invitation, to say why it is refused
 LONGEST_S = 366 * 24 * 3600
+ADMITTED_MAX = 1024  # the latest hosts are remembered, as many as model.Invitation may hold
 WHY = {
     Answer.USED_UP: "the token was for one host, and another one has joined by it",
     Answer.EXPIRED: "the token has expired",
@@ -80,7 +81,7 @@ async def _admit(cluster: Cluster, event: JoinAsked) -> None:
         why_not = refusal(body, host, cluster.wall_ms())
         if why_not is None and host not in body.admitted:
             version = Version(0, max(cluster.wall_ms(), item.version.counter + 1), cluster.me)
-            admitted = msgspec.structs.replace(body, admitted=(*body.admitted, host))
+            admitted = msgspec.structs.replace(body, admitted=(*body.admitted, host)[-ADMITTED_MAX:])
             await cluster.commit([msgspec.structs.replace(item, version=version, body=admitted)])
         refused = "" if why_not is None else WHY[why_not]
         log.info("a host came by an invitation", id=text_id(host), at=str(event.source), refused=refused)

@@ -5,12 +5,14 @@ import itertools
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 
 from meshd.errors import BadRequest, Unavailable
 from meshd.hosts import invitations
 from meshd.model import Address, Invitation, Kind
 from meshd.node import JoinAsked, NotInvited, Trust
 from meshd.node.ringkeys import RingKeys
+from meshd.wire.items import decode_item, encode_item
 from meshd.wire.keys import parse_keyring
 from meshd.wire.ringask import Answer
 from tests.unit.fake_cluster import World
@@ -155,3 +157,16 @@ def test_a_token_lasts_a_leap_year_at_most():
     for wrong in (-1, 366 * DAY_S + 1):
         with pytest.raises(msgspec.ValidationError):
             msgspec.convert({"expires_s": wrong}, invitations.InviteRequest)
+
+
+async def test_a_token_lets_in_more_hosts_than_its_record_holds_and_remembers_the_latest():
+    (host,) = World().hosts
+    token, told = await invitations.invite(host, invitations.InviteRequest(expires_s=60)), answers_of(host)
+    (made,), earlier = host.journal[-1], tuple(number.to_bytes(16, "big") for number in range(1023))
+    version = made.version._replace(counter=made.version.counter + 1)
+    host.take(replace(made, version=version, body=replace(made.body, admitted=earlier)))
+    for name in (A, B):
+        await invitations.admit(host, coming(name, token))
+    read_back = [decode_item(encode_item(item), local=True).body.admitted for (item,) in host.journal[1:]]
+    assert read_back == [(*earlier, A), (*earlier[1:], A, B)]
+    assert told == [(A, None), (B, None)]
