@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from meshd.api.activation import passed
+from meshd.api.activation import Passed, passed
 from meshd.api.server import open_api
 from meshd.errors import Unavailable
 from tests.unit.fake_cluster import World
@@ -136,3 +136,9 @@ def test_a_unix_socket_for_names_and_a_closed_descriptor_are_refused(unit):
     for why in ("no socket of UDP or TCP", "Bad file descriptor"):
         with pytest.raises(Unavailable, match=why), passed(variables("dns", 1), FIRST_FD):
             raise AssertionError("unreachable")
+
+
+def test_every_socket_that_nobody_took_is_closed_and_each_name_is_told_once():
+    left = [(name, socket.socket(socket.AF_UNIX)) for name in ("docker", "dns", "dns", "cni", "api")]
+    assert Passed(left).close() == ["api", "cni", "dns", "docker"]
+    assert {sock.fileno() for _, sock in left} == {-1}

@@ -134,3 +134,9 @@ def test_a_wrong_part_of_a_request_is_named_by_its_place(where, field):
 def test_counting_stops_at_the_first_depth_that_is_too_much():
     assert depth(b"[" * 100, 16) == 17
     assert depth(b"[" + b"{}," * 100 + b"[]]", 16) == 2
+    assert (depth(b"[[[],[[]]]]", 16), depth(b"[][]", 16)) == (4, 1)
+
+
+def test_a_part_that_is_wrong_as_a_whole_is_named_too():
+    with pytest.raises(BadRequest, match=r"^args: expected `object`, got `int`$"):
+        convert(7, Inner, "args")

@@ -1,6 +1,7 @@
 """How long a connection lasts, by a clock that jumps: clients that are slow, go on sending or hang up, and a server that stops."""
 
 import errno
+import os
 import socket
 from contextlib import AsyncExitStack
 
@@ -11,8 +12,9 @@ import trio.testing
 from meshd.api.credentials import Peer
 from meshd.api.exchange import Response, audit
 from meshd.api.http import Server
+from meshd.api.listen import listen
 from meshd.runtime.watchdog import Loop
-from tests.unit.api.test_api_http import GET, HEAD, LAST, Log, parse, serving
+from tests.unit.api.test_api_http import GET, HEAD, LAST, Log, Site, parse, serving
 
 
 @pytest.mark.parametrize(
@@ -24,6 +26,7 @@ from tests.unit.api.test_api_http import GET, HEAD, LAST, Log, parse, serving
         (b"GET /x", [408], 2),
         (HEAD + b"Content-Length: 1\r\n\r\n", [408], 10),
         (GET % b"/x", [400], 0),
+        (HEAD + b"Transfer-Encoding: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n", [400], 0),
         (LAST % b"x?a=", [200], 0),
         (GET % b"x?a=&a=1", [400], 0),
         (GET % (b"x?" + b"&".join(b"%d=" % n for n in range(17))), [400], 0),
@@ -84,10 +87,11 @@ async def test_a_stream_that_ends_by_itself_ends_its_connection(autojump_clock, 
         yield b"one"
 
     async def handle(_):
-        return Response(stream=chunks())
+        return Response(stream=chunks(), content_type="text/plain")
 
     async with serving(tmp_path, handle) as site:
-        assert (await site.say(GET % b"x")).endswith(b"\r\n\r\n3\r\none\r\n0\r\n\r\n")
+        head, _, body = (await site.say(GET % b"x")).partition(b"\r\n\r\n")
+    assert (parse(head)[0][1]["content-type"], body) == ("text/plain", b"3\r\none\r\n0\r\n\r\n")
     assert (trio.current_time(), site.log.lines) == (0, [])
 
 
@@ -114,7 +118,9 @@ async def test_a_fault_in_one_connection_is_logged_and_ends_no_other(autojump_cl
     async with serving(tmp_path, admits=lambda _: 1 / divisors.pop()) as site:
         assert await site.say(LAST % b"x") == b""
         assert parse(await site.say(LAST % b"x"))[0][0] == 200
-    assert [event for event, _ in site.log.lines] == ["api connection failed"]
+    [(event, fields)] = site.log.lines
+    assert (event, fields["uid"], fields["pid"]) == ("api connection failed", os.geteuid(), os.getpid())
+    assert fields["exc_info"].subgroup(ZeroDivisionError)
 
 
 @pytest.mark.parametrize(("takes_s", "stopped_s"), [(1, 1), (60, 5)])
@@ -191,7 +197,7 @@ async def test_only_a_broken_listener_ends_the_server(autojump_clock, tmp_path, 
         async with serving(tmp_path) as site, await site.connect():
             await trio.sleep(1)
     assert caught.group_contains(OSError, match=f"Errno {errno.EBADF}]")
-    assert [event for event, _ in site.log.lines] == ["api cannot accept"] * 3
+    assert site.log.lines == [("api cannot accept", {"error": "no", "seldom": True})] * 3
 
 
 async def test_an_audit_line_says_who_did_what_and_how_long_it_took(autojump_clock):
@@ -244,3 +250,25 @@ async def test_nothing_is_kept_of_a_wait_that_is_over():
 async def test_a_client_of_http_1_0_gets_one_answer(autojump_clock, tmp_path):
     async with serving(tmp_path) as site:
         assert len(parse(await site.say(b"GET /x HTTP/1.0\r\n\r\n" * 2))) == 1
+
+
+async def test_a_user_ends_its_own_silent_connection_behind_an_older_one_of_another(autojump_clock, tmp_path):
+    uids = iter([7, 8, 8])
+    async with (
+        serving(tmp_path, connections=18, peer_of=lambda _: Peer(next(uids), 1, 1)) as site,
+        await site.connect(),
+        await site.connect() as own,
+    ):
+        await trio.sleep(3)
+        assert parse(await site.say(LAST % b"x"))[0][0] == 200
+        assert (await own.receive_some(), trio.current_time()) == (b"", 3)
+
+
+async def test_every_listener_is_served(autojump_clock, tmp_path):
+    server, paths = Server(None, lambda _: False, log=Log()), [str(tmp_path / name) for name in "ab"]
+    with listen(paths[0], 0o600) as first, listen(paths[1], 0o600) as second, trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(server.serve, [first, second])
+            for path in paths:
+                assert parse(await Site(path, server, None).say(LAST % b"x"))[0][0] == 403
+            server.stop()

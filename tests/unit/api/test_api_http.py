@@ -186,7 +186,8 @@ async def test_errors_are_json_and_the_connection_goes_on(tmp_path, autojump_clo
     assert json.loads(missing[2]) == {"error": "no such thing", "hint": "look elsewhere", "code": "not-found"}
     assert bug[0] == 500
     assert "ZeroDivision" not in bug[2].decode()
-    assert any(isinstance(fields.get("exc_info"), ZeroDivisionError) for _, fields in site.log.lines)
+    [(_, fields)] = site.log.lines
+    assert (fields["method"], fields["path"], type(fields["exc_info"])) == ("GET", "/bug", ZeroDivisionError)
     assert fine[0] == 200
 
 
@@ -349,7 +350,7 @@ async def test_a_client_that_reads_nothing_is_cut_off_and_frees_its_place(tmp_pa
     async with serving(tmp_path) as site, await site.connect() as client:
         await client.send_all(GET % b"flood")
         await trio.sleep(10 * WRITE_S)
-        assert site.ended == 1
+        assert (site.ended, site.log.lines) == (1, [])
         assert not site.server._taken
 
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshd.api.credentials import Peer, credentials
+from meshd.api.credentials import Access, Peer, credentials
 from meshd.api.listen import listen, remove, stand
 from meshd.errors import Conflict, Unavailable
 
@@ -91,3 +91,22 @@ def test_a_peer_whose_groups_are_not_told_is_in_its_primary_group_alone():
     assert {*map(peer, (errno.ERANGE, errno.EINVAL, errno.ENOPROTOOPT))} == {Peer(1, 2, 3, (2,))}
     with pytest.raises(OSError, match="no"):
         peer(errno.EBADF)
+
+
+@pytest.mark.parametrize(
+    ("gid", "groups", "reads"), [(9, (), True), (1, (1, 9, 2), True), (1, (1, 2), False)]
+)
+def test_a_reader_is_one_by_any_of_its_groups(gid, groups, reads):
+    peer, access = Peer(7, gid, 1, groups), Access(1, 9)
+    assert (access.may_read(peer), access.may_change(peer)) == (reads, False)
+
+
+def test_all_of_systemds_sockets_are_taken_compared_and_closed(path, monkeypatch):
+    monkeypatch.setattr("meshd.api.listen.log", log := Mock())
+    places = [str(path.with_name(name)) for name in (path.name, "b", "c", "d")]
+    passed = [socket.socket(socket.AF_UNIX) for _ in places]
+    for sock, place in zip(passed, places, strict=True):
+        sock.bind(place)
+    stand(str(path), 0o600, None, passed).close()
+    assert {sock.fileno() for sock in passed} == {-1}
+    assert [call.kwargs["unit"] for call in log.warning.call_args_list] == places[1:]

@@ -14,6 +14,7 @@ from meshd.networks.networks import create_network
 from meshd.plan.objects import Finding
 from meshd.runtime.cluster import Figures
 from meshd.state.networks.request import NetworkRequest
+from meshd.wire.keys import Keyring, RingKey
 from tests.unit.fake_cluster import BOOT, World, attach
 
 
@@ -54,12 +55,16 @@ async def test_each_figure_comes_from_its_own_source():
         last = await attach(host, AttachRequest(name, Netns(cookie, BOOT)))
     here.endpoints.pop(last.id)
     here.networks.pop(made[1].id)
-    here.alarms, here.failed_since, here.ready = {"disk": "full", "names": "none"}, {there.me: 900.5}, False
+    here.alarms, here.failed_since, here.ready = (
+        {"disk": "full", "names": "none"},
+        {there.me: 900.5, bytes(16): 7},
+        False,
+    )
     here.figures = lambda: Figures(
         sent=0,
         received=0,
         send_errors=11,
-        core={"Ping": 5},
+        core={"Ping": 5, "refused tag": 14, "refused replay": 15},
         repairs={},
         fights=12,
         journal_bytes=0,
@@ -73,6 +78,8 @@ async def test_each_figure_comes_from_its_own_source():
         ("meshd_info", __version__): 1, ("meshd_endpoints",): 5, ("meshd_local_endpoints",): 4, ("meshd_health_findings",): 2,
         ("meshd_kernel_fights",): 12, ("meshd_disagreement_seconds",): 13, ("meshd_ring_keys",): 1, ("meshd_members", "alive"): 2,
         ("meshd_datagrams_send_errors_total",): 11, ("meshd_member_failed_since_seconds", "host2"): 1_700_000_900.5,
+        ("meshd_member_failed_since_seconds", "00000000"): 1_700_000_007,
+        ("meshd_refused_total", "tag"): 14, ("meshd_refused_total", "replay"): 15,
         ("meshd_alarm", "disk"): 1, ("meshd_alarm", "names"): 1, ("meshd_network_endpoints", "blue"): 2,
     }  # fmt: skip
     kinds = [key[1] for key in samples if key[0] == "meshd_repairs_total"]
@@ -83,4 +90,28 @@ async def test_each_figure_comes_from_its_own_source():
 def test_a_host_that_is_alone_or_has_just_agreed_does_not_disagree(hosts, ago_s):
     here = World(hosts).hosts[0]
     here.node.agreed_at = here.now() - ago_s
+    assert page(here)[1]["meshd_disagreement_seconds",] == 0
+
+
+@pytest.mark.parametrize(("missing", "stale", "drift"), [(0, 0, 0), (2, 0, 1), (0, 3, 1), (2, 3, 1)])
+def test_a_kernel_drifts_by_what_it_lacks_and_by_what_it_has_too_much(missing, stale, drift):
+    (here,) = World().hosts
+    here.reconciler.found |= {"missing": ["a row"] * missing, "stale": ["a row"] * stale}
+    samples = page(here)[1]
+    assert [samples[f"meshd_kernel_{name}",] for name in ("missing", "stale", "drift")] == [
+        missing,
+        stale,
+        drift,
+    ]
+
+
+def test_both_keys_count_while_the_cluster_changes_its_key():
+    (here,) = World().hosts
+    here.node.sealer.keyring = Keyring((RingKey(1, b"a" * 32), RingKey(2, b"b" * 32)))
+    assert page(here)[1]["meshd_ring_keys",] == 2
+
+
+def test_a_host_whose_peers_are_all_down_does_not_disagree():
+    here, there = World(2).hosts
+    here.world.down.add(there.me)
     assert page(here)[1]["meshd_disagreement_seconds",] == 0

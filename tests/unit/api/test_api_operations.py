@@ -12,11 +12,15 @@ from meshd.api.credentials import Peer
 from meshd.api.errors import error_response
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import ConfigError, Conflict
-from meshd.model import Kind, Rank
+from meshd.model import Bridge, BridgePort, Kind, Rank
 from meshd.plan.objects import Finding
 from tests.unit.api.test_api_routes import BLUE, WEB, Site
 from tests.unit.diagnose.asking import Streams, ranked
 from tests.unit.fake_cluster import BOOT, attach
+
+
+def bridge(name, *ports):
+    return Bridge(name, bytes(6), ports=tuple(BridgePort(port, bytes(6), BOOT, 2) for port in ports))
 
 
 @pytest.fixture
@@ -33,7 +37,13 @@ async def site():
 
 
 @pytest.mark.parametrize(
-    ("query", "hosts"), [("", {""}), ("?host=host2", {"host2"}), ("?all=1", {"host1", "host2", "host3"})]
+    ("query", "hosts"),
+    [
+        ("", {""}),
+        ("?host=host3", {"host3"}),
+        ("?host=host2&all=1", {"host2"}),
+        ("?all=1", {"host1", "host2", "host3"}),
+    ],
 )
 async def test_the_doctor_examines_this_host_another_or_all(site, query, hosts):
     assert {line["host"] for line in (await site.ask("GET", f"/v1/doctor{query}"))[1]} == hosts
@@ -70,6 +80,7 @@ async def test_a_path_has_the_ends_that_were_asked_for(site):
         ("POST /v1/trace", {"from": "a", "to": "b", "port": 65536}, "port: expected `int` <= 65535"),
         ("POST /v1/ping", {"to": "host1"}, "host1 is this host itself"),
         ("DELETE /v1/bridges/ports/eth0", None, "bridge: missing"),
+        ("DELETE /v1/bridges/ports/eth0?bridge=", None, "bridge: missing"),
         ("POST /v1/bridges/confirm", {"now": 1}, "now: unknown field"),
         ("POST /v1/reload", {"now": 1}, "now: unknown field"),
         ("GET /v1/endpoints?host=nosuch", None, "no host 'nosuch'"),
@@ -140,9 +151,7 @@ async def test_a_name_is_given_to_addresses_and_taken_from_one():
 async def test_the_diff_has_the_ports_of_bridges_too_also_in_a_report(kind, ports, in_sync):
     site = Site(1)
     site.cluster.reconciler.found[kind] = [Finding("addr", "x", "odd")]
-    site.cluster.bridges[b"b" * 16] = SimpleNamespace(
-        name="br0", ports=[SimpleNamespace(name=name) for name in ports]
-    )
+    site.cluster.bridges[b"b" * 16] = bridge("br0", *ports)
     diff = {"in_sync": in_sync, "missing": [], "stale": [], "foreign": []}
     diff[kind] = [{"object": "addr", "what": "x", "why": "odd"}]
     for name in ports:
@@ -235,3 +244,28 @@ async def test_the_metrics_client_is_not_imported_in_the_loops_thread(monkeypatc
     monkeypatch.setattr(routes.metrics, "importlib", imports)
     assert (await Site().ask("GET", path))[0] == 200
     assert threads["prometheus_client"] != threading.get_ident()
+
+
+async def test_every_bridge_is_listed_with_every_port():
+    site = Site(1)
+    site.cluster.bridges |= {b"a" * 16: bridge("br1", "eth0", "eth1"), b"b" * 16: bridge("br0")}
+    _, listed = await site.ask("GET", "/v1/bridges")
+    assert [(each["name"], [port["name"] for port in each["ports"]]) for each in listed] == [
+        ("br0", []),
+        ("br1", ["eth0", "eth1"]),
+    ]
+
+
+async def test_a_failed_host_is_not_among_all_that_are_asked_and_a_report_still_lists_one_that_left(site):
+    for host, rank in zip(site.world.hosts[1:], (Rank.FAILED, Rank.LEFT), strict=True):
+        ranked(site.cluster, host, rank)
+    assert {line["host"] for line in (await site.ask("GET", "/v1/doctor?all=1"))[1]} == {"host1"}
+    (texts,) = (await site.ask("GET", "/v1/report?all=1"))[1].values()
+    assert [each["state"] for each in json.loads(texts["members.json"])] == ["alive", "failed", "left"]
+
+
+async def test_network_and_host_narrow_a_list_together(site):
+    await site.ask("POST", "/v1/networks", {"name": "red"})
+    for network, host, names in (("blue", "host2", ["db"]), ("red", "host2", []), ("blue", "host3", [])):
+        _, listed = await site.ask("GET", f"/v1/endpoints?network={network}&host={host}")
+        assert [each["name"] for each in listed] == names

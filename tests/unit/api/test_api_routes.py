@@ -11,7 +11,6 @@ from meshd.api import routes
 from meshd.api.credentials import Access, Peer
 from meshd.api.errors import error_response
 from meshd.api.exchange import Request
-from meshd.api.metrics import render
 from meshd.api.routes import ROUTES, Api, find_route
 from meshd.endpoints.detach import detach
 from meshd.errors import Forbidden, MeshdError
@@ -166,7 +165,7 @@ def test_a_quoted_slash_in_a_name_reaches_no_other_route():
 
 
 async def test_an_unknown_query_field_is_refused_naming_what_is_known():
-    status, document = await Site().ask("GET", "/v1/endpoints?netwrk=a")
+    status, document = await Site().ask("GET", "/v1/endpoints?x=1&y=1&host=host1&netwrk=a&z=1")
     assert status == 400
     assert document["error"] == "netwrk: unknown query field"
     assert "network" in document["hint"]
@@ -268,7 +267,7 @@ async def test_networks_are_made_shown_and_removed():
     ]  # fmt: skip
     blue = listed[2]
     assert (await site.ask("GET", "/v1/status"))[1]["networks"] == len(listed)
-    assert f"\nmeshd_networks {len(listed)}.0\n" in render(site.cluster).decode()
+    assert f"\nmeshd_networks {len(listed)}.0\n" in (await site.ask("GET", "/metrics"))[1]
     assert blue["subnets"] == ["10.1.0.0/20"]
     assert blue["gateways"] == ["10.1.0.1"]
     assert (blue["mtu"], blue["internal"], blue["endpoints"], blue["state"]) == (1450, False, 0, "up")
@@ -423,6 +422,7 @@ async def test_following_events_gives_history_then_news_and_lets_go_at_the_end()
     site.cluster.events.publish("a")
     _, response = await site.ask("GET", "/v1/events?follow=1")
     site.cluster.events.publish("b")
+    assert response.content_type == "application/x-ndjson"
     lines = [json.loads(await anext(response.stream)) for _ in range(2)]
     assert [line["kind"] for line in lines] == ["a", "b"]
     response.done()

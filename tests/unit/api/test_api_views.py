@@ -199,7 +199,8 @@ async def test_an_attach_gives_the_ways_out_of_its_namespace_its_own_first():
     assert [(way.ifname, way.version, way.gateway) for way in plumb.ways] == [
         ("eth5", 4, "10.5.0.1"), ("eth5", 6, "fd05::1"), ("eth4", 4, "10.4.0.1"), ("eth4", 6, "fd04::1"),
     ]  # fmt: skip
-    assert plumb.warnings == ["mind"]
+    assert (plumb.warnings, plumb.ipv6) == (["mind"], True)
+    assert [route.via for route in plumb.routes] == ["10.5.0.1", "fd05::1"]
     routed = made[-1].network
     host.networks[routed.id] = replace(routed.body, driver="ipvlan", options={"mode": "l3"})
     assert [
@@ -299,3 +300,22 @@ async def test_a_block_in_quarantine_has_no_owner(monkeypatch):
     )
     monkeypatch.setattr(views.networks, "blocks", lambda *_: [SimpleNamespace(**block)])
     assert shown(views.network(host, blue).blocks) == [block]
+
+
+async def test_networks_are_listed_by_name_with_all_their_subnets():
+    (host,) = World().hosts
+    for number in (2, 3, 1):
+        await create_network(
+            host, NetworkRequest(f"n{number}", subnets=(f"10.{number}.0.0/24", f"fd0{number}::/64"))
+        )
+    assert [(each.name, each.subnets, each.gateways) for each in views.all_networks(host)[2:]] == [
+        (f"n{n}", [f"10.{n}.0.0/24", f"fd0{n}::/64"], [f"10.{n}.0.1", f"fd0{n}::1"]) for n in (1, 2, 3)
+    ]
+
+
+def test_a_host_that_is_only_suspected_has_not_failed():
+    one, two = World(2).hosts
+    one.members[two.me].suspicion = SimpleNamespace()
+    db = views.EndpointView(one).show(b"e" * 16, Endpoint(b"n" * 16, two.me, "db", 2, (), bytes(6), "eth0"))
+    counts = views.status(one).cluster
+    assert (db.state, counts.alive, counts.suspect, counts.failed) == ("up", 1, 1, 0)
