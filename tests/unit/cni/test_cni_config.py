@@ -85,7 +85,7 @@ def test_who_may_say_a_mac_first(first, second, third, mac):
 
 
 def test_an_argument_names_an_address_of_each_family():
-    assert wished("IP=10.1.0.7/24, FD00::7,").request.ips == ("10.1.0.7", "fd00::7")
+    assert wished("IP=10.1.0.7/24 , FD00::7,").request.ips == ("10.1.0.7", "fd00::7")
 
 
 def test_port_mappings_are_read_as_go_writes_them_and_once_each():
@@ -127,7 +127,8 @@ def test_a_containers_id_is_its_name_unless_it_is_long_or_drawn(id_, kept):
 
 def test_gc_keeps_what_its_list_names_and_needs_one():
     key = "cni.dev/valid-attachments"
-    assert valid(config(**{key: [{"containerID": "c", "ifname": "eth0"}]})) == {("c", "eth0")}
+    kept = [{"containerID": "c", "ifname": "eth0"}, {"containerID": "c", "ifname": "eth1"}]
+    assert valid(config(**{key: kept})) == {("c", "eth0"), ("c", "eth1")}
     assert valid(config(**{key: None})) == set()
     with pytest.raises(CniRefusal, match="missing; nothing was freed"):
         valid(config())

@@ -2,6 +2,7 @@
 answers in each version, and each error's code. Nothing is plumbed here; tests/lab/runtimes/test_lab_cni.py does that."""
 
 import json
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import pytest
@@ -218,6 +219,13 @@ async def test_a_container_on_two_networks_publishes_on_the_first(host, runtime)
     assert (await runtime.code("ADD", ports, container="c2"))[0] == 101
 
 
+async def test_each_network_of_a_container_publishes_what_none_of_the_others_does(host, runtime):
+    for number, ports in enumerate([(80, 82), (82, 84), (80, 82, 84, 86)]):
+        mappings = [{"hostPort": port, "containerPort": 1} for port in ports]
+        await runtime.call("ADD", {"runtimeConfig": {"portMappings": mappings}}, ifname=f"eth{number}")
+    assert [each.published for each in mine(host)] == [("80:1/tcp", "82:1/tcp"), ("84:1/tcp",), ("86:1/tcp",)]
+
+
 async def test_what_comes_before_in_the_chain_is_passed_through_and_ours_is_behind_it(runtime):
     before = {
         "cniVersion": "1.0.0",
@@ -348,6 +356,7 @@ ERRORS = [
     ({"ipMasq": False}, {}, 2, "ipMasq: false"),
     ({}, {"container": ""}, 4, "CNI_CONTAINERID"),
     ({}, {"container": "../x"}, 4, "CNI_CONTAINERID"),
+    ({}, {"container": "a/b"}, 4, "CNI_CONTAINERID"),
     ({}, {"container": "x" * 256}, 4, "CNI_CONTAINERID"),
     ({}, {"ifname": ""}, 4, "CNI_IFNAME"),
     ({}, {"ifname": "eth/0"}, 4, "CNI_IFNAME"),
@@ -364,7 +373,7 @@ ERRORS = [
     ({"prevResult": {"routes": [{}, 5]}}, {}, 7, "prevResult.routes"),
     ({"prevResult": {"interfaces": 5}}, {}, 7, "prevResult.interfaces"),
     ({"name": ""}, {}, 7, "name"),
-    ({"name": "a/b"}, {}, 7, "name"),
+    ({"name": "a/b"}, {}, 7, "is not the name of a network configuration"),
     ({"network": "nowhere"}, {}, 7, "nowhere"),
     ({"network": "none"}, {}, 7, "network none"),
     ({"network": "host"}, {}, 7, "network host"),
@@ -403,6 +412,7 @@ async def test_what_the_caller_gets_wrong_has_the_specifications_code(
         (b"[]", 6),
         (b'"x"', 6),
         (b"\xff", 6),
+        (b'{"name":"\xff"}', 6),
         (b'{"a":' + b"[" * 40 + b"]" * 40 + b"}", 7),
     ],
 )
@@ -536,11 +546,24 @@ async def test_changes_refusals_faults_and_queued_requests_are_logged(host, runt
         ("cni-add", 102),
     ]
     assert log.calls[1].kwargs["object"] == "c1 eth0"
+    assert log.calls[-2].kwargs["exc_info"] is host.kernel.fail_create
 
 
 # --- what the executable is to do -------------------------------------------------------------------------------
 def configured(**said):
     return json.dumps({"cniVersion": "1.1.0", "name": "blue"} | said).encode()
+
+
+async def test_the_interface_gets_name_mtu_and_address_and_route_of_both_families(host, runtime):
+    told = await runtime.raw("ADD", configured())
+    (attachment,) = host.attachments.values()
+    addresses = [(ip_address("10.1.0.2").packed, 24), (ip_address("fd00:1::2").packed, 64)]
+    routes = [
+        inside.Route(ip_network(dst), ip_address(via).packed)
+        for dst, via in (("0.0.0.0/0", "10.1.0.1"), ("::/0", "fd00:1::1"))
+    ]
+    steps = inside.plumb(attachment.peer_if, "eth0", 1450, addresses, routes, moved=False)
+    assert told[:-2] == plugin.unpack(records.done(b"result", steps))[:-2]
 
 
 async def test_each_direction_is_limited_at_its_own_end(host, runtime):

@@ -93,7 +93,29 @@ async def test_a_later_plugin_may_have_taken_the_default_route_away(host, runtim
     assert await runtime.code("CHECK", {"prevResult": told}) == (0, "")
 
 
+async def test_check_names_all_that_is_wrong_at_once(host, runtime):
+    told, _ = await attached(host, runtime)
+    (link,) = host.kernel.links
+    runtime.cookie, runtime.addresses, runtime.routes, told["ips"] = 99, b"", b"", []
+    host.kernel.links.clear()
+    host.reconciler.refused = not_supported(link) | {SetFirewall(""): KernelError("nftables")}
+    _, said = await runtime.code("CHECK", {"prevResult": told})
+    assert {*said.removesuffix(" (attach it anew)").split("; ")} == {
+        "it is attached in another namespace",
+        *(
+            f"{lacks} {ip}"
+            for lacks in ("prevResult does not say", "eth0 does not have")
+            for ip in ("10.1.0.2/24", "fd00:1::2/64")
+        ),
+        *(f"the default route by {via} is missing" for via in ("10.1.0.1", "fd00:1::1")),
+        f"the host's end {link} is gone",
+        f"device {link}: no",
+        "nftables",
+    }
+
+
 async def test_check_of_what_is_not_attached(host, runtime):
+    await runtime.call("ADD", ifname="eth1")
     assert (await runtime.code("CHECK", {"prevResult": {}}))[0] == 3
     await runtime.call("ADD")
     assert (await runtime.code("CHECK"))[0] == 7  # no prevResult

@@ -170,9 +170,13 @@ async def test_what_was_left_stays_while_the_disk_refuses(host, runtime, tmp_pat
     (tmp_path / "cni-del" / "1-7").write_bytes(
         plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", config)])
     )
-    host.disk_full = True
+    (tmp_path / "cni-del" / "2-7").write_bytes(b"waits behind the first")
+    host.disk_full, runtime.cni.log = True, CapturingLogger()
     await runtime.cni.catch_up()
-    assert len(list((tmp_path / "cni-del").iterdir())) == 1
+    assert len(list((tmp_path / "cni-del").iterdir())) == 2
+    assert [call.kwargs for call in runtime.cni.log.calls] == [
+        {"file": "1-7", "result": 11, "error": "the disk is full, nothing was changed", "seldom": True}
+    ]
     host.disk_full = False
     await runtime.cni.catch_up()
     assert (mine(host), list((tmp_path / "cni-del").iterdir())) == ([], [])

@@ -2,6 +2,7 @@
 
 import os
 import stat
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ import trio
 from meshcni import plugin
 from meshd.cni import server
 from meshd.errors import Unavailable
+from meshd.runtime.watchdog import Loop
+from tests.unit.api.test_api_http import LAST, Site, parse
 from tests.unit.cni.cni_calls import ROOT
 from tests.unit.fake_cluster import World
 
@@ -52,3 +55,18 @@ async def test_with_a_socket_from_systemd_the_folder_is_made_and_other_users_are
     (standing, http), _ = await server.open_cni(World().hosts[0], tmp_path / "run", ["passed"])
     assert (standing, (tmp_path / "run/cni-del").is_dir()) == (["passed"], True)
     assert [http.admits(ROOT._replace(uid=uid)) for uid in (0, os.geteuid() + 1)] == [True, False]
+
+
+async def test_many_containers_start_at_once_and_the_watchdog_hears_of_it(
+    tmp_path, monkeypatch, nursery, mock_clock
+):
+    monkeypatch.chdir(tmp_path)
+    served, _ = await server.open_cni(World().hosts[0], Path(), loop=(loop := Loop()))
+    mock_clock.jump(7)
+    await nursery.start(served.serve)
+    async with AsyncExitStack() as others:
+        for _ in range(128):
+            await others.enter_async_context(await trio.open_unix_socket("cni.sock"))
+        [(status, _, _)] = parse(await Site("cni.sock", None, None).say(LAST % b"x"))
+    assert (status, loop.last) == (404, 7)
+    await served.stop()
