@@ -5,13 +5,23 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.docker.binding import bind, bound, ensure, ensure_subnet, keep_all_aux, network_of, unbind
+from meshd.docker.binding import (
+    bind,
+    bound,
+    ensure,
+    ensure_subnet,
+    keep_all_aux,
+    network_of,
+    unbind,
+    with_subnets,
+)
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.model import DockerNetwork, Subnet
 from meshd.networks.removal import remove_network
+from meshd.state.addresses.usage import Usage
 from meshd.state.networks.docker import Wanted
-from tests.unit.docker.test_docker_driver import NET, NET2, Engine, blue
-from tests.unit.fake_cluster import World
+from tests.unit.docker.test_docker_driver import EP, EP2, NET, NET2, Engine, blue, site
+from tests.unit.fake_cluster import World, free_counts
 
 V4, V6 = Subnet("10.1.0.0/20", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")
 BOTH = (V4.cidr, V6.cidr)
@@ -35,6 +45,7 @@ async def test_the_record_has_dockers_subnets_or_else_the_networks_and_is_writte
 
 
 async def test_a_network_is_known_by_its_id_before_its_name(host):
+    await blue(host, "other", subnets=("10.9.0.0/24",))
     item = await blue(host)
     await bind(host, NAMED)
     host.take(replace(item, version=item.version._replace(counter=9), body=replace(item.body, name="red")))
@@ -137,12 +148,61 @@ async def test_of_networks_with_one_subnet_the_one_in_use_here_is_taken_or_else_
     world.heal()
     assert network_of(engine.cluster, docker_id).id == max(ids)
     await engine.stop(docker_id=docker_id)
-    assert network_of(engine.cluster, docker_id).id == min(ids)
+    assert network_of(engine.cluster, docker_id).id == with_subnets(engine.cluster, [V4.cidr]).id == min(ids)
 
 
 async def test_an_aux_address_of_dockers_own_ipam_is_refused_where_it_is_in_use(host):
     await blue(host)
     await bind(host, replace(NAMED, aux=("10.1.0.8",)))
     with pytest.raises(Conflict, match="in use"):
-        await bind(host, replace(NAMED, docker_id=NET2, aux=("10.1.0.8",)))
+        await bind(host, replace(NAMED, docker_id=NET2, aux=("10.1.0.7", "10.1.0.8")))
     assert bound(host, NET2) is None
+
+
+async def test_a_network_made_anew_is_found_among_others_and_needs_only_the_gateways_that_docker_has(host):
+    await blue(host, "other", subnets=("10.9.0.0/24",))
+    await blue(host, subnets=BOTH)
+    await bind(host, replace(NAMED, subnets=(V4, Subnet(V6.cidr, ""))))
+    await remove_network(host, "blue")
+    new = await blue(host, subnets=BOTH)
+    assert network_of(host, NET) == new
+
+
+async def test_any_subnet_of_any_docker_network_has_it_made_anew_and_a_part_does_not_stand_for_it(host):
+    await bind(host, Wanted(NET2, {}, (Subnet("10.9.0.0/24", "10.9.0.1"),)))
+    await bind(host, replace(BY_SUBNET, subnets=(V4, V6), ipv6=True))
+    await remove_network(host, NET[:12])
+    await blue(host)
+    assert network_of(host, NET) is None
+    await remove_network(host, "blue")
+    assert (await ensure_subnet(host, V6.cidr)).body.subnets == (V4, V6)
+
+
+async def test_all_lans_that_have_a_subnet_are_named(host):
+    Engine(host)
+    for number in (3, 1, 2):
+        await blue(host, f"lan{number}", "macvlan", parent=f"eth0.{number}")
+    with pytest.raises(Conflict, match="networks lan1 and lan2 and lan3 have subnet"):
+        with_subnets(host, [V4.cidr])
+
+
+async def test_all_aux_addresses_of_all_docker_networks_are_kept_over_a_restart_and_freed_with_them(host):
+    await blue(host, subnets=BOTH)
+    aux = {NET: ("10.1.0.7", "10.1.0.8"), NET2: ("10.1.0.9", "fd00:1::dead:beef")}
+    for docker_id, ips in aux.items():
+        await bind(host, replace(NAMED, docker_id=docker_id, aux=ips))
+    assert host.locks.reserved == {}
+    host.usage = Usage()
+    keep_all_aux(host)
+    for docker_id, kept in ((NET, 4), (NET2, 2)):
+        assert [*free_counts(host).values()] == [kept, kept], "as indices and as single addresses"
+        await unbind(host, docker_id)
+    assert free_counts(host) == {}
+
+
+async def test_all_that_docker_forgot_goes_with_its_network():
+    engine = await site()
+    for endpoint in (EP, EP2):
+        await engine.run(endpoint)
+    await unbind(engine.cluster, NET)
+    assert engine.endpoints() == []

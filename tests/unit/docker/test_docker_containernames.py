@@ -1,5 +1,6 @@
 """Reading container names, from an engine that is a few lines of HTTP on a unix socket in the same loop."""
 
+import errno
 import gc
 import json
 import socket
@@ -223,13 +224,16 @@ async def test_an_answer_that_is_none_ends_nothing(autojump_clock, listing):
         await until(lambda: named(cluster)[0] == "web")
 
 
-async def test_a_socket_that_is_closed_to_the_daemon_is_told_with_what_to_do(autojump_clock, monkeypatch):
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EPERM])
+async def test_a_socket_that_is_closed_to_the_daemon_is_told_with_what_to_do(
+    autojump_clock, monkeypatch, number
+):
     async with site() as (cluster, engine, nursery):
         open_ = trio.open_unix_socket
 
         async def refused(path):
             await trio.lowlevel.checkpoint()
-            raise PermissionError(13, "Permission denied")
+            raise PermissionError(number, "Permission denied")
 
         monkeypatch.setattr(trio, "open_unix_socket", refused)  # root may open any
         nursery.start_soon(ContainerNames(cluster).run)
@@ -328,6 +332,16 @@ async def test_the_sender_is_asked_again_after_any_trouble(autojump_clock, sende
         assert (len(sender), cluster.told) == (1, {})
         await trio.sleep(11)
         assert named(cluster) == ("web", ())
+
+
+async def test_names_are_read_at_the_start_where_any_endpoint_is_dockers(mock_clock, sender):
+    sender.append(WEB)
+    async with site() as (cluster, _, nursery):
+        cluster.settings = config.Settings()
+        await attach(cluster, AttachRequest("blue", Netns(7, BOOT), name="by-hand"))
+        nursery.start_soon(ContainerNames(cluster).run)
+        await trio.testing.wait_all_tasks_blocked()
+        assert {each.name for each in cluster.endpoints.values()} == {"web", "by-hand"}
 
 
 async def test_names_are_read_once_docker_has_an_endpoint_and_given_to_its_own_alone(autojump_clock, sender):

@@ -102,3 +102,12 @@ async def test_the_sender_tries_the_engine_again_and_ends_with_a_daemon_that_was
             await trio.sleep(2)
             unread = daemon.recv(100, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     assert unread == b'[]\n[{"endpoint":"e1","name":"web"}]\n'
+
+
+async def test_every_container_is_read_from_answers_in_pieces_and_a_name_must_be_one_as_a_whole(
+    autojump_clock, canned, monkeypatch
+):
+    monkeypatch.setattr(engine, "API_READ_BYTES", 16)
+    canned.answers["/containers/json"] = OK + b'[{"Id":"c1"},{"Id":"c2"}]'
+    canned.answers["/containers/c2/json"] = OK + WEB.replace(b"/web", b"/web/db").replace(b"e1", b"e2")
+    assert await followed() == [[], [Called("e1", "web")], [Called("e2", "")]]

@@ -8,7 +8,7 @@ from meshd.docker import driver, plugin
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest
 from meshd.networks.removal import remove_network
-from tests.unit.docker.test_docker_driver import EP, EP2, NET, NET2, Engine, blue, site
+from tests.unit.docker.test_docker_driver import EP, EP2, EP3, NET, NET2, Engine, blue, site
 from tests.unit.fake_cluster import BOOT, World, attach, free_counts
 
 IDS = {"NetworkID": NET, "EndpointID": EP}
@@ -44,7 +44,7 @@ async def test_options_and_interface_may_be_null():
     engine = Engine(World().hosts[0])
     await engine.well(
         "NetworkDriver.CreateNetwork",
-        {"NetworkID": NET, "IPv4Data": [{"Pool": DUAL[0]}], "IPv6Data": [{"Pool": "::/0"}]},
+        {"NetworkID": NET, "IPv4Data": [{"Pool": DUAL[0]}], "IPv6Data": [{"Pool": "::/0"}, {"Pool": ""}]},
     )
     made = await engine.well("NetworkDriver.CreateEndpoint", IDS)
     assert (made["Interface"]["Address"], made["Interface"]["AddressIPv6"]) == ("10.1.0.2/20", "")
@@ -81,6 +81,7 @@ async def test_an_address_is_free_again_where_the_host_began_to_drain_before_its
     [
         (("meshd", "meshd"), {"Address": "10.1.0.7/20"}, False),
         (("LocalDefault", "meshd"), {"Address": "10.1.0.7/20"}, True),
+        (("meshd", "LocalDefault"), {"AddressIPv6": "fd00:1::7/64"}, True),
         (("LocalDefault", "meshd"), {"MacAddress": "02:00:00:00:00:07"}, False),
     ],
 )
@@ -146,3 +147,70 @@ async def test_a_device_that_is_not_here_ends_its_endpoint_unless_it_may_be_in_t
         await engine.well("NetworkDriver.Leave", IDS)
     await engine.well(f"IpamDriver.{call}", {"PoolID": engine.pools[NET, 4], "Address": "10.44.0.7"})
     assert len(engine.endpoints()) == stays
+
+
+async def test_a_network_is_made_of_all_pools_with_their_gateways_and_aux_addresses():
+    engine = Engine(World().hosts[0])
+    await engine.well(
+        "NetworkDriver.CreateNetwork",
+        {
+            "NetworkID": NET,
+            "Options": {"com.docker.network.internal": True},
+            "IPv4Data": [
+                {
+                    "Pool": DUAL[0],
+                    "Gateway": "10.1.0.9",
+                    "AuxAddresses": {"a": "10.1.0.7/20", "b": "10.1.0.8"},
+                }
+            ],
+            "IPv6Data": [{"Pool": DUAL[1], "Gateway": "fd00:1::9/64", "AuxAddresses": {"c": "fd00:1::5/64"}}],
+        },
+    )
+    (made,) = engine.cluster.networks.values()
+    assert [(each.cidr, each.gateway) for each in made.subnets] == [
+        (DUAL[0], "10.1.0.9"),
+        (DUAL[1], "fd00:1::9"),
+    ]
+    assert (made.internal, made.exclude) == (True, ("10.1.0.7", "10.1.0.8", "fd00:1::5"))
+
+
+async def test_one_endpoint_replaces_two_that_docker_forgot_and_goes_without_a_leave():
+    engine = Engine(World().hosts[0])
+    await engine.create(pool=DUAL[0], v6=DUAL[1])
+    for endpoint, v4, v6 in ((EP2, 2, 2), (EP3, 3, 3), (EP, 2, 3)):
+        given = {"Address": f"10.1.0.{v4}/20", "AddressIPv6": f"fd00:1::{v6}/64"}
+        await engine.well("NetworkDriver.CreateEndpoint", IDS | {"EndpointID": endpoint, "Interface": given})
+    assert engine.endpoints() == [(EP[:12], ["10.1.0.2", "fd00:1::3"])]
+    await engine.well("NetworkDriver.DeleteEndpoint", IDS)
+    assert engine.endpoints() == []
+
+
+async def test_a_container_gets_each_route_that_none_of_its_other_endpoints_has():
+    engine = Engine(World().hosts[0])
+
+    async def routes(name, *subnets):
+        await blue(engine.cluster, name, subnets=subnets, internal=True)
+        await engine.create(name, {"network": name}, pool="0.0.0.0/0")
+        joined = await engine.run(name, name, families=())
+        return [route["Destination"] for route in joined.get("StaticRoutes", ())]
+
+    assert await routes("a", "10.1.0.0/24", "10.2.0.0/24") == ["10.2.0.0/24", "169.254.53.53/32"]
+    assert await routes("b", "fd02::/64") == ["fd53::53/128"]
+    assert await routes("c", "10.3.0.0/24", "fd03::/64") == []
+    for id_ in engine.cluster.attachments:
+        engine.cluster.endpoints.pop(id_)
+    assert await routes("d", "10.4.0.0/24") == ["169.254.53.53/32"]
+
+
+async def test_each_range_gives_a_port_that_no_other_of_the_container_names():
+    engine, some = await site(), {"HostPort": 8080, "HostPortEnd": 8082}
+    await engine.run(ports=[some | {"Port": 1}, {}, some | {"Port": 9}])
+    (endpoint,) = engine.cluster.endpoints.values()
+    assert {*endpoint.published} == {"8080:80/tcp", "8081:1/tcp", "8082:9/tcp"}
+
+
+async def test_a_network_without_ipv4_gets_no_hidden_second_one_either():
+    engine = Engine(World().hosts[0])
+    await engine.create(pool=None, v6=DUAL[1])
+    joined = await engine.run(families=())
+    assert (joined["GatewayIPv6"], joined["DisableGatewayService"]) == ("fd00:1::1", True)

@@ -1,12 +1,13 @@
 """What Docker does with a pool that overlaps a route of its host: it asks for another, as long as it is given one."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.docker.plugin import PoolsAsked
 from meshd.docker.protocol import PoolGiven, RequestPool
 from meshd.errors import Conflict
 from meshd.model import text_ip
-from tests.unit.docker.test_docker_driver import EP, EP2, NET, NET2, Engine, World, blue, site
+from tests.unit.docker.test_docker_driver import EP, EP2, GATEWAY, NET, NET2, Engine, World, blue, site
 
 
 @pytest.mark.parametrize(("v6", "subnet"), [(False, "10.1.0.0/20"), (True, "fd00:1::/64")])
@@ -76,3 +77,27 @@ async def test_the_id_that_docker_keeps_of_a_pool_has_the_network_only_where_tha
         ({"Pool": "10.1.0.0/20", "SubPool": "10.1.1.0/24"}, "|10.1.0.0/20|10.1.1.0/24"),
     ):
         assert (await engine.well("IpamDriver.RequestPool", asked))["PoolID"] == id_
+
+
+async def test_a_range_that_is_wider_than_its_subnet_is_refused():
+    asked = {"Pool": "10.9.0.0/24", "SubPool": "10.9.0.0/23"}
+    assert "outside subnet" in await Engine(World().hosts[0]).refused("IpamDriver.RequestPool", asked)
+
+
+async def test_who_names_no_gateway_gets_the_networks():
+    engine = await site(gateways=("10.1.0.9",))
+    asked = {"PoolID": engine.pools[NET, 4], "Options": GATEWAY}
+    assert (await engine.well("IpamDriver.RequestAddress", asked))["Address"] == "10.1.0.9/20"
+
+
+@pytest.mark.parametrize(("v6", "free"), [(False, "10.1.16.0/20"), (True, "fd00:1:0:1::/64")])
+async def test_a_drawn_pool_is_a_free_part_of_the_configured_ones(v6, free):
+    engine = await site(subnets=("10.1.0.0/20", "fd00:1::/64"))
+    settings = engine.cluster.settings
+    engine.cluster.settings = replace(
+        settings, pools=replace(settings.pools, v4=("10.1.0.0/19",), v6=("fd00:1::/63",))
+    )
+    for _ in range(6):
+        pool = await engine.well("IpamDriver.RequestPool", {"V6": v6})
+        assert pool["Pool"] == free
+        await engine.well("IpamDriver.ReleasePool", pool)
