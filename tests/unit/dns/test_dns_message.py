@@ -176,10 +176,13 @@ def test_an_answer_has_the_records_that_fit_and_says_whether_there_are_more(aske
     )
 
 
-def test_the_lifetime_of_an_authority_counts_and_opt_has_none():
+def test_the_lifetimes_of_all_sections_count_and_opt_has_none():
     reply = dns.message.make_response(query(use_edns=0))
     reply.authority.append(dns.rrset.from_text("org.", 40, "IN", "SOA", "a. b. 1 2 3 4 50"))
     assert lifetime(reply.to_wire(), 300, 5) == 40
+    reply.question += query("db").question
+    reply.additional.append(dns.rrset.from_text("a.", 20, "IN", "A", "192.0.2.1"))
+    assert lifetime(reply.to_wire(), 300, 5) == 20
 
 
 def test_the_longest_name_and_the_highest_address_are_valid():

@@ -292,3 +292,36 @@ async def test_one_answer_makes_room_for_one_question(rig, monkeypatch, mock_clo
         for asked in (2, 1):
             await rig.send(*[query("example.org")] * 3)
             assert rig.steps.take() == ["ask"] * asked
+
+
+async def test_every_socket_is_served_and_closed(rig, mock_clock):
+    pairs = [socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(2)]
+    udp = [Datagrams(fileno=near.detach()) for near, _ in pairs]
+    tcp = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]
+    for sock, (_, far) in zip(udp, pairs, strict=True):
+        sock.source, sock.sent = CLIENT, []
+        with far:
+            far.send(query("client"))
+            far.send(query("client", "AAAA"))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(rig.resolver.run, udp + tcp)
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert ([len(sock.sent) for sock in udp], rig.resolver.answered, len(rig.beats)) == ([2, 2], 4, 2)
+    assert {sock.fileno() for sock in udp + tcp} == {-1}
+
+
+async def test_a_container_is_answered_although_another_hosts_endpoint_has_its_address(rig, mock_clock):
+    ((id_, endpoint),) = rig.host.endpoints.items()
+    rig.host.endpoints.pop(id_)
+    rig.host.endpoints[bytes(16)] = replace(endpoint, host=rig.other.me)
+    rig.host.endpoints[id_] = endpoint
+    async with rig.running():
+        assert await rig.find("client") == [2]
+
+
+async def test_a_host_that_is_only_suspected_keeps_its_names(rig, mock_clock):
+    rig.put(5, "client", rig.other)
+    rig.host.members[rig.other.me].suspicion = SimpleNamespace()
+    async with rig.running():
+        assert await rig.find("client") == [2, 5]

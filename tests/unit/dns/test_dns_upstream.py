@@ -19,7 +19,7 @@ from tests.unit.steps import raising
 
 
 def reply(packet, ttl=60, code="NOERROR"):
-    made = dns.message.make_response(dns.message.from_wire(packet))
+    made = dns.message.make_response(dns.message.from_wire(packet), recursion_available=True)
     made.set_rcode(dns.rcode.from_text(code))
     if ttl is not None:
         made.answer.append(dns.rrset.from_text(made.question[0].name, ttl, "IN", "A", "192.0.2.1"))
@@ -88,7 +88,7 @@ def test_the_host_asks_its_own_resolvers_and_containers_may_have_been_told_those
     (tmp_path / "own").write_bytes(
         b"# \xff\n\nnameserver\nnameserver web\nsortlist 192.0.2.9\nnameserver\tfe80::1%eth0 # router\nnameserver 127.0.0.53"
     )
-    (tmp_path / "behind").write_text("nameserver 192.0.2.1\nnameserver ::1")
+    (tmp_path / "behind").write_text("nameserver ::1\nnameserver 192.0.2.1")
     monkeypatch.setattr(upstream, "RESOLV_CONF", tmp_path / "own")
     monkeypatch.setattr(upstream, "BEHIND", (tmp_path / "none", tmp_path / "behind"))
     assert of_host() == (["fe80::1%eth0", "127.0.0.53"], {"fe80::1%eth0", "192.0.2.1"})
@@ -212,3 +212,36 @@ async def test_questions_that_cannot_share_an_answer_do_not_wait_for_each_other(
         nursery.start_soon(lambda size: site.ask(use_edns=0, payload=size), size)
     await trio.testing.wait_all_tasks_blocked()
     assert len(site.asked) == 2
+
+
+async def test_a_question_is_known_again_by_what_a_resolver_leaves_as_it_is(site, nursery, mock_clock):
+    site.say = lambda _: []
+    for name in ("db", "web"):
+        nursery.start_soon(site.ask, name)
+    await trio.testing.wait_all_tasks_blocked()
+    same, others = (
+        [{}, {"flags": 0x0120}],
+        [{"flags": 0}, {"flags": 0x0110}, {"use_edns": 0}, {"kind": "AAAA"}],
+    )
+    assert [way for way in same + others if site.upstream.is_asking(message.read(query(**way)))] == same
+
+
+async def test_a_refusal_is_passed_on_although_later_tries_meet_silence(site, autojump_clock):
+    site.say = lambda packet: [reply(packet, None, "REFUSED")] * (len(site.asked) == 1)
+    assert await site.ask() == reply(query(), None, "REFUSED")
+
+
+@pytest.mark.parametrize(("then", "asked"), [("21", ""), ("2", "2"), ("312", "3")])
+async def test_one_resolver_more_or_less_ends_what_is_kept(site, autojump_clock, then, asked):
+    for servers in ("12", then):
+        site.upstream.use([f"127.0.0.{last}" for last in servers])
+        await site.ask()
+    assert "".join(host[-1] for host, *_ in site.asked[1:]) == asked
+
+
+async def test_who_cannot_share_an_answer_asks_after_the_one_before(site, autojump_clock):
+    site.say = lambda packet: [reply(packet, 0)] * (len(site.asked) % 2 == 0)
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(site.ask)
+    assert (len(site.asked), trio.current_time()) == (6, 4.5)

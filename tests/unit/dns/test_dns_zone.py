@@ -140,3 +140,16 @@ def test_an_ipv6_address_leads_back_too_and_other_pointers_are_the_sites():
     assert WEB.answer(asked, (RED, BLUE), Random(1)) == (0, [(12, 5, b"\3Web\4Blue\4mesh\x08internal\0")])
     assert ask(WEB, "_http._tcp.example.org", message.PTR) is None
     assert ask(WEB, "web", 28) == {"fd00:1::5"}
+
+
+def test_all_who_have_a_name_or_an_address_on_twin_networks_are_told():
+    zone = site(
+        (BLUE, "web", "10.1.0.5"),
+        (BLUE, "db", "10.1.0.5"),
+        (RED, "www", "10.1.0.5"),
+        (RED, "web", "10.1.0.6"),
+    )
+    zone = zone._replace(networks=dict.fromkeys(NETWORKS, NETWORKS[BLUE]))
+    assert ask(zone, "web.blue", on=(BLUE, RED)) == {"10.1.0.5", "10.1.0.6"}
+    found = zone.answer(Question(0, "5.0.1.10.in-addr.arpa", message.PTR, b""), (BLUE, RED), Random(1))
+    assert [record.data.partition(b"\4Blue")[0] for record in found.records] == [b"\3web", b"\2db", b"\3www"]
