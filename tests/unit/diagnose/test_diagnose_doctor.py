@@ -91,6 +91,7 @@ def disk(monkeypatch):
 def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
     here, *others = World(9).hosts
     ranked(here, others.pop(), Rank.LEFT)
+    here.members[others[0].me].suspicion = SimpleNamespace()
     assert doctor.hosts(here) == Finding("hosts", "ok", "8 alive")
     for host in reversed(others[1:]):
         ranked(here, host, Rank.FAILED)
@@ -127,6 +128,7 @@ def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, key, line):
     for member, (software, its_key) in zip(here.members.values(), said, strict=True):
         member.facts = replace(member.facts, software=software, key=its_key)
     ranked(here, others[-1], Rank.FAILED)
+    here.members = dict(reversed(here.members.items()))
     assert doctor.versions(here) == Finding("versions", *line)
 
 
@@ -143,6 +145,8 @@ def test_what_the_kernel_has_wrong_is_counted():
     assert doctor.kernel(here) == Finding("kernel", "ok", "has what it should")
     here.reconciler.found["stale"] = ["a", "b"]
     assert doctor.kernel(here) == Finding("kernel", "warn", "not as it should be: 2 stale", "meshctl diff")
+    here.reconciler.found["missing"] = ["c"]
+    assert doctor.kernel(here).detail == "not as it should be: 1 missing, 2 stale"
 
 
 def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp_path):
@@ -197,16 +201,18 @@ def test_only_an_alarm_with_which_the_host_cannot_work_is_a_failure():
 
 async def test_each_check_has_a_line_and_the_worst_come_first():
     (here,) = World().hosts
-    here.alarms = {"other": "odd", "names": "no names", "disk": "full"}
+    here.alarms = {"other": "odd", "names": "no names", "disk": "full", "another": "strange"}
+    here.kernel.lacking = lambda: {"ipvlan": "ipvlan networks", "macvlan": "macvlan networks"}
     fine = (
         "hosts", "agreement", "kernel", "room on disk", "daemon", "clock", "address", "peers", "identity", "keys",
         "networks", "bridges", "other firewalls", "other programs", "neighbour tables", "checksums", "settings", "Docker",
     )  # fmt: skip
     assert [(each.state, each.check) for each in await doctor.examine(here)] == [
         ("fail", "state"),
-        *(("warn", check) for check in ("versions", "operator's key", "names", "health")),
+        *(("warn", check) for check in ("versions", "operator's key", "names", "health", "health")),
         *(("ok", check) for check in fine),
         ("absent", "kernel: ipvlan"),
+        ("absent", "kernel: macvlan"),
     ]
 
 
@@ -217,3 +223,10 @@ async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
     assert lines == [replace(each, host="host2") for each in await doctor.examine(two)]
     assert replace(last, detail="") == Finding("daemon", "fail", "", "meshctl ping host3", "host3")
     assert last.detail.startswith("host host3 does not answer")
+
+
+async def test_neither_records_nor_clock_are_compared_with_a_failed_host():
+    here, there = connected(2)
+    ranked(here, there, Rank.FAILED)
+    assert doctor.agreement(here).detail == "no other host is alive to disagree"
+    assert (await doctor.clocks(here)).detail == "no other host to compare with"

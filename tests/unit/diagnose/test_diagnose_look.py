@@ -33,6 +33,7 @@ ENDS = (End("web", "10.1.0.2"), End("db", "10.1.0.3"))
         None,
         Question(ENDS, "", "a; flush ruleset"),
         Question(ENDS, "blue"),
+        Question((ENDS[0], End("db", "no address")), ""),
         Question((End("web", "10.1.0.2 accept"), ENDS[1]), ""),
         Question((End("web", "10.1.0.2", host="me"), ENDS[1]), ""),
     ],
@@ -43,9 +44,10 @@ async def test_a_question_that_is_none_is_refused_and_reaches_no_firewall(questi
     assert reply.error == "the question is not understood"
 
 
-async def test_what_the_kernel_does_not_tell_is_left_out():
+@pytest.mark.parametrize(("driver", "error"), [("overlay", KernelError), ("bridge", OSError)])
+async def test_what_the_kernel_does_not_tell_is_left_out(driver, error):
     (host,) = World().hosts
-    await create_network(host, NetworkRequest("blue"))
+    await create_network(host, NetworkRequest("blue", driver))
     made = await attach(host, AttachRequest("blue", Netns(7, BOOT)))
     web = End("web", text_ip(made.endpoint.ips[0]), text_id(made.id), host=text_id(host.me))
 
@@ -53,7 +55,7 @@ async def test_what_the_kernel_does_not_tell_is_left_out():
 
     def refuses(port):
         looked_at.append(port)
-        raise KernelError("netlink", errno=12, words="out of memory")
+        raise error("out of memory")
 
     host.kernel.far_end = refuses
     found = await queries.ask(host, host.me, LOOK, Question((web, web), ""), Facts)
@@ -118,11 +120,12 @@ class Packets(dict):
 async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen():
     one, two, asked = await web_and_db()
     two.kernel.packets = Packets()
+    two.settings = replace(two.settings, vxlan=replace(two.settings.vxlan, port=4790))
     assert await queries.ask(one, two.me, "path-begin", asked, bool) is True
     web, db = bytes((10, 1, 0, 2)), bytes((10, 1, 0, 3))
     flows = {
-        "out": packetwatch.in_tunnel(web, db, 4789), "out_bare": packetwatch.bare(web, db),
-        "back": packetwatch.in_tunnel(db, web, 4789), "back_bare": packetwatch.bare(db, web),
+        "out": packetwatch.in_tunnel(web, db, 4790), "out_bare": packetwatch.bare(web, db),
+        "back": packetwatch.in_tunnel(db, web, 4790), "back_bare": packetwatch.bare(db, web),
         "gossip_out": ["ip saddr 192.0.2.1 udp dport 7947"], "gossip_back": ["ip daddr 192.0.2.1 udp dport 7947"],
     }  # fmt: skip
     assert two.kernel.packets == {WATCH: flows}

@@ -256,6 +256,8 @@ def test_an_answer_that_says_nothing_of_large_packets_is_a_proof():
         (replace(PATH, source=replace(WEB, host_state="left")), True, ["member: wrong host1"]),
         (replace(PATH, facts={"h1": Facts(), "h2": Silence("off")}), False, ["daemon: wrong host2"]),
         (replace(PATH, facts={"h1": Facts(seen={"gossip_out": NOT_SENT})}), False, ["firewall: wrong host1"]),
+        (replace(PATH, facts={"h2": Facts(carried=1400)}), False, ["mtu: wrong host2"]),
+        (replace(PATH, facts={"h1": Facts(), "h2": Facts(answer="silent")}), False, []),
         (replace(PATH, target=NEAR, facts={"h1": Facts(answer="silent")}), True, ["answer: wrong host1"]),
     ],
 )
@@ -265,3 +267,36 @@ def test_a_ping_names_the_one_fault_that_it_knows(path, endpoint, steps):
 
 def test_a_ping_has_no_mtu_where_this_host_measured_none():
     assert judge_hosts(broken({"carried": 0}), None, endpoint=False).path_mtu is None
+
+
+def test_a_path_that_the_rules_bar_shows_its_ends_and_no_more():
+    assert lines(judge(broken(barred=("internal", "attach it")))) == [*ALL_STEPS[:2], "rules: wrong"]
+
+
+def test_of_many_faults_each_has_its_step_and_the_first_is_the_verdict():
+    faults = {"rows": ("fdb",), "carried": 1400, "checksums": "wrong", "answer": "silent"}
+    here, there = ({**faults, **with_end(end, up=False), "versions": {end.id: (0, 1)}} for end in (WEB, DB))
+    found = judge(broken(here, there, reply=Reply("unreachable")))
+    assert [f"{step.step} {step.host[-1]}" for step in found.steps if step.state == "wrong"] == [
+        "interface 1", "route 1", "record 1", "record 2", "kernel 1", "kernel 2", "interface 2", "answer 2", "mtu 1", "mtu 2",
+        "checksums 1", "checksums 2", "reply 1",
+    ]  # fmt: skip
+    assert found.verdict == "web's interface eth0 is down"
+
+
+def test_of_two_silent_daemons_on_a_path_that_answers_the_far_one_has_the_remedy():
+    facts = {"h1": Silence("off", "start here"), "h2": Silence("off", "start there")}
+    found = judge(broken(facts=facts, reply=Reply("answered")))
+    assert (lines(found)[2:-1], found.remedy) == (
+        ["daemon: unknown host1", "daemon: unknown host2"],
+        "start there",
+    )
+
+
+def test_an_encrypted_tunnel_and_what_is_inside_are_followed_both_ways():
+    path = broken(
+        seen(HERE, sealed_out=LEFT), seen(THERE, sealed_out=CAME, sealed_back=LEFT), wireguard_port=17947
+    )
+    assert [line for line in lines(judge(path)) if line.startswith("UDP")] == [
+        "UDP 17947: ok host2", "UDP 4789: ok host2", "UDP 17947: wrong", "UDP 4789: ok host1",
+    ]  # fmt: skip

@@ -36,6 +36,7 @@ async def test_of_several_endpoints_of_one_name_the_one_on_the_same_network_is_m
     assert (found.target.host_name, found.here, found.target.ip.startswith("10.1.")) == ("host1", True, True)
     found = await ends(host, "c", "b")
     assert (found.target.host_name, found.target.ip.startswith("10.2.")) == ("host2", True)
+    assert (await ends(host, "b", "c")).source == found.target
     assert (await ends(host, found.source.id[:8], found.target.ip)).target == found.target
     with pytest.raises(Conflict, match=r"b means 2 endpoints: .* on blue, host1"):
         await ends(host, "b", "192.0.2.9")
@@ -165,12 +166,13 @@ async def test_a_host_is_asked_only_where_the_network_lets_packets_pass(site, ne
     assert site.asked == ([] if barred else [("host1", BEGIN), ("host1", LOOK), ("host1", END)])
 
 
-@pytest.mark.parametrize("reply", [None, Reply("silent")])
+@pytest.mark.parametrize("reply", [None, Reply("silent"), Reply("answered", full=False)])
 @pytest.mark.parametrize("internal", [False, True])
 async def test_both_hosts_watch_before_either_probes_and_then_tell_what_they_saw(site, reply, internal):
     site.change(internal=internal)
+    site.one.settings = replace(site.one.settings, vxlan=replace(site.one.settings.vxlan, port=4790))
     site.answers["host1", END] = {"out": Seen(frozenset({"sent", "leaves"}))}
-    assert (await site.trace("db", 80, reply)).verdict == "UDP 4789 from host1 to host2 is lost on the way"
+    assert (await site.trace("db", 80, reply)).verdict == "UDP 4790 from host1 to host2 is lost on the way"
     assert [name for _, name in site.asked] == [BEGIN, BEGIN, LOOK, LOOK, END, END]
     asked = site.question
     assert (asked.network, len(asked.watch), asked.port, asked.internal) == (site.blue.hex(), 8, 80, internal)
@@ -297,3 +299,18 @@ async def test_an_endpoint_that_goes_during_a_long_search_is_not_found(site, mon
         patch.setattr(trio.lowlevel, "checkpoint", others_have_a_turn)
         with pytest.raises(NotFound):
             await command(site, "db")
+
+
+async def test_a_ping_asks_an_endpoint_of_this_host_at_its_first_address(site):
+    await site.ping("web")
+    assert site.question.ends[1].ip == "10.1.0.2"
+
+
+async def test_a_ping_tries_the_shared_overlay_with_the_lowest_id(site):
+    shared = [site.blue]
+    for number in range(1, 5):
+        shared.append((await create_network(site.one, NetworkRequest(f"n{number}"))).id)
+        site.put("here", number, site.one, network=shared[-1])
+        site.put("there", 10 + number, site.two, network=shared[-1])
+    await site.ping("host2")
+    assert site.question.network == min(shared).hex()
