@@ -137,6 +137,24 @@ async def test_a_device_that_was_seen_to_be_moved_is_not_asked_for_until_a_runti
     assert (moved, since, host.locks.left, host.locks.callers) == (set(), {}, set(), {})
 
 
+async def test_of_several_devices_each_is_followed_by_itself():
+    (host,) = World().hosts
+    await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
+    ids = [(await attach(host, AttachRequest("blue", Netns(n, BOOT, f"/ns{n}")))).id for n in range(1, 5)]
+    moved, since = set(), {}
+    host.locks.callers.update(dict.fromkeys(ids, 77))
+    host.kernel.moved.update(host.attachments[id_].peer_if for id_ in ids[:2])
+    await never_moved(host, moved, since)
+    host.world.time += VANISHED_GRACE_S
+    for _ in range(2):
+        assert {*await never_moved(host, moved, since)} == {*ids[2:]}
+        host.kernel.moved.clear()
+    for id_ in ids:
+        del host.attachments[id_]
+    await never_moved(host, moved, since)
+    assert (moved, since, host.locks.callers) == (set(), {}, {})
+
+
 async def test_the_hosts_own_device_and_one_without_an_endpoint_are_not_asked_for():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
@@ -224,10 +242,12 @@ async def test_each_warning_has_its_alarm_for_as_long_as_it_holds(house, cluster
     for kind, source in sources.items():
         house.stand_in(*source, lambda *_, kind=kind: said.get(kind, ""))
     house.stand_in(
-        housekeeping.Whereabouts, "look", lambda *_, settled: {"where": "there" if settled else ""}
+        housekeeping.Whereabouts,
+        "look",
+        lambda *_, settled: dict.fromkeys(("where", "whence"), "there" if settled else ""),
     )
     await trio.sleep(30)
-    assert cluster.alarms == {**said, "where": "there"}
+    assert cluster.alarms == {**said, "where": "there", "whence": "there"}
     said, house.in_sync = {}, False
     await trio.sleep(30)
     assert cluster.alarms == {}

@@ -441,7 +441,7 @@ async def test_a_record_that_peers_would_refuse_is_not_written(cluster):
     version = before.version._replace(counter=before.version.counter + 1)
     facts = msgspec.structs.replace(FACTS, vtep=bytes(5))
     with pytest.raises(WireError):
-        await cluster.commit([msgspec.structs.replace(before, version=version, body=facts)])
+        await cluster.commit([before, msgspec.structs.replace(before, version=version, body=facts)])
     assert cluster.store.get(Kind.HOST, ME) == before
 
 

@@ -20,6 +20,7 @@ from meshd.model import (
     MemberFacts,
     Network,
     Rank,
+    Record,
     Released,
     Removed,
     Version,
@@ -218,7 +219,7 @@ async def test_another_hosts_endpoint_that_its_floor_makes_void_is_not_kept(clus
 
 
 async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile(cluster, told):
-    bodies = [endpoint(1, ME), *(Released(NET, n) for n in range(2, TOMBSTONES_MIN + 3))]
+    bodies = [endpoint(0, ME), endpoint(1, ME), *(Released(NET, n) for n in range(2, TOMBSTONES_MIN + 3))]
     await cluster.commit(
         [
             Item(Kind.ENDPOINT, body.index.to_bytes(16), Version(1, 0, ME), body, body.index > 1, ME, cluster.next_seq())
@@ -229,7 +230,7 @@ async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile
     cluster.journal.append = lambda _: meanwhile.append(cluster.next_seq())
     for _ in range(2):
         await cluster.collect_tombstones()
-    assert ([item.seq for item in cluster.store.all(Kind.ENDPOINT)], meanwhile) == ([67], [68, 69])
+    assert (sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)), meanwhile) == ([68, 69], [70, 71])
 
 
 async def test_a_hosts_record_overrules_an_equal_one_that_another_wrote(cluster, told):
@@ -287,3 +288,75 @@ async def test_each_figure_is_its_own(cluster):
     cluster.offload = SimpleNamespace(devices=["card"], outcome="right", detail=lambda name: name(ME))
     assert cluster.checksums() == (["card"], "right", "h")
     assert cluster.primary_key() == ("0001", f"0001:{'a2tr' * 10}a2s=")
+
+
+async def test_behind_nat_all_hosts_on_all_encrypted_networks_here_are_called(cluster):
+    cluster.mark, cluster.tunnel_key = "0badcafe", b"k" * 32
+    cluster.use(parse('[gossip]\nadvertise = "192.0.2.9"', "f"))
+    for host, network in ((PEER, NET), (OTHER, RED), (ID, RED), (ME, RED)):
+        cluster.networks[network] = replace(BLUE, options={"encrypted": "yes"})
+        cluster.hosts[host] = replace(FACTS, tunnel=host * 2, tunnel_port=9)
+        cluster.endpoints[host] = replace(endpoint(5, host), network=network)
+    assert cluster.tunnel([NET]) == tunnel.wanted(
+        ME, b"k" * 32, 17947, "0badcafe", cluster.hosts, {PEER, OTHER, ID}
+    )
+
+
+async def test_all_items_and_keys_of_a_commit_are_one_record(cluster, told):
+    await cluster.on_disk()
+    bridges = [record(Kind.LOCAL_BRIDGE, id_, Bridge(chr(id_[0]), bytes(6))) for id_ in (NET, RED, ID)]
+    keys = [item.key for item in bridges[:2]]
+    cluster.journal.append = (written := []).append
+    await cluster.commit(bridges[:2])
+    await cluster.commit(bridges[2:], keys)
+    await cluster.on_disk()
+    assert (written, [*cluster.bridges]) == ([bridges[:2], [bridges[2], *keys]], [ID])
+
+
+async def test_all_endpoints_here_that_the_own_floor_made_void_are_written_anew(cluster, told):
+    for n, id_ in enumerate((ID, RED), 1):
+        plugged = record(Kind.ATTACHMENT, id_, Attachment("b", n, "", "eth0", f"mh{n}", f"mp{n}"))
+        await cluster.commit([plugged, record(Kind.ENDPOINT, id_, endpoint(n, ME), origin=ME, seq=n)])
+    hear(
+        cluster, Item(Kind.HOST, ME, Version(500, 0, ME), raised := replace(FACTS, floor=500, rest=("new",)))
+    )
+    await cluster.revive()
+    assert (sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)), cluster.voided) == ([501, 502], {})
+    await cluster.uphold_facts()
+    assert cluster.hosts[ME] == raised
+
+
+async def test_each_host_whose_rows_age_is_told_of_once(cluster, told, mock_clock):
+    hear(cluster, member(OTHER))
+    for failed in ((RED, ID, PEER, b"a" * 16, b"z" * 16), (NET,)):
+        hear(cluster, *(member(host, Rank.FAILED) for host in failed))
+        mock_clock.jump(72 * 3600)
+        cluster.age_rows()
+    aged = [event["id"] for event in events(cluster) if event["kind"] == "rows-aged"]
+    assert aged == [host.hex() for host in (b"a" * 16, ID, PEER, RED, b"z" * 16, NET)]
+
+
+async def test_a_host_that_has_left_still_counts_itself_as_alive(cluster):
+    cluster.node.leave(cluster.now())
+    assert cluster.alive() == [ME]
+
+
+async def test_a_name_has_the_addresses_of_all_its_records_and_goes_with_the_last(cluster, told):
+    ips = (b"1111", b"2222", b"3333")
+    hear(cluster, *(record(Kind.RECORD, ip * 4, Record("db", ip)) for ip in ips))
+    for gone, ip in enumerate(ips):
+        assert cluster.records == {"db": ips[gone:]}
+        hear(cluster, record(Kind.RECORD, ip * 4, Record("db", ip), 1, dead=True))
+    assert cluster.records == {}
+
+
+async def test_addresses_are_given_again_once_the_last_reason_against_it_has_ended(cluster):
+    cluster.stop_allocation("leave", "it leaves")
+    for kind in ("cloned", "forgotten"):
+        cluster.alarm(kind, kind)
+    assert (cluster.allocation_stopped, cluster.doubtful) == ("it leaves", True)
+    cluster.resume_allocation("leave")
+    for kind in ("cloned", "forgotten"):
+        assert cluster.allocation_stopped == kind
+        cluster.calm(kind)
+    assert cluster.allocation_stopped == ""

@@ -114,3 +114,52 @@ async def test_a_write_that_has_begun_is_finished_when_the_daemon_stops(autojump
         nursery.start_soon(disk.writer.run, list)
         await disk.writer.commit([KEY])
     assert disk.done == [[KEY]]
+
+
+@pytest.mark.parametrize(
+    ("full", "written", "refused"),
+    [(False, [LIVE, KEY, DEAD, KEY, DEAD], []), (True, [DEAD, KEY, DEAD], [[LIVE, KEY]])],
+)
+async def test_commits_that_wait_together_are_one_write_and_a_full_disk_takes_all_releases_of_them(
+    nursery, full, written, refused, autojump_clock
+):
+    disk, failed, commits = Disk(), [], [[LIVE, KEY], [DEAD, KEY], [DEAD]]
+    disk.refusals = [OSError(errno.ENOSPC, "full")] * full
+
+    async def commit(entries):
+        try:
+            await disk.writer.commit(entries, lambda: disk.done.append(("then", entries)))
+        except Unavailable:
+            failed.append(entries)
+
+    for entries in commits:
+        nursery.start_soon(commit, entries)
+        await trio.sleep(1)
+    nursery.start_soon(disk.writer.run, list)
+    await trio.sleep(1)
+    assert disk.done == ["spend"] * full + [
+        written,
+        *(("then", each) for each in commits if each not in refused),
+    ]
+    assert failed == refused
+
+
+async def test_all_who_still_wait_hear_that_the_daemon_stops(autojump_clock):
+    writer = Disk().writer
+
+    async def commit():
+        with pytest.raises(Unavailable, match="is stopping"), trio.fail_after(5):
+            await writer.commit([KEY])
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(2):
+            nursery.start_soon(commit)
+        await trio.sleep(1)
+        with trio.move_on_after(0):
+            await writer.run(list)
+
+
+async def test_notes_are_written_before_the_commit_that_follows_them(disk, autojump_clock):
+    disk.writer.note(LIVE)
+    await disk.writer.commit([DEAD])
+    assert disk.done == [[LIVE, DEAD]]

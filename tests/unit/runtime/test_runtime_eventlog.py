@@ -96,7 +96,7 @@ async def test_of_very_many_endpoints_a_few_are_named_and_the_rest_counted(clust
     cluster.eventlog.membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
     told = events(cluster, "member-failed")
     assert len(told) == STALE_EVENTS_MAX + 1
-    assert (told[-1]["host"], told[-1]["more"]) == ("p", 3)
+    assert told[-1] == {"kind": "endpoint-stale", "host": "p", "host_id": PEER.hex(), "more": 3}
 
 
 async def test_an_endpoint_that_another_host_has_by_now_has_moved(cluster):
@@ -194,6 +194,7 @@ def test_a_record_that_changes_is_one_event_at_most(host, kinds, before, writer,
     [(NET, 1, "10.1.0.8"), (NET, 8, "10.1.0.8 to 10.1.0.15"), (singles_of(NET), 8, "8 addresses")],
 )
 def test_space_that_was_given_twice_is_told_once(host, space, size, what):
+    host.networks[b"r" * 16] = msgspec.structs.replace(BLUE, name="red")
     known(host)
     twice = SimpleNamespace(grants=(b"1", b"2"), holders=(host.me, OTHER), donor=PEER, start=8, size=size)
     host.grants = SimpleNamespace(quarantined=lambda _: [twice])
@@ -204,3 +205,20 @@ def test_space_that_was_given_twice_is_told_once(host, space, size, what):
     assert events(host) == [
         {"kind": "conflict", "alarm": "quarantine", **OF_BLUE, "hosts": ["host1", "6f6f6f6f"], "text": text}
     ]
+
+
+def test_each_further_pair_of_grants_that_contradict_each_other_is_told(host):
+    found = []
+    host.grants = SimpleNamespace(quarantined=lambda _: found)
+    for grants in ((b"1", b"2"), (b"1", b"3"), (b"2", b"3")):
+        found.append(SimpleNamespace(grants=grants, holders=(ME, OTHER), donor=PEER, start=8, size=1))
+        EventLog(host).contradictions(NET)
+    assert [event["network"] for event in events(host)] == [NET.hex()] * 3
+
+
+def test_an_event_has_all_addresses_of_an_endpoint_and_the_id_of_a_network_that_is_not_known(host):
+    both = msgspec.structs.replace(endpoint(5), ips=(bytes((10, 1, 0, 5)), b"\xfd" + bytes(14) + b"\5"))
+    host.endpoints[b"e" * 16] = both
+    EventLog(host).membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    (event,) = events(host, "member-failed")
+    assert (event["ips"], event["network"]) == (["10.1.0.5", "fd00::5"], NET.hex())

@@ -121,11 +121,11 @@ def received(sock):
 
 
 class Hears(Waits):
-    """A node that keeps what it receives, and has one probe to send that must not be fragmented."""
+    """A node that keeps what it receives, and has probes to send that must not be fragmented."""
 
-    def __init__(self, probe=None):
+    def __init__(self, *probes):
         super().__init__()
-        self._left, self.heard, self.underlays, self._probes = [], [], [], [probe] if probe else []
+        self._left, self.heard, self.underlays, self._probes = [], [], [], probes
 
     def take_probes(self):
         left, self._probes = self._probes, []
@@ -180,13 +180,13 @@ async def test_only_a_probe_is_sent_unfragmented_and_one_too_large_is_no_error(f
                 raise OSError(errno.EMSGSIZE, "too large")
 
     with Watched(family, socket.SOCK_DGRAM) as sock:
-        usual, node = sock.options(), Hears((b"probe", Address("127.0.0.1", 9)))
+        usual, node = sock.options(), Hears(*[(b"probe", Address("127.0.0.1", 9))] * 2)
         gossip = Gossip(node, sock, print)
         gossip.underlay(1500)
-        assert sent == [(b"probe", options)]
-        node._left = [(b"news", Address("127.0.0.1", 9))]
+        assert sent == [(b"probe", options)] * 2
+        node._left = [(b"news", Address("127.0.0.1", 9))] * 2
         gossip.pump()
-    assert (sent[1:], gossip.sent, gossip.send_errors) == ([(b"news", usual)], 1, 0)
+    assert (sent[2:], gossip.sent, gossip.send_errors) == ([(b"news", usual)] * 2, 2, 0)
     assert usual != options
 
 

@@ -17,6 +17,17 @@ def test_the_worst_is_of_the_window_alone():
     assert lag.worst_s(1e9) == 0.0
 
 
+@pytest.mark.parametrize(
+    ("lags", "now", "worst"),
+    [((0.5, 0.4, 0.3, 0.2), 62.5, 0.2), ((0.5, 0.4), 99, 0.0), ((0.3, 0.2, 0.1, 0.4), 4, 0.4)],
+)
+def test_several_measures_expire_or_are_outdone_at_once(lags, now, worst):
+    lag = Lag()
+    for second, late in enumerate(lags):
+        lag.note(second, late)
+    assert lag.worst_s(now) == worst
+
+
 async def test_it_measures_what_holds_the_loop_up(mock_clock, nursery):
     lag = Lag()
     nursery.start_soon(lag.run)

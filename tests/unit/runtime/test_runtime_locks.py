@@ -89,7 +89,7 @@ def test_a_network_is_either_attached_to_or_removed():
         locks.attaching(BLUE, "blue", b"1"),
     ):
         pass
-    with locks.attaching(BLUE, "blue", b"1"), locks.closing(RED, "red"):
+    with locks.attaching(BLUE, "blue", b"1"), locks.closing(RED, "red"), locks.closing(RED, "red"):
         with suppress(OSError), locks.attaching(BLUE, "blue", b"2"):
             raise OSError
         with pytest.raises(InUse) as caught, locks.closing(BLUE, "blue"):
@@ -102,7 +102,7 @@ async def test_an_endpoint_that_is_being_made_can_be_waited_for(nursery, autojum
     locks = Locks()
 
     async def attach():
-        with locks.attaching(BLUE, "blue", b"1"):
+        with locks.attaching(RED, "red", b"3"), locks.attaching(BLUE, "blue", b"1"):
             await trio.sleep(5)
 
     nursery.start_soon(attach)

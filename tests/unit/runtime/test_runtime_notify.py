@@ -50,4 +50,4 @@ async def test_a_manager_that_does_not_read_delays_ready_and_nothing_else(manage
     for _ in range(waiting):
         assert manager.recv(100) == b"STATUS=x"
     await trio.sleep(60)
-    assert manager.recv(100) == b"READY=1"
+    assert manager.recv(100, socket.MSG_DONTWAIT) == b"READY=1"

@@ -11,12 +11,12 @@ from meshd.model import Bridge
 from meshd.plan import names
 from meshd.plan.changes import ops
 from meshd.plan.changes.rowevents import Told
-from meshd.plan.objects import ForwardState
+from meshd.plan.objects import ForwardChain, ForwardState
 from meshd.plan.view import View
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tunnels import Tunnels
 from tests.fake_kernel import refused
-from tests.plan_world import BLUE, OVERLAY, RED, C, id_of
+from tests.plan_world import BLUE, OVERLAY, RED, A, C, id_of
 from tests.unit.runtime.test_runtime_reconcile import FORWARD_CHAIN, ROW, Coming, Rig, lose
 from tests.unit.runtime.test_runtime_tunnels import MARK, ME, WANT, FakeWireguard
 from tests.unit.steps import Steps, raising
@@ -142,7 +142,7 @@ async def test_on_a_busy_host_what_only_the_second_look_finds_is_no_difference(r
 async def test_an_event_is_passed_on_or_compared_by_whose_device_it_is_about(
     rig, event, told, compared, autojump_clock
 ):
-    rig.bridges[LAN] = Bridge("lan0", b"\2" * 6)
+    rig.bridges.update({b"k" * 16: Bridge("lan1", b"\6" * 6), LAN: Bridge("lan0", b"\2" * 6)})
     rig.event(event)
     await trio.sleep(5)
     assert (rig.told, rig.compared) == (told, compared)
@@ -262,9 +262,109 @@ async def test_who_waits_for_a_slow_kernel_sleeps(rig, monkeypatch, autojump_clo
         await rig.change()
 
 
+async def test_who_waits_for_a_change_is_not_let_go_by_the_end_of_the_one_before(rig, autojump_clock):
+    async def slowly(work):
+        await trio.sleep(2)
+        return work()
+
+    rig.reconciler.in_kernel_thread = slowly
+    rig.reconciler.changed(RED)
+    await trio.sleep(1)
+    rig.reconciler.changed(BLUE, rig.world.endpoint("cache", BLUE, C, "10.1.0.130"))
+    with trio.fail_after(10):
+        await rig.reconciler.settled()
+    assert (rig.right(), trio.current_time()) == (True, 4)
+
+
 async def test_rows_are_read_ahead_for_a_diff(rig, monkeypatch, autojump_clock):
     steps = Steps(monkeypatch)
     for name in ("read_ahead", "dump"):
         steps.watch(name, rig.kernel, name)
     await rig.reconciler.diff()
     assert steps == ["read_ahead", "dump"]
+
+
+async def test_on_a_busy_host_all_that_both_looks_find_differs(rig, autojump_clock):
+    rig.kernel.state.fdb.clear()
+    rig.kernel.plug("mhdeadbeef")
+    at_rest = await rig.reconciler.diff()
+    assert (len(at_rest["missing"]) > 1, len(at_rest["stale"])) == (True, 1)
+    rig.before_each_dump(lambda: rig.reconciler.changed(RED))
+    assert await rig.reconciler.diff() == at_rest
+
+
+async def test_rows_and_routes_of_the_tunnel_that_are_missing_are_shown_together(rig, autojump_clock):
+    rig.encrypted = True
+    await rig.change()
+    del rig.kernel.state.neigh[ROW]
+    (row,) = (await rig.reconciler.diff())["missing"]
+    rig.wireguard.seen = replace(rig.wireguard.seen, routes=frozenset({"address", "way"}))
+    first, second = (await rig.reconciler.diff())["missing"]
+    assert (first, second.object) == (row, "route")
+
+
+async def test_each_of_several_endpoints_that_come_gets_its_link_and_its_tunnel(rig, autojump_clock):
+    one, other = Coming(rig), Coming(rig, "other", RED, "10.2.0.3")
+    async with one.begin(), other.begin():
+        assert {names.veth(one.id), names.veth(other.id)} <= rig.kernel.state.links.keys()
+        assert (rig.reconciler.failures(), rig.reconciler.tunnel_by()) == ({}, "kernel")
+    assert rig.right()
+
+
+async def test_all_links_that_are_being_made_are_left_alone(rig, autojump_clock):
+    with rig.reconciler.making("mh00000001"), rig.reconciler.making("mh00000002"):
+        for last in "123":
+            rig.kernel.plug(f"mh0000000{last}")
+        await trio.sleep(31)
+    assert [f"mh0000000{last}" in rig.kernel.state.links for last in "123"] == [True, True, False]
+
+
+async def test_all_endpoints_without_a_link_have_vanished_but_those_whose_parent_went_too(
+    rig, autojump_clock
+):
+    plain, on_card, orphan = (rig.world.endpoint(f"e{n}", BLUE, A, f"10.1.0.{n}") for n in (3, 4, 5))
+    for id_, n in ((on_card, 1), (orphan, 2)):
+        rig.world.attachments[id_] = replace(rig.world.attachments[id_], parent=f"eth{n}", parent_index=n)
+    rig.kernel.devices = {1: "eth1"}
+    rig.event(KernelEvent("link", 2, "eth2", gone=True))
+    await trio.sleep(1)
+    assert ({*rig.reconciler.vanished(31)}, [*rig.reconciler.orphans()]) == ({plain, on_card}, [orphan])
+
+
+async def test_changes_of_several_networks_and_endpoints_are_applied_together(rig, autojump_clock):
+    rig.kernel.plug(names.veth(rig.world.endpoint("app", RED, A, "10.2.0.2")))
+    await rig.change()
+    assert rig.right(), "a network that was not here before"
+    for n, whole in enumerate(((), (BLUE,), (RED,), (BLUE, RED)), 3):
+        for network, ip in ((BLUE, f"10.1.0.{n}"), (RED, f"10.2.0.{n}")):
+            id_ = rig.world.endpoint(ip, network, C, ip)
+            rig.reconciler.changed(network, None if network in whole else id_)
+        await trio.sleep(1)
+        assert rig.right()
+
+
+async def test_a_comparison_tells_of_all_its_repairs_and_of_all_chains_that_it_opened(rig, autojump_clock):
+    rows, chains = {*rig.kernel.state.fdb}, {FORWARD_CHAIN, ForwardChain("ip6", "other", "forward")}
+    rig.kernel.state.fdb.clear()
+    rig.kernel.state.forward_chains.update(dict.fromkeys(chains, ForwardState(shut=True, accepts=0)))
+    await trio.sleep(31)
+    assert [{op.key for op in told} for (told,) in (rig.repairs, rig.forward_chains)] == [rows, chains]
+
+
+async def test_a_write_that_fails_as_a_whole_has_failed_in_each_part(rig, autojump_clock):
+    rig.kernel.apply = raising(error := refused(5))
+    await rig.change(BLUE, rig.world.endpoint("cache", BLUE, C, "10.1.0.130"))
+    failures = rig.reconciler.failures()
+    del rig.kernel.apply
+    await trio.sleep(1)
+    assert failures == dict.fromkeys(rig.kernel.log[-1], error)
+
+
+async def test_a_dump_for_a_diff_may_leave_out_the_rows_that_any_network_expects(rig, autojump_clock):
+    rig.kernel.plug(names.veth(rig.world.endpoint("app", RED, A, "10.2.0.2")))
+    rig.world.endpoint("far", RED, C, "10.2.0.3")
+    await rig.change()
+    dump, rows = rig.kernel.dump, set()
+    rig.kernel.dump = lambda mark, expected: rows.update(*(each.neigh for each in expected)) or dump(mark)
+    await rig.reconciler.diff()
+    assert rows == {*rig.kernel.state.neigh}

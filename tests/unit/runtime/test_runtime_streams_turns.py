@@ -15,6 +15,7 @@ from meshd.node.sync import SyncSession
 from meshd.runtime import streams
 from meshd.runtime.streams import FAILURES, Conversation, Streams
 from meshd.state.store import Store
+from meshd.wire.codec import encode_message, join
 from meshd.wire.errors import WireError
 from meshd.wire.stream import Channel
 from tests.unit.runtime.test_runtime_streams import RING, A, B
@@ -22,6 +23,7 @@ from tests.unit.steps import raising
 
 AT, QUERY = Address("127.0.0.1", 9), Query("name", b"body")
 ITEM = Item(Kind.RECORD, b"1" * 16, Version(0, 0, A), Record("n", bytes(4)))
+SECOND = Item(Kind.RECORD, b"2" * 16, ITEM.version, ITEM.body)
 STORE = Store(b"secret")
 STORE.merge(ITEM)
 OPEN = SyncOpen(STORE.digests.count, STORE.digest)
@@ -133,10 +135,11 @@ async def test_a_stream_beyond_the_limit_is_closed_at_once_and_silent_ones_after
 ):
     silent = [host.connect(), host.connect()]
     await trio.sleep(1)
-    assert (await host.asked(Done()), trio.current_time()) == (["cut"], 1)
+    for _ in range(2):
+        assert (await host.asked(Done()), trio.current_time()) == (["cut"], 1)
     assert ([await each.receive_some() for each in silent], trio.current_time()) == ([b"", b""], 3)
     await trio.sleep(1)
-    assert host.counters == {"streams refused": 1, "stream: TooSlowError": 2}
+    assert host.counters == {"streams refused": 2, "stream: TooSlowError": 2}
 
 
 async def test_a_query_returns_all_parts_of_its_answer_and_closes_its_stream(host, autojump_clock):
@@ -165,9 +168,9 @@ async def test_a_probe_takes_only_the_answer_to_itself_and_waits_for_three_secon
 
 
 async def test_a_fetch_acts_on_each_page_and_ends_at_what_is_none(host, autojump_clock):
-    host.peer_says = [News((ITEM,)), Done(), News((ITEM,))]
+    host.peer_says = [News((ITEM, SECOND)), News((ITEM,)), Done(), News((ITEM,))]
     await host.streams.fetch(B, AT, [ITEM.key])
-    assert host.told == [(ITEM, B, 0), "pump"]
+    assert host.told == [(ITEM, B, 0), (SECOND, B, 0), "pump", (ITEM, B, 0), "pump"]
 
 
 async def test_a_sync_ends_its_stream_and_leaves_the_way_open_for_the_next_from_either_side(
@@ -184,16 +187,19 @@ async def test_a_sync_ends_its_stream_and_leaves_the_way_open_for_the_next_from_
 
 async def test_no_sync_is_opened_to_a_peer_whose_own_is_under_way(host, autojump_clock):
     host.nursery.start_soon(host.asked, OPEN)
+    await trio.sleep(0.5)
+    await host.asked(OPEN, Done(), Done())  # another one, which ends
     await trio.sleep(1)
     await host.streams.sync(B, AT)
-    assert host.told[-2:] == [(B, False, 1), "pump"]
+    assert host.told[-2:] == [(B, False, 1.5), "pump"]
 
 
-@pytest.mark.parametrize(("me", "heard", "left"), [(A, "end", 1), (b"z" * 16, OPEN, 0)])
+@pytest.mark.parametrize(("me", "heard", "left"), [(A, "end", 2), (b"z" * 16, OPEN, 0)])
 async def test_of_two_syncs_that_of_the_lower_id_goes_on(host, me, heard, left, autojump_clock):
     host.me = me
     host.nursery.start_soon(host.streams.sync, B, AT)
     await trio.sleep(1)
+    await host.asked(OPEN, "end")
     assert ((await host.asked(OPEN))[0], host.counters["syncs left to the other stream"]) == (heard, left)
 
 
@@ -250,3 +256,41 @@ async def test_a_page_can_be_interrupted_after_64_items(host, autojump_clock):
     )
     await host.asked(OPEN, Done(), News((ITEM,) * 65))
     assert len(taken) == 64
+
+
+async def test_a_sync_takes_all_of_a_long_page_and_sends_all_its_answers(host, autojump_clock):
+    taken, page = [], (*[ITEM] * 128, SECOND)
+    host.sync_session = lambda peer, _: SyncSession(STORE, peer, lambda items, _: taken.extend(items))
+    heard = await host.asked(OPEN, Done(), News(page), Want((ITEM.key,)), Done())
+    assert (taken, heard) == ([*page], [OPEN, Done(), News((ITEM,)), Done(), "end"])
+
+
+async def test_a_fetch_is_answered_with_all_pages(host, autojump_clock):
+    host.store, items = (
+        Store(b"secret"),
+        [Item(Kind.RECORD, n.to_bytes(16), ITEM.version, ITEM.body) for n in range(257)],
+    )
+    for item in items:
+        host.store.merge(item)
+    heard = await host.asked(Want(tuple(item.key for item in items)), Done())
+    assert heard == [News(tuple(items[:256])), News((items[256],)), "end"]
+
+
+@pytest.mark.parametrize("together", [True, False], ids=["one blob", "one read"])
+async def test_all_messages_that_come_together_are_read(host, together, autojump_clock):
+    channel, said = (
+        Channel.initiator(B, B, RING, os.urandom, A),
+        [*map(encode_message, (Want((ITEM.key,)), Done()))],
+    )
+    for blob in [said] if together else [said[:1], said[1:]]:
+        channel.send(join(blob))
+    channel.finish()
+    assert await talk(Conversation(host.connect(), channel), []) == [News((ITEM,)), "end"]
+
+
+async def test_an_open_stream_outlasts_a_move(host, autojump_clock):
+    stream = host.connect()
+    await trio.sleep(1)
+    host.streams.rebind(Host(host.nursery))
+    await trio.sleep(1)
+    assert await talk(Conversation(stream, Channel.initiator(B, B, RING, os.urandom, A)), [Done()]) == ["end"]

@@ -151,3 +151,9 @@ def test_silent_peers_are_named_once_they_had_time_and_nothing_is_said_of_a_tunn
     assert tunnels.trouble.what == "first"
     assert tunnels.ensure(None, deletions=False, look=True) == []
     assert (tunnels.trouble, tunnels.unanswered, tunnels.by) == (None, set(), "")
+
+
+def test_all_that_others_changed_at_once_is_told(tunnels, kernel):
+    tunnels.ensure(MORE, deletions=False)
+    kernel.seen.peers.clear()
+    assert len(tunnels.findings(MORE)) == len({*tunnels.ensure(MORE, deletions=False, look=True)}) == 2
