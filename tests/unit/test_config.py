@@ -122,7 +122,7 @@ BAD = [
         "f: gossip.seeds: '[192.0.2.1]:7947' has brackets around an IPv4 address: leave them out",
     ),
     (
-        '[gossip]\nseeds = ["0.0.0.0:7947"]',
+        '[gossip]\nseeds = ["host2", "192.0.2.1", "0.0.0.0:7947"]',
         "f: gossip.seeds: 0.0.0.0 is no address that a host is reached at",
     ),
     (
@@ -133,6 +133,11 @@ BAD = [
         '[pools]\nv6 = ["fe80::/64"]',
         "f: pools.v6: fe80::/64 cannot be used: fe80::/10 is link-local addresses",
     ),
+    (
+        '[pools]\nv4 = ["169.0.0.0/8"]',
+        "f: pools.v4: 169.0.0.0/8 cannot be used: 169.254.0.0/16 is link-local addresses",
+    ),
+    ('[pools]\nv6 = ["fe00::/8"]', "f: pools.v6: fe00::/8 cannot be used: fe80::/10 is link-local addresses"),
     ('[metrics]\nlisten = "127.0.0.1:x"', f"f: metrics.listen: '127.0.0.1:x' is not HOST:PORT, {FORM}"),
     ('[metrics]\nlisten = "localhost"', "f: metrics.listen: 'localhost' is not an IPv4 or IPv6 address"),
     ('[docker]\nsocket = "d.sock"', "f: docker.socket: 'd.sock' is not an absolute path"),
@@ -154,7 +159,10 @@ BAD = [
     ("[host]\nname = 1", "f: host.name: expected `str`, got `int`"),
     ("host = 1", "f: host: expected a table, got `int`"),
     ('[gossip]\nseeds = "192.0.2.2:7947"', "f: gossip.seeds: expected an array, got `str`"),
-    ('[dns]\nupstream = ["resolver"]', "f: dns.upstream: 'resolver' is not an IPv4 or IPv6 address"),
+    (
+        '[dns]\nupstream = ["192.0.2.1", "resolver"]',
+        "f: dns.upstream: 'resolver' is not an IPv4 or IPv6 address",
+    ),
 ]
 
 
@@ -180,6 +188,10 @@ def test_a_word_of_few_may_be_written_in_any_letters(said, meant):
         ('[gossip]\nport = "7947"', "write it without quotes"),
         ('[firewall]\nopen_forward = "true"', "write it without quotes"),
         ("[host]\nname = 1", "write it in quotes"),
+        ("[host]\nname = 1.5", "write it in quotes"),
+        ("[host]\nname = true", "write it in quotes"),
+        ('[gossip]\nfailed_rows_age_h = "1"', "write it without quotes"),
+        ("[gossip]\nport = 0", ""),
         ('[gossip]\nseeds = "192.0.2.2:7947"', "write it in brackets"),
         ("[gossip]\nseeds = [7947]", "write it in quotes"),
     ],
@@ -326,6 +338,8 @@ def test_no_pool_has_addresses_of_a_special_purpose(prefix):
         f'[host]\nname = "1.a-{"B" * 59}"\ndocker_plugin_socket = ""',
         f'[gossip]\nbind = "{"E" * 15}"\nfailed_rows_age_h = 0\nport = 65535',
         '[gossip]\nbind = "169.254.0.9"\nadvertise = "192.0.2.9"\nseeds = ["host2"]',
+        '[gossip]\nbind = "192.0.2.9"\nseeds = ["192.0.2.1"]',
+        '[gossip]\nadvertise = "2001:db8::9"\nseeds = ["[2001:db8::1]"]',
         '[metrics]\nlisten = "[::]"\n[dns]\nupstream = ["192.0.2.1", "2001:db8::1"]',
     ],
 )

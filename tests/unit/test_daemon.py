@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 import trio.testing
+from structlog.testing import capture_logs
 
 from meshd import daemon, startup
 from meshd.addresses.confirmations import Holds
@@ -23,6 +24,7 @@ from meshd.errors import KernelError, StateError, Unavailable
 from meshd.hosts.checksums import Offload
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
+from meshd.model import Kind
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
 from meshd.runtime.cluster import Cluster
@@ -32,7 +34,7 @@ from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
 from meshd.storage import identity
 from tests.unit.steps import Steps, raising
-from tests.unit.test_startup import passes, server
+from tests.unit.test_startup import THERE, member, passes, server
 
 __all__ = ["server"]
 
@@ -204,7 +206,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_daemon_that_is_stopped_tells_its_peers_first_and_flushes_after_the_last_request(
-    process, server, number, mock_clock
+    process, server, number, mock_clock, monkeypatch
 ):
     server.configure('[metrics]\nlisten = "127.0.0.1"', plugin=server.folder / "docker.sock")
     async with process.running() as cluster:
@@ -215,7 +217,10 @@ async def test_a_daemon_that_is_stopped_tells_its_peers_first_and_flushes_after_
         assert "docker" in process.steps.args["watchdog"][0].stalled(1000)
         process.steps.watch("announce", cluster.node, "restarting")
         process.steps.watch("send", cluster.gossip, "pump")
+        stopped, stop = set(), ApiServer.stop
+        monkeypatch.setattr(ApiServer, "stop", lambda which: stopped.add(which) or stop(which))
         await process.signal(number)
+        assert len(stopped) == 3, "each of the servers"
         assert process.steps == [
             "announce", "send", "STOPPING=1", "stop serving", "stop ports", "stop serving", "stop serving", "flush",
             "end redirect of names", "end fast path", "close kernel",
@@ -254,16 +259,17 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
 ):
     server.configure(plugin=server.folder / "docker.sock")
     with contextlib.ExitStack() as stack:
-        for name in ("api", "cni", "docker", "dns", "other"):
+        for name in ("api", "cni", "docker", "dns", "other", "odd"):
             sock = stack.enter_context(socket.create_server(str(server.folder / name), family=socket.AF_UNIX))
             sock.setblocking(False)
             process.passed.append((name, sock))
+        logged = stack.enter_context(capture_logs())
         process.steps.watch("api", daemon.server, "open_api")
         process.steps.watch("cni", daemon, "open_cni")
         async with process.running() as cluster:
             passed, args = dict(process.passed), process.steps.args
             assert ([name for name, sock in process.passed if sock.fileno() < 0], sockets(server)) == (
-                ["other"],
+                ["other", "odd"],
                 [],
             )
             assert args["api"][2] + args["cni"][2] + args["names"][1] == [
@@ -271,6 +277,7 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
                 passed["cni"],
                 passed["dns"],
             ]
+            assert {line["name"] for line in logged if "is not served" in line["event"]} == {"other", "odd"}
             cluster.dns.waits = True
             await process.signal(signal.SIGTERM)
             assert process.steps[-3:] == ["flush", "end fast path", "close kernel"]
@@ -290,6 +297,8 @@ async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_tha
         )
         (when,) = process.steps.args["RELOADING=1"]
         assert before <= int(when.removeprefix("MONOTONIC_USEC=")) <= time.monotonic_ns() // 1000
+        await process.signal(signal.SIGTERM)
+        assert process.left is False, "signals are still heard"
 
 
 async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
@@ -322,3 +331,10 @@ async def test_an_error_for_the_operator_ends_the_daemon_by_itself_and_a_fault_w
     with pytest.raises(raised):
         await process.main()
     assert process.steps[-1] == "close kernel"
+
+
+async def test_a_copy_of_a_host_that_runs_goes_on_with_its_new_identity(process, server, mock_clock):
+    process.steps.watch("ask", startup.twins, "answers", lambda *_: True)
+    original = server.load((Kind.MEMBER, member(THERE))).who
+    async with process.running() as cluster:
+        assert (cluster.me != original.host, [*cluster.alarms]) == (True, ["cloned-image"])

@@ -93,3 +93,10 @@ def test_an_answer_that_is_lost_changes_the_status_and_a_lost_error_does_not(
         with pytest.raises(SystemExit) as ended:
             main([asked])
     assert (ended.value.code, capsys.readouterr().err) == (status, said)
+
+
+def test_the_help_names_the_default_file_and_no_option_that_only_a_unit_uses(capsys):
+    with pytest.raises(SystemExit, match=r"^0$"):
+        main(["--help"])
+    shown = "".join(capsys.readouterr().out.split())
+    assert ("/etc/meshd/meshd.toml" in shown, "--docker-names" in shown) == (True, False)

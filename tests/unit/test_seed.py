@@ -19,6 +19,7 @@ from meshd.seed import Seed, parse
         ("h" * 63, Seed("h" * 63, 7947), 0),
         ("a." * 126 + "a", Seed("a." * 126 + "a", 7947), 0),
         ("2a.de", Seed("2a.de", 7947), 0),
+        ("rack.2a", Seed("rack.2a", 7947), 0),
     ],
 )
 def test_a_seed_is_an_address_or_a_name(text, seed, family):
@@ -49,6 +50,7 @@ def test_a_seed_is_an_address_or_a_name(text, seed, family):
         ("host2:0", "is not HOST:PORT"),
         ("host2:65536", "is not HOST:PORT"),
         ("host2:http", "is not HOST:PORT"),
+        ("host2:7_947", "is not HOST:PORT"),
         ("[2001:db8::2]7947", "is not HOST:PORT"),
         ("2001:db8::2", "has no brackets"),
         ("2001:db8::2:7947", "has no brackets"),

@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from meshd import __version__, config, startup
 from meshd.errors import Expelled, StateError
@@ -29,6 +30,7 @@ from meshd.runtime.streams import FAILURES
 from meshd.runtime.watchdog import Watchdog
 from meshd.wire import hostkeys, keys
 from tests.unit.endpoints.test_endpoints_killed import Machine, blue_with_web
+from tests.unit.runtime.test_runtime_tunnels import WANT, FakeWireguard
 from tests.unit.steps import Steps
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
@@ -263,6 +265,23 @@ async def test_what_happened_to_the_state_is_told(server, harm, rebooted, alarms
         assert [*cluster.alarms] == alarms
 
 
+async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock):
+    async with server.started() as cluster:
+        journal = server.host.journal
+        journal.notes, journal.lost, journal.restored = (
+            ["older snapshot", "cut short"],
+            "a record",
+            "it is gone",
+        )
+        with capture_logs() as logged:
+            startup.tell_of_state(cluster, server.host)
+        assert [line["note"] for line in logged if line["event"] == "state"] == journal.notes
+        assert [*cluster.alarms, *(alarm.kind for alarm in cluster.node.take_events())] == [
+            "state-restored",
+            "rolled-back",
+        ]
+
+
 async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_another_was_meant(
     server, tmp_path_factory, mock_clock
 ):
@@ -341,3 +360,20 @@ async def test_the_node_knows_the_wall_clock_and_the_operator_of_the_day_and_its
         cluster.node.sealer = SimpleNamespace(keyring=keys.Keyring((keys.RingKey(2, b"n" * 32),)))
         await cluster.ring_file.keep(cluster)
     assert server.load().ring.primary.id == 2
+
+
+async def test_all_repairs_of_the_kernel_and_of_the_tunnel_are_counted(server, mock_clock, monkeypatch):
+    server.wireguard = lambda secret: FakeWireguard()
+    monkeypatch.setattr(startup.Cluster, "tunnel", lambda *_: WANT)
+    async with server.reconciling() as cluster:
+        chains = [ForwardChain(family, "filter", "FORWARD") for family in ("ip", "ip6")]
+        await blue_with_web(cluster)
+        cluster.wireguard.seen.peers.clear()
+        for _ in range(2):  # the first accepts are no repair
+            server.state.forward_chains.update(dict.fromkeys(chains, ForwardState(shut=True, accepts=0)))
+            server.send_event.send_nowait(KernelEvent("route", 0, ""))
+            await passes(mock_clock, 5)
+        assert [event["count"] for event in cluster.events.kept() if event["kind"] == "kernel-repaired"] == [
+            1,
+            2,
+        ]

@@ -30,6 +30,7 @@ BAD = [
     ),
     ('a = " b"', "a: ' b' has white space around it: leave that out"),
     ("a =", "not TOML: Invalid value (at line 1, column 4)"),
+    ('a = "b"\n[c]\nd = 1\ne = ["f", "g "]', "c.e: 'g ' has white space around it: leave that out"),
     ('[gossip]\nbind = "192.0.2.1 "', "gossip.bind: '192.0.2.1 ' has white space around it: leave that out"),
     (
         '[gossip]\nseeds = ["192.0.2.\uff12:7947"]',
