@@ -44,7 +44,7 @@ from meshd.node import (
     SyncWanted,
 )
 from meshd.state.store import Change
-from meshd.swim.events import MemberDegraded, Paused, WildClaim
+from meshd.swim.events import MemberDegraded, MemberSuspect, Paused, WildClaim
 from meshd.wire.codec import encode_item, encode_message, encode_probe, join
 from meshd.wire.errors import WireError
 from meshd.wire.header import Type
@@ -80,24 +80,29 @@ def test_a_message_of_a_feature_goes_to_the_driver_with_its_sender_and_is_counte
 
 def test_messages_of_membership_are_taken_and_those_of_streams_are_not():
     here = Among(1)
-    sent = here.hear(1, Done(), Nack(1), IndirectAck(1), PingReq(7, host(0)), MtuProbe(8, b""))
+    sent = here.hear(1, Done(), Done(), Nack(1), IndirectAck(1), PingReq(7, host(0)), MtuProbe(8, b""))
     assert sent == [(1, MtuAck(8)), (1, IndirectAck(7))]
-    assert here.refused() == {"stream message in datagram": 1}
+    assert here.refused() == {"stream message in datagram": 2}
 
 
 def test_a_sealed_datagram_that_does_not_decode_is_counted_and_spoils_none_that_came_with_it():
     here = Among(1)
-    datagrams = [here.peer(1).sealer.seal(host(0), b"\xc1"), here.sealed(1, MtuProbe(8, b""))]
+    datagrams = [
+        *(here.peer(1).sealer.seal(host(0), b"\xc1") for _ in range(2)),
+        here.sealed(1, MtuProbe(8, b"")),
+    ]
     here.node.receive_all([(datagram, address(1)) for datagram in datagrams], here.now)
-    assert (here.sent(), here.refused()) == ([(1, MtuAck(8))], {"not-msgpack": 1})
+    assert (here.sent(), here.refused()) == ([(1, MtuAck(8))], {"not-msgpack": 2})
 
 
 @pytest.mark.parametrize(("size", "answers"), [(1232, [(1, MtuAck(8))]), (1233, [])])
 def test_a_datagram_of_several_messages_has_1232_bytes_at_most(size, answers):
     here = Among(1)
     plaintext = join([encode_message(Nack(1)), encode_message(MtuProbe(8, bytes(size - 50)))])
-    datagram = here.peer(1).sealer.seal(host(0), plaintext, probe=True)
-    assert (len(datagram), here.receive(1, datagram)) == (size, answers)
+    for _ in range(2):
+        datagram = here.peer(1).sealer.seal(host(0), plaintext, probe=True)
+        assert (len(datagram), here.receive(1, datagram)) == (size, answers)
+    assert here.refused() == ({} if answers else {"long": 2})
 
 
 def test_a_probe_alone_may_be_longer():
@@ -128,6 +133,16 @@ def test_a_claim_about_a_host_goes_on_to_all_neighbours_but_its_sender(claim):
     assert dict(Among(1, 2, 3).hear(1, claim)) == {2: claim, 3: claim}
 
 
+def test_all_that_follows_from_one_datagram_is_stored_passed_on_answered_and_told():
+    here = Among(1, 2)
+    claims = [Suspect(host(n), BOOT, host(1), facts(n)) for n in (3, 4)]
+    sent = here.hear(1, *claims, PingReq(7, host(0)), PingReq(8, host(0)))
+    news = News((member(3), member(4)))
+    assert [each for n, each in sent if n == 1] == [IndirectAck(7), IndirectAck(8), news]
+    assert [each for n, each in sent if n == 2] == [*claims, news]
+    assert [event.id for event in here.events(MemberSuspect)] == [host(3), host(4)]
+
+
 def test_a_restart_is_announced_at_once():
     here = Among(1)
     here.node.restarting(here.now, 2.5)
@@ -152,6 +167,12 @@ def test_a_new_record_goes_on_once_and_who_brings_an_older_one_is_told_the_newer
     here.node.put([record(1, 1)], here.now)
     assert (here.sent(), here.node.counters) == ([], {"News": 2 if fetched else 3})
     assert here.events() == [Changed(Change(item.key, item, None), host(1))]
+
+
+def test_two_peers_whose_news_came_together_each_get_the_others():
+    here = Among(1, 2)
+    here.node.receive_all([(here.sealed(n, News((record(n),))), address(n)) for n in (1, 2)], here.now)
+    assert {(n, item) for n, news in here.sent() for item in news.items} >= {(1, record(2)), (2, record(1))}
 
 
 def test_who_brings_an_older_record_together_with_anothers_newer_one_is_told_the_newer():
@@ -179,18 +200,21 @@ def test_of_announced_records_those_are_fetched_that_are_missing_or_newer_and_ag
 
 def test_the_last_1024_fetches_are_remembered():
     here = Among(1)
-    for first in range(0, 1025, 25):
+    for first in range(0, 1050, 25):
         here.hear(1, announced(*map(record, range(first, first + 25))))
     here.events()
-    here.hear(1, announced(record(0), record(1), record(1024)))
-    assert [event.keys for event in here.events()] == [(record(0).key,)]
+    here.hear(1, announced(record(25), record(26), record(1049)))
+    assert [event.keys for event in here.events()] == [(record(25).key,)]
 
 
 def test_a_claim_that_nobody_could_refute_is_told_of_and_neither_stored_nor_passed_on():
     here = Among(1, 2)
-    assert here.news(1, member(2, Rank.FAILED, INCARNATION_MAX + 1)) == []
+    assert here.news(1, *[member(2, Rank.FAILED, INCARNATION_MAX + 1)] * 2) == []
     assert here.store.get(Kind.MEMBER, host(2)) == member(2)
-    assert (here.events(), here.refused()) == ([WildClaim(host(2), INCARNATION_MAX + 1)], {"wild claim": 1})
+    assert (here.events(), here.refused()) == (
+        [WildClaim(host(2), INCARNATION_MAX + 1)] * 2,
+        {"wild claim": 2},
+    )
 
 
 # --- greetings and addresses --------------------------------------------------------------------------------
@@ -253,9 +277,9 @@ def test_a_twin_that_answers_a_hello_is_no_peer():
 def test_a_message_without_an_address_or_a_session_is_counted_and_a_session_is_asked_for():
     here = Among(disk=[member(1, Rank.FAILED)])
     here.now += 0.5
-    for n in (1, 2):
+    for n in (1, 2, 1, 2):
         here.node.send(host(n), Nack(1), now=here.now)
-    assert (here.sent(), here.node.counters) == ([(1, Type.HELLO)], {"no session": 1, "no address": 1})
+    assert (here.sent(), here.node.counters) == ([(1, Type.HELLO)], {"no session": 2, "no address": 2})
 
 
 def test_a_failed_member_is_greeted_with_each_ping_and_with_nothing_else():
@@ -385,3 +409,15 @@ def test_no_probe_is_sent_without_a_session():
     here.node.sealer.forget(host(1))
     here.node.underlay(1500, here.now)
     assert probed(here, 0.2) == []
+
+
+def test_paths_that_are_due_together_are_all_probed_and_those_that_go_together_all_told_of():
+    here = Among(1, 2, disk=[underlay(1, 1400), underlay(2, 1300)])
+    here.node.underlay(1500, here.now)
+    here.run(0.25)
+    here.node.take_probes()
+    here.now += 0.35
+    assert probed(here, 0) == [(1, 1372), (2, 1272)]
+    here.events()
+    here.news(1, member(1, Rank.LEFT), member(2, Rank.LEFT))
+    assert here.events(PathChanged) == [PathChanged(host(1)), PathChanged(host(2))]

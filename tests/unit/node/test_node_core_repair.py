@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from node_peers import BOOT, Among, address, host, member, record, underlay
 
 from meshd.messages import Buckets, Done, News, Ping, Stamp, Stamps, SyncOpen, View, Want
-from meshd.model import NO_PARENT, Forgotten, Grant, Item, Kind, Rank, Released, Version
+from meshd.model import NO_PARENT, Forgotten, Grant, Item, Kind, Opaque, Rank, Released, Version
 from meshd.node import Alarm, SyncWanted
 from meshd.state.addresses.grants import grant_item
 
@@ -95,8 +95,8 @@ def test_up_to_8_differing_buckets_of_20_records_are_answered_by_stamps(records,
 def test_a_count_of_buckets_that_no_repair_by_datagram_has_is_refused(message, refused):
     here = Among(1, disk=map(record, range(80)))
     assert here.store.digests.count == 8
-    assert (here.hear(1, message) == []) == refused
-    assert here.refused() == ({"bucket count": 1} if refused else {})
+    assert (here.hear(1, message, message) == []) == refused
+    assert here.refused() == ({"bucket count": 2} if refused else {})
     assert not here.node.in_sync(here.now)
 
 
@@ -114,6 +114,22 @@ def test_a_refutation_leaves_before_the_records_that_a_peer_lacks(asks):
     here = Among(1, disk=[record(1, 2)])
     _, *sent = here.hear(1, asks, Ping(1, bytes(16), View(BOOT, 2)))
     assert sent == [(1, News((member(0, incarnation=BOOT + 1),))), (1, News((record(1, 2),)))]
+
+
+def test_all_records_that_a_peer_wants_or_has_older_are_sent():
+    items = record(1, 2), record(2, 2)
+    here = Among(1, disk=items)
+    for asks in (
+        Want(tuple(item.key for item in items)),
+        Stamps(1, (), (stamp(record(1)), stamp(record(2)))),
+    ):
+        assert here.hear(1, asks) == [(1, News(items))]
+
+
+def test_the_stamps_of_all_differing_buckets_are_sent_in_as_many_messages_as_they_need():
+    here = Among(1, disk=map(record, range(30)))
+    stamps = {each for _, message in here.hear(1, hashes(here, 4, 4)) for each in message.stamps}
+    assert stamps == {*map(stamp, here.store.everything())}
 
 
 def test_a_refutation_leaves_before_news_that_is_passed_on():
@@ -203,6 +219,7 @@ def test_a_minute_alone_is_enough_but_after_a_loss_only_where_all_others_have_le
         pytest.param(grant_item(Grant(b"n" * 16, 0, 8, host(1), host(0), NO_PARENT)), True, id="given"),
         pytest.param(grant_item(Grant(b"n" * 16, 0, 8, host(0), host(1), NO_PARENT)), False, id="received"),
         pytest.param(member(0, Rank.FAILED), False, id="a verdict"),
+        pytest.param(Item(17, host(0), Version(0, 1, b""), Opaque(b"\xc0")), False, id="an unknown kind"),
         pytest.param(
             Item(Kind.FORGOTTEN, host(0), Version(0, 1, b""), Forgotten("h", "by")), False, id="forgotten"
         ),

@@ -147,11 +147,11 @@ def test_an_expulsion_holds_after_a_restart():
 
 def test_an_expulsion_on_record_takes_effect_once_its_operator_is_obeyed():
     obeyed = [b""]
-    here = Among(1, disk=[expulsion(1)], operator=lambda: obeyed[-1])
+    here = Among(1, 2, disk=[expulsion(1), expulsion(2, 2)], operator=lambda: obeyed[-1])
     assert not here.node.sealer.expelled
     obeyed.append(OPERATORS_KEY)
     here.node.look_at_expelled(here.now)
-    assert here.events() == [MemberLeft(host(1), facts(1), BOOT, "alive")]
+    assert {*here.events()} == {MemberLeft(host(n), facts(n), BOOT, "alive") for n in (1, 2)}
 
 
 @pytest.mark.parametrize(
@@ -167,8 +167,8 @@ def test_records_that_count_expulsions_without_the_operators_signature_are_neith
     here = Among(1, 2)
     key = replace(here.peer(1).keys.make(here.now, 77), version=Version(1, 77, host(1)))
     miscounted = replace(expulsion(2), body=replace(expulsion(2).body, number=0))
-    assert here.news(1, key, replace(expulsion(3), id=host(2)), miscounted) == []
-    assert (here.events(), here.refused()) == ([], {"ring key": 1, "expulsion": 2})
+    assert here.news(1, key, key, replace(expulsion(3), id=host(2)), miscounted) == []
+    assert (here.events(), here.refused()) == ([], {"ring key": 2, "expulsion": 2})
 
 
 @pytest.mark.parametrize("lowest", [True, False])

@@ -95,3 +95,17 @@ def test_of_many_seeds_64_are_greeted_at_once_and_others_the_next_time():
         made.join({}, now)
     assert [now for now, _ in greeted] == [0.0] * 64 + [1.0] * 64
     assert len({address for _, address in greeted}) > 64
+
+
+def test_each_address_is_greeted_again_at_its_own_time():
+    made, greeted = greetings()
+    made.tick({}, 0.0)
+    made.greet(NEW, 0.0)
+    made.greet(SEED, 0.1)
+    run(made, {}, 0.9)
+    assert [(round(now, 3), to) for now, to in greeted[2:]] == [
+        (0.2, NEW),
+        (0.3, SEED),
+        (0.6, NEW),
+        (0.7, SEED),
+    ]

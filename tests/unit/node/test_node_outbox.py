@@ -93,6 +93,8 @@ def test_urgent_messages_are_not_paced():
         ((), (600, 576, 1), [1176, 1]),
         ((600,), (576, 1), [1176, 1]),
         ((600,), (577,), [600, 577]),
+        ((600, 577, 1), (), [600, 578]),
+        ((), (600, 577, 1), [600, 578]),
         ((1180, 1), (), [1180, 1]),
         ((), (1180, 1), [1180, 1]),
         ((), (1,) * 257, [256, 1]),
@@ -125,3 +127,9 @@ def test_the_next_turn_is_a_millisecond_after_the_overdraft_is_made_up():
     outbox.news([A, B], bytes(1_080_000), own=True)
     outbox.pack(5.0)
     assert outbox.deadline() == pytest.approx(5.011)
+
+
+def test_nothing_is_due_once_all_hosts_have_got_theirs():
+    outbox = Outbox(0.0)
+    outbox.news([A, B], b"x", own=True)
+    assert ([to for to, _ in outbox.pack(0.0)], outbox.deadline()) == ([A, B], math.inf)

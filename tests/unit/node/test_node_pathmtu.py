@@ -331,3 +331,14 @@ def test_each_answer_is_followed_by_the_next_size_at_once():
     wire.carries[PEER] = 1400
     wire.run(1.01)
     assert wire.sizes() == [1500] * 3 + [576, 1038, 1269, 1384, 1442]
+
+
+def test_paths_that_are_measured_side_by_side_keep_their_own_times():
+    paths, sent = Wire(PEER, OTHER).paths, []
+    for _ in range(14):
+        paths.tick(now := paths.deadline())
+        sent += [(round(now, 3), probe.peer) for probe in paths.take_probes()]
+    assert sent[:4] == [(0.1, PEER), (0.2, OTHER), (0.4, PEER), (0.5, OTHER)]
+    for now, measuring in ((11.0, False), (13.0, True)):
+        paths.tick(now)
+        assert [paths.measuring(PEER), paths.measuring(OTHER)] == [measuring] * 2

@@ -325,3 +325,8 @@ def test_an_answer_that_this_version_does_not_know_brings_no_key():
     question = open_question(FIRST.secret, joining.ask_to_join(b"", 0.0)).question
     assert joining.answered(seal_answer(FIRST.secret, question, 4, given, bytes(12)), 0.0) is None
     assert joining.key == FIRST
+
+
+def test_the_record_of_an_expelled_host_counts_no_expulsion_or_just_its_own():
+    taken = [host("a").may_forget(b"c" * 16, Version(n, 1, b""), expelled("c", 2)) for n in range(4)]
+    assert taken == [True, False, True, False]

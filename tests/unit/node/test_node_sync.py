@@ -150,6 +150,19 @@ def test_a_message_of_another_count_phase_or_side_ends_the_session(opens, before
     assert (caught.value.reason, end.finished) == ("out-of-turn", False)
 
 
+def test_the_opener_answers_all_pages_of_stamps_at_their_end():
+    opener, theirs = session(filled({1: 1, 65535: 1})), (item(2, 1), item(65534, 1))
+    opener.open()
+    list(opener.receive(SyncOpen(2, bytes(16))))
+    for bucket, each in enumerate(theirs):
+        assert [*opener.receive(Stamps(2, (bucket,), (Stamp(each.kind, each.id, each.version),)))] == []
+    assert [*opener.receive(Done())] == [
+        News((item(1, 1), item(65535, 1))),
+        Want((theirs[0].key, theirs[1].key)),
+        Done(),
+    ]
+
+
 def test_the_responder_answers_all_pages_of_a_phase_at_its_end():
     low, high, store = item(1, 1), item(65535, 1), filled({1: 1, 65535: 1})
     end = session(store)

@@ -194,6 +194,24 @@ def test_each_request_to_help_has_its_nack_after_200_ms_and_at_once_where_the_ta
         assert host.sent(Nack) == [(ONE, Nack(nonce)) for nonce in nonces]
 
 
+def test_an_answer_a_nack_and_a_request_to_help_of_one_moment_all_leave():
+    host = Driven(peers=(1, 2))
+    host.probe()
+    host.receive(1, PingReq(77, host_id(2)))
+    host.sends.clear()
+    host.swim.receive(ONE, Ping(5, DIGEST, YOU), host.now + 0.4)
+    host.tick_at(host.now + 0.4)
+    assert [type(message) for _, message in host.sends] == [Ack, Nack, PingReq]
+
+
+def test_a_failed_member_is_retried_beside_the_probe_of_a_living_one():
+    host = Driven(peers=(1,))
+    for n in (2, 3):
+        host.observe(claim(n, EPOCH, Rank.FAILED))
+    host.probe()
+    assert [host.swim.members[to].state for to, _ in host.sent(Ping)] == ["alive", "failed"]
+
+
 # --- suspicions ---------------------------------------------------------------------------------------------
 def until_the_verdict(host):
     """Answer all probes; return how long it takes."""
@@ -267,6 +285,25 @@ def test_a_restart_notice_that_is_not_of_a_living_peer_goes_no_further(n, incarn
     host.swim.load(claim(2, EPOCH, Rank.FAILED), host.now)
     host.receive(1, Restarting(host_id(n), incarnation, 5000))
     assert (host.events, host.flood) == ([], [])
+
+
+def test_a_restart_notice_counts_once_by_its_own_incarnation_also_before_the_record_of_that():
+    host = Driven(peers=(1, 2))
+    first, second = (Restarting(ONE, EPOCH + n, 5000) for n in (0, 1))
+    for notice in (first, second, second, first):
+        host.receive(2, notice)
+    host.observe(claim(1, EPOCH + 1))
+    host.receive(2, Suspect(ONE, EPOCH + 1, host_id(2), facts(1)))
+    assert ([notice for notice, _ in host.flood], host.state(1)) == ([first, second], "alive")
+
+
+def test_a_verdict_that_leaves_nobody_to_confirm_another_suspicion_brings_that_verdict_along():
+    host = Driven(peers=(1, 2))
+    host.receive(2, suspect(1, 2))
+    host.run(0.1)
+    host.receive(1, suspect(2, 1))
+    assert until_the_verdict(host) == 4.4
+    assert [host.state(1), host.state(2)] == ["failed"] * 2
 
 
 # --- pauses -------------------------------------------------------------------------------------------------
