@@ -173,6 +173,19 @@ def test_a_damaged_copy_does_not_replace_a_good_disk(host, part):
     assert host.restored == ""
 
 
+def test_a_copy_that_cannot_be_read_does_not_stop_a_start(host):
+    host.daemon([attached(1)])
+    (host.run / "state" / ME.hex() / "snapshot").mkdir()
+    assert (host.daemon(), host.restored) == ({1}, "")
+
+
+def test_a_disk_is_compared_with_the_copy_beyond_the_first_chunk(host, monkeypatch):
+    monkeypatch.setattr("meshd.storage.bootcopy.CHUNK_BYTES", 16)
+    host.daemon([attached(1)], [attached(2)])
+    host.flip("journal")
+    assert host.daemon() == {1, 2}
+
+
 def test_versions_of_gossiped_items_count_too(host):
     newer = msgspec.structs.replace(started(5, OTHER), version=Version(6, 0, FACTS.session))
     host.daemon([started(5, OTHER)])

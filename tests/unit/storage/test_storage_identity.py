@@ -83,7 +83,8 @@ def test_an_identity_that_was_disowned_is_set_aside_at_the_next_start(tmp_path):
     third = identity.load(tmp_path, SECRET, os.urandom, "machine-1", copied=True)
     assert third.cloned
     assert third.host != second.host
-    assert len(list(tmp_path.glob("cloned-*"))) == 2
+    identity.load(tmp_path, SECRET, os.urandom, "machine-2")
+    assert {path.name for path in tmp_path.glob("cloned-*")} == {"cloned-1", "cloned-2", "cloned-3"}
 
 
 def test_an_identity_of_a_version_without_host_keys_gets_one_and_stays_readable_there(tmp_path):

@@ -142,6 +142,7 @@ def test_news_of_encoded_items_is_the_same_as_news_of_items(items):
 
 def test_the_layout_is_the_documented_one():
     assert msgpack.unpackb(join([encode_message(Ping(7, A, View(5, 1)))])) == [[1, 7, A, [5, 1]]]
+    assert msgpack.unpackb(encode_message(BlockAnswer(5, (), "no space"))) == [14, 5, [], "no space"]
     assert raw_item(ENDPOINT) == [
         4, A, 1, 2, B, False, A, 9,
         [B, A, "c1", 7, [b"\x0a\x01\x00\x07"], b"\x02" * 6, "eth0", [], [], 0, []],
@@ -503,7 +504,7 @@ def test_an_item_that_could_not_be_passed_on_is_refused_at_the_door():
         except BadRequest:
             break
         labels = {f"{key}x": value for key, value in labels.items()}
-    blob = join([encode_message(News((item,)))])
+    blob = join([encode_message(Done()), encode_message(News((MEMBER, item)))])
     assert len(blob) < STREAM_BLOB_MAX_BYTES
     with pytest.raises(WireError, match="too large"):
         decode_messages(blob)

@@ -47,7 +47,7 @@ def test_comments_blank_lines_and_capitals_are_allowed():
 
 @pytest.mark.parametrize(
     "pasted",
-    [f'"1234:{TEXT}",', f"\u201c1234:{TEXT}\u201d", f"\u200b1234:\u00a0{TEXT}\u00ad", f"\uff11234: {TEXT}."],
+    [f'"1234:{TEXT}",', f"\u201c1234:{TEXT}\u201d", f"\u200b1234:\u00a0{TEXT}\u00ad", f"\uff11234 : {TEXT}."],
     ids=["quoted", "typographic quotes", "unseen", "fullwidth"],
 )
 def test_what_surrounds_a_pasted_key_is_no_part_of_it(pasted):
@@ -75,7 +75,8 @@ BAD = {
     f"1234: {TEXT} x": "line 1: what follows the key id is not base64",
     f"1234:ä{TEXT[1:]}": "line 1: what follows the key id is not base64",
     f"1234:{TEXT}\n1234:{OTHER}": "line 2: key id 1234 is on line 1 already",
-    f"1234:{TEXT}\n\n4321:{TEXT}": "line 3: the same key is on the ring under another id",
+    f"1234::{TEXT}": "line 1: what follows the key id is not base64",
+    f"0001:{OTHER}\n1234:{TEXT}\n\n4321:{TEXT}": "line 4: the same key is on the ring under another id",
 }
 
 

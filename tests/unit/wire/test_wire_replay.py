@@ -53,7 +53,7 @@ def test_asking_changes_nothing():
 
 def test_the_window_does_not_grow_with_the_jump():
     window = Window()
-    for counter in (0, REPLAY_WINDOW - 1, 2**47, 2**48):
+    for counter in (0, REPLAY_WINDOW - 1, REPLAY_WINDOW + 1, 2**47, 2**48):
         window.mark(counter)
         assert window._seen.bit_length() <= REPLAY_WINDOW
 

@@ -1,5 +1,7 @@
 """How a session goes from candidate to current to retired."""
 
+import pytest
+
 from meshd.wire.header import source_tags
 from meshd.wire.sessions import Sessions
 
@@ -31,3 +33,15 @@ def test_a_proof_retires_the_other_candidates_of_that_host_alone():
     assert [table.is_retired(source_tags(each)) for each in (ONE, TWO, THREE)] == [False, True, False]
     table.forget(A)
     assert [table.find(source_tags(each)) is None for each in (ONE, TWO, THREE)] == [True, True, False]
+
+
+@pytest.mark.parametrize(("kept", "retired"), [(3, [True, True, True]), (1, [True, False, False])])
+def test_all_sessions_of_a_forgotten_host_are_retired_as_far_as_there_is_room(monkeypatch, kept, retired):
+    monkeypatch.setattr("meshd.wire.sessions.RETIRED_SESSIONS", kept)
+    table, tags = Sessions(ME), [source_tags(each) for each in (ONE, TWO, THREE)]
+    table.learn(A, ONE)
+    for host, session in ((B, B), (A, TWO), (A, THREE)):
+        table.consider(host, session)
+    for _ in range(2):
+        table.forget(A)
+        assert ([*map(table.find, tags)], [*map(table.is_retired, tags)]) == ([None] * 3, retired)
