@@ -182,6 +182,7 @@ def test_the_daemon_gets_cnis_variables_alone_and_its_refusal_is_final(runtime, 
     told = runtime(command, records.refused(7, "no", ""), CNI_ARGS="a=b", CNI_PATH="/x", PASSWORD="secret")
     assert told == (1, {"cniVersion": "0.4.0", "code": 7, "msg": "no"})
     (call,) = runtime.calls
+    assert call.config == (runtime.folder / "in").read_bytes()
     assert call.environment.keys() == {
         "CNI_COMMAND",
         "CNI_CONTAINERID",
@@ -215,8 +216,9 @@ def test_a_del_is_on_disk_before_the_daemon_can_see_it_and_is_the_daemons_to_rem
 
 @pytest.mark.parametrize(
     ("path", "code", "said"),
-    [("/proc/self/ns/uts", 4, ""), ("{}/fifo", 4, "is not a network namespace"), ("{}/fifo/x", 3, ""), ("/" + "x" * 300, 4, "too long")],
-    ids=["another kind", "fifo", "below a file", "long"],
+    [("/proc/self/ns/uts", 4, ""), ("{}/fifo", 4, "is not a network namespace"), ("{}/fifo/x", 3, ""), ("/" + "x" * 300, 4, "too long"),
+     ("", 4, "not set"), ("{}/none", 3, ""), ("/proc/self/ns/net", 4, "own network namespace")],
+    ids=["another kind", "fifo", "below a file", "long", "empty", "gone", "the host's"],
 )  # fmt: skip
 def test_the_daemon_is_not_asked_about_what_cannot_be_entered(runtime, tmp_path, path, code, said):
     os.mkfifo(tmp_path / "fifo")
@@ -229,3 +231,21 @@ def test_nothing_is_given_away_through_a_link_that_took_the_new_queues_place(run
     os.chown(tmp_path, 71, 72)
     monkeypatch.setattr(posix, "mkdir", lambda path, _mode: os.symlink(tmp_path / "roots", path))
     assert (runtime("DEL")[1]["code"], (tmp_path / "roots").stat().st_uid) == (5, 0)
+
+
+def test_a_del_belongs_to_the_queues_owner_and_overwrites_no_file(runtime, tmp_path, monkeypatch):
+    monkeypatch.setattr("time.time_ns", lambda: 7)
+    (queue := tmp_path / "cni-del").mkdir()
+    os.chown(queue, 71, 72)
+    assert runtime("DEL") == (0, None)
+    (left,) = queue.iterdir()
+    assert (left.name, left.stat().st_uid, left.stat().st_gid) == (f"{'0' * 19}7-{os.getpid()}", 71, 72)
+    (draft := queue / f".{left.name}").write_text("another's")
+    assert (runtime("DEL")[0], draft.read_text()) == (1, "another's")
+
+
+def test_the_daemon_is_told_which_of_the_sockets_that_it_named_are_the_containers(runtime, monkeypatch):
+    monkeypatch.setattr(plugin, "own_sockets", {b"7,8": b"8"}.__getitem__)
+    sent, pack = [], plugin.pack
+    monkeypatch.setattr(plugin, "pack", lambda request: sent.append(dict(request)[b"S"]) or pack(request))
+    assert (runtime("ADD", records.whose([7, 8]), DONE), sent) == ((0, {"ips": []}), [b"", b"8"])

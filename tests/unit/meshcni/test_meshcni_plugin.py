@@ -260,9 +260,11 @@ def served(path: Path, answer: bytes):
 
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
-        yield asked
-        over.set()
-        thread.join()
+        try:
+            yield asked
+        finally:
+            over.set()
+            thread.join()
 
 
 GOOD = b"HTTP/1.1 200 \r\n\r\n" + cnirecords.done()
@@ -392,7 +394,7 @@ def test_a_step_is_about_the_interface_that_an_answer_named_last(monkeypatch):
 
     monkeypatch.setattr(plugin, "say", say)
     step = b"\0\4" + bytes(4) + bytes(8)  # the interface's number goes to byte 4 of a message
-    assert plugin.plumb([(b"i", step)] * 3, None, None, 0) == ""
+    assert plugin.plumb([(b"n", b""), *[(b"i", step)] * 3], None, None, 0) == ""
     assert [message[4:] for message in sent] == [plugin.number(index) for index in (0, 7, 7)]
 
 
@@ -409,6 +411,9 @@ def test_a_socket_is_the_containers_own_where_a_process_with_its_id_holds_it(mon
         assert monitor.stdout.readline() == b"\n"
         assert plugin.own_sockets(b",".join(inodes)) == inodes[0]
         assert plugin.own_sockets(inodes[1]) == b"-"
+        assert (
+            plugin.own_sockets(b",".join([inodes[1], inodes[0], inodes[0]])) == inodes[0] + b"," + inodes[0]
+        )
         monkeypatch.setenv("CNI_CONTAINERID", "another")
         assert plugin.own_sockets(b",".join(inodes)) == b"-"
         monitor.communicate()
@@ -488,8 +493,9 @@ def test_a_byte_order_mark_and_space_around_a_configuration_are_no_part_of_it(en
 @pytest.mark.parametrize(
     ("raw", "details"),
     [(b"", "it is empty"), (b"[" * 200_000, "it is nested too deep"),
-     (b"{} " + b"x" * 40, f"line 1, column 4: Extra data; there is '{'x' * 30}'"), (b"1" * 40, f"it is {'1' * 30}")],
-    ids=["empty", "deep", "more", "number"],
+     (b"{} " + b"x" * 40, f"line 1, column 4: Extra data; there is '{'x' * 30}'"), (b"1" * 40, f"it is {'1' * 30}"),
+     (b"\xff", "line 1: byte 0xFF is not UTF-8 text")],
+    ids=["empty", "deep", "more", "number", "no text"],
 )  # fmt: skip
 def test_only_the_start_of_a_mistake_is_shown(raw, details):
     with pytest.raises(plugin.Fail) as caught:
@@ -517,3 +523,39 @@ def test_a_python_that_has_setns_enters_by_it(monkeypatch):
     monkeypatch.setattr(plugin, "posix", SimpleNamespace(setns=lambda *args: entered.append(args)))
     plugin.setns(-1, "/ns")
     assert entered == [(-1, 0x40000000)]
+
+
+@pytest.mark.usefixtures("sockets_closed")
+def test_a_long_answer_is_read_whole_whatever_bytes_it_has(tmp_path):
+    output = b"\r\n\r\n" * 50_000
+    with served(tmp_path / "cni.sock", b"HTTP/1.1 200 \r\n\r\n" + cnirecords.done(output)):
+        assert plugin.output_of(plugin.ask(str(tmp_path / "cni.sock"), [])) == output
+
+
+@pytest.mark.usefixtures("sockets_closed")
+@pytest.mark.parametrize(
+    ("call", "error", "said", "asked"),
+    [
+        ("connect", BlockingIOError(), "is busy: it took no request within 60 s", False),
+        ("recv", ConnectionResetError(104, "reset"), ": reset", True),
+    ],
+)
+def test_a_full_queue_is_told_from_a_daemon_that_died_with_the_request(
+    monkeypatch, tmp_path, call, error, said, asked
+):
+    def fail(*_):
+        raise error
+
+    monkeypatch.setattr(socket.socket, call, fail)
+    path = str(tmp_path / "cni.sock")
+    with socket.create_server(path, family=socket.AF_UNIX), pytest.raises(plugin.Silent) as caught:
+        plugin.ask(path, [])
+    assert (caught.value.msg.endswith(said), caught.value.asked) == (True, asked)
+
+
+def test_a_dump_ends_with_its_last_message_or_an_error_even_behind_another_in_one_read():
+    entry = plugin.message(20, 2, bytes(10)) + bytes(2)
+    done, error = (plugin.message(kind, 0, bytes(4)) for kind in (3, 2))
+    reads = [error, entry, entry + done, entry + error]
+    kernel = SimpleNamespace(send=len, recv=lambda _: reads.pop(0))
+    assert dict(plugin.look(kernel)) == {b"L": b"", b"A": entry * 2 + done, b"R": entry + error}
