@@ -155,3 +155,26 @@ def test_netlink_reads_links_addresses_and_sources_as_they_are(netns):
         with pytest.raises(KernelRefused, match="cannot be looked up"):
             link.link("a" * 200)
     assert link.socket.fileno() == -1
+
+
+def test_a_table_has_all_prefixes_and_a_rule_all_its_conditions_and_each_old_rule_goes(netns, attach):
+    for port in (53, 63):
+        rule = {"table": 1001, "source": "10.1.0.2", "protocol": 17, "ports": [port, 99], "specific": True}
+        more = {"prefixes": ["10.1.0.0/24", "10.9.0.0/24"], "rules": [rule | {"priority": n} for n in (7, 8)]}
+        attach(1, routes=[], ways=[way(1, 4) | more])
+    assert {route[0] for route in routes(netns, 4, "table", "1001")} == {
+        "default",
+        "10.1.0.0/24",
+        "10.9.0.0/24",
+    }
+    assert rules(netns, 4) == [
+        f"{n}: from 10.1.0.2 ipproto 17 sport 63-99 lookup 1001 suppress_prefixlength 0" for n in (7, 8)
+    ]
+
+
+def test_the_link_attached_first_keeps_its_routes_whatever_its_index(netns, attach):
+    wanted = [{"dst": "default"}, {"dst": "192.0.2.0/24"}]
+    attach(2, routes=wanted)
+    attach(1, routes=wanted)
+    attach(2, routes=wanted, ways=[way(2, 4)])
+    assert (rules(netns, 4), routes(netns, 4, "192.0.2.0/24")) == ([], {("192.0.2.0/24", None, "net2", 0)})

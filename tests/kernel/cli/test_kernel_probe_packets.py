@@ -1,6 +1,7 @@
 """What `meshctl trace` sends, and what it takes for an answer. Between two containers: tests/kernel/host/test_kernel_probe.py."""
 
 import fnmatch
+import glob
 import itertools
 import os
 import socket
@@ -109,7 +110,9 @@ def test_the_search_for_a_mac_passes_over_what_is_no_namespace(netns, monkeypatc
     netns.run("ip", "link", "add", "sought", "address", "02:00:00:00:5e:07", "type", "bridge")
     (tmp_path / "file").touch()
     (tmp_path / "ended").symlink_to("nothing")
-    monkeypatch.setattr(probe, "PLACES", (f"{tmp_path}/*", f"/run/netns/{netns.name}"))
+    (tmp_path / "last").symlink_to(f"/run/netns/{netns.name}")
+    monkeypatch.setattr(probe, "PLACES", ("/proc/self/ns/net", f"{tmp_path}/*"))
+    monkeypatch.setattr(probe, "glob", SimpleNamespace(iglob=lambda place: sorted(glob.glob(place))))
 
     def found():
         with probe.namespace_of("02:00:00:00:5e:07") as within:

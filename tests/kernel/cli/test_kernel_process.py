@@ -10,7 +10,7 @@ import pytest
 from meshctl.errors import Failed
 from meshctl.namespaces import netns as namespaces
 from meshctl.namespaces import resolver
-from meshctl.namespaces.process import Child, signals_held, signals_raised
+from meshctl.namespaces.process import FORWARDED, Child, signals_held, signals_raised
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
@@ -46,9 +46,14 @@ def test_a_child_that_is_abandoned_runs_nothing(nothing_left, tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_child_that_cannot_become_its_command_is_reaped(nothing_left):
-    with pytest.raises(Failed, match="command not found"):
-        Child(["/no/such"], fresh=False).run()
+@pytest.mark.parametrize(
+    ("program", "said", "status"),
+    [("/no/such", "command not found: /no/such", 127), ("/dev/null", "/dev/null cannot be executed", 126)],
+)
+def test_a_child_that_cannot_become_its_command_is_reaped(nothing_left, program, said, status):
+    with pytest.raises(Failed, match=said) as caught:
+        Child([program, "/no/argument"], fresh=False).run()
+    assert caught.value.status == status
 
 
 @pytest.mark.parametrize(("code", "user", "hint"), [(1, 1000, "run it as root"), (1, 0, ""), (28, 1000, "")])
@@ -107,3 +112,21 @@ def test_every_user_reads_the_commands_resolv_conf_and_a_host_with_shared_mounts
         return on_a_thread(command), file.read_text()
 
     assert on_a_thread(host) == (("the command's", 0o644), "the host's")
+
+
+def test_a_signal_that_the_caller_ignores_stays_ignored_and_the_others_share_one_handler():
+    before = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    try:
+        with signals_raised() as outer, signals_raised() as inner:
+            assert (inner, signal.getsignal(signal.SIGINT)) == (outer, signal.SIG_IGN)
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+def test_a_waiting_child_has_none_of_its_parents_handlers(nothing_left):
+    with signals_raised():
+        child = Child(["true"], fresh=False)
+    with open(f"/proc/{child.pid}/status") as status:
+        caught = next(int(line.split()[1], 16) for line in status if line.startswith("SigCgt:"))
+    child.abandon()
+    assert [number for number in FORWARDED if caught >> (number - 1) & 1] == []

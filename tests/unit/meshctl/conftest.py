@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from meshctl import terminal
+from meshctl import client, terminal
 from meshctl.main import cli
-from meshctl.setup import systemd
+from meshctl.setup import join, systemd
 
 Answer = tuple[int, object] | bytes | Callable[["Request"], "tuple[int, object] | bytes"]
 
@@ -130,6 +130,13 @@ def booted(monkeypatch, tmp_path) -> Path:
     """No test may touch this machine's own units: systemd runs just where a test makes this directory."""
     monkeypatch.setattr(systemd, "BOOTED", tmp_path / "systemd")
     return tmp_path / "systemd"
+
+
+@pytest.fixture(autouse=True)
+def _own_paths(monkeypatch, tmp_path) -> None:
+    """No test may heed this machine's own configuration or state."""
+    monkeypatch.setattr(client, "CONFIG", str(tmp_path / "meshd/meshd.toml"))
+    monkeypatch.setattr(join, "STATE_DIR", str(tmp_path / "state"))
 
 
 class Programs:

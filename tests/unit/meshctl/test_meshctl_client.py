@@ -220,9 +220,9 @@ def test_a_stream_may_have_empty_lines_and_end_with_its_connection(daemon):
 
 
 def test_a_change_always_has_a_body_a_question_never_and_an_answer_need_not(daemon):
-    daemon.answers |= dict.fromkeys(("POST /v1/a", "GET /v1/a?b=0"), b"HTTP/1.1 204 \r\n\r\n")
+    daemon.answers |= dict.fromkeys(("POST /v1/a", "GET /v1/a?b=0&d="), b"HTTP/1.1 204 \r\n\r\n")
     asking = client.Client(str(daemon.path))
-    assert (asking.post("a"), asking.get("a", b=0, c=None)) == ((204, {}), {})
+    assert (asking.post("a"), asking.get("a", b=0, c=None, d="")) == ((204, {}), {})
     assert [(each.body, "content-type" in each.headers) for each in daemon.requests] == [
         ({}, True),
         (None, False),
@@ -250,3 +250,26 @@ def test_a_daemon_that_hangs_up_on_a_request_may_have_said_why(daemon, meshctl, 
 def test_a_configuration_that_the_caller_cannot_look_at_is_not_said_to_be_missing(meshctl, monkeypatch):
     monkeypatch.setattr(client, "CONFIG", "/dev/null/meshd.toml")
     assert "hint: start it" in meshctl("members").stderr
+
+
+@pytest.mark.parametrize("command", ["network rm blue", "network update blue --label a=b"])
+def test_a_removal_or_an_update_whose_answer_was_lost_may_have_been_done_too(daemon, meshctl, command):
+    daemon.answers |= {"DELETE /v1/networks/blue": b"", "PATCH /v1/networks/blue": b""}
+    assert "hint: it may have been done all the same" in meshctl(*command.split()).stderr
+
+
+def test_a_stream_that_is_no_http_is_status_3(daemon, meshctl):
+    daemon.answers["GET /v1/events"] = NOT_HTTP
+    assert meshctl("events").exit_code == 3
+
+
+def test_a_stream_that_never_begins_is_status_3(meshctl, tmp_path, monkeypatch):
+    monkeypatch.setattr(client, "ANSWER_S", 0.001)
+    with socket.create_server(str(tmp_path / "api.sock"), family=socket.AF_UNIX):
+        result = meshctl("events")
+    assert (result.exit_code, result.stderr.count("hint: ")) == (3, 1)
+
+
+def test_of_several_names_none_is_tried_once_the_daemon_is_away(daemon, meshctl):
+    daemon.answers["DELETE /v1/networks/a"] = b""
+    assert (meshctl("network", "rm", "a", "b").exit_code, daemon.asked()) == (3, ["DELETE /v1/networks/a"])

@@ -45,6 +45,9 @@ def listed(daemon, meshctl):
         (["--filter", "name=web"], ["web10", "web2"]),
         (["--filter", "name=^web2$"], ["web2"]),
         (["--filter", "NAME=("], []),
+        (["--filter", "name=b1"], ["web10"]),
+        (["--filter", "name=web(?=2)"], ["web2"]),
+        (["--filter", "network="], []),
         (["--filter", "id=b2b2"], ["db"]),
         (["--filter", "host=host1"], ["web10", "web2"]),
         (["--filter", "ips=fd00::9"], ["db"]),
@@ -67,6 +70,8 @@ def test_quiet_prints_what_other_commands_take(listed):
     [
         (r"{{.Name}}\t{{ .ips }}!", ["web10\t10.1.0.2!", "db\t10.1.0.10,fd00::9!", "web2\t10.1.0.2!"]),
         (r"table {{.Name}}\t{{.State}}", ["NAME   STATE", "web10  up", "db     stale", "web2   up"]),
+        (r"tables\n{{.Name}}", ["tables", "web10", "tables", "db", "tables", "web2"]),
+        ("", ["", "", ""]),
         ("json", [json.dumps([WEB, DB, WEB2])]),
     ],
 )
@@ -77,7 +82,8 @@ def test_templates_are_docker_s_simplest(listed, template, lines):
 @pytest.mark.parametrize(
     "options",
     [["--filter", "name"], ["--filter", "nam=web"], ["--sort", "nam"], ["--format", "{{.Nam}}"], ["--format", "{{json .}}"],
-     ["--format", "{{.Name}} {{json .}}"], ["-q", "-o", "json"], ["-q", "--format", "{{.Name}}"]],
+     ["--format", "{{.Name}} {{json .}}"], ["-q", "-o", "json"], ["-q", "--format", "{{.Name}}"], ["-q", "--format", "json"],
+     ["-o", "json", "--format", "{{.Name}}"], ["-q", "--format", ""]],
 )  # fmt: skip
 def test_what_cannot_be_met_is_wrong_usage_before_anything_is_asked(daemon, meshctl, options):
     result = meshctl("endpoint", "ls", *options)
@@ -106,3 +112,8 @@ def test_every_list_cuts_long_names_to_the_terminal_unless_it_is_wide(
     daemon.answers[f"GET /v1/{path}"] = (200, [dict.fromkeys(keys, "x" * 90)])
     assert 77 < max(map(len, meshctl(*command.split()).stdout.splitlines())) <= 80
     assert meshctl(*command.split(), "-o", "wide").stdout.count("x" * 90) == len(keys)
+
+
+def test_no_terminal_obeys_a_name_in_a_template(daemon, meshctl):
+    daemon.answers["GET /v1/networks"] = (200, [{"name": "a\x1b\tb"}])
+    assert meshctl("network", "ls", "-q").stdout == "a\\x1b\\tb\n"

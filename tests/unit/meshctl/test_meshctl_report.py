@@ -19,7 +19,7 @@ from meshctl.report import report
         (TimeoutError(), 1, ["error: timeoutError"]),
         (click.MissingParameter(param=click.Option(["-n", "--name"])), 2, ["error: missing option: --name"]),
         (click.MissingParameter(), 2, ["error: missing argument"]),
-        (click.BadParameter("Too large."), 2, ["error: too large"]),
+        (click.BadParameter(" Too large.\n"), 2, ["error: too large"]),
         (click.UsageError(""), 2, ["error: no command given"]),
     ],
 )

@@ -67,3 +67,9 @@ def test_the_networks_server_comes_before_those_in_the_hosts_files(monkeypatch, 
     monkeypatch.setattr(resolver, "RESOLV_CONF", tmp_path / "own")
     monkeypatch.setattr(resolver, "BEHIND", [tmp_path / name for name in ("missing", "latin", "behind")])
     assert resolver.inside(first) == text
+
+
+def test_a_server_counts_on_any_line_and_the_first_file_that_has_one_is_taken():
+    assert chosen(f"# ours\n{SITE}nameserver ::1 # local\n", []) == f"# ours\n{SITE}"
+    assert chosen(SITE + STUB, []) == SITE + STUB.replace("nameserver 127.0.0.53\n", "")
+    assert chosen(STUB, ["nameserver fe80::1%eth0\n", SITE]) == "nameserver fe80::1%eth0\n"

@@ -60,7 +60,7 @@ def test_help_does_not_need_the_network_s_modules():
     assert imported("--help") & {"http.client", "socket", "ssl"} == set()
 
 
-VERSION = [sys.executable, "-m", "meshctl.main", "-o", "json", "version"]
+VERSION = [sys.executable, "-m", "meshctl.main", "--socket", "/nonexistent/api.sock", "-o", "json", "version"]
 
 
 def test_the_command_runs_where_the_daemon_is_not_installed():

@@ -14,7 +14,7 @@ CELL = st.one_of(
 @pytest.mark.parametrize(
     "value, shown",
     [(None, "-"), ("", "-"), ([], "-"), (True, "yes"), (False, "no"), (0, "0"), (["a", "b"], "a,b"), ({"k": 1}, "k=1"),
-     ("ä", "ä"), ("\x1b", "\\x1b"), ("\u202e", "\\u202e"), ({}, "-")],
+     ("ä", "ä"), ("\x1b", "\\x1b"), ("\u202e", "\\u202e"), ({}, "-"), ({"a": True, "b": ("", 2)}, "a=yes,b=-,2")],
 )  # fmt: skip
 def test_values_are_shown_for_people(value, shown):
     assert printable(value) == shown
@@ -86,3 +86,11 @@ def test_a_cell_that_just_fits_is_whole_and_letters_beside_an_escape_stay():
         "0123456789",
         "ä\\x1b",
     ]
+
+
+def test_a_port_that_waits_for_confirmation_is_yellow():
+    assert table(["STATE"], [["unconfirmed"]], coloured=True)[1] == "\x1b[33munconfirmed\x1b[0m"
+
+
+def test_an_empty_word_among_plain_ones_is_a_dash():
+    assert table("A", [["a"], [""]]) == ["A", "a", "-"]

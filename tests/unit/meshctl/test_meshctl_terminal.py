@@ -36,3 +36,9 @@ def test_a_dumb_terminal_has_the_usual_width_and_no_colours(monkeypatch, on_term
     monkeypatch.setenv("TERM", "dumb")
     monkeypatch.setattr(sys, "stdout", io.StringIO())
     assert (terminal.width(), terminal.colours()) == (80, False)
+
+
+@pytest.mark.parametrize(("said", "coloured"), [("", True), ("0", False)])
+def test_no_color_counts_unless_it_is_empty(monkeypatch, on_terminal, said, coloured):
+    monkeypatch.setenv("NO_COLOR", said)
+    assert terminal.colours() is coloured

@@ -372,10 +372,13 @@ def default_routes(pair):
 
 def test_a_warning_of_the_daemon_is_said_and_changes_nothing_else(daemon, meshctl, pair):
     wanted = pair.endpoint()
-    wanted["plumb"]["warnings"] = ["parent wlan0 is wireless"]
+    wanted["plumb"]["warnings"] = ["parent wlan0 is wireless", "it is down"]
     daemon.answers["POST /v1/endpoints"] = (201, wanted)
     result = meshctl("attach", "blue", "--netns", pair.netns)
-    assert (result.exit_code, result.stderr) == (0, "warning: parent wlan0 is wireless\n")
+    assert (result.exit_code, result.stderr) == (
+        0,
+        "warning: parent wlan0 is wireless\nwarning: it is down\n",
+    )
 
 
 def test_a_link_that_the_kernel_moved_and_did_not_name_is_named_in_a_second_step(pair, monkeypatch):
@@ -495,20 +498,24 @@ def test_opening_a_namespace_leaves_no_descriptor_behind(site):
 
 
 def test_detach_removes_what_the_namespace_has_on_the_network(daemon, meshctl, site):
-    daemon.answers["GET /v1/endpoints"] = (200, [{"id": ENDPOINT}, {"id": "cd" * 16}])
+    daemon.answers["GET /v1/endpoints"] = (200, [{"id": ENDPOINT}, {"id": "cd" * 16}, {"id": "ef" * 16}])
+    daemon.answers[f"DELETE /v1/endpoints/{'ef' * 16}"] = (200, {"removed": True})
     daemon.answers[f"DELETE /v1/endpoints/{ENDPOINT}"] = (200, {"removed": True})
     result = meshctl("-o", "json", "detach", "blue", "--netns", site.netns)
     assert (result.exit_code, result.stderr) == (0, "")
     assert json.loads(result.stdout) == {
         "removed": True,
-        "endpoints": [ENDPOINT],
+        "endpoints": [ENDPOINT, "ef" * 16],
     }  # the other one was gone by then
     with plumbing.netns.opened(f"/run/netns/{site.netns}") as namespace:
         query = f"network=blue&netns_cookie={namespace.cookie}"
     assert daemon.asked()[0] == f"GET /v1/endpoints?{query}"
 
 
-@pytest.mark.parametrize("where", [("--netns", "nosuch"), ("--pid", "999999999"), ("--endpoint", "ffff")])
+@pytest.mark.parametrize(
+    "where",
+    [("--netns", "nosuch"), ("--pid", "999999999"), ("--endpoint", "ffff"), ("--endpoint", "F0" * 16)],
+)
 def test_detaching_what_is_gone_succeeds(daemon, meshctl, where):
     daemon.answers["GET /v1/endpoints"] = (200, [])
     result = meshctl("-o", "json", "detach", "blue", *where)
@@ -538,10 +545,11 @@ def test_an_endpoint_is_detached_by_its_name_on_that_network(daemon, meshctl):
     assert meshctl("detach", "blue", "--endpoint", "web").stdout == f"{ENDPOINT}\n"
 
 
-def test_a_name_that_no_endpoint_has_is_an_error(daemon, meshctl):
+@pytest.mark.parametrize("name", ["wbe", "feeder", "my-cafe", "bad", "f" * 33])
+def test_a_name_that_no_endpoint_has_is_an_error_even_if_it_is_almost_an_id(daemon, meshctl, name):
     daemon.answers["GET /v1/endpoints"] = (200, [{"id": ENDPOINT, "name": "web", "network": "blue"}])
-    result = meshctl("detach", "blue", "--endpoint", "wbe")
-    assert (result.exit_code, result.stderr.splitlines()[0]) == (1, "error: no such endpoint: wbe")
+    result = meshctl("detach", "blue", "--endpoint", name)
+    assert (result.exit_code, result.stderr.splitlines()[0]) == (1, f"error: no such endpoint: {name}")
 
 
 def test_the_network_may_be_named_by_its_id_or_the_start_of_it(daemon, meshctl):
@@ -551,16 +559,17 @@ def test_the_network_may_be_named_by_its_id_or_the_start_of_it(daemon, meshctl):
     for network in ("0123", "0123456789ABCDEF" * 2):
         assert meshctl("detach", network, "--endpoint", ENDPOINT).stdout == f"{ENDPOINT}\n"
     assert meshctl("detach", "012", "--endpoint", ENDPOINT).exit_code == 1  # a network may be called so
+    assert meshctl("detach", "cdef", "--endpoint", ENDPOINT).exit_code == 1
 
 
 def test_an_endpoint_of_another_network_is_left_alone(daemon, meshctl):
     daemon.answers["GET /v1/endpoints"] = (200, [{"id": ENDPOINT, "network": "green"}])
     result = meshctl("detach", "blue", "--endpoint", ENDPOINT)
     assert (result.exit_code, daemon.asked()) == (1, ["GET /v1/endpoints"])
-    assert (
-        result.stderr.splitlines()[0]
-        == f"error: endpoint {ENDPOINT} is on green, not on blue; nothing was changed"
-    )
+    assert result.stderr.splitlines() == [
+        f"error: endpoint {ENDPOINT} is on green, not on blue; nothing was changed",
+        f"hint: meshctl detach green --endpoint {ENDPOINT}",
+    ]
 
 
 def test_a_detach_that_the_daemon_refuses_is_a_failure(daemon, meshctl, site):

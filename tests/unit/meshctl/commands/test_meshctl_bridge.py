@@ -30,13 +30,17 @@ def test_bridges_are_a_table(daemon, meshctl):
     ],
 )
 def test_port_add_sends_seconds_and_says_what_happens_without_confirmation(daemon, meshctl, flags, seconds):
-    daemon.answers["POST /v1/bridges/ports"] = (201, {**UNCONFIRMED, "warnings": ["mind the gap"]})
+    daemon.answers["POST /v1/bridges/ports"] = (
+        201,
+        {**UNCONFIRMED, "warnings": ["mind the gap", "and the step"]},
+    )
     result = meshctl("-o", "json", "bridge", "port", "add", "br0", "eth0", *flags)
     assert (result.exit_code, json.loads(result.stdout)["ports"][0]["state"]) == (0, "unconfirmed")
     (asked,) = daemon.requests
     assert asked.body == {"bridge": "br0", "interface": "eth0", "confirm_within_s": seconds}
     assert result.stderr.splitlines() == [
         "warning: mind the gap",
+        "warning: and the step",
         f"warning: eth0 goes back in {seconds:g} s unless `meshctl bridge confirm` comes first",
     ]
 
@@ -108,3 +112,22 @@ def test_to_confirm_again_is_no_error(daemon, meshctl, ports, said):
     }
     result = meshctl("-o", "json", "bridge", "confirm")
     assert (result.exit_code, json.loads(result.stdout), result.stderr) == (0, CONFIRMED, said)
+
+
+def test_the_port_that_waits_is_found_among_the_others_of_its_bridge(daemon, meshctl):
+    one, other = CONFIRMED["ports"]
+    bridge = BR0 | {"ports": [one, {"name": "eth2", "state": "unconfirmed", "seconds_left": 7}, other]}
+    daemon.answers |= {
+        "GET /v1/bridges": (200, [bridge, BR0]),
+        "POST /v1/bridges/ports": (200, bridge),
+        "POST /v1/bridges/confirm": (200, bridge),
+    }
+    assert "eth2 goes back in 7 s" in meshctl("bridge", "port", "add", "br0", "eth2").stderr
+    bridge["ports"][1]["seconds_left"] = 0
+    result = meshctl("bridge", "confirm")
+    assert (result.stderr, "eth2 (unconfirmed, back in 0 s)" in result.stdout) == ("", True)
+
+
+def test_bridges_that_are_gone_already_are_no_error(daemon, meshctl):
+    assert meshctl("bridge", "rm", "a", "b").exit_code == 0
+    assert daemon.asked() == ["DELETE /v1/bridges/a", "DELETE /v1/bridges/b"]

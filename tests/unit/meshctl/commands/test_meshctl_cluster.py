@@ -98,11 +98,15 @@ def test_leave_asks_once_and_prints_the_answer(daemon, meshctl):
 
 
 def test_leave_says_what_was_handed_on_and_who_did_not_confirm(daemon, meshctl):
-    handed = [{"network": "blue", "block": "10.1.0.128 to 10.1.0.255", "to": "host1"}]
-    daemon.answers["POST /v1/leave"] = (200, {"handed_on": handed, "unconfirmed": ["host1"]})
+    handed = [
+        {"network": "blue", "block": "10.1.0.128 to 10.1.0.255", "to": "host1"},
+        {"network": "red", "block": "10.2.0.7", "to": "host2"},
+    ]
+    daemon.answers["POST /v1/leave"] = (200, {"handed_on": handed, "unconfirmed": ["host1", "host2"]})
     assert meshctl("leave").stdout.splitlines() == [
         "handed on: blue: 10.1.0.128 to 10.1.0.255 -> host1",
-        "not confirmed by host1: they learn of it from the others",
+        "handed on: red: 10.2.0.7 -> host2",
+        "not confirmed by host1,host2: they learn of it from the others",
         "this host has left the cluster and its daemon stops",
         "where systemd starts it at boot: systemctl disable meshd",
     ]
@@ -126,15 +130,24 @@ def test_reload_says_what_is_used_now_and_what_needs_a_restart(daemon, meshctl):
     daemon.answers["POST /v1/reload"] = (
         200,
         {
-            "changed": [{"key": "pools.v4", "before": ["10.0.0.0/8"], "after": []}],
-            "restart": [{"key": "host.name", "before": None, "after": "a"}],
-            "notes": ["mind this"],
+            "changed": [
+                {"key": "pools.v4", "before": ["10.0.0.0/8"], "after": []},
+                {"key": "dns.enabled", "before": False, "after": None},
+            ],
+            "restart": [
+                {"key": "host.name", "before": None, "after": "a"},
+                {"key": "gossip.port", "before": 1, "after": 2},
+            ],
+            "notes": ["mind this", "and that"],
         },
     )
     assert meshctl("reload").stdout.splitlines() == [
         "changed: pools.v4: 10.0.0.0/8 -> -",
+        "changed: dns.enabled: no -> (default)",
         "needs a restart: host.name: (default) -> a",
+        "needs a restart: gossip.port: 1 -> 2",
         "note: mind this",
+        "note: and that",
     ]
 
 
@@ -198,12 +211,13 @@ def test_forget_says_which_successor_is_not_there_and_what_to_do_if_it_never_wil
     ("asked", "command", "answer", "first"),
     [
         ("GET /v1/diff", "diff", {}, "in sync"),
-        ("GET /v1/diff", "diff", {"stale": ["row"]}, "STATE  OBJECT  WHAT  WHY\nstale  -       row   -"),
+        ("GET /v1/diff", "diff", {"stale": ["row", "rule"]}, "STATE  OBJECT  WHAT  WHY\nstale  -       row   -\nstale  -       rule  -"),
         ("POST /v1/reload", "reload", {}, "nothing has changed"),
         ("POST /v1/leave", "leave", {}, "this host has left the cluster and its daemon stops"),
         ("POST /v1/forget", "forget a", {"name": "a"}, "host a is forgotten"),
         ("GET /v1/bridges", "bridge ls", [{}], "NAME  STATE  PORTS\n-     -      -"),
-        ("GET /v1/members", "members --format {{.Address}}", [{"address": "::1"}, {"port": 1}], "::1\n-"),
+        ("GET /v1/members", "members --format {{.Address}}", [{"address": "::1"}, {"port": 1}, {"address": "", "port": 1}], "::1\n-\n-"),
+        ("GET /v1/members", "members --format {{.Seen}}", [{"last_seen_s": 0}, {}], "0.0 s\n-"),
         ("GET /v1/members", "members --format {{.Notes}}", [{"draining": True, "forgotten": True}], "draining,forgotten"),
         ("GET /v1/settings", "config --format {{.File}}{{.Change}}", [{"source": "default", "change": "reload"}], "-reload"),
         ("GET /v1/settings", "config -q", [{"key": "log.level"}], "log.level"),

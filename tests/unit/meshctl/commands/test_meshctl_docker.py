@@ -2,6 +2,7 @@
 
 import json
 import stat
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -129,6 +130,15 @@ def test_a_network_that_docker_knows_already_is_told_as_at_the_first_time(path: 
         ({"Options": {"network": "red"}}, "network is red, not blue"),
         ({"Internal": True}, "internal is yes, not no"),
         ({"IPAM": {"Config": [{"Subnet": "10.9.0.0/20"}]}}, "10.9.0.0/20 is no subnet of blue"),
+        (
+            {
+                "Internal": True,
+                "IPAM": {
+                    "Config": [{"Subnet": cidr} for cidr in ("10.2.0.0/24", "10.9.0.0/20", "fd00::/64")]
+                },
+            },
+            "internal is yes, not no; 10.9.0.0/20 is no subnet of blue; fd00::/64 is no subnet of blue",
+        ),
     ],
 )
 def test_another_network_of_that_name_is_named_with_the_difference(
@@ -172,10 +182,34 @@ def test_without_docker_the_command_to_run_is_told(path: Path) -> None:
     assert "docker network create --driver meshd" in done.stderr
 
 
-def test_the_same_engine_is_asked_for_the_network_that_it_has(path: Path, programs) -> None:
+@pytest.mark.parametrize("nonsense", ["", "null", "[{}]", "[1]", "[]"])
+def test_the_same_engine_is_asked_for_the_network_that_it_has(path: Path, programs, nonsense: str) -> None:
+    programs.answers["docker --host unix:///x network inspect"] = (0, nonsense, "")
     programs.answers["docker --host unix:///x network create"] = (1, "", "it already exists")
     assert (
         run("blue", "--host", "unix:///x", "--name", "azure").stderr
         == "error: docker network inspect gave no answer\n"
     )
     assert programs.called[1:] == ["docker --host unix:///x network inspect azure"]
+
+
+def test_a_network_that_is_named_by_its_id_is_known_again_under_dockers_name_for_it(
+    path: Path, programs
+) -> None:
+    programs.answers = {
+        "docker network create": (1, "", "it already exists"),
+        "docker network inspect azure": (0, json.dumps([THERE | {"Name": "azure", "Driver": "meshd"}]), ""),
+    }
+    done = run("b1b1", "--name", "azure", "-o", "json")
+    assert done.stderr == "note: Docker knows network blue already, as azure\n"
+    assert json.loads(done.stdout)["network"] == "blue"
+
+
+def test_docker_reads_none_of_the_input_of_a_shells_loop(path: Path, programs, monkeypatch) -> None:
+    inputs = []
+    monkeypatch.setattr(
+        subprocess,
+        "run",
+        lambda command, **more: inputs.append(more.get("stdin")) or programs(command, **more),
+    )
+    assert (run("blue").exit_code, inputs) == (0, [subprocess.DEVNULL])

@@ -15,7 +15,8 @@ WARN = {"host": "host1", "state": "warn", "check": "mtu", "detail": "small", "re
     [
         ([], "all=0", [FAIL, WARN], 1, ["STATE  CHECK  DETAIL", "fail   disk   full", "    run: df -h", "warn   mtu    small"]),
         (["--host", "host1"], "host=host1&all=0", [WARN], 0, ["STATE  CHECK  DETAIL", "warn   mtu    small"]),
-        (["--all"], "all=1", [WARN], 0, ["HOST   STATE  CHECK  DETAIL", "host1  warn   mtu    small"]),
+        (["--all"], "all=1", [WARN, FAIL], 1,
+         ["HOST   STATE  CHECK  DETAIL", "host1  warn   mtu    small", "host2  fail   disk   full", "    run: df -h"]),
     ],
 )  # fmt: skip
 def test_each_finding_has_its_remedy_and_only_a_failure_is_status_1(
@@ -39,7 +40,7 @@ def test_a_report_has_what_daemons_and_programs_say_and_all_of_it_in_one_folder(
     daemon, meshctl, programs, tmp_path
 ):
     daemon.answers |= {
-        "GET /v1/report?all=1": (200, {"host1": {"state.json": "ü"}, "..": {"../a/b": "odd"}}),
+        "GET /v1/report?all=1": (200, {"host1": {"state.json": "ü"}, "..": {"../a/b.": "odd"}}),
         "GET /v1/status": (200, {"host": {"name": "host1"}}),
     }
     programs.answers = {

@@ -117,3 +117,34 @@ def test_on_a_terminal_times_are_local_and_only_ids_are_cut(daemon, meshctl, on_
         shown = meshctl("events").stdout
     time.tzset()
     assert shown == f"2026-01-01 02:00:00  added  id=abababab key={'c' * 33}\n-  lost\n"
+
+
+def test_each_column_has_its_field_and_an_event_that_is_not_wanted_ends_nothing(daemon, meshctl):
+    daemon.answers["GET /v1/events?follow=0"] = ndjson(
+        *EVENTS, {"time": 0, "network": "blue", "name": "web", "id": "e5"}
+    )
+    template = "{{.Time}} {{.Network}} {{.Name}} {{.Id}} {{.Details}}"
+    assert meshctl("events", "--filter", "name=web", "--format", template).stdout == (
+        "1970-01-01T00:00:00.000Z blue web e5 network=blue name=web id=e5\n"
+    )
+
+
+def test_two_equal_events_of_one_stream_are_both_shown(daemon, meshctl, clock, monkeypatch):
+    monkeypatch.setattr(events, "time", clock)
+    answers = iter([ndjson(EVENTS[0], EVENTS[0])])
+    daemon.answers |= {
+        "GET /v1/version": (200, {}),
+        "GET /v1/events?follow=1": lambda _: next(answers, (400, {})),
+    }
+    assert meshctl("events", "-f", "-q").stdout == "member-alive\n" * 2
+
+
+def test_following_remembers_no_more_events_than_a_daemon_keeps(daemon, meshctl, clock, monkeypatch):
+    monkeypatch.setattr(events, "time", clock)
+    monkeypatch.setattr(events, "REPEATED", 1)
+    answers = iter([ndjson(*EVENTS)] * 2)
+    daemon.answers |= {
+        "GET /v1/version": (200, {}),
+        "GET /v1/events?follow=1": lambda _: next(answers, (400, {})),
+    }
+    assert meshctl("events", "-f", "-q").stdout.split() == ["member-alive", "endpoint-added", "member-alive"]

@@ -30,14 +30,19 @@ def test_a_rotation_leaves_hosts_out_only_on_request(daemon, meshctl, flags):
     assert daemon.requests[0].body == {"leave_out": bool(flags)}
 
 
-@pytest.mark.parametrize(("former", "flags"), [("", []), ("ab", ["--replace"])])
+@pytest.mark.parametrize(("former", "flags"), [("", []), ("", ["--replace"]), ("ab", ["--replace"])])
 def test_a_new_operator_signs_all_expulsions_anew(daemon, meshctl, former, flags):
-    present = {"key": former, "expelled": [{"id": "c3", "text": "0102"}]}
+    present = {"key": former, "expelled": [{"id": "c3", "text": "0102"}, {"id": "d4", "text": "03"}]}
     daemon.answers |= {"GET /v1/operator": (200, present), "POST /v1/operator": (200, {})}
     said = json.loads(meshctl("-o", "json", "key", "operator", *flags).stdout)
     body = daemon.requests[-1].body
-    assert body == {"key": public_key(said["code"]), "signatures": {"c3": ANY}, "replace": bool(flags)}
+    assert body == {
+        "key": public_key(said["code"]),
+        "signatures": {"c3": ANY, "d4": ANY},
+        "replace": bool(flags),
+    }
     verify(said["key"], body["signatures"]["c3"], b"\1\2")
+    verify(said["key"], body["signatures"]["d4"], b"\3")
     _, code, *rest = meshctl("key", "operator", *flags).stdout.splitlines()
     assert said["key"] != public_key(code) == daemon.requests[-1].body["key"]
     steps = [

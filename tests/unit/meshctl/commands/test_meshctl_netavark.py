@@ -55,11 +55,17 @@ def test_a_subnet_that_the_network_does_not_have_and_a_part_of_one_are_refused(d
     client = Client(str(daemon.path))
     daemon.answers["GET /v1/networks/blue"] = (200, BLUE)
     with pytest.raises(Failed, match=r"10\.1\.0\.0/24 and not 10\.9\.0\.0/24"):
-        netavark.create(client, {"name": "blue", "subnets": [{"subnet": "10.9.0.0/24"}]})
+        netavark.create(
+            client, {"name": "blue", "subnets": [{"subnet": "10.1.0.0/24"}, {"subnet": "10.9.0.0/24"}]}
+        )
     before = len(daemon.requests)
     with pytest.raises(Failed, match="--ip-range is not taken here"):
         netavark.create(
-            client, {"name": "x", "subnets": [{"subnet": "10.9.0.0/24", "lease_range": {"a": 1}}]}
+            client,
+            {
+                "name": "x",
+                "subnets": [{"subnet": "fd00::/64"}, {"subnet": "10.9.0.0/24", "lease_range": {"a": 1}}],
+            },
         )
     assert len(daemon.requests) == before
 
@@ -74,7 +80,7 @@ def test_a_container_is_attached_by_cni_and_podman_told_what_it_has_inside(monke
     monkeypatch.setattr(plugin.posix, "environ", {})
     monkeypatch.setitem(plugin.COMMANDS, "ADD", lambda config, raw: raw)
     config = json.loads(netavark.call("ADD", asked, "/run/netns/c1", "/run/x/api.sock"))
-    assert (config["network"], config["socket"]) == ("blue", "/run/x/cni.sock")
+    assert (config["name"], config["network"], config["socket"]) == ("podman1", "blue", "/run/x/cni.sock")
     assert config["runtimeConfig"]["ips"] == ["10.1.0.9"]
     assert plugin.posix.environ[b"CNI_ARGS"] == b"IgnoreUnknown=1;K8S_POD_NAME=web"
     result = {
@@ -224,9 +230,28 @@ def test_a_request_of_another_form_is_an_error_in_json_too(ask, document):
 )
 def test_the_plugin_starts_the_meshctl_that_installed_it(meshctl, monkeypatch, tmp_path, program, command):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "argv", [program])
+    monkeypatch.setattr(sys, "argv", [program, "netavark", "install"])
     monkeypatch.setattr(sys, "executable", "/python")
     meshctl("netavark", "install", "--dir", str(tmp_path))
     assert (
         tmp_path / "meshd"
     ).read_text() == f'#!/bin/sh\nexec {command.format(tmp_path)} netavark plugin "$@"\n'
+
+
+def test_a_network_is_made_with_the_subnets_and_gateways_of_both_families(daemon, ask):
+    gateways = {"10.1.0.0/24": "10.1.0.9", "fd00::/64": "fd00::9"}
+    daemon.answers["POST /v1/networks"] = (201, BLUE | {"subnets": [*gateways]})
+    subnets = [{"subnet": cidr, "gateway": gateway} for cidr, gateway in gateways.items()]
+    assert ask({"name": "blue", "subnets": subnets}, "create")[0] == 0
+    made = daemon.requests[-1].body
+    assert dict(zip(made["subnets"], made["gateways"], strict=True)) == gateways
+
+
+def test_a_network_that_is_joined_by_its_id_is_recorded_by_its_name(daemon, ask):
+    daemon.answers["GET /v1/networks/b1b1"] = (200, BLUE)
+    assert ask({"name": "x", "options": {"network": "b1b1"}}, "create")[1]["options"] == {"network": "blue"}
+
+
+def test_a_daemon_that_is_away_is_an_error_in_json(ask):
+    status, answer = ask({"name": "blue"}, "create")
+    assert (status, answer["error"].startswith("meshd is not reachable at ")) == (1, True)

@@ -28,6 +28,11 @@ MADE = {"name": "blue", "id": "aa" * 16, "driver": "overlay", "scope": "global",
         (["--ipv6", "--internal"], {"ipv6": True, "internal": True}),
         (["--host-access", "--broadcast"], {"host_access": True, "broadcast": True}),
         (["--mtu", "1400", "--vni", "5000"], {"mtu": 1400, "vni": 5000}),
+        (["--opt", "encrypted=no", "--encrypted"], {"options": {"encrypted": "yes"}}),
+        (
+            ["--opt=a=1", "--opt=b=2", "--label=c=3", "--label=d=4"],
+            {"options": {"a": "1", "b": "2"}, "labels": {"c": "3", "d": "4"}},
+        ),
         (
             ["-d", "macvlan", "--parent", "eth0.10", "--mode", "vepa"],
             {"driver": "macvlan", "parent": "eth0.10", "mode": "vepa"},
@@ -101,11 +106,14 @@ def test_what_the_terminal_s_character_set_does_not_have_is_shown_as_its_escape(
 
 
 def test_inspect_shows_who_owns_which_block(daemon, meshctl):
-    blocks = [{"block": "10.1.0.0/26", "owner": "host1", "free": 60}]
+    blocks = [
+        {"block": "10.1.0.0/26", "owner": "host1", "free": 60},
+        {"block": "10.1.1.0/26", "owner": "host2", "free": 0},
+    ]
     daemon.answers["GET /v1/networks/blue"] = (200, {**MADE, "labels": {"team": "a"}, "blocks": blocks})
     lines = meshctl("network", "inspect", "blue").stdout.splitlines()
     assert "labels:    team=a" in lines
-    assert lines[-2:] == ["BLOCK        OWNER  FREE", "10.1.0.0/26  host1  60"]
+    assert lines[-4:] == ["", "BLOCK        OWNER  FREE", "10.1.0.0/26  host1  60", "10.1.1.0/26  host2  0"]
 
 
 def test_rm_prints_nothing_for_people_and_the_answer_as_json(daemon, meshctl):
@@ -174,6 +182,7 @@ def test_endpoint_ls_filters_at_the_daemon(daemon, meshctl):
         ("ABCD", 0, ""),
         ("web", 0, ""),
         ("www", 0, ""),
+        ("cd", 1, "error: no such endpoint: cd\nhint: meshctl endpoint ls\n"),
         (
             "ab",
             1,
@@ -212,6 +221,9 @@ def test_endpoint_ls_shows_addresses_as_ping_takes_them(daemon, meshctl):
     [
         (["--add-subnet", "10.9.0.0/24", "--gateway", "10.9.0.9"], {"add_subnets": ["10.9.0.0/24"], "gateways": ["10.9.0.9"]}),
         (["--label", "a=b", "--label-rm", "c"], {"labels": {"a": "b"}, "remove_labels": ["c"]}),
+        (["--label-rm", "c", "--label-rm", "d"], {"remove_labels": ["c", "d"]}),
+        (["--label", "a=b", "--label", "c"], {"labels": {"a": "b", "c": ""}}),
+        (["--add-subnet", "10.9.0.0/24", "--add-subnet", "fd00::/64"], {"add_subnets": ["10.9.0.0/24", "fd00::/64"]}),
     ],
 )  # fmt: skip
 def test_update_sends_what_is_to_change(daemon, meshctl, flags, asked):
@@ -268,9 +280,11 @@ def test_a_wide_list_has_the_container_as_its_runtime_shows_it(daemon, meshctl):
     ]
 
 
-@pytest.mark.parametrize(("wanted", "found"), [("abcd", "abcd"), ("ab", "ef01")])
+@pytest.mark.parametrize(
+    ("wanted", "found"), [("abcd", "abcd"), ("ABCD", "abcd"), ("ab", "ef01"), ("Web", "ef01")]
+)
 def test_a_whole_id_goes_before_a_name_and_a_name_before_the_start_of_an_id(daemon, meshctl, wanted, found):
-    daemon.answers["GET /v1/endpoints"] = (200, [{"id": "abcd"}, {"id": "ef01", "name": wanted}])
+    daemon.answers["GET /v1/endpoints"] = (200, [{"id": "ef01", "name": wanted}, {"id": "abcd"}])
     assert json.loads(meshctl("-o", "json", "endpoint", "inspect", wanted).stdout)["id"] == found
 
 
@@ -278,3 +292,14 @@ def test_a_whole_id_goes_before_a_name_and_a_name_before_the_start_of_an_id(daem
 def test_of_many_endpoints_that_may_be_meant_five_are_named(daemon, meshctl, count, more):
     daemon.answers["GET /v1/endpoints"] = (200, [{"id": f"a{n}", "host": "h"} for n in range(count)])
     assert f", a4 on h{more}\n" in meshctl("endpoint", "inspect", "a").stderr
+
+
+def test_the_answer_about_several_names_is_a_list_even_if_one_alone_is_found(daemon, meshctl):
+    found = {"id": "ab", "aliases": ["w", "www"]}
+    daemon.answers["GET /v1/endpoints"] = (200, [found])
+    assert json.loads(meshctl("-o", "json", "endpoint", "inspect", "db", "www").stdout) == [found]
+
+
+def test_a_runtime_without_a_container_is_one_word(daemon, meshctl):
+    daemon.answers["GET /v1/endpoints"] = (200, [{"id": "ab", "runtime": "cni"}])
+    assert meshctl("endpoint", "ls", "-q", "--filter", "runtime=cni").stdout == "ab\n"

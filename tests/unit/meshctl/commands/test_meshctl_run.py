@@ -385,3 +385,15 @@ def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, mesh
 def test_a_signal_between_attach_and_command_removes_the_endpoint(unplumbed, daemon, meshctl, monkeypatch):
     monkeypatch.setattr(resolver, "inside", lambda _: signal.raise_signal(signal.SIGTERM))
     assert (meshctl("run", "blue", "true").exit_code, daemon.asked()) == (143, ASKED)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize(("network", "shared"), [("host", True), ("none", False)])
+def test_without_an_endpoint_the_command_keeps_the_hosts_resolv_conf(meshctl, monkeypatch, network, shared):
+    def run(child, resolv_conf):
+        print(resolv_conf, os.path.samefile(child.namespace, "/proc/self/ns/net"))
+        child.abandon()
+        return 0
+
+    monkeypatch.setattr(Child, "run", run)
+    assert meshctl("run", network, "true").output == f"None {shared}\n"

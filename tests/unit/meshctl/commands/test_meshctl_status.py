@@ -100,3 +100,9 @@ def test_either_state_of_hosts_is_a_problem_with_its_colour(daemon, meshctl, on_
     _, problem, last = meshctl("status").stdout.splitlines()
     assert problem.startswith(f"\x1b[{colour}m{state}\x1b[0m: a, b, c, d, e: ")
     assert last.startswith("draining: ")
+
+
+@pytest.mark.parametrize("flags", [[], ["-v"]])
+def test_each_line_of_health_is_shown(daemon, meshctl, flags):
+    daemon.answers["GET /v1/status"] = (200, STATUS | {"health": ["one", "two"]})
+    assert meshctl("status", *flags).stdout.split()[-4:] == ["health:", "one", "health:", "two"]

@@ -38,11 +38,12 @@ def test_a_trace_ends_at_the_first_wrong_step_with_the_verdict_and_what_to_do(da
     assert daemon.requests[1].body == {"from": "web", "to": "192.0.2.9", "port": 80}
 
 
-def test_a_ping_begins_with_the_round_trip(daemon, meshctl):
-    fine = {"ok": True, "verdict": "both reach each other", "remedy": "", "steps": STEPS[:1], "rtt_ms": 0.42}
+@pytest.mark.parametrize(("rtt", "shown"), [(0.42, "0.4"), (0, "0.0")])
+def test_a_ping_begins_with_the_round_trip(daemon, meshctl, rtt, shown):
+    fine = {"ok": True, "verdict": "both reach each other", "remedy": "", "steps": STEPS[:1], "rtt_ms": rtt}
     daemon.answers["POST /v1/ping"] = (200, fine)
     result = meshctl("ping", "host2")
-    assert (result.exit_code, result.stdout.splitlines()[1]) == (0, "round trip  ok     -      0.4 ms")
+    assert (result.exit_code, result.stdout.splitlines()[1]) == (0, f"round trip  ok     -      {shown} ms")
     assert result.stdout.endswith("fine: both reach each other\n")
     assert daemon.requests[0].body == {"to": "host2"}
 

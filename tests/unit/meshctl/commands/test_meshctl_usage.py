@@ -17,6 +17,11 @@ WRONG = [
     (["-o", "json"], "missing command", "meshctl --help"),
     (["membrs"], "no such command: meshctl membrs", "did you mean meshctl members?"),
     (["xyzzy"], "no such command: meshctl xyzzy", "meshctl --help"),
+    (["netwrk", "status"], "no such command: meshctl netwrk", "did you mean meshctl network?"),
+    (["members", "--quite"], "no such option: --quite", "did you mean --quiet?"),
+    (["members", "a\nb"], "not expected here: a b", "meshctl members --help"),
+    (["key", "ls", "--sort", ""], "--sort: there is no column ''", "there are key, state, hosts"),
+    (["key", "ls", "--filter", "key"], "--filter: 'key' is not COLUMN=VALUE", "e.g. --filter name=web"),
     (["network", "lss"], "no such command: meshctl network lss", "did you mean meshctl network ls?"),
     (["-o", "xml", "members"], "--output: 'xml' is not one of 'table', 'wide', 'json'", "meshctl --help"),
     (["members", "-o", "xml"], "--output: 'xml' is not one of 'table', 'wide', 'json'", "meshctl members --help"),
@@ -233,3 +238,42 @@ def test_there_are_no_flags_without_code_behind_them(meshctl):
 def test_the_version_is_the_distribution_s():
     text = (Path(__file__).parents[4] / "pyproject.toml").read_text()
     assert re.search(r'^version = "(.+)"$', text, re.MULTILINE)[1] == package.__version__
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["attach", "attach --netns", "attach --name", "attach --alias", "attach --allow", "detach", "detach a --endpoint",
+     "network rm a", "network inspect", "network update", "endpoint inspect", "endpoint ls --network", "endpoint ls --host",
+     "dns add", "dns add a", "dns rm", "dns rm a", "bridge rm", "bridge port add", "bridge port add a", "bridge port rm",
+     "bridge port rm a", "doctor --host", "expel", "key trust", "trace", "trace a", "ping", "capture", "docker create"],
+)  # fmt: skip
+def test_an_empty_variable_in_a_script_never_means_all_or_the_default(meshctl, words):
+    result = meshctl(*words.split(), "")
+    assert (result.exit_code, ": must not be empty\n" in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["bridge create a/b", "trace a b --port 0", "trace a b --port 65536", "top --times 0", "init --port 0",
+     "init --advertise eth0", "network create a --mtu 0", "network create a --mtu 65536", "network create a --vni 0",
+     "network create a --ip-range 10.1.0.0", "network create a --exclude 10.1.0.0/24", "detach a --pid 1 --endpoint b",
+     "detach a --netns b --pid 1 --endpoint c"],
+)  # fmt: skip
+def test_a_value_beyond_what_its_option_takes_is_wrong_usage(meshctl, words):
+    assert meshctl(*words.split()).exit_code == 2
+
+
+def test_help_shows_where_a_command_line_goes_and_which_columns_a_list_has(meshctl):
+    assert meshctl("run", "--help").stdout.startswith(
+        "Usage: meshctl run [OPTIONS] [NETWORK] [--] COMMAND...\n"
+    )
+    assert "Columns: key, state, hosts." in " ".join(meshctl("key", "list", "--help").stdout.split())
+
+
+@pytest.mark.parametrize(
+    "option", ["--name a", "--alias a", "--ip ::9", "--ifname eth0", "--publish 80:80", "--allow forwarding"]
+)
+def test_run_on_none_takes_no_option_of_an_endpoint_not_even_with_its_default(meshctl, option):
+    flag, value = option.split()
+    result = meshctl("run", "none", flag, value, "true")
+    assert (result.exit_code, result.stderr.splitlines()[1:]) == (2, [f"hint: leave {flag} out"])

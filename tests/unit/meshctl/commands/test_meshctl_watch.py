@@ -136,3 +136,22 @@ def test_a_terminal_is_cleared_and_gets_the_rows_that_fit(top, daemon, on_termin
     shown = top([dict.fromkeys(range(8), (0, 0, 0, 0)), {}]).stdout
     assert shown.startswith("\x1b[H\x1b[Jhost1: 2 hosts alive, 7 failed; kernel 2 missing, 1 stale; ")
     assert shown.count("web") == rows
+
+
+def test_a_device_that_goes_hides_none_after_it(top, monkeypatch, net):
+    glob = type(net).glob
+    monkeypatch.setattr(type(net), "glob", lambda *args: sorted(glob(*args)))
+    assert "web1" in top([{0: (), 1: (0, 0, 0, 0)}, {}]).stdout
+
+
+def test_the_busiest_is_so_in_both_directions_together(top):
+    looks = [dict.fromkeys(range(3), (0, 0, 0, 0)), {0: (5, 0, 9, 9), 1: (0, 6, 0, 0), 2: (4, 4, 0, 0)}]
+    assert [line.split()[0] for line in top(looks).stdout.splitlines()[3:]] == ["web2", "web1", "web0"]
+
+
+def test_the_callers_own_tcpdump_goes_before_the_systems(meshctl, net, executed):
+    (net / "mh11111111").mkdir()
+    (net / "bin").mkdir()
+    (net / "bin/tcpdump").touch(0o755)
+    meshctl("capture", "web1")
+    assert executed[0] == f"{net}/bin/tcpdump"

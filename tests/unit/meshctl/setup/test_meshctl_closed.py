@@ -45,3 +45,10 @@ def test_of_a_closed_folder_only_the_needed_trees_are_shown(tmp_path):
     ]
     shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert shown == "/\na/one a/two a/one/file a/two/file b/deep/three/file\n755\n"
+
+
+@pytest.mark.parametrize(("mode", "reachable"), [(0o704, True), (0o701, True), (0o772, False)])
+def test_others_reach_a_file_that_they_may_read_or_run(mode, reachable):
+    with tempfile.NamedTemporaryFile(dir="/tmp") as file:
+        os.chmod(file.name, mode)
+        assert closed.reachable(Path(file.name)) is reachable

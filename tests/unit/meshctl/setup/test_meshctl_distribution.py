@@ -7,13 +7,13 @@ import pytest
 from meshctl.setup.distribution import FORMER, NAME, forget_former
 
 
-def installed(folder, name, files):
+def installed(folder, name, files, version="0.1.0"):
     """Write what pip leaves of a distribution: its files and its record."""
-    info = f"{name.replace('-', '_')}-0.1.0.dist-info"
+    info = f"{name.replace('-', '_')}-{version}.dist-info"
     listed = [*files, f"{info}/METADATA", f"{info}/RECORD"]
     for path in map(folder.joinpath, listed):
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"Name: {name}\nVersion: 0.1.0\n" if path.name == "METADATA" else name)
+        path.write_text(f"Name: {name}\nVersion: {version}\n" if path.name == "METADATA" else name)
     (folder / info / "RECORD").write_text("".join(f"{file},,\n" for file in listed))
 
 
@@ -44,3 +44,16 @@ def test_alone_it_is_left_alone(site):
     before = sorted(site.rglob("*"))
     assert forget_former(site) == []
     assert sorted(site.rglob("*")) == before
+
+
+def test_every_former_version_goes_with_its_folders_and_strangers_stay(site):
+    installed(site, "meshd", ["older/a.py"], "0.0.1")
+    installed(site, "meshd-network", ["meshd/__init__.py"])
+    installed(site, "other", [])
+    removed = forget_former(site)
+    assert removed == sorted(removed)
+    assert sorted(path.name for path in site.iterdir()) == [
+        "meshd",
+        "meshd_network-0.1.0.dist-info",
+        "other-0.1.0.dist-info",
+    ]

@@ -64,7 +64,7 @@ def test_root_gives_what_it_makes_to_the_daemons_user(tmp_path, monkeypatch, use
 
 def test_a_failure_leaves_the_empty_directory_that_was_there(tmp_path):
     with pytest.raises(Failed, match="keyring exists already"):
-        write_new(tmp_path, [KEYRING, KEYRING])
+        write_new(tmp_path, [KEYRING, NewFile("cluster.toml", 0o600, ""), KEYRING])
     assert os.listdir(tmp_path) == []
 
 
@@ -98,3 +98,11 @@ def test_a_file_is_replaced_where_content_or_mode_differ_and_its_reader_keeps_th
     with path.open("rb") as reader:
         assert put(path, content, mode) is changed
         assert (reader.read(), path.read_bytes(), path.stat().st_mode & 0o777) == (b"a", content, mode)
+
+
+def test_nothing_is_written_through_a_link_that_has_the_drafts_name(tmp_path, monkeypatch):
+    monkeypatch.setattr("secrets.token_hex", lambda _: "00")
+    (tmp_path / ".keyring.00").symlink_to("elsewhere")
+    with pytest.raises(Failed, match="cannot be written"):
+        write_new(tmp_path, [KEYRING])
+    assert os.listdir(tmp_path) == []

@@ -126,7 +126,9 @@ def test_what_the_operator_masked_stays_so_and_the_null_device_keeps_its_mode(me
         if os.geteuid() == 0:
             os.chmod(os.devnull, before & 0o7777)
     assert masked.is_symlink()
-    assert str(masked) not in json.loads(done.stdout)["written"]
+    assert {*map(Path, json.loads(done.stdout)["written"])} == {
+        tmp_path / place for place in PLACES.values()
+    } - {masked}
 
 
 def test_a_unit_runs_programs_whose_folder_is_named_with_what_means_something_to_systemd(tmp_path):
@@ -159,7 +161,7 @@ def test_what_pip_left_beside_a_package_can_be_taken_away(meshctl, tmp_path):
     packaged = tmp_path / "lib/systemd/system/meshd.service"
     packaged.parent.mkdir(parents=True)
     packaged.touch()
-    (tmp_path / PLACES["meshd.socket"]).unlink()
+    (tmp_path / PLACES["meshd.service"]).unlink()
     assert meshctl("uninstall", "--purge", "--root", str(tmp_path)).exit_code == 1, (
         "the state is the package's"
     )
@@ -224,3 +226,8 @@ def test_a_wheel_has_the_texts_in_the_package(monkeypatch, tmp_path):
     (tmp_path / "meshctl/units").mkdir(parents=True)
     monkeypatch.setattr(install, "__file__", str(tmp_path / "meshctl/setup/install.py"))
     assert install.texts() == tmp_path / "meshctl/units"
+
+
+def test_a_folder_with_a_space_is_quoted_in_the_unit(tmp_path):
+    write(Path("/my 100%/bin"), tmp_path)
+    assert '\nExecStart="/my 100%%/bin/meshd" ' in (tmp_path / PLACES["meshd.service"]).read_text()

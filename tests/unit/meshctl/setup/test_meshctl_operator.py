@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from meshctl.errors import Failed, WrongUsage
-from meshctl.setup.operator import asked_for, new_code, public_key
+from meshctl.setup.operator import asked_for, code_lines, new_code, public_key
 
 CODE = "AAAQ-EAYE-AUDA-OCAJ-BIFQ-YDIO"
 PUBLIC = "06f9b9fb89d12464b0bf9b05e6ae18caf8b17565fe63bed805bd57c1c83ac2be"
@@ -51,3 +51,8 @@ def test_another_operators_code_is_refused(monkeypatch):
     monkeypatch.setenv("MESHD_OPERATOR_CODE", "2345-67AA" * 3)
     with pytest.raises(Failed, match="not the code of the operator"):
         asked_for(PUBLIC)
+
+
+def test_a_new_code_is_shown_with_the_advice_to_write_it_down():
+    advice, code = code_lines(CODE)
+    assert (advice.endswith("write it down:"), code) == (True, f"  {CODE}")

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from meshctl.setup import join
 from meshctl.setup.present import read_existing
 from meshctl.setup.token import Token, decode, encode, new_key
 
@@ -14,10 +13,8 @@ TOKEN = encode(Token(("192.0.2.1:7947",), KEY, ("fd00:1:2::/48",)))
 ME = {"name": "host2", "state": "alive", "self": True}
 
 
-@pytest.fixture(autouse=True)
-def etc(monkeypatch, tmp_path):
-    """No test may heed this machine's own state."""
-    monkeypatch.setattr(join, "STATE_DIR", str(tmp_path / "state"))
+@pytest.fixture
+def etc(tmp_path):
     return tmp_path / "etc"
 
 
@@ -158,3 +155,13 @@ def test_after_a_rotation_init_tells_the_new_key_and_join_knows_the_old(meshctl,
         told.write(f'secret = "{"b" * 64}"\n')
     assert decode(meshctl("init").stdout) == decode(first)._replace(key=KEY, secret="b" * 64)
     assert meshctl("join", first).stderr == "note: this host is in that cluster already\n"
+
+
+def test_a_file_by_hand_may_have_no_seeds_several_pools_and_its_keyring_beside_it(meshctl, tmp_path):
+    (tmp_path / "keyring").write_text(KEY)
+    (tmp_path / "meshd.toml").write_text(
+        'gossip = {seeds = [], advertise = "192.0.2.7"}\npools.v6 = ["fd01::/48", "fd02::/48"]'
+    )
+    assert decode(meshctl("init", "--config-dir", str(tmp_path)).stdout) == Token(
+        ("192.0.2.7:7947",), KEY, ("fd01::/48", "fd02::/48")
+    )

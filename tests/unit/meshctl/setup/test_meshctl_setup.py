@@ -36,12 +36,6 @@ def open_directory():
         yield Path(made)
 
 
-@pytest.fixture(autouse=True)
-def _state(monkeypatch, tmp_path):
-    """No test may heed this machine's own state."""
-    monkeypatch.setattr(join, "STATE_DIR", str(tmp_path / "state"))
-
-
 class Kernel:
     """A host's addresses (``held``), and which of them it sends from to whom (``ways``)."""
 
@@ -192,7 +186,7 @@ def test_another_clusters_state_is_told_of_before_anything_is_written(meshctl, t
         in meshctl("join", encode(CARRIED), "--config-dir", str(etc)).stderr
     )
     assert not etc.exists()
-    (state / "keyring").write_text(KEY + "\n")  # back into the same cluster
+    (state / "keyring").write_text(f"{new_key(bytes(range(34)))}\n{KEY}\n")  # back into the same cluster
     assert meshctl("join", encode(CARRIED), "--config-dir", str(etc)).exit_code == 0
 
 
@@ -352,10 +346,15 @@ def test_join_reads_the_token_from_standard_input(meshctl, tmp_path):
 def test_join_waits_until_another_member_is_alive(daemon, meshctl, tmp_path, monkeypatch):
     monkeypatch.setattr(join, "LOOK_EVERY_S", 0.001)
     unready = {"error": "starting", "hint": "", "code": "unavailable"}
-    replies = [(503, unready), (200, [ME]), (200, [ME, {**OTHER, "state": "failed"}]), (200, [ME, OTHER])]
+    replies = [
+        (503, unready),
+        (200, [ME]),
+        (200, [ME, {**OTHER, "state": "failed"}]),
+        (200, [{"name": "host0", "state": "suspect"}, OTHER, ME, {**OTHER, "name": "host3"}]),
+    ]
     daemon.answers["GET /v1/members"] = lambda _: replies[min(len(daemon.requests), len(replies)) - 1]
     result = meshctl("-o", "json", "join", encode(CARRIED), "--config-dir", str(tmp_path / "etc"))
-    assert (result.exit_code, json.loads(result.stdout)["members"]) == (0, ["host1"])
+    assert (result.exit_code, json.loads(result.stdout)["members"]) == (0, ["host1", "host3"])
     assert len(daemon.requests) == len(replies)
 
 
@@ -365,7 +364,7 @@ def test_join_gives_up_with_the_seeds_and_keeps_the_files(daemon, meshctl, tmp_p
     result = meshctl("join", encode(CARRIED), "--config-dir", str(tmp_path / "etc"))
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr.startswith("error: no other member was seen within 0 s; the files are written")
-    assert "192.0.2.1:7947" in result.stderr
+    assert "192.0.2.1:7947, [2001:db8::1]:7000" in result.stderr
     assert names(tmp_path / "etc") == ["keyring", "meshd.toml"]
 
 
@@ -590,3 +589,43 @@ def test_a_link_local_ipv4_address_will_do_and_a_loopback_address_on_a_card_is_n
 def test_a_route_to_one_of_the_tokens_hosts_is_enough(kernel, meshctl):
     del kernel.ways["192.0.2.1"]
     assert meshctl("join", encode(CARRIED)).exit_code == 0
+
+
+@pytest.mark.parametrize("flag", ["--advertise", "--bind"])
+def test_the_family_of_any_of_the_tokens_hosts_will_do(meshctl, flag):
+    assert meshctl("join", encode(CARRIED), flag, "2001:db8::8").exit_code == 0
+
+
+def test_of_equal_addresses_on_a_card_the_first_is_taken_unless_the_kernel_chooses(kernel):
+    kernel.held = ["2001:db8::7/64 eth0", "2001:db8::8/64 eth0", "fd00::1/64 eth1", "fd00::2/64 eth1"]
+    assert ownaddress.of_first_host(None) == ("2001:db8::8", "eth0", ["fd00::1 (eth1)", "fd00::2 (eth1)"])
+    temporary = [each._replace(stable=False) for each in kernel.addresses()]
+    kernel.addresses = lambda: temporary
+    assert ownaddress.of_first_host("eth1").address == "fd00::1"
+
+
+def test_a_card_in_a_bond_in_a_bridge_has_the_bridges_address(kernel):
+    kernel.held = ["10.0.0.2/24 br0"]
+    links = kernel.interfaces() | {3: Interface("bond0", "bond", 2), 4: Interface("10g", "", 3)}
+    kernel.interfaces, kernel.link = lambda: links, {"10g": Link(4, b"")}.get
+    assert ownaddress.of_first_host("10g") == ("10.0.0.2", "10g", [])
+
+
+def test_without_a_default_route_init_names_all_addresses_to_choose_from(meshctl, kernel):
+    kernel.held = ["10.0.0.2/24 eth0", "10.1.0.2/24 eth1"]
+    assert "no default route, and 10.0.0.2 (eth0), 10.1.0.2 (eth1); nothing" in meshctl("init").stderr
+
+
+def test_a_relative_folder_is_told_absolute(meshctl, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    said = json.loads(meshctl("-o", "json", "init", "--config-dir", "a").stdout)
+    assert [said[key] for key in ("config", "keyring", "start")] == [
+        f"{tmp_path}/a/meshd.toml",
+        f"{tmp_path}/a/keyring",
+        f"meshd --config {tmp_path}/a/meshd.toml",
+    ]
+
+
+def test_a_token_may_name_this_host_before_one_that_its_cards_second_address_reaches(kernel):
+    kernel.held += ["10.0.0.2/24 eth1", "fd00::2/64 eth1"]
+    ownaddress.check_join(["[2001:db8::8]:7947", "[2001:db8::1]:7947"], "eth1", 7947)

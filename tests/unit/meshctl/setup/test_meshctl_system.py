@@ -54,6 +54,11 @@ def booted(tmp_path):
 
 
 @pytest.fixture
+def _own_paths():
+    """The default paths stay: they lead into the test's folder."""
+
+
+@pytest.fixture
 def within(tmp_path):
     """Call a function on the thread. Where it cannot be shut in, nothing is called."""
 
@@ -200,13 +205,14 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         b"" if programs.called else (200, MEMBERS)
     )  # until it is stopped
     programs.answers = {
-        f"/bin/sh {TEXTS}/forget": (1, "", "meshd: warning: br0 stays\n"),
+        f"/bin/sh {TEXTS}/forget": (1, "", "meshd: warning: br0 stays\nbr1 too\n"),
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
     assert (done.exit_code, done.stdout) == (0, "removed 18 files; nothing is left\n")
     assert done.stderr.splitlines() == [
         "warning: br0 stays",
+        "warning: br1 too",
         "warning: host1 had not left its cluster; on another host: meshctl forget host1 --fenced",
     ]
     assert programs.called[2:] == [*programs.answers]
@@ -313,3 +319,19 @@ def test_the_servers_behind_a_local_resolver_are_found_where_it_writes_them(with
     make(tmp_path / "etc/resolv.conf", "nameserver 127.0.0.53\n")
     make(tmp_path / place, "nameserver 192.0.2.53\n")
     assert within(resolver.inside) == "nameserver 192.0.2.53\n"
+
+
+def test_install_again_mends_one_text_and_tells_both_network_managers(installed, meshctl, programs, tmp_path):
+    (tmp_path / UNITS / "meshd.socket").unlink()
+    assert meshctl("install").stderr == ""
+    assert [line.split()[-1] for line in programs.called if "reload-or-restart" in line] == [
+        "systemd-networkd.service",
+        "NetworkManager.service",
+    ]
+
+
+def test_uninstall_stops_the_units_that_are_there(installed, meshctl, programs, tmp_path):
+    for unit in (tmp_path / UNITS).glob("meshd-*"):
+        unit.unlink()
+    meshctl("uninstall")
+    assert programs.called[0] == "systemctl disable --now meshd.service meshd.socket"

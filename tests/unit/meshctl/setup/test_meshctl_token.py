@@ -86,7 +86,8 @@ def test_what_a_token_was_copied_with_is_no_part_of_it(pasted):
 def test_hyphens_that_an_editor_wrote_otherwise_are_hyphens():
     texts = (encode(Token(TOKEN.seeds, new_key(n.to_bytes(34)))) for n in range(100_000))
     text = next(text for text in texts if "--" in text)  # only a checksum has any
-    assert decode(text.replace("--", "\u2014")) == decode(text.replace("-", "\u2011")) == decode(text)
+    for plain, others in {"--": "\u2013\u2014", "-": "\u2010\u2011\u2212"}.items():
+        assert {decode(text.replace(plain, other)) for other in others} == {decode(text)}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
@@ -212,6 +213,8 @@ def test_a_token_is_written_as_every_version_reads_it():
     [
         {"seeds": ["192.0.2.1:1"] * 17}, {"seeds": ["[::11:1"]}, {"seeds": ["1::1]:1"]}, {"key": f"{KEY}\n"},
         {"key": f"0{KEY}"}, {"v6": ["10.0.0.0/8"]}, {"operator": "a" * 63}, {"secret": "g" * 64}, {"newer": "x" * 3000},
+        {"seeds": ["192.0.2.1:1", "host:1"]}, {"seeds": ["192.0.2.1:1_0"]}, {"v6": ["fd00::/48", "fd00::1/48"]},
+        {"seeds": 1}, {"key": 1}, {"key": new_key(bytes(35))}, {"operator": "a" * 65}, {"secret": "b" * 65},
     ],
 )  # fmt: skip
 def test_one_wrong_field_spoils_a_token(wrong):
@@ -224,8 +227,9 @@ def test_the_unused_bits_of_the_last_character_count_too():
     assert "damaged" in refusal("meshd1.")
 
 
-def test_reading_skips_empty_lines_before_a_token_and_waits_for_none_after_it():
-    lines = typed(f"\n\n{TEXT}\nwhat follows")
+@pytest.mark.parametrize("text", [TEXT, f"M{TEXT[1:]}"], ids=["plain", "capital"])
+def test_reading_skips_empty_lines_before_a_token_and_waits_for_none_after_it(text):
+    lines = typed(f"\n\n{text}\nwhat follows")
     assert (read(lines), lines.read()) == (TOKEN, "what follows")
 
 
@@ -234,3 +238,8 @@ def test_input_without_end_is_not_read_to_its_end():
     with pytest.raises(WrongUsage):
         read(lines)
     assert lines.read()
+
+
+@pytest.mark.parametrize("body", [b"{}", b"[]", b"[" * 3000], ids=["empty", "list", "deep"])
+def test_a_token_without_seeds_and_key_is_refused(body):
+    assert refusal(sealed(body)).endswith("seeds or key are not what they should be")
