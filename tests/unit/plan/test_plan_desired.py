@@ -408,10 +408,9 @@ def test_an_operators_bridge_is_one_device_whose_mtu_follows_its_ports():
     [("ours", True, True, 2), ("", True, True, 0), ("ours", False, True, 0), ("ours", True, False, 0)],
 )
 def test_accepts_go_only_into_chains_that_would_drop_our_packets(tables, allowed, shut, accepts):
-    view, chain = replace(World().view(), open_forward=allowed), ForwardChain("ip", "filter", "FORWARD")
-    assert forward_chains(view, tables, {chain: ForwardState(shut, 1)}) == {
-        chain: ForwardState(shut, accepts)
-    }
+    view = replace(World().view(), open_forward=allowed)
+    found = {ForwardChain(family, "filter", "FORWARD"): ForwardState(shut, 1) for family in ("ip", "ip6")}
+    assert forward_chains(view, tables, found) == dict.fromkeys(found, ForwardState(shut, accepts))
 
 
 @pytest.mark.parametrize(
@@ -471,10 +470,11 @@ def test_of_an_unknown_network_only_containers_here_are_guarded():
     world = with_the_host(DUAL, "10.1.0.3")
     world.networks.clear()
     world.endpoint("far", RED, B, "10.2.0.2")
+    world.endpoint("job", BLUE, A, "10.1.0.5")
     parts = desired_parts(world.view())
-    assert [of for of in parts[BLUE].kernel.elements if of.set == "ports"] == [
-        element("ports", names.veth(id_of("web")).encode())
-    ]
+    assert {of for of in parts[BLUE].kernel.elements if of.set == "ports"} == {
+        element("ports", names.veth(id_of(name)).encode()) for name in ("web", "job")
+    }
     assert (parts[RED].unknown, parts[RED].omitted) == (False, {})
 
 
@@ -504,3 +504,65 @@ def test_a_network_without_a_default_route_has_its_gateway_and_the_name_server_o
         (v4, 20, 7953),
         (v6, 64, 7953),
     ]
+
+
+def test_the_whole_has_every_bridge_and_a_firewall_also_beside_a_network_on_the_lan():
+    world = World()
+    world.networks[RED] = replace(OVERLAY, driver="macvlan")
+    job = world.endpoint("job", RED, A, "10.1.0.2")
+    whole = desired(
+        replace(world.view(), bridges={LAN: Bridge("br0", OWN_MAC), BLUE: Bridge("br1", OWN_MAC)})
+    )
+    assert whole.links.keys() == {names.veth(job), "br0", "br1"}
+    world.networks[LAN] = BRIDGE
+    assert desired(world.view()).firewall
+
+
+@pytest.mark.parametrize(
+    ("driver", "route"),
+    [
+        ("macvlan", Route("ms11111111", V6, OWN_V6)),
+        ("overlay", Route("mox11111111", b"\xfd\1" + bytes(14), OWN_V6, 64)),
+    ],
+)
+def test_the_hosts_own_device_has_its_address_and_routes_in_ipv6_too(driver, route):
+    network = replace(DUAL, driver=driver, subnets=(*DUAL.subnets, Subnet("fd01::/64", "")))
+    kernel = desired(with_the_host(network, "10.1.0.3", OWN_V6).view())
+    assert [each for each in kernel.routes if len(each.ip) == 16] == [route]
+    assert Addr(route.dev, OWN_V6, route.prefix or 128) in kernel.addrs
+
+
+def test_a_container_may_send_what_its_network_allows_and_what_it_was_allowed_itself():
+    world, web = blue_on_two_hosts(), id_of("web")
+    before = desired(world.view()).elements.keys()
+    world.networks[BLUE] = replace(OVERLAY, options={"allow": "router-advertisements"})
+    world.attachments[web] = replace(world.attachments[web], allow=("dhcp-server", "forwarding"))
+    assert {of.set for of in desired(world.view()).elements.keys() - before} == {
+        "advertising",
+        "dhcp",
+        "forwarding",
+    }
+
+
+def test_tunnels_and_tables_have_the_ports_of_this_hosts_settings():
+    kernel = desired(replace(blue_on_two_hosts().view(), vxlan_port=8472, gossip_port=7000))
+    assert kernel.links["mv11111111"].vxlan.port == 8472
+    assert "udp dport 8472 goto vxlan" in kernel.firewall
+    assert "tcp dport { 7000, 7947 }" in kernel.firewall
+
+
+def test_a_host_failed_for_days_is_still_let_in():
+    world = blue_on_two_hosts()
+    world.aged = {B}
+    assert element("members4", ip4("192.0.2.2")) in desired(world.view()).elements
+
+
+def test_a_bridge_network_and_one_without_a_default_route_lead_outside_too():
+    assert outward([BRIDGE, replace(OVERLAY, options={"default-route": "no"})], 4) == ["lan", "blue"]
+
+
+@pytest.mark.parametrize("options", [{"default-route": "yes"}, {"isolate-ports": "no"}])
+def test_an_option_that_says_the_default_changes_nothing(options):
+    plain, said = blue_on_two_hosts(), blue_on_two_hosts()
+    plain.networks[BLUE], said.networks[BLUE] = BRIDGE, replace(BRIDGE, options=options)
+    assert desired(said.view()) == desired(plain.view())

@@ -1,12 +1,13 @@
 """What an encrypted network has otherwise than others: addresses of the tunnel."""
 
 import msgspec
+import pytest
 
 from meshd.plan import tunnel
 from meshd.plan.desired import desired, desired_parts
 from meshd.plan.elements import element
 from meshd.plan.objects import BROADCAST, FdbKey
-from tests.plan_world import BLUE, MARK, OVERLAY, A, B, blue_on_two_hosts, ip4
+from tests.plan_world import BLUE, MARK, OVERLAY, A, B, blue_on_two_hosts, facts, ip4
 
 HERE, THERE = tunnel.address(MARK, A), tunnel.address(MARK, B)
 
@@ -17,8 +18,11 @@ def world(**more):
     return made
 
 
-def test_both_ends_are_in_the_tunnel_whatever_the_underlay():
-    kernel = desired_parts(world().view())[BLUE].kernel
+@pytest.mark.parametrize("vtep", [ip4("192.0.2.2"), bytes(16)])
+def test_both_ends_are_in_the_tunnel_whatever_the_underlay(vtep):
+    made = world()
+    made.hosts[B] = facts(vtep)
+    kernel = desired_parts(made.view())[BLUE].kernel
     assert kernel.links["mv11111111"].vxlan.local == HERE
     assert {target.dst for target in kernel.fdb.values()} == {None, THERE}
 
@@ -33,3 +37,17 @@ def test_its_number_is_known_to_the_rule_that_takes_its_frames_by_the_tunnel_alo
     number = (5001).to_bytes(3, "big")
     assert element("encrypted", number) in desired(world().view()).elements
     assert element("encrypted", number) not in desired(blue_on_two_hosts().view()).elements
+
+
+def test_an_internal_one_has_the_guards_of_both():
+    assert {of.set for of in desired(world(internal=True).view()).elements} >= {
+        "internal",
+        "vnis",
+        "encrypted",
+    }
+
+
+def test_no_row_leads_to_a_host_failed_for_days_nor_to_this_machine():
+    aged, clone = world(), world()
+    aged.aged, clone.hosts[B] = {B}, clone.hosts[A]
+    assert desired(aged.view()).neigh == desired(clone.view()).neigh == {}

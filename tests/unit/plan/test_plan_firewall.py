@@ -105,7 +105,7 @@ def test_an_endpoint_with_v6_may_use_its_own_link_local_address():
 
 def test_an_internal_network_is_marked_so_and_a_bridge_network_has_no_vni():
     inside = Network("dark", "overlay", (Subnet("10.1.16.0/20", ""),), vni=5002, internal=True)
-    assert said(firewall.network_elements("mo22222222", inside))["internal"] == ['"mo22222222"']
+    assert said(firewall.network_elements("mo2", inside, ["mox2"]))["internal"] == ['"mo2"', '"mox2"']
     assert set(said(firewall.network_elements("mo33333333", BRIDGE))) == {"bridges", "ways", "same"}
 
 
@@ -269,5 +269,54 @@ def test_a_key_is_padded_only_where_it_has_several_fields_and_is_shown_without_d
 
 
 def test_a_port_published_for_one_family_is_open_in_that_one_alone():
-    web = published("0.0.0.0:53:53/udp", "[::]:54:54/udp").endpoints[id_of("web")]
-    assert said(firewall.routed_elements(web, {4}))["open4"] == ["10.1.0.2 . udp . 53"]
+    world = published("0.0.0.0:53:53/udp", "[::]:64-65:54-55/udp", ips=("10.1.0.2", ROUTED_V6))
+    assert said(firewall.routed_elements(world.endpoints[id_of("web")], {4, 16})) == {
+        "routed4": ["10.1.0.2"],
+        "routed6": ["2001:db8:77::2"],
+        "open4": ["10.1.0.2 . udp . 53"],
+        "open6": ["2001:db8:77::2 . udp . 54", "2001:db8:77::2 . udp . 55"],
+    }
+
+
+def test_an_unknown_network_is_closed_in_whatever_order_its_devices_are_found():
+    links = [*desired(blue_on_two_hosts().view()).links.values()]
+    for order in (links, links[::-1]):
+        assert said(firewall.closed_elements(order)).keys() == {"bridges", "ways", "same", "internal", "vnis"}
+
+
+def test_a_port_may_use_the_virtual_addresses_of_both_families():
+    web = published(ips=("10.1.0.2", ROUTED_V6)).endpoints[id_of("web")]
+    vips = ip4("10.1.0.9"), b"\xfd" * 16
+    more = firewall.port_elements("mh1", web, vips).keys() - firewall.port_elements("mh1", web).keys()
+    assert {(of.set, elements.key_fields(of)[-1]) for of in [*more, *firewall.vip_elements(vips)]} == {
+        (name + family, vip)
+        for name in ("ips", "targets", "vips")
+        for family, vip in zip("46", vips, strict=True)
+    }
+
+
+def test_elements_are_written_in_a_settled_order():
+    assert elements.commands(
+        firewall.member_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
+    ) == ("add element inet t members4 { 192.0.2.1, 192.0.2.2 }\nadd element inet t members6 { :: }\n")
+
+
+def chains(text):
+    return dict(re.findall(r"\tchain (\w+) \{\n(.*?)\n\t\}", text, re.DOTALL))
+
+
+def test_every_chain_is_reached_and_every_set_is_asked_but_those_of_virtual_addresses():
+    for text in table().split("table bridge"):
+        inner = {name for name, rules in chains(text).items() if " hook " not in rules}
+        assert {*re.findall(r"(?:goto|jump) (\w+)", text)} == inner
+        declared = {*re.findall(r"\t(?:set|map) (\w+) \{", text)}
+        assert {*re.findall(r"@(\w+)\s", text)} == declared - {"vips4", "vips6"}
+
+
+def test_what_is_routed_meets_the_same_rules_in_both_families_but_for_the_loopback():
+    text = table().partition("table bridge")[0].replace("fd53::53", "169.254.53.53")
+    for name, body in chains(text).items():
+        rules = [rule for rule in body.splitlines() if not re.search(r"127\.0|::1 ", rule)]
+        four = [rule for rule in rules if "ip " in rule]
+        six = [rule.replace("ip6", "ip").replace("icmpv6", "icmp") for rule in rules if "ip6 " in rule]
+        assert four == [re.sub(r"(?<=[a-z])6\b", "4", rule) for rule in six], name

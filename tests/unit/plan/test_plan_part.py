@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from meshd.model import HOST_NETNS
 from meshd.plan.desired import desired_parts
-from meshd.plan.part import has_rival, remote_rows, remove_local, remove_remote
+from meshd.plan.part import add_remotes, has_rival, remote_rows, remove_local, remove_remote
 from tests.plan_world import BLUE, HOSTS, OVERLAY, A, B, C, blue_on_two_hosts, id_of
 
 
@@ -35,3 +35,27 @@ def test_a_local_endpoint_takes_back_its_own_claims_and_no_others():
     assert (part.own, part.publishing, has_rival(part, id_of("new"), gone)) == (set(), set(), True)
     remove_local(part, first)
     assert not has_rival(part, id_of("new"), gone)
+
+
+def test_endpoints_without_rows_keep_no_later_one_from_its_own():
+    world = blue_on_two_hosts()
+    world.aged = {C}
+    part = desired_parts(world.view())[BLUE]
+    ids = _, unknown, twin, good = [
+        world.endpoint("old", BLUE, C, "10.1.0.5"),
+        world.endpoint("far", BLUE, bytes(16), "10.1.0.6", bytes(15) + b"\6"),
+        world.endpoint("twin", BLUE, B, "10.1.0.2"),
+        world.endpoint("good", BLUE, B, "10.1.0.7"),
+    ]
+    add_remotes(part, world.view(), [(id_, world.endpoints[id_]) for id_ in ids])
+    assert ([*part.remote], [*part.omitted]) == ([id_of("db"), good], [unknown, twin])
+    assert " 10.1.0.6,::6 " in part.omitted[unknown].what
+
+
+@pytest.mark.parametrize("host", [A, B])
+def test_a_mac_alone_or_a_second_address_alone_makes_a_rival(host):
+    world = blue_on_two_hosts()
+    one = world.endpoints[world.endpoint("one", BLUE, host, "10.1.0.7", bytes(16))]
+    part = desired_parts(world.view())[BLUE]
+    assert has_rival(part, id_of("new"), replace(one, ips=()))
+    assert has_rival(part, id_of("new"), replace(one, mac=bytes(6), ips=(bytes(4), bytes(16))))

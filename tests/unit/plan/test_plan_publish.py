@@ -192,3 +192,20 @@ def test_a_port_that_differs_in_anything_continues_no_range(other):
 def test_as_many_ports_as_a_record_holds_are_kept_as_they_were_said():
     said = tuple(Publication(0, None, port, port, 1, 6) for port in range(1, 1025))
     assert recorded(said) == said
+
+
+def test_each_port_of_an_endpoint_is_found_anywhere_in_a_range_until_the_endpoint_goes():
+    published, wide = Published(), Publication.parse("1-100:1-100")
+    published.put(b"e", ["80:1", "81:2"])
+    assert [str(one) for _, one in published.clashing(wide)] == ["80:1/tcp", "81:2/tcp"]
+    assert [*map(str, published.at(6, 81))] == ["81:2/tcp"]
+    published.put(b"e", ())
+    assert not [*published.clashing(wide)]
+
+
+@pytest.mark.parametrize("where", ["[::]", "192.0.2.1"])
+def test_all_parts_of_a_long_range_keep_its_address(where):
+    assert [*map(str, parse_all([f"{where}:1-1025:2-1026"]))] == [
+        f"{where}:1-1024:2-1025/tcp",
+        f"{where}:1025:1026/tcp",
+    ]

@@ -147,3 +147,16 @@ def test_a_peer_is_set_again_where_it_differs_and_not_for_silence_alone(seen, se
 @pytest.mark.parametrize(("silent_s", "keys"), [(180, set()), (181, {b"b" * 32})])
 def test_only_a_wanted_peer_is_unanswered_and_after_three_minutes(silent_s, keys):
     assert tunnel.unanswered(wanted(called={PEER}), as_wanted(wanted(MORE), silent_s)) == keys
+
+
+def test_every_peer_that_is_silent_missing_or_gone_is_named():
+    want = wanted(MORE, called={PEER, THIRD})
+    assert tunnel.unanswered(want, as_wanted(want, 999)) == {b"b" * 32, b"c" * 32}
+    assert [one.object for one in tunnel.findings(want, as_wanted(want, keepalive=0))] == ["peer", "peer"]
+    assert steps(wanted({ME: HOSTS[ME]}), as_wanted(want), want).removed == (b"b" * 32, b"c" * 32)
+
+
+def test_each_host_has_its_own_port_and_the_mtu_follows_this_ones_underlay():
+    mine = msgspec.structs.replace(HOSTS[ME], vtep=bytes(16), tunnel_port=1)
+    want = wanted({ME: mine, PEER: facts("b", 2, tunnel_port=2, underlay_mtu=9000)})
+    assert (want.device.port, want.peers[b"b" * 32].port, want.device.mtu) == (17947, 2, 1408)

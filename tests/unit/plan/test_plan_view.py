@@ -24,3 +24,13 @@ def test_a_copy_has_the_endpoints_that_are_coming_and_shares_no_mapping(narrow):
     if narrow:
         del expected.endpoints[id_of("db")]
     assert replace(made, source=None) == expected
+
+
+def test_of_endpoints_that_are_coming_a_narrow_copy_has_those_asked_for():
+    world = blue_on_two_hosts()
+    ids = [world.endpoint(name, BLUE, A, "10.1.0.9") for name in "abc"]
+    view = replace(
+        world.view(), coming={id_: (world.endpoints.pop(id_), world.attachments.pop(id_)) for id_ in ids}
+    )
+    narrow = view.narrow(ids[1:])
+    assert narrow.endpoints.keys() == narrow.attachments.keys() == {*ids[1:]}

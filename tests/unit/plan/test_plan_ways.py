@@ -29,8 +29,8 @@ def test_each_address_has_a_table_with_its_network_and_the_gateway():
 
 def test_a_published_udp_port_is_answered_its_way_by_a_server_that_names_no_address():
     web = msgspec.structs.replace(WEB, published=("8080:80/tcp", "53:5353/udp", "90-92:80-82/udp"))
-    v4, _ = ways(NETWORK, web, GATEWAYS)
-    assert [rule.ports for rule in v4.rules if rule.protocol == 17] == [(80, 82), (5353, 5353)]
+    for way in ways(NETWORK, web, GATEWAYS):
+        assert way.rules[3:] == [Rule(OWN, way.table, "", 17, ports) for ports in ((80, 82), (5353, 5353))]
 
 
 def test_interfaces_have_tables_of_their_own_and_a_network_without_a_gateway_no_way():
@@ -38,5 +38,6 @@ def test_interfaces_have_tables_of_their_own_and_a_network_without_a_gateway_no_
     tables = {way.table for each in (WEB, other) for way in ways(NETWORK, each, GATEWAYS)}
     assert len(tables) == 2
     assert list(ways(NETWORK, WEB, [])) == []
-    v4_only = msgspec.structs.replace(WEB, ips=WEB.ips[:1])
-    assert [way.version for way in ways(NETWORK, v4_only, GATEWAYS)] == [4]
+    for version, ip in zip((4, 6), WEB.ips, strict=True):
+        (way,) = ways(NETWORK, msgspec.structs.replace(WEB, ips=(ip,)), GATEWAYS)
+        assert (way.version, way.ifname) == (version, "eth1")

@@ -52,3 +52,12 @@ def running():
     bench.compare()
     assert bench.kernel.state == desired(bench.world.view())
     return bench
+
+
+def counts(bench):
+    return bench.cache.counts()["missing"], bench.cache.counts()["stale"]
+
+
+def assert_settled(bench):
+    assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
+    assert (counts(bench), bench.cache.withheld) == ((0, 0), False)

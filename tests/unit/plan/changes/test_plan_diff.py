@@ -78,6 +78,25 @@ def test_an_operators_bridge_is_deleted_where_it_was_removed_here_and_never_for_
     assert diff(Kernel(), have, deletions=True, gone=have) == [ops.DelLink("br0")]
 
 
+def test_every_operators_bridge_stays_while_all_stale_devices_beside_them_go():
+    lan = names.lan_bridge_alias("deadbeef", bytes(16))
+    marks = {"mo1": "", "br0": lan, "br1": lan, "mo2": ""}
+    have = Kernel({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
+    assert diff(Kernel(), have, deletions=True) == [ops.DelLink("mo1"), ops.DelLink("mo2")]
+
+
+def test_devices_are_made_bridge_first_and_one_that_only_attach_makes_holds_up_no_other():
+    inside = Link("a", "macvlan", "1", 0)
+    made = [Link("d", "bridge", "", 0), Link("c", "vxlan", "", 0), Link("b", "macvlan", "", 0, parent="eth0")]
+    want = Kernel({link.name: link for link in (Link("e", "veth", "", 0), inside, *made[::-1])})
+    assert diff(want, Kernel({"a": inside}), deletions=True) == [*map(ops.PutLink, made)]
+
+
+def test_every_forward_chain_is_put_right():
+    want = Kernel(forward_chains=dict.fromkeys(FORWARD_CHAINS, ForwardState(shut=True, accepts=2)))
+    assert diff(want, Kernel(), deletions=False) == [*map(ops.PutForwardAccepts, FORWARD_CHAINS)]
+
+
 def test_a_remote_endpoint_is_removed_in_reverse():
     full, left = wanted(), blue_on_two_hosts()
     left.release("db")
@@ -153,6 +172,18 @@ def test_rows_that_name_an_earlier_versions_nexthop_get_the_address_and_their_fr
     assert diff(full, had, deletions=True) == [*turned, ops.DelNexthop(107), ops.DelNexthop(7)]
     full.fdb[meanwhile] = had.fdb[meanwhile] = target  # a network that carries broadcast has it for good
     assert diff(full, had, deletions=False) == turned[1:3]
+
+
+def test_all_rows_of_all_hosts_leave_their_nexthops_which_stay_while_any_row_names_one():
+    rows = {FdbKey(VXLAN, mac, "self"): FdbTarget(dst=IPS[n // 2]) for n, mac in enumerate(MACS)}
+    had = Kernel(fdb=dict.fromkeys(rows, FdbTarget(nhid=7)), nexthops={7: None})
+    todo = diff(Kernel(fdb=rows), had, deletions=False)
+    assert [op for op in todo if op.key in rows] == [
+        op for key in rows for op in (ops.DelFdb(key), ops.PutFdb(key, rows[key]))
+    ]
+    first, *_ = rows
+    gone = Kernel(fdb={first: had.fdb[first]}, nexthops=had.nexthops)
+    assert diff(Kernel(), had, deletions=False, gone=gone) == [ops.DelFdb(first)]
 
 
 def test_a_nexthop_that_a_row_left_as_it_is_uses_is_not_deleted():

@@ -179,3 +179,12 @@ def test_a_port_that_waits_for_its_bridge_still_gets_its_own_rows():
     (row,) = (ops.PutFdb(key, target) for key, target in WHOLE.fdb.items() if key.where == "self")
     held = fought(5, todo=todo, found=found).held([*todo, row], found, 5.0)
     assert (ops.PutLink(VXLAN) in held, row in held) == (True, False)
+
+
+def test_each_bridge_that_is_fought_over_holds_up_its_own_ports():
+    bridges = [ops.PutLink(msgspec.structs.replace(BRIDGE, name=name)) for name in ("mo1", "mo2")]
+    ports = [ops.PutLink(msgspec.structs.replace(VXLAN, name=f"mv{n}", master=f"mo{n}")) for n in (1, 2)]
+    fights = fought(5, todo=bridges + ports)
+    fights.note([], WHOLE, 5.0)
+    assert [*fights.going] == [op.named for op in bridges]
+    assert [*fights.held(bridges + ports, WHOLE, 5.0)] == bridges + ports

@@ -33,8 +33,12 @@ def row(**target):
     return Kernel(fdb={FdbKey("mv1", MAC, "master"): FdbTarget(**target)})
 
 
-def accepts(count, chain=NFT):
-    return Kernel(forward_chains={chain: ForwardState(shut=True, accepts=count)})
+def accepts(count, *chains):
+    return Kernel(forward_chains=dict.fromkeys(chains or [NFT], ForwardState(shut=True, accepts=count)))
+
+
+def bridges(*names):
+    return Kernel({name: Link(name, "bridge", str(mark), 0) for mark, name in enumerate(names)})
 
 
 @pytest.mark.parametrize(
@@ -56,8 +60,10 @@ def accepts(count, chain=NFT):
         (accepts(0), accepts(0), [], []),
         (Kernel(), accepts(2), [], []),
         (accepts(2), accepts(1), [WHY_SHUT], []),
-        (accepts(0), accepts(2), [], [WHY_ACCEPTS_NOT_NEEDED]),
-        (accepts(2, LEGACY), accepts(0, LEGACY), [opened_by_hand(LEGACY)], []),
+        (accepts(0, NFT, LEGACY), accepts(2, NFT, LEGACY), [], [WHY_ACCEPTS_NOT_NEEDED] * 2),
+        (accepts(2, NFT, LEGACY), accepts(0, NFT, LEGACY), [WHY_SHUT, opened_by_hand(LEGACY)], []),
+        (bridges("mo1", "mo2"), bridges("a", "b"), ["is named a", "is named b"], []),
+        (tables("a"), Kernel(firewall="a", elements={element("vnis", vni): b"" for vni in (b"1", b"2")}), [], [STALE] * 2),
     ],
 )  # fmt: skip
 def test_each_difference_is_told_once_with_its_reason(want, have, missing, stale):

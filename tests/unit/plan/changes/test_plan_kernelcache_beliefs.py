@@ -38,7 +38,7 @@ from tests.plan_world import (
     id_of,
     ip4,
 )
-from tests.unit.plan.changes.cachebench import Bench, inspect, running
+from tests.unit.plan.changes.cachebench import Bench, assert_settled, counts, inspect, running
 
 BR, VXLAN, VETH = names.bridge(BLUE), names.vxlan(BLUE), names.veth(id_of("web"))
 MAC = names.endpoint_mac(id_of("db"))
@@ -51,15 +51,6 @@ MACVLAN = Network("red", "macvlan", (Subnet("10.9.0.0/24", "10.9.0.1"),))
 
 def changed(bench, *endpoints, network=BLUE, **more):
     return bench.change(endpoints={network: {*map(id_of, endpoints)}}, **more)
-
-
-def counts(bench):
-    return bench.cache.counts()["missing"], bench.cache.counts()["stale"]
-
-
-def assert_settled(bench):
-    assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
-    assert (counts(bench), bench.cache.withheld) == ((0, 0), False)
 
 
 def attach(bench, name="second", ip="10.1.0.3", network=BLUE):
@@ -334,6 +325,8 @@ def test_the_hosts_routes_and_address_on_a_lan_follow_its_endpoints_without_perm
     bench = Bench(World())
     attach_to_lan(bench, "one", "10.9.0.2")
     attach_host(bench, RED, "10.9.0.9")
+    own = bench.world.endpoints[id_of("self")]
+    bench.world.endpoints[id_of("self")] = replace(own, ips=(*own.ips, b"\xfd" * 16))
     attach_to_lan(bench, "two", "10.9.0.3")
     assert_settled(bench)
     bench.world.release("one")
@@ -433,3 +426,11 @@ def test_an_endpoint_that_moves_away_has_no_claim_here_any_more():
     bench.world.release("second")
     changed(bench, "second")
     assert bench.kernel.state == Kernel()
+
+
+def test_a_member_whose_element_is_there_already_costs_no_op():
+    bench = running()
+    bench.kernel.state.elements[element("members4", ip4("192.0.2.7"))] = b""
+    bench.compare(deletions=False)
+    bench.world.hosts[bytes(16)] = facts(ip4("192.0.2.7"))
+    assert (bench.change(), counts(bench)) == ([], (0, 0))

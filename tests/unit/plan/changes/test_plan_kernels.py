@@ -111,3 +111,10 @@ def test_letting_go_empties_the_rows_alone():
     kernel = networks(1, 2)
     kernels.let_go(kernel)
     assert kernel == replace(networks(1, 2), fdb={}, neigh={})
+
+
+def test_each_chain_counts_by_its_own_accepts():
+    chains = [replace(CHAIN, chain=name) for name in "abcd"]
+    found = Kernel(forward_chains={each: ForwardState(True, n // 2) for n, each in enumerate(chains)})
+    wanted = Kernel(forward_chains=dict.fromkeys(chains, ForwardState(True, 0)))
+    assert (kernels.size(found), [*kernels.beyond(found, wanted).forward_chains]) == (2, chains[2:])

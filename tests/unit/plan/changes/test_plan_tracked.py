@@ -23,7 +23,7 @@ def port(number):
 
 HOST = {ip("192.0.2.1"), ip("2001:db8::1")}
 WEB, OLD, CLIENT = ip("10.0.0.2"), ip("10.0.0.3"), ip("198.51.100.9")
-NOW = Doubt((Published(None, UDP, 53, WEB, 5353),))
+NOW = Doubt((Published(None, TCP, 80, WEB, 80), Published(None, UDP, 53, WEB, 5353)))
 
 
 def connection(dst, answered_from, *, protocol=UDP, dport=53, from_port=5353, src=CLIENT):
@@ -109,10 +109,12 @@ def test_elements_say_what_is_in_doubt():
 
 def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint():
     """Whoever had it may be another one."""
-    for vip, version in ((ip("10.0.0.240"), 4), (ip("fd00::f0"), 6)):
-        gone = [elements.element(f"targets{version}", b"mhcccccccc", vip)]
-        assert doubt({}, gone, {elements.element(f"vips{version}", vip)}) == Doubt()
-        assert doubt({}, gone, ()) == Doubt(given_up=frozenset({vip}))
+    vips = {ip("10.0.0.240"): 4, ip("fd00::f0"): 6}
+    gone = [elements.element(f"targets{version}", b"mhcccccccc", vip) for vip, version in vips.items()]
+    assert (
+        doubt({}, gone, {elements.element(f"vips{version}", vip) for vip, version in vips.items()}) == Doubt()
+    )
+    assert doubt({}, gone, ()) == Doubt(given_up=frozenset(vips))
 
 
 def test_what_the_host_itself_had_on_a_network_is_given_up_with_its_port():

@@ -48,3 +48,14 @@ def test_a_device_is_told_of_only_if_it_loses_what_it_learnt(forwarding, accept_
     lines = advice(Forwarding(True, True, (device,)), ["blue"], ["blue"])
     assert bool(lines) == told
     assert all("run: sysctl -w net/ipv6/conf/eth0/accept_ra=2" in line for line in lines)
+
+
+def test_every_device_that_learns_is_named():
+    def told(on):
+        devices = tuple(Device(name, on, 1, True, True) for name in ("eth0", "eth1"))
+        return advice(Forwarding(True, on, devices), (), ["red", "blue"])
+
+    assert [line.split()[0] for line in told(True)] == ["eth0", "eth1"]
+    (line,) = told(False)
+    assert "network blue and 1 more" in line
+    assert "eth0/accept_ra=2 net/ipv6/conf/eth1/accept_ra=2" in line

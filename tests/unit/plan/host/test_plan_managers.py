@@ -111,7 +111,7 @@ def test_files_are_found_by_ifindex_and_by_name(tmp_path):
         assert files.owner(card, tmp_path).program == NETWORKD, "what NetworkManager watches is whose it was"
         assert files.owner(Card("eth0", index=4), tmp_path) == Owner(NETWORK_MANAGER, "u", watches=True)
         (tmp_path / f"run/NetworkManager/system-connections/{watched}").unlink()
-    put("etc/systemd/network/5-br0.netdev", "[NetDev]\nName = br0\nKind=bridge\n")
+    put("etc/systemd/network/5-br0.netdev", "[NetDev]\nName = br0 \nKind=bridge\n")
     put("etc/systemd/network/6-br1.netdev", "[NetDev]\nName=br1\nKind=vlan\n")
     assert files.maker("br0", tmp_path) == Owner(NETWORKD, "/etc/systemd/network/5-br0.netdev")
     assert files.maker("br1", tmp_path) is None
@@ -192,3 +192,67 @@ def test_advice_speaks_of_a_file_a_card_and_a_lease_only_where_there_is_one():
     )
     for dhcp in (False, True):
         assert ("its lease" in managers.at_boot(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
+
+
+def test_both_of_our_files_come_before_the_cards_own():
+    told = managers.have_it_make(Owner(NETWORKD, "/etc/10-br0-port.network"), "br0", "eth0", MAC)
+    assert [line.rpartition("/")[2] for line in told[2:]] == [
+        "00-br0.netdev",
+        "00-br0.network",
+        "00-br0-eth0.network",
+        "networkctl reload",
+    ]
+
+
+def test_a_manager_is_told_to_move_the_card_before_the_bridge_is_used():
+    assert managers.have_it_make(Owner(NETWORK_MANAGER, "u"), "br0", "eth0", MAC)[4:] == [
+        "nmcli connection add type ethernet con-name br0-eth0 ifname eth0 master br0",
+        "nmcli connection modify u connection.autoconnect no",
+        "nmcli connection up br0-eth0",
+        "nmcli connection modify br0 connection.autoconnect yes",
+    ]
+    assert managers.have_it_make(Owner(NETPLAN), "br0", "eth0", MAC)[3:] == [
+        "move addresses, dhcp4, dhcp6, routes and nameservers of eth0 below bridges: br0: in /etc/netplan",
+        "netplan try",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("advice", "program", "lines"),
+    [
+        (
+            managers.add_port_there,
+            NETWORKD,
+            [
+                r"printf '[Match]\nName=eth0\n\n[Network]\nBridge=br0\n' >/etc/systemd/network/00-br0-eth0.network",
+                "networkctl reload",
+            ],
+        ),
+        (
+            managers.add_port_there,
+            NETWORK_MANAGER,
+            [
+                "nmcli connection add type ethernet con-name br0-eth0 ifname eth0 master br0 connection.autoconnect-priority 1",
+                "nmcli connection up br0-eth0",
+            ],
+        ),
+        (
+            managers.keep_off,
+            NETWORKD,
+            [
+                r"printf '[Match]\nName=br0\n\n[Link]\nUnmanaged=yes\n' >/etc/systemd/network/00-br0.network",
+                "networkctl reload",
+            ],
+        ),
+        (
+            managers.keep_off,
+            NETWORK_MANAGER,
+            [
+                r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0;interface-name:eth0\n' >/etc/NetworkManager/conf.d/meshd-br0-eth0.conf",
+                "nmcli general reload",
+            ],
+        ),
+    ],
+)
+def test_a_setting_is_written_and_then_put_into_effect(advice, program, lines):
+    assert advice(Owner(program), "br0", "eth0") == lines

@@ -75,7 +75,7 @@ def test_a_host_stays_at_its_address_whatever_leads_to_the_peers(seeds):
 @pytest.mark.parametrize(
     ("card", "bind", "seeds", "found"),
     [
-        ("", None, ["10.0.0.1"], "10.0.0.2"),
+        ("", None, ["10.0.0.9", "10.0.0.1"], "10.0.0.2"),
         ("", None, ["10.0.0.9"], "203.0.113.2"),  # gone since: nothing tells that the others are there
         ("", None, ["203.0.113.1"], "203.0.113.2"),
         ("", None, [], "203.0.113.2"),
@@ -157,7 +157,7 @@ def test_a_temporary_address_is_replaced_by_the_lasting_one_of_its_network():
     passing = "2001:db8::aaaa/64 eth0 passing"
     other = "fd00::2/64 eth0"
     assert chosen([passing, other, V6], kernel(("::/0", passing))) == "2001:db8::2"
-    assert chosen([passing, other], kernel(("::/0", passing))) == "2001:db8::aaaa"
+    assert chosen([passing, other, "2001:db8::3/64 eth1"], kernel(("::/0", passing))) == "2001:db8::aaaa"
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_a_temporary_address_is_replaced_by_the_lasting_one_of_its_network():
     ],
 )
 def test_a_peer_in_the_network_of_another_card_is_found(address, peers, found):
-    told = held(PUBLIC, PRIVATE, V6, "172.17.0.1/16 docker0 inward")
+    told = held(VPN, PUBLIC, PRIVATE, V6, "172.17.0.1/16 docker0 inward")
     said = beside(packed(address), told, map(packed, peers))
     assert (said and (str(ipaddress.ip_address(said[0])), said[1].card)) == found
 
@@ -204,4 +204,13 @@ def test_the_way_to_a_seed_comes_before_the_way_to_a_peer():
     ],
 )
 def test_a_temporary_address_the_same_card_and_the_same_network_are_no_second_way(other, peer):
-    assert beside(packed("203.0.113.2"), held(PUBLIC, other), [packed(peer)]) is None
+    assert beside(packed("203.0.113.2"), held(VPN, PUBLIC, other), [packed(peer)]) is None
+
+
+def test_of_a_cards_addresses_the_one_that_the_kernel_sends_from_is_taken_and_else_the_first():
+    told, card = [PRIVATE, "10.0.0.3/24 eth1", "10.5.0.2/24 eth1"], {"here": "eth1", "bind": "eth1"}
+    by = kernel(("10.5.0.0/24", told[2]), ("0.0.0.0/0", told[1]))
+    assert chosen(told, by, **card) == "10.0.0.3"
+    assert chosen(told, by, peers=["10.5.0.1"], **card) == "10.5.0.2"
+    assert chosen(told, by, seeds=["10.5.0.1"], peers=["10.0.0.1"], **card) == "10.5.0.2"
+    assert chosen([f"{each} passing" for each in told], kernel(), **card) == "10.0.0.2"

@@ -35,7 +35,7 @@ BROKEN = {
     ),
     "_narrow": (Asked(yard(), parent(mtu=1400), (), False), "has an MTU of 1400 bytes, less than the network's 1500"),
     "_elsewhere": (
-        Asked(yard(subnets=("10.9.0.0/24",)), ETH, (), False),
+        Asked(yard(subnets=("10.9.0.0/24",), **{"check-subnet": "yes"}), ETH, (), False),
         "is on another LAN than 10.9.0.0/24: it has 192.0.2.1/24",
     ),
 }  # fmt: skip
@@ -112,3 +112,18 @@ def test_a_missing_feature_is_named_as_people_and_as_the_kernel_call_it(kind):
 def test_a_carrier_that_is_missing_is_not_said_to_be_down():
     with pytest.raises(Conflict, match="made: eth9 does not exist"):
         parents.check_carrier(Parent("eth9", missing=True, up=False), "yard", "eth9.10")
+
+
+def test_every_other_network_and_every_subnet_is_checked():
+    others = Other("red", "macvlan", "bridge"), Other("green", "macvlan", "vepa")
+    asked = Asked(
+        yard(subnets=("192.0.2.0/24", "fd00::/64")),
+        parent(addresses=("192.0.2.1/16", "fd01::1/64")),
+        others,
+        False,
+    )
+    assert [words for words, _ in parents.faults(asked)] == [
+        "is used in macvlan mode vepa by network green",
+        "is on another LAN than fd00::/64: it has fd01::1/64",
+    ]
+    assert parents.warnings(parent(solicits="soon"), asked.network)
