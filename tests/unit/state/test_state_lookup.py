@@ -117,3 +117,13 @@ def test_a_catalog_finds_and_calls_networks_as_a_walk_over_all_would(steps):
     for id_ in [*catalog]:
         del catalog[id_]
     assert not catalog._index
+
+
+def test_a_host_that_is_called_by_anothers_id_does_not_hide_it():
+    one, other = b"1" * 16, b"2" * 16
+    assert hosts_meant(one.hex(), {one: "host1", other: one.hex()}) == {one, other}
+
+
+def test_ids_that_begin_alike_are_shown_up_to_where_they_differ():
+    alike = [BLUE, net("abcdef01", "blue"), net("abcdef02", "blue"), net("ffff", "blue")]
+    assert [*display_names(alike).values()] == ["blue", "blue~abcdef01", "blue~abcdef02", "blue~ffff"]

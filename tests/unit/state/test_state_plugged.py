@@ -65,3 +65,15 @@ def test_whatever_comes_changes_and_goes_the_index_says_what_a_walk_would(steps)
     for device in ("mh1", "mh2", "mu3"):
         assert found.has_device(device) == any(a.host_if == device for a in plain.values())
     assert bool(found._index) == bool(plain), "what has emptied is not kept"
+
+
+def test_a_place_is_named_by_its_interface_or_in_an_unknown_namespace_by_its_owner():
+    assert [place_of(cookie, "eth0", "cni/a")[1] for cookie in COOKIES] == ["eth0", "eth0", "cni/a"]
+
+
+def test_a_device_goes_with_its_attachment():
+    found = Plugged()
+    found[IDS[0]] = Attachment("now", 7, "", "eth0", "mh1", "mp1")
+    assert found.has_device("mh1")
+    del found[IDS[0]]
+    assert not found.has_device("mh1")

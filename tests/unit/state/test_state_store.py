@@ -347,3 +347,8 @@ def test_the_floor_rises_to_the_last_tombstone_in_the_hosts_own_record(above):
     raised = msgspec.structs.replace(host(65, 4), version=Version(65, 4, ME))
     assert written("D" * 65 + above, host(0, 3)).collect(ME) == [raised]
     assert written("D" * 65 + above).collect(ME) == [], "it has none yet"
+
+
+def test_the_floor_stays_below_the_oldest_endpoint_that_lives_whatever_its_id():
+    (raised,) = written("D" * 65 + "LL", host(0, 0), endpoint(0, seq=70)).collect(ME)
+    assert raised.body.floor == 65

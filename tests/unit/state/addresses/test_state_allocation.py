@@ -363,3 +363,35 @@ def test_a_fifth_of_own_space_is_low_water():
     world = World((8, 5, B))
     world.use(8, 9, 10, 11)
     assert low_water(world.space, world.book, world.usage, B, 0.0)
+
+
+def test_an_address_is_in_use_while_any_of_its_holders_is_another_endpoint():
+    world = World()
+    for holder in (B, C):
+        world.usage.reserve(NET, 9, holder)
+    with pytest.raises(Conflict, match=f"in use by endpoint {C.hex()}"):
+        world.choose(want=9, mine={B})
+    assert world.choose(want=9, mine={B, C}) == 9
+
+
+def test_an_address_of_any_own_block_is_used_again():
+    world = World((4, 1, B), (8, 1, B))
+    world.release(4, 5.0)
+    world.release(8, 0.0)
+    assert world.choose(B) == 8
+
+
+def test_what_cannot_be_handed_on_counts_as_free_beside_what_can():
+    world = World((4, 2, B), (8, 4, C))
+    world.hand(4, 2, C, B, world.book.held_by(NET, B)[0][0])
+    assert Holding(C, 6, 4) in holdings(world.space, world.book, world.usage)
+
+
+def test_low_water_counts_over_all_own_blocks():
+    world = World((4, 3, B), (8, 3, B), exclude=("10.1.0.4", "10.1.0.8"))
+    world.use(4, 8, 9)
+    for index in (10, 14, 13, 5):
+        world.release(index, 990.0)
+    assert not low_water(world.space, world.book, world.usage, B, 1000.0)
+    world.use(6)
+    assert low_water(world.space, world.book, world.usage, B, 1000.0)

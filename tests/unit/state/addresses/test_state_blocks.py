@@ -372,3 +372,11 @@ def test_an_unused_block_is_named_again_whatever_its_neighbours_do_but_not_outsi
     book = handed((16, 8, B))
     assert spans(hand_on(book, space(), A, B, busy={15, 24}, live=3)) == [(B, 16, 8)]
     assert spans(hand_on(book, space(ip_range=("10.1.0.64/26",)), A, B, busy=(), live=3)) == [(B, 124, 4)]
+
+
+def test_any_of_a_hosts_grants_is_named_again_and_any_busy_address_is_kept():
+    book, busy = handed((16, 8, B), (32, 8, B), (77, 1, B)), (16, 78)
+    assert spans(hand_on(book, space(), A, B, busy=busy, live=3)) == [(B, 32, 8)]
+    assert spans(hand_on(book, space(), A, B, exact=77, busy=busy, live=3)) == [(B, 77, 1)]
+    with pytest.raises(Unavailable, match="is in use"):
+        hand_on(book, space(), A, B, exact=78, busy=busy, live=3)

@@ -443,3 +443,13 @@ def test_nothing_is_kept_of_the_questions_about_a_confirmed_grant():
     waiting.take_confirmed({D, E})
     after = sys.getrefcount(D)
     assert after <= before
+
+
+def test_several_grants_are_confirmed_at_once_while_another_lacks_its_parent():
+    other, orphan = Grant(NET, 4, 4, B, A, grant_id(GENESIS)), Grant(NET, 2, 1, B, C, b"?" * 16)
+    book, keys = book_of(GENESIS, orphan, TO_B, other), [grant_id(TO_B), grant_id(other)]
+    waiting = watched(B, book, orphan, TO_B, other)
+    assert waiting.due(0.0, {D}, {E}) == {D: keys}
+    waiting.heard(D, keys)
+    assert waiting.take_confirmed({E}) == keys
+    assert (book.confirmed, len(waiting)) == ({*keys}, 1)

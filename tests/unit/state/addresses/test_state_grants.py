@@ -277,3 +277,13 @@ def test_only_grants_that_overlap_contradict_each_other_in_whatever_order_they_c
     ]
     assert book.sound_ones(NET) == [*map(grant_id, beside)]
     assert [block.start for block in book.owned(NET, D)] == [4, 16]
+
+
+def test_a_grant_contradicts_each_that_it_overlaps():
+    book = book_of(GENESIS, child(GENESIS, 0, 16, B), child(GENESIS, 2, 2, C), child(GENESIS, 8, 4, D))
+    assert [(each.start, each.size) for each in book.quarantined(NET)] == [(2, 2), (8, 4)]
+
+
+def test_successors_that_are_named_at_once_have_one_order_on_all_hosts():
+    one, other = (Grant(NET, 0, 1, A, A, grant_id(GENESIS), (host,)) for host in (B, C))
+    assert book_of(GENESIS, one, other).successors(NET) == book_of(GENESIS, other, one).successors(NET)

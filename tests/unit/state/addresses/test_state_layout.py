@@ -322,3 +322,38 @@ def test_a_space_reserves_its_first_index_for_a_gateway_and_none_behind_its_last
     )
     assert (turned.reserved, turned.reasons) == ((0,), ("the gateway",))
     assert space(V4, V6, exclude=("fd00:1::100",)).reserved == (0, 1, 255)
+
+
+def test_spaces_may_be_listed_in_any_order_and_no_two_share_indices():
+    assert [one.start for one in laid(SECOND, V4).spaces] == [256, 0]
+    with pytest.raises(BadRequest, match="share indices"):
+        laid(V4, V6, SECOND, Subnet("10.3.0.0/24", "10.3.0.1", 320))
+
+
+def test_an_ipv6_subnet_goes_with_no_space_that_it_has_no_room_for_and_may_have_its_own():
+    layout = laid(V4, Subnet("fd00:1::/120", "fd00:1::1"), SECOND, Subnet("fd00:2::/64", "fd00:2::1", 65536))
+    assert [one.texts(one.start + 5) for one in layout.spaces] == [
+        ("10.1.0.5/24", "fd00:1::5/120"),
+        ("10.2.0.5/25",),
+        ("fd00:2::5/64",),
+    ]
+
+
+@pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.parametrize("cidr", ["10.2.0.0/25", "10.2.0.0/26"])
+def test_of_nested_subnets_beside_ipv6_the_outer_one_has_the_space(cidr, step):
+    layout = laid(V4, V6, *(SECOND, Subnet(cidr, "10.2.0.9", 256))[::step])
+    assert [(one.start, one.size) for one in layout.spaces] == [(0, 256), (256, 128)]
+
+
+def test_each_ipv6_subnet_is_turned_to_its_range_and_its_own_address_stays_reserved():
+    second = laid(
+        V4,
+        V6,
+        SECOND,
+        Subnet("fd00:2::/64", "fd00:2::1", 256),
+        ip_range=("fd00:2::10/124", "10.1.0.0/25", "10.2.0.64/26"),
+        options={RANGE_FIRST: "yes"},
+    ).spaces[1]
+    assert (second.auto, second.texts(320)) == ((320, 336), ("10.2.0.64/25", "fd00:2::10/64"))
+    assert (second.reserved, second.usable(256, 384)) == ((256, 265, 304, 305, 383), 123)

@@ -94,3 +94,7 @@ def test_where_single_addresses_are_filed_is_fixed_for_all_versions():
     book = GrantBook()
     book.add(grant_item(Grant(NET, 0, 256, A, A, NO_PARENT)))
     assert root(book, NET).body == Grant(singles, 0, 2**62, A, A, NO_PARENT)
+
+
+def test_of_single_addresses_of_one_index_an_endpoint_is_known_by_the_first():
+    assert known_by(endpoint("10.1.0.9", "fd00:1::9", index=9, apart=(9, 9))) == BEYOND | 0x218180895F6F6B18

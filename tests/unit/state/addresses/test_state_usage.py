@@ -8,6 +8,7 @@ import pytest
 
 from meshd.config import COOLDOWN_S
 from meshd.model import Endpoint, Item, Kind, Released, Version
+from meshd.state.addresses.singles import known_by, place_of, singles_of
 from meshd.state.addresses.usage import Usage
 
 NET, OTHER, HOST = b"N" * 16, b"O" * 16, b"H" * 16
@@ -199,3 +200,15 @@ def test_nothing_is_kept_of_an_endpoint_that_was_forgotten_or_refused(attached):
         usage.restore(id_, ())
     after = sys.getrefcount(id_)
     assert after == before
+
+
+def test_all_single_addresses_of_an_endpoint_cool_and_its_tombstone_is_filed_with_them():
+    usage, ips = Usage(), (bytes(4), bytes(16))
+    body = msgspec.structs.replace(live(E1, 9).body, ips=ips, apart=(9, 16))
+    usage.keep(E1, body)
+    usage.observe(dead(E1, known_by(body)), 1.0)
+    assert view(usage, 1.0) == ([], [9, 16])
+    assert view(usage, 1.0, singles_of(NET)) == ([], sorted(map(place_of, ips)))
+    assert usage.of(singles_of(NET)).former == {place_of(ips[1]): (E1,)}
+    usage.forget(E1, 2.0)
+    assert usage.of(singles_of(NET)).former == {}

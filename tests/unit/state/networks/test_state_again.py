@@ -110,3 +110,12 @@ def test_order_spelling_and_repetition_are_no_difference():
     turned = dict(reversed(options.items()))
     again = NetworkRequest("blue", subnets=subnets, ip_range=ranges, exclude=exclude, options=turned)
     assert differences(there, again) == []
+
+
+def test_every_gateway_and_label_is_compared_and_all_differences_are_named():
+    both = {"subnets": ("10.1.0.0/24", "fd00::/64"), "exclude": tuple(f"10.1.0.{n}" for n in range(2, 12))}
+    asked = NetworkRequest("blue", gateways=("10.1.0.1", "fd00::9"), labels={"a": "b", "c": "d"}, **both)
+    assert differences(made(labels={"a": "b"}, **both), asked) == [
+        "gateway is 10.1.0.1, fd00::1, not 10.1.0.1, fd00::9",
+        "label c is none, not d",
+    ]

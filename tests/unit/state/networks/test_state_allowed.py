@@ -5,7 +5,7 @@ from meshd.state.networks.allowed import allowed, parse
 
 
 def test_words_are_read_in_any_order_and_once():
-    assert parse("dhcp-server, forwarding,forwarding") == ("forwarding", "dhcp-server")
+    assert parse("dhcp-server , forwarding,forwarding") == ("forwarding", "dhcp-server")
 
 
 @pytest.mark.parametrize("text", ["", "everything", "forwarding,", "forwarding;dhcp-server"])
@@ -20,5 +20,5 @@ def test_the_network_and_the_endpoint_each_allow_something_and_unknown_words_not
     assert allowed({}) == frozenset()
 
 
-def test_a_word_behind_a_space_allows_what_it_says():
-    assert allowed({"allow": "dhcp-server, forwarding"}) == {"forwarding", "dhcp-server"}
+def test_a_word_beside_a_space_allows_what_it_says():
+    assert allowed({"allow": "dhcp-server , forwarding"}) == {"forwarding", "dhcp-server"}

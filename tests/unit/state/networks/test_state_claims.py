@@ -5,7 +5,9 @@ import msgspec
 from meshd.model import Grant, Item, Kind, Network, Subnet, Version
 from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.grants import grant_item
+from meshd.state.networks.claims import Claims
 from meshd.state.networks.opened import plan_opening, space_size
+from meshd.state.networks.prefixes import meeting
 from meshd.state.networks.subnets import parse_subnets
 from tests.unit.runtime.test_runtime_cluster import PEER, cluster
 
@@ -28,3 +30,13 @@ async def test_a_subnet_that_was_added_stays_taken_when_the_networks_record_chan
     both = ["10.1.0.0/24", "10.2.0.0/24"]
     assert [subnet.cidr for subnet in cluster.claims[NET].subnets] == both
     assert [subnet.cidr for subnet in cluster.networks[NET].subnets] == both
+
+
+def test_all_subnets_of_a_network_are_taken_until_it_goes_and_namesakes_are_all_found():
+    cidrs, other = ["10.1.0.0/24", "fd00::/64"], b"o" * 16
+    network = Network("blue", "overlay", tuple(Subnet(cidr, "") for cidr in cidrs))
+    claims = Claims([(NET, network), (other, Network("blue", "overlay", ()))])
+    assert [id_ for id_, _ in claims.named("blue")] == [NET, other]
+    assert all(meeting(prefix, claims.prefixes()) for prefix in parse_subnets(cidrs))
+    del claims[NET]
+    assert not any(meeting(prefix, claims.prefixes()) for prefix in parse_subnets(cidrs))

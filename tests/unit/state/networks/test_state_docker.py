@@ -17,6 +17,8 @@ YARD = Network("yard", "macvlan", (V4,), options={"parent": "eth0", "mode": "vep
     ("network", "asked", "words"),
     [
         (BLUE, {"driver": "bridge"}, "driver is overlay, not bridge"),
+        (BLUE, {"driver": "macvlan"}, "driver is overlay, not macvlan"),
+        (YARD, {}, "driver is macvlan, not overlay"),
         (BLUE, {"mtu": 1400}, "mtu is 1450, not 1400"),
         (BLUE, {"vni": 1}, "vni is 7, not 1"),
         (BLUE, {"host_access": True}, "host-access is no, not yes"),
@@ -102,3 +104,12 @@ def test_an_unknown_option_or_value_is_refused_by_name(key, value):
 def test_dockers_id_is_filed_alike_by_all_versions_and_one_that_is_no_name_is_called_by_that():
     assert filed_under("-").hex() == "27c7367e70a13f751afa786c2c888b9b"
     assert read(Wanted("-", {}, ())).name == "27c7367e70a1"
+    assert read(Wanted("a/b", {}, ())).name == filed_under("a/b").hex()[:12]
+
+
+def test_each_subnet_keeps_dockers_gateway():
+    assert read(Wanted("id", {}, (V4, V6))).gateways == ("10.1.0.1", "fd00:1::1")
+
+
+def test_a_record_without_a_mode_has_its_drivers_default():
+    check_kind(replace(YARD, options={}), NetworkRequest("n", "macvlan", mode="bridge"))

@@ -237,3 +237,28 @@ def test_of_added_subnets_only_those_that_overlap_are_named_with_what_they_share
     assert [(each.start, each.size) for each in book.quarantined(NET)] == [(inner.start, 256)]
     assert [book.owner_of(NET, grant.start) for grant in book.opened(NET)] == [None, A, None]
     assert book.genesis(NET) == GENESIS
+
+
+def test_all_that_a_grant_says_of_each_subnet_is_in_its_id():
+    grant, replace = opening("10.2.0.0/24", "fd00:2::/64"), msgspec.structs.replace
+    four, six = grant.opens
+    others = (six, replace(six, cidr="fd00:2::/63"), replace(six, gateway="fd00:2::9"), replace(six, start=1))
+    assert len({grant_id(replace(grant, opens=(four, other))) for other in others}) == 4
+
+
+@pytest.mark.parametrize(
+    "cidrs", [("10.2.0.0/24", "10.3.0.0/24", "10.4.0.0/24"), ("10.2.0.0/24", "10.2.0.0/23", "10.2.0.0/22")]
+)
+def test_each_pair_of_overlapping_subnets_is_named_once_and_alike_on_all_hosts(cidrs):
+    grants = sorted((opening(cidr, f"fd00:2::/{64 - n}") for n, cidr in enumerate(cidrs)), key=grant_id)
+    for order in (grants, grants[::-1]):
+        book = book_of(GENESIS, *order)
+        pairs = sorted(each.grants for each in book.quarantined(NET))
+        assert pairs == [*itertools.combinations(map(grant_id, grants), 2)]
+        assert [block.start for block in book.owned(NET, A)] == [0]
+        assert (book.genesis(NET), book.opened(NET)) == (GENESIS, grants)
+
+
+def test_a_network_gets_every_subnet_of_every_grant():
+    pair, single = opening("10.2.0.0/24", "fd00:2::/64"), opening("10.3.0.0/24")
+    assert with_opened(blue(), [pair, single]).subnets == (V4, *pair.opens, *single.opens)

@@ -88,3 +88,11 @@ def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
     assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.1.0")
     assert taken[1].meeting(net("10.0.1.128/25")) is None
     assert taken[1].meeting(net("10.0.2.128/25")).what == "10.0.2.0/24"
+
+
+def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_named():
+    taken = prefixes("10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/24")
+    taken.add(Taken(net("10.0.2.0/24"), "later"))
+    for text in ("10.0.0.0/24", "10.0.1.0/24"):
+        taken.remove(Taken(net(text), text))
+    assert {taken.meeting(net(text)).what for text in ("10.0.2.128/25", "10.0.0.0/8")} == {"10.0.2.0/24"}

@@ -151,7 +151,7 @@ def test_a_host_that_tells_nothing_leaves_the_defaults():
 
 
 def test_names_may_have_every_allowed_sign():
-    for name in ("a", "0", "a.b-c_d", "x" * 63):
+    for name in ("a", "0", "a.b-c_d", "x" * 63, "0a" * 16 + "-b"):
         assert plan(name).name == name
 
 
@@ -213,7 +213,7 @@ REFUSED = [
      "gateway 172.17.0.1 is outside the subnets (172.16.0.0/24)"),
     ({"gateways": ("203.0.113.1",), "pools": PoolSettings(v4=("172.16.0.0/24",))}, BadRequest,
      "gateway 203.0.113.1 is outside the subnets (172.16.0.0/24)"),
-    ({"labels": {"": "x"}}, BadRequest, "label '' is not allowed"),
+    ({"labels": {"a": "b", "": "x"}}, BadRequest, "label '' is not allowed"),
     ({"labels": {"a\nb": "x"}}, BadRequest, "label 'a\\nb' is not allowed"),
     ({"labels": {"k" * 256: "x"}}, BadRequest, f"label '{'k' * 80}' is not allowed"),
     ({"labels": {"k": "v" * 1025}}, BadRequest, "label k: its value has 1025 characters"),
@@ -294,7 +294,8 @@ def test_what_only_an_overlay_can_have_is_refused_elsewhere_with_the_reason(driv
 @pytest.mark.parametrize(
     ("name", "read"),
     [("eth0.10", ("eth0", 10)), ("bond0.4094", ("bond0", 4094)), ("a.b.7", ("a.b", 7)), ("eth0", None),
-     ("eth0.1", ("eth0", 1)), ("eth0.0", None), ("eth0.4095", None), ("eth0.x", None), (".7", None)],
+     ("eth0.1", ("eth0", 1)), ("eth0.0", None), ("eth0.4095", None), ("eth0.x", None), (".7", None),
+     ("eth0.10x", None), ("eth0.10000", None)],
 )  # fmt: skip
 def test_a_parent_with_a_number_behind_a_dot_is_a_vlan_sub_interface(name, read):
     assert vlan_of(name) == read
@@ -316,6 +317,8 @@ def test_public_addresses_may_be_a_part_of_what_a_hosts_lan_has():
     with pytest.raises(Conflict, match="of host1"):
         plan(subnets=part)
     network = plan(subnets=part, options=public)
+    with pytest.raises(Conflict, match="of host2"):
+        plan(subnets=("192.168.5.0/24",), options=public)
     more = [ipaddress.ip_network("192.168.0.128/26")]
     check_addable(network, more, claims([]), HOSTS, A)
     with pytest.raises(Conflict, match="overlaps route"):
@@ -441,6 +444,8 @@ def test_another_lans_subnet_may_be_added_unless_either_has_host_access():
 def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_subnet_from_all():
     later = [msgspec.structs.replace(YARD, body=msgspec.structs.replace(YARD.body, driver="macvtap"))]
     assert accepted(networks=later, driver="ipvlan", parent="eth7")
+    with pytest.raises(Conflict, match="is used in macvlan mode bridge"):
+        accepted(networks=[*later, msgspec.structs.replace(YARD, id=B)], driver="ipvlan", parent="eth7")
     with pytest.raises(Conflict, match="overlaps network yard"):
         plan(networks=later, driver="ipvlan", parent="eth8", subnets=("10.44.0.0/24",))
 
@@ -454,6 +459,10 @@ def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_sub
         ({"driver": "geneve"}, "unknown driver 'geneve'"),
         ({"driver": "ipvlan", "options": {"mode": "l4"}}, "ipvlan has no mode 'l4'"),
         ({"options": {"default-route": "no", "mode": "x"}}, "unknown option 'mode' of an overlay network"),
+        (
+            {"driver": "ipvlan", "options": {"mode": "l2", "speed": "9"}},
+            "unknown option 'speed' of an ipvlan network",
+        ),
         ({"options": {"routed": "ipx"}}, "routed: 'ipx' is no family"),
         (
             {"subnets": (Subnet("10.1.0.5/24", "10.1.0.1"),)},

@@ -110,3 +110,12 @@ def test_a_subnet_that_gives_out_nothing_has_no_rival():
         ranged, subnets=(*ranged.subnets, Subnet("10.2.0.0/24", "10.2.0.1", 256))
     )
     assert found(ranged, lan("192.0.2.0/24"), by=lan_rivals) == []
+
+
+def test_any_subnet_of_a_network_may_have_a_rival():
+    for make, by in ((net, rivals), (lan, lan_rivals)):
+        one = make("10.1.0.0/24")
+        one = msgspec.structs.replace(
+            one, vni=1, subnets=(*one.subnets, Subnet("10.2.0.0/24", "10.2.0.1", 256))
+        )
+        assert found(one, make("10.2.0.0/25"), by=by) == [Rivals(IDS[0], IDS[1], "10.2.0.0/25")]

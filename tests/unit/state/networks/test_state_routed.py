@@ -11,7 +11,7 @@ V4, V6 = "10.1.0.0/24", "2001:db8:77::/64"
 
 def test_families_are_read_in_any_order():
     assert parse("ipv6") == {16}
-    assert parse("ipv6, ipv4") == {4, 16}
+    assert parse("ipv6 , ipv4") == {4, 16}
     assert families({"routed": "ipv4"}) == {4}
     assert families({"allow": "forwarding"}) == frozenset()
 

@@ -100,7 +100,7 @@ def test_the_last_v6_subnet_goes_with_all_v4_subnets_that_are_left():
     ("subnets", "line"),
     [
         (("10.1.0.0/24", "10.1.0.0/25"), "subnet 10.1.0.0/24 overlaps subnet 10.1.0.0/25"),
-        (("fd00::/64", "fd00::/48"), "subnet fd00::/64 overlaps subnet fd00::/48"),
+        (("fd00::/64", "10.1.0.0/24", "fd00::/48"), "subnet fd00::/64 overlaps subnet fd00::/48"),
         (("fd00::/64", "10.1.0.0/24", "10.1.0.0/24"), "subnet 10.1.0.0/24 overlaps subnet 10.1.0.0/24"),
         (
             ("10.1.0.0/24", "fd00::/64", "fd01::/64"),
@@ -120,6 +120,7 @@ def test_several_subnets_that_do_not_go_together_are_refused(subnets, line):
 
 
 def test_the_v4_subnet_comes_first_and_the_gateway_is_the_first_address():
+    assert [prefix.version for prefix in parse_subnets(["fd00::/64", "10.1.0.0/24"])] == [4, 6]
     network = plan("fd00::/64", "10.1.0.0/24")
     assert [(s.cidr, s.gateway) for s in network.subnets] == [
         ("10.1.0.0/24", "10.1.0.1"),
@@ -210,7 +211,7 @@ def test_an_overlap_names_whom_it_overlaps():
     taken = [Prefixes([Taken(ipaddress.ip_network("10.0.0.0/8"), "route 10.0.0.0/8 of host2")])]
     check_free(parse_subnets(["11.0.0.0/24", "fd00::/64"]), taken)
     with pytest.raises(Conflict) as caught:
-        check_free(parse_subnets(["10.1.0.0/24"]), taken)
+        check_free(parse_subnets(["11.0.0.0/24", "10.1.0.0/24"]), taken)
     assert caught.value.what == "subnet 10.1.0.0/24 overlaps route 10.0.0.0/8 of host2"
     assert caught.value.hint == "choose another, or leave --subnet out"
 

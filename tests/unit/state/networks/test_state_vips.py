@@ -19,7 +19,7 @@ def plan(vip, *subnets, **wanted):
 
 
 def test_addresses_and_prefixes_of_both_families_may_be_named():
-    network = plan("10.1.0.9, 10.1.0.240/30,fd00::99", "10.1.0.0/24", "fd00::/64")
+    network = plan("10.1.0.9 , 10.1.0.240/30,fd00::99", "10.1.0.0/24", "fd00::/64")
     named = [str(ipaddress.ip_address(ip)) for ip in packed(network)]
     assert named == ["10.1.0.9", "10.1.0.240", "10.1.0.241", "10.1.0.242", "10.1.0.243", "fd00::99"]
     space = Layout.build(ID, network).spaces[0]
@@ -38,7 +38,7 @@ def test_addresses_and_prefixes_of_both_families_may_be_named():
         ("10.1.0.0/25", "option vip names more than 64 addresses"),
         ("10.1.0.64/26,10.1.0.9", "option vip names more than 64 addresses"),
         ("10.2.0.5", "virtual address 10.2.0.5 is outside the subnets (10.1.0.0/24)"),
-        ("10.1.0.1", "virtual address 10.1.0.1 is the gateway, which is every host's"),
+        ("10.1.0.9,10.1.0.1", "virtual address 10.1.0.1 is the gateway, which is every host's"),
         ("10.1.0.255", "virtual address 10.1.0.255 is the broadcast address of subnet 10.1.0.0/24"),
         ("10.1.0.0", "virtual address 10.1.0.0 is the own address of subnet 10.1.0.0/24"),
     ],
