@@ -140,3 +140,10 @@ def test_no_item_is_looked_at_for_the_hashes_of_as_many_buckets_or_fewer(monkeyp
     made = table(spread_out(40))
     monkeypatch.delattr(digest, "bucket_of")
     assert [len(made.hashes(count)) for count in (4, 2)] == [32, 16]
+
+
+def test_what_changes_while_buckets_are_split_counts_in_their_halves():
+    entries = spread_out(65)
+    made, changed = table(entries), (entries[1][0], Version(2, 0, bytes(16)))
+    made.put(*changed)
+    assert (made.count, made.hashes(8)) == (8, table([changed, entries[0], *entries[2:]]).hashes(8))

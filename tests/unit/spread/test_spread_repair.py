@@ -134,3 +134,20 @@ def test_buckets_named_twice_or_out_of_range_and_unknown_keys_add_nothing():
     store = filled({1: 1})
     assert repair.compare(store, Stamps(count=1, buckets=(0, 0, 1), stamps=())) == ([item(1, 1)], [])
     assert repair.wanted(store, Want((item(2, 1).key, item(1, 1).key))) == [item(1, 1)]
+
+
+@pytest.mark.parametrize("version", [Version(1, 1, b"a" * 16), Version(1, 0, b"t" * 16)])
+def test_a_version_that_is_higher_by_its_counter_or_writer_alone_travels(version):
+    old, new = filled({1: 1}), filled({})
+    new.merge(later := Item(Kind.MEMBER, item(1, 1).id, version, item(1, 1).body))
+    assert repair.compare(old, *repair.stamp_messages(new, [0], 1, 20)) == ([], [later.key])
+    assert repair.compare(new, *repair.stamp_messages(old, [0], 1, 20)) == ([later], [])
+    assert old.merge(later)
+
+
+def test_items_of_one_id_are_told_apart_by_their_kind_and_a_tombstone_is_asked_for_too():
+    knows, new = filled({1: 1}), filled({1: 1})
+    knows.merge(ended := Item(Kind.NETWORK, item(1, 1).id, Version(0, 1, b"w"), Removed("blue"), dead=True))
+    assert repair.compare(knows, *repair.stamp_messages(new, [0], 1, 20)) == ([ended], [])
+    assert repair.compare(new, *repair.stamp_messages(knows, [0], 1, 20)) == ([], [ended.key])
+    assert repair.wanted(knows, Want((ended.key,))) == [ended]
