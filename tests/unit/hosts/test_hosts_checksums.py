@@ -54,6 +54,7 @@ async def test_wrong_is_only_what_fails_again_and_again_while_packets_without_a_
 async def overlay(*, host_access=True, hosts=3):
     world = World(hosts)
     first = world.hosts[0]
+    await networks.ensure_default_bridge(first)
     network = await networks.create_network(
         first, NetworkRequest("blue", "overlay", ("10.1.0.0/24", "fd01::/64"), host_access=host_access)
     )
@@ -120,17 +121,20 @@ async def test_a_wrong_checksum_is_an_alarm_with_the_command_that_mends_it_until
 
 
 async def test_the_family_is_named_where_the_other_one_fares_otherwise():
-    world = await overlay(hosts=2)
-    (first, _), offload = world.hosts, Offload()
+    world = await overlay()
+    first, offload = world.hosts[0], Offload()
 
     async def ask(source, _target, offload):
         return len(source) == 4 or not offload
 
-    for _ in range(2):
+    for _ in range(4):
         world.time += 5
         await offload.look(first, ask)
-    assert offload.detail(first.host_name) == "wrong at host2 (IPv6); right at host2 (IPv4)"
-    assert "arrive wrong at host2 (IPv6): TCP and UDP" in first.alarms[ALARM]
+    assert (
+        offload.detail(first.host_name)
+        == "wrong at host2 (IPv6), host3 (IPv6); right at host2 (IPv4), host3 (IPv4)"
+    )
+    assert "arrive wrong at host2 (IPv6), host3 (IPv6): TCP and UDP" in first.alarms[ALARM]
 
 
 async def test_a_verdict_of_wrong_takes_four_packets_of_each_kind():
@@ -163,8 +167,8 @@ async def test_one_way_is_tried_every_five_seconds(autojump_clock, monkeypatch):
 )
 async def test_only_a_hosts_own_addresses_on_an_overlay_are_tried(network, theirs, tried):
     host, offload = (await overlay(hosts=2)).hosts[0], Offload()
-    ((id_, blue),) = host.networks.items()
-    host.networks[id_] = replace(blue, **network)
+    id_ = host.networks.named("blue")
+    host.networks[id_] = replace(host.networks[id_], **network)
     host.endpoints[b"\2" * 16] = replace(host.endpoints[b"\2" * 16], **theirs)
     ask, asked = kernel(whole=[True])
     for _ in range(2):
@@ -215,3 +219,24 @@ async def test_over_ipv4_the_packet_that_no_card_touches_has_no_checksum(monkeyp
         monkeypatch.setattr(trio.socket, "socket", lambda *_: trio.socket.from_stdlib_socket(sender.dup()))
         await answered(loopback, loopback, offload=False)
         assert sender.getsockopt(socket.SOL_SOCKET, so_no_check)
+
+
+async def test_this_hosts_one_address_is_found_among_those_of_its_containers():
+    host, offload = (await overlay(hosts=2)).hosts[0], Offload()
+    own = host.endpoints.pop(b"\1" * 16)
+    for number in range(9, 29):
+        host.endpoints[bytes([number]) * 16] = replace(own, ifname="eth0")
+    host.endpoints[b"\1" * 16] = replace(own, ips=own.ips[1:])
+    ask, asked = kernel(whole=[True])
+    await offload.look(host, ask)
+    assert asked == [("fd01::1", "fd01::2", True)]
+
+
+async def test_a_host_that_is_back_is_tried_first():
+    world, offload = await overlay(), Offload()
+    ask, asked = kernel(whole=[True])
+    last = max(host.me for host in world.hosts[1:])
+    for world.down in [set()] * 4 + [{last}, set()]:
+        world.time += 5
+        await offload.look(world.hosts[0], ask)
+    assert asked[4:] == [asked[0], asked[2]]

@@ -129,13 +129,13 @@ async def test_an_expulsion_hands_the_blocks_on_then_changes_the_ring_key_and_ha
 
 
 def test_expulsions_are_numbered_in_order_and_a_host_does_not_expel_itself():
-    host, *others = World(4).hosts
+    host, *others = World(5).hosts
     host.operator = KEY
-    for other, number in zip(others, (7, 2), strict=False):
+    for other, number in zip(others, (5, 7, 2), strict=False):
         host.node.ring.expelled[other.me] = Forgotten(other.name, "host1", 1, number)
     drafts = [expel.draft(host, other.name) for other in others]
-    assert [each.number for each in drafts] == [7, 2, 8]
-    assert expel.operator(host) == expel.Operator(KEY.hex(), [drafts[1], drafts[0]])
+    assert [each.number for each in drafts] == [5, 7, 2, 8]
+    assert expel.operator(host) == expel.Operator(KEY.hex(), [drafts[2], *drafts[:2]])
     with pytest.raises(Conflict, match="does not expel itself"):
         expel.draft(host, "host1")
 
@@ -208,3 +208,39 @@ async def test_the_alarm_about_different_operators_ends_once_the_host_obeys_one(
         hears(host, [b"", KEY, KEY])
         await expel.learn_operator(host)
     assert (host.operator, host.alarms) == (KEY, {})
+
+
+async def test_all_expulsions_are_signed_anew_in_one_write_each_at_its_number():
+    (host,), signatures = World().hosts, {}
+    obedient(host)
+    for number, id_ in enumerate((b"a" * 16, b"b" * 16), 1):
+        host.take(Item(Kind.FORGOTTEN, id_, Version(0, 1, host.me), Forgotten("thief", "host1", 1, number)))
+        signatures[id_.hex()] = OPERATOR.sign(expulsion(host.cluster_id, id_, number)).hex()
+    await expel.obey(host, expel.OperatorRequest(KEY.hex(), signatures))
+    (written,) = host.journal
+    assert {item.id.hex(): item.body.signature.hex() for item in written} == signatures
+    assert [item.version for item in written] == [Version(1, 2, host.me), Version(2, 2, host.me)]
+
+
+async def test_the_keys_of_different_operators_are_named_in_order():
+    host = World(5).hosts[0]
+    hears(host, [b"", b"d", b"b", b"a", b"c"])
+    await expel.learn_operator(host)
+    assert "keys: 61, 62, 63, 64;" in host.alarms["operators"]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"key": "a" * 63},
+        {"key": "a" * 66},
+        {"key": "g" * 64},
+        {"signatures": {"h": "a" * 130}},
+        {"force": True},
+    ],
+)
+def test_a_malformed_operator_does_not_decode(wrong):
+    right = {"key": "a" * 64, "signatures": {"h": "a" * 128}}
+    msgspec.convert(right, expel.OperatorRequest)
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(right | wrong, expel.OperatorRequest)

@@ -2,12 +2,15 @@
 
 import ipaddress
 
+import pytest
+
 from meshd.config import parse
 from meshd.hosts.ownaddress import HOST_ROUTES_MAX, host_facts
 from meshd.kernel.host import offload
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import HostFacts
 from meshd.networks.networks import create_network
+from meshd.state.networks.pools import ula48
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import World
 
@@ -39,3 +42,14 @@ def test_a_hosts_record_has_its_settings_its_card_and_the_address_that_leads_to_
         "host1", bytes((192, 0, 2, 7)), 8472, 1400, routes=("10.0.0.0/24",), card="bond0", hardware=b"a+b",
         tunnel=b"w" * 32, tunnel_port=9000,
     )  # fmt: skip
+
+
+@pytest.mark.parametrize("pool", ["10.128.0.0/9", "fd77::/48", None])
+def test_routes_in_a_pool_are_told_where_there_is_no_room_for_all(pool):
+    """``pool`` None: the cluster's own IPv6 prefix."""
+    (host,) = World().hosts
+    host.settings = parse('[pools]\nv6 = ["fd77::/48"]', "f")
+    prefix = ipaddress.ip_network(pool) if pool else ula48(host.secret)
+    inside = [str(ipaddress.ip_network(prefix[number])) for number in (0, 2)]
+    outside = [f"172.16.{2 * number}.0/24" for number in range(HOST_ROUTES_MAX)]
+    assert {*inside} < {*host_facts(host, Underlay("192.0.2.1", "eth0", 1500, (*outside, *inside))).routes}

@@ -24,9 +24,9 @@ def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_
         was = host.members[other.me]
         host.members[other.me] = Member(other.me, was.version._replace(counter=rank), was.facts)
     host.alarms["disk"] = "full"
-    host.reconciler.found["missing"] = ["a", "b"]
+    host.reconciler.found |= {"missing": ["a", "b"], "stale": ["c"]}
     assert status_line(host) == (
-        "STATUS=host1: hosts: 2 alive, 1 failed; 0 endpoints here; kernel 2 missing; 1 to see to (meshctl status)"
+        "STATUS=host1: hosts: 2 alive, 1 failed; 0 endpoints here; kernel 2 missing, 1 stale; 1 to see to (meshctl status)"
     )
 
 
@@ -118,6 +118,9 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
         1400,
         1500,
     ]
+    host.world.down |= {other.me for other in others}
+    host.mtu.look(host)
+    assert host.events.kept()[narrow:] == [event | {"kind": "mtu-mended"} for event in events]
 
 
 async def test_a_clock_that_nobody_sets_costs_no_session(autojump_clock):

@@ -170,3 +170,10 @@ async def test_a_token_lets_in_more_hosts_than_its_record_holds_and_remembers_th
     read_back = [decode_item(encode_item(item), local=True).body.admitted for (item,) in host.journal[1:]]
     assert read_back == [(*earlier, A), (*earlier[1:], A, B)]
     assert told == [(A, None), (B, None)]
+
+
+async def test_a_token_may_be_for_one_host_and_for_some_time_at_once():
+    (host,) = World().hosts
+    await invitations.invite(host, invitations.InviteRequest(once=True, expires_s=60))
+    ((made,),) = host.journal
+    assert (made.body.once, made.body.expires_ms) == (True, host.wall_ms() + 60_000)

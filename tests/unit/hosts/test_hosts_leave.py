@@ -27,6 +27,7 @@ from meshd.hosts.leave import (
 from meshd.messages import BlockAsk
 from meshd.model import Attachment, Endpoint, Forgotten, Item, Kind, MemberFacts, Rank, Version
 from meshd.networks.networks import create_network
+from meshd.networks.update import NetworkUpdate, update_network
 from meshd.state.addresses.singles import singles_of
 from meshd.state.addresses.successors import chosen
 from meshd.state.networks.request import NetworkRequest
@@ -532,3 +533,85 @@ async def test_a_successor_that_is_not_known_here_yet_is_shown_by_its_id():
     del three.members[one.me]
     _, (block,) = await forget(three, ForgetRequest("host2", fenced=True))
     assert (block.to, block.away) == (one.me.hex()[:8], "")
+
+
+async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on():
+    one, two = (world := World(2)).hosts
+    made = [await blue(world), (await create_network(one, NetworkRequest("red", subnets=["10.2.0.0/24"]))).id]
+    await update_network(one, "red", NetworkUpdate(("10.3.0.0/24",)))
+    handed = (await hand_on(one)).handed_on
+    assert sorted(each.block for each in handed) == [f"10.{n}.0.0 to 10.{n}.0.127" for n in (1, 2, 3)]
+    assert all(free_at(two, singles_of(network)) for network in made)
+
+
+async def test_only_those_in_line_are_asked_and_a_second_leave_asks_the_same_of_all_networks():
+    one, *others = World(7).hosts
+    made = [(await create_network(one, NetworkRequest(name))).id for name in ("blue", "red")]
+    in_line = {one.me, *(host for network in made for host in one.grants.successors(network))}
+    leaver, asked = next(host for host in others if host.me not in in_line), []
+
+    async def held_by(grants, within_s):
+        asked.append(grants)
+        return sorted(grants, key=one.host_name, reverse=True)
+
+    leaver.asks.held_by = held_by
+    for _ in range(2):
+        assert (await hand_on(leaver)).unconfirmed == sorted(map(one.host_name, in_line))
+    assert asked[0] == asked[1]
+
+
+async def test_a_successor_takes_over_from_all_forgotten_hosts():
+    one, *others = (world := World(3)).hosts
+    network, ids = await blue(world), sorted(host.me for host in others)
+    for number in (1, 2):
+        fail(world, number)
+    for id_ in reversed(ids):
+        await forget(one, ForgetRequest(id_.hex(), fenced=True))
+    assert waiting_for(one, one.me) == ids
+    await take_over(one)
+    assert free_at(one, network) == 256
+
+
+async def test_successors_are_named_for_each_network():
+    one, two = (world := World(2)).hosts
+    world.cut_off.add(two.me)
+    made = [(await create_network(one, NetworkRequest(name))).id for name in ("blue", "red")]
+    world.heal()
+    await name_successors(one)
+    assert [*map(one.grants.successors, made)] == [(two.me,)] * 2
+
+
+def test_hosts_of_one_name_are_listed_by_id():
+    (one,), ids = World().hosts, [bytes([number]) * 16 for number in range(5)]
+    for id_ in reversed(ids):
+        one.members[id_] = Member(id_, Version(1, Rank.FAILED, id_), MemberFacts("web", bytes(4), 7947, id_))
+    with pytest.raises(Conflict, match=".*".join(id_.hex() for id_ in ids)):
+        named(one, "web")
+
+
+async def test_a_suspect_host_is_neither_named_a_successor_nor_handed_anything():
+    world, network = await made_alone(3)
+    one, two, three = world.hosts
+    one.members[two.me].suspicion = Suspicion(1, 0.0, 1)
+    await name_successors(one)
+    assert one.grants.successors(network) == (three.me,)
+    one.members[two.me].suspicion, one.members[three.me].suspicion = None, Suspicion(1, 0.0, 1)
+    assert {each.to for each in (await hand_on(one)).handed_on} == {"host2"}
+
+
+async def test_a_leaving_host_releases_all_its_endpoints_its_own_too():
+    host, _ = await leaving()
+    await create_network(host, NetworkRequest("red", host_access=True))
+    await create_network(host, NetworkRequest("own", "bridge"))
+    for name in ("red", "own"):
+        await attach(host, ask(network=name, ifname=name))
+    await leave(host)
+    assert host.endpoints == host.kernel.links == {}
+
+
+async def test_nothing_is_taken_over_from_a_host_that_only_left():
+    world = World(2)
+    network = await blue(world)
+    fail(world, 1, Rank.LEFT)
+    await take_over(world.hosts[0])
+    assert free_at(world.hosts[0], network) == 128

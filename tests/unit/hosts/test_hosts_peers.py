@@ -9,6 +9,7 @@ from meshd.config import SOLITUDE_TOLD_S
 from meshd.hosts.peers import Solitude, namesakes
 from meshd.model import Rank, Version
 from meshd.swim.members import Member, bearers
+from meshd.swim.suspicion import Suspicion
 from tests.unit.fake_cluster import World
 
 
@@ -29,6 +30,8 @@ def test_living_hosts_of_one_name_are_named_with_what_tells_them_apart():
     assert said.startswith("several hosts have one name: host2 (")
     for host, address in ((world.hosts[1], "192.0.2.2"), (world.hosts[2], "192.0.2.3")):
         assert f"{host.me.hex()[:8]} at {address}" in said
+    members[world.hosts[2].me].suspicion = Suspicion(1, 0.0, 1)
+    assert namesakes(members.values()) == "", "it may just have been set up anew"
     called(world, 2, "host2", Rank.FAILED)
     assert namesakes(members.values()) == "", "it was set up anew"
     called(world, 2, "host2")
@@ -103,6 +106,8 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     solitude = Solitude()
     solitude.look(one)
     world.time += SOLITUDE_TOLD_S
+    one.members[two.me] = one.members.pop(two.me)  # behind host3
+    assert solitude.look(one).startswith("none of the other hosts is heard: host2, host3; ")
     assert solitude.look(one).endswith(
         "; host2 has this host's own address, 192.0.2.1: give one of them another"
     )
@@ -122,3 +127,4 @@ def test_shared_names_are_in_order_and_four_at_most():
     said = namesakes(world.hosts[0].members.values())
     assert re.findall(r"(\w) \(", said) == ["a", "b", "c", "d"]
     assert ") and 1 more;" in said
+    assert namesakes(reversed(world.hosts[0].members.values())) == said

@@ -1,5 +1,7 @@
 """A host that was set up anew takes the place of the one before, where it is that machine beyond doubt."""
 
+import re
+
 import msgspec
 import pytest
 
@@ -9,6 +11,7 @@ from meshd.model import Rank, Version
 from meshd.plan import names
 from meshd.plan.objects import Finding
 from meshd.swim.members import Member
+from meshd.swim.suspicion import Suspicion
 from tests.unit.fake_cluster import World
 
 CARD, OTHER_CARD = b"\2" + bytes(5), b"\2" + bytes(4) + b"\1"
@@ -83,7 +86,10 @@ async def test_a_host_that_lives_has_left_or_was_elsewhere_has_no_successor(diff
 @pytest.mark.parametrize("named", [names.veth, names.peer, names.container_device])
 async def test_it_waits_until_nothing_of_the_one_befores_endpoints_is_left_in_the_kernel(named):
     _, old, new = reinstalled()
-    stale = [Finding("link", f"dev {named(b'e' * 16)}", "no record")]
+    stale = [
+        Finding("link", "dev br-lan", "no record"),
+        Finding("link", f"dev {named(b'e' * 16)}", "no record"),
+    ]
 
     async def diff():
         return {"missing": [], "stale": stale, "foreign": []}
@@ -114,4 +120,24 @@ def test_two_living_hosts_are_enough_to_tell_and_a_failed_one_replaces_nobody():
     world.down.add(world.hosts[1].me)
     assert unsettled(host)
     host.members[new.me] = Member(new.me, Version(1, Rank.FAILED, new.me), host.members[new.me].facts)
+    assert unsettled(host) == ""
+
+
+async def test_of_several_hosts_before_each_is_given_up_or_named():
+    _, old, new = reinstalled()
+    for letter, card in ((b"c", OTHER_CARD), (b"b", CARD), (b"a", OTHER_CARD)):
+        id_ = letter * 16
+        new.members[id_] = Member(id_, Version(1, Rank.FAILED, id_), new.members[old.me].facts)
+        new.hosts[id_] = msgspec.structs.replace(new.hosts[old.me], hardware=card)
+    assert re.findall(r"forget (\w+)", unsettled(new)) == ["61616161", "63636363"]
+    await succeed(new)
+    assert [*new.forgotten] == [old.me, b"b" * 16]
+
+
+def test_a_suspect_host_replaces_one_and_a_host_at_another_port_does_not():
+    world, _, new = reinstalled(name="host9")
+    host, member = world.hosts[0], world.hosts[0].members[new.me]
+    member.suspicion = Suspicion(1, 0.0, 1)
+    assert unsettled(host)
+    host.members[new.me] = Member(new.me, member.version, msgspec.structs.replace(member.facts, port=7000))
     assert unsettled(host) == ""

@@ -136,7 +136,7 @@ def host(tmp_path, monkeypatch):
 
 
 def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_is_wrong(host, tmp_path):
-    more = 'seeds = ["192.0.2.2"]\n[log]\nlevel = "debug"\n[host]\nname = "a"'
+    more = 'seeds = ["192.0.2.2"]\n[log]\nlevel = "debug"\n[host]\nname = "a"\n[vxlan]\nport = 8472'
     host.source.write_text(host.source.read_text() + more)
     (tmp_path / "keyring").write_text("rubbish")
     with pytest.raises(ConfigError):
@@ -145,7 +145,9 @@ def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_is_wron
     (tmp_path / "keyring").unlink()
     assert reload(host).notes == []
     assert host.used == [LogSettings(level="debug"), [Address("192.0.2.2", 7947)]]
-    assert host.alarms["restart-needed"].endswith(': host.name (the default now, "a" then)')
+    assert host.alarms["restart-needed"].endswith(
+        ': host.name (the default now, "a" then), vxlan.port (4789 now, 8472 then)'
+    )
     assert [event["changed"] for event in host.events.kept()] == [["gossip.seeds", "log.level"]]
 
 

@@ -156,3 +156,16 @@ def test_after_an_expulsion_each_new_key_needs_one_operator_on_all_living_hosts(
     with pytest.raises(Conflict, match=r"^host2: another operator"):
         ringkeys.check_all_follow(host)
     ringkeys.check_all_follow(host, without=other.me)
+
+
+def test_five_hosts_that_would_be_left_out_are_named_in_order(tmp_path):
+    host, *others = rotating(tmp_path, 7)
+    named = "^host2, host3, host4, host5, host6 and 1 more"
+    host.operator = b"o" * 32
+    with pytest.raises(Conflict, match=f"{named}: another operator"):
+        ringkeys.check_all_follow(host, without=host.me)
+    for other in reversed(others):
+        del host.members[other.me]
+        host.learn(other)
+    with pytest.raises(Conflict, match=f"{named} ran a version"):
+        ringkeys.check_all_follow(host)

@@ -1,5 +1,7 @@
 """Which steps of the clocks mean that a machine may have been put back."""
 
+import time
+
 import pytest
 
 from meshd.hosts.rollback import Clocks
@@ -24,4 +26,12 @@ def test_only_a_clock_that_was_set_has_made_a_step_and_is_told_of_once(passed, s
     now["wall"] += passed + set_by
     now["boot"] += passed
     assert clocks.step() == pytest.approx(step)
+    assert clocks.step() == 0.0
+
+
+def test_the_wall_clock_is_compared_with_the_one_that_goes_on_in_a_suspension(monkeypatch):
+    now = {time.CLOCK_BOOTTIME: 100.0}
+    monkeypatch.setattr(time, "clock_gettime", now.get)
+    clocks = Clocks(lambda: 5000 + now[time.CLOCK_BOOTTIME])
+    now[time.CLOCK_BOOTTIME] += 3600
     assert clocks.step() == 0.0

@@ -1,5 +1,6 @@
 """Seeds may be names: looked up side by side, again while nobody else is alive, and never waited for."""
 
+import re
 import socket
 import threading
 
@@ -190,3 +191,17 @@ async def test_a_resolver_that_hangs_is_left_behind(monkeypatch):
         await resolve("host2")
     assert ended == []
     released.set()
+
+
+async def test_names_without_any_address_of_this_hosts_family_are_told_in_order():
+    seeds = Seeds(["c", "b", "a"], Resolver(c=[ONE.host], b=[ONE.host, SIX.host], a=[TWO.host]))
+    seeds.family = 6
+    await seeds.look()
+    assert re.findall(r"(\w) \(has no IPv6", seeds.trouble()) == ["a", "c"]
+
+
+async def test_a_lookup_takes_none_of_the_threads_that_other_work_shares(monkeypatch):
+    shared, taken = trio.to_thread.current_default_thread_limiter(), []
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: taken.append(shared.borrowed_tokens) or [])
+    await resolve("host2")
+    assert taken == [0]

@@ -130,7 +130,7 @@ def test_hosts_of_the_other_family_are_named(mine, theirs):
 def test_what_answers_by_tcp_alone_is_told_with_the_way_on_which_datagrams_are_lost():
     assert unanswered(ME, [member(2, heard=1)], {}) == []
     heard, silent = member(2, heard=9, unanswered=5), member(3, heard=4, unanswered=5)
-    one, other = unanswered(ME, [heard, silent, member(4)], {})
+    one, other = unanswered(ME, [silent, heard, member(4)], {})
     assert one.startswith(
         "datagrams to host2 (02020202 at 192.0.2.2) are not answered, TCP is, and datagrams from there arrive"
     )
@@ -196,3 +196,27 @@ def test_a_host_that_moved_away_from_this_hosts_address_is_not_remembered():
     for now, address in enumerate(("192.0.2.2", "192.0.2.1", "192.0.2.2")):
         shared.look(ME, [member(2, address)], now, settled=True)
     assert shared.look(member(1, "192.0.2.2"), [member(2)], 3, settled=True) == ""
+
+
+def test_all_hosts_behind_nat_and_all_shared_addresses_are_named_in_order():
+    translated, shared = Translated(), Shared()
+    for now in (1, 2):
+        others = [member(n, f"10.0.0.{n // 2}", heard=now) for n in (5, 4, 3, 2)]
+        outside = {each.id: Address("203.0.113.7", 7947) for each in others}
+        said = translated.look(others, outside, now), shared.look(ME, others, now, settled=True)
+    assert [re.findall(r"host(\d)", text) for text in said] == [["2", "3", "4", "5"]] * 2
+
+
+def test_a_host_that_refutes_a_suspicion_shares_no_address_with_itself():
+    (host,), whereabouts = World().hosts, Whereabouts()
+    for incarnation in (1, 2):
+        host.members[host.me] = Member(host.me, Version(incarnation, Rank.ALIVE, host.me), ME.facts)
+        assert not any(whereabouts.look(host, {}, settled=True).values())
+
+
+@pytest.mark.parametrize("settled", [True, False])
+def test_a_newcomer_at_this_hosts_address_is_an_alarm_only_once_this_host_knows_all(settled):
+    (host,), whereabouts = World().hosts, Whereabouts()
+    whereabouts.look(host, {}, settled=settled)
+    host.members[member(2).id] = member(2, "192.0.2.1")
+    assert bool(whereabouts.look(host, {}, settled=settled)["shared-address"]) is settled
