@@ -45,7 +45,9 @@ def test_a_network_that_is_the_lan_has_no_bridge_and_no_limit_of_ports():
         id_ = number.to_bytes(16, "big")
         host.endpoints[id_] = Endpoint(network, host.me, f"e{number}", number, (bytes(4),), bytes(6), "eth0")
         host.attachments[id_] = Attachment(BOOT, 1000 + number, "", "eth0", f"mu{number}", f"mu{number}")
-    check_ports(host, network, "yard", "macvlan")
+    for driver in ("macvlan", "ipvlan"):
+        check_ports(host, network, "yard", driver)
+    check_ports(host, b"o" * 16, "other", "bridge")
     with pytest.raises(Unavailable):
         check_ports(host, network, "yard", "bridge")
 

@@ -3,13 +3,14 @@
 import pytest
 import trio
 
+from meshd.config import parse
 from meshd.endpoints.detach import detach
-from meshd.endpoints.publish import Choice, Taken, choose, read, reserved
+from meshd.endpoints.publish import Choice, Taken, choose, read, reserved, unfit
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.kernel.firewall.nft import Elsewhere
 from meshd.kernel.host.sockets import Listener
-from meshd.model import text_ip
+from meshd.model import Network, text_ip
 from meshd.networks import networks
 from meshd.plan.changes.ops import PutElement, SetFirewall
 from meshd.plan.elements import element
@@ -64,7 +65,7 @@ async def test_a_port_is_one_endpoints_and_free_again_when_that_is_gone():
 
 async def test_the_vxlan_port_is_never_published_for_all_that_comes_by_it_would_go_to_the_endpoint():
     host = await host_with_network()  # where no overlay has an endpoint yet, no socket has it
-    port = host.settings.vxlan.port
+    host.settings, port = parse("[vxlan]\nport = 4800", "f"), 4800
     for published in (f"{port}:80/udp", "4000-5000:4000-5000/udp", f"127.0.0.1:{port}:80/udp"):
         await refused(host, BadRequest, f"port {port}/udp of this host is the one by which", published)
     await attach(host, ask(f"{port}:80"))
@@ -296,3 +297,8 @@ async def test_a_port_that_is_published_on_two_addresses_must_be_free_on_both(ad
     host = await host_with_network()
     host.kernel.sockets = [Listener(TCP, (4,), address, 80, 0)]
     await refused(host, Taken, text_ip(address), "192.0.2.1:80:80", "127.0.0.1:80:80")
+
+
+def test_ports_are_published_on_every_network_that_is_not_the_lan():
+    drivers = ("overlay", "bridge", "macvlan", "ipvlan")
+    assert [each for each in drivers if unfit(Network("blue", each, ())) is None] == ["overlay", "bridge"]

@@ -127,6 +127,7 @@ async def test_addresses_that_were_reserved_one_by_one_become_one_endpoints(host
     first, _ = await reserve(host, V4), await reserve(host, V6, "fd00:1::9")
     both = await reserved.take(host, host.blue, (packed("10.1.0.2"), packed("fd00:1::9")))
     assert (both.endpoint, ips(both), both.named) == (first.endpoint, ["10.1.0.2", "fd00:1::9"], True)
+    assert host.usage.of(host.blue.id).holders == {2: (both.endpoint,), 9: (both.endpoint,)}
     reserved.free(host, host.blue.id, both.endpoint)
     assert free_counts(host) == host.locks.reserved == {}
 
@@ -214,3 +215,10 @@ async def test_no_vlan_sub_interfaces_are_listed_for_a_reservation_that_can_have
     host.background = lambda *job: jobs.append(job)
     reserved.expire(host, 1060)
     assert jobs == []
+
+
+async def test_all_reservations_expire_that_are_due_and_no_other(host):
+    for host.world.time in (1000, 1001, 1002):
+        last = await reserve(host, V4)
+    reserved.expire(host, 1061)
+    assert ([*host.locks.reserved.values()], free_counts(host)) == ([last], {host.blue.id: 1})

@@ -1,5 +1,7 @@
 """A service that takes a port after an endpoint has published it is told of: nothing reaches it."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
@@ -105,3 +107,14 @@ async def test_what_ends_while_the_sockets_are_read_hides_none(view):
     id_ = found.network.id if view == "networks" else found.id
     before(host.reconciler, "in_kernel_thread", lambda: getattr(host, view).pop(id_))
     assert await shadowed(host) == ""
+
+
+async def test_each_endpoint_before_a_socket_is_named_whatever_others_are_passed_over():
+    host, _ = await host_with()
+    for n, (name, owner) in enumerate({"ended": "", "pod": "cni/blue/c1/eth0", "a": "", "b": ""}.items(), 1):
+        request = AttachRequest("blue", Netns(n, BOOT), name=name, published=(f"127.0.0.{n}:80:80",))
+        found = await attach(host, request, owner)
+        if name == "ended":
+            del host.endpoints[found.id]
+    host.kernel.sockets = [Listener(TCP, (4,), None, 80, 0)]
+    assert re.findall(r"endpoint (\w+) has", await shadowed(host)) == ["a", "b"]
