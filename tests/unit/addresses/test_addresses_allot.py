@@ -8,11 +8,13 @@ import trio
 from meshd.addresses.parting import take
 from meshd.addresses.singles import allot, allot_within, who_has
 from meshd.endpoints.request import AttachRequest, Netns
-from meshd.errors import InUse, Unavailable
+from meshd.errors import BadRequest, InUse, Unavailable
+from meshd.model import Endpoint
 from meshd.networks.networks import by_id
 from meshd.state.addresses.singles import BEYOND, Allotted, place_of, singles_of, split
 from tests.unit.addresses.owners import NET, V4, V6, asked, blue, give, packed, recipient, use
 from tests.unit.fake_cluster import BOOT, attach
+from tests.unit.interleave import after
 
 SINGLES = singles_of(NET)
 FAR = "fd00:1::a:1"
@@ -132,3 +134,33 @@ async def test_of_a_range_without_indices_sixteen_addresses_are_tried_that_are_n
     with pytest.raises(Unavailable, match=f"no free address in {within}: .* the disk is full"):
         await allot_within(recipient(two), within)
     assert [place for _, place in two.asked] == places[3:]
+
+
+async def test_the_second_address_is_checked_like_the_first():
+    (one,) = blue(1, V4, V6)
+    with pytest.raises(BadRequest, match="fd00:1::1 of network blue cannot be given"):
+        await allot(recipient(one), packed("10.1.0.9", "fd00:1::1"))
+
+
+@pytest.mark.parametrize(
+    ("within", "taken", "given"),
+    [(None, "10.1.0.16", "10.1.0.17"), ("fd00:1::a:0/126", "fd00:1::a:0", "fd00:1::a:1")],
+)
+async def test_a_single_address_that_another_attach_takes_meanwhile_is_passed_over(within, taken, given):
+    one, two = blue(2, V4, V6, ip_range=("10.1.0.16/31",))
+    split_up(one, 16, 17)
+    one.world.heal()
+    after(one, "commit", lambda: two.usage.reserve(SINGLES, place_of(*packed(taken)), b"a" * 16))
+    to = recipient(two)
+    found = await (allot_within(to, ip_network(within)) if within else allot(to))
+    assert found.ips[:1] == packed(given)
+
+
+async def test_all_that_have_an_address_are_its_holders():
+    (one,), ids, ips = blue(1), [b"b" * 16, b"a" * 16], packed("10.1.0.9")
+    for id_ in ids:
+        one.endpoints[id_] = Endpoint(NET, one.me, "web", 9, ips, bytes(6), "eth0")
+        one.usage.reserve(NET, 9, id_)
+    with pytest.raises(InUse, match="in use by endpoint 6161") as caught:
+        await allot(recipient(one), ips)
+    assert {*caught.value.holders} == {*ids}

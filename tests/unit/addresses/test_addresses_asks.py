@@ -7,11 +7,15 @@ from trio.testing import wait_all_tasks_blocked
 
 from meshd.addresses.asks import Asks, answer_for
 from meshd.addresses.confirmations import Holds
+from meshd.endpoints.detach import detach
+from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
-from meshd.model import Confirmed, Grant, Item, Kind, Released, Version
+from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
 from meshd.state.addresses.grants import grant_item
-from tests.unit.addresses.owners import NET, at_once, blue, give
+from meshd.state.addresses.singles import filed
+from tests.unit.addresses.owners import NET, V4, V6, at_once, blue, give
+from tests.unit.fake_cluster import attach
 
 
 @pytest.fixture
@@ -46,12 +50,12 @@ async def test_a_block_is_asked_for_behind_its_proof_and_only_the_owners_first_a
     hosts, wanted, exact, start, autojump_clock
 ):
     one, two, three, _ = hosts
-    proof, grant = give(three, 128, 8), give(two, 8, 4)
-    answering(two, grant, two.store.get(Kind.NETWORK, NET))
-    assert await two.asks.block(one.me, NET, 4, wanted, near=64, proof=[proof]) == [grant]
+    proof, grants = give(three, 128, 8), [give(two, 8, 2), give(two, 10, 2)]
+    answering(two, two.store.get(Kind.NETWORK, NET), *grants)
+    assert await two.asks.block(one.me, NET, 4, wanted, near=64, proof=[proof]) == grants
     number = two.said[0][1][-1].request
     assert two.said == [("host1", [News((proof,)), BlockAsk(number, NET, 4, exact, start)])]
-    assert two.journal == [[grant]]
+    assert two.journal == [grants]
 
 
 async def test_subnets_are_asked_for_with_their_gateways_each_time_under_a_new_number(hosts, autojump_clock):
@@ -228,3 +232,50 @@ async def test_a_confirmer_that_was_forgotten_is_neither_named_nor_waited_for(ho
     confirm(taker, three)
     assert await taker.asks.confirmed([taker.key]) == set()
     assert taker.grants.valid(taker.key)
+
+
+async def test_a_confirmer_vouches_for_all_that_it_knows_with_the_namings_of_each_network(hosts):
+    one, two, three, _ = hosts
+    keys, namings = [], set()
+    for network in (b"a" * 16, b"b" * 16):
+        first = grant_item(Grant(network, 0, 256, one.me, one.me, NO_PARENT))
+        naming = grant_item(Grant(network, 0, 1, one.me, one.me, first.id, (three.me,)))
+        await three.commit([first, naming])
+        keys.append(first.id)
+        namings.add(naming.id)
+    three.on_disk = trio.lowlevel.checkpoint
+    await three.asks.vouch(two.me, Hold((b"?" * 16, *keys)))
+    ((_, (*along, word)),) = three.said
+    assert ({news.items[0].id for news in along}, word) == (namings, Held(tuple(keys)))
+
+
+async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():
+    one, two = blue(2, V4, V6)
+    found = await attach(one, AttachRequest("blue", Netns(7), ips=("10.1.0.9", "fd00:1::a:1")))
+    await detach(one, found.id)
+    ended, said = one.store.get(Kind.ENDPOINT, found.id), []
+    one.send = lambda to, messages: said.extend(messages)
+    network, place = filed(NET, ended.body.index)
+    await Asks(one).answer(two.me, BlockAsk(7, network, 1, exact=True, start=place))
+    assert (said[0], len(said[-1].grants)) == (News((ended,)), 2)
+
+
+async def test_grants_that_are_waited_for_together_are_sent_and_written_down_together(
+    hosts, nursery, autojump_clock
+):
+    _, two, *confirmers = hosts
+    keys = sorted(give(two, start, 4).id for start in (8, 16))
+    nursery.start_soon(two.holds.run, two)
+    await two.asks.confirmed(keys)
+    *along, ask = two.said[0][1]
+    assert sorted(news.items[0].id for news in along) == sorted(ask.grants) == keys
+    for host in confirmers:
+        two.asks.held(host.me, Held(tuple(keys)))
+    await wait_all_tasks_blocked()
+    assert [sorted(item.id for item in batch) for batch in two.journal] == [keys]
+
+
+async def test_the_missing_confirmers_of_all_grants_are_named(hosts, taker, autojump_clock):
+    *_, three, four = hosts
+    confirm(taker, three)
+    assert await taker.asks.confirmed([taker.key, give(taker, 16, 4).id]) == {three.me, four.me}

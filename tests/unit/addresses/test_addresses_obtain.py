@@ -23,6 +23,7 @@ from meshd.state.addresses.layout import Layout
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blue, give, owned, recipient, use
 from tests.unit.fake_cluster import BOOT, World, attach
+from tests.unit.interleave import after
 from tests.unit.runtime.test_runtime_cluster import ME, PEER, cluster
 
 __all__ = ["cluster"]
@@ -211,6 +212,7 @@ async def test_the_owner_that_an_address_was_just_given_back_to_is_asked_though_
     one, two, three, four = blue(4)
     give(two, 9, 1)
     give(three, 9, 1)
+    four.world.gossip = False  # so only the asker tells it that it is the owner again
     four.alive = lambda: [one.me, three.me, four.me] if len(four.asked) < 2 else one.alive()
     assert await reserve(recipient(four), 9) == 9
     assert asked(four) == ["host3", "host2"]
@@ -272,3 +274,10 @@ async def test_an_owner_that_is_not_known_as_a_member_yet_is_asked_for_an_addres
     one, two = blue(2)
     del two.members[one.me]
     assert await reserve_within(recipient(two), ip_network("10.1.0.16/32")) == 16
+
+
+async def test_an_address_of_a_range_that_another_attach_takes_meanwhile_is_passed_over():
+    one, two = blue(2)
+    drawing(two, 0, 1)
+    after(one, "commit", lambda: use(two, 16))
+    assert await reserve_within(recipient(two), ip_network("10.1.0.16/29")) == 17

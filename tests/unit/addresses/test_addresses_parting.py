@@ -45,6 +45,10 @@ async def test_on_a_bridge_an_address_is_in_use_by_who_has_it_alone_or_with_its_
         assert caught.value.holders == (holder.endpoint,)
         await take(other._replace(mine={holder.endpoint}), ip)
     await take(other, SIX)
+    one.usage.reserve(network.id, 9, b"x" * 16)
+    with pytest.raises(InUse) as caught:
+        await take(other, FOUR)
+    assert {*caught.value.holders} == {half.endpoint, b"x" * 16}
     assert one.journal == [[network]]
 
 
@@ -191,3 +195,16 @@ async def test_the_host_that_refuses_a_single_address_is_the_one_to_upgrade():
     with pytest.raises(Unavailable) as caught:
         await take(recipient(three), FAR)
     assert caught.value.hint.startswith("where host2 runs an earlier version")
+
+
+@pytest.mark.parametrize("whole_first", [True, False])
+async def test_an_index_is_not_split_while_any_of_its_holders_uses_both_addresses(whole_first):
+    (one,) = blue(1, V4, V6)
+    holders = [b"a" * 16, b"b" * 16]
+    for id_ in holders:
+        one.usage.reserve(NET, 9, id_)
+    whole, half = holders if whole_first else reversed(holders)
+    one.usage.reserve(SINGLES, place_of(FOUR), half)
+    with pytest.raises(InUse) as caught:
+        await split_for(one, NET, 9)
+    assert (caught.value.holders, splits(one)) == ((whole,), [])

@@ -8,10 +8,11 @@ from meshd.addresses.space import fetch, fetch_ahead, fetch_first, hand_on
 from meshd.errors import Unavailable
 from meshd.messages import BlockAsk
 from meshd.model import Endpoint, Item, Kind, Version
-from meshd.networks.networks import by_id, ensure_default_bridge
+from meshd.networks.networks import by_id, create_network, ensure_default_bridge
 from meshd.networks.removal import remove_network
 from meshd.networks.update import NetworkUpdate, update_network
 from meshd.state.addresses.singles import place_of, singles_of
+from meshd.state.networks.request import NetworkRequest
 from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blue, give, owned, packed, use
 
 
@@ -172,3 +173,27 @@ async def test_single_addresses_are_handed_on_only_one_by_one_and_by_name(size, 
     use(one, *range(2, 255))
     with pytest.raises(Unavailable, match="the network is not known here"):
         await hand_on(one, two.me, BlockAsk(1, singles_of(NET), size, exact, 8))
+
+
+async def test_space_is_fetched_of_each_network_of_which_a_host_has_none():
+    one, two = blue(2)
+    give(two, 8, 8)
+    one.world.cut_off.add(two.me)
+    later = [(await create_network(one, NetworkRequest(name))).id for name in ("red", "green")]
+    one.world.heal()
+    assert sorted(fetched(fetch_first, two)) == sorted(later)
+
+
+async def test_the_next_subnet_is_fetched_where_nobody_gives_any_of_the_first():
+    one, two = blue(2, V4, SECOND)
+    use(one, *range(256))
+    await fetch(two, NET)
+    assert owned(two) == [(480, 16)]
+
+
+async def test_single_addresses_of_any_network_are_handed_on():
+    one, two = blue(2)
+    red = await create_network(one, NetworkRequest("red"))
+    for singles in map(singles_of, (NET, red.id)):
+        await hand_on(one, two.me, BlockAsk(1, singles, 1, exact=True, start=9))
+        assert one.grants.owner_of(singles, 9) == two.me
