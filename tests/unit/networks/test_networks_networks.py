@@ -448,4 +448,22 @@ async def test_a_new_id_gives_other_device_names_than_any_before_also_a_removed_
 async def test_another_bridge_network_is_not_taken_for_the_default_one():
     (host,) = World().hosts
     await create_network(host, NetworkRequest("lan", "bridge"))
-    assert (await ensure_default_bridge(host)).body.name == "bridge"
+    assert [(await ensure_default_bridge(host)).body.name for _ in range(2)] == ["bridge"] * 2
+
+
+def test_of_several_networks_that_cannot_be_read_each_is_found_also_one_of_this_host_alone():
+    (host,) = World().hosts
+    later = [record("01", "red", "geneve"), record("02", "green", "geneve")]
+    later.append(msgspec.structs.replace(record("03", "own", "geneve"), kind=Kind.LOCAL_NETWORK))
+    for item in later:
+        host.take(item)
+        del host.networks[item.id]
+    assert [networks.of_endpoints(host, item.body.name) for item in later] == [item.id for item in later]
+
+
+async def test_the_clusters_networks_and_this_hosts_own_are_live_and_more_than_an_id_names_none():
+    (host,) = World().hosts
+    both = [await create_network(host, NetworkRequest("blue")), await ensure_default_bridge(host)]
+    assert networks.live(host) == both
+    with pytest.raises(NotFound):
+        networks.resolve(host, both[0].id.hex() + "x")

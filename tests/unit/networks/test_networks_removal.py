@@ -6,8 +6,9 @@ from msgspec.structs import replace
 from meshd.errors import InUse, NotFound
 from meshd.model import Endpoint, Kind, Version
 from meshd.networks.networks import by_id, facts
-from meshd.networks.removal import keep_if_in_use, on_endpoint_gone, remove_network
-from tests.unit.addresses.owners import NET, at_once, blue
+from meshd.networks.removal import finish_removals, keep_if_in_use, on_endpoint_gone, remove_network
+from meshd.networks.update import NetworkUpdate, update_network
+from tests.unit.addresses.owners import NET, V4, V6, at_once, blue
 
 
 def put_endpoint(host, of, id_=b"e" * 16):
@@ -67,3 +68,22 @@ async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_fol
         (Version(0, (2 << 32) + 5, one.me), False),
         (Version(0, 3 << 32, one.me), True),
     ]
+
+
+async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_that_this_host_knew():
+    one, two = blue(2, V4, V6)
+    for n in (2, 3):
+        before = await update_network(one, "blue", NetworkUpdate((f"10.{n}.0.0/24", f"fd00:{n}::/64")))
+    put_endpoint(one, one)
+    await update_network(two, "blue", NetworkUpdate(labels={"a": "b"}))
+    await remove_network(two, "blue")
+    await keep_if_in_use(one, before)
+    kept = two.store.get(Kind.NETWORK, NET)
+    assert (kept.body.subnets, kept.version) == ((V4, V6), Version(0, 2 << 32, one.me))
+
+
+async def test_all_removals_are_finished_also_of_a_network_of_this_host_alone():
+    (one,) = blue(1, removing=True)
+    one.take(replace(by_id(one, NET), kind=Kind.LOCAL_NETWORK, id=b"l" * 16))
+    await finish_removals(one)
+    assert not one.networks

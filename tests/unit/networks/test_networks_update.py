@@ -16,14 +16,15 @@ from meshd.addresses.asks import answer_for
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
 from meshd.messages import SubnetAsk
-from meshd.model import Forgotten, HostFacts, Item, Kind, Removed, Version, text_ip
+from meshd.model import Forgotten, HostFacts, Item, Kind, Rank, Removed, Version, text_ip
 from meshd.networks import networks, removal
 from meshd.networks.networks import create_network
 from meshd.networks.removal import keep_if_in_use, remove_network
 from meshd.networks.update import NetworkUpdate, update_network
 from meshd.state.networks.request import NetworkRequest
+from meshd.swim.members import Member
 from meshd.swim.suspicion import Suspicion
-from tests.unit.addresses.owners import NET, blue
+from tests.unit.addresses.owners import NET, V4, V6, blue
 from tests.unit.fake_cluster import BOOT, World, attach
 
 
@@ -285,10 +286,10 @@ async def test_a_host_restored_from_an_old_disk_gives_no_version_twice():
 async def test_labels_are_set_replaced_and_removed_by_any_host():
     world = World(2)
     one, two = world.hosts
-    await made(world, "10.1.0.0/24", labels={"a": "1", "b": "2"})
-    await update_network(two, "blue", NetworkUpdate(labels={"a": "3", "c": ""}, remove_labels=("b",)))
+    await made(world, "10.1.0.0/24", labels={"a": "1", "b": "2", "d": "4", "e": "5"})
+    await update_network(two, "blue", NetworkUpdate(labels={"a": "3", "c": ""}, remove_labels=("b", "e")))
     for host in (one, two):
-        assert networks.facts(networks.resolve(host, "blue")).labels == {"a": "3", "c": ""}
+        assert networks.facts(networks.resolve(host, "blue")).labels == {"a": "3", "c": "", "d": "4"}
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
@@ -525,3 +526,49 @@ async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share
     answers = [await answer_for(one, two.me, ask) for ask in asks * 2]
     assert [answer.grants[0].body.opens[0].gateway for answer in answers] == ["10.2.0.9", "10.3.0.1"] * 2
     assert [[item.body.owner for item in batch] for batch in one.journal] == [[one.me, two.me]] * 2
+
+
+async def test_subnets_of_both_families_are_added_together_and_are_the_same_again_only_in_both():
+    one, two = blue(2, V4, V6)
+    pair, gateways = ("10.2.0.0/24", "fd00:2::/64"), ("10.2.0.9", "fd00:2::9")
+    await update_network(two, "blue", more(*pair, gateways=gateways))
+    assert [(each.cidr, each.gateway) for each in two.networks[NET].subnets[2:]] == [
+        *zip(pair, gateways, strict=True)
+    ]
+    assert (await answer_for(one, two.me, SubnetAsk(1, NET, pair, gateways))).grants == (one.journal[0][0],)
+    with pytest.raises(Conflict, match="its gateway is fd00:2::9, not fd00:2::8"):
+        await update_network(two, "blue", more(*pair, gateways=("10.2.0.9", "fd00:2::8")))
+    with pytest.raises(Conflict, match="overlaps network blue"):
+        await update_network(two, "blue", more("10.2.0.0/24", "fd00:3::/64"))
+
+
+async def test_the_subnet_of_a_network_that_this_version_cannot_read_is_given_to_no_other():
+    (one,) = blue(1)
+    del one.networks[NET]
+    with pytest.raises(Conflict, match="overlaps network blue"):
+        await create_network(one, NetworkRequest("red", subnets=(V4.cidr,)))
+    await create_network(one, NetworkRequest("red"))
+    with pytest.raises(Conflict, match="overlaps network blue"):
+        await update_network(one, "red", more(V4.cidr))
+
+
+async def test_a_successor_adds_no_subnet_for_a_creator_that_only_left():
+    one, two = blue(2, successors=1)
+    one.world.down.add(one.me)
+    two.members[one.me] = Member(one.me, Version(1, Rank.LEFT, one.me), two.members[one.me].facts)
+    with pytest.raises(Unavailable, match="host1, which adds subnets"):
+        await update_network(two, "blue", more("10.2.0.0/24"))
+
+
+async def test_a_label_that_is_removed_and_set_at_once_is_set_and_the_last_one_can_go():
+    (one,) = blue(1, labels={"a": "1"})
+    for labels in ({"a": "2"}, {}):
+        changed = await update_network(one, "blue", NetworkUpdate(labels=labels, remove_labels=("a",)))
+        assert changed.body.labels == labels
+
+
+async def test_the_labels_that_are_there_count_towards_what_a_record_holds():
+    (one,) = blue(1, labels={f"k{number}": "" for number in range(64)})
+    with pytest.raises(BadRequest):
+        await update_network(one, "blue", NetworkUpdate(labels={"new": ""}))
+    await update_network(one, "blue", NetworkUpdate(labels={"new": ""}, remove_labels=("k0",)))

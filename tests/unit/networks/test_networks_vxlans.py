@@ -5,6 +5,7 @@ import errno
 import pytest
 from msgspec.structs import replace
 
+from meshd.config import parse
 from meshd.errors import KernelError
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.model import Endpoint
@@ -49,3 +50,20 @@ async def test_neither_the_network_itself_nor_one_of_another_number_is_blamed(ho
 async def test_an_error_that_says_what_to_do_stays(host):
     error = KernelError("device mv", "rename it", errno=errno.EEXIST)
     assert await explain(host, host.networks[NET], error) is error
+
+
+@pytest.mark.parametrize(("vni", "rival"), [(7, "blue"), (9, "red")])
+async def test_any_network_here_with_the_same_number_is_named(host, vni, rival):
+    host.networks[b"r" * 16] = replace(host.networks[NET], name="red", vni=9)
+    for id_ in host.networks:
+        host.endpoints[id_] = Endpoint(id_, host.me, "web", 2, (), bytes(6), "eth0")
+    green = replace(host.networks[NET], name="green", vni=vni)
+    assert (
+        f"and network {rival}'s" in (await explain(host, green, KernelError("mv", errno=errno.EEXIST))).what
+    )
+
+
+async def test_the_port_of_the_settings_counts(host):
+    host.settings = parse("[vxlan]\nport = 8472", "f")
+    error = await explain(host, host.networks[NET], KernelError("mv", errno=errno.EEXIST))
+    assert error.what == "vni 7 of network blue is in use on UDP port 8472, by device far of this host"
