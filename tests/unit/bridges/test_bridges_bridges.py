@@ -138,7 +138,7 @@ async def test_a_bridge_whose_record_was_lost_is_taken_back_with_its_card_and_no
     await site.add()
     await ports.confirm(site.cluster)
     (bridge_id,) = site.cluster.bridges
-    on = msgspec.structs.replace(site.kernel.cards["br0"], mac=ETH_MAC, ports=("eth0", "tap0"))
+    on = msgspec.structs.replace(site.kernel.cards["br0"], mac=ETH_MAC, ports=("tap0", "eth0"))
     site.kernel.cards |= {"br0": on, "tap0": Card("tap0", index=12, mac=OTHER_MAC, master="br0")}
     await bridges.forget(site.cluster, bridge_id)
     for refused in (
@@ -237,6 +237,7 @@ async def test_a_new_bridge_has_a_mac_of_its_own_and_all_are_listed_by_name(site
     found, new = await bridges.create(site.cluster, BridgeRequest("a0"))
     assert (found.bridge, new) == (Bridge("a0", names.lan_bridge_mac(found.id), 1_700_001_000_000), True)
     assert [each.bridge.name for each in await bridges.every(site.cluster)] == ["a0", "br0"]
+    assert await bridges.create(site.cluster, BridgeRequest("a0")) == (found, False)
 
 
 async def test_the_kernel_is_waited_for_and_only_its_refusal_of_that_very_step_counts(site):
@@ -328,8 +329,18 @@ async def test_each_step_of_a_port_is_an_event_and_a_warning_unless_it_settles_s
         for kind, more in steps
     ]
     assert [call.method_name for call in log.calls] == ["warning", "info", "info", "warning", "warning"]
+    assert log.calls[1].kwargs == {"bridge": "br0", "port": "eth0"}
 
 
 def test_deadlines_count_milliseconds_of_the_clock_that_goes_on_in_a_suspension(monkeypatch):
     monkeypatch.setattr(time, "clock_gettime_ns", {time.CLOCK_BOOTTIME: 7_000_999_999}.get)
     assert boottime_ms() == 7000
+
+
+async def test_all_recorded_ports_are_a_bridges_own_and_keep_it(site):
+    for card in ("eth0", "eth1"):
+        await site.add(card)
+        assert (await ports.confirm(site.cluster)).others == ()
+    site.change("br0", ports=())
+    with pytest.raises(Conflict, match="has ports: eth0, eth1;"):
+        await bridges.remove(site.cluster, "br0")

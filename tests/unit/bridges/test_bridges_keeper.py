@@ -255,3 +255,19 @@ async def test_each_port_is_tried_again_when_it_is_due(site, autojump_clock, nur
     keeper.changed()
     await trio.sleep(4)
     assert [move.card for _, move in site.kernel.moves] == ["eth1"] * 3
+
+
+async def test_the_ports_of_all_bridges_are_looked_at_also_after_one_that_fails(site):
+    keeper = await confirmed(site)
+    await site.bridge("br1")
+    await site.add("eth1", "br1")
+    await ports.confirm(site.cluster)
+    for card in ("eth0", "eth1"):
+        site.change(card, master="")
+    assert [each.what for each in await bridgekeep.findings(site.cluster)] == [
+        "dev eth0 master br0",
+        "dev eth1 master br1",
+    ]
+    site.kernel.moves, site.kernel.refuse = [], REFUSED
+    await keeper.look()
+    assert [(move.card, move.bridge) for _, move in site.kernel.moves] == [("eth0", "br0"), ("eth1", "br1")]

@@ -32,3 +32,12 @@ def test_the_main_interfaces_file_counts_and_of_the_others_those_that_it_takes_i
         Owner("ifupdown", "/etc/network/interfaces", dhcp=True),
         None,
     ]
+
+
+def test_all_files_are_read_and_the_first_by_name_that_speaks_of_a_device_counts(put):
+    put("etc/network/interfaces", "source interfaces.d/*\n")
+    for number in (3, 1, 0, 4, 2):
+        put(f"etc/network/interfaces.d/{number}", f"iface eth{min(number, 1)} inet manual\n")
+        put(f"etc/systemd/network/{number}.netdev", f"[NetDev]\nName=br{number}\nKind=bridge\n")
+    assert managers.owner(Card("eth1")).file == "/etc/network/interfaces.d/1"
+    assert managers.maker("br2").file == "/etc/systemd/network/2.netdev"

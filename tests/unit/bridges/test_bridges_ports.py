@@ -38,7 +38,7 @@ async def test_what_is_confirmed_in_time_stays(site, autojump_clock):
     added = await site.add()
     assert (site.ports, site.master()) == ([("eth0", True)], "br0")
     assert bridges.port_state(site.cluster, added.found, added.found.bridge.ports[0]) == ("unconfirmed", 60.0)
-    assert "bridge-unconfirmed" in site.cluster.alarms
+    assert site.cluster.alarms["bridge-unconfirmed"].startswith("eth0 leaves bridge br0 again unless")
     await trio.sleep(59)
     found = await ports.confirm(site.cluster)
     assert bridges.port_state(site.cluster, found, found.bridge.ports[0]) == ("up", None)
@@ -139,6 +139,8 @@ async def test_one_change_waits_at_a_time(site, autojump_clock):
     await ports.confirm(site.cluster)
     await site.add("eth1", "br1")
     assert site.ports == [("eth0", False), ("eth1", True)]
+    await ports.confirm(site.cluster)
+    assert site.ports == [("eth0", False), ("eth1", False)]
 
 
 async def test_a_second_card_leaves_the_bridges_mac_and_the_first_takes_it_along(site, autojump_clock):
@@ -323,15 +325,15 @@ async def test_leases_and_advertisements(site, autojump_clock):
 async def test_a_network_in_the_way_is_named_and_not_the_device_that_a_host_has_on_it(
     site, autojump_clock, monkeypatch
 ):
-    async def users(_cluster, _parent):
-        return ["yard"]
+    async def users(_cluster, parent):
+        return {"eth0": ["yard"], "br0": ["barn", "shed"]}[parent]
 
     monkeypatch.setattr(lan, "users", users)
     for name in ("eth0", "br0"):
         site.kernel.cards[name] = msgspec.structs.replace(site.kernel.cards[name], above=("ms79c4b9f8",))
     with pytest.raises(Conflict, match="it is the parent of endpoints of yard;"):
         await site.add()
-    with pytest.raises(Conflict, match="bridge br0 is the parent of endpoints of yard;"):
+    with pytest.raises(Conflict, match="bridge br0 is the parent of endpoints of barn, shed;"):
         await bridges.remove(site.cluster, "br0")
 
 
@@ -359,6 +361,7 @@ async def test_a_device_that_cannot_be_a_port_is_refused_with_a_hint(site, autoj
     site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], **changes)
     with pytest.raises(Conflict, match=words) as caught:
         await site.add()
+    assert "port of br0" in caught.value.what
     assert (bool(caught.value.hint), site.ports, site.kernel.moves) == (True, [], [])
 
 
@@ -367,7 +370,7 @@ async def test_a_long_time_is_told_in_plain_digits(site, autojump_clock):
         await site.add(within=3_596_400.0)
 
 
-@pytest.mark.parametrize("within", [0, -1, 3601, float("nan")])
+@pytest.mark.parametrize("within", [0, -1, 0.9, 3601, float("nan")])
 async def test_a_time_that_nobody_means(site, autojump_clock, within):
     with pytest.raises(BadRequest, match="confirm_within_s"):
         await site.add(within=within)
@@ -481,7 +484,8 @@ async def test_a_lease_that_is_not_the_managers_and_rules_that_name_the_card_are
 
 async def test_a_repeated_confirmation_shows_the_bridge_of_the_last_port(site, autojump_clock):
     await site.bridge("br1")
-    for card, bridge in (("eth0", "br0"), ("eth1", "br1")):
+    site.kernel.cards["eth2"] = Card("eth2", index=4, up=True, mac=b"\2third")
+    for card, bridge in (("eth0", "br0"), ("eth1", "br1"), ("eth2", "br0")):
         await site.add(card, bridge)
         await trio.sleep(1)
         assert [(await ports.confirm(site.cluster)).bridge.name for _ in range(2)] == [bridge] * 2
@@ -548,3 +552,23 @@ async def test_a_bridge_takes_as_many_cards_as_its_record_holds(site):
     assert not (await site.add()).new
     (record,) = site.cluster.journal[-1]
     assert len(decode_item(encode_item(record), local=True).body.ports) == 64
+
+
+async def test_a_third_card_is_told_of_both_others_and_the_oldest_that_stays_gives_the_mac(site):
+    site.kernel.cards["eth2"] = Card("eth2", index=4, up=True, mac=b"\2third")
+    site.kernel.on = {
+        2: DeviceConfiguration(b"a"),
+        3: DeviceConfiguration(b"b"),
+        4: DeviceConfiguration(leased=("192.0.2.5", "2001:db8::5")),
+    }
+    for card in ("eth0", "eth1", "eth2"):
+        added = await site.add(card)
+        await ports.confirm(site.cluster)
+    assert [line.partition(": ")[0] for line in added.warnings] == [
+        "a DHCP client looks after 192.0.2.5 on eth2",
+        "a DHCP client looks after 2001:db8::5 on eth2",
+        "if eth2 and eth0, eth1 lead to one switch, that is a loop",
+    ]
+    assert site.kernel.moves[-1][1].others == b"ab"
+    await ports.remove(site.cluster, "br0", "eth0")
+    assert recorded(site.cluster, "br0")[1].mac == OTHER_MAC
