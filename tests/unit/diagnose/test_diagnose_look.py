@@ -75,7 +75,8 @@ def probes(monkeypatch):
     """When a probe was to be sent. None is: tests/kernel has those."""
     times = []
 
-    def refused(*_):
+    def refused(_family, kind):
+        assert kind == socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
         times.append(trio.current_time())
         raise PermissionError
 

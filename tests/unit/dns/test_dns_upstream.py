@@ -214,14 +214,18 @@ async def test_questions_that_cannot_share_an_answer_do_not_wait_for_each_other(
     assert len(site.asked) == 2
 
 
-async def test_a_question_is_known_again_by_what_a_resolver_leaves_as_it_is(site, nursery, mock_clock):
+async def test_a_question_is_known_again_by_what_a_resolver_leaves_as_it_is(
+    site, nursery, mock_clock, monkeypatch
+):
     site.say = lambda _: []
     for name in ("db", "web"):
         nursery.start_soon(site.ask, name)
+    monkeypatch.setattr(trio, "open_tcp_stream", lambda *_: trio.Event().wait())
+    nursery.start_soon(lambda: site.ask("by-tcp", stream=True))
     await trio.testing.wait_all_tasks_blocked()
     same, others = (
         [{}, {"flags": 0x0120}],
-        [{"flags": 0}, {"flags": 0x0110}, {"use_edns": 0}, {"kind": "AAAA"}],
+        [{"flags": 0}, {"flags": 0x0110}, {"use_edns": 0}, {"kind": "AAAA"}, {"name": "by-tcp"}],
     )
     assert [way for way in same + others if site.upstream.is_asking(message.read(query(**way)))] == same
 

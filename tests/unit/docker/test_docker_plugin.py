@@ -3,11 +3,14 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.docker import driver, plugin
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest
+from meshd.model import Kind
 from meshd.networks.removal import remove_network
+from meshd.state.addresses.usage import Usage
 from tests.unit.docker.test_docker_driver import EP, EP2, EP3, NET, NET2, Engine, blue, site
 from tests.unit.fake_cluster import BOOT, World, attach, free_counts
 
@@ -214,3 +217,18 @@ async def test_a_network_without_ipv4_gets_no_hidden_second_one_either():
     await engine.create(pool=None, v6=DUAL[1])
     joined = await engine.run(families=())
     assert (joined["GatewayIPv6"], joined["DisableGatewayService"]) == ("fd00:1::1", True)
+
+
+@pytest.mark.parametrize("method", ["IpamDriver.ReleaseAddress", "NetworkDriver.CreateEndpoint"])
+async def test_a_forgotten_endpoint_ends_although_another_hosts_has_its_address_too(method):
+    engine = await site(2)
+    here, there = engine.cluster.world.hosts
+    await engine.run(EP2, ip="10.1.0.7")
+    (item,) = here.store.live(Kind.ENDPOINT)
+    here.usage = Usage()  # as at a start that reads the other's record first
+    here.take(replace(item, id=bytes(16), body=replace(item.body, host=there.me, name="far")))
+    here.usage.observe(item, here.now())
+    await engine.well("NetworkDriver.Leave", IDS | {"EndpointID": EP2})
+    given = {"Address": "10.1.0.7/20"}
+    await engine.post(method, IDS | given | {"PoolID": engine.pools[NET, 4], "Interface": given})
+    assert engine.endpoints() == [("far", ["10.1.0.7"])]
