@@ -94,7 +94,9 @@ class Tapped(netlink.Netlink):
             raise refusal
 
         def disguise(chunk):
-            take(b"".join(self._disguised(chunk[start:end]) for _, _, start, end in frames.split(chunk)))
+            first, *rest = (self._disguised(chunk[start:end]) for _, _, start, end in frames.split(chunk))
+            take(first)  # in several buffers, as a long dump comes
+            take(b"".join(rest))
 
         return super().dump_once(message, disguise) and not self.restless
 
@@ -172,7 +174,7 @@ def sockets(here, monkeypatch):
 
     class Faulty(socket.socket):
         """``opened``: all netlink sockets. ``refused``: protocol, or (level, option) -> errno. ``script``: bytes and
-        errors that are received before what the kernel says."""
+        errors that are received before what the kernel says. ``waited``: the last receive was one that blocks."""
 
         def __init__(self, family=-1, kind=-1, protocol=-1, fileno=None):
             if family == socket.AF_NETLINK:
@@ -194,6 +196,7 @@ def sockets(here, monkeypatch):
             return super().sendto(data, to)
 
         def recv_into(self, buffer, size=0, flags=0):
+            self.waited = not flags & socket.MSG_DONTWAIT
             if not self.script:
                 return super().recv_into(
                     buffer, size, flags | socket.MSG_DONTWAIT
@@ -202,7 +205,7 @@ def sockets(here, monkeypatch):
             if isinstance(said, Exception):
                 raise said
             buffer[: len(said)] = said[: len(buffer)]
-            return len(said)
+            return len(said) if flags & socket.MSG_TRUNC else min(len(said), len(buffer))
 
         @classmethod
         def left_open(cls):

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink import netlink
+from meshd.kernel.netlink import frames, netlink
 
 
 def refusal(number):
@@ -24,6 +24,16 @@ def raising(error):
 def no_sockets(monkeypatch, number):
     """Have every netlink socket fail to open."""
     monkeypatch.setattr(netlink, "open_socket", raising(OSError(number, os.strerror(number))))
+
+
+def several_buffers(monkeypatch):
+    """Have every dump begin with a buffer, and each buffer with a message, that is of no interest."""
+    dump, noop = netlink.Netlink.dump, frames.request(1, 0, bytes(16))
+
+    def padded(*args, **more):
+        return [noop + chunk for chunk in (b"", *dump(*args, **more))]
+
+    monkeypatch.setattr(netlink.Netlink, "dump", padded)
 
 
 def netlink_sockets(netns):

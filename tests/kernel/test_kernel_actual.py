@@ -19,6 +19,7 @@ from tests.kernel.layout import (
     mac,
     program,
 )
+from tests.kernel.scripted import several_buffers
 
 OTHER_MARK = "deadbeef"
 VETH = host_end(0).name
@@ -199,8 +200,9 @@ def test_a_finding_says_why(host):
 
 # --- devices that iproute2 made, with our mark ---------------------------------------------------------------------
 @pytest.fixture
-def marked(netns):
+def marked(netns, monkeypatch):
     """A bridge with a VXLAN device, and the host's own devices on an overlay and on a LAN."""
+    several_buffers(monkeypatch)
     marks = "".join(f"link set {name} alias {ALIAS} up\n" for name in ("mo1", "mv1", "mox1", "ms1"))
     batch(netns, f"""
         link add mo1 type bridge
@@ -217,13 +219,14 @@ def batch(netns, lines, program="ip"):
 
 
 def test_addresses_and_routes_are_ours_by_protocol_device_and_table(marked):
+    batch(marked, f"link add mo2 type bridge\nlink set mo2 alias {ALIAS} up\n")
     v4, v6 = ip("10.0.0.1"), ip("fd00::1")
     addrs = [Addr("mo1", ip("fe80::1"), 64), Addr("mo1", v4, 32), Addr("mox1", v4, 24), Addr("ms1", v6, 128)]
     routes = [
         Route("mox1", ip("10.1.0.0"), v4, 16),
         Route("ms1", ip("10.0.0.2"), v4),
         Route("ms1", ip("fd00::2"), v6),
-        Route("mo1", ip("10.2.0.0"), v4, 24, 7953),
+        Route("mo2", ip("10.2.0.0"), v4, 24, 7953),
         Route("mo1", ip("fd02::"), v6, 64, 7953),
     ]
     todo = [*map(PutAddr, [*addrs, Addr("mv1", v4, 32)]), *map(PutRoute, routes)]
@@ -308,15 +311,17 @@ def test_our_vlan_our_tunnel_and_the_other_end_of_our_pair_are_neither_compared_
 ):
     read = linkdump.read
 
-    def two_devices(link):
+    def devices(link):
         ours = read(link)[0]._replace(name="mh1", kind="veth", alias=ALIAS)
-        return [ours, ours._replace(**{"ifindex": 99, "name": "mp00000000", "alias": ""} | fields)]
+        other = ours._replace(ifindex=99, name="mp00000000", alias="")
+        return [ours, other._replace(**fields), other._replace(ifindex=100, alias="meshd:last")]
 
-    monkeypatch.setattr(linkdump, "read", two_devices)
+    monkeypatch.setattr(linkdump, "read", devices)
     with netns.call(Namespace) as netns.kernel:
         found = dump(netns)
     assert [*found.ours.links] == ["mh1"]
-    assert [one.why for one in found.foreign if one.object == "link"] == ([why] if why else [])
+    *told, last = [one.why for one in found.foreign if one.object == "link"]
+    assert (told, last) == ([why] if why else [], "carries the mark meshd:last")
 
 
 def test_rows_that_are_as_expected_are_crossed_off_and_left_out_but_for_the_rows_for_all(marked):

@@ -4,6 +4,7 @@ import errno
 from unittest.mock import Mock, call
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.errors import KernelError
 from meshd.kernel.apply import Applier
@@ -18,7 +19,7 @@ from meshd.plan.objects import Addr, FdbKey, FdbTarget, ForwardChain, Link, Neig
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, raising, refusal
 
-INDEX = {"mv1": 5}
+INDEX = {"mv1": 5, "mv2": 6}
 IP, OTHER, MAC = ip("192.0.2.2"), ip("192.0.2.3"), b"\2" * 6
 SELF, MASTER, DST = FdbKey("mv1", MAC, "self"), FdbKey("mv1", MAC, "master"), FdbTarget(dst=IP)
 NEIGHBOUR, ADDR = NeighKey("mv1", IP), Addr("mv1", IP, 24)
@@ -98,12 +99,25 @@ def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_de
     ],
 )
 def test_an_event_that_names_no_sender_is_expected(rig, op, note):
-    assert rig.apply(op) == {}
+    assert rig.apply(replace(op, key=replace(op.key, dev="mv2")), op) == {}
+    assert (len(rig.changes), sorted(rig.links.indices.call_args.args[0])) == (2, ["mv1", "mv2"])
     assert rig.echoes.take_row(note)
 
 
 def many(count, *targets):
     return [(FdbKey("mv1", (n + 1).to_bytes(6), "self"), targets[n % len(targets)]) for n in range(count)]
+
+
+def test_of_rows_in_the_way_ours_is_written_over_and_a_strangers_or_a_nexthops_is_deleted_first(rig):
+    pairs = many(3, DST)
+    ours, theirs, former = rows.put_fdb(many(3, DST, DST, FdbTarget(nhid=7)), INDEX)
+    there = [ours, theirs[:26] + bytes([rows.NTF_SELF]) + theirs[27:], former]
+    rig.get = lambda asked: there[: len(asked)]
+    todo = [ops.PutFdb(*pair) for pair in pairs]
+    failed = rig.apply(*todo, errors=[*[errno.EEXIST] * 3, errno.ENOMEM, 0, 0, 0, errno.EPERM])
+    assert failed == {todo[0]: errno.ENOMEM, todo[2]: errno.EPERM}
+    puts, deletes = rows.put_fdb(pairs, INDEX, replace=True), rows.del_fdb(dict(pairs), INDEX)
+    assert rig.changes[3:] == [puts[0], deletes[1], puts[1], deletes[2], puts[2]]
 
 
 @pytest.mark.parametrize("kind", [ops.PutFdb, ops.MoveFdb])
@@ -144,6 +158,20 @@ def test_a_device_is_made_anew_only_once_it_is_gone_and_the_fast_path_hears_of_s
     assert rig.fastpath.mock_calls == [call.put(made.link), call.drop("mh2"), call.settle()]
 
 
+def test_each_of_several_ops_of_one_class_has_its_own_outcome(rig):
+    rig.links.rename.side_effect = lambda old, new: BUSY if old == "mx2" else None
+    rig.links.delete.side_effect = lambda names: [None] * len(names)
+    rig.links.ensure.return_value = [None, BUSY]
+    rig.firewall.set.side_effect = [False, BUSY]
+    todo = [
+        *(ops.RenameLink(f"mx{n}", f"mox{n}") for n in (1, 2)),
+        *(ops.RemakeLink(Link(name, "vxlan", "", 0), "") for name in INDEX),
+        *map(ops.SetFirewall, ("one", "two")),
+    ]
+    assert rig.apply(*todo) == dict.fromkeys(todo[1::2], errno.EBUSY)
+    assert rig.links.rename.mock_calls == [call("mx1", "mox1"), call("mx2", "mox2")]
+
+
 def test_only_the_guards_of_a_device_that_was_not_deleted_stay(rig):
     rig.links.delete.return_value = rig.links.ensure.return_value = [BUSY]
     guard, other = (ops.DelElement(element("ports", name)) for name in (b"mh1", b"mh2"))
@@ -156,7 +184,8 @@ def test_only_the_guards_of_a_device_that_was_not_deleted_stay(rig):
 def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig):
     port, leads = element("everywhere4", b"\6", b"\0\7"), data("everywhere4", IP, b"\0\x08")
     own, virtual = (element("targets4", b"mh1", each) for each in (IP, OTHER))
-    rig.listed, rig.firewall.elements = addresses.put([ADDR], INDEX), {element("vips4", OTHER): b""}
+    rig.listed = addresses.put([ADDR, Addr("mv2", OTHER, 24)], INDEX)
+    rig.firewall.elements = {element("vips4", OTHER): b""}
     todo = [
         ops.PutElement(port, leads),
         *map(ops.DelElement, (own, virtual)),
@@ -167,4 +196,4 @@ def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig
     rig.firewall.change, rig.firewall.set.return_value = raising(BUSY), False
     assert rig.apply(*todo) == dict.fromkeys(todo[:3], errno.EBUSY)
     doubts = [Doubt((Published(None, 6, 7, IP, 8),)), Doubt(given_up={IP}), Doubt(bare={IP})]
-    assert rig.doubts == [(each, {IP}) for each in doubts]
+    assert rig.doubts == [(each, {IP, OTHER}) for each in doubts]

@@ -66,8 +66,8 @@ def test_a_device_in_a_container_is_dumped_and_read_by_the_name_that_it_had_here
         link set eth7 alias {names.container_device_alias(MARK, NETWORK, ENDPOINTS[0])}
     """)  # fmt: skip
     with netns.call(Namespace) as kernel:
-        (link,) = netns.call(kernel.dump, MARK).ours.links.values()
-        assert link.name == "eth7", "here it has the name by which it can be deleted"
+        ((key, link),) = netns.call(kernel.dump, MARK).ours.links.items()
+        assert key == link.name == "eth7", "here it has the name by which it can be deleted"
     netns.run("ip", "link", "set", "eth7", "netns", make_netns().name)
     with netns.call(Namespace) as kernel:
         assert netns.call(kernel.dump, MARK).ours.links == {name: replace(link, name=name)}
@@ -88,3 +88,38 @@ def test_an_event_that_names_our_socket_is_our_own(netns):
 
     with netns.call(Namespace) as kernel:
         assert netns.call(trio.run, told, kernel).mine
+
+
+def test_a_dump_has_every_device_in_a_container_and_every_shortcut(netns, make_netns):
+    box = make_netns()
+    lines = ["link add card type veth peer other"]
+    for n, endpoint in enumerate(ENDPOINTS):
+        alias = names.container_device_alias(MARK, NETWORK, endpoint)
+        lines += [
+            f"link add eth{n} link card type macvlan",
+            f"link set eth{n} alias {alias} netns {box.name}",
+        ]
+    netns.run("ip", "-batch", "-", input="\n".join(lines))
+    shortcuts = {f"mh{n}": Shortcut("mv1", mac(0), mac(n), ()) for n in (0, 1)}
+    with netns.call(Namespace) as kernel:
+        for name, shortcut in shortcuts.items():
+            netns.call(
+                make_pair, kernel, Link(name, "veth", ALIAS, 1400, shortcut=shortcut), f"p{name}", b"", 1400
+            )
+        found = netns.call(kernel.dump, MARK).ours.links
+    assert all(link.name == name for name, link in found.items())
+    assert {name: link.shortcut for name, link in found.items()} == shortcuts | {
+        "mue0e0e0e0": None,
+        "mue1e1e1e1": None,
+    }
+
+
+def test_a_cluster_on_another_port_hears_of_its_own_tables(netns):
+    async def told(kernel):
+        with kernel.watch() as watch, trio.fail_after(60):
+            netns.run("nft", "add table inet meshd-8472")
+            while (await anext(watch)).what != "firewall":
+                pass
+
+    with netns.call(Namespace, 8472) as kernel:
+        netns.call(trio.run, told, kernel)

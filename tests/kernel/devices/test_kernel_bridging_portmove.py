@@ -12,6 +12,7 @@ from meshd.kernel.devices import bridging, configuration, portmove
 from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
 from tests.kernel.inplace import (
     DELADDR,
+    DELROUTE,
     GETLINK,
     NEWADDR,
     NEWLINK,
@@ -46,7 +47,7 @@ def clock(here, monkeypatch):
 
     def local_v6(_link, index):
         here.link.sent.append(f"look at {index}")
-        return {ip("fd01::1")} if clock.now >= clock.works_at else set()
+        return {ip(f"fd01::{n}") for n in (1, 2, 3) if n > 1 or clock.now >= clock.works_at}
 
     monkeypatch.setattr(portmove, "time", clock)
     monkeypatch.setattr(configuration, "local_v6", local_v6)
@@ -77,7 +78,7 @@ def test_an_address_is_put_before_it_is_taken_and_one_of_ipv6_only_once_it_works
 
 @pytest.mark.parametrize(("works_at", "waited"), [(0, 0), (0.05, 0.05), (9, 0.2)])
 def test_an_ipv6_address_is_waited_for_a_fifth_of_a_second_at_most(here, host, clock, works_at, waited):
-    here.ip(held("fd01::1 nodad"))
+    here.ip(held("fd01::2 nodad", "fd01::1 nodad", "fd01::3 nodad"))
     clock.works_at = works_at
     host.join(MOVE)
     assert clock.now == pytest.approx(waited, abs=0.002)
@@ -102,14 +103,14 @@ def test_a_move_fits_while_its_messages_and_bytes_are_one_batch(count, size, fit
 
 @pytest.mark.usefixtures("clock")
 def test_a_refused_move_is_undone_in_the_same_order_and_the_bridge_keeps_its_own(here, host):
-    here.ip(held("10.1.0.1", "fd01::1 nodad"), held("10.2.0.1", on="br0"))
+    here.ip(held("10.1.0.1", "fd01::1 nodad"), held("10.2.0.1", "10.2.0.2", on="br0"))
     here.link.refuse(NEWADDR, errno.ENOMEM, times=1)
     assert refusal(host.join, MOVE) == (
         errno.ENOMEM,
         "eth0 could not become a port: address 10.1.0.1/32 on br0: no; all is as it was",
     )
     assert batches(here)[1:] == [[NEWADDR, NEWADDR], "look at 5", [DELADDR, NEWLINK]]
-    assert here.addresses() == {"eth0": ["10.1.0.1/32", "fd01::1/128"], "br0": ["10.2.0.1/32"]}
+    assert here.addresses() == {"eth0": ["10.1.0.1/32", "fd01::1/128"], "br0": ["10.2.0.1/32", "10.2.0.2/32"]}
     assert host.brief("eth0").master == ""
 
 
@@ -140,6 +141,27 @@ def test_a_card_that_cannot_be_taken_out_again_is_not_said_to_be_as_it_was(here,
     assert "(br0's queue: no), and lacks eth0 on its own" in refusal(host.join, MOVE)[1]
 
 
+@pytest.mark.usefixtures("clock")
+def test_a_route_that_stays_behind_a_link_local_address_is_noticed(here, host):
+    here.ip(held("fe80::1 nodad"), "route add 10.4.0.0/16 dev eth0")
+    here.link.refuse(DELADDR, errno.ENOENT, times=1)
+    here.link.refuse(DELROUTE, errno.ESRCH, times=1)
+    assert "eth0 keeps route 10.4.0.0/16 table 254;" in refusal(host.join, MOVE)[1]
+
+
+def test_the_first_refusal_on_the_way_back_is_named(here, host):
+    here.ip(held("10.1.0.1"))
+    here.link.refuse(NEWLINK, errno.EPERM)
+    here.link.refuse(NEWADDR, errno.ENOMEM)
+    here.link.refuse(DELADDR, errno.EPERM)
+    assert "lacks address 10.1.0.1/32 on eth0: no" in refusal(host.join, MOVE)[1]
+
+
+def test_a_card_leaves_a_bridge_that_has_another_name_by_now(here, host):
+    here.ip("link set br0 name br1", "link set eth0 master br1")
+    assert (host.leave(MOVE), host.brief("eth0").master) == ([], "")
+
+
 def test_leaving_goes_on_after_refusals_and_returns_them_all(here, host):
     here.ip(held("10.1.0.1", on="br0"), "link set eth0 master br0")
     here.link.refuse(NEWADDR, errno.ENOMEM)
@@ -158,12 +180,12 @@ def test_a_missing_device_is_named_and_an_unplugged_card_has_left(here, host):
     assert here.link.sent == []
 
 
-@pytest.mark.parametrize(("others", "taken"), [((), (1, 2, 3, 5, 6)), ((2, 3), (1, 6))])
+@pytest.mark.parametrize(("others", "taken"), [((), (1, 2, 3, 5, 6)), ((3, 2), (1, 6))])
 def test_a_card_takes_what_it_alone_brought_and_the_last_one_also_what_came_later(here, host, others, taken):
     here.ip(held(*(f"10.1.0.{n}" for n in range(1, 7)), on="br0"))
     things = configuration.read(here.link, 9)
     mine, before, theirs = (
-        configuration.pack(things[n - 1] for n in some) for some in ((1, 2, 6), (4, 6), others)
+        configuration.pack(things[n - 1] for n in some) for some in ((1, 2, 6), (6, 4), others)
     )
     assert host.leave(replace(MOVE, configuration=mine, before=before, others=theirs)) == []
     assert here.addresses()["eth0"] == [f"10.1.0.{n}/32" for n in taken]

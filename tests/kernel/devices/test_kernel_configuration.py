@@ -151,6 +151,24 @@ def test_a_route_is_read_without_flags_that_only_the_kernel_may_set_and_with_a_s
     assert configuration.text(said) == "route default table 254"
 
 
+def test_neighbours_and_nexthops_are_read_without_flags_that_only_the_kernel_may_set():
+    neighbour = Saying(Thing(NEWNEIGH, (2, 5, 0x80, 0xFF, 1), NEIGHBOUR))
+    nexthop = Saying(Thing(NEWNEXTHOP, (2, 253, 4, 0, 0xFF), ((5, u32(5)),)))
+    learnt = Saying(Thing(NEWNEIGH, (2, 5, 0x02, 0xFF, 1), NEIGHBOUR))
+    found = (
+        configuration.read(neighbour, 5)
+        + configuration.read(nexthop, 5)
+        + configuration.neighbours(learnt, 5)
+    )
+    assert [thing.head for thing in found] == [(2, 0, 0x80, 0x90, 1), (2, 0, 4, 0, 4), (2, 0, 0x04, 0x80, 1)]
+
+
+def test_of_two_addresses_in_one_prefix_only_the_one_named_is_replaced_or_taken_off(here):
+    _, second = give(here, *(f"addr add 10.1.0.{n}/24 dev eth0 noprefixroute" for n in (1, 2)))
+    messages = configuration.put([second], ETH0, ETH0) + configuration.drop([second], ETH0)
+    assert (here.link.transact(messages), here.addresses()) == ([None, None], {"eth0": ["10.1.0.1/24"]})
+
+
 def test_a_route_that_does_not_expire_gets_no_lifetime():
     assert configuration.read(Saying(route(ON_ETH0, (12, u32(0, 0, 0)))), 5) == [route(ON_ETH0)]
 
@@ -181,8 +199,10 @@ def test_things_that_differ_in_one_respect_have_different_keys(here):
             for more in ("metric 1", "table 7", "tos 0x10", "via 10.5.0.1")
         ),
         *(f"route append 10.4.0.0/16 nexthop via 10.5.0.{n} nexthop dev eth1" for n in (1, 2)),
+        *(f"route append 10.4.0.0/16 nexthop dev eth1 nexthop via 10.5.0.{n}" for n in (1, 2)),
         *(f"route add {to} dev eth0 metric 5" for to in ("0.0.0.0/0", "::/0")),
         *(f"route add fd05::/48 from fd0{n}::/48 dev eth0" for n in (6, 7)),
+        *(f"route append fd04::/48 via fe80::{n} dev eth0" for n in (1, 2)),
         *(f"route append 10.4.0.0/16 via inet6 fe80::{n} dev eth0" for n in (1, 2)),
     ]
     assert len({*map(configuration.key, give(here, *lines))}) == len(lines)
@@ -244,7 +264,7 @@ def test_leased_are_the_ipv4_addresses_that_expire(here):
         for a in ("10.1.0.1 peer 10.1.0.9", "fd01::1/64")
     )
     things = give(here, *expiring, "addr add 10.2.0.1/24 dev eth0 metric 7")
-    assert configuration.leased([*things, address(family=2)]) == ["10.1.0.1"]
+    assert configuration.leased([address(family=2), *things]) == ["10.1.0.1"]
 
 
 def test_advertised_are_a_routers_routes_and_the_addresses_made_of_its_prefixes():

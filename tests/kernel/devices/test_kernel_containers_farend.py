@@ -84,6 +84,13 @@ def test_a_namespace_that_cannot_be_read_does_not_hide_the_others(here, devices)
     assert refusal(devices.look)[0] == errno.EPERM
 
 
+def test_all_devices_of_a_container_are_found_though_pairs_are_missing_too(here, box, devices):
+    here.ip(macvlan(box, 1))
+    pairs = {f"mh{n}": 0 for n in range(50)}
+    assert devices.ended(pairs | {NAME: 5, "mue1e1e1e1": 5}) == pairs.keys()
+    assert devices.found == {NAME: (0, 20), "mue1e1e1e1": (0, 21)}
+
+
 def test_a_hosts_end_is_found_by_namespace_name_and_mark(here, devices):
     box, other = here.another(), here.another()
     here.ip(
@@ -94,20 +101,24 @@ def test_a_hosts_end_is_found_by_namespace_name_and_mark(here, devices):
     )
     with box.entered():
         pid = threading.get_native_id()
-        assert [devices.ends_at(pid, name, "meshd:") for name in ("eth0", "eth3")] == [["mh0"], []]
+        assert [devices.ends_at(pid, name, "meshd:") for name in ("eth0", "eth1", "eth3")] == [
+            ["mh0"],
+            ["mh1"],
+            [],
+        ]
         here.link.refuse(GETLINK, errno.ENODEV, after=1)
         assert devices.ends_at(pid, "eth0", "meshd:") == []
 
 
 def test_a_container_has_ended_where_its_device_or_its_namespace_is_gone(here, box, devices):
-    here.ip(pair("mh0", box, "eth0"), pair("unasked", box, "eth1"), card("mh1", 30))
+    here.ip(pair("mh0", box, "eth0"), pair("unasked", box, "eth1"), pair("mh3", box, "eth3"), card("mh1", 30))
     ends = {"mh0": 0, "mh1": 0, "mh2": 0, NAME: 5, "mu11111111": 5, "mu22222222": 77}
     assert devices.ended(ends) == {"mh2", "mu11111111"}
     here.link.refuse(GETNSID, errno.EPERM)  # pairs need no look into all namespaces
     here.link.refuse(GETLINK, errno.EACCES, after=1, times=1)
     assert devices.ended({"mh0": 0, "mh2": 0}) == {"mh2"}
     here.link.refuse(GETLINK, errno.EINVAL, after=1)
-    assert devices.ended({"mh0": 0, "mh1": 0}) == {"mh0"}
+    assert devices.ended({"mh0": 0, "mh1": 0, "mh3": 0}) == {"mh0", "mh3"}
 
 
 def test_a_far_end_has_its_own_addresses_and_is_up_with_both_ends(here, box):

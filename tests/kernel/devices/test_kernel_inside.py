@@ -90,6 +90,12 @@ def test_only_an_interface_with_ipv6_gets_a_link_local_address(here, count, mtu,
     assert box.devices()["eth0"].get("inet6_addr_gen_mode") == mode
 
 
+def test_a_route_that_another_interface_has_is_not_taken_from_it(here):
+    here.ip(card("eth0", 5), card("eth1", 6), "route add 10.9.0.0/16 dev eth1")
+    steps = inside.plumb("mp0", "eth0", 1400, ADDRS[:1], [route("10.9.0.0/16")], moved=True)
+    assert carry_out(steps, here, here) == [(errno.EEXIST, "eth0 cannot have the route 10.9.0.0/16")]
+
+
 def test_what_the_caller_saw_is_read(here):
     here.ip(
         card("eth0", 5, "address 02:00:00:00:00:05"),
@@ -122,7 +128,7 @@ def test_what_the_caller_saw_is_read(here):
     ],
 )
 def test_a_default_route_comes_behind_those_of_its_family_unless_the_interface_has_one(seen, metrics):
-    found = inside.ranked([route("0.0.0.0/0"), route("::/0"), route("10.9.0.0/16")], seen)
+    found = inside.ranked([route("0.0.0.0/0"), route("10.9.0.0/16"), route("::/0")], seen)
     assert {str(each.dst): each.metric for each in found} == metrics | {"10.9.0.0/16": None}
 
 
@@ -141,7 +147,7 @@ def test_a_lone_address_needs_a_table_only_where_its_interface_is_not_the_way_ou
     default = {V4: route("0.0.0.0/0"), V6: route("::/0")}
     one = way("eth0", 100, address)
     for routes, defaults, needed in (
-        ([default[own], default[other]], [(other, 6, 0)], False),
+        ([default[other], default[own]], [(other, 6, 0)], False),
         ([default[other], route(one.prefixes[0])], [], True),
         ([], [(own, 6, 2), (own, 5, 1)], False),
         ([default[own]], [(own, 5, 2), (own, 6, 1)], True),
@@ -163,13 +169,15 @@ def test_each_address_gets_a_table_and_rules_in_place_of_an_earlier_interfaces(
         f"-{version}",
         "-batch",
         "-",
-        script=f"rule add from {one}9 lookup 100 pref 10\nrule add from {one}8 lookup main pref 11",
+        script=f"rule add from {one}9 lookup 100 pref 10\nrule add from {one}8 lookup main pref 11\n"
+        f"rule add from {one}7 lookup 100 pref 12",
     )
     ways = [
         way("eth0", 100, f"{one}2/{bits}", f"{one}1"),
         way("eth1", 70000, f"{two}2/{bits}"),
         way("gone", 102, f"{two}3/{bits}"),
     ]
+    ways[0].prefixes.append(f"{two}{zero}/{bits}")
     seen = there(5, [(V4, 5, 0), (V6, 5, 0)], {ip(f"{two}2"): 6})
     refused = carry_out(inside.ways_out("eth0", ways, [], seen), here, box, 5)
     assert refused == [(errno.EEXIST, "eth1 cannot have a routing table of its own")], (
@@ -186,6 +194,7 @@ def test_each_address_gets_a_table_and_rules_in_place_of_an_earlier_interfaces(
     told = box.ip("route show table all proto static")
     assert {line.partition(" scope")[0].partition(" metric")[0] for line in told} == {
         f"{one}{zero}/{bits} dev eth0 table 100",
+        f"{two}{zero}/{bits} dev eth0 table 100",
         f"default via {one}1 dev eth0 table 100",
         f"{two}{zero}/{bits} dev eth1 table 70000",
         "default dev eth1 table 70000",
@@ -196,6 +205,7 @@ def test_each_address_gets_a_table_and_rules_in_place_of_an_earlier_interfaces(
 def test_what_comes_in_is_limited_on_the_host_and_what_goes_out_inside(here, into, out):
     box = here.another()
     here.ip(f"link add mh0 index 7 up type veth peer name eth0 index 5 netns {box.path}")
+    box.run("tc", "qdisc", "add", "dev", "eth0", "root", "handle", "1:", "pfifo")
     for unit in (1000, 10**6):  # the second limit replaces the first
         assert carry_out(inside.shape("mh0", "eth0", (into * unit, 0), (out * unit, 0)), here, box, 5) == []
     for place, rate in ((here, into), (box, out)):

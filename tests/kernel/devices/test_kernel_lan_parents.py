@@ -111,6 +111,8 @@ def test_a_default_route_that_names_no_device_is_passed_over(here, lan):
     )
     here.ip("route add ::/0 dev eth0 metric 9", "route add ::/0 dev eth1 metric 8")
     assert lan.parent(None).name == "eth1"
+    here.ip("route add default metric 20 nexthop dev eth0 nexthop dev eth1")
+    assert lan.parent(None).name == "eth0"
 
 
 def test_asking_forgets_earlier_answers_except_fixed_ones(here, lan):

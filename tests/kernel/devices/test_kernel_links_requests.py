@@ -64,6 +64,24 @@ def test_devices_of_all_kinds_are_made_in_any_order_read_as_wanted_and_then_left
     assert (links.ensure(wanted), here.link.sent) == ([None] * 5, [])
 
 
+def test_devices_of_a_second_network_are_made_behind_those_that_are_right(here, links):
+    first = [BRIDGE, NEAR, FAR]
+    second = [
+        replace(BRIDGE, name="mo1"),
+        replace(NEAR, name="mh1", master="mo1", peer="mox1"),
+        replace(FAR, name="mox1", peer="mh1", up=False),
+    ]
+    assert links.ensure(first) + links.ensure(first + second) == [None] * 9
+    assert linkdump.to_link(seen(here)["mox1"], None) == replace(second[2], peer=None)
+    assert here.devices()["mh1"]["master"] == "mo1"
+
+
+def test_making_a_device_never_changes_one_that_came_meanwhile(here):
+    here.ip("link add mo0 type bridge")
+    new, *_ = linkwrite.create(BRIDGE, 0, inet6=True)
+    assert [error and error.errno for error in here.link.transact([new])] == [errno.EEXIST]
+
+
 def test_loopback_addresses_are_routed_to_a_bridge_only_while_that_is_wanted(here, links):
     for on in (False, True, False):
         assert links.ensure([replace(BRIDGE, localnet=on)]) == [None]
@@ -88,8 +106,8 @@ def test_only_what_differs_is_asked_for_before_a_device_is_settled(here, links, 
 
 def test_a_port_of_another_bridge_is_moved_though_its_flags_are_right(here, links):
     links.ensure([*bridges(2), VXLAN])
-    for master in ("mo1", None):
-        assert links.ensure([replace(VXLAN, master=master)]) == [None]
+    for master, mac in (("mo1", VXLAN.mac), ("mo0", b"\14" * 6), (None, VXLAN.mac)):
+        assert links.ensure([replace(VXLAN, master=master, mac=mac)]) == [None]
         assert here.devices()["mv0"].get("master") == master
 
 
@@ -153,6 +171,11 @@ def test_a_refused_step_deletes_a_new_device_and_never_one_that_was_there(here, 
     assert seen(here).keys() == {"lo", "mo0", "mo2"}
 
 
+def test_a_new_device_that_cannot_be_set_up_is_deleted(here, links):
+    here.link.refuse(NEWLINK, errno.EADDRINUSE, after=2)
+    assert (said(links.ensure(bridges(1))), [*seen(here)]) == (["device mo0: no"], ["lo"])
+
+
 def test_what_can_be_neither_made_nor_adjusted_is_said_and_nothing_is_sent(here, links):
     here.ip(card("eth0", 5), card("eth1", 6))
     links.ensure([*bridges(2), SHIM])
@@ -169,7 +192,9 @@ def test_what_can_be_neither_made_nor_adjusted_is_said_and_nothing_is_sent(here,
         ): "device ms0 has to be made anew: parent is another device, should be eth1",
         replace(SHIM, parent="eth9"): "its parent eth9 is not on this host; made again once it is back",
     }
-    assert said(links.ensure([*refused], {"eth1": PeerSpec("mp0", b"", 1400)})) == [*refused.values()]
+    errors = links.ensure([*refused], {"eth1": PeerSpec("mp0", b"", 1400)})
+    assert said(errors) == [*refused.values()]
+    assert {error.errno for error in errors if "made anew" in error.what} == {errno.EEXIST}
     assert here.link.sent == []
 
 
@@ -187,23 +212,26 @@ def test_devices_are_deleted_in_groups_and_each_change_is_noted_as_ours(here, li
     monkeypatch.setattr(module, "LINKS_DELETED_TOGETHER", 2)
     monkeypatch.setattr(secrets, "randbits", lambda _: 0)  # group 0 has all other devices
     monkeypatch.setattr("meshd.kernel.netlink.echoes.ECHO_DEVICE_S", 3600)
-    links.ensure(bridges(4))
+    links.ensure(bridges(6))
     assert here.echoes.take_device("mo0", *bridges(1))
     here.link.sent.clear()
     here.link.asked.clear()
-    assert links.delete(["mo0", "gone", "mo1", "mo2"]) == [None] * 4
-    assert [[*map(kind_of, batch)] for batch in here.link.sent] == [[NEWLINK, NEWLINK, DELLINK], [DELLINK]]
-    assert (len(here.link.asked), [*seen(here)], here.echoes.leaving("mo0")) == (4, ["lo", "mo3"], True)
+    assert links.delete(["mo0", "gone", "mo1", "mo2", "mo4", "mo5"]) == [None] * 6
+    assert [[*map(kind_of, batch)] for batch in here.link.sent] == [[NEWLINK, NEWLINK, DELLINK]] * 2 + [
+        [DELLINK]
+    ]
+    assert (len(here.link.asked), [*seen(here)], here.echoes.leaving("mo0")) == (6, ["lo", "mo3"], True)
 
 
 def test_a_refused_deletion_names_its_device_and_one_that_went_meanwhile_is_none(here, links):
-    links.ensure(bridges(2))
+    links.ensure(bridges(3))
     alias = names.container_device_alias(MARK, NETWORK, ENDPOINTS[0])
     here.ip("link add lan0 link mo0 type macvlan", f"link set lan0 alias {alias} netns {here.another().path}")
-    here.link.refuse(DELLINK, errno.EPERM, times=3)
+    here.link.refuse(DELLINK, errno.EPERM, times=4)
     here.link.refuse(DELLINK, errno.ENODEV)
-    assert said(links.delete(["lo", "mue0e0e0e0", "mo0", "mo1"])) == [
-        "device lo was left alone: it exists without meshd's mark", "the kernel refused: no", "device mo0: no", None,
+    assert said(links.delete(["lo", "mue0e0e0e0", "mo0", "mo1", "mo2"])) == [
+        "device lo was left alone: it exists without meshd's mark", "the kernel refused: no",
+        "device mo0: no", "device mo1: no", None,
     ]  # fmt: skip
 
 
@@ -223,8 +251,8 @@ def test_a_device_is_down_for_its_new_name_only_where_the_kernel_demands_it(here
 def test_only_devices_that_may_be_missing_cost_a_request(here, links):
     here.ip(card("eth0", 5))
     here.link.asked.clear()
-    assert links.indices(["lo", "eth0", "gone", "eth0"], {"lo", "gone"}) == {"lo": 1, "eth0": 5}
-    assert here.link.asked == [linkdump.get_request("eth0"), linkdump.get_request("gone")]
+    assert links.indices(["gone", "lo", "eth0", "eth0"], {"lo", "gone"}) == {"lo": 1, "eth0": 5}
+    assert here.link.asked == [linkdump.get_request("gone"), linkdump.get_request("eth0")]
     here.link.refuse(GETLINK, errno.ENOBUFS)
     assert refusal(links.indices, ["eth0"]) == (errno.ENOBUFS, "device eth0: no")
 
@@ -257,10 +285,10 @@ def test_only_a_macvlan_or_ipvlan_with_an_endpoints_mark_is_its_device(here):
 def test_a_strangers_vxlan_device_is_told_once_and_has_its_port_in_its_families(here, links):
     links.ensure([BRIDGE, VXLAN])
     here.ip(
+        "link add other type vxlan id 10 dstport 4790",
         "link add vx6 type vxlan id 8 dstport 4790 remote 2001:db8::9",
         "link add both type vxlan external dstport 4790",
         "link add vx4 type vxlan id 9 dstport 4791",
-        "link add other type vxlan id 10 dstport 4790",
     )
     here.link.restless, here.link.kinds = True, {"other": "geneve"}
     asked = [(4790, 4), (4790, 6), (4791, 4)]

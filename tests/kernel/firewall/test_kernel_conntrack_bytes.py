@@ -67,6 +67,7 @@ OUTWARD6 = connection(way(WEB6, CLIENT6), way(CLIENT6, WEB6), family=10)
         (GIVEN_UP, 0, []),
         (GIVEN_UP, 10_000, [ALL]),
         (GIVEN_UP, 10_001, FROM_WEB),
+        (Doubt(given_up=frozenset({WEB, OLD})), None, FROM_WEB + [each.replace(WEB, OLD) for each in FROM_WEB]),
         (Doubt(bare=frozenset({WEB})), None, [ALL]),
         (Doubt((PORT._replace(address=HOST),)), None, [filtered(2, 1, UDP_53 + nested(1, attribute(2, HOST)), 0x2A)]),
         (Doubt((PORT._replace(address=CLIENT6, ip=WEB6),)), None, [filtered(10, 1, UDP_53, 0x28)]),
@@ -91,10 +92,14 @@ CASES = {
     "given up with many": (Doubt(given_up=MANY), OUTWARD, 1),
     "bare": (Doubt(bare=MANY), OUTWARD, 1),
     "bare, v6": (Doubt(bare=frozenset({WEB, WEB6})), OUTWARD6, 1),
+    "bare, v4": (Doubt(bare=frozenset({WEB, WEB6})), OUTWARD, 1),
+    "second in its buffer": (GIVEN_UP, TO_OLD + OUTWARD, 1),
     "masqueraded": (Doubt(bare=MANY), connection(way(WEB, CLIENT), way(CLIENT, HOST)), 0),
     "bare to the host": (Doubt(bare=MANY), connection(way(WEB, HOST), way(HOST, WEB)), 0),
     "led elsewhere": (Doubt((PORT,)), TO_OLD, 1),
     "first of two on a port": (Doubt((PORT, PORT._replace(address=CLIENT))), TO_OLD, 1),
+    "second of two on a port": (Doubt((PORT._replace(address=CLIENT), PORT)), TO_OLD, 1),
+    "second of two ports": (Doubt((PORT._replace(dport=54), PORT)), TO_OLD, 1),
     "led right": (Doubt((PORT._replace(ip=OLD),)), TO_OLD, 0),
     "no connection": (GIVEN_UP, connection(way(WEB, CLIENT), way(CLIENT, WEB), kind=DELETE), 0),
     "no reply": (GIVEN_UP, connection(way(WEB, CLIENT), b""), 0),
@@ -123,7 +128,8 @@ def test_a_connection_is_deleted_by_family_tuple_id_and_zone(link):
 def test_a_connection_that_ended_meanwhile_is_no_error_and_any_other_refusal_is(link):
     link.listed, link.refused = [OUTWARD], refusal(errno.ENOENT)
     assert forget(GIVEN_UP) == 1
-    link.refused = refusal(errno.EPERM)
+    link.listed = [OUTWARD, connection(way(WEB, HOST), way(HOST, WEB))]
+    link.transact = lambda _: [refusal(errno.ENOENT), refusal(errno.EPERM)]
     with pytest.raises(KernelError, match="forgetting connections: EPERM"):
         forget(GIVEN_UP)
 

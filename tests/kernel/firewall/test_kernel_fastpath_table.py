@@ -89,6 +89,24 @@ def test_what_ports_share_comes_with_the_first_and_goes_with_the_last_and_the_ta
     assert host.scripts == 1
 
 
+def test_ports_of_two_networks_come_and_go_together(host):
+    host.netns.run("ip", "link", "add", "mv2", "type", "bridge")
+    both = of(1) | {each.replace("mv1", "mv2") for each in of(2)}
+    assert host.settle(port(1), port(2, tunnel="mv2")) == both
+    assert host.settle(port(3)) == both | of(3)
+    host.netns.call(host.path.check, set())
+    assert (host.held(), host.scripts) == (set(), 1)
+
+
+def test_macs_that_come_to_this_host_no_longer_count_as_another_hosts(host):
+    host.settle(port(1))
+    host.netns.run(
+        "nft", "add element netdev meshd_fast asked { 0x20000000002, 0x20000000003, 0x20000000004 }"
+    )
+    held = host.settle(port(2), port(3))
+    assert [each.split()[0] for each in held if "expires" in each] == ["0x20000000004"]
+
+
 def test_nothing_is_written_for_a_port_that_is_as_it_was_or_lacks_a_device(host):
     host.settle(port(1))
     before = host.netns.call(host.generation)

@@ -388,6 +388,28 @@ def test_two_accepts_for_one_direction_are_not_the_pair(host):
         assert forward_chains(host) == {chain: ForwardState(shut=True, accepts=count)}
 
 
+def test_the_pair_counts_in_any_order_and_with_a_comment_that_is_no_other_clusters(host):
+    chain = CASES["ip6"][1]
+    pair = ('oifname "mo*" accept', 'iifname "mo*" accept comment "meshd: open_forward by hand"')
+    host.run("nft", "-f", "-", input=CASES["ip6"][0] + "".join(f"add rule {chain} {rule}\n" for rule in pair))
+    assert forward_chains(host) == {chain: ForwardState(shut=True, accepts=2)}
+
+
+def test_a_failure_of_nft_says_whether_it_was_to_read_or_to_write(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "nft").touch(0o700)
+    for script, what in (
+        ('echo "$@" >&2; exit 1', "reading other tables' chains: -j -a -t list chain ip filter FORWARD"),
+        (
+            """echo '{"nftables": []}'; [ $1 = -j ]""",
+            "chain ip filter FORWARD was left as it was: nft exited 1",
+        ),
+    ):
+        (tmp_path / "nft").write_text(f"#!/bin/sh\n{script}")
+        with pytest.raises(KernelError, match=what):
+            ForwardAccepts(Echoes(), lambda: 1, "meshd").open(CASES["ufw"][1])
+
+
 def test_chains_are_listed_only_after_a_commit_and_never_without_nftables(netns, monkeypatch):
     generations, outputs = [1, 1, None, 2, 2], ['{"nftables": []}', "rubbish", "rubbish"]
     monkeypatch.setattr(nfttool, "run", lambda *_, **__: outputs.pop(0))

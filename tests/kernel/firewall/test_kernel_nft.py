@@ -17,7 +17,7 @@ from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.plan.elements import declarations, element
 from meshd.plan.firewall import member_elements, render
-from tests.kernel.scripted import Scripted, no_sockets, raising, refusal
+from tests.kernel.scripted import Scripted, no_sockets, raising, refusal, several_buffers
 
 WAIT_S = 60.0
 TEXT = render(gossip_port=7947, vxlan_port=4789)
@@ -30,7 +30,8 @@ ELEMENTS = {**MEMBERS, PORT: LEADS}
 
 
 @pytest.fixture
-def host(netns):
+def host(netns, monkeypatch):
+    several_buffers(monkeypatch)
     if shutil.which("nft") is None:
         pytest.skip("needs nft")
     if netns.run("nft", "add table inet probe; delete table inet probe", check=False).returncode:
@@ -403,6 +404,7 @@ def test_counters_do_not_break_the_seal_and_tables_without_one_are_unknown(host)
     assert host.call(host.firewall.current, text) == (UNKNOWN, {})
     host.call(host.firewall.set, text)
     host.run("ping", "-c1", "127.0.0.1")
+    assert "packets 2" in host.run("nft", "list chain inet meshd c").stdout
     assert host.call(restarted(host).current, text) == (text, {})
 
 
@@ -410,15 +412,17 @@ def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_t
     host.run("nft", "-f", "-", input=SMALL.replace("meshd", "meshd-1") + """
         add element inet meshd-1 publish4 { 192.0.2.1 . tcp . 80 : 10.0.0.2 . 1 }
         add element inet meshd-1 publish6 { :: . udp . 81 : fd00::2 . 1 }
-        add element inet meshd-1 everywhere6 { sctp . 82 : fd00::2 . 1 }
+        add element inet meshd-1 everywhere6 { sctp . 82 : fd00::2 . 1, sctp . 83 : fd00::2 . 1 }
         delete map inet meshd-1 everywhere4
-        table bridge meshd-2; table inet meshd_names; table inet other
+        table bridge meshd-2; table inet meshd_names; table inet meshd-3; table inet not-meshd; table inet other
     """)  # fmt: skip
-    assert host.call(host.firewall.elsewhere) == [
+    assert sorted(host.call(host.firewall.elsewhere), key=lambda one: (one.table, one.port)) == [
         Elsewhere("meshd-1", 17, (4, 6), None, 1),
         Elsewhere("meshd-1", 6, (4,), FIRST, 80),
         Elsewhere("meshd-1", 17, (6,), bytes(16), 81),
         Elsewhere("meshd-1", 132, (6,), None, 82),
+        Elsewhere("meshd-1", 132, (6,), None, 83),
+        Elsewhere("meshd-3", 17, (4, 6), None, 3),
     ]
     monkeypatch.setattr(nftelements, "dump_request", raising(refusal(errno.ENOBUFS)))
     with pytest.raises(KernelError, match="ENOBUFS"):
@@ -447,13 +451,15 @@ def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(
 
 
 def test_elements_beyond_one_transaction_are_each_written_once(host, monkeypatch):
+    puts = member_elements([THIRD]) | {PORT: bytes(8)}
     host.call(host.firewall.set, SMALL, ELEMENTS)
     for module in ("meshd.config", "meshd.kernel.firewall.nft"):
         monkeypatch.setattr(f"{module}.NETLINK_BATCH_BYTES", 10)
     monkeypatch.setattr(nfttool, "run", None)
-    host.call(host.firewall.change, {PORT: bytes(8)}, MEMBERS)
+    host.call(host.firewall.change, puts, MEMBERS)
+    assert host.firewall.elements == puts
     monkeypatch.undo()
-    assert host.call(host.firewall.current) == (SMALL, {PORT: bytes(8)})
+    assert host.call(host.firewall.current) == (SMALL, puts)
 
 
 def test_the_seal_holds_where_the_ruleset_is_saved_and_loaded_again(host):
@@ -468,3 +474,13 @@ def test_tables_that_nft_lists_as_rubbish_are_unknown(host, monkeypatch):
     host.run("nft", "add table inet meshd")
     monkeypatch.setattr(nfttool, "run", lambda *_: "rubbish")
     assert host.call(host.firewall.current, TEXT) == (UNKNOWN, {})
+
+
+def test_a_changed_rule_shows_though_as_many_are_left_and_in_whichever_family(host):
+    text = "table bridge meshd { chain c { accept; }; }\ntable inet meshd { }\n"
+    host.call(host.firewall.set, text)
+    assert "seal_" in host.run("nft", "list table inet meshd").stdout
+    host.run("nft", "flush chain bridge meshd c; add rule bridge meshd c drop")
+    assert host.call(host.firewall.current) == (UNKNOWN, {})
+    host.call(host.firewall.set, "")
+    assert host.call(host.firewall.tables) == []

@@ -30,3 +30,14 @@ def test_keys_that_may_be_absent_are_added_and_then_deleted():
     assert nftelements.forget("netdev", "t", "near", [b"\2" * 6]) == nftelements.put(
         "t", one
     ) + nftelements.delete("t", one)
+
+
+def test_all_of_many_keys_are_forgotten():
+    keys = [n.to_bytes(8) for n in range(501)]
+    chunk = b"".join(nftelements.forget("netdev", "t", "near", keys))
+    assert [each.key for each, _ in nftelements.parse("near", chunk)] == keys
+
+
+def test_elements_of_one_set_share_a_message_in_whichever_order_they_come():
+    mixed = [element("members4", bytes(4)), element("members6", bytes(16)), element("members4", b"\1" * 4)]
+    assert len(nftelements.put("t", dict.fromkeys(mixed, b""))) == 2

@@ -179,6 +179,23 @@ def test_a_watch_marks_up_to_a_quota_at_the_first_hooks_and_sees_its_own_packets
     assert netns.run("nft", "list", "tables").stdout == "table inet other\n"
 
 
+def test_each_flow_is_seen_by_any_of_its_matches_with_the_first_rule_that_dropped_it(host):
+    netns, kernel = host
+    rules = DROP.replace("udp dport 4789 drop", "udp length 9 drop; udp length 10 drop")
+    netns.run("nft", "-f", "-", input=rules)
+    netns.call(
+        kernel.packets.begin, "a", {"out": ["udp length 8"], "back": ["udp length 10", "udp length 9"]}
+    )
+    for size in range(3):
+        send(netns, bytes(size))
+    assert netns.call(kernel.packets.end, "a") == {
+        "out": Sight({"sent", "leaves", "arrives", "taken"}),
+        "back": Sight(
+            {"sent", "leaves", "arrives"}, "'udp length 9 drop' in chain input of table inet other"
+        ),
+    }
+
+
 @pytest.mark.parametrize(("rule", "told"), [("drop", "a rule"), ("policy drop", "policy drop")])
 def test_the_chain_is_named_though_events_were_lost_and_nft_fails(host, monkeypatch, rule, told):
     netns, kernel = host

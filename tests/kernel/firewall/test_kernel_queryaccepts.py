@@ -77,3 +77,11 @@ def test_a_chain_that_refuses_the_accept_is_named_with_the_reason_and_a_command(
         assert refused.value.hint.startswith("iptables -I INPUT -i mo+ -d 169.254.53.53 -j ACCEPT")
     netns.run("nft", f"add rule ip t one {V4} accept")
     allow(netns)  # nothing is left to write
+
+
+def test_both_accepts_go_from_behind_the_operators_own(netns):
+    netns.run("nft", f"table inet t {{ chain one {{ {SHUT} }}; }}")
+    allow(netns)
+    netns.run("nft", f"insert rule inet t one {V4} accept; insert rule inet t one {V6} accept")
+    allow(netns, write=False)
+    assert "meshd" not in netns.run("nft", "list", "ruleset").stdout

@@ -13,6 +13,7 @@ from meshd.kernel.host.forwarding import read_forwarding
 from meshd.kernel.namespace import Namespace
 from meshd.plan.host.forwarding import Device, Forwarding, advice
 from tests.kernel.layout import ALIAS
+from tests.kernel.scripted import several_buffers
 
 ADVERTISE = """
 import socket, struct, sys
@@ -199,7 +200,8 @@ def said(line):
     return [word.removeprefix("net/ipv6/conf/").split("=") for word in words]
 
 
-def test_the_hosts_own_devices_are_told_by_name_each_with_what_routers_gave_it(here):
+def test_the_hosts_own_devices_are_told_by_name_each_with_what_routers_gave_it(here, monkeypatch):
+    several_buffers(monkeypatch)
     expiring = "valid_lft 900 preferred_lft 900"
     here.ip(
         *(f"link add {name} up type bridge" for name in ("static", "routed", "lan", "ours")),
@@ -207,7 +209,8 @@ def test_the_hosts_own_devices_are_told_by_name_each_with_what_routers_gave_it(h
         f"addr add fd01::1/64 dev static\naddr add fe80::1/64 dev static {expiring}",
         f"addr add 10.1.0.1/24 dev static {expiring}",
         "route add ::/0 dev static\nroute add fd09::/48 dev static proto ra",
-        "route add ::/0 dev routed proto ra table 7",
+        "route add fd09::/48 dev routed table 7",
+        "route add ::/0 proto ra table 7 nexthop via fe80::8 dev ours nexthop via fe80::9 dev routed",
         f"addr add fd02::1/64 dev lan {expiring}",
     )
     for knob, value in {

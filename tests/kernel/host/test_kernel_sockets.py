@@ -10,6 +10,7 @@ import pytest
 
 from meshd.kernel.host.sockets import Listener, listeners
 from tests.kernel.inplace import refusal
+from tests.kernel.scripted import several_buffers
 
 TCP, UDP = 6, 17
 V6 = bytes(15) + b"\x01"
@@ -37,7 +38,8 @@ def opened_here(netns):
         yield open_one
 
 
-def test_listening_and_bound_sockets_are_found_with_address_and_families(netns, opened_here):
+def test_listening_and_bound_sockets_are_found_with_address_and_families(netns, opened_here, monkeypatch):
+    several_buffers(monkeypatch)
     tcp = opened_here(socket.AF_INET, socket.SOCK_STREAM, "0.0.0.0")
     local = opened_here(socket.AF_INET, socket.SOCK_STREAM, "127.0.0.1")
     udp = opened_here(socket.AF_INET, socket.SOCK_DGRAM, "127.0.0.1")

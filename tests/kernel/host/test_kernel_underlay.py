@@ -312,11 +312,12 @@ def test_packets_of_an_address_on_lo_leave_by_the_default_routes_of_its_family(h
         *(card(f"eth{n}", 5 + n, f"mtu {1300 + n}") for n in range(3)),
         "addr add 10.1.0.1 dev lo\naddr add fd01::1 dev lo nodad\naddr add 10.2.0.1/24 dev eth0",
         "route add default nexthop dev eth2 nexthop dev eth1\nroute add ::/0 dev eth2",
+        "route add ::/0 dev eth0 metric 2000\nroute add fd09::/48 dev eth1",
     )
     found = [read_underlay(here.link, Wanted(bind), MARK) for bind in ("10.1.0.1", "fd01::1", "10.2.0.1")]
     assert [(each.mtu, each.cards) for each in found] == [
         (1301, ("eth2", "eth1")),
-        (1302, ("eth2",)),
+        (1300, ("eth2", "eth0")),
         (1300, ("eth0",)),
     ]
 
@@ -328,7 +329,7 @@ def test_a_prefix_is_the_hosts_unless_all_its_ways_are_ours_or_lo(here):
         f"link set far5 alias {ALIAS}\nlink set lo up\naddr add 10.9.0.1 dev eth0",
         *(
             f"route add {to} dev eth0"
-            for to in ("224.0.0.0/4", "127.1.0.0/16", "169.254.0.0/16", "default", "10.1.0.0/24")
+            for to in ("224.0.0.0/4", "127.1.0.0/16", "169.254.0.0/16", "default", "10.1.0.0/24", "fd01::/48")
         ),
         "route add 10.1.0.0/16 nexthop dev far5 nexthop dev eth0",
         "route add 10.2.0.0/16 nexthop dev far5 nexthop dev lo",
@@ -338,6 +339,7 @@ def test_a_prefix_is_the_hosts_unless_all_its_ways_are_ours_or_lo(here):
         "10.1.0.0/16",
         "10.1.0.0/24",
         "10.3.0.0/16",
+        "fd01::/48",
     )
 
 

@@ -94,6 +94,11 @@ def test_batches_are_bounded_by_count_and_bytes_and_only_their_last_request_is_a
     assert sends(sockets) == [[1, 2, 3, -4], [5, -6], [-7], [-8]]
 
 
+def test_questions_of_several_batches_are_all_answered(link, monkeypatch):
+    monkeypatch.setattr(config, "NETLINK_BATCH", 2)
+    assert numbers(link.get([NOOP, NOOP, UNKNOWN])) == [errno.ENODATA, errno.ENODATA, errno.EOPNOTSUPP]
+
+
 def test_a_run_of_requests_has_an_answer_for_each(link):
     good = frames.request(1, 0, bytes(4))
     assert link.transact_run(bytearray(good * 300), 300) == [None] * 300
@@ -123,9 +128,15 @@ def test_after_a_loss_all_that_is_queued_counts_and_the_rest_has_failed(sockets,
     assert numbers(link.get([NOOP] * 3)) == [answer(1), errno.EPERM, number]
 
 
+def test_what_an_earlier_exchange_left_does_not_have_a_dump_repeated(sockets, link):
+    sockets.script += [done(9), answer(1), done(1)]
+    assert (link.dump(NOOP), sends(sockets)) == ([answer(1)], [[1]])
+
+
 def test_a_dump_that_lost_a_part_is_an_error_and_leaves_nothing_queued(sockets, link):
     sockets.script += [answer(1), LOST, answer(1), done(1)]
     assert (refusal(link.dump, NOOP)[0], [*sockets.script]) == (errno.ENOBUFS, [])
+    assert not sockets.opened[0].waited
 
 
 def test_a_dump_whose_request_cannot_be_sent_is_an_error(link):
@@ -140,20 +151,20 @@ def test_an_answer_that_fills_the_buffer_is_read_and_a_larger_one_at_the_second_
 
 
 def test_of_interrupted_dumps_a_whole_one_counts_alone_or_else_all_four(sockets, link):
-    parts = {n: answer(n, flags=0 if n == 4 else 0x10) for n in range(1, 13)}
+    parts = {n: answer(n, flags=0x2 if n == 4 else 0x12) for n in range(1, 13)}
     sockets.script += [part + done(n) for n, part in parts.items()]
     assert link.dump(NOOP, settled=False) == [parts[4]]
     assert link.dump(NOOP, settled=False) == [parts[n] for n in (5, 6, 7, 8)]
     assert refusal(link.dump, NOOP)[0] == errno.EINTR
 
 
-WORDS, REQUEST = frames.attribute(1, b"why\0"), answer(1, body=b"x") + bytes(3)
+WORDS, REQUEST = frames.attribute(1, b"why\0"), answer(1, body=b"xy") + bytes(2)
 REFUSALS = {
     "without the request": (2, 0x300, REQUEST[:16] + WORDS, "why"),
     "with the request": (2, 0x200, REQUEST + WORDS, "why"),
     "at the end of a dump": (3, 0x200, WORDS, "why"),
     "with an offset alone": (3, 0x200, frames.attribute(2, bytes(4)), "Operation not permitted"),
-    "with bytes that are no words": (3, 0, WORDS, "Operation not permitted"),
+    "with bytes that are no words": (3, 0x2, WORDS, "Operation not permitted"),
     "bare": (3, 0, b"", "Operation not permitted"),
 }
 

@@ -44,4 +44,4 @@ def test_a_socket_that_cannot_be_opened_is_the_readers_error(monkeypatch):
     no_sockets(monkeypatch, errno.EMFILE)
     with pytest.raises(KernelError) as refused:
         next(Ahead().chunks())
-    assert refused.value.errno == errno.EMFILE
+    assert (refused.value.errno, refused.value.words) == (errno.EMFILE, "Too many open files")

@@ -55,9 +55,8 @@ def test_unicast_routes_are_read_with_all_their_devices_from_one_table_or_all(ne
 
 
 def test_a_dump_that_the_kernel_did_not_filter_is_filtered_here_and_a_failed_one_is_an_error():
-    listed = hostroutes.put([ROUTE, Route("a", bytes(4), bytes(4), 8, 300)], INDEX) + hostroutes.delete(
-        [ROUTE], INDEX
-    )
+    other, ours = hostroutes.put([Route("a", bytes(4), bytes(4), 8, 300), ROUTE], INDEX)
+    listed = [other, b"".join([*hostroutes.delete([ROUTE], INDEX), ours])]
     assert [seen.ip for seen in hostroutes.read(Scripted(listed), AF_INET)] == [ROUTE.ip]
     with pytest.raises(KernelError):
         hostroutes.read(Scripted(refusal(errno.ENOBUFS)), AF_INET)

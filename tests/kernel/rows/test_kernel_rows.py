@@ -124,6 +124,7 @@ def test_neighbours_read_as_they_were_meant(pairs):
 def test_addresses_read_as_they_were_meant(addr):
     (message,) = addresses.put([addr], INDEX)
     read = decode(message, ifaddrmsg)
+    assert read["header"]["flags"] == 0x1 | 0x400 | 0x100
     assert (read["header"]["type"], read["index"], read["prefixlen"]) == (20, INDEX["b"], addr.prefix)
     assert read.get_attr("IFA_LOCAL") == read.get_attr("IFA_ADDRESS") == text(addr.ip)
     assert read.get_attr("IFA_FLAGS") == (0x02 if len(addr.ip) == 16 else None)
@@ -268,6 +269,8 @@ def test_a_row_is_packed_the_same_whatever_comes_before_it():
     for first, second in itertools.permutations(itertools.product(keys, targets), 2):
         alone = rows.put_fdb([first], INDEX) + rows.put_fdb([second], INDEX)
         assert rows.put_fdb([first, second], INDEX) == alone
+        for pack in (rows.del_fdb, rows.get_fdb):
+            assert pack([first[0], second[0]], INDEX) == pack(first[:1], INDEX) + pack(second[:1], INDEX)
         run = rowruns.put_fdb(*zip(first, second, strict=True), INDEX)
         assert run is None or run.data == b"".join(alone)
 
@@ -294,9 +297,15 @@ def test_which_mark_makes_a_row_ours_depends_on_its_device(kind, master, state, 
     assert rows.fdb_key(row, "a") == FdbKey("a", BROADCAST, *(["master"] if master else ["self", SAME.dst]))
 
 
+def test_a_row_that_names_a_nexthop_is_read_as_it_was_written():
+    (row,) = rows.parse(*rows.put_fdb([(FdbKey("a", b"\2" * 6, "self"), FdbTarget(nhid=7))], INDEX))
+    assert (row.flags, rows.fdb_target(row, "vxlan")) == (0x12, FdbTarget(nhid=7))
+
+
 def test_a_neighbour_is_ours_where_it_is_permanent_and_marked():
     some = (
-        rows.Row(28, 2, 3, *marks, b"mac", None, None, 0) for marks in ((0x80, 0x10), (0x80, 0), (0x40, 0x10))
+        rows.Row(28, 2, 3, *marks, b"mac", None, None, 0)
+        for marks in ((0x80, 0x10), (0x80, 0x80), (0x40, 0x10))
     )
     assert [*map(rows.neigh_mac, some)] == [b"mac", None, None]
 

@@ -10,6 +10,7 @@ from meshd.kernel.wireguard import tunnel
 from meshd.plan.tunnel import ADDRESS, BARRIER, ROUTES, WAY, Device, Peer, Seen, Steps, Tunnel
 from tests.kernel.inplace import DELLINK, DELROUTE, GETLINK, NEWADDR, NEWLINK, NEWROUTE, kind_of, refusal
 from tests.kernel.layout import ALIAS, ip
+from tests.kernel.scripted import several_buffers
 
 NAME = "mw01234567"
 PEER = Peer(ip("fd6d::2"), ip("192.0.2.2"), 17947)
@@ -114,7 +115,8 @@ def test_the_barrier_is_seen_without_a_device_and_nothing_else_can_be_put(end):
     assert end.look(WANT) == Seen(None, frozenset({BARRIER}))
 
 
-def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end):
+def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end, monkeypatch):
+    several_buffers(monkeypatch)
     end.apply(WANT, Steps(device=True))
     here.ip(
         "link add br9 up type bridge",
@@ -125,10 +127,19 @@ def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end):
         "route add throw fd6d::/80 proto 109 metric 3",
         f"route add anycast fd6d::/80 dev {NAME} proto 109 metric 4 table main",
         "route add unreachable fd6d::/81 proto 109",
+        "route add unreachable fd6c::/80 proto 109",
         "route add unreachable fd6e::/80 proto 109",
         "route add unreachable fd6d::/80 proto 109 table 7",
+        "link set lo up",
     )
     assert end.look(WANT).routes == set()
+    end.apply(WANT, Steps(routes=ROUTES))
+    assert end.look(WANT).routes == set(ROUTES)
+
+
+def test_a_device_that_is_made_but_not_marked_gets_no_key(here, end, keys):
+    here.link.refuse(NEWLINK, errno.ENOMEM, ALIAS.encode())
+    assert (refusal(end.apply, WANT, ALL)[0], keys["wireguard"].key) == (errno.ENOMEM, b"")
 
 
 def test_wireguard_gos_device_stays_down_and_without_peers(here, end):

@@ -179,6 +179,11 @@ def test_one_socket_asks_for_the_family_once_and_sends_all_under_its_number(sock
     assert (sock.family, sock.proto, sockets.left_open()) == (socket.AF_NETLINK, 16, [])
 
 
+def test_a_refusal_of_the_last_of_many_peers_is_an_error(sockets):
+    sockets.script += [known(1), acknowledged(3, errno.ENOMEM)]
+    assert refusal(messages.InKernel().remove_peers, NAME, [KEY] * 257)[0] == errno.ENOMEM
+
+
 def test_only_an_unknown_family_means_no_wireguard_and_it_is_asked_for_again(sockets):
     kernel = messages.InKernel()
     sockets.refused[16] = errno.EMFILE
