@@ -19,6 +19,7 @@ from meshctl.progress import progress
 
 ANSWER_S = 30.0  # the daemon gives up on its peers and its disk well before
 EVENT_MAX_BYTES = 1024 * 1024  # a longer line is not one of the daemon's
+LONG_BYTES = 4 * 1024 * 1024  # msgspec reads a longer answer in half the time, which pays for its import
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 SAFE_METHODS = ("GET", "HEAD")
@@ -186,6 +187,10 @@ class Client:
 
     def _document(self, raw: bytes) -> Any:
         try:
+            if len(raw) > LONG_BYTES:
+                import msgspec
+
+                return msgspec.json.decode(raw)
             return json.loads(raw) if raw.strip() else {}
         except ValueError:
             what = f"what answers at {self.path} is not meshd: its answer is not JSON"

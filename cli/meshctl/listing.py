@@ -32,6 +32,11 @@ class Column(NamedTuple):
         """Return this column's cell, not yet as text."""
         return record.get(self.value) if isinstance(self.value, str) else self.value(record)
 
+    def of_all(self, records: Iterable[Record]) -> list[object]:
+        """Return its cell of each record: without a call for each, since there may be 100,000."""
+        value = self.value
+        return [record.get(value) for record in records] if isinstance(value, str) else [*map(value, records)]
+
 
 class Choice(NamedTuple):
     """What the options of a list say: which records, in which order (None: as they come), and how each is written (None: in a
@@ -110,14 +115,14 @@ class Listing:
             run = option(run)
         return click.pass_obj(run)
 
-    def lines(self, invocation: Invocation, records: Iterable[Record]) -> list[str]:
+    def lines(self, invocation: Invocation, records: Sequence[Record]) -> list[str]:
         """Return a table: with -o wide all of it, otherwise the columns that most questions are about, no wider than the
         terminal."""
         wide = invocation.output == "wide"
         shown = [column for column in self.columns if wide or not column.wide]
         return table(
             [column.head for column in shown],
-            [[column.of(record) for column in shown] for record in records],
+            zip(*(column.of_all(records) for column in shown), strict=True),
             width=0 if wide else terminal.width(),
             cut=[at for at, column in enumerate(shown) if column.cut],
             coloured=terminal.colours(),
@@ -147,7 +152,7 @@ class Listing:
                 for column, either in values.items()
             )
 
-        return holds
+        return holds if values else lambda _: True
 
     def order(self, name: str) -> Callable[[list[Record]], list[Record]]:
         """Return what sorts records by a column, host2 before host10. Raises WrongUsage."""

@@ -28,12 +28,12 @@ def printable(value: object) -> str:
     """Return one printable line: None as ``-``, booleans as yes and no, sequences joined by commas."""
     if isinstance(value, str):  # first, since most cells of a long table are
         return escaped(value) if value else "-"
-    if value is None or value == [] or value == {}:
+    if isinstance(value, (list, tuple)):
+        return printable(value[0]) if len(value) == 1 else ",".join(map(printable, value)) or "-"
+    if value is None or value == {}:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if isinstance(value, (list, tuple)):
-        return ",".join(printable(part) for part in value)
     if isinstance(value, dict):
         return ",".join(f"{printable(key)}={printable(part)}" for key, part in value.items())
     return escaped(str(value))

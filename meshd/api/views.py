@@ -20,6 +20,7 @@ from meshd.endpoints.request import Attached
 from meshd.errors import NotFound
 from meshd.hosts.health import health
 from meshd.model import (
+    ID_BYTES,
     Attachment,
     Endpoint,
     EndpointId,
@@ -42,6 +43,7 @@ from meshd.swim.members import Member, State
 from meshd.wire.keys import cluster_secret
 
 LISTED_AT_ONCE = 250  # endpoints shown before the loop gets its turn: 2 ms
+SORTED_AT_ONCE = 2000  # the same for sorting them
 LEFT_SHOWN_S = 60.0  # a host that left is shown for this long, to whoever waits to see it leave
 RUNTIME_ID_AT = 2  # in the words of Attachment.owner: RUNTIME/NETWORK/ID, perhaps with more behind
 
@@ -191,10 +193,10 @@ class EndpointView:
         """Show one endpoint."""
         return shapes.EndpointShape(*self._fields(endpoint_id, endpoint))
 
-    def order(self, endpoint_id: EndpointId, endpoint: Endpoint) -> tuple[str, str, EndpointId]:
-        """Return what a list of endpoints is sorted by."""
+    def order(self, endpoint_id: EndpointId, endpoint: Endpoint) -> bytes:
+        """Return what a list of endpoints is sorted by: network, name and id. Bytes compare faster than tuples."""
         network, _ = self._networks.get(endpoint.network) or self._network(endpoint.network)
-        return network, endpoint.name, endpoint_id
+        return f"{network}\0{endpoint.name}\0".encode() + endpoint_id
 
     def attached(self, found: Attached) -> shapes.AttachedShape:
         """Show an endpoint of this host with what the caller has to do."""
@@ -220,7 +222,7 @@ class EndpointView:
             text_mac(endpoint.mac),
             endpoint.ifname,
             "stale" if why else "up",
-            publish.shown(endpoint.published),
+            publish.shown(endpoint.published) if endpoint.published else [],
             host_id,
             network_id,
             why,
@@ -356,6 +358,9 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
             found = (id_ for id_ in cluster.attachments if id_ in cluster.endpoints)
         elif self.network is not None:
             found = cluster.endpoints.on(self.network)
+        if wanted_boot is None and self.hosts is None:
+            yield from found  # the index has said it all
+            return
         for endpoint_id in found:
             endpoint, attachment = cluster.endpoints[endpoint_id], cluster.attachments.get(endpoint_id)
             cookie, boot = (attachment.netns_cookie, attachment.boot_id) if attachment else (None, None)
@@ -372,14 +377,15 @@ async def endpoints(cluster: Cluster, wanted: EndpointFilter) -> bytes:
     """Show endpoints as a line of JSON: a list by network, name and id. There may be 100,000, so the loop gets its turn after
     each LISTED_AT_ONCE. One that goes meanwhile is not shown."""
     view, there = EndpointView(cluster), cluster.endpoints
-    runs: list[list[tuple[str, str, EndpointId]]] = []
-    for ids in _slices([*wanted.select(cluster)]):
-        runs.append(sorted(view.order(id_, there[id_]) for id_ in ids if id_ in there))
+    runs: list[list[bytes]] = []
+    for ids in _slices([*wanted.select(cluster)], SORTED_AT_ONCE):
+        runs.append(sorted([view.order(id_, one) for id_ in ids if (one := there.get(id_)) is not None]))
         await trio.lowlevel.checkpoint()
     text = io.BytesIO()  # hands its buffer out without a copy
     text.write(b"[")
-    for ids in _slices(id_ for _, _, id_ in heapq.merge(*runs)):
-        if shown := [view.show(id_, there[id_]) for id_ in ids if id_ in there]:
+    for keys in _slices(heapq.merge(*runs), LISTED_AT_ONCE):
+        ids = [key[-ID_BYTES:] for key in keys]
+        if shown := [view.show(id_, one) for id_ in ids if (one := there.get(id_)) is not None]:
             text.write(b"," if text.tell() > 1 else b"")
             text.write(msgspec.json.encode(shown)[1:-1])
         await trio.lowlevel.checkpoint()
@@ -387,9 +393,9 @@ async def endpoints(cluster: Cluster, wanted: EndpointFilter) -> bytes:
     return text.getvalue()
 
 
-def _slices(ids: Iterable[EndpointId]) -> Iterator[list[EndpointId]]:
-    left = iter(ids)
-    while some := [*itertools.islice(left, LISTED_AT_ONCE)]:
+def _slices(keys: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
+    left = iter(keys)
+    while some := [*itertools.islice(left, size)]:
         yield some
 
 

@@ -254,11 +254,12 @@ async def test_a_namespace_is_one_of_this_boot_unless_another_is_named():
         assert [*views.EndpointFilter(netns_cookie=7, **more).select(host)] == found
 
 
-@pytest.mark.parametrize("goes_at", [1, 4])
+@pytest.mark.parametrize("goes_at", [1, 5])
 async def test_a_long_list_is_in_order_and_without_what_goes_in_the_loops_turns(monkeypatch, goes_at):
     monkeypatch.setattr(views, "LISTED_AT_ONCE", 2)
+    monkeypatch.setattr(views, "SORTED_AT_ONCE", 2)
     (host,) = World().hosts
-    rows = [(2, "a", 1), (1, "b", 3), (1, "b", 2), (1, "a", 4), (3, "a", 5), (3, "goes", 6)]
+    rows = [(2, "a", 1), (1, "b", 3), (1, "b", 2), (1, "a", 200), (1, "a-", 4), (3, "a", 5), (3, "goes", 6)]
     for network, name, id_ in rows:
         host.endpoints[bytes([id_]) * 16] = Endpoint(
             bytes([network]) * 16, host.me, name, id_, (), bytes(6), "eth0"
@@ -273,7 +274,7 @@ async def test_a_long_list_is_in_order_and_without_what_goes_in_the_loops_turns(
     with monkeypatch.context() as patch:
         patch.setattr(trio.lowlevel, "checkpoint", others_have_a_turn)
         listed = json.loads(await views.endpoints(host, views.EndpointFilter()))
-    assert [each["id"][:2] for each in listed] == ["04", "02", "03", "01", "05"]
+    assert [each["id"][:2] for each in listed] == ["c8", "04", "02", "03", "01", "05"]
 
 
 def test_a_new_port_is_answered_with_its_bridge_and_warnings():

@@ -119,7 +119,9 @@ def test_a_path_too_long_for_a_socket_is_status_3_and_one_line(meshctl):
         (HTML, "what answers at {} is not meshd: its answer is not JSON"),
     ],
 )
-def test_nonsense_from_the_socket_is_status_3(daemon, meshctl, answer, said):
+@pytest.mark.parametrize("long_from", [0, client.LONG_BYTES])
+def test_nonsense_from_the_socket_is_status_3(daemon, meshctl, monkeypatch, answer, said, long_from):
+    monkeypatch.setattr(client, "LONG_BYTES", long_from)
     daemon.answers[MEMBERS] = answer
     result = meshctl("members")
     assert (result.exit_code, result.stdout) == (3, "")
@@ -131,6 +133,13 @@ def test_every_framing_of_http_is_read(daemon, meshctl, answer):
     daemon.answers[MEMBERS] = answer
     result = meshctl("-o", "json", "members")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "[]\n", "")
+
+
+def test_a_long_answer_is_read_as_a_short_one_is(daemon, monkeypatch):
+    daemon.answers[MEMBERS] = 200, [{"name": "h\u00f6st", "rtt_ms": 0.25, "self": True, "path_mtu": None}]
+    short = client.Client(str(daemon.path)).get("members")
+    monkeypatch.setattr(client, "LONG_BYTES", 0)
+    assert client.Client(str(daemon.path)).get("members") == short == daemon.answers[MEMBERS][1]
 
 
 def test_a_change_whose_answer_was_lost_may_have_been_done_and_says_so(daemon, meshctl):
