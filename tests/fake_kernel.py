@@ -34,7 +34,7 @@ class FakeKernel:
         self.log.append(list(todo))
         peers = peers or {}
         failures = []
-        for op in todo:
+        for op in ops.singly(todo):
             try:
                 if op in self.refuse:
                     raise self.refuse[op]

@@ -6,7 +6,7 @@ failed op does not stop the others."""
 import errno
 import itertools
 from collections.abc import Callable, Mapping, Sequence, Set
-from typing import Any
+from typing import Any, cast
 
 from meshd.errors import KernelError
 from meshd.kernel.devices.links import Links, PeerSpec
@@ -30,11 +30,13 @@ from meshd.plan.changes.ops import (
     PutFdb,
     PutForwardAccepts,
     PutLink,
+    PutRows,
     RemakeLink,
     RenameLink,
     SetFirewall,
 )
 from meshd.plan.changes.tracked import doubt, made_anew
+from meshd.plan.objects import FdbKey, FdbTarget
 
 RUN_ROWS = 200
 """Alike rows in a send. Each row of a VXLAN device takes per-CPU memory, of which the kernel has enough ready for a few
@@ -94,6 +96,9 @@ class Applier:
                 continue
             self._rows(together, failures, there)
             together = []
+            if kind is PutRows:
+                self._in_bulk(same, failures, there)
+                continue
             if kept:
                 guards = [op for op in same if _guards(op, kept)]
                 failures += [
@@ -170,13 +175,12 @@ class Applier:
         sent: list[Op] = []
         answers: list[KernelError | None] = []
         for (kind, group), on in zip(groups, devices, strict=True):
-            known = group if index.keys() >= set(on) else _on_devices(group, on, index, failures)
+            known: list[Any] = group if index.keys() >= set(on) else _on_devices(group, on, index, failures)
             sent += known
-            run = MESSAGES[kind].run
-            if run is not None and len(known) >= RUN_ROWS:
+            if MESSAGES[kind].run is not None and len(known) >= RUN_ROWS:
                 answers += self._netlink.transact(messages)
                 messages = []
-                answers += self._runs(run, known, index)
+                answers += self._runs(kind, [op.key for op in known], [op.value for op in known], index)
             else:
                 messages += self._noted(kind, known, index)
         answers += self._netlink.transact(messages)
@@ -193,20 +197,32 @@ class Applier:
         if taken:
             self._replace(taken, index, failures)
 
-    def _runs(self, pack: RunPacker, ops: Sequence[Any], index: Index) -> list[KernelError | None]:
-        """Carry out many ops of one class, in one buffer where they are alike."""
+    def _in_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
+        """Carry out PutRows. What the kernel does not take at once is tried again as single ops, which find out why."""
+        for kind, keys, values in (columns for op in ops for columns in op.columns()):
+            devices = {key.dev for key in keys}
+            index = self._links.indices([*devices], there)
+            if index.keys() >= devices:
+                refused = self._runs(kind, keys, values, index)
+                keys, values = itertools.compress(keys, refused), itertools.compress(values, refused)
+            self._rows([(kind, [*map(kind, keys, values)])], failures, there)
+
+    def _runs(
+        self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
+    ) -> list[KernelError | None]:
+        """Write many rows by ops of one class, in one buffer where they are alike."""
         answers: list[KernelError | None] = []
-        first = ops[0]
-        filled = index[first.key.dev] if isinstance(first, PutFdb) and len(ops) >= FILLED_ROWS else 0
+        pack, is_fdb = cast("RunPacker", MESSAGES[kind].run), issubclass(kind, PutFdb)
+        filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
         with self._echoes.filling(filled):
-            for start in range(0, len(ops), RUN_ROWS):
-                some = ops[start : start + RUN_ROWS]
-                run = pack([op.key for op in some], [op.value for op in some], index)
+            for start in range(0, len(keys), RUN_ROWS):
+                some, of_some = keys[start : start + RUN_ROWS], values[start : start + RUN_ROWS]
+                run = pack(some, of_some, index)
                 if run is None:
-                    answers += self._netlink.transact(self._noted(type(first), some, index))
+                    answers += self._netlink.transact(self._noted(kind, [*map(kind, some, of_some)], index))
                     continue
-                if isinstance(some[0], PutFdb) and index[some[0].key.dev] != filled:
-                    self._note_run(some[0], run, index)
+                if is_fdb and index[some[0].dev] != filled:
+                    self._note_run(some[0], of_some[0], run, index)
                 answers += self._netlink.transact_run(run.data, len(some))
         return answers
 
@@ -220,8 +236,7 @@ class Applier:
             return messages.pack(keys, index)
         return messages.pack(zip(keys, [op.value for op in ops], strict=True), index)
 
-    def _note_run(self, first: PutFdb, run: rowruns.Run, index: Index) -> None:
-        key, target = first.key, first.value
+    def _note_run(self, key: FdbKey, target: FdbTarget, run: rowruns.Run, index: Index) -> None:
         if run.leads:
             self._echoes.runs(key.where, True, index[key.dev], run.macs, run.leads)
         else:

@@ -6,7 +6,7 @@ route its bridge has the name server's addresses. An internal network's has no g
 routing table for that server's answers alone, so that nothing else of this host gets in."""
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import cast
 
 import msgspec
@@ -136,7 +136,7 @@ def network_mtu(view: View, network: Network) -> int:
     return me.underlay_mtu - (config.VXLAN_OVERHEAD_V4 if len(me.vtep) == 4 else config.VXLAN_OVERHEAD_V6)
 
 
-def network_part(view: View, network_id: NetworkId, members: Iterable[EndpointId]) -> Part:
+def network_part(view: View, network_id: NetworkId, members: Sequence[EndpointId]) -> Part:
     """Work out one network's share, or an operator's bridge. ``members``: its endpoints' ids, all hosts'."""
     part = Part(network_id)
     if network_id in view.bridges:
@@ -144,8 +144,8 @@ def network_part(view: View, network_id: NetworkId, members: Iterable[EndpointId
         part.kernel.links[link.name] = link
         return part
     network = view.networks.get(network_id)
-    members = list(members)
-    local = sorted(id_ for id_ in members if view.endpoints[id_].host == view.me)
+    endpoints = [*map(view.endpoints.__getitem__, members)]
+    local = sorted(id_ for id_, of in zip(members, endpoints, strict=True) if of.host == view.me)
     if network is None:
         return _unknown(view, network_id, local, WHY_NETWORK_UNKNOWN) if local else part
     overlay = network.driver == "overlay"
@@ -166,12 +166,11 @@ def network_part(view: View, network_id: NetworkId, members: Iterable[EndpointId
     if part.devices.links[names.bridge(network_id)].localnet:
         _open_loopback(part.kernel, (names.host(network_id),))
     if overlay:
-        away = [id_ for id_ in members if id_ not in part.local]
-        add_remotes(part, view, ((id_, view.endpoints[id_]) for id_ in away))
+        add_remotes(part, view, zip(members, endpoints, strict=True))
         if part.disputed:  # where two claim one address, the choice must not depend on arrival
-            for id_ in away:
+            for id_ in members:
                 remove_remote(part, id_)
-            add_remotes(part, view, ((id_, view.endpoints[id_]) for id_ in sorted(away)))
+            add_remotes(part, view, ((id_, view.endpoints[id_]) for id_ in sorted(members)))
     return part
 
 

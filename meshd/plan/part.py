@@ -75,10 +75,11 @@ def remove_local(part: Part, id_: EndpointId) -> None:
 
 
 def add_remotes(part: Part, view: View, endpoints: Iterable[tuple[EndpointId, Endpoint]]) -> None:
-    """Add remote endpoints' rows, or for each the finding that says why it has none."""
+    """Add remote endpoints' rows, or for each the finding that says why it has none. Local ones are passed over."""
     targets: dict[HostId, FdbTarget | str] = {}
     kernel, claims, device, bridge = part.kernel, part.claims, part.device, part.bridge
     fdb, neigh, remote, users = kernel.fdb, kernel.neigh, part.remote, part.users
+    unclaimed = claims.keys().isdisjoint
     for id_, endpoint in endpoints:
         host = endpoint.host
         target = targets.get(host)
@@ -90,8 +91,7 @@ def add_remotes(part: Part, view: View, endpoints: Iterable[tuple[EndpointId, En
             _omit(part, id_, endpoint, target)
             continue
         mac, ips = endpoint.mac, endpoint.ips
-        said = (mac, *ips)
-        if not claims.keys().isdisjoint(said) and any(claims.get(claim, id_) != id_ for claim in said):
+        if (mac in claims or not unclaimed(ips)) and _is_taken(part, id_, endpoint):
             _omit(part, id_, endpoint, WHY_TAKEN)
             part.disputed.add(id_)
             continue
@@ -165,10 +165,10 @@ def remote_rows(part: Part, id_: EndpointId) -> Kernel:
 def has_rival(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
     """Tell whether a claim of the network is disputed, or ``endpoint`` would dispute one. Who keeps the rows then
     depends on all its endpoints."""
-    if part.disputed:
-        return True
-    if endpoint is None:
-        return False
+    return bool(part.disputed) or (endpoint is not None and _is_taken(part, id_, endpoint))
+
+
+def _is_taken(part: Part, id_: EndpointId, endpoint: Endpoint) -> bool:
     return any(part.claims.get(claim, id_) != id_ for claim in (endpoint.mac, *endpoint.ips))
 
 

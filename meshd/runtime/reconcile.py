@@ -23,7 +23,7 @@ from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
 from meshd.plan import names
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.kinds import Named
-from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts
+from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts, singly
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.desired import desired_parts
 from meshd.plan.objects import Dump, Finding, Kernel, NeighKey
@@ -485,7 +485,7 @@ class Reconciler:
         try:
             refused = self._namespace.apply(ops, peers or {})
         except KernelError as error:
-            refused = [(op, error) for op in ops]  # how many were done is found out by the next comparison
+            refused = [(op, error) for op in singly(ops)]  # the next comparison finds out how many were done
         self._cache.done(ops, refused)
 
     def _done_to_accepts(self, ops: Sequence[Op]) -> list[PutForwardAccepts | DelForwardAccepts]:

@@ -22,6 +22,7 @@ from meshd.plan.changes.ops import (
     PutFdb,
     PutLink,
     PutNeigh,
+    PutRows,
     RemakeLink,
     SetFirewall,
 )
@@ -241,6 +242,29 @@ def test_among_more_rows_than_a_batch_each_failure_is_its_own_and_the_rest_is_do
     assert {op.key: op.value for op in puts if op.value != nowhere}.items() <= found.fdb.items()
     assert len(found.fdb) == len(before.fdb) + 2 * count - len(bad) - 1
     assert dict.fromkeys(neighbours, mac(1)).items() <= found.neigh.items()
+
+
+def test_rows_in_bulk_are_written_over_what_is_there_and_each_failure_is_its_own(host):
+    macs = [b"\x02\x09" + n.to_bytes(4, "big") for n in range(2 * RUN_ROWS + 7)]
+    fdb, neigh = {}, {}
+    for n, one in enumerate(macs):
+        fdb[FdbKey(VXLAN, one, "master")] = FdbTarget()
+        fdb[FdbKey(VXLAN, one, "self")] = FdbTarget(dst=ip(f"192.0.2.{2 + (n == 100)}"))
+        neigh[NeighKey(BRIDGE, bytes([10, 88]) + n.to_bytes(2, "big"))] = one
+    before = ours(host)
+    assert apply(host, PutFdb(FdbKey(VXLAN, macs[5], "self"), DST)) == []
+    nowhere = PutFdb(FdbKey(VXLAN, macs[-2], "self"), FdbTarget(nhid=999))
+    on_nothing = PutNeigh(NeighKey("mo-gone", ip("10.88.9.9")), macs[0])
+    failed = apply(
+        host, PutRows(fdb | {nowhere.key: nowhere.value}, neigh | {on_nothing.key: on_nothing.value})
+    )
+    assert [(op, error.errno) for op, error in failed] == [
+        (nowhere, errno.EINVAL),
+        (on_nothing, errno.ENODEV),
+    ]
+    del fdb[nowhere.key]
+    found = ours(host)
+    assert (found.fdb, found.neigh) == (before.fdb | fdb, before.neigh | neigh)
 
 
 def test_an_earlier_versions_nexthops_are_found_by_protocol_and_id_and_go_with_their_group(host):

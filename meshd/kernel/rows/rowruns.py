@@ -25,7 +25,7 @@ def put_fdb(
     if not alike or BROADCAST in macs:
         return None
     columns, leads = [(rows.FDB_MAC_AT, b"".join(macs))], list[bytes]()
-    if len(set(map(id, targets))) > 1:  # one object where all lead to one place
+    if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):  # the first spares the count
         leads = [target.dst for target in targets if target.dst is not None]
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:
             return None

@@ -19,12 +19,17 @@ from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTar
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
 """A bridge before what is put on it."""
 
+MANY_ROWS = 10_000
 
-def diff(desired: Kernel, actual: Kernel, *, deletions: bool, gone: Kernel | None = None) -> list[Op]:
+
+def diff(
+    desired: Kernel, actual: Kernel, *, deletions: bool, gone: Kernel | None = None, in_bulk: bool = False
+) -> list[Op]:
     """Return what makes ``actual`` into ``desired``. Equal kernels give nothing.
 
     ``deletions`` False: only what is in ``gone`` is deleted: what a record of this host explained until it was
-    removed. A missing veth is not made (objects.Link), and its rows wait for it."""
+    removed. A missing veth is not made (objects.Link), and its rows wait for it. ``in_bulk``: MANY_ROWS, of which
+    ``actual`` has none, are one op, which shares its tables with ``desired``."""
     renamed = renames(desired, actual)
     if renamed:
         actual = msgspec.structs.replace(actual)
@@ -32,7 +37,11 @@ def diff(desired: Kernel, actual: Kernel, *, deletions: bool, gone: Kernel | Non
     loss = _Loss(desired, actual)
     todo: list[Op] = [*_firewall(desired, actual)]
     todo += [ops.RenameLink(old, new) for old, new in renamed.items()]
-    todo += [*_links(desired, actual), *_on_devices(desired, actual, loss), *_rows(desired, actual, loss)]
+    todo += [*_links(desired, actual), *_on_devices(desired, actual, loss)]
+    if in_bulk and len(desired.fdb) >= MANY_ROWS and not (actual.fdb or actual.neigh or loss.absent):
+        todo.append(ops.PutRows(desired.fdb, desired.neigh))
+    else:
+        todo += _rows(desired, actual, loss)
     if deletions:
         todo += _deletions(desired, actual, _without_lan_bridges(actual, gone), loss)
     elif gone is not None:

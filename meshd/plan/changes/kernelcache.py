@@ -179,7 +179,7 @@ class KernelCache:
         kernels.subtract(self._unwanted, wanted)
         kernels.join(self._unwanted, unwanted)
         self.withheld |= not deletions and kernels.size(unwanted) > 0
-        todo = diff(wanted, actual, deletions=deletions, gone=self._gone)
+        todo = diff(wanted, actual, deletions=deletions, gone=self._gone, in_bulk=not self.failed)
         return [op for op in todo if op not in self.failed] if self.failed else todo
 
     def _firewall(self, view: View, wanted: objects.Kernel, actual: objects.Kernel) -> None:
@@ -204,7 +204,7 @@ class KernelCache:
     def done(self, todo: Iterable[ops.Op], refused: Iterable[tuple[ops.Op, KernelError]]) -> None:
         """Take in what became of ops, in their order."""
         failures, gone = dict(refused), set[str]()
-        for kind, alike in itertools.groupby(todo, type):
+        for kind, alike in itertools.groupby(ops.singly(todo) if failures else todo, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
                 self._written(kind, alike)  # there may be 300,000
                 continue
@@ -236,6 +236,8 @@ class KernelCache:
             self._written(type(op), [op])
             return
         kernels.carry_out(self.have, op)
+        if isinstance(op, ops.PutRows):
+            self._of_port = _by_port(self.have)
         if isinstance(op, ops.RenameLink):
             kernels.rename(self._unwanted, {op.old: op.new})
             for part in self._want.values():
@@ -427,7 +429,7 @@ class KernelCache:
         self,
         view: View,
         network_id: NetworkId,
-        members: Iterable[EndpointId],
+        members: Sequence[EndpointId],
         wanted: objects.Kernel,
         touched: objects.Kernel,
     ) -> None:

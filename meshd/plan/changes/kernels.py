@@ -9,7 +9,16 @@ import msgspec
 from meshd.model import NetworkId
 from meshd.plan import names
 from meshd.plan.changes import kinds
-from meshd.plan.changes.ops import DelForwardAccepts, DelLink, Op, Put, RemakeLink, RenameLink, SetFirewall
+from meshd.plan.changes.ops import (
+    DelForwardAccepts,
+    DelLink,
+    Op,
+    Put,
+    PutRows,
+    RemakeLink,
+    RenameLink,
+    SetFirewall,
+)
 from meshd.plan.objects import ForwardState, Kernel
 
 _TABLES = tuple(field for field in Kernel.__struct_fields__ if field != "firewall")
@@ -91,6 +100,8 @@ def carry_out(kernel: Kernel, op: Op) -> None:
         case DelForwardAccepts():
             shut = op.key in kernel.forward_chains and kernel.forward_chains[op.key].shut
             kernel.forward_chains[op.key] = ForwardState(shut=shut, accepts=0)
+        case PutRows():
+            join(kernel, Kernel(fdb=op.fdb, neigh=op.neigh))
         case Put():
             if isinstance(op, RemakeLink):
                 drop_devices(kernel, {op.key})

@@ -2,6 +2,9 @@
 
 Every Put creates or replaces (NLM_F_CREATE|NLM_F_REPLACE): doing it twice is doing it once (moby #53663)."""
 
+from collections.abc import Iterable, Iterator
+from itertools import compress
+from operator import not_
 from typing import Any, ClassVar
 
 import msgspec
@@ -166,6 +169,32 @@ class DelNeigh(Delete, frozen=True, gc=False):
 
     kind = kinds.NEIGH
     key: NeighKey
+
+
+class PutRows(Op, frozen=True, gc=False):
+    """Many PutFdb and PutNeigh in one: an op for each of 300,000 rows takes as long as the kernel does to write them.
+    It has no name and is never refused as a whole. Its rows are, as the ops of ``singly``."""
+
+    fdb: dict[FdbKey, FdbTarget]
+    neigh: dict[NeighKey, bytes]
+
+    def columns(self) -> Iterator[tuple[type[PutFdb | PutNeigh], list[Any], list[Any]]]:
+        """Yield the op, the keys and the values of FDB rows, then of neighbours. Devices' own rows come first."""
+        own = [key.where == "self" for key in self.fdb]
+        bridges = [*map(not_, own)]
+        keys = [*compress(self.fdb, own), *compress(self.fdb, bridges)]
+        yield PutFdb, keys, [*compress(self.fdb.values(), own), *compress(self.fdb.values(), bridges)]
+        yield PutNeigh, [*self.neigh], [*self.neigh.values()]
+
+
+def singly(todo: Iterable[Op]) -> Iterator[Op]:
+    """Yield the same ops, with one for each row of a PutRows."""
+    for op in todo:
+        if isinstance(op, PutRows):
+            for put, keys, values in op.columns():
+                yield from map(put, keys, values)
+        else:
+            yield op
 
 
 class SetFirewall(Op, frozen=True, gc=False):
