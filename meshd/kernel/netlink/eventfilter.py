@@ -1,6 +1,6 @@
 """The event socket's filter, a classic BPF program. It drops new neighbours that we wrote ourselves, a third of the
-events while 100,000 endpoints are programmed, and routes without our protocol number, which a router may change by the
-thousand.
+events while 100,000 endpoints are programmed; neighbours that the kernel learns or ages, which wake a daemon at rest
+every other second; and routes without our protocol number, which a router may change by the thousand.
 
 The kernel runs it on each message as sent (net/netlink/af_netlink.c, do_one_broadcast). Only new neighbours name who
 wrote them (nlmsg_pid); for the rest there is echoes.py."""
@@ -11,30 +11,41 @@ import struct
 
 from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.rows.hostroutes import RTM_DELROUTE, RTM_NEWROUTE
-from meshd.kernel.rows.rows import AF_BRIDGE, RTM_NEWNEIGH
+from meshd.kernel.rows.rows import AF_BRIDGE, NTF_EXT_LEARNED, NUD_NOARP, NUD_PERMANENT, RTM_NEWNEIGH
 from meshd.wire.filter import Instruction, pack
 
 _LD_WORD, _LD_HALF, _LD_BYTE = 0x20, 0x28, 0x30  # BPF_LD | size | BPF_ABS; both words are read as big-endian
-_JUMP_EQ, _RETURN = 0x15, 0x06
+_JUMP_EQ, _JUMP_ANY, _RETURN = 0x15, 0x45, 0x06
 _WHOLE, _NOTHING = 0xFFFFFFFF, 0
 _TYPE_AT, _PORT_AT, _FAMILY_AT, _IFINDEX_AT, _PROTOCOL_AT = 4, 12, 16, 20, 21
+_STATE_AT, _FLAGS_AT = 24, 26
+_KERNEL = 0  # in place of a port
 _SO_ATTACH_FILTER = 26
 _INSTRUCTION_BYTES = 8
 
 
 def program(port_id: int, filled: int = 0) -> list[Instruction]:
-    """Drop new neighbours that ``port_id`` wrote, new FDB rows on the device ``filled``, and others' routes."""
+    """Drop new neighbours that ``port_id`` wrote or the kernel learnt, new FDB rows on the device ``filled``, and others'
+    routes. Jumps count the instructions that they skip."""
     return [
         Instruction(_LD_HALF, 0, 0, _TYPE_AT),
         Instruction(_JUMP_EQ, 2, 0, _as_read("=H", RTM_NEWNEIGH)),
-        Instruction(_JUMP_EQ, 7, 0, _as_read("=H", RTM_NEWROUTE)),
-        Instruction(_JUMP_EQ, 6, 9, _as_read("=H", RTM_DELROUTE)),
+        Instruction(_JUMP_EQ, 12, 0, _as_read("=H", RTM_NEWROUTE)),
+        Instruction(_JUMP_EQ, 11, 14, _as_read("=H", RTM_DELROUTE)),
         Instruction(_LD_BYTE, 0, 0, _FAMILY_AT),
-        Instruction(_JUMP_EQ, 2, 0, AF_BRIDGE),
+        Instruction(_JUMP_EQ, 7, 0, AF_BRIDGE),
+        # a neighbour
         Instruction(_LD_WORD, 0, 0, _PORT_AT),
-        Instruction(_JUMP_EQ, 4, 5, _as_read("=I", port_id)),
+        Instruction(_JUMP_EQ, 9, 0, _as_read("=I", port_id)),
+        Instruction(_JUMP_EQ, 0, 9, _KERNEL),
+        Instruction(_LD_HALF, 0, 0, _STATE_AT),
+        Instruction(_JUMP_ANY, 7, 0, _as_read("=H", NUD_NOARP | NUD_PERMANENT)),
+        Instruction(_LD_BYTE, 0, 0, _FLAGS_AT),
+        Instruction(_JUMP_ANY, 5, 4, NTF_EXT_LEARNED),
+        # an FDB row
         Instruction(_LD_WORD, 0, 0, _IFINDEX_AT),
         Instruction(_JUMP_EQ, 2, 3, _as_read("=I", filled)),
+        # a route
         Instruction(_LD_BYTE, 0, 0, _PROTOCOL_AT),
         Instruction(_JUMP_EQ, 1, 0, ROUTE_PROTOCOL),
         Instruction(_RETURN, 0, 0, _NOTHING),

@@ -275,11 +275,17 @@ def test_the_daemons_watch_tells_only_what_others_did(echoes):
         assert told(watch, *changes, protocol=NETFILTER, group=7) == [KernelEvent("firewall")]
 
 
-def test_the_kernel_keeps_back_our_neighbours_others_routes_and_new_rows_of_a_device_being_filled(
+def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_rows_of_a_device_being_filled(
     sockets, echoes
 ):
-    dropped = [neighbour(by=US), route(protocol=4), route(DELROUTE, protocol=4)]
+    learnt = {"state": REACHABLE, "flags": 0}
+    dropped = [neighbour(by=US), neighbour(**learnt), route(protocol=4), route(DELROUTE, protocol=4)]
     passed = [
+        neighbour(by=SOMEBODY, **learnt),
+        neighbour(DELNEIGH, **learnt),
+        neighbour(state=REACHABLE),
+        neighbour(state=STATIC, flags=0),
+        neighbour(flags=0),
         neighbour(index=6),
         neighbour(DELNEIGH, by=US),
         fdb(index=7, by=US),
