@@ -183,9 +183,10 @@ class Resolver:
             self._nursery = nursery
             nursery.start_soon(self.follow)
             nursery.start_soon(self._follow_host)
+            for sock in sorted(udp, key=lambda sock: sock.family)[:1]:  # by IPv4: IPv6 may be turned off
+                nursery.start_soon(self._beat, sock)
             for sock in udp:
                 nursery.start_soon(self._datagrams, sock)
-                nursery.start_soon(self._beat, sock)
             for sock in tcp:
                 listener = trio.SocketListener(trio.socket.from_stdlib_socket(sock))
                 nursery.start_soon(self._streams, listener)

@@ -3,7 +3,8 @@ server's own addresses.
 
 This ends ALIVE_S after the server last sent itself a datagram, so while the daemon is away the site's resolvers
 answer. A packet renews it and not a change of the ruleset, which other programs would react to. All rules are in chains
-that only the first packet of a connection passes, so each such datagram must begin one.
+that only the first packet of a connection passes, so each such datagram must begin one. All first packets have the same
+direction, which is therefore the key of ``alive``: one datagram does for both families.
 
 Nothing is led here while another firewall drops the queries. Blocking; one thread at a time.
 
@@ -11,6 +12,7 @@ The server's answers are first looked up in a routing table of their own, which 
 (plan/desired.py). Its rule is put there again and again: systemd-networkd removes those that it does not know."""
 
 import contextlib
+import functools
 from collections.abc import Collection
 from ipaddress import ip_address
 
@@ -40,24 +42,24 @@ BEFORE_OTHERS = 53
 _TABLE = """\
 table inet {table} {{
 	set alive {{
-		typeof meta nfproto
+		typeof ct direction
 		size 4
 		flags dynamic,timeout
 		timeout {alive}s
-		elements = {{ ipv4, ipv6 }}
+		elements = {{ original }}
 	}}
 
 	chain containers {{
 		type nat hook prerouting priority dstnat - 5; policy accept;
-		iifname "{bridges}*" meta l4proto {{ tcp, udp }} th dport 53 meta nfproto @alive jump led
+		iifname "{bridges}*" meta l4proto {{ tcp, udp }} th dport 53 ct direction @alive jump led
 	}}
 
 	chain host {{
 		type nat hook output priority -105; policy accept;
-		ip daddr {v4} udp dport {port} update @alive {{ meta nfproto }}
-		ip6 daddr {v6} udp dport {port} update @alive {{ meta nfproto }}
-		ip daddr {v4} meta l4proto {{ tcp, udp }} th dport 53 meta nfproto @alive jump led
-		ip6 daddr {v6} meta l4proto {{ tcp, udp }} th dport 53 meta nfproto @alive jump led
+		ip daddr {v4} udp dport {port} update @alive {{ ct direction }}
+		ip6 daddr {v6} udp dport {port} update @alive {{ ct direction }}
+		ip daddr {v4} meta l4proto {{ tcp, udp }} th dport 53 ct direction @alive jump led
+		ip6 daddr {v6} meta l4proto {{ tcp, udp }} th dport 53 ct direction @alive jump led
 	}}
 
 	chain led {{
@@ -126,6 +128,7 @@ class NameRedirect:
         return f"table inet {self._table}\ndelete table inet {self._table}\n"
 
 
+@functools.cache
 def _rules(kind: int) -> list[bytes]:
     return [
         inside.pack_rule(kind, version, Rule(BEFORE_OTHERS, NAME_TABLE, server))

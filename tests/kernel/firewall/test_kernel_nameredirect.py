@@ -53,6 +53,23 @@ def test_queries_are_led_here_only_while_the_server_beats(host):
     assert NAME_SERVERS[0] not in netns.run("ip", "address").stdout
 
 
+def test_a_beat_by_ipv4_has_queries_by_ipv6_led_here_too_also_in_a_ruleset_that_was_saved_and_restored(host):
+    netns, kernel = host
+    netns.call(kernel.names.lead, [SITE])
+    netns.run("sh", "-ec", 'saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -')
+    netns.run("nft", "flush", "set", "inet", "meshd_names", "alive")
+    v4, server, asker = (
+        netns.call(socket.socket, family, socket.SOCK_DGRAM)
+        for family in (socket.AF_INET, socket.AF_INET6, socket.AF_INET6)
+    )
+    with v4, server, asker:
+        server.bind((NAME_SERVERS[1], NAME_PORT))
+        server.settimeout(10)
+        v4.sendto(b"", (NAME_SERVERS[0], NAME_PORT))
+        asker.sendto(b"query", (NAME_SERVERS[1], 53))
+        assert server.recv(10) == b"query"
+
+
 def test_the_table_is_made_anew_where_somebody_flushed_it_and_for_other_resolvers(host):
     netns, kernel = host
     netns.call(kernel.names.lead, [SITE])
@@ -122,7 +139,7 @@ def test_the_table_leads_both_families_and_protocols_from_our_bridges_and_all_of
     before = state()
     netns.call(kernel.names.lead, [SITE, "2001:db8::53"])
     both, found = "meta l4proto { tcp, udp }", state()
-    query = f"{both} th dport 53 meta nfproto @alive jump led"
+    query = f"{both} th dport 53 ct direction @alive jump led"
     for part in (
         "lo inet 169.254.53.53/32",
         "lo inet6 fd53::53/128",

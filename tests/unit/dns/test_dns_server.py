@@ -280,7 +280,7 @@ def beats(monkeypatch):
     return told
 
 
-async def test_the_firewall_is_told_of_each_socket_that_somebody_answers(beats, asked):
+async def test_the_firewall_is_told_that_somebody_answers(beats, asked):
     assert beats == [socket.SOCK_DGRAM]
 
 

@@ -307,8 +307,19 @@ async def test_every_socket_is_served_and_closed(rig, mock_clock):
         nursery.start_soon(rig.resolver.run, udp + tcp)
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert ([len(sock.sent) for sock in udp], rig.resolver.answered, len(rig.beats)) == ([2, 2], 4, 2)
+    assert ([len(sock.sent) for sock in udp], rig.resolver.answered, len(rig.beats)) == ([2, 2], 4, 1)
     assert {sock.fileno() for sock in udp + tcp} == {-1}
+
+
+async def test_the_beat_goes_by_ipv4_in_whichever_order_the_sockets_were_passed(rig, mock_clock):
+    rig.steps.skip("beat", rig.resolver, "_beat")
+    rig.steps.skip("read", rig.resolver, "_datagrams")
+    v6, v4 = (socket.socket(family, socket.SOCK_DGRAM) for family in (socket.AF_INET6, socket.AF_INET))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(rig.resolver.run, [v6, v4])
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert (rig.steps.count("beat"), rig.steps.args["beat"]) == (1, (v4,))
 
 
 async def test_a_container_is_answered_although_another_hosts_endpoint_has_its_address(rig, mock_clock):
