@@ -104,9 +104,7 @@ async def _serve(
     async with trio.open_nursery() as nursery:
         cluster.start(nursery)
         nursery.start_soon(writer.run, cluster.store.everything)
-        nursery.start_soon(cluster.gossip.run)
-        nursery.start_soon(cluster.lag.run)
-        nursery.start_soon(rollback.watch, cluster, rollback.Clocks())
+        nursery.start_soon(_gossip, cluster)
         nursery.start_soon(cluster.holds.run, cluster)
         nursery.start_soon(cluster.named_seeds.run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.streams.serve)
@@ -165,6 +163,17 @@ async def _serve(
         # An earlier version, which may be started next, would not keep them right.
         await cluster.reconciler.in_kernel_thread(cluster.kernel.fastpath.clear)
         nursery.cancel_scope.cancel()
+
+
+async def _gossip(cluster: Cluster) -> None:
+    """Gossip for ever. Its timer also measures the loop's lag, and has the clocks looked at."""
+    clocks = rollback.Watch(cluster, rollback.Clocks())
+
+    def woken(late: float) -> None:
+        cluster.lag.note(cluster.now(), late)
+        clocks.look()
+
+    await cluster.gossip.run(woken)
 
 
 async def _despite_disk(step: Callable[..., Awaitable[object]], *args: object) -> None:

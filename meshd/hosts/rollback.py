@@ -4,15 +4,12 @@ Its wall clock is set right afterwards, and so jumps against the time since boot
 then the new session has cost a few datagrams. Where no clock is set, peers refuse this host's datagrams, which
 node/core.py notices. The kernel does not pass on the hypervisor's own sign (vmgenid)."""
 
+import math
 import time
 from collections.abc import Callable
 
-import trio
-
-from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 
-LOOK_S = 1.0
 STEP_S = 1.0  # a clock that is slewed gains half a millisecond in a second
 REST_S = 60.0  # between two new sessions, where a clock is set again and again
 
@@ -35,11 +32,17 @@ class Clocks:
         return step if abs(step) >= STEP_S else 0.0
 
 
-async def watch(cluster: Cluster, clocks: Clocks) -> None:
-    """Renew the session after each step of the wall clock, for ever."""
-    while True:
-        await trio.sleep_until(wakeups.after(LOOK_S))
-        if step := clocks.step():
-            cluster.node.renew(f"the wall clock was set by {step:+.1f} s", cluster.now())
-            cluster.gossip.pump()
-            await trio.sleep(REST_S)
+class Watch:
+    """Renews the session after a step of the wall clock."""
+
+    def __init__(self, cluster: Cluster, clocks: Clocks) -> None:
+        self._cluster, self._clocks = cluster, clocks
+        self._rests_until = -math.inf
+
+    def look(self) -> None:
+        """Call every second, before a probe is sealed. A step during the rest is found after it."""
+        now = self._cluster.now()
+        if now >= self._rests_until and (step := self._clocks.step()):
+            self._cluster.node.renew(f"the wall clock was set by {step:+.1f} s", now)
+            self._cluster.gossip.pump()
+            self._rests_until = now + REST_S

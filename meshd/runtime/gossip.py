@@ -139,7 +139,7 @@ class Gossip:
                     self._on_event(event)
         finally:
             self._pumping = False
-        self._timer.deadline = self._due()
+        self._arm()
 
     def _send(self, datagram: bytes, address: Address) -> None:
         try:
@@ -165,11 +165,12 @@ class Gossip:
             for option in self._as_usual:
                 self._sock.setsockopt(*option)
 
-    async def run(self) -> None:
-        """Receive and keep time, for ever."""
+    async def run(self, woken: Callable[[float], None] = lambda late: None) -> None:
+        """Receive and keep time, for ever. ``woken``: called first whenever the timer has gone, which is at least once a
+        second, with the seconds by which it was late. A timer of its own would cost more than such work."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive)
-            nursery.start_soon(self._keep_time)
+            nursery.start_soon(self._keep_time, woken)
 
     async def _receive(self) -> None:
         while True:
@@ -191,21 +192,23 @@ class Gossip:
             self.node.receive_all(datagrams, self.now())
             self.pump()
 
-    async def _keep_time(self) -> None:
+    async def _keep_time(self, woken: Callable[[float], None]) -> None:
         self.pump()
         while True:
             self._loop.goes_round()
-            self._timer = trio.CancelScope(deadline=self._due())
-            await self._sleep(self._timer)
+            self._timer = trio.CancelScope()
+            self._arm()
+            with self._timer:  # whose deadline ``pump`` moves meanwhile
+                await trio.sleep_forever()
+            woken(self.now() - self._timer.deadline)
             self.node.tick(self.now())
             self.pump()
             wakeups.follow_probes(self.node.swim.next_probe)
 
-    def _due(self) -> float:
-        """When the timer goes next: for the node, or because the loop is watched."""
-        return min(self.node.deadline(), self._loop.last + self._loop.every_s)
-
-    async def _sleep(self, until: trio.CancelScope) -> None:
-        """Sleep until the scope's deadline, which ``pump`` moves meanwhile."""
-        with until:
-            await trio.sleep_forever()
+    def _arm(self) -> None:
+        """Set the timer for the node, or because the loop is watched. One that has run out stays as it is."""
+        now, armed = self.now(), self._timer.deadline
+        if armed > now:
+            due = max(now, min(self.node.deadline(), self._loop.last + self._loop.every_s))
+            if due != armed:
+                self._timer.deadline = due

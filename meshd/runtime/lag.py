@@ -1,13 +1,8 @@
-"""How late the loop wakes, which shows how busy it and this machine are: it sleeps for LAG_PERIOD_S again and again,
-and measures by how much longer that took."""
+"""How late the loop wakes, which shows how busy it and this machine are. It is measured by the gossip's timer, which goes at
+least once a second."""
 
 from collections import deque
 
-import trio
-
-from meshd.runtime import wakeups
-
-LAG_PERIOD_S = 1.0  # measuring every 0.1 s would take 0.3 % of a core at rest
 LAG_WINDOW_S = 60.0  # `status` shows the worst of this long
 
 
@@ -17,14 +12,6 @@ class Lag:
     def __init__(self) -> None:
         self.last_s = 0.0
         self._worst: deque[tuple[float, float]] = deque()  # (when, lag), with decreasing lags
-
-    async def run(self) -> None:
-        """Measure for ever."""
-        while True:
-            due = wakeups.after(LAG_PERIOD_S)
-            await trio.sleep_until(due)
-            now = trio.current_time()
-            self.note(now, now - due)
 
     def note(self, now: float, lag: float) -> None:
         """Add one measure."""

@@ -29,7 +29,6 @@ from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.gossip import Gossip
-from meshd.runtime.lag import Lag
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
 from meshd.storage import identity
@@ -43,8 +42,6 @@ pytestmark = pytest.mark.usefixtures("inline_threads")
 FORWARDING = Forwarding(v4=True, v6=True)
 EARLY_TASKS = {
     "gossip": (Gossip, "run"),
-    "lag": (Lag, "run"),
-    "clock": (daemon.rollback, "watch"),
     "grants": (Holds, "run"),
     "seeds": (Seeds, "run"),
     "streams": (Streams, "serve"),
@@ -202,6 +199,14 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
             identity.lock(server.state_dir)
     assert process.tuned.pop("signal") == (signal.SIGHUP, signal.SIG_IGN), "a reload must not end a start"
     assert process.tuned.keys() == {"log", "set_threshold", "freeze", "mallopt", "setswitchinterval"}
+
+
+async def test_the_timer_of_gossip_measures_the_lag_and_has_the_clocks_looked_at(process, mock_clock):
+    process.steps.skip("clocks", daemon.rollback.Watch, "look")
+    async with process.running() as cluster:
+        _, woken = process.steps.args["gossip"]
+        woken(0.25)
+        assert (process.steps, cluster.figures().lag_s) == (["clocks"], 0.25)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

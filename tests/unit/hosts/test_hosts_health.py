@@ -65,15 +65,21 @@ def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
     assert told == [(0, []), (1, begun), (1, begun), (0, [*begun, "mtu-mended"]), (0, [*begun, "mtu-mended"])]
 
 
-async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(autojump_clock, nursery):
+async def look_every_second(watch, seconds):
+    for _ in range(int(seconds)):
+        await trio.sleep(1)
+        watch.look()
+
+
+async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(autojump_clock):
     (host,), renewed = World().hosts, []
     host.node.renew = lambda why, now: renewed.append(why)
     host.gossip.pump = lambda: renewed.append(trio.current_time())
+    host.now = trio.current_time
     clocks = rollback.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
-    nursery.start_soon(rollback.watch, host, clocks)
-    await trio.sleep(2.5 * rollback.REST_S)
-    first, later = "the wall clock was set by +2.0 s", "the wall clock was set by +122.0 s"
-    assert renewed == [first, 1, later, 62, later, 123]
+    await look_every_second(rollback.Watch(host, clocks), 2.5 * rollback.REST_S)
+    first, later = "the wall clock was set by +2.0 s", "the wall clock was set by +120.0 s"
+    assert renewed == [first, 1, later, 61, later, 121]
 
 
 async def test_health_has_a_line_from_each_source():
@@ -126,6 +132,5 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
 async def test_a_clock_that_nobody_sets_costs_no_session(autojump_clock):
     (host,), renewed = World().hosts, []
     host.node.renew = lambda why, now: renewed.append(why)
-    with trio.move_on_after(5):
-        await rollback.watch(host, rollback.Clocks(trio.current_time, trio.current_time))
+    await look_every_second(rollback.Watch(host, rollback.Clocks(trio.current_time, trio.current_time)), 5)
     assert renewed == []

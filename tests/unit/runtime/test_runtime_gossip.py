@@ -1,6 +1,7 @@
 """The gossip socket: bursts that must fit, and what status says of datagrams that the kernel refuses to send."""
 
 import errno
+import math
 import socket
 from types import SimpleNamespace
 
@@ -76,6 +77,27 @@ async def test_what_falls_due_earlier_after_a_change_is_done_in_time(nursery, au
         gossip.pump()
         await trio.sleep(60)
         assert node.ticks == [due]
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("due", "held_until", "late"), [(12, 12, 0), (12, 14.5, 2.5), (3, 10, 0), (-math.inf, 11, 1)]
+)
+async def test_how_late_the_timer_went_is_told_before_the_node_ticks(
+    nursery, mock_clock, due, held_until, late
+):
+    node = Waits()
+    with bind(Address("127.0.0.1", 0), socket.SOCK_DGRAM) as sock:
+        gossip = Gossip(node, sock, print)
+        nursery.start_soon(gossip.run, node.ticks.append)
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(10)
+        node.due = due
+        gossip.pump()
+        mock_clock.jump(held_until - 10)  # something runs that long without a checkpoint
+        gossip.pump()
+        await trio.testing.wait_all_tasks_blocked()
+        assert node.ticks == [late, held_until]
         nursery.cancel_scope.cancel()
 
 

@@ -1,9 +1,8 @@
-"""The lag gauge, on a clock that jumps."""
+"""The lag gauge."""
 
 import pytest
-import trio
 
-from meshd.runtime.lag import LAG_PERIOD_S, LAG_WINDOW_S, Lag
+from meshd.runtime.lag import LAG_WINDOW_S, Lag
 
 
 def test_the_worst_is_of_the_window_alone():
@@ -26,19 +25,3 @@ def test_several_measures_expire_or_are_outdone_at_once(lags, now, worst):
     for second, late in enumerate(lags):
         lag.note(second, late)
     assert lag.worst_s(now) == worst
-
-
-async def test_it_measures_what_holds_the_loop_up(mock_clock, nursery):
-    lag = Lag()
-    nursery.start_soon(lag.run)
-    await trio.testing.wait_all_tasks_blocked()
-    mock_clock.jump(LAG_PERIOD_S)
-    await trio.testing.wait_all_tasks_blocked()
-    assert lag.worst_s(trio.current_time()) == pytest.approx(0.0)
-    mock_clock.jump(LAG_PERIOD_S + 2.0)  # something ran that long without a checkpoint
-    await trio.testing.wait_all_tasks_blocked()
-    assert lag.last_s == pytest.approx(2.0)
-    mock_clock.jump(LAG_PERIOD_S)
-    await trio.testing.wait_all_tasks_blocked()
-    assert lag.last_s == pytest.approx(0.0)
-    assert lag.worst_s(trio.current_time()) == pytest.approx(2.0)
