@@ -8,7 +8,7 @@ from meshd.config import INCARNATION_MAX
 from meshd.messages import Ack, Ping, Suspect, View
 from meshd.model import Address, Rank
 from meshd.swim.events import Cloned, SelfAccused, WildClaim
-from meshd.swim.own import CLONE_REFUTE_S, LEAP, NEWCOMER_S
+from meshd.swim.own import CLONE_REFUTE_S, LEAP, NEWCOMER_S, Answer, OwnClaim
 
 ME = 0
 
@@ -259,6 +259,13 @@ def test_who_left_says_so_and_is_silent_from_then_on():
     assert not (host.sends)
     assert not (host.flood)
     assert not (host.events)
+
+
+@pytest.mark.parametrize("judge", [OwnClaim.accused_at, OwnClaim.known_at])
+def test_nothing_that_peers_say_brings_back_a_host_that_left(judge):
+    own = OwnClaim(host_id(ME), facts(ME), EPOCH)
+    own.leave()
+    assert (judge(own, EPOCH + 1, 100.0), own.item) == (Answer.STALE, claim(ME, EPOCH, Rank.LEFT))
 
 
 def test_the_list_of_members_follows_each_claim_of_the_host_itself():
