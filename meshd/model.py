@@ -10,6 +10,7 @@ Looked at by the collector they would hold up the loop for 0.1-0.4 s each time (
 """
 
 import enum
+import functools
 import ipaddress
 from collections.abc import Callable, MutableSequence, Sequence
 from typing import Annotated, Any, NamedTuple, Protocol, TypeVar
@@ -63,6 +64,14 @@ class Rng(Protocol):
         ...
 
 
+ADDRESSES_KEPT = 4096  # of hosts, which each datagram and each round of housekeeping ask for
+
+
+@functools.lru_cache(ADDRESSES_KEPT)
+def _packed(host: str) -> bytes:
+    return ipaddress.ip_address(host).packed
+
+
 class Address(NamedTuple):
     """A UDP or TCP address of the underlay: numeric host (v4 or v6) and port."""
 
@@ -72,9 +81,10 @@ class Address(NamedTuple):
     @property
     def packed(self) -> bytes:
         """The host as 4 or 16 network-order bytes."""
-        return ipaddress.ip_address(self.host).packed
+        return _packed(self.host)
 
     @classmethod
+    @functools.lru_cache(ADDRESSES_KEPT)
     def unpack(cls, packed: bytes, port: int) -> "Address":
         """Make an address from 4 or 16 bytes and a port. Raises ValueError for another length."""
         return cls(str(ipaddress.ip_address(packed)), port)

@@ -165,7 +165,7 @@ class Whereabouts:
     def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> dict[str, str]:
         """Return what is wrong by the alarm's kind, "" where nothing is. ``heard``, ``settled``: see above."""
         me, now, gone = cluster.members[cluster.me], cluster.now(), cluster.gone()
-        others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]
+        others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
         return {
             SHARED: self._shared.look(me, others, now, settled=settled),
             TRANSLATED: self._translated.look(others, heard, now),

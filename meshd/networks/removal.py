@@ -84,5 +84,5 @@ async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
 
 async def finish_removals(cluster: Cluster) -> None:
     """Remove the networks that are ``removing`` and have no endpoint left. Call now and then."""
-    for item in networks.live(cluster):
-        await on_endpoint_gone(cluster, item.id)
+    for id_ in [id_ for id_, network in cluster.networks.items() if network.removing]:
+        await on_endpoint_gone(cluster, id_)

@@ -286,6 +286,7 @@ FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
 """A frame's type by the length of the addresses in it: what follows the source MAC."""
 
 
+@functools.cache
 def render(*, gossip_port: int, vxlan_port: int) -> str:
     """Return both tables with empty sets, ports UDP (gossip: and TCP) as numbers."""
     usual = vxlan_port == config.VXLAN_PORT

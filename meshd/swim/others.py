@@ -1,5 +1,6 @@
 """What follows from claims about other hosts: events, suspicions, verdicts, and what is passed on."""
 
+import math
 from collections.abc import Mapping
 
 from meshd.config import INCARNATION_MAX, RESTART_MAX_S
@@ -31,7 +32,7 @@ class Others:
 
     def deadline(self) -> float:
         """Monotonic seconds of the next verdict, inf if none is pending."""
-        return self._suspicions.first(self._k())
+        return self._suspicions.first(self._k()) if self._suspicions else math.inf
 
     def push_back(self, by_s: float) -> None:
         """Prolong all suspicions by the time that this host was not running."""

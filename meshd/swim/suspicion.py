@@ -65,6 +65,9 @@ class Suspicions:
     def __contains__(self, host: object) -> bool:
         return host in self._by_host
 
+    def __len__(self) -> int:
+        return len(self._by_host)
+
     def start(self, host: HostId, suspicion: Suspicion) -> None:
         """Begin a suspicion, in place of an older one of the same host."""
         self._by_host[host] = suspicion

@@ -63,9 +63,9 @@ class KernelCache:
         ops, and those of them that repair what somebody else changed. What failed before is tried again, except
         objects that are fought over."""
         parts = desired.desired_parts(view)
-        known = self._want.keys() | parts.keys()
+        known = self._want.keys() | {id_ for id_, part in parts.items() if part.kernel.links or part.omitted}
         for network_id in known:
-            self._replace(view, network_id, parts.get(network_id, Part(network_id)), found)
+            self._replace(view, network_id, parts.get(network_id) or Part(network_id), found)
         self._note_omitted(known)
         self._hosts = dict(view.hosts)
         whole = desired.merged(view, self._want)

@@ -38,11 +38,13 @@ def naming(
     A new successor must have all grants of the network on disk before this one is in force: it gives out what it does
     not know to be somebody's."""
     there = {*book.successors(network)} - {*gone, me}
-    others = {*hosts} - there - {*gone, me}
-    if len(there) >= SUCCESSORS or not others:
+    if len(there) >= SUCCESSORS:
         return None
     owner, first = book.block_of(network, 0) or (None, None)
     if first is None or owner != me or not book.valid(first.grant):
+        return None
+    others = {*hosts} - there - {*gone, me}  # last: each host asks this of each network every few seconds
+    if not others:
         return None
     more = chosen(network, others, SUCCESSORS - len(there))
     return grant_item(Grant(network, 0, 1, me, me, first.grant, more))
