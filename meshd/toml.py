@@ -9,17 +9,24 @@ from meshd.text import first_lookalike
 
 SHOWN_CHARS = 20
 QUOTES = 'text is in straight quotes: name = "host1"; numbers, true and false are not'
+KEY_PARTS_MAX = 32  # tomllib's time grows with their square: 2 s for 30,000
+_PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
+_TOO_DEEP = re.compile(rf"^[ \t]*+\[{{0,2}}(?:{_PART}\.){{{KEY_PARTS_MAX}}}", re.MULTILINE)
 
 
 def read(text: str, source: str) -> dict[str, Any]:
     """Return what TOML text says. Raises ConfigError."""
+    if deep := _TOO_DEEP.search(text):
+        line = text.count("\n", 0, deep.start()) + 1
+        raise ConfigError(f"{source}: line {line}: a key has more than {KEY_PARTS_MAX} parts")
     try:
         found = tomllib.loads(text + "\n")  # or an error in the last line is "at end of document"
+        texts = _texts(found)
     except (ValueError, RecursionError) as error:  # the former also of a number with thousands of digits
         there = _there(text, str(error))
         hint = QUOTES if "Invalid value" in str(error) and "U+" not in there else ""
         raise ConfigError(f"{source}: not TOML: {error}{there}", hint) from None
-    for key, value in _texts(found):
+    for key, value in texts:
         if wrong := _blemish(value):
             raise ConfigError(f"{source}: {key}: {value!r} has {wrong}")
     return found

@@ -50,6 +50,21 @@ def test_what_is_wrong_is_named_with_its_place(text, what):
     assert caught.value.what == f"f: {what}"
 
 
+@pytest.mark.parametrize("form", ["{} = 1", " [{}]", "[[{}]]"])
+@pytest.mark.parametrize("part", ["a", ' "a\\"" ', "'a'"])
+def test_a_key_of_very_many_parts_is_refused_before_it_is_parsed(form, part):
+    assert read(form.format(".".join(32 * [part])), "f")
+    with pytest.raises(ConfigError) as caught:
+        read("# " + "a." * 99 + "\n" + form.format(".".join(33 * [part])), "f")
+    assert caught.value.what == "f: line 2: a key has more than 32 parts"
+
+
+@pytest.mark.parametrize("text", ["a = {" + "b." * 2000 + "c = 1}", "a = " + "[" * 2000 + "]" * 2000])
+def test_values_that_are_nested_too_deeply_are_an_error_like_others(text):
+    with pytest.raises(ConfigError, match="f: not TOML: maximum recursion depth"):
+        read(text, "f")
+
+
 def test_a_word_without_quotes_is_an_error_that_says_how_words_are_written():
     for text in ("name = host1", "open_forward = True"):
         with pytest.raises(ConfigError) as caught:
