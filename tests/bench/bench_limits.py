@@ -91,6 +91,11 @@ def command(host: Host, *args: str) -> float:
     return took
 
 
+def kernels_list(host: Host) -> None:
+    """Have the kernel list its FDB rows, which is the least that ``diff`` waits for."""
+    subprocess.run(host.argv("bridge", "fdb", "show"), stdout=subprocess.DEVNULL, check=True)
+
+
 def attach(api: Unix, network: str, number: int, **more: object) -> str:
     """Attach a container that nobody else needs to see; return its endpoint's id."""
     netns = {"cookie": 1_000_000 + number, "boot_id": BOOT_ID, "path": f"/bench-{number}"}
@@ -145,6 +150,7 @@ def first(count: int) -> None:
             step(host, "meshctl endpoint ls", command, host, "endpoint", "ls", goal="to reach: 3")
             step(host, "GET /v1/endpoints", api.call, "GET", "/v1/endpoints")
             step(host, "meshctl diff", command, host, "diff", goal="to reach: 3")
+            line("bridge fdb show", timed(kernels_list, host), "s")
         line("memory at most so far", peak_mb(host), "MB")
         host.run(
             "ip", "link", "set", names.bridge(bytes.fromhex(network)), "mtu", "1300"

@@ -1,4 +1,5 @@
-"""This version beside the released one (commit 564cdd5), by turns on one host: start, attach, and 100,000 endpoints of others.
+"""This version beside the released one (commit 564cdd5), by turns on one host with 100,000 endpoints of others: start,
+attach, ``endpoint ls``, ``diff``, memory.
 
     python tests/bench/bench_released.py [--size N] [--rounds N]
 
@@ -16,7 +17,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from bench_limits import attach
+from bench_limits import attach, command, kernels_list, peak_mb, timed
 from bench_scale import give_endpoints, resident_mb, wait_ready
 from benchlib import Unix, cpu_s
 
@@ -47,7 +48,11 @@ def measure(host: Host, package: Path | None, size: int, found: Figures) -> None
             found[f"first endpoint among {size:,}, s"].append(took.pop())
             found[f"first endpoint among {size:,}, CPU s"].append(cpu_s(host.pid) - used)
     found["attach, ms"].append(1000 * statistics.median(took))
+    found["meshctl endpoint ls, s"].append(command(host, "endpoint", "ls"))
+    found["meshctl diff, s"].append(command(host, "diff"))
+    found["bridge fdb show, s"].append(timed(kernels_list, host))
     found["memory, MB"].append(resident_mb(host.pid))
+    found["memory at most, MB"].append(peak_mb(host))
     for endpoint in made:
         api.call("DELETE", f"/v1/endpoints/{endpoint}")
     host.stop()
