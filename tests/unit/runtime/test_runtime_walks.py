@@ -234,6 +234,7 @@ async def test_a_long_list_is_in_order_and_gives_the_loop_its_turn(nursery):
         network, id_ = bytes([number % 3]) * 16, os.urandom(16)
         host.endpoints[id_] = Endpoint(network, AWAY, f"e{number % 9}", number, (), bytes(6), "eth0")
     nursery.start_soon(other)
+    await trio.lowlevel.checkpoint()  # from now on it counts
     listed = json.loads(await views.endpoints(host, views.EndpointFilter()))
     assert turns >= 1000 // LISTED_AT_ONCE
     assert len(listed) == 1000
