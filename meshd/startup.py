@@ -19,7 +19,7 @@ import trio
 from meshd import __version__
 from meshd.bridges.keeper import Keeper
 from meshd.config import Settings, own_name
-from meshd.endpoints.adopt import lost
+from meshd.endpoints.adopt import cut_off, lost
 from meshd.errors import ConfigError, Expelled, StateError
 from meshd.hosts import leave, ownaddress, queries, twins
 from meshd.hosts.ownaddress import OwnAddress
@@ -73,14 +73,17 @@ class Place(NamedTuple):
 
 def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     """Read keys, identity and state. Raises StateError, ConfigError; Expelled where this host was forgotten."""
-    state_dir = Path(settings.host.state_dir)
+    state_dir, run_dir = Path(settings.host.state_dir), Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
     ring, told = load_ring(keyring, state_dir), founding.read(keyring)
     secret = bytes.fromhex(told.secret) or keys.cluster_secret(ring.primary)
+    left = BootCopy.left_in(run_dir)
+    restored = "" if left is None else identity.restore(state_dir, left)
     who = identity.load(state_dir, secret, os.urandom, machine_id())
-    journal = Journal(state_dir, BootCopy(Path(settings.host.run_dir), who.host))
+    journal = Journal(state_dir, BootCopy(run_dir, who.host))
     with files.refusals(state_dir / "journal"):
         entries = journal.load()
+    journal.restored = journal.restored or restored
     stack.callback(journal.close)
     store = replay(entries, who.secret)
     _check_not_forgotten(store, who.host, state_dir)
@@ -181,7 +184,7 @@ def connect(
     cluster.reconciler = Reconciler(
         namespace, watch, cluster.view,
         deletions_allowed=lambda: node.in_sync(cluster.now()) and not cluster.voided and not lost(cluster), on_repair=repaired,
-        on_fight=cluster.eventlog.fought_over, on_others=others, on_forward_accepts=cluster.eventlog.passed_through,
+        on_fight=cluster.eventlog.fought_over, on_others=others, on_unrecorded=partial(cut_off, cluster), on_forward_accepts=cluster.eventlog.passed_through,
         on_tunnel_repair=cluster.eventlog.repaired, tunnels=Tunnels(cluster.wireguard, who.host, cluster.mark, cluster.tunnel), loop=watchdog.loop("netlink"),
     )  # fmt: skip
     cluster.own_vtep(bound.packed)

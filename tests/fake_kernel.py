@@ -26,7 +26,7 @@ class FakeKernel:
     def read_ahead(self):
         """Nothing takes long here."""
 
-    def dump(self, cluster_mark, expected=()):
+    def dump(self, cluster_mark, firewall="", expected=()):
         self.dumps += 1
         return Dump(copy.deepcopy(self.state), list(self.foreign), dict(self.devices))
 

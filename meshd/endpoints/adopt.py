@@ -1,12 +1,15 @@
 """Takes over endpoints whose attachments were lost with this host's state, and which peers know to be here.
 
-Where the device is still there a container runs with it. Where it is not, the endpoint is released.
+Where the device is still there a container runs with it. Where it is not, the endpoint is released. A container that
+no peer knows of cannot be taken over, which is told.
 """
+
+from collections.abc import Sequence
 
 import structlog
 
 from meshd.endpoints.detach import detach
-from meshd.model import UNKNOWN_NETNS, Attachment, EndpointId, Item, Kind, Version, text_id
+from meshd.model import UNKNOWN_NETNS, Attachment, EndpointId, Item, Kind, Version, text_first, text_id
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 
@@ -14,6 +17,9 @@ log = structlog.get_logger()
 
 RUNTIME = "unknown"
 """The owner of such an endpoint: which runtime asked for it was lost too."""
+
+CUT_OFF = "cut-off"
+DEVICES_NAMED_MAX = 4
 
 
 def lost(cluster: Cluster) -> list[EndpointId]:
@@ -35,6 +41,19 @@ async def adopt(cluster: Cluster) -> None:
     for endpoint in lost(cluster):
         log.info("endpoint released: nothing of it is here", endpoint=text_id(endpoint))
         await detach(cluster, endpoint, force=True)
+
+
+def cut_off(cluster: Cluster, devices: Sequence[str]) -> None:
+    """Tell that containers' devices were deleted which no record explains. Where no state was lost, they are mostly left by
+    an attach that was cut short, or by a host that the operator has set up anew."""
+    named = text_first(devices, DEVICES_NAMED_MAX)
+    log.warning("deleted devices of containers that no record explains", devices=named)
+    if cluster.lost_state:
+        cluster.alarm(
+            CUT_OFF,
+            f"containers have lost their network, since no host has their records any more (devices {named}): start them anew, "
+            "then systemctl restart meshd",
+        )
 
 
 def _attachment(cluster: Cluster, endpoint: EndpointId) -> Item:

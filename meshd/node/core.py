@@ -726,7 +726,7 @@ class Node:
         """Do what follows from the inputs, then pack what is to be sent."""
         if self._relearning and self.in_sync(now):
             self._relearning = False
-            text = "this host has learnt from its peers what its lost or rolled-back state gave away"
+            text = "this host has learnt what its peers, if it has any, know of its lost or rolled-back state"
             self._events.append(Alarm("relearnt", text))
         if (ring := self.ring.ring(now)) != self.sealer.keyring:
             rotated = ring.primary != self.sealer.keyring.primary

@@ -184,6 +184,8 @@ class Cluster:
         self._own_vtep = b""
         self.forwarding: Forwarding | None = None
         self.ready = False
+        self.lost_state = False
+        """Whether this daemon has learnt that its state lacked something."""
         self.left = trio.Event()
 
     def _make_views(self) -> None:
@@ -465,6 +467,7 @@ class Cluster:
         """Show an operator something once: in ``status``, in the log and as an event."""
         if kind in STOPS_ALLOCATION:
             self._stopped[kind] = text
+        self.lost_state |= kind == "rolled-back"
         if self.alarms.get(kind) == text:
             return
         if kind in ENDS:

@@ -26,6 +26,7 @@ from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts, singly
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.desired import desired_parts
+from meshd.plan.firewall import render
 from meshd.plan.objects import Dump, Finding, Kernel, NeighKey
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
@@ -50,8 +51,9 @@ class Namespace(Protocol):
         """Begin to read what takes longest of the next dump, on another thread."""
         ...
 
-    def dump(self, cluster_mark: str, *, expected: Iterable[Kernel] = ()) -> Dump:
-        """Return what the kernel holds. Rows that are as ``expected`` may be taken out of both. Raises KernelError."""
+    def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
+        """Return what the kernel holds. Tables that an earlier daemon made from the text ``firewall`` are recognised, with
+        their elements. Rows that are as ``expected`` may be taken out of both. Raises KernelError."""
         ...
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec]) -> list[tuple[Op, KernelError]]:
@@ -83,6 +85,7 @@ class Reconciler:
         on_repair: Callable[[Sequence[Op]], None],
         on_fight: Callable[[Set[Named]], None],
         on_others: Callable[[], None] = lambda: None,
+        on_unrecorded: Callable[[Sequence[str]], None] = lambda devices: None,
         on_forward_accepts: Callable[[Sequence[PutForwardAccepts | DelForwardAccepts]], None] = lambda ops: (
             None
         ),
@@ -94,7 +97,8 @@ class Reconciler:
         """``view``: returns the state now, whose mappings are copied. ``deletions_allowed``: whether this host is in
         sync with peers, so that what no record explains is really gone. ``on_repair``: takes the ops that repaired
         others' changes. ``on_fight``: takes all objects that another program fights over, whenever these change.
-        ``on_others``: called when a device or address that is not ours has changed. ``on_forward_accepts``: takes accepts put
+        ``on_others``: called when a device or address that is not ours has changed. ``on_unrecorded``: takes
+        containers' devices that were deleted for want of a record. ``on_forward_accepts``: takes accepts put
         into others' chains or taken out, except by such repairs. ``on_tunnel_repair``: what ``on_repair`` is, for
         ``tunnels``: encrypted networks' own. ``used``: processor seconds of the calling thread, by
         which a comparison's rest is measured, so that a busy machine does not put off repairs."""
@@ -105,6 +109,7 @@ class Reconciler:
         self._on_repair = on_repair
         self._on_fight = on_fight
         self._on_others = on_others
+        self._on_unrecorded = on_unrecorded
         self._on_forward_accepts = on_forward_accepts
         self._on_tunnel_repair = on_tunnel_repair
         self._tunnels = tunnels
@@ -411,16 +416,19 @@ class Reconciler:
         self._overran = False
         self._started = now = trio.current_time()
         view, making, fights = self._seen().frozen(), set(self._making), self._fights
-        tunnel_wanted, mended = self._tunnel(), list[Named]()
+        tunnel_wanted, mended, deleted = self._tunnel(), list[Named](), list[str]()
 
         def work() -> tuple[list[Op], list[PutForwardAccepts | DelForwardAccepts]]:
-            dump = self._namespace.dump(view.cluster)
+            rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
+            dump = self._namespace.dump(view.cluster, rules)
             for name in making:
                 dump.ours.links.pop(name, None)
             ops, repairs = self._cache.compare(
                 view, dump.ours, now, deletions=deletions, devices=dump.devices
             )
+            unrecorded = self._cache.unrecorded()
             mended.extend(self._within_tunnel(ops, tunnel_wanted, deletions=deletions, look=True))
+            deleted.extend(name for name in unrecorded if name not in self._cache.have.links)
             self._publish()
             done = [op for op in repairs if op not in self._cache.failed]
             return done, [op for op in self._done_to_accepts(ops) if op not in done]
@@ -434,6 +442,8 @@ class Reconciler:
         self._try_refused_again()
         if repaired and not first:
             self._on_repair(repaired)
+        if deleted:
+            self._on_unrecorded(deleted)
         if mended:
             self._on_tunnel_repair(mended)
         if accepts_changed:

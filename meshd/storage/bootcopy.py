@@ -1,4 +1,4 @@
-"""A second copy of the state, in run_dir/state/HOST_ID. It lives as long as the boot, and so as long as the containers
+"""A second copy of the state and the identity, in run_dir/state/HOST_ID. It lives as long as the boot, and so as long as the containers
 that the state is about. So nothing is lost where the disk's copy is damaged, gone or replaced by an older one under them.
 
 Each record is written to the disk first, so the disk may be one record ahead, and is behind only where it has lost
@@ -32,6 +32,26 @@ class BootCopy:
         self.folder = self._all / me.hex()
         self._fd = -1
 
+    @classmethod
+    def left_in(cls, run_dir: Path) -> "BootCopy | None":
+        """Return the copy that an earlier daemon has left, whichever host it was."""
+        with contextlib.suppress(OSError, ValueError):
+            (folder,) = (run_dir / "state").iterdir()
+            return cls(run_dir, bytes.fromhex(folder.name))
+        return None
+
+    def identity(self) -> bytes:
+        """Return the file of the identity; b"" where there is none, as an earlier version keeps none."""
+        with contextlib.suppress(OSError):
+            return (self.folder / "identity").read_bytes()
+        return b""
+
+    def is_of(self, state_dir: Path) -> bool:
+        """Return whether ``state_dir`` surely holds the same host's state. An empty copy says nothing."""
+        with contextlib.suppress(OSError, ValueError):
+            return self._leads_to(state_dir) and bool(_whole(self.folder))
+        return False
+
     def missed_by(self, state_dir: Path) -> str:
         """Return how ``state_dir`` has lost what the copy holds, "" where it has not. Raises LaterFormatError."""
         if not (self.folder / "journal").exists() or self._leads_to(state_dir):
@@ -58,6 +78,7 @@ class BootCopy:
                 shutil.rmtree(self._all, ignore_errors=True)  # of an identity that this host had before, too
                 self.folder.mkdir(mode=0o700, parents=True)
                 self._take("snapshot", state_dir)
+            self._take("identity", state_dir)
             self._take("journal", state_dir)
 
     def append(self, record: bytes) -> None:

@@ -16,12 +16,17 @@ import msgspec
 from meshd.errors import StateError
 from meshd.model import ID_BYTES, HostId
 from meshd.storage import files
+from meshd.storage.bootcopy import BootCopy
 
 _FORMAT = 1
 _STATE = ("journal", "journal.prev", "snapshot", "snapshot.prev")
 _SECRET_BYTES = 32  # wire/keys.py, cluster_secret
 KEY_BYTES = 32
-RESTORE = "restore it from a backup; without it, move the whole state_dir aside: the host joins as a new one"
+RESTORE = (
+    "restore it from a backup; without it, move the whole state_dir aside: the host joins as a new one. Containers that run "
+    "here then lose their network, and what only this host knew is lost: bridge networks, and all networks of a host that is "
+    "alone in its cluster"
+)
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -77,6 +82,33 @@ def load(
     made = Identity(entropy(ID_BYTES), secret, entropy(KEY_BYTES), cloned=cloned, new=True)
     _write(path, made, machine)
     return made
+
+
+def restore(state_dir: Path, copy: BootCopy) -> str:
+    """Put back an identity that is damaged or gone, from the boot's copy. Return what was wrong, "" where nothing was. An
+    empty state_dir stays so: that is how an operator asks for a new host. Raises StateError."""
+    path, kept = state_dir / "identity", copy.identity()
+    text = files.read(path)
+    if not kept or text == kept or not any((state_dir / name).exists() for name in _STATE):
+        return ""
+    if text is not None:
+        if not _is_damaged(path, text, copy):
+            return ""
+        files.write(path.with_suffix(".replaced"), text.decode(errors="replace"))
+    files.write(path, kept.decode(errors="replace"))
+    return f"its identity is {'gone' if text is None else 'damaged'}"
+
+
+def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
+    """Judge an identity that is not the copy's. One with a wrong digit reads well, and only the journal beside it tells that
+    it is not another host's. Raises StateError for a later format."""
+    try:
+        _, machine = _parse(path, text)
+    except StateError as error:
+        if error.hint != RESTORE:
+            raise
+        return True
+    return bool(machine) and copy.is_of(path.parent)  # without a machine it was disowned
 
 
 def disown(state_dir: Path) -> None:

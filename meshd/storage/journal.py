@@ -214,7 +214,8 @@ def _refused(path: Path, error: ValueError) -> StateError:
     later = "run the version of meshd that wrote it, or a later one"
     damaged = (
         "restore the file from a backup, or move it aside: the host then learns from its peers what they know, and what only "
-        "it knew is lost: bridge networks, and all networks of a host that is alone in its cluster"
+        "it knew is lost: bridge networks, and all networks of a host that is alone in its cluster. Containers that run on "
+        "these lose their network"
     )
     hint = later if isinstance(error, LaterFormatError) else damaged
     return StateError(f"{path}: {error}; nothing was changed", hint)

@@ -166,7 +166,7 @@ def _next_record(data: bytes, offset: int) -> int:
 
 def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None:
     """Raise for a file that does not begin as ours. The last byte of the magic counts the formats."""
-    if magic[:-1] == ours[:-1] and magic != ours:
+    if magic[:-1] == ours[:-1] and magic != ours and magic[-1:].isdigit():
         raise LaterFormatError("written in another format than this version reads")
     if magic != ours and not any_record:
         raise ValueError("not a file of meshd's")

@@ -1,10 +1,12 @@
 """What a start makes of the disk and of the host's address. Sockets are on loopback, the kernel is in memory."""
 
 import contextlib
+import json
 import os
 import shutil
 import socket
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -28,6 +30,7 @@ from meshd.plan.changes.fight import FIGHT_REPAIRS_PER_MIN
 from meshd.plan.objects import ForwardChain, ForwardState
 from meshd.runtime.streams import FAILURES
 from meshd.runtime.watchdog import Watchdog
+from meshd.storage import identity
 from meshd.wire import hostkeys, keys
 from tests.unit.endpoints.test_endpoints_killed import Machine, blue_with_web
 from tests.unit.runtime.test_runtime_tunnels import WANT, FakeWireguard
@@ -263,6 +266,103 @@ async def test_what_happened_to_the_state_is_told(server, harm, rebooted, alarms
         shutil.rmtree(server.folder / "run")
     async with server.started() as cluster:
         assert [*cluster.alarms] == alarms
+
+
+def other_digit(field):
+    def harm(path):
+        document = json.loads(path.read_text())
+        document[field] = "10"[document[field][0] == "1"] + document[field][1:]
+        path.write_text(json.dumps(document))
+
+    return harm
+
+
+@pytest.mark.parametrize(
+    "harm",
+    [
+        Path.unlink,
+        lambda path: path.write_bytes(b"\xff{"),
+        *map(other_digit, ("host", "secret", "key", "machine")),
+    ],
+    ids=["gone", "unreadable", "host", "secret", "key", "machine"],
+)
+async def test_an_identity_that_is_harmed_before_a_reboot_is_restored(server, harm, mock_clock):
+    before, path = server.load((Kind.MEMBER, member(HERE))), server.state_dir / "identity"
+    whole = path.read_bytes()
+    harm(path)
+    there = path.exists()
+    async with server.started() as cluster:
+        assert (server.host.who, path.read_bytes()) == (replace(before.who, new=False), whole)
+        assert f"its identity is {'damaged' if there else 'gone'}" in cluster.alarms["state-restored"]
+    assert path.with_suffix(".replaced").exists() == there
+
+
+def test_identity_and_journal_that_are_damaged_together_are_restored(server):
+    before = server.load((Kind.MEMBER, member(HERE)))
+    for name in ("identity", "journal"):
+        (server.state_dir / name).write_bytes(b"\xff" * 99)
+    after = server.load()
+    assert (after.who.host, after.store.get(Kind.MEMBER, before.who.host).body) == (
+        before.who.host,
+        member(HERE),
+    )
+
+
+@pytest.mark.parametrize("how", ["emptied", "disowned"])
+def test_an_identity_that_was_given_up_is_not_restored(server, how):
+    before = server.load((Kind.MEMBER, member(HERE)))
+    if how == "emptied":
+        shutil.rmtree(server.state_dir)
+        server.state_dir.mkdir()
+    else:
+        identity.disown(server.state_dir)
+    assert server.load().who.host != before.who.host
+
+
+@pytest.mark.parametrize("wrote", [True, False])
+def test_another_hosts_backup_keeps_its_identity(server, wrote):
+    other = server.load((Kind.MEMBER, member(THERE)))
+    backup = server.state_dir.rename(server.folder / "backup")
+    server.state_dir.mkdir()
+    server.load(*wrote * [(Kind.MEMBER, member(HERE))])
+    shutil.copytree(backup, server.state_dir, dirs_exist_ok=True)
+    assert server.load().who.host == other.who.host
+
+
+def test_an_identity_of_a_later_format_is_not_replaced(server):
+    server.load((Kind.MEMBER, member(HERE)))
+    (server.state_dir / "identity").write_text('{"format": 2}')
+    with pytest.raises(StateError, match="written in format 2"):
+        server.load()
+
+
+def test_without_a_copy_the_hint_says_what_a_new_identity_costs(server):
+    server.load((Kind.MEMBER, member(HERE)))
+    (kept,) = (server.folder / "run").rglob("identity")
+    kept.unlink()  # as an earlier version leaves it
+    (server.state_dir / "identity").write_text("{")
+    with pytest.raises(StateError, match="does not read as an identity") as caught:
+        server.load()
+    assert "Containers that run here then lose their network" in caught.value.hint
+
+
+@pytest.mark.parametrize(("state", "alarmed"), [("whole", False), ("lost", True), ("emptied", False)])
+async def test_containers_that_no_record_explains_are_told_of_when_they_are_cut_off(
+    server, mock_clock, state, alarmed
+):
+    if state != "emptied":
+        server.load((Kind.MEMBER, member(HERE)))
+    if state == "lost":
+        (server.state_dir / "journal").unlink()
+        shutil.rmtree(server.folder / "run")
+    server.plug("mhdeadbeef")
+    async with server.reconciling() as cluster:
+        with capture_logs() as logged:
+            await passes(mock_clock, ALONE_S / 2)
+            assert "cut-off" not in cluster.alarms
+            await passes(mock_clock, ALONE_S / 2)
+        assert [line["devices"] for line in logged if "devices" in line] == ["mhdeadbeef"]
+        assert ("mhdeadbeef" in cluster.alarms.get("cut-off", "")) == alarmed
 
 
 async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock):

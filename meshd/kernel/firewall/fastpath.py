@@ -16,7 +16,7 @@ numbers that it was written for."""
 import contextlib
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import structlog
@@ -106,6 +106,10 @@ class FastPath:
         self._uses: Counter[Element | str] = Counter()
         """By how many ports each element, and each hook on a tunnel, is needed."""
         self._there = False  # whether the table is, made by this process
+        self._unknown: dict[str, str] = {}
+        """Ports without a shortcut, and the tunnel on their bridge. Their MACs would be taken for other hosts', so no
+        port uses that tunnel: ``_barred``. That is so while a container's record is lost."""
+        self._barred: set[str] = set()
         self.wanted: dict[str, Shortcut] = {}
         """All that was asked for."""
         self.refused = ""
@@ -115,18 +119,23 @@ class FastPath:
         """Take in a device that was just made or changed. ``settle`` writes what follows."""
         if link.shortcut is not None:
             self.wanted[link.name] = link.shortcut
+            self._unknown.pop(link.name, None)
             self._due.add(link.name)
         elif link.kind == "vxlan" and self._uses[link.name]:
             self._lose()  # it may be another one now
 
     def drop(self, device: str) -> None:
         """Take in that a device was deleted."""
+        self._unknown.pop(device, None)
         if self.wanted.pop(device, None) is not None:
             self._due.add(device)
 
     def settle(self) -> None:
         """Bring about what was asked for since."""
         due, self._due = self._due, set()
+        if changed := self._barred ^ {*self._unknown.values()}:
+            self._barred ^= changed
+            due.update(port for port, shortcut in self.wanted.items() if shortcut.tunnel in changed)
         if not due or self.refused:
             return
         try:
@@ -137,10 +146,16 @@ class FastPath:
         except KernelError:  # the table is not what it was
             self._begin_or_give_up()
 
-    def check(self, there: Container[str]) -> None:
-        """Forget ports that are not ``there`` any more, and make the table anew if somebody flushed it."""
+    def check(self, there: Mapping[str, Link]) -> None:
+        """Take in which devices of ours are ``there``, and make the table anew if somebody flushed it."""
         for port in [port for port in self.wanted if port not in there]:
             self.drop(port)
+        tunnels = {link.master: name for name, link in there.items() if link.kind == "vxlan" and link.master}
+        self._unknown = {
+            name: tunnels[link.master]
+            for name, link in there.items()
+            if link.kind == "veth" and link.master in tunnels and name not in self.wanted
+        }
         if self._there and not self._firewall.has("netdev", self._table):
             self._lose()
         self.settle()
@@ -181,7 +196,7 @@ class FastPath:
         after = {
             port: _Written(shortcut, _elements(port, shortcut, numbers))
             for port, shortcut in wanted.items()
-            if port in numbers and shortcut.tunnel in numbers
+            if port in numbers and shortcut.tunnel in numbers and shortcut.tunnel not in self._barred
         }
         changed = [port for port in ports if self._written.get(port) != after.get(port)]
         old = {port: self._written.pop(port) for port in changed if port in self._written}

@@ -93,6 +93,11 @@ class KernelCache:
             self._share_rows(whole)
         return todo, repairs
 
+    def unrecorded(self) -> list[str]:
+        """Return containers' devices of which this daemon has never seen a record."""
+        links = self._unwanted.links.items()
+        return [name for name, link in links if objects.made_by_attach(link) and name not in self._gone.links]
+
     def _share_rows(self, whole: objects.Kernel) -> None:
         """Where the kernel has just the wanted rows, keep them once: 30 MB at 100,000 endpoints. Only if no op is about a row."""
         have, read = self.have, objects.Kernel()

@@ -222,3 +222,27 @@ def test_a_daemon_that_stops_takes_it_away(friends):
     s = friends.site
     s.host.call(s.kernel.fastpath.clear)
     assert TABLE not in s.host.run("nft", "list", "tables").stdout
+
+
+@pytest.mark.parametrize("then", ["its record comes", "it is deleted"])
+def test_beside_a_port_without_a_record_nobody_has_the_short_way_which_would_lead_its_frames_away(
+    friends, then
+):
+    site, stray = friends.site, "mh0badf00d"
+
+    def short_ways():
+        return site.host.run("nft", "list", "map", "netdev", TABLE, "tunnels4").stdout
+
+    before = short_ways()
+    site.host.run("ip", "link", "add", stray, "master", names.bridge(NETWORK), "type", "veth", "peer", "far")
+    site.host.run("ip", "link", "set", stray, "alias", names.alias(MARK, NETWORK))
+    found = site.host.call(site.kernel.dump, MARK).ours.links[stray]
+    assert ("elements" in before, "elements" in short_ways()) == (True, False)
+    shortcut = Shortcut(names.vxlan(NETWORK), names.gateway_mac(NETWORK), NOBODYS, ())
+    op = (
+        DelLink(stray)
+        if then == "it is deleted"
+        else PutLink(msgspec.structs.replace(found, shortcut=shortcut))
+    )
+    assert site.host.call(site.kernel.apply, [op]) == []
+    assert friends.sent(friends.good(1, 3))

@@ -94,7 +94,7 @@ def test_ports_of_two_networks_come_and_go_together(host):
     both = of(1) | {each.replace("mv1", "mv2") for each in of(2)}
     assert host.settle(port(1), port(2, tunnel="mv2")) == both
     assert host.settle(port(3)) == both | of(3)
-    host.netns.call(host.path.check, set())
+    host.netns.call(host.path.check, {})
     assert (host.held(), host.scripts) == (set(), 1)
 
 
@@ -110,7 +110,7 @@ def test_macs_that_come_to_this_host_no_longer_count_as_another_hosts(host):
 def test_nothing_is_written_for_a_port_that_is_as_it_was_or_lacks_a_device(host):
     host.settle(port(1))
     before = host.netns.call(host.generation)
-    host.netns.call(host.path.check, {"mh1"})
+    host.netns.call(host.path.check, {"mh1": port(1)})
     assert host.settle(port(1), port(9), port(2, tunnel="mv9")) == of(1)
     assert host.netns.call(host.generation) == before
 
@@ -119,15 +119,15 @@ def test_the_table_is_made_anew_after_a_refusal_a_flush_a_new_tunnel_or_a_stop(h
     host.settle(port(1))
     host.netns.run("nft", "flush ruleset")
     assert host.settle(port(2)) == of(1) | of(2)
-    host.netns.call(host.path.check, {"mh2"})
+    host.netns.call(host.path.check, {"mh2": port(2)})
     assert (host.held(), [*host.path.wanted]) == (of(2), ["mh2"])
     host.netns.run("nft", "flush ruleset")
-    host.netns.call(host.path.check, {"mh2"})
+    host.netns.call(host.path.check, {"mh2": port(2)})
     assert host.held() == of(2)
     host.netns.run("ip", "-batch", "-", input="link set mv1 name old\nlink add mv1 type bridge\n")
     assert host.settle(TUNNEL) == of(2)
     host.netns.call(host.path.clear)
-    host.netns.call(host.path.check, {"mh2"})
+    host.netns.call(host.path.check, {"mh2": port(2)})
     assert host.held() == set()
     assert host.settle(port(2)) == of(2)
 

@@ -27,9 +27,9 @@ class Counting:
         self._namespace = namespace
         self.dumped = []
 
-    def dump(self, mark):
+    def dump(self, mark, firewall):
         self.dumped.append(trio.current_time())
-        return self._namespace.dump(mark)
+        return self._namespace.dump(mark, firewall)
 
     def apply(self, todo, peers=None):
         return self._namespace.apply(todo, peers)

@@ -60,9 +60,9 @@ class Running:
         self.world = blue_on_two_hosts()
         self.dumps, self.repaired = 0, []
 
-    def dump(self, mark):
+    def dump(self, mark, firewall):
         self.dumps += 1
-        return self._namespace.dump(mark)
+        return self._namespace.dump(mark, firewall)
 
     def apply(self, todo, peers=None):
         return self._namespace.apply(todo, peers)

@@ -10,6 +10,7 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from meshd.plan import names
 from tests.lab.labtools import STATE_FILES, Attached, lose_state, pings_between, undisturbed
 
 
@@ -17,6 +18,10 @@ def flip_a_byte(state: Path) -> None:
     data = bytearray((state / "journal").read_bytes())
     data[len(data) // 2] ^= 1
     (state / "journal").write_bytes(data)
+
+
+def spoil_the_identity(state: Path) -> None:
+    (state / "identity").write_bytes(b"." + (state / "identity").read_bytes()[1:])
 
 
 def move_away(state: Path) -> None:
@@ -47,7 +52,7 @@ def attached(lab: Lab, host: Host, network: str, name: str, *flags: str) -> Atta
 
 
 @pytest.mark.parametrize("lab", [1], indirect=True)
-@pytest.mark.parametrize("harm", [flip_a_byte, move_away])
+@pytest.mark.parametrize("harm", [flip_a_byte, spoil_the_identity, move_away])
 def test_a_host_alone_keeps_networks_endpoints_and_published_ports(
     lab: Lab, harm: Callable[[Path], None]
 ) -> None:
@@ -95,3 +100,24 @@ def test_without_any_copy_a_host_takes_over_what_its_peers_and_its_kernel_tell_o
         )  # fmt: skip
         host.wait_in_sync()
     host.json("detach", "blue", "--endpoint", "web")
+
+
+@pytest.mark.parametrize("lab", [2], indirect=True)
+def test_without_any_copy_an_older_state_costs_no_packet_of_what_peers_know_and_the_rest_is_told(
+    lab: Lab,
+) -> None:
+    host, _ = lab.hosts
+    host.json("network", "create", "blue")
+    web = attached(lab, host, "blue", "web")
+    backup = shutil.copytree(host.dir / "state", lab.dir / "backup")
+    db, local = attached(lab, host, "blue", "db"), attached(lab, host, "bridge", "local")
+    with pings_between(web, db):
+        host.kill()
+        lose_state(host)
+        put_back(backup, host.dir / "state")
+        host.start()
+        device = names.veth(bytes.fromhex(local.endpoint["id"]))
+        wait_for(
+            "status names who is cut off", 60, lambda: f"(devices {device})" in str(host.status()["health"])
+        )
+        host.wait_in_sync()

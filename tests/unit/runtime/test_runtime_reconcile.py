@@ -97,7 +97,7 @@ async def test_start_adopts_what_an_earlier_daemon_left_and_deletes_nothing(auto
 
 async def test_a_kernel_that_cannot_be_read_fails_the_start(autojump_clock):
     rig = Rig()
-    rig.kernel.dump = lambda mark: (_ for _ in ()).throw(refused(1))
+    rig.kernel.dump = lambda *_: (_ for _ in ()).throw(refused(1))
     with pytest.raises(KernelError):
         await rig.reconciler.start()
 
@@ -572,7 +572,7 @@ async def test_a_kernel_that_refuses_everything_is_asked_less_and_less_until_it_
 
 async def test_a_dump_that_fails_is_remembered_and_repeated(rig, autojump_clock):
     good = rig.kernel.dump
-    rig.kernel.dump = lambda mark: (_ for _ in ()).throw(refused(4))
+    rig.kernel.dump = lambda *_: (_ for _ in ()).throw(refused(4))
     rig.world.release("db")
     rig.allowed = False
     rig.reconciler.changed(BLUE)
@@ -605,7 +605,7 @@ async def test_on_a_host_that_never_rests_the_difference_is_what_two_looks_find(
     del rig.kernel.state.neigh[next(iter(rig.kernel.state.neigh))]
     dump = rig.kernel.dump
 
-    def busy(mark, expected=()):
+    def busy(mark, firewall="", expected=()):
         rig.reconciler._marked += 1  # as an attach does, while the kernel is read
         rig.reconciler._applied += 1
         return dump(mark)
@@ -715,7 +715,7 @@ async def test_the_loop_runs_on_while_the_kernel_is_slow(monkeypatch, nursery):
 async def test_a_comparison_that_takes_long_is_made_less_often_while_nothing_happens(rig, autojump_clock):
     dump, took = rig.kernel.dump, 5.0
 
-    def slow(mark):
+    def slow(mark, firewall):
         autojump_clock.jump(took)
         rig.used += took
         return dump(mark)
@@ -735,7 +735,7 @@ async def test_a_comparison_that_takes_long_is_made_less_often_while_nothing_hap
 async def test_a_comparison_that_others_work_held_up_puts_off_no_repair(rig, autojump_clock):
     dump, took = rig.kernel.dump, 5.0
 
-    def starved(mark):
+    def starved(mark, firewall):
         autojump_clock.jump(took)  # of which this process had next to nothing
         rig.used += 0.01
         return dump(mark)
@@ -783,3 +783,11 @@ async def test_accepts_that_somebody_takes_out_are_repaired_and_that_again_and_a
         await trio.sleep(1)
         assert rig.repairs.pop() == [ops.PutForwardAccepts(FORWARD_CHAIN)]
     assert (rig.forward_chains, rig.fights) == ([], [{kinds.FORWARD_CHAIN.named(FORWARD_CHAIN)}])
+
+
+async def test_a_start_names_the_rules_by_which_an_earlier_daemons_tables_and_elements_are_recognised():
+    rig, named = Rig(), []
+    dump = rig.kernel.dump
+    rig.kernel.dump = lambda mark, firewall: named.append(firewall) or dump(mark)
+    await rig.reconciler.start()
+    assert named == [rig.kernel.state.firewall] != [""]

@@ -165,7 +165,7 @@ async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(
     nursery.start_soon(reconciler.run)
     assert await rounds(loop, 3, mock_clock) == 3
 
-    def dump(mark, expected=()):
+    def dump(mark, firewall="", expected=()):
         returns.wait()
         return real(mark)
 

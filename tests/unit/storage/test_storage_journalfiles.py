@@ -74,6 +74,7 @@ def test_a_whole_record_that_does_not_decode_is_a_later_versions(tmp_path, body,
     ("read", "data", "why"),
     [
         (read_journal, b"hello", "not a file of meshd's"),
+        (read_journal, b"meshdjnd", "not a file of meshd's"),
         (read_snapshot, b"?" * 50, "not a file of meshd's"),
         (read_snapshot, pack_snapshot([])[:-1], "shorter than its header"),
         (read_snapshot, pack_snapshot([])[:17] + b"\1" + pack_snapshot([])[18:], "checksum does not match"),

@@ -1,5 +1,7 @@
 """Several endpoints of several networks that change, vanish or are refused at once."""
 
+import copy
+
 import pytest
 from msgspec.structs import replace
 
@@ -8,7 +10,7 @@ from meshd.plan import names
 from meshd.plan.changes import kinds, ops
 from meshd.plan.changes.rowevents import Told, made_anew
 from meshd.plan.desired import desired
-from meshd.plan.objects import FdbKey, FdbTarget
+from meshd.plan.objects import FdbKey, FdbTarget, Link
 from tests.plan_world import BLUE, BRIDGE, LAN, OVERLAY, RED, A, B, World, id_of
 from tests.unit.plan.changes.cachebench import Bench, assert_settled, counts, inspect
 
@@ -180,3 +182,11 @@ def test_an_element_stays_while_any_other_network_needs_it(bench):
     bench.world.release("twin")
     bench.change(LAN)
     assert_settled(bench)
+
+
+def test_unrecorded_are_containers_devices_whose_record_was_never_seen(bench):
+    bench.kernel.plug("mhdeadbeef")
+    bench.kernel.state.links["modeadbeef"] = Link("modeadbeef", "bridge", "", 1500)
+    release(bench, 2)
+    bench.cache.compare(bench.world.view(), copy.deepcopy(bench.kernel.state), 0.0, deletions=True)
+    assert bench.cache.unrecorded() == ["mhdeadbeef"]
