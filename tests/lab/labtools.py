@@ -114,9 +114,13 @@ def switch(ns: str, device: str, command: int, value: int) -> None:
     subprocess.run(["ip", "netns", "exec", ns, *argv], check=True)
 
 
+LATE_S = 5
+"""On a busy machine a reply is late, above all one that wireguard-go carries."""
+
+
 def no_ping_is_lost(pairs: list[tuple[Attached, Attached]], count: int = 3) -> None:
     """Ping over every family of each pair at once; the first request counts like every other."""
-    running = [(a, b, ip, Ping(a.ns, ip, count=count)) for a, b in pairs for ip in b.ips]
+    running = [(a, b, ip, Ping(a.ns, ip, count=count, within_s=LATE_S)) for a, b in pairs for ip in b.ips]
     results = [(a.name, b.name, ip, ping.result()) for a, b, ip, ping in running]
     assert [(a, b, ip, r.lost, r.sent) for a, b, ip, r in results if r.lost] == []
     assert all(r.sent == count for *_, r in results)

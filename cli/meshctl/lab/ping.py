@@ -34,9 +34,12 @@ class Pings:
 class Ping:
     """A ping that runs beside the caller."""
 
-    def __init__(self, namespace: str, to: str, *, count: int = 0, every_ms: int = 10) -> None:
-        """Start. With ``count`` 0 it goes on until ``result`` is called. The last replies have a second."""
-        limit = ["-c", str(count)] if count else []
+    def __init__(
+        self, namespace: str, to: str, *, count: int = 0, every_ms: int = 10, within_s: int = 0
+    ) -> None:
+        """Start. With ``count`` 0 it goes on until ``result`` is called. Once a reply has come, the last one has only
+        ``every_ms``, or two round trips. With ``within_s`` all have that long; requests sent meanwhile do not count."""
+        limit = [*(["-c", str(count)] if count else []), *(["-w", str(within_s)] if within_s else [])]
         self.to = to
         self._output = tempfile.TemporaryFile(mode="w+")  # noqa: SIM115  # a full pipe would stop the pings
         self._process = subprocess.Popen(
@@ -44,11 +47,11 @@ class Ping:
              "ping", "-n", "-W", "1", "-i", f"{every_ms / 1000:.3f}", *limit, to],
             stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT,
         )  # fmt: skip
-        self._endless = not count
+        self._count = count
 
     def result(self) -> Pings:
         """Wait for the end, or bring it about, and count. Raises Failed with ping's words where it sent none."""
-        if self._endless:
+        if not self._count:
             self._process.send_signal(signal.SIGINT)
         self._process.wait(timeout=60)
         with self._output:
@@ -59,7 +62,9 @@ class Ping:
             raise Failed(f"ping {self.to}: {output.strip()}")
         sent = int(counted[1])
         replies = answered(map(int, REPLY.findall(output)))
-        if self._endless and sent not in replies:
+        if self._count:
+            sent, replies = min(sent, self._count), {number for number in replies if number <= self._count}
+        elif sent not in replies:
             sent -= 1  # the interrupt came while the last request was on its way
         mean = ROUND_TRIPS.search(output)
         return Pings(sent, len(replies), float(mean[1]) if mean else 0.0)

@@ -1,6 +1,10 @@
 """How many requests were answered, of flows of any length."""
 
-from meshctl.lab.ping import answered
+from types import SimpleNamespace
+
+import pytest
+
+from meshctl.lab.ping import Ping, answered
 
 
 def test_a_flow_longer_than_sixteen_bits_is_counted_in_full():
@@ -14,3 +18,16 @@ def test_what_is_lost_late_or_twice_is_told_apart_across_the_turn_of_the_numbers
     came[65_540], came[65_541] = came[65_541], came[65_540]
     came.insert(65_600, came[65_500])
     assert set(sent) - answered(number & 0xFFFF for number in came) == {5, 65_536, 131_000}
+
+
+@pytest.mark.parametrize(("replies", "lost"), [((1, 2, 3), 0), ((2, 3, 4), 1), ((), 3)])
+def test_requests_that_are_sent_while_replies_are_awaited_make_up_for_no_loss(monkeypatch, replies, lost):
+    def ping(argv, *, stdout, **_):
+        assert argv[-5:] == ["-c", "3", "-w", "5", "10.0.0.1"]
+        stdout.writelines(f"64 bytes from 10.0.0.1: icmp_seq={number}\n" for number in replies)
+        stdout.write("7 packets transmitted\n")
+        return SimpleNamespace(wait=lambda timeout: 0)
+
+    monkeypatch.setattr("subprocess.Popen", ping)
+    found = Ping("ns", "10.0.0.1", count=3, within_s=5).result()
+    assert (found.sent, found.lost) == (3, lost)
