@@ -78,15 +78,15 @@ def peak_mb(host: Host) -> float:
     return int(lines["VmHWM"].split()[0]) / 1024
 
 
-def command(host: Host, *args: str) -> float:
-    """Run meshctl as an operator does; return its seconds. ``diff`` says by its status that something differs."""
+def command(host: Host, *args: str, may_differ: bool = False) -> float:
+    """Run meshctl as an operator does; return its seconds. ``diff`` says by its status alone that something differs."""
     begun = time.perf_counter()
     done = subprocess.run(
         host.argv("meshctl", *args), env=host.environment(), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
         check=False,
     )  # fmt: skip
     took = time.perf_counter() - begun
-    if done.returncode:
+    if done.returncode and (done.stderr or not may_differ):
         raise RuntimeError(f"meshctl {' '.join(args)}: {done.stderr}")
     return took
 

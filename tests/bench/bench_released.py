@@ -49,7 +49,7 @@ def measure(host: Host, package: Path | None, size: int, found: Figures) -> None
             found[f"first endpoint among {size:,}, CPU s"].append(cpu_s(host.pid) - used)
     found["attach, ms"].append(1000 * statistics.median(took))
     found["meshctl endpoint ls, s"].append(command(host, "endpoint", "ls"))
-    found["meshctl diff, s"].append(command(host, "diff"))
+    found["meshctl diff, s"].append(command(host, "diff", may_differ=True))  # the other version's leftovers
     found["bridge fdb show, s"].append(timed(kernels_list, host))
     found["memory, MB"].append(resident_mb(host.pid))
     found["memory at most, MB"].append(peak_mb(host))
