@@ -117,15 +117,15 @@ def forward_chains(
     }
 
 
-def outward(here: Iterable[Network], version: int) -> list[str]:
+def outward(here: Iterable[Network], version: int) -> Iterator[str]:
     """Name those of the networks here whose endpoints are to reach the outside over IP ``version`` 4 or 6."""
-    return [
+    return (
         network.name
         for network in here
         if network.driver in BRIDGED_DRIVERS
         and not network.internal
         and any((":" in subnet.cidr) == (version == 6) for subnet in network.subnets)
-    ]
+    )
 
 
 def network_mtu(view: View, network: Network) -> int:

@@ -34,13 +34,13 @@ class Forwarding(msgspec.Struct, frozen=True):
 
 def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[str]:
     """Return a line for each thing to see to, with the command that does it. The names are those of networks here
-    whose endpoints are to reach the outside."""
+    whose endpoints are to reach the outside; they are read only where these do not."""
     lines = []
-    for family, on, knob, names in (
-        ("IPv4", seen.v4, "net/ipv4/ip_forward=1", sorted(v4_networks)),
-        ("IPv6", seen.v6, "net/ipv6/conf/all/forwarding=1", sorted(v6_networks)),
+    for family, on, knob, networks in (
+        ("IPv4", seen.v4, "net/ipv4/ip_forward=1", v4_networks),
+        ("IPv6", seen.v6, "net/ipv6/conf/all/forwarding=1", v6_networks),
     ):
-        if names and not on:
+        if not on and (names := sorted(networks)):
             first = _keeping(seen) if family == "IPv6" else []
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             lines.append(

@@ -389,12 +389,12 @@ def test_a_network_with_virtual_addresses_lets_every_port_claim_them_and_its_tun
 def test_what_leads_outside_is_told_by_family():
     dark = msgspec.structs.replace(OVERLAY, name="dark", internal=True)
     lan = Network("lan", "macvlan", OVERLAY.subnets)
-    assert outward([OVERLAY, dark, lan], 4) == [OVERLAY.name]
-    assert outward([OVERLAY, dark, lan], 6) == []
+    assert [*outward([OVERLAY, dark, lan], 4)] == [OVERLAY.name]
+    assert [*outward([OVERLAY, dark, lan], 6)] == []
 
 
 def test_a_network_with_both_families_leads_outside_by_both():
-    assert outward([DUAL], 4) == outward([DUAL], 6) == ["blue"]
+    assert [*outward([DUAL], 4)] == [*outward([DUAL], 6)] == ["blue"]
 
 
 def test_an_operators_bridge_is_one_device_whose_mtu_follows_its_ports():
@@ -558,7 +558,7 @@ def test_a_host_failed_for_days_is_still_let_in():
 
 
 def test_a_bridge_network_and_one_without_a_default_route_lead_outside_too():
-    assert outward([BRIDGE, replace(OVERLAY, options={"default-route": "no"})], 4) == ["lan", "blue"]
+    assert [*outward([BRIDGE, replace(OVERLAY, options={"default-route": "no"})], 4)] == ["lan", "blue"]
 
 
 @pytest.mark.parametrize("options", [{"default-route": "yes"}, {"isolate-ports": "no"}])
