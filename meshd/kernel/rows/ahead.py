@@ -1,7 +1,8 @@
 """Reads the FDB rows of all devices on a thread of its own. Watch first: events tell what changes meanwhile.
 
 For each buffer the kernel walks a bridge's rows from the first (net/core/rtnetlink.c, rtnl_fdb_dump), which takes over 2 s
-at 100,000 endpoints. All else of a comparison is done in that time, so this thread does nothing but receive."""
+at 100,000 endpoints. All else of a comparison is done in that time, so this thread does nothing but receive.
+Asking for each row by its MAC would not show rows that nobody wants, and before Linux 6.16 walks one of only 256 chains."""
 
 import queue
 import threading
