@@ -24,7 +24,7 @@ from meshd.api.activation import Passed
 from meshd.bridges import ports
 from meshd.bridges.keeper import Keeper
 from meshd.cni.server import open_cni
-from meshd.config import Settings
+from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.docker import binding
 from meshd.docker.server import DockerServer
 from meshd.endpoints import detach, lan
@@ -49,6 +49,9 @@ RESTART_ANNOUNCED_S = 30.0
 # new objects before a young collection (1-2 ms), of these before a middle one (5 ms), of these before a full one:
 # 50 ms at 100,000 endpoints, since it does not look into records (model.py)
 GC_THRESHOLDS = (10_000, 2, 500)
+
+# just over a probe's period, which is up to nine times as long on a host that doubts its own health
+WOKEN_S = 1.1 * PROBE_PERIOD_S
 
 LEAVE_LINGER_S = 1.0  # a leaving daemon stays this long so that the news spreads
 # how long a worker thread keeps the loop waiting after each system call; Python's 5 ms add up to 50 and more
@@ -173,7 +176,7 @@ async def _gossip(cluster: Cluster) -> None:
         cluster.lag.note(cluster.now(), late)
         clocks.look()
 
-    await cluster.gossip.run(woken)
+    await cluster.gossip.run(woken, WOKEN_S)
 
 
 async def _despite_disk(step: Callable[..., Awaitable[object]], *args: object) -> None:

@@ -78,6 +78,7 @@ class Gossip:
     ) -> None:
         self.node = node
         self._loop = loop or Loop()
+        self._every_s = self._loop.every_s
         self._sock = sock
         self._on_event = on_event
         self._timer = trio.CancelScope()
@@ -165,9 +166,12 @@ class Gossip:
             for option in self._as_usual:
                 self._sock.setsockopt(*option)
 
-    async def run(self, woken: Callable[[float], None] = lambda late: None) -> None:
-        """Receive and keep time, for ever. ``woken``: called first whenever the timer has gone, which is at least once a
-        second, with the seconds by which it was late. A timer of its own would cost more than such work."""
+    async def run(
+        self, woken: Callable[[float], None] = lambda late: None, every_s: float = math.inf
+    ) -> None:
+        """Receive and keep time, for ever. ``woken``: called first whenever the timer has gone, at least ``every_s``, with
+        the seconds by which it was late. A timer of its own would cost more than such work."""
+        self._every_s = min(every_s, self._loop.every_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive)
             nursery.start_soon(self._keep_time, woken)
@@ -206,9 +210,9 @@ class Gossip:
             wakeups.follow_probes(self.node.swim.next_probe)
 
     def _arm(self) -> None:
-        """Set the timer for the node, or because the loop is watched. One that has run out stays as it is."""
+        """Set the timer for the node, or for a round that is due anyway. One that has run out stays as it is."""
         now, armed = self.now(), self._timer.deadline
         if armed > now:
-            due = max(now, min(self.node.deadline(), self._loop.last + self._loop.every_s))
+            due = max(now, min(self.node.deadline(), self._loop.last + self._every_s))
             if due != armed:
                 self._timer.deadline = due

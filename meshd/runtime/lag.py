@@ -1,5 +1,5 @@
-"""How late the loop wakes, which shows how busy it and this machine are. It is measured by the gossip's timer, which goes at
-least once a second."""
+"""How late the loop wakes, which shows how busy it and this machine are. It is measured by the gossip's timer, which goes
+about once a second."""
 
 from collections import deque
 

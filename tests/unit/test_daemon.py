@@ -204,9 +204,9 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
 async def test_the_timer_of_gossip_measures_the_lag_and_has_the_clocks_looked_at(process, mock_clock):
     process.steps.skip("clocks", daemon.rollback.Watch, "look")
     async with process.running() as cluster:
-        _, woken = process.steps.args["gossip"]
+        _, woken, every_s = process.steps.args["gossip"]
         woken(0.25)
-        assert (process.steps, cluster.figures().lag_s) == (["clocks"], 0.25)
+        assert (process.steps, cluster.figures().lag_s, every_s) == (["clocks"], 0.25, 1.1)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

@@ -101,6 +101,15 @@ async def test_how_late_the_timer_went_is_told_before_the_node_ticks(
         nursery.cancel_scope.cancel()
 
 
+async def test_the_timer_goes_as_often_as_asked_also_where_the_node_needs_it_less(nursery, autojump_clock):
+    node = Waits()
+    with bind(Address("127.0.0.1", 0), socket.SOCK_DGRAM) as sock:
+        nursery.start_soon(Gossip(node, sock, print).run, lambda late: None, 2)
+        await trio.sleep(7)
+        assert node.ticks == [2, 4, 6]
+        nursery.cancel_scope.cancel()
+
+
 async def test_once_the_session_is_renewed_datagrams_to_it_alone_get_past_the_kernel():
     def to(tag):
         return bytes((VERSION, 1, 0, 0)) + tag + bytes(40)
