@@ -77,8 +77,12 @@ def test_a_device_that_somebody_else_has_put_in_place_of_ours_fires(
 ) -> None:
     first = lab3.hosts[0]
     device = f"mv{attach(first, new_network()).devices}"
-    first.run("ip", "link", "delete", device)
-    first.run("ip", "link", "add", device, "type", "bridge")
+    os.kill(first.pid, signal.SIGSTOP)  # or it may put its own back in between
+    try:
+        first.run("ip", "link", "delete", device)
+        assert first.run("ip", "link", "add", device, "type", "bridge").returncode == 0
+    finally:
+        os.kill(first.pid, signal.SIGCONT)
     try:
         wait_for("it is missed", SETTLE_S, lambda: not first.status()["kernel"]["in_sync"])
         assert "MeshdKernelDiffers" in firing(page(first), tmp_path)
@@ -101,7 +105,7 @@ def test_a_daemon_without_processor_time_fires(lab3: Lab, tmp_path: Path) -> Non
     os.kill(first.pid, signal.SIGSTOP)
     try:
         with pytest.raises(subprocess.TimeoutExpired):
-            first.run("sleep", "3", timeout=2)
+            first.run("sleep", "3", timeout=2.5)
     finally:
         os.kill(first.pid, signal.SIGCONT)
     wait_for("it notices", SETTLE_S, lambda: first.status()["loop"]["lag_worst_ms"] > 1000)
