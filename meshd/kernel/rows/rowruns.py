@@ -25,7 +25,8 @@ def put_fdb(
     if not alike or BROADCAST in macs:
         return None
     columns, leads = [(rows.FDB_MAC_AT, b"".join(macs))], list[bytes]()
-    if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):  # the first spares the count
+    # Do they lead to several hosts? Mostly the first and the last tell, and counting unequal ones is slow.
+    if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):
         leads = [target.dst for target in targets if target.dst is not None]
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:
             return None

@@ -19,7 +19,7 @@ from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTar
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
 """A bridge before what is put on it."""
 
-MANY_ROWS = 10_000
+MANY_ROWS = 10_000  # of the FDB; for fewer, an op for each row costs only milliseconds
 
 
 def diff(

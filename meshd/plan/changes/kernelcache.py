@@ -63,7 +63,7 @@ class KernelCache:
         ops, and those of them that repair what somebody else changed. What failed before is tried again, except
         objects that are fought over."""
         parts = desired.desired_parts(view)
-        known = self._want.keys() | {id_ for id_, part in parts.items() if part.kernel.links or part.omitted}
+        known = self._want.keys() | {id_ for id_, part in parts.items() if _is_here(part)}
         for network_id in known:
             self._replace(view, network_id, parts.get(network_id) or Part(network_id), found)
         self._note_omitted(known)
@@ -459,7 +459,7 @@ class KernelCache:
         if part.unknown:
             _leave(part, found, view.cluster)
         before = self._want.pop(network_id, Part(network_id))
-        if part.kernel.links or part.omitted:
+        if _is_here(part):
             self._want[network_id] = part
         kernels.join(self._gone, _locally_gone(before.kernel, part.kernel))
         kernels.subtract(self._gone, part.kernel)
@@ -474,6 +474,11 @@ class KernelCache:
             and attachment.host_if not in self.have.links
         }
         self.vanished = {id_: self.vanished.get(id_, now) for id_ in missing}
+
+
+def _is_here(part: Part) -> bool:
+    """Tell whether a network has devices on this host, or findings in their place."""
+    return bool(part.kernel.links or part.omitted)
 
 
 def _leave(part: Part, found: objects.Kernel, mark: str) -> None:
