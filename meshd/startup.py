@@ -41,7 +41,7 @@ from meshd.runtime.streams import Streams
 from meshd.runtime.tunnels import Tunnels
 from meshd.runtime.watchdog import Watchdog
 from meshd.state.store import Store
-from meshd.storage import files, founding, identity
+from meshd.storage import files, founding, identity, restore
 from meshd.storage.bootcopy import BootCopy, replay
 from meshd.storage.identity import Identity
 from meshd.storage.journal import Journal
@@ -75,15 +75,15 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     """Read keys, identity and state. Raises StateError, ConfigError; Expelled where this host was forgotten."""
     state_dir, run_dir = Path(settings.host.state_dir), Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
+    left, boot_id = BootCopy.left_in(run_dir), read("/proc/sys/kernel/random/boot_id")
+    restored = "" if left is None else restore.restore(state_dir, left, keyring, boot_id)
     ring, told = load_ring(keyring, state_dir), founding.read(keyring)
-    secret = bytes.fromhex(told.secret) or keys.cluster_secret(ring.primary)
-    left = BootCopy.left_in(run_dir)
-    restored = "" if left is None else identity.restore(state_dir, left)
-    who = identity.load(state_dir, secret, os.urandom, machine_id())
+    who = identity.load(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
     journal = Journal(state_dir, BootCopy(run_dir, who.host))
     with files.refusals(state_dir / "journal"):
         entries = journal.load()
-    journal.restored = journal.restored or restored
+    if restored and not who.new:
+        journal.restored = restored
     stack.callback(journal.close)
     store = replay(entries, who.secret)
     _check_not_forgotten(store, who.host, state_dir)
@@ -205,10 +205,11 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:
+        anew = f"; for a new host instead, which cuts its containers off: {twins.how_to_begin_anew(cluster.settings)}"
         cluster.alarm(
             "state-restored",
             f"the state in {journal.directory} was replaced by the copy that meshd keeps until a reboot: {journal.restored}; "
-            "nothing was lost; look after that disk",
+            f"nothing was lost; look after that disk{anew if journal.restored == restore.EMPTY else ''}",
         )
     if who.cloned:
         cluster.alarm(

@@ -12,6 +12,7 @@ from meshd.errors import Conflict, StateError, Unavailable
 from meshd.model import HostId, text_first
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files
+from meshd.storage.bootcopy import BootCopy
 from meshd.swim.members import State
 from meshd.wire.keys import Keyring, format_keyring
 
@@ -36,7 +37,7 @@ class ListedKey(msgspec.Struct, frozen=True):
 
 
 class RingFile:
-    """The ring on disk, in state_dir. One at a time writes it, and always the present one."""
+    """The ring in state_dir and in the boot's copy. One at a time writes it, and always the present one."""
 
     def __init__(self, state_dir: str, ring: Keyring) -> None:
         self._path = Path(state_dir) / "keyring"
@@ -49,12 +50,17 @@ class RingFile:
             ring = cluster.node.sealer.keyring
             if ring == self._kept:
                 return
+            copy = BootCopy(Path(cluster.settings.host.run_dir), cluster.me)
             try:
-                await trio.to_thread.run_sync(files.write, self._path, format_keyring(ring))
+                await trio.to_thread.run_sync(self._write, copy, format_keyring(ring))
             except StateError as error:
                 what = error.what.removesuffix("; nothing was started")
                 raise Unavailable(f"the ring key cannot be kept: {what}", error.hint) from None
             self._kept = ring
+
+    def _write(self, copy: BootCopy, text: str) -> None:
+        copy.keep_ring(text)  # first: the disk may have failed
+        files.write(self._path, text)
 
 
 def listed(cluster: Cluster) -> list[ListedKey]:

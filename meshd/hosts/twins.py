@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from meshd.config import DATAGRAM_MAX_BYTES
+from meshd.config import DATAGRAM_MAX_BYTES, Settings
 from meshd.errors import StateError
 from meshd.model import Address, HostId, Item, MemberFacts, Rank, text_ip
 from meshd.runtime.cluster import CLONED, Cluster
@@ -43,9 +43,14 @@ def found(cluster: Cluster, event: Cloned) -> None:
     cluster.alarm(
         CLONED,
         f"another daemon with this host's identity runs at {where}: one disk is a copy of the other; on "
-        f"the host that is the copy: systemctl stop meshd; rm -r {state}; systemctl start meshd; a minute later the "
-        "other gives addresses again",
+        f"the host that is the copy: {how_to_begin_anew(cluster.settings)}; a minute later the other gives addresses again",
     )
+
+
+def how_to_begin_anew(settings: Settings) -> str:
+    """Return the commands that make a new host of this one, also while it has containers."""
+    both = f"{settings.host.state_dir} {Path(settings.host.run_dir) / 'state'}"
+    return f"systemctl stop meshd; rm -r {both}; systemctl start meshd"
 
 
 async def give_way(state_dir: str, where: str) -> None:

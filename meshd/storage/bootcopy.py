@@ -1,11 +1,13 @@
-"""A second copy of the state and the identity, in run_dir/state/HOST_ID. It lives as long as the boot, and so as long as the containers
-that the state is about. So nothing is lost where the disk's copy is damaged, gone or replaced by an older one under them.
+"""A second copy of the state, the identity and the live keyring, in run_dir/state/HOST_ID. It lives as long as the boot, and
+so as long as the containers that the state is about. So nothing is lost where the disk's copy is damaged, gone or replaced
+by an older one under them.
 
 Each record is written to the disk first, so the disk may be one record ahead, and is behind only where it has lost
 something. An older version of meshd writes no copy; then the disk knows of a later start, and is right. A copy that
 cannot be written is removed, since an old one would be worse than none."""
 
 import contextlib
+import operator
 import os
 import shutil
 from collections.abc import Iterable, Iterator
@@ -13,8 +15,10 @@ from pathlib import Path
 
 import structlog
 
+from meshd.errors import StateError
 from meshd.model import FIRST_LOCAL_KIND, HostId, Item, Key, Kind
 from meshd.state.store import Store
+from meshd.storage import files
 from meshd.storage.journalfiles import Entry, LaterFormatError, read_journal, read_snapshot
 
 log = structlog.get_logger()
@@ -27,7 +31,7 @@ class BootCopy:
     """The copy of one host's state. All methods block, and raise no error of the file system."""
 
     def __init__(self, run_dir: Path, me: HostId) -> None:
-        self._me = me
+        self.me = me
         self._all = run_dir / "state"
         self.folder = self._all / me.hex()
         self._fd = -1
@@ -40,11 +44,25 @@ class BootCopy:
             return cls(run_dir, bytes.fromhex(folder.name))
         return None
 
-    def identity(self) -> bytes:
-        """Return the file of the identity; b"" where there is none, as an earlier version keeps none."""
+    def read(self, name: str) -> bytes:
+        """Return one file; b"" where there is none. Earlier versions keep neither identity nor keyring."""
         with contextlib.suppress(OSError):
-            return (self.folder / "identity").read_bytes()
+            return (self.folder / name).read_bytes()
         return b""
+
+    def entries(self) -> list[Entry] | None:
+        """Return all that the copy holds, oldest first; None where it is not whole."""
+        with contextlib.suppress(OSError, ValueError):
+            if (self.folder / "journal").exists():
+                return _whole(self.folder)
+        return None
+
+    def nearly_equals(self, state_dir: Path) -> bool:
+        """Return whether journal and snapshot are the copy's, but for one byte each at most. Then no later version has run
+        there, whatever a format number says: it would have recorded its start."""
+        with contextlib.suppress(StateError):
+            return all(nearly_equal(files.read(state_dir / name) or b"", self.read(name)) for name in FILES)
+        return False
 
     def is_of(self, state_dir: Path) -> bool:
         """Return whether ``state_dir`` surely holds the same host's state. An empty copy says nothing."""
@@ -54,18 +72,16 @@ class BootCopy:
 
     def missed_by(self, state_dir: Path) -> str:
         """Return how ``state_dir`` has lost what the copy holds, "" where it has not. Raises LaterFormatError."""
-        if not (self.folder / "journal").exists() or self._leads_to(state_dir):
-            return ""
-        try:
-            kept = _whole(self.folder)
-        except (ValueError, OSError):
+        if self._leads_to(state_dir) or (kept := self.entries()) is None:
             return ""
         if not any((state_dir / name).exists() for name in FILES):
             return "it is gone"
         try:
             held = _whole(state_dir)
         except LaterFormatError:
-            raise
+            if not self.nearly_equals(state_dir):
+                raise
+            return "it is damaged (a wrong format number)"
         except ValueError as error:
             return f"it is damaged ({error})"
         later = self._last_start(held) > self._last_start(kept)
@@ -78,8 +94,16 @@ class BootCopy:
                 shutil.rmtree(self._all, ignore_errors=True)  # of an identity that this host had before, too
                 self.folder.mkdir(mode=0o700, parents=True)
                 self._take("snapshot", state_dir)
-            self._take("identity", state_dir)
-            self._take("journal", state_dir)
+            for name in ("identity", "keyring", "journal"):
+                self._take(name, state_dir)
+
+    def keep_ring(self, text: str) -> None:
+        """Take a new keyring, or keep none. This may run beside the other methods."""
+        try:
+            files.write(self.folder / "keyring", text)
+        except StateError:
+            with contextlib.suppress(OSError):
+                (self.folder / "keyring").unlink()
 
     def append(self, record: bytes) -> None:
         """Add a record that is on disk."""
@@ -108,6 +132,7 @@ class BootCopy:
             target.unlink(missing_ok=True)
             return
         draft = target.with_suffix(".tmp")
+        draft.touch(mode=0o600)
         shutil.copyfile(source, draft)
         draft.replace(target)
         if name == "journal":
@@ -122,7 +147,7 @@ class BootCopy:
 
     def _last_start(self, entries: Iterable[Entry]) -> int:
         """Return the incarnation of the last start among ``entries``, -1 for none."""
-        own = [each for each in entries if isinstance(each, Item) and each.key == Key(Kind.MEMBER, self._me)]
+        own = [each for each in entries if isinstance(each, Item) and each.key == Key(Kind.MEMBER, self.me)]
         return max((item.version.incarnation for item in own), default=-1)
 
     @contextlib.contextmanager
@@ -134,6 +159,11 @@ class BootCopy:
             log.warning(what, folder=str(self.folder), error=str(error))
             self.close()
             shutil.rmtree(self._all, ignore_errors=True)
+
+
+def nearly_equal(one: bytes, other: bytes) -> bool:
+    """Return whether two files differ in one byte at most."""
+    return one == other or (len(one) == len(other) and sum(map(operator.ne, one, other)) == 1)
 
 
 def _begins(file: Path, beginning: Path, *, whole: bool = False) -> bool:

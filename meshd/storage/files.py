@@ -11,6 +11,7 @@ from meshd.errors import ConfigError, StateError
 from meshd.text import decode
 
 OPERATORS_MAX_BYTES = 256 * 1024  # the seeds of 10,000 hosts; a longer file is another one, and slow to parse
+REPLACED = ".replaced"  # suffix of a damaged or outdated file, kept for whoever wants to look
 FULL = "free space on its file system, then start meshd again"
 NOT_OURS = "give state_dir and all in it to the daemon's user, as the unit does"
 NO_FOLDER = "a file stands where state_dir should be: move it away, or set [host] state_dir"
@@ -72,6 +73,13 @@ def write(path: Path, text: str) -> None:
         os.close(write_new(temporary, text.encode()))
         temporary.replace(path)
         sync_dir(path.parent)
+
+
+def put_back(path: Path, kept: bytes) -> None:
+    """Replace a text file by its copy. What was there is kept beside it. Raises StateError."""
+    if (text := read(path)) is not None:
+        write(path.with_suffix(REPLACED), text.decode(errors="replace"))
+    write(path, kept.decode(errors="replace"))
 
 
 def write_new(path: Path, data: bytes) -> int:

@@ -9,6 +9,7 @@ import msgspec
 from meshd import toml
 from meshd.errors import ConfigError
 from meshd.storage import files
+from meshd.wire import keys
 
 Hex32 = Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{64})?$")]
 
@@ -19,6 +20,10 @@ class Founding(msgspec.Struct, frozen=True):
 
     operator: Hex32 = ""
     secret: Hex32 = ""
+
+    def cluster_secret(self, key: keys.RingKey) -> bytes:
+        """Return the secret of the cluster that a host comes into with ``key``."""
+        return bytes.fromhex(self.secret) or keys.cluster_secret(key)
 
 
 def read(keyring: Path) -> Founding:

@@ -4,6 +4,7 @@ The id is not derived from machine-id or DMI, which are often equal on copies of
 of machine-id stands beside it, so that a copied disk is noticed and gets an identity of its own. Its state is set aside,
 since what the original owns must not be given away twice. Copies with the same machine-id are noticed by hosts/twins.py."""
 
+import contextlib
 import fcntl
 import hashlib
 import json
@@ -16,7 +17,7 @@ import msgspec
 from meshd.errors import StateError
 from meshd.model import ID_BYTES, HostId
 from meshd.storage import files
-from meshd.storage.bootcopy import BootCopy
+from meshd.storage.bootcopy import BootCopy, nearly_equal
 
 _FORMAT = 1
 _STATE = ("journal", "journal.prev", "snapshot", "snapshot.prev")
@@ -84,18 +85,27 @@ def load(
     return made
 
 
+def is_empty(state_dir: Path) -> bool:
+    """Return whether state_dir has neither an identity nor any state. Raises StateError."""
+    with files.refusals(state_dir):
+        return not any((state_dir / name).exists() for name in ("identity", *_STATE))
+
+
+def kept_in(copy: BootCopy) -> Identity | None:
+    """Return the identity of the boot's copy; None where it has none that this version reads."""
+    with contextlib.suppress(StateError):
+        return _parse(copy.folder, copy.read("identity"))[0]
+    return None
+
+
 def restore(state_dir: Path, copy: BootCopy) -> str:
-    """Put back an identity that is damaged or gone, from the boot's copy. Return what was wrong, "" where nothing was. An
-    empty state_dir stays so: that is how an operator asks for a new host. Raises StateError."""
-    path, kept = state_dir / "identity", copy.identity()
+    """Put back an identity that is damaged or gone, from the boot's copy. Return what was wrong, "" where nothing was.
+    Raises StateError."""
+    path, kept = state_dir / "identity", copy.read("identity")
     text = files.read(path)
-    if not kept or text == kept or not any((state_dir / name).exists() for name in _STATE):
+    if not kept or text == kept or (text is not None and not _is_damaged(path, text, copy)):
         return ""
-    if text is not None:
-        if not _is_damaged(path, text, copy):
-            return ""
-        files.write(path.with_suffix(".replaced"), text.decode(errors="replace"))
-    files.write(path, kept.decode(errors="replace"))
+    files.put_back(path, kept)
     return f"its identity is {'gone' if text is None else 'damaged'}"
 
 
@@ -105,7 +115,8 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
     try:
         _, machine = _parse(path, text)
     except StateError as error:
-        if error.hint != RESTORE:
+        later = error.hint != RESTORE
+        if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
             raise
         return True
     return bool(machine) and copy.is_of(path.parent)  # without a machine it was disowned

@@ -11,7 +11,7 @@ import structlog
 from meshd.errors import StateError
 from meshd.model import Item
 from meshd.storage.bootcopy import BootCopy
-from meshd.storage.files import sync_dir, write_new
+from meshd.storage.files import REPLACED, sync_dir, write_new
 from meshd.storage.journalfiles import (
     JOURNAL_MAGIC,
     Entry,
@@ -27,8 +27,6 @@ from meshd.storage.journalfiles import (
 log = structlog.get_logger()
 
 RESERVE_BYTES = 1024 * 1024  # allocated for when the disk is full: 8,000 releases of 130 bytes each
-
-REPLACED = ".replaced"  # suffix of a damaged or outdated file, kept for whoever wants to look
 
 
 class Journal:

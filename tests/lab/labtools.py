@@ -75,6 +75,15 @@ def lose_state(host: Host) -> None:
     shutil.rmtree(host.dir / "run" / "state")
 
 
+def reinstall(host: Host) -> None:
+    """Empty the state_dir of a host whose daemon does not run. The boot's copy goes too, as at a reboot."""
+    for old in (
+        host.dir / "state"
+    ).iterdir():  # not the folder itself, which is mounted for the host's daemon
+        shutil.rmtree(old) if old.is_dir() else old.unlink()
+    shutil.rmtree(host.dir / "run" / "state", ignore_errors=True)
+
+
 RELEASED = "564cdd5"
 """The commit of the released version."""
 

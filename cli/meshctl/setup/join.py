@@ -28,6 +28,7 @@ from meshctl.setup.token import Token, address_and_port, decode, encode, new_key
 
 CONFIG_DIR = "/etc/meshd"
 STATE_DIR = "/var/lib/meshd"  # the daemon's default, which init and join keep
+BOOT_COPY = "/run/meshd/state"  # an empty STATE_DIR is restored from it while containers are attached
 VXLAN_PORT = 4789  # the daemon's default, which init keeps
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
@@ -199,7 +200,7 @@ def _check_state(directory: Path, key: str) -> None:
         if key not in (Path(STATE_DIR) / "keyring").read_text(errors="replace").splitlines():
             raise Failed(
                 f"{STATE_DIR} is of the cluster that this host was in before; nothing was changed",
-                f"to begin anew: systemctl stop meshd; rm -r {STATE_DIR}",
+                f"to begin anew: systemctl stop meshd; rm -rf {STATE_DIR} {BOOT_COPY}",
             )
 
 
@@ -262,9 +263,7 @@ def _check_invited(client: Client) -> None:
     """Raise Failed where the token's host does not let this one in."""
     for line in client.get("status").get("health") or ():
         if line.startswith("the token "):
-            again = (
-                f"systemctl stop meshd; rm -r {STATE_DIR} {CONFIG_DIR}/{{keyring,cluster.toml,meshd.toml}}"
-            )
+            again = f"systemctl stop meshd; rm -r {STATE_DIR} {BOOT_COPY} {CONFIG_DIR}/{{keyring,cluster.toml,meshd.toml}}"
             raise Failed(line, f"before you join by another one: {again}")
 
 

@@ -10,6 +10,7 @@ import pytest
 from meshctl.lab import daemon
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from tests.lab.labtools import reinstall
 
 
 @pytest.fixture(scope="module")
@@ -22,8 +23,7 @@ def lab4(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 def empty(host: Host, like: Host | None = None) -> None:
     """Set a stopped host's disk up anew, or as a copy of another's."""
     state = host.dir / "state"
-    for old in state.iterdir():  # not the folder itself, which is mounted for the host's daemon
-        shutil.rmtree(old) if old.is_dir() else old.unlink()
+    reinstall(host)
     if like is not None:
         shutil.copytree(like.dir / "state", state, dirs_exist_ok=True)
     daemon.give(state)

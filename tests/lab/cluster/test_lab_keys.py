@@ -11,6 +11,7 @@ from meshctl.errors import Failed
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from meshctl.setup import operator
+from tests.lab.labtools import reinstall
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +54,8 @@ def test_a_rotation_reaches_all_and_outlives_a_kill_without_a_suspicion(lab: Lab
 
 def joins(lab: Lab, host: Host, token: str) -> Any:
     """Begin the daemon of a host without state with this token."""
-    for path in (*(host.dir / "etc").iterdir(), *(host.dir / "state").iterdir()):
+    reinstall(host)
+    for path in (host.dir / "etc").iterdir():
         path.unlink()
     lab._write_config(host, "join", token)
     host.start()

@@ -79,6 +79,26 @@ def test_a_host_alone_keeps_networks_endpoints_and_published_ports(
 
 
 @pytest.mark.parametrize("lab", [2], indirect=True)
+def test_an_empty_state_dir_costs_no_packet_and_not_the_rotated_key(lab: Lab) -> None:
+    host, peer = lab.hosts
+    host.json("network", "create", "blue")
+    peer.wait_network("blue")
+    pair = [attached(lab, host, "blue", "web"), attached(lab, peer, "blue", "db")]
+    host.json("key", "rotate")
+    before = host.status()["host"]["id"], host.get("endpoints"), {key["id"] for key in host.get("keys")}
+    with undisturbed(lab.hosts, *pair):
+        host.kill()
+        for file in (host.dir / "state").iterdir():
+            file.unlink()
+        host.start()
+        assert {key["id"] for key in host.get("keys")} == before[2]
+        host.wait_alive(2)
+        host.wait_in_sync()
+    assert (host.status()["host"]["id"], host.get("endpoints")) == before[:2]
+    assert "it was empty; nothing was lost" in " ".join(host.status()["health"])
+
+
+@pytest.mark.parametrize("lab", [2], indirect=True)
 def test_without_any_copy_a_host_takes_over_what_its_peers_and_its_kernel_tell_of(lab: Lab) -> None:
     """As on the first start after an upgrade from a version that kept no second copy."""
     host, peer = lab.hosts

@@ -123,7 +123,7 @@ async def test_a_ring_is_written_once_however_many_keep_it(tmp_path, monkeypatch
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(host.ring_file.keep, host)
-    assert written == [tmp_path / "keyring"]
+    assert [path.parent.name for path in written] == [host.me.hex(), tmp_path.name], "the copy, then the disk"
 
 
 def test_keys_are_listed_with_the_living_hosts_that_send_with_them():

@@ -232,7 +232,7 @@ async def test_a_clone_gives_nothing_whatever_it_learns_and_is_told_how_to_becom
     cluster.on_event(Cloned(twin.session, twin))
     (copied,) = health(cluster)
     assert "runs at 192.0.2.2: " in copied
-    assert "systemctl stop meshd; rm -r /var/lib/meshd; systemctl start meshd" in copied
+    assert "systemctl stop meshd; rm -r /var/lib/meshd /run/meshd/state; systemctl start meshd" in copied
     cluster.on_event(Alarm("rolled-back", "lost"))
     cluster.on_event(Alarm("relearnt", "learnt"))
     assert cluster.allocation_stopped == copied

@@ -139,13 +139,29 @@ def test_a_host_with_a_new_identity_gets_nothing_of_the_one_before(host):
     assert [folder.name for folder in (host.run / "state").iterdir()] == [OTHER.hex()]
 
 
-def test_what_a_later_version_wrote_is_refused_and_not_replaced(host):
-    host.daemon([attached(1)])
-    data = (host.disk / "journal").read_bytes()
-    (host.disk / "journal").write_bytes(data[:7] + b"2" + data[8:])
+@pytest.mark.parametrize("name", ["journal", "snapshot"])
+@pytest.mark.parametrize("keeps_copy", [False, True])
+def test_what_a_later_version_wrote_is_refused_and_not_replaced(host, name, keeps_copy):
+    host.daemon([attached(1)], compact=True)
+    host.daemon(keeps_copy=keeps_copy)  # the later version, whose format differs by its number alone
+    for folder in (host.disk, host.run / "state" / ME.hex())[: 1 + keeps_copy]:
+        data = (folder / name).read_bytes()
+        (folder / name).write_bytes(data[:7] + b"2" + data[8:])
+    written = contents(host.disk)
     with pytest.raises(StateError) as caught:
         host.daemon()
     assert "later" in caught.value.hint
+    assert contents(host.disk) == written
+
+
+def test_a_keyring_that_the_copy_cannot_take_leaves_no_old_one_there(host):
+    (host.disk / "keyring").write_text("old")
+    host.daemon()
+    copy = BootCopy(host.run, ME)
+    assert copy.read("keyring") == b"old"
+    (copy.folder / "keyring.tmp").mkdir()
+    copy.keep_ring("new")
+    assert copy.read("keyring") == b""
 
 
 def test_a_copy_that_finds_no_room_is_removed_and_the_disk_goes_on(host, monkeypatch):

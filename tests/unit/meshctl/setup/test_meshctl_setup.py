@@ -178,7 +178,7 @@ def test_another_clusters_state_is_told_of_before_anything_is_written(meshctl, t
         assert (result.exit_code, result.stdout) == (1, "")
         assert result.stderr.splitlines() == [
             f"error: {state} is of the cluster that this host was in before; nothing was changed",
-            f"hint: to begin anew: systemctl stop meshd; rm -r {state}",
+            f"hint: to begin anew: systemctl stop meshd; rm -rf {state} /run/meshd/state",
         ]
     (state / "keyring").write_bytes(b"\xff")  # damaged
     assert (

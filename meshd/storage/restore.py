@@ -1,0 +1,82 @@
+"""Decides at a start whether the boot's copy replaces the identity and the live keyring, and whether it fills an empty
+state_dir. Journal and snapshot follow the identity (journal.py)."""
+
+from pathlib import Path
+
+from meshd.errors import ConfigError
+from meshd.model import HOST_NETNS, Attachment, Kind, Rank
+from meshd.storage import files, founding, identity
+from meshd.storage.bootcopy import BootCopy, nearly_equal, replay
+from meshd.storage.journalfiles import LaterFormatError
+from meshd.wire import keys
+
+EMPTY = "it was empty"
+
+
+def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> str:
+    """Put back what is damaged or gone. Return what was wrong, "" where nothing was. ``seed``: the operator's keyring.
+    Raises StateError, ConfigError."""
+    if not identity.is_empty(state_dir):
+        of_identity = identity.restore(state_dir, copy)
+        return _restore_ring(state_dir, copy, seed) or of_identity
+    if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
+        return ""
+    for name in ("keyring", "identity"):  # with its identity, state_dir no longer counts as empty
+        if kept := copy.read(name):
+            files.put_back(state_dir / name, kept)
+    return EMPTY
+
+
+def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
+    """Return whether the copy is of a host that is still a member, and has containers attached in this boot."""
+    store = replay(copy.entries() or (), b"")
+    member = store.get(Kind.MEMBER, copy.me)
+    if store.get(Kind.FORGOTTEN, copy.me) or (member and member.version.counter == Rank.LEFT):
+        return False
+    return any(
+        isinstance(item.body, Attachment)
+        and item.body.boot_id == boot_id
+        and item.body.netns_cookie != HOST_NETNS
+        for item in store.live(Kind.ATTACHMENT)
+    )
+
+
+def _same_cluster(copy: BootCopy, seed: Path) -> bool:
+    """Return whether the operator's keyring is of the copy's cluster: it leads to the same secret, or has a key in use.
+    Raises ConfigError."""
+    who, live = identity.kept_in(copy), _ring(copy.read("keyring"))
+    if who is None:
+        return False
+    key = keys.parse_keyring(files.read_operators(seed), str(seed)).primary
+    return founding.read(seed).cluster_secret(key) == who.secret or (live is not None and key in live.keys)
+
+
+def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
+    """Put back the live keyring of the copy's host. One with other keys stays unless the journal beside it is old: an
+    operator or another version of meshd may have written it. So may an operator remove it, to seed another key."""
+    path, kept = state_dir / "keyring", copy.read("keyring")
+    text = files.read(path)
+    if text == kept or _ring(kept) is None or files.read(state_dir / "identity") != copy.read("identity"):
+        return ""
+    try:
+        with files.refusals(state_dir):
+            behind = copy.missed_by(state_dir)
+    except LaterFormatError:
+        return ""
+    if text is None:
+        wrong = "gone" if not seed.exists() or _same_cluster(copy, seed) else ""
+    elif _ring(text) is None or nearly_equal(text, kept):
+        wrong = "damaged"
+    else:
+        wrong = "older than what was written last" if behind else ""
+    if not wrong:
+        return ""
+    files.put_back(path, kept)
+    return f"its keyring is {wrong}"
+
+
+def _ring(text: bytes) -> keys.Keyring | None:
+    try:
+        return keys.parse_keyring(text.decode(errors="replace"), "keyring")
+    except ConfigError:
+        return None
