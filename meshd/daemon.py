@@ -212,7 +212,7 @@ async def _until_stopped(cluster: Cluster) -> None:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
             async for number in signals:
                 if number == signal.SIGHUP:
-                    _hup(cluster)
+                    nursery.start_soon(_hup, cluster)  # a stop does not wait for it
                     continue
                 log.info("stopping", signal=signal.Signals(number).name)
                 cluster.node.restarting(cluster.now(), RESTART_ANNOUNCED_S)
@@ -227,11 +227,11 @@ async def _until_stopped(cluster: Cluster) -> None:
         nursery.cancel_scope.cancel()
 
 
-def _hup(cluster: Cluster) -> None:
+async def _hup(cluster: Cluster) -> None:
     """Reload, and tell the service manager that asked (sd_notify(3))."""
     notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
     try:
-        reload(cluster)
+        await reload(cluster)
     except MeshdError as error:
         log.error("not reloaded: nothing was changed", error=error.what, hint=error.hint)
     notify("READY=1")

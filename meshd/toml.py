@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from collections.abc import Iterator
 from typing import Any
 
 from meshd.errors import ConfigError
@@ -11,7 +12,11 @@ SHOWN_CHARS = 20
 QUOTES = 'text is in straight quotes: name = "host1"; numbers, true and false are not'
 KEY_PARTS_MAX = 32  # tomllib's time grows with their square: 2 s for 30,000
 _PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
-_TOO_DEEP = re.compile(rf"^[ \t]*+\[{{0,2}}(?:{_PART}\.){{{KEY_PARTS_MAX}}}", re.MULTILINE)
+INLINE_PARTS_MAX = 128  # after a brace or comma, which may be a comment's: no DNS name has so many
+_TOO_DEEP = re.compile(
+    rf"^[ \t]*+\[{{0,2}}(?:{_PART}\.){{{KEY_PARTS_MAX}}}|[{{,](?:{_PART}\.){{{INLINE_PARTS_MAX}}}",
+    re.MULTILINE,
+)
 
 
 def read(text: str, source: str) -> dict[str, Any]:
@@ -21,14 +26,13 @@ def read(text: str, source: str) -> dict[str, Any]:
         raise ConfigError(f"{source}: line {line}: a key has more than {KEY_PARTS_MAX} parts")
     try:
         found = tomllib.loads(text + "\n")  # or an error in the last line is "at end of document"
-        texts = _texts(found)
+        blemished = next(_blemished(found), "")
     except (ValueError, RecursionError) as error:  # the former also of a number with thousands of digits
         there = _there(text, str(error))
         hint = QUOTES if "Invalid value" in str(error) and "U+" not in there else ""
         raise ConfigError(f"{source}: not TOML: {error}{there}", hint) from None
-    for key, value in texts:
-        if wrong := _blemish(value):
-            raise ConfigError(f"{source}: {key}: {value!r} has {wrong}")
+    if blemished:
+        raise ConfigError(f"{source}: {blemished}")
     return found
 
 
@@ -43,15 +47,16 @@ def _there(text: str, message: str) -> str:
     return f": there is {line[column:][:SHOWN_CHARS]!r}" if line[column:] else ""
 
 
-def _texts(value: Any, key: str = "") -> list[tuple[str, str]]:
-    """List every text in ``value``, each with its key."""
+def _blemished(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
+    """Name each text in ``value`` that has a blemish, with its key."""
     if isinstance(value, dict):
-        return [
-            found for name, inner in value.items() for found in _texts(inner, f"{key}.{name}".lstrip("."))
-        ]
-    if isinstance(value, list):
-        return [found for inner in value for found in _texts(inner, key)]
-    return [(key, value)] if isinstance(value, str) else []
+        for name, inner in value.items():
+            yield from _blemished(inner, (*key, name))
+    elif isinstance(value, list):
+        for inner in value:
+            yield from _blemished(inner, key)
+    elif isinstance(value, str) and (wrong := _blemish(value)):
+        yield f"{'.'.join(key)}: {value!r} has {wrong}"
 
 
 def _blemish(value: str) -> str:

@@ -246,10 +246,14 @@ async def _metrics(call: Call) -> Response:
     return Response(body=metrics.render(call.cluster), content_type=metrics.CONTENT_TYPE)
 
 
+async def _settings(call: Call) -> Response:
+    return _json(await inforce.settings(call.cluster))
+
+
 async def _reload(call: Call) -> Response:
     _expect_nothing(call)
     try:
-        return _json(reload(call.cluster))
+        return _json(await reload(call.cluster))
     except ConfigError as error:
         raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
 
@@ -370,7 +374,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/ping", _ping),
     Route("GET", "/v1/events", _events, fields=("follow",)),
     Route("GET", "/v1/token", _shown(views.token), "token-read"),
-    Route("GET", "/v1/settings", _shown(inforce.settings)),
+    Route("GET", "/v1/settings", _settings),
     Route("POST", "/v1/reload", _reload, "reload"),
     Route("POST", "/v1/drain", _draining(True), "drain"),
     Route("POST", "/v1/undrain", _draining(False), "undrain"),

@@ -1,5 +1,6 @@
 """Which settings are in force, where each came from, and which ones of the file wait for a reload or a restart."""
 
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -7,7 +8,7 @@ import msgspec
 from meshd import config, toml
 from meshd.config import Settings
 from meshd.errors import ConfigError
-from meshd.hosts.reload import LIVE
+from meshd.hosts.reload import LIVE, in_thread
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files
 
@@ -25,12 +26,11 @@ class Setting(msgspec.Struct, frozen=True):
     change: str
 
 
-def settings(cluster: Cluster) -> list[Setting]:
+async def settings(cluster: Cluster) -> list[Setting]:
     """Return every setting, in the order of configs/meshd.toml. Raises ConfigError where the file is wrong."""
     path = str(cluster.source)
     try:
-        text = files.read_operators(cluster.source)
-        wanted, said = msgspec.to_builtins(config.parse(text, path)), toml.read(text, path)
+        wanted, said = await in_thread(_read, cluster.source)
     except ConfigError as error:
         raise ConfigError(f"{error.what}; meshd goes on with the settings it has", error.hint) from None
     running, default = msgspec.to_builtins(cluster.settings), msgspec.to_builtins(Settings())
@@ -50,6 +50,12 @@ def settings(cluster: Cluster) -> list[Setting]:
                 )
             )
     return settings
+
+
+def _read(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return all settings that the file leads to, and those that it names. Raises ConfigError."""
+    text = files.read_operators(source)
+    return msgspec.to_builtins(config.parse(text, str(source))), toml.read(text, str(source))
 
 
 def _found_out(cluster: Cluster) -> dict[str, str]:

@@ -2,16 +2,18 @@
 after a restart. A file with errors changes nothing."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import structlog
+import trio
 
 from meshd import config
 from meshd import log as logging
 from meshd.config import Settings
+from meshd.hosts.seeds import Parsed, parse_all
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files
 from meshd.wire import keys
@@ -33,6 +35,9 @@ LIVE = frozenset(
 """Settings that are read each time they matter, so that a change takes effect at once."""
 
 RESTART = "restart-needed"
+
+T = TypeVar("T")
+_one_reader = trio.CapacityLimiter(1)  # so what was read later is used later
 
 
 class Changed(msgspec.Struct, frozen=True):
@@ -69,17 +74,22 @@ def using(running: Settings, changes: list[Changed]) -> Settings:
     return msgspec.convert(built, Settings)
 
 
-def reload(cluster: Cluster) -> Reloaded:
+async def in_thread(read: Callable[[Path], T], source: Path) -> T:
+    """Have ``read`` parse the settings file beside the loop: a large one takes seconds, and a disk may hang."""
+    return await trio.to_thread.run_sync(read, source, abandon_on_cancel=True, limiter=_one_reader)
+
+
+async def reload(cluster: Cluster) -> Reloaded:
     """Read the configuration and its keyring and use at once what can be. Raises ConfigError, with nothing changed."""
     source = cluster.source
-    wanted = config.parse(files.read_operators(source), str(source))
-    notes = _keyring_notes(cluster, Path(wanted.gossip.keyring))
+    wanted, seeds, named = await in_thread(_read, source)
+    notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
     found = [*differences(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
     restart = [each for each in found if each.key not in LIVE]
     settings = using(cluster.settings, changed)
     logging.configure(settings.log)
-    cluster.named_seeds.use(settings.gossip.seeds)
+    cluster.named_seeds.use(seeds)
     cluster.node.use_seeds(cluster.named_seeds.addresses)
     cluster.node.measure_paths(cluster.now())  # the network's MTU may have changed too
     cluster.gossip.pump()
@@ -97,11 +107,20 @@ def reload(cluster: Cluster) -> Reloaded:
     return Reloaded(changed, restart, notes)
 
 
-def _keyring_notes(cluster: Cluster, path: Path) -> list[str]:
-    """Check the operator's keyring, if there is one, and note where it differs from the one in use."""
+def _read(source: Path) -> tuple[Settings, Parsed, keys.Keyring | None]:
+    """Return the settings, their seeds and the operator's keyring, if there is one. Raises ConfigError."""
+    wanted = config.parse(files.read_operators(source), str(source))
+    return wanted, parse_all(wanted.gossip.seeds), _read_keyring(Path(wanted.gossip.keyring))
+
+
+def _read_keyring(path: Path) -> keys.Keyring | None:
     if not os.access(path, os.F_OK):  # only the first start needs it
-        return []
-    named = keys.parse_keyring(files.read_operators(path), str(path))
+        return None
+    return keys.parse_keyring(files.read_operators(path), str(path))
+
+
+def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str]:
+    """Note where the operator's keyring differs from the one in use."""
     live = cluster.node.sealer.keyring
     if named == live:
         return []

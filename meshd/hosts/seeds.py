@@ -22,6 +22,7 @@ LOOKUP_S = 20.0  # glibc tries two name servers twice, 5 s each
 AGAIN_S = 10.0  # while no other host is alive
 REFRESH_S = 600.0
 THREADS = 8  # at once, those that hang included
+AT_ONCE = 64  # names; thousands of tasks that end together would hold the loop for seconds
 
 Resolve = Callable[[str], Awaitable[Sequence[str]]]
 """Returns a name's addresses. Raises OSError."""
@@ -40,6 +41,16 @@ async def resolve(name: str) -> list[str]:
     return [host for host in hosts if "%" not in host and not ip_address(host).is_loopback]
 
 
+Parsed = dict[Seed, tuple[Address, ...]]
+"""Each seed with its address; a name has none yet."""
+
+
+def parse_all(texts: Iterable[str]) -> Parsed:
+    """Read [gossip] seeds. A thousand take 20 ms."""
+    seeds = (parse(text, GOSSIP_PORT) for text in texts)
+    return {seed: (Address(*seed),) if seed.family else () for seed in seeds}
+
+
 class Seeds:
     """The seeds and their addresses. ``family``: 4 or 6, by which this host is reached; 0 as long as that is open."""
 
@@ -50,13 +61,12 @@ class Seeds:
         self._wake = trio.Event()
         self._alone_since: float | None = None
         self.family = 0
-        self.use(texts)
+        self.use(parse_all(texts))
 
-    def use(self, texts: Iterable[str]) -> None:
+    def use(self, seeds: Parsed) -> None:
         """Use these seeds from now on. Known addresses of names stay."""
-        seeds = [parse(text, GOSSIP_PORT) for text in texts]
         known = self._found
-        self._found = {seed: (Address(*seed),) if seed.family else known.get(seed, ()) for seed in seeds}
+        self._found = {seed: own or known.get(seed, ()) for seed, own in seeds.items()}
         self._why = {seed: why for seed, why in self._why.items() if seed in self._found}
         self._wake.set()
 
@@ -80,14 +90,20 @@ class Seeds:
 
     async def look(self, at_most_s: float = LOOKUP_S) -> None:
         """Look all names up, side by side. A name that is not found keeps its addresses: its resolver may be away."""
-        async with trio.open_nursery() as nursery:
-            for seed in self._found:
-                if not seed.family:
-                    nursery.start_soon(self._look_up, seed, at_most_s)
+        deadline, room = trio.current_time() + at_most_s, trio.Semaphore(AT_ONCE)
 
-    async def _look_up(self, seed: Seed, at_most_s: float) -> None:
+        async def look_up(seed: Seed) -> None:
+            await self._look_up(seed, deadline, at_most_s)
+            room.release()
+
+        async with trio.open_nursery() as nursery:
+            for seed in [seed for seed in self._found if not seed.family]:
+                await room.acquire()
+                nursery.start_soon(look_up, seed)
+
+    async def _look_up(self, seed: Seed, deadline: float, at_most_s: float) -> None:
         try:
-            with trio.fail_after(at_most_s):
+            with trio.fail_at(deadline):
                 hosts = await self._ask(seed.host)
         except trio.TooSlowError:
             self._why[seed] = f"no answer within {at_most_s:g} s"

@@ -290,8 +290,12 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
 
 @pytest.mark.parametrize(("value", "hours"), [("9", 9), ("-1", 72)])
 async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_that_fails(
-    process, server, value, hours, mock_clock
+    process, server, value, hours, mock_clock, monkeypatch
 ):
+    async def at_once(read, source):
+        return read(source)
+
+    monkeypatch.setattr("meshd.hosts.reload.in_thread", at_once)
     async with process.running() as cluster:
         server.source.write_text(f"{server.source.read_text()}failed_rows_age_h = {value}")
         before = time.monotonic_ns() // 1000
@@ -304,6 +308,17 @@ async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_tha
         assert before <= int(when.removeprefix("MONOTONIC_USEC=")) <= time.monotonic_ns() // 1000
         await process.signal(signal.SIGTERM)
         assert process.left is False, "signals are still heard"
+
+
+async def test_a_reload_that_hangs_keeps_no_daemon_from_stopping(process, mock_clock, monkeypatch):
+    async def hangs(_):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(daemon, "reload", hangs)
+    async with process.running():
+        await process.signal(signal.SIGHUP)
+        await process.signal(signal.SIGTERM)
+        assert process.left is False
 
 
 async def test_a_host_whose_disk_is_full_starts(process, mock_clock):

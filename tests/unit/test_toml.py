@@ -1,5 +1,7 @@
 """A settings file that is no TOML, or whose values are not what they look like, is one line: where, what, what to write."""
 
+import tracemalloc
+
 import pytest
 
 from meshd.errors import ConfigError
@@ -59,7 +61,26 @@ def test_a_key_of_very_many_parts_is_refused_before_it_is_parsed(form, part):
     assert caught.value.what == "f: line 2: a key has more than 32 parts"
 
 
-@pytest.mark.parametrize("text", ["a = {" + "b." * 2000 + "c = 1}", "a = " + "[" * 2000 + "]" * 2000])
+@pytest.mark.parametrize("form", ["a = {{{} = 1}}", 'a = [{{b = "#", {} = 1}}]', "a = {{ {}"])
+def test_so_is_one_in_an_inline_table_but_not_a_long_name_in_a_comment(form):
+    with pytest.raises(ConfigError) as caught:
+        read("# the zone, " + "0." * 32 + "ip6.arpa\n" + form.format("b." * 128 + "c"), "f")
+    assert caught.value.what == "f: line 2: a key has more than 32 parts"
+
+
+def test_a_long_name_of_a_table_is_not_copied_for_each_of_its_keys():
+    text = f"[{'t' * 20_000}]\n" + "".join(f'k{number} = ""\n' for number in range(500))
+    tracemalloc.start()
+    try:
+        read(text, "f")
+        assert tracemalloc.get_traced_memory()[1] < 2_000_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    "text", ["a = " + ("{" + "b." * 99 + "c = ") * 20 + "1" + "}" * 20, "a = " + "[" * 2000 + "]" * 2000]
+)
 def test_values_that_are_nested_too_deeply_are_an_error_like_others(text):
     with pytest.raises(ConfigError, match="f: not TOML: maximum recursion depth"):
         read(text, "f")

@@ -186,7 +186,7 @@ async def test_an_invitation_has_its_own_key_and_names_this_host_alone(monkeypat
 
 
 async def test_a_reload_that_fails_says_that_nothing_was_changed(monkeypatch):
-    def broken(_):
+    async def broken(_):
         raise ConfigError("wrong", "mend it")
 
     monkeypatch.setattr(routes, "reload", broken)

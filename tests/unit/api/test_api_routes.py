@@ -42,8 +42,11 @@ def left(monkeypatch):
         left.append(cluster)
         return Farewell([], [])
 
+    async def reload(_):
+        return Reloaded([Changed("log.level", "info", "debug")], [], [])
+
     monkeypatch.setattr(routes.leave, "leave", leave)
-    monkeypatch.setattr(routes, "reload", lambda _: Reloaded([Changed("log.level", "info", "debug")], [], []))
+    monkeypatch.setattr(routes, "reload", reload)
     return left
 
 
@@ -453,7 +456,7 @@ async def test_reload_tells_what_changed_and_a_wrong_file_is_an_error_that_names
         "changed": [{"key": "log.level", "before": "info", "after": "debug"}], "restart": [], "notes": [],
     }  # fmt: skip
 
-    def broken(_):
+    async def broken(_):
         raise errors.ConfigError("f: log.level: wrong")
 
     monkeypatch.setattr(routes, "reload", broken)

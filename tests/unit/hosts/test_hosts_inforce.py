@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+import trio
 
 from meshd.config import parse
 from meshd.errors import ConfigError
@@ -18,7 +19,7 @@ def told(tmp_path):
     def run(before, after):
         host.settings = parse(before, "f")
         host.source.write_text(after)
-        found = {each.key: each for each in inforce.settings(host)}
+        found = {each.key: each for each in trio.run(inforce.settings, host)}
         return found, str(host.source)
 
     return run

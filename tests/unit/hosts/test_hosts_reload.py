@@ -7,12 +7,15 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import structlog
+import trio
 
 from meshd import log as logging
+from meshd import toml
 from meshd.config import LogSettings, Settings, parse
 from meshd.errors import ConfigError
+from meshd.hosts import inforce
 from meshd.hosts import reload as reloading
-from meshd.hosts.reload import LIVE, RESTART, Changed, _keyring_notes, differences, reload, using
+from meshd.hosts.reload import LIVE, RESTART, Changed, _read_keyring, differences, reload, using
 from meshd.hosts.seeds import Seeds
 from meshd.model import Address
 from meshd.wire.keys import Keyring, RingKey, format_keyring
@@ -87,12 +90,14 @@ def test_a_keyring_in_a_folder_that_is_closed_to_the_daemon_is_none(tmp_path):
     tmp_path.chmod(0o700)
     os.seteuid(65534)
     try:
-        assert _keyring_notes(None, tmp_path / "keyring") == []
+        assert _read_keyring(tmp_path / "keyring") is None
     finally:
         os.seteuid(0)
 
 
-def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_nothing_left(tmp_path, monkeypatch):
+async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_nothing_left(
+    tmp_path, monkeypatch
+):
     (host,) = World().hosts
     did = []
 
@@ -105,19 +110,19 @@ def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_nothing_le
     host.use = lambda settings: setattr(host, "settings", settings)
     host.source = tmp_path / "meshd.toml"
     monkeypatch.setattr(logging, "configure", lambda _: None)
-    monkeypatch.setattr(reloading, "_keyring_notes", lambda *_: [])
+    monkeypatch.setattr(reloading, "_read_keyring", lambda _: None)
 
-    def reloaded(text):
+    async def reloaded(text):
         host.source.write_text(f"[gossip]\n{text}")
-        found = reload(host)
+        found = await reload(host)
         return [each.key for each in found.changed], [each.key for each in found.restart]
 
     both = 'port = 7000\nseeds = ["192.0.2.2"]'
-    assert reloaded(both) == (["gossip.seeds"], ["gossip.port"])
+    assert await reloaded(both) == (["gossip.seeds"], ["gossip.port"])
     assert (host.settings.gossip.port, host.settings.gossip.seeds) == (7947, ("192.0.2.2",))
     assert did == ["names", "seeds", "paths", "pump", "address"]
     assert "gossip.port (7947 now, 7000 then)" in host.alarms[RESTART]
-    assert reloaded('seeds = ["192.0.2.2"]') == ([], [])
+    assert await reloaded('seeds = ["192.0.2.2"]') == ([], [])
     assert host.alarms == {}
     assert [event["kind"] for event in host.events.kept()] == ["reloaded"], "only where anything changed"
 
@@ -135,20 +140,32 @@ def host(tmp_path, monkeypatch):
     return host
 
 
-def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_is_wrong(host, tmp_path):
+async def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_is_wrong(host, tmp_path):
     more = 'seeds = ["192.0.2.2"]\n[log]\nlevel = "debug"\n[host]\nname = "a"\n[vxlan]\nport = 8472'
     host.source.write_text(host.source.read_text() + more)
     (tmp_path / "keyring").write_text("rubbish")
     with pytest.raises(ConfigError):
-        reload(host)
+        await reload(host)
     assert (host.used, host.settings.gossip.seeds, host.alarms) == ([], (), {})
     (tmp_path / "keyring").unlink()
-    assert reload(host).notes == []
+    assert (await reload(host)).notes == []
     assert host.used == [LogSettings(level="debug"), [Address("192.0.2.2", 7947)]]
     assert host.alarms["restart-needed"].endswith(
         ': host.name (the default now, "a" then), vxlan.port (4789 now, 8472 then)'
     )
     assert [event["changed"] for event in host.events.kept()] == [["gossip.seeds", "log.level"]]
+
+
+@pytest.mark.parametrize("ask", [reload, inforce.settings])
+async def test_the_loop_goes_on_while_the_file_is_parsed(host, monkeypatch, ask):
+    def parse_while_the_loop_turns(text, source):
+        trio.from_thread.run_sync(host.used.append, "a turn")  # raises on the loop's own thread
+        raise ConfigError("wrong")
+
+    monkeypatch.setattr(toml, "read", parse_while_the_loop_turns)
+    with pytest.raises(ConfigError):
+        await ask(host)
+    assert host.used == ["a turn"]
 
 
 SECOND = RingKey(7, b"s" * 32)
@@ -162,9 +179,9 @@ SECOND = RingKey(7, b"s" * 32)
         ((RING.primary, RingKey(7, b"x" * 32)), ["has key 0007, which this host does not use"]),
     ],
 )
-def test_a_keyring_file_that_differs_from_the_live_ring_is_noted(host, tmp_path, keys, notes):
+async def test_a_keyring_file_that_differs_from_the_live_ring_is_noted(host, tmp_path, keys, notes):
     host.node.sealer.keyring = Keyring((RING.primary, SECOND))
     (tmp_path / "keyring").write_text(format_keyring(Keyring(keys)))
-    assert [note.partition(": ")[0] for note in reload(host).notes] == [
+    assert [note.partition(": ")[0] for note in (await reload(host)).notes] == [
         f"{tmp_path}/keyring {note}" for note in notes
     ]

@@ -8,7 +8,17 @@ import pytest
 import trio
 
 from meshd.config import SOLITUDE_TOLD_S
-from meshd.hosts.seeds import AGAIN_S, ALARM, LOOKUP_S, REFRESH_S, UNANSWERED, Seeds, resolve
+from meshd.hosts.seeds import (
+    AGAIN_S,
+    ALARM,
+    AT_ONCE,
+    LOOKUP_S,
+    REFRESH_S,
+    UNANSWERED,
+    Seeds,
+    parse_all,
+    resolve,
+)
 from meshd.model import Address
 from tests.unit.fake_cluster import World
 
@@ -38,7 +48,7 @@ async def test_a_name_stands_for_all_its_addresses_of_this_hosts_family(autojump
     seeds.family = 4
     assert seeds.addresses == [TWO, ONE]
     assert seeds.trouble() == ""
-    seeds.use(["host2:7000"])
+    seeds.use(parse_all(["host2:7000"]))
     assert seeds.addresses == [], "another port is another seed"
 
 
@@ -60,8 +70,19 @@ async def test_a_name_that_is_not_there_or_hangs_holds_up_no_other_and_is_told(a
     resolver.names["good"] = None
     await seeds.look()
     assert seeds.addresses == [ONE], "the resolver may be away"
-    seeds.use(["good"])
+    seeds.use(parse_all(["good"]))
     assert "gone" not in seeds.trouble()
+
+
+async def test_very_many_names_wait_their_turn_and_end_by_the_same_time(autojump_clock):
+    names = [f"host{number}" for number in range(3 * AT_ONCE)]
+    resolver = Resolver(**dict.fromkeys(names, "hangs"))
+    seeds = Seeds(names, resolver)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(seeds.look)
+        await trio.sleep(1)
+        assert len(resolver.asked) == AT_ONCE
+    assert (trio.current_time(), len(resolver.asked)) == (LOOKUP_S, len(names))
 
 
 async def test_names_are_looked_up_again_while_this_host_is_alone_and_at_a_reload(autojump_clock):
@@ -82,7 +103,7 @@ async def test_names_are_looked_up_again_while_this_host_is_alone_and_at_a_reloa
         asked = len(resolver.asked)
         await trio.sleep(REFRESH_S / 2)
         assert len(resolver.asked) <= asked + 1
-        seeds.use(["host2", "192.0.2.3"])
+        seeds.use(parse_all(["host2", "192.0.2.3"]))
         await trio.sleep(0.1)
         assert told[-1] == [ONE, TWO]
         nursery.cancel_scope.cancel()
@@ -106,7 +127,7 @@ async def test_a_host_that_never_met_anybody_names_its_seeds_after_a_while(autoj
         world.time += SOLITUDE_TOLD_S
         await trio.sleep(AGAIN_S)
         assert host.alarms[UNANSWERED].startswith(f"none of the seeds answers: host2 ({TWO.host}); ")
-        seeds.use([own])
+        seeds.use(parse_all([own]))
         await trio.sleep(0.1)
         assert UNANSWERED not in host.alarms, "it is the first host"
         nursery.cancel_scope.cancel()
@@ -153,15 +174,15 @@ async def test_an_error_without_a_number_is_told_in_its_words_until_the_seed_is_
     seeds.family = 4
     await seeds.look()
     assert "names: a (label too long), b (label too long);" in seeds.trouble()
-    seeds.use(["a"])
-    seeds.use(["a", "b"])
+    seeds.use(parse_all(["a"]))
+    seeds.use(parse_all(["a", "b"]))
     assert "names: a (label too long);" in seeds.trouble()
 
 
 @pytest.mark.parametrize("found", [[ONE.host], None])
 async def test_a_seed_that_is_dropped_while_it_is_looked_up_stays_dropped(found):
     async def reloaded_meanwhile(name):
-        seeds.use([])
+        seeds.use(parse_all([]))
         return await Resolver(host2=found)(name)
 
     seeds = Seeds(["host2"], reloaded_meanwhile)
@@ -172,7 +193,7 @@ async def test_a_seed_that_is_dropped_while_it_is_looked_up_stays_dropped(found)
 async def test_a_name_keeps_its_addresses_over_a_reload_and_any_family_will_do_at_first():
     seeds = Seeds(["host2"], Resolver(host2=[SIX.host]))
     await seeds.look()
-    seeds.use(["host2", "192.0.2.3"])
+    seeds.use(parse_all(["host2", "192.0.2.3"]))
     assert (seeds.addresses, seeds.trouble()) == ([SIX, TWO], "")
     seeds.family = 6
     assert seeds.addresses == [SIX]
