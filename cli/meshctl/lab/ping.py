@@ -1,9 +1,11 @@
 """ping(8) from a namespace, counted, for the demo and the lab's tests."""
 
+import os
 import re
 import signal
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -35,22 +37,25 @@ class Ping:
     """A ping that runs beside the caller."""
 
     def __init__(
-        self, namespace: str, to: str, *, count: int = 0, every_ms: int = 10, within_s: int = 0
+        self, namespace: str, to: str, *, count: int = 0, every_ms: int = 10, within_s: int = 1
     ) -> None:
-        """Start. With ``count`` 0 it goes on until ``result`` is called. Once a reply has come, the last one has only
-        ``every_ms``, or two round trips. With ``within_s`` all have that long; requests sent meanwhile do not count."""
-        limit = [*(["-c", str(count)] if count else []), *(["-w", str(within_s)] if within_s else [])]
+        """Start. With ``count`` 0 it goes on until ``result`` is called. The last reply is awaited for about
+        ``within_s``; requests sent meanwhile do not count."""
+        # Without -w, ping waits only one interval for the last reply. A busy machine stretches the intervals.
+        deadline_s = within_s + round(2 * count * every_ms / 1000)
+        limit = ["-c", str(count), "-w", str(deadline_s)] if count else []
         self.to = to
         self._output = tempfile.TemporaryFile(mode="w+")  # noqa: SIM115  # a full pipe would stop the pings
         self._process = subprocess.Popen(
             ["ip", "netns", "exec", namespace,
-             "ping", "-n", "-W", "1", "-i", f"{every_ms / 1000:.3f}", *limit, to],
+             "ping", "-n", "-i", f"{every_ms / 1000:.3f}", *limit, to],
             stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT,
         )  # fmt: skip
-        self._count = count
+        self._count, self._within_s = count, within_s
 
     def result(self) -> Pings:
         """Wait for the end, or bring it about, and count. Raises Failed with ping's words where it sent none."""
+        flowing = not self._count and self._next_reply()
         if not self._count:
             self._process.send_signal(signal.SIGINT)
         self._process.wait(timeout=60)
@@ -64,10 +69,20 @@ class Ping:
         replies = answered(map(int, REPLY.findall(output)))
         if self._count:
             sent, replies = min(sent, self._count), {number for number in replies if number <= self._count}
-        elif sent not in replies:
-            sent -= 1  # the interrupt came while the last request was on its way
+        elif flowing:
+            sent = max(replies)  # later requests were on their way at the interrupt
         mean = ROUND_TRIPS.search(output)
         return Pings(sent, len(replies), float(mean[1]) if mean else 0.0)
+
+    def _next_reply(self) -> bool:
+        """Wait for one more reply; return whether it came."""
+        fd, until = self._output.fileno(), time.monotonic() + self._within_s
+        seen = os.fstat(fd).st_size
+        while self._process.poll() is None and time.monotonic() < until:
+            if REPLY.search(os.pread(fd, 1 << 16, seen).decode(errors="replace")):
+                return True
+            time.sleep(0.001)
+        return False
 
 
 def answered(numbers: Iterable[int]) -> set[int]:

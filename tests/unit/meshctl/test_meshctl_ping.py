@@ -23,11 +23,38 @@ def test_what_is_lost_late_or_twice_is_told_apart_across_the_turn_of_the_numbers
 @pytest.mark.parametrize(("replies", "lost"), [((1, 2, 3), 0), ((2, 3, 4), 1), ((), 3)])
 def test_requests_that_are_sent_while_replies_are_awaited_make_up_for_no_loss(monkeypatch, replies, lost):
     def ping(argv, *, stdout, **_):
-        assert argv[-5:] == ["-c", "3", "-w", "5", "10.0.0.1"]
+        assert argv[-5:] == ["-c", "3", "-w", "1", "10.0.0.1"]
         stdout.writelines(f"64 bytes from 10.0.0.1: icmp_seq={number}\n" for number in replies)
         stdout.write("7 packets transmitted\n")
         return SimpleNamespace(wait=lambda timeout: 0)
 
     monkeypatch.setattr("subprocess.Popen", ping)
-    found = Ping("ns", "10.0.0.1", count=3, within_s=5).result()
+    found = Ping("ns", "10.0.0.1", count=3).result()
     assert (found.sent, found.lost) == (3, lost)
+
+
+@pytest.mark.parametrize(
+    ("before", "late", "counted"), [((1, 2), (3,), (3, 0)), ((1,), (3,), (3, 1)), ((1, 2), (), (6, 4))]
+)
+def test_a_flow_ends_with_its_next_reply_and_has_lost_its_last_requests_only_without_one(
+    monkeypatch, before, late, counted
+):
+    def ping(argv, *, stdout, **_):
+        def replies(numbers):
+            print(
+                *(f"64 bytes from 10.0.0.1: icmp_seq={number}" for number in numbers),
+                sep="\n",
+                file=stdout,
+                flush=True,
+            )
+
+        replies(before)
+        return SimpleNamespace(
+            poll=lambda: replies(late) if late else 1,
+            send_signal=lambda _: stdout.write("6 packets transmitted\n"),
+            wait=lambda timeout: 0,
+        )
+
+    monkeypatch.setattr("subprocess.Popen", ping)
+    found = Ping("ns", "10.0.0.1").result()
+    assert (found.sent, found.lost) == counted
