@@ -68,6 +68,17 @@ def test_a_failure_leaves_the_empty_directory_that_was_there(tmp_path):
     assert os.listdir(tmp_path) == []
 
 
+def test_a_failure_is_told_and_undone_also_where_somebody_has_removed_a_file_meanwhile(tmp_path):
+    def files():
+        yield from (KEYRING, NewFile("cluster.toml", 0o600, ""))
+        (tmp_path / "keyring").unlink()
+        yield NewFile("cluster.toml", 0o600, "")
+
+    with pytest.raises(Failed, match=r"cluster\.toml exists already"):
+        write_new(tmp_path, files())
+    assert os.listdir(tmp_path) == []
+
+
 def test_a_file_in_place_of_the_directory_is_no_configuration(tmp_path):
     (tmp_path / "etc").touch()
     with pytest.raises(Failed, match="etc cannot be written: file exists"):
