@@ -32,7 +32,7 @@ def decode(body: bytes, form: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=form)
     except msgspec.ValidationError as error:
-        raise BadRequest(_explain(str(error), form)) from None
+        raise _refusal(*_explain(str(error), form)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, ValueError) as error:
         raise BadRequest(f"body: not JSON: {error}{_there(body, str(error))}") from None
 
@@ -44,7 +44,15 @@ def convert(value: object, form: Any, where: str) -> Any:
     except msgspec.ValidationError as error:
         what, _, at = str(error).partition(" - at `$")
         field = f"{where}{at.rstrip('`')}".replace("[...]", "").removeprefix(".")
-        raise BadRequest(f"{field}: {what[:1].lower()}{what[1:]}") from None
+        raise _refusal(field, what) from None
+
+
+def _refusal(field: str, what: str) -> BadRequest:
+    """Say what is wrong with a field. A list, an object or a text that is too long is told with its limit."""
+    if long := re.fullmatch(r"Expected `(\w+)` of length <= (\d+)", what):
+        unit, hint = ("characters", "shorten it") if long[1] == "str" else ("entries", "give fewer")
+        return BadRequest(f"{field}: more than {long[2]} {unit}; nothing was changed", hint)
+    return BadRequest(f"{field}: {what[:1].lower()}{what[1:]}")
 
 
 def _there(body: bytes, message: str) -> str:
@@ -69,8 +77,8 @@ def depth(body: bytes, enough: int) -> int:
     return deepest
 
 
-def _explain(message: str, form: Any) -> str:
-    """Turn msgspec's "Expected `int` - at `$.mtu`" into "mtu: expected `int`", and a pattern into its description."""
+def _explain(message: str, form: Any) -> tuple[str, str]:
+    """Split msgspec's "Expected `int` - at `$.mtu`" into the field and what is wrong. A pattern becomes its description."""
     what, _, where = message.partition(" - at `$")
     field = where.rstrip("`").lstrip(".")
     if named := re.search(r"(unknown|required) field `([^`]*)`", what):
@@ -78,7 +86,7 @@ def _explain(message: str, form: Any) -> str:
         what = "unknown field" if named[1] == "unknown" else "missing"
     if "matching regex" in what and (words := _description(form, field)):
         what = f"not {words}"
-    return f"{field or 'body'}: {what[:1].lower()}{what[1:]}"
+    return field or "body", what
 
 
 def _description(form: Any, field: str) -> str:

@@ -15,7 +15,6 @@ import msgspec
 from meshd.addresses.singles import who_has
 from meshd.api.body import convert, decode
 from meshd.api.views import default_routes, routes_inside
-from meshd.config import PUBLISHED_PORTS_MAX
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
 from meshd.endpoints import amend, publish, reserved
@@ -26,7 +25,7 @@ from meshd.endpoints.request import AttachRequest, check
 from meshd.errors import BadRequest, InUse, NotFound
 from meshd.model import UNKNOWN_NETNS, EndpointId, Item, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
-from meshd.plan.publish import Publication
+from meshd.plan.publish import Publication, check_count
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.docker import SHORT_ID, Wanted
@@ -242,10 +241,7 @@ async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
 async def program(cluster: Cluster, ask: cnm.External) -> cnm.Nothing:
     """Publish a container's ports. Docker asks it of the one network that is the container's way out."""
     bindings = convert((ask.Options or {}).get(cnm.PORTMAP) or [], list[cnm.Binding], "-p")
-    if len(bindings) > PUBLISHED_PORTS_MAX:
-        what = f"{len(bindings)} published ports of one container are more than {PUBLISHED_PORTS_MAX}"
-        hint = "an address of the underlay on the container (a macvlan network) serves all ports"
-        raise BadRequest(what, hint)
+    check_count(len(bindings))
     if not bindings:
         return cnm.UNCHANGED
     id_ = _endpoint(cluster, ask.NetworkID, ask.EndpointID)

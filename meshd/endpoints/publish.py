@@ -21,7 +21,7 @@ from meshd.kernel.host.sockets import Listener
 from meshd.model import EndpointId, Item, Network, text_ip
 from meshd.networks import networks
 from meshd.plan.elements import PROTOCOLS
-from meshd.plan.publish import PortIndex, Publication, apart, joined, parse_all, recorded
+from meshd.plan.publish import PortIndex, Publication, apart, check_count, joined, parse_all, recorded
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.lan import LAN_DRIVERS
 
@@ -43,6 +43,7 @@ class Taken(Conflict):
 
 async def read(texts: Sequence[str]) -> tuple[Publication, ...]:
     """Read what one endpoint publishes. Of thousands, the loop gets its turn in between. Raises BadRequest."""
+    check_count(len(texts))
     if len(texts) <= ARRAY_MAX:
         return parse_all(texts)
     return apart(recorded(await _gathered(map(Publication.parse, dict.fromkeys(texts)))))

@@ -9,7 +9,6 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from meshd.config import PUBLISHED_PORTS_MAX
 from meshd.endpoints import publish
 from meshd.errors import BadRequest
 from meshd.model import Attachment, Endpoint, EndpointId, Item
@@ -62,7 +61,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     aliases: Annotated[tuple[EndpointName, ...], msgspec.Meta(max_length=64)] = ()
     ips: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=2)] = ()
     mac: Annotated[str, msgspec.Meta(max_length=17)] | None = None
-    published: Annotated[tuple[Text, ...], msgspec.Meta(max_length=PUBLISHED_PORTS_MAX)] = ()
+    published: tuple[Text, ...] = ()  # publish.read counts them
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
 
 

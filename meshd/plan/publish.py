@@ -232,12 +232,19 @@ def joined(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     return tuple(found)
 
 
+def check_count(ports: int) -> None:
+    """Raise BadRequest where one endpoint cannot publish so many ports."""
+    if ports > PUBLISHED_PORTS_MAX:
+        raise BadRequest(
+            f"published: {ports} ports of one endpoint are more than {PUBLISHED_PORTS_MAX}; none was published",
+            "an address of the underlay on the container (a macvlan network) serves all ports",
+        )
+
+
 def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     """Return what one endpoint publishes as its record has it, each once. Raises BadRequest where it is too much."""
     found = tuple(dict.fromkeys(publications))
-    total = sum(one.count for one in found)
-    if total > PUBLISHED_PORTS_MAX:
-        raise BadRequest(f"published: {total} ports of one endpoint are more than {PUBLISHED_PORTS_MAX}")
+    check_count(sum(one.count for one in found))
     if len(found) > ARRAY_MAX:
         found = joined(found)
     parts = tuple(part for one in found for part in one.parts())

@@ -140,3 +140,23 @@ def test_counting_stops_at_the_first_depth_that_is_too_much():
 def test_a_part_that_is_wrong_as_a_whole_is_named_too():
     with pytest.raises(BadRequest, match=r"^args: expected `object`, got `int`$"):
         convert(7, Inner, "args")
+
+
+class Bounded(msgspec.Struct):
+    names: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=3)], ...], msgspec.Meta(max_length=2)] = ()
+    labels: Annotated[dict[str, str], msgspec.Meta(max_length=1)] | None = None
+
+
+@pytest.mark.parametrize(
+    ("said", "what", "hint"),
+    [
+        ({"names": ["a", "b", "c"]}, "names: more than 2 entries", "give fewer"),
+        ({"labels": {"a": "", "b": ""}}, "labels: more than 1 entries", "give fewer"),
+        ({"names": ["a", "long"]}, "names[1]: more than 3 characters", "shorten it"),
+    ],
+)
+def test_what_is_too_long_is_told_with_its_limit(said, what, hint):
+    for read in (lambda: decode(json.dumps(said).encode(), Bounded), lambda: convert(said, Bounded, "")):
+        with pytest.raises(BadRequest) as caught:
+            read()
+        assert (caught.value.what, caught.value.hint) == (f"{what}; nothing was changed", hint)

@@ -482,6 +482,16 @@ async def test_reload_tells_what_changed_and_a_wrong_file_is_an_error_that_names
             WEB | {"published": ["80"]},
             "published: '80' is not of the form [IP:]HOSTPORT:PORT",
         ),
+        (
+            "/v1/endpoints",
+            WEB | {"published": [f"{port}:80" for port in range(1, 16_386)]},
+            "published: 16385 ports of one endpoint are more than 16384; none was published",
+        ),
+        (
+            "/v1/endpoints",
+            WEB | {"aliases": ["a"] * 65},
+            "aliases: more than 64 entries; nothing was changed",
+        ),
         ("/v1/endpoints", WEB | {"publish": ["80:80"]}, "publish: unknown field"),
         ("/v1/endpoints", {"network": "blue"}, "netns: missing"),
         ("/v1/endpoints", WEB | {"netns": {"cookie": 7, "path": "web"}}, "netns.path: not an absolute path"),

@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from meshd.docker import driver, plugin
+from meshd.docker import plugin
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest
 from meshd.model import Kind
@@ -98,9 +98,9 @@ async def test_dockers_own_ipam_is_blamed_only_for_an_address_that_it_gave(space
 
 
 async def test_too_many_ports_are_refused_before_any_is_chosen(monkeypatch):
-    monkeypatch.setattr(driver, "PUBLISHED_PORTS_MAX", 2)
+    monkeypatch.setattr("meshd.plan.publish.PUBLISHED_PORTS_MAX", 2)
     engine, anywhere = await site(), {"HostPort": 0, "HostPortEnd": 0}
-    assert "3 published ports of one container" in (await engine.run(ports=[anywhere] * 3))["Err"]
+    assert "3 ports of one endpoint are more than 2" in (await engine.run(ports=[anywhere] * 3))["Err"]
     assert "Err" not in await engine.run(EP2, ports=[anywhere, {"HostPortEnd": 0}])
     named, drawn = sorted(
         int(text.split(":")[0]) for each in engine.cluster.endpoints.values() for text in each.published

@@ -37,7 +37,6 @@ def decoded(**said):
         ("ips", ["a"] * 2, ["a"] * 3),
         ("ips", ["a" * 64], ["a" * 65]),
         ("mac", "a" * 17, "a" * 18),
-        ("published", ["a"] * 16_384, ["a"] * 16_385),
         ("published", ["a" * 255], ["a" * 256]),
         ("allow", ["a"] * 16, ["a"] * 17),
         ("netns", {"cookie": 1}, {"cookie": 0}),
