@@ -1,12 +1,12 @@
 """Hosts join by names, whenever these get their addresses, and a resolver that does not answer holds up nothing."""
 
-import shutil
 from collections.abc import Iterator
 
 import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from tests.lab.labtools import reinstall
 
 SILENT = "192.0.2.250"  # nobody's address on the LAN
 
@@ -18,8 +18,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     try:
         host = lab.hosts[1]
         host.stop()
-        for each in (host.dir / "state").iterdir():
-            shutil.rmtree(each) if each.is_dir() else each.unlink()
+        reinstall(host)
         write(host, f"nameserver {SILENT}", "/etc/resolv.conf")
         yield host
     finally:

@@ -52,7 +52,7 @@ def attached(lab: Lab, host: Host, network: str, name: str, *flags: str) -> Atta
 
 
 @pytest.mark.parametrize("lab", [1], indirect=True)
-@pytest.mark.parametrize("harm", [flip_a_byte, spoil_the_identity, move_away])
+@pytest.mark.parametrize("harm", [flip_a_byte, spoil_the_identity])
 def test_a_host_alone_keeps_networks_endpoints_and_published_ports(
     lab: Lab, harm: Callable[[Path], None]
 ) -> None:

@@ -21,8 +21,10 @@ FILES = ("identity", "keyring", "snapshot", "journal")
 
 
 @pytest.fixture
-def host(request):
+def host(request, monkeypatch):
     """A host with a container, a snapshot, a journal and a rotated key."""
+    for call in ("fsync", "fdatasync"):  # for speed: test_storage_durable.py tests them
+        monkeypatch.setattr(os, call, lambda _: None)
     made = request.getfixturevalue("server")
     made.load((Kind.ATTACHMENT, WEB, PEER))
     (made.state_dir / "keyring").write_text(keys.format_keyring(ROTATED))
@@ -143,9 +145,7 @@ async def test_a_key_that_comes_after_the_disk_has_failed_is_restored_too(host, 
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_whichever_byte_is_wrong_a_start_ends_with_the_same_state(host, name, monkeypatch):
-    for call in ("fsync", "fdatasync"):
-        monkeypatch.setattr(os, call, lambda _: None)
+def test_whichever_byte_is_wrong_a_start_ends_with_the_same_state(host, name):
     before, files = state(host.load()), written(host)
     for at in range(len(files[name])):
         wrong = bytearray(files[name])
