@@ -9,7 +9,7 @@ import msgspec
 
 from meshd.errors import KernelError
 from meshd.plan.changes import ops
-from meshd.plan.objects import Dump, Kernel, Link
+from meshd.plan.objects import Dump, FdbKey, Kernel, Link
 
 
 class FakeKernel:
@@ -22,13 +22,21 @@ class FakeKernel:
         self.refuse = {}
         self.foreign = []
         self.devices = {}
+        self._by_mac = ()
 
-    def read_ahead(self):
-        """Nothing takes long here."""
+    def read_ahead(self, by_mac=()):
+        self._by_mac = by_mac
 
     def dump(self, cluster_mark, firewall="", expected=()):
         self.dumps += 1
-        return Dump(copy.deepcopy(self.state), list(self.foreign), dict(self.devices))
+        found, by_mac, self._by_mac = copy.deepcopy(self.state), self._by_mac, ()
+        found.fdb = {
+            key: target
+            for key, target in found.fdb.items()
+            if key.dev not in by_mac or FdbKey(key.dev, key.mac, "master") in found.fdb
+        }
+        foreign = [one for one in self.foreign if not (by_mac and one.what.endswith(" self"))]
+        return Dump(found, foreign, dict(self.devices))
 
     def apply(self, todo, peers=None):
         self.log.append(list(todo))

@@ -247,9 +247,8 @@ class Applier:
         (rows.put_fdb says why)."""
         messages: list[bytes] = []
         owner: list[int] = []
-        for i, (op, answer) in enumerate(
-            zip(ops, self._netlink.get(rows.get_fdb([op.key for op in ops], index)), strict=True)
-        ):
+        asked = [message for op in ops for message in rows.get_fdb(index[op.key.dev], [op.key.mac])]
+        for i, (op, answer) in enumerate(zip(ops, self._netlink.get(asked), strict=True)):
             row = next(rows.parse(answer), None) if isinstance(answer, bytes) else None
             alike = row is not None and row.flags & rows.NTF_EXT_LEARNED
             if row is None or not alike or (row.nhid is None) != (op.value.nhid is None):

@@ -3,7 +3,7 @@
 All methods block (deleting a device takes 20-40 ms), so one worker thread calls them. The sockets stay in the namespace
 in which the object was made."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Self
 
 import msgspec
@@ -103,9 +103,10 @@ class Namespace:
             links[port] = msgspec.structs.replace(links[port], shortcut=shortcut)
         return found
 
-    def read_ahead(self) -> None:
-        """Begin to read what takes longest of the next dump, on another thread. Call after ``watch``."""
-        self._ahead = Ahead()
+    def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
+        """Begin to read what takes longest of the next dump, on another thread. Call after ``watch``. ``by_mac``: VXLAN
+        devices of which only those rows are read whose MACs the bridge leads there."""
+        self._ahead = Ahead(by_mac)
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
         """Carry out ops in order; return those that failed. ``peers``: the other ends of veth pairs that may be

@@ -47,8 +47,9 @@ Args = TypeVarTuple("Args")
 class Namespace(Protocol):
     """What the reconciler needs of meshd.kernel.namespace.Namespace. ``dump`` and ``apply`` block."""
 
-    def read_ahead(self) -> None:
-        """Begin to read what takes longest of the next dump, on another thread."""
+    def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
+        """Begin to read what takes longest of the next dump, on another thread. ``by_mac``: VXLAN devices of which only
+        those rows are read whose MACs the bridge leads there."""
         ...
 
     def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
@@ -133,6 +134,7 @@ class Reconciler:
         self._compare_at = math.inf  # monotonic seconds: the comparison that events asked for
         self._refused_wait = REFUSED_AGAIN_S
         self._overran = False  # events were lost since the last comparison
+        self._others_rows = False  # the last comparison found FDB rows of others, or there may be some since
         self._quiet_by = math.inf  # a burst of events delays it no further than this
         self._started = self._compared = -math.inf  # when the last comparison began and ended
         self._ask_at = -math.inf  # when to ask again whether deletions are allowed
@@ -206,7 +208,7 @@ class Reconciler:
         while True:
             await self.settled()
             marked, view = self._marked, self._seen().frozen()
-            found = await self.in_kernel_thread(self._inspect, view, self._tunnel())
+            found = await self.in_kernel_thread(self._inspect, view, self._tunnel(), self._others_rows)
             if marked == self._marked:
                 return found
             if before is not None:
@@ -302,6 +304,7 @@ class Reconciler:
         """Put single rows right at their events, and ask for a comparison at all others that concern us."""
         async for event in self._events:
             now = trio.current_time()
+            self._others_rows |= isinstance(event, Overrun) or (event.what == "fdb" and not event.mine)
             if isinstance(event, Overrun):
                 self._overran = True
                 self._on_others()
@@ -413,14 +416,16 @@ class Reconciler:
         """Read everything, repair it and report what others had changed since the last comparison."""
         first = self._compared == -math.inf
         self._compare_at = self._quiet_by = math.inf
-        self._overran = False
+        self._overran = self._others_rows = False
         self._started = now = trio.current_time()
         view, making, fights = self._seen().frozen(), set(self._making), self._fights
         tunnel_wanted, mended, deleted = self._tunnel(), list[Named](), list[str]()
+        foreign: list[Finding] = []
 
         def work() -> tuple[list[Op], list[PutForwardAccepts | DelForwardAccepts]]:
             rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
             dump = self._namespace.dump(view.cluster, rules)
+            foreign.extend(dump.foreign)
             for name in making:
                 dump.ours.links.pop(name, None)
             ops, repairs = self._cache.compare(
@@ -439,6 +444,7 @@ class Reconciler:
         except KernelError as error:
             repaired, accepts_changed, self.trouble = [], [], error
         self._compared = trio.current_time()
+        self._others_rows |= self.trouble is not None or _about_fdb(foreign)
         self._try_refused_again()
         if repaired and not first:
             self._on_repair(repaired)
@@ -506,15 +512,27 @@ class Reconciler:
         ]  # 300,000: no isinstance
         return cast("list[PutForwardAccepts | DelForwardAccepts]", done)
 
-    def _inspect(self, view: View, tunnel_wanted: Tunnel | None) -> dict[str, list[Finding]]:
-        """Compare with what is wanted, which is worked out while the kernel lists its rows. Runs in the kernel thread."""
-        self._namespace.read_ahead()
-        parts = desired_parts(view)
-        dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
-        found = self._cache.inspect(view, parts, dump)
+    def _inspect(
+        self, view: View, tunnel_wanted: Tunnel | None, others_rows: bool
+    ) -> dict[str, list[Finding]]:
+        """Compare the kernel with what is wanted. Runs in the kernel thread.
+
+        To ask large VXLAN devices for their rows takes less than half the time of their list, but does not show rows
+        that nobody wants. So the list is read where there may be such rows, and where any FDB row differs."""
+        by_mac = set() if others_rows else self._cache.large_vxlans()
+        found = self._findings(view, by_mac)
+        if by_mac and any(map(_about_fdb, found.values())):
+            found = self._findings(view, set())
         if self._tunnels is not None and tunnel_wanted is not None:
             found["missing"] += self._tunnels.findings(tunnel_wanted)
         return found
+
+    def _findings(self, view: View, by_mac: Set[str]) -> dict[str, list[Finding]]:
+        """Work out what is wanted while the kernel's rows are read, and compare."""
+        self._namespace.read_ahead(by_mac)
+        parts = desired_parts(view)
+        dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
+        return self._cache.inspect(view, parts, dump)
 
     def _publish(self) -> None:
         """Copy what the loop's thread asks for. Runs in the kernel thread."""
@@ -524,6 +542,10 @@ class Reconciler:
         self._counts = self._cache.counts()
         self._withheld = self._cache.withheld
         self._fights: Set[Named] = frozenset(self._cache.fights.going)
+
+
+def _about_fdb(found: Iterable[Finding]) -> bool:
+    return any(finding.object == "fdb" for finding in found)
 
 
 def _concerns_us(event: KernelEvent) -> bool:

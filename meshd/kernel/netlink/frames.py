@@ -52,3 +52,12 @@ def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
             break
         yield kind, flags, offset, offset + length
         offset += (length + 3) & ~3
+
+
+def alike(chunk: bytes) -> int:
+    """Return the length of a buffer's messages where all have the same length, type and flags, else 0."""
+    length: int = HEADER.unpack_from(chunk)[0] if len(chunk) >= HEADER_BYTES else 0
+    if length < HEADER_BYTES or length % 4 or len(chunk) % length:
+        return 0
+    count = len(chunk) // length
+    return length if all(chunk[at::length].count(chunk[at]) == count for at in range(8)) else 0

@@ -133,7 +133,7 @@ class Netlink:
             last = first + len(batch)
             errors: dict[int, KernelError] = {}
             try:
-                self._send(data)
+                self.send(data)
                 while not self._sort(self._receive(), first, last, errors, {}) and 0 not in errors:
                     pass
             except OSError as error:
@@ -204,7 +204,7 @@ class Netlink:
         data = bytearray(message)
         kind, flags = struct.unpack_from("=HH", data, 4)
         frames.HEADER.pack_into(data, 0, len(data), kind, flags | frames.DUMP, number, 0)
-        self._send(data)
+        self.send(data)
         return number
 
     def _exchange(self, batch: Sequence[bytes]) -> tuple[dict[int, KernelError], dict[int, bytes]]:
@@ -220,7 +220,7 @@ class Netlink:
         errors: dict[int, KernelError] = {}
         replies: dict[int, bytes] = {}
         try:
-            self._send(data)
+            self.send(data)
             while not self._sort(self._receive(), first, number, errors, replies):
                 pass
         except OSError as error:
@@ -277,7 +277,8 @@ class Netlink:
         self._next += count
         return first
 
-    def _send(self, data: bytearray) -> None:
+    def send(self, data: bytes | bytearray) -> None:
+        """Send requests as they are. Their answers are queued when this returns. Raises OSError."""
         self._sock.sendto(data, (0, 0))
 
     def _receive(self, flags: int = 0) -> bytes | None:
@@ -300,7 +301,7 @@ class DumpPiece(NamedTuple):
 def dump_piece(chunk: bytes) -> DumpPiece:
     """Look through a received buffer of a dump. Raises KernelError if it tells of an error."""
     interrupted = False
-    for kind, flags, start, end in frames.split(chunk):
+    for kind, flags, start, end in frames.split(chunk[: frames.alike(chunk) or len(chunk)]):
         if flags & frames.DUMP_INTR:
             interrupted = True
         if kind in (frames.NLMSG_DONE, frames.NLMSG_ERROR):

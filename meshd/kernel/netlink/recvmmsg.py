@@ -5,6 +5,7 @@ import ctypes
 import errno
 import os
 import socket
+import struct
 from collections.abc import Iterator
 
 AT_ONCE = 16
@@ -33,17 +34,32 @@ class _Mmsghdr(ctypes.Structure):
     _fields_ = (("hdr", _Msghdr), ("len", ctypes.c_uint))
 
 
-def queued(fd: int) -> Iterator[bytes]:
-    """Yield a socket's datagrams until it has no more. Raises OSError, also for one above BUFFER_BYTES."""
-    buffers = [ctypes.create_string_buffer(BUFFER_BYTES) for _ in range(AT_ONCE)]
-    messages = (_Mmsghdr * AT_ONCE)()
-    for message, buffer in zip(messages, buffers, strict=True):
-        message.hdr.iov = ctypes.pointer(_Iovec(ctypes.addressof(buffer), BUFFER_BYTES))
-        message.hdr.iovlen = 1
-    while (count := _libc.recvmmsg(fd, messages, AT_ONCE, socket.MSG_DONTWAIT, None)) > 0:
-        for message, buffer in zip(messages[:count], buffers, strict=False):
-            if message.hdr.flags & socket.MSG_TRUNC:
-                raise OSError(errno.EMSGSIZE, "answer larger than the receive buffer")
-            yield ctypes.string_at(buffer, message.len)
-    if (code := ctypes.get_errno()) != errno.EAGAIN:
-        raise OSError(code, os.strerror(code))
+# Reads an _Mmsghdr's length five times as fast as ctypes does.
+_LENGTH = struct.Struct(f"={_Mmsghdr.len.offset}xI{ctypes.sizeof(_Mmsghdr) - _Mmsghdr.len.offset - 4}x")
+
+
+class Receiver:
+    """Takes up to ``at_once`` datagrams of a socket in one call, each of at most ``size`` bytes."""
+
+    def __init__(self, fd: int, at_once: int = AT_ONCE, size: int = BUFFER_BYTES) -> None:
+        self._fd, self._size = fd, size
+        self._buffer = ctypes.create_string_buffer(at_once * size)
+        self._messages = (_Mmsghdr * at_once)()
+        for number, message in enumerate(self._messages):
+            message.hdr.iov = ctypes.pointer(_Iovec(ctypes.addressof(self._buffer) + number * size, size))
+            message.hdr.iovlen = 1
+
+    def queued(self) -> Iterator[bytes]:
+        """Yield the socket's datagrams until it has no more. Raises OSError, also for one that is too large."""
+        messages, size = self._messages, self._size
+        flags = (
+            socket.MSG_DONTWAIT | socket.MSG_TRUNC
+        )  # a length is then the datagram's, also where it was cut
+        while (count := _libc.recvmmsg(self._fd, messages, len(messages), flags, None)) > 0:
+            received = ctypes.string_at(self._buffer, count * size)
+            for number, (length,) in zip(range(count), _LENGTH.iter_unpack(messages), strict=False):
+                if length > size:
+                    raise OSError(errno.EMSGSIZE, "answer larger than the receive buffer")
+                yield received[number * size : number * size + length]
+        if (code := ctypes.get_errno()) != errno.EAGAIN:
+            raise OSError(code, os.strerror(code))

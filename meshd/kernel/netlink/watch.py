@@ -219,6 +219,9 @@ class Watch:
         put = row.kind == rows.RTM_NEWNEIGH
         fdb = row.family == rows.AF_BRIDGE
         lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT) or row.flags & rows.NTF_EXT_LEARNED
+        lasting = lasting or (
+            fdb and row.dst is not None
+        )  # our VXLAN devices learn nothing: somebody wrote it
         port_id = frames.HEADER.unpack_from(message)[4]
         # The event of a deleted neighbour no longer has its marks, that of a deleted FDB row still has. New neighbours
         # without a sender are those that the kernel learns or ages.

@@ -41,6 +41,7 @@ _APPEND = frames.REQUEST | frames.CREATE | frames.APPEND
 _NDMSG = struct.Struct("=BxHiHBB")  # family, ifindex, state, flags, type
 _ROW = struct.Struct("=IHHIIBxxxiHBB")  # the same behind a message header
 _ROW_BYTES = _ROW.size
+FLAGS_AT = _ROW_BYTES - 2
 ATTRIBUTE_BYTES = frames.ATTRIBUTE.size
 FDB_MAC_AT = NEIGH_IP_AT = _ROW_BYTES + ATTRIBUTE_BYTES
 FDB_DST_AT = FDB_MAC_AT + 8 + ATTRIBUTE_BYTES
@@ -120,13 +121,10 @@ def del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
     return messages
 
 
-def get_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
-    """Pack requests for single ``self`` rows (kernel >= 5.0)."""
-    return [
-        _head(RTM_GETNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, index[key.dev], 0, NTF_SELF)
-        + (_LLADDR + key.mac + _PAD2)
-        for key in keys
-    ]
+def get_fdb(ifindex: int, macs: Iterable[bytes]) -> list[bytes]:
+    """Pack requests for single ``self`` rows of a device (kernel >= 5.0)."""
+    head = _head(RTM_GETNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, ifindex, 0, NTF_SELF) + _LLADDR
+    return [head + mac + _PAD2 for mac in macs]
 
 
 def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) -> list[bytes]:
@@ -156,9 +154,9 @@ def del_neigh(keys: Iterable[NeighKey], index: Mapping[str, int]) -> list[bytes]
     return messages
 
 
-def dump_request(family: int) -> bytes:
-    """Pack the dump request for AF_BRIDGE (FDB), AF_INET or AF_INET6."""
-    return frames.request(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, 0, 0, 0, 0))
+def dump_request(family: int, ifindex: int = 0) -> bytes:
+    """Pack the dump request for AF_BRIDGE (FDB), AF_INET or AF_INET6. ``ifindex``: the FDB of this device alone."""
+    return frames.request(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, ifindex, 0, 0, 0))
 
 
 class Row(NamedTuple):

@@ -26,6 +26,8 @@ from meshd.plan.host.orphans import orphans
 from meshd.plan.part import Part, add_local, add_remotes, has_rival, remote_rows, remove_local, remove_remote
 from meshd.plan.view import View
 
+LARGE_ENDPOINTS = 20_000  # the kernel lists the rows of fewer in a fifth of a second
+
 
 class KernelCache:
     """``have``: what the kernel is believed to hold. ``failed``: what it refused since the last comparison.
@@ -286,6 +288,14 @@ class KernelCache:
     def networks(self) -> set[NetworkId]:
         """Return the networks of which anything is wanted."""
         return set(self._want)
+
+    def large_vxlans(self) -> set[str]:
+        """Return the large VXLAN devices where meshd itself has left only rows of remote endpoints, each with its row in
+        the bridge."""
+        if self.failed or self._unwanted.fdb:
+            return set()
+        parts = self._want.values()
+        return {part.device for part in parts if len(part.remote) >= LARGE_ENDPOINTS and not part.broadcast}
 
     def inspect(
         self, view: View, parts: Mapping[NetworkId, Part], dump: objects.Dump

@@ -364,14 +364,14 @@ class Killed(BaseException):
 def test_a_daemon_that_is_killed_while_it_makes_many_devices_leaves_none_without_its_mark(host, monkeypatch):
     """The kernel does what one send asks for whoever dies meanwhile, and without our mark a device is a stranger's."""
     links = [Link(f"mo{n:08x}", "bridge", ALIAS, MTU) for n in range(2 * NETLINK_BATCH // 3 + 3)]
-    send, left = host.kernel._netlink._send, iter(range(2))
+    send, left = host.kernel._netlink.send, iter(range(2))
 
     def send_twice(data):
         if int.from_bytes(data[4:6], sys.byteorder) == RTM_NEWLINK and next(left, None) is None:
             raise Killed
         send(data)
 
-    monkeypatch.setattr(host.kernel._netlink, "_send", send_twice)
+    monkeypatch.setattr(host.kernel._netlink, "send", send_twice)
     with pytest.raises(Killed):
         put(host, *links)
     made = [device for name, device in devices(host).items() if name != "lo"]

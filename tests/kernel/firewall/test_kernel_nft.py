@@ -313,8 +313,8 @@ def test_elements_go_through_the_applier_in_one_transaction_a_run(host):
 def test_elements_are_one_send_as_long_as_nobody_else_commits_and_else_are_read_again(host, monkeypatch):
     third, firewall = element("members4", THIRD), host.firewall
     host.call(firewall.set, TEXT, MEMBERS)
-    sent, send = [], netlink.Netlink._send
-    monkeypatch.setattr(netlink.Netlink, "_send", lambda *args: sent.append(args) or send(*args))
+    sent, send = [], netlink.Netlink.send
+    monkeypatch.setattr(netlink.Netlink, "send", lambda *args: sent.append(args) or send(*args))
     host.call(firewall.change, {third: b""}, {})
     host.call(firewall.change, {}, {third: b""})
     assert len(sent) == 2

@@ -27,3 +27,23 @@ def test_attributes_are_read_without_their_flags_up_to_a_broken_one(rest):
 def test_messages_are_walked_over_their_padding_up_to_a_broken_one(rest):
     chunk = frames.request(20, 0x400, b"a") + bytes(3) + frames.request(3, 0, b"") + rest
     assert [*frames.split(chunk)] == [(20, 0x401, 0, 17), (3, 1, 20, 36)]
+
+
+@pytest.mark.parametrize(
+    ("last", "length"),
+    [
+        (frames.request(28, 0, b"else"), 20),
+        (frames.request(frames.NLMSG_DONE, 0, b"same"), 0),
+        (frames.request(28, frames.DUMP_INTR, b"same"), 0),
+        (frames.request(28, 0x100, b"same"), 0),
+        (frames.request(28, 0, b"same" * 6), 0),
+        (frames.request(28, 0, b"same")[:16], 0),
+    ],
+)
+def test_messages_are_alike_where_length_type_and_flags_are(last, length):
+    assert frames.alike(frames.request(28, 0, b"same") * 3 + last) == length
+
+
+@pytest.mark.parametrize("chunk", [b"", bytes(15), bytes(32)])
+def test_what_holds_no_message_is_not_alike(chunk):
+    assert frames.alike(chunk) == 0

@@ -21,14 +21,14 @@ def test_all_that_is_queued_comes_in_its_order_and_nothing_is_waited_for(pair, c
     sent = [bytes([number]) * (50 - number) for number in range(count)]
     for each in sent:
         sender.send(each)
-    assert [*recvmmsg.queued(fd)] == sent
+    assert [*recvmmsg.Receiver(fd).queued()] == sent
 
 
 def test_a_datagram_is_whole_or_an_error(pair):
     sender, fd = pair
     sender.send(bytes(32768))
     sender.send(bytes(32769))
-    received = recvmmsg.queued(fd)
+    received = recvmmsg.Receiver(fd).queued()
     assert next(received) == bytes(32768)
     with pytest.raises(OSError, match="larger than the receive buffer"):
         next(received)
@@ -36,5 +36,5 @@ def test_a_datagram_is_whole_or_an_error(pair):
 
 def test_an_error_is_not_taken_for_the_end():
     with pytest.raises(OSError) as raised:
-        next(recvmmsg.queued(-1))
+        next(recvmmsg.Receiver(-1).queued())
     assert raised.value.errno == errno.EBADF

@@ -138,6 +138,7 @@ OTHERS = {
     "ip route add 203.0.113.5/32 dev {bridge} proto 109": [("route", BRIDGE, False)],
     "ip route del 203.0.113.4/32": [("route", BRIDGE, True)],
     "ip route del 2001:db8:4::4/128": [("route", BRIDGE, True)],
+    "bridge fdb add 02:00:00:00:00:78 dev {vxlan} dst 192.0.2.9 self dynamic": [("fdb", VXLAN, False)],
     "nft flush table inet meshd": [("firewall", "", False)],
     "nft add element inet meshd members4 {{ 192.0.2.7 }}": [("firewall", "", False)],
     "nft delete table bridge meshd": [("firewall", "", False)],

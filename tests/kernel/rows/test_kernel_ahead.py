@@ -25,11 +25,11 @@ ROW = frames.request(28, 0, bytes(12))
 def test_a_dump_that_is_not_whole_gives_its_buffers_and_then_an_error(netns, monkeypatch, rest, words):
     readers = []
 
-    def queued(fd):
+    def queued(self):
         readers.append(threading.current_thread())
         return [ROW, *rest]
 
-    monkeypatch.setattr(recvmmsg, "queued", queued)
+    monkeypatch.setattr(recvmmsg.Receiver, "queued", queued)
     chunks = netns.call(Ahead).chunks()
     assert next(chunks) == ROW
     with pytest.raises(KernelError, match=words):

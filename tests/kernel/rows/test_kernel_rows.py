@@ -256,7 +256,7 @@ def test_a_request_for_one_row_names_it_in_either_family(ip, family):
         *rows.del_fdb([FdbKey("a", BROADCAST, "self", ip)], INDEX),
         *rows.del_neigh([NeighKey("a", ip)], INDEX),
     ]
-    assert [*rows.parse(b"".join(rows.get_fdb([FdbKey("a", mac, "self")], INDEX) + messages))] == [
+    assert [*rows.parse(b"".join(rows.get_fdb(3, [mac]) + messages))] == [
         rows.Row(29, 7, 3, 0, 0x02, BROADCAST, ip, None, 0),
         rows.Row(29, family, 3, 0, 0, b"", ip, None, 0),
     ]
@@ -269,8 +269,8 @@ def test_a_row_is_packed_the_same_whatever_comes_before_it():
     for first, second in itertools.permutations(itertools.product(keys, targets), 2):
         alone = rows.put_fdb([first], INDEX) + rows.put_fdb([second], INDEX)
         assert rows.put_fdb([first, second], INDEX) == alone
-        for pack in (rows.del_fdb, rows.get_fdb):
-            assert pack([first[0], second[0]], INDEX) == pack(first[:1], INDEX) + pack(second[:1], INDEX)
+        alone_deleted = rows.del_fdb(first[:1], INDEX) + rows.del_fdb(second[:1], INDEX)
+        assert rows.del_fdb([first[0], second[0]], INDEX) == alone_deleted
         run = rowruns.put_fdb(*zip(first, second, strict=True), INDEX)
         assert run is None or run.data == b"".join(alone)
 
