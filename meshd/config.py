@@ -75,9 +75,9 @@ NETLINK_BATCH_BYTES = 128 * 1024  # of one sendmsg: below the default send buffe
 RECONCILE_S = 30.0  # a full comparison comes this often without any event
 EVENT_SETTLE_S = 0.02  # for a burst of kernel events to end before a comparison: most of a repair's time
 # After a full comparison, and after a look at the underlay, nothing is read anew for this many times as long as it took,
-# unless an event asks for it: a sixth of a percent of a core each. The kernel's dump of a bridge's rows grows with their
+# unless an event asks for it: a tenth of a percent of a core each. The kernel's dump of a bridge's rows grows with their
 # square, 0.1 s for 66,000 and 2 s for 200,000, since each buffer skips all rows before.
-RECONCILE_REST = 600.0
+RECONCILE_REST = 1000.0
 COMPARE_REST = 4.0  # after a full comparison, rest this many times as long: at most a fifth of a core
 VANISHED_GRACE_S = 30.0  # an endpoint whose link is gone is released after this
 # RFC 7348; kernel objects of clusters on other ports have it in their names (plan/names.py)

@@ -46,7 +46,7 @@ SHUT = "forward-chain"
 Life = tuple[EndpointId, int]
 """An endpoint and when it was made: one that is restarted with its address has the id that it had."""
 
-REST, REST_AT_MOST_S = 500.0, 30.0
+REST, REST_AT_MOST_S = 1000.0, 30.0
 """After each round, rest so many times the processor time that it took. A round looks at every network and endpoint: every
 HOUSEKEEPING_S, 1,000 of them would take a hundredth of a core for ever."""
 

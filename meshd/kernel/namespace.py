@@ -183,7 +183,7 @@ class Namespace:
 
     def neighbour_limits(self) -> dict[int, neighlimits.NeighLimit]:
         """Return how many neighbours the kernel learns, by address family. Raises KernelError."""
-        return neighlimits.read(self._netlink)
+        return neighlimits.read()
 
     def wireguard(self, secret: bytes) -> Wireguard:
         """Return what keeps the tunnel of encrypted networks. ``secret``: this host's private WireGuard key."""

@@ -5,7 +5,8 @@
 ``leave``    two hosts, one with 1,000 endpoints: ``meshctl leave`` there
 ``first``    a host that knows 100,000 endpoints of others on a network: its first own one there, then ``endpoint ls``,
              ``diff`` and memory
-``idle``     1,000 networks at rest, without endpoints and with one each
+``idle``     1,000 networks at rest, without endpoints and with one each. MESHD_IDLE_S: for how many seconds; a full
+             comparison comes only every quarter of an hour there
 ``create``   networks made one after the other, subnets and numbers chosen: the first 100 beside the last 100
 ``ports``    one endpoint that publishes 256 ports beside one that publishes none
 ``gc``       the CNI runtime's GC where 10,000 containers are gone, and where all are there: answers to others meanwhile
@@ -37,7 +38,8 @@ from meshd.plan import names
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 ON_A_BRIDGE = 500  # a bridge of the kernel has 1,023 ports at most
-RESTED_S, IDLE_S = 15.0, 60.0
+RESTED_S = 15.0
+IDLE_S = float(os.environ.get("MESHD_IDLE_S", "60"))
 READERS, READ_S = 16, 15.0
 MOVED_AT_ONCE = 50
 

@@ -1,6 +1,8 @@
 """Reads how many neighbours the kernel learns, per family: gc_thresh3 of its tables, which are the machine's and
 the same in every namespace. Layout: linux/neighbour.h (ndtmsg, NDTA_*, ndt_stats)."""
 
+import itertools
+import socket
 import struct
 from typing import NamedTuple
 
@@ -21,19 +23,22 @@ class NeighLimit(NamedTuple):
     refused: int
 
 
-def read(link: netlink.Netlink) -> dict[int, NeighLimit]:
+def read() -> dict[int, NeighLimit]:
     """Return the limits by address family. Raises KernelError."""
     found: dict[int, NeighLimit] = {}
-    for chunk in link.dump(frames.request(RTM_GETNEIGHTBL, 0, _NDTMSG.pack(0))):
-        for kind, _, start, end in frames.split(chunk):
-            if kind != RTM_NEWNEIGHTBL:
-                continue
+    for family in (socket.AF_INET, socket.AF_INET6):
+        # The table comes first. Each device's settings follow, which take 40 ms with 3,000 devices.
+        found |= parse(netlink.first_of_dump(frames.request(RTM_GETNEIGHTBL, 0, _NDTMSG.pack(family))))
+    return found
+
+
+def parse(chunk: bytes) -> dict[int, NeighLimit]:
+    """Return the limits that a received buffer begins with."""
+    for kind, _, start, end in itertools.islice(frames.split(chunk), 1):
+        told = frames.attributes(chunk, start + frames.HEADER_BYTES + _NDTMSG.size, end)
+        if kind == RTM_NEWNEIGHTBL and _NDTA_THRESH3 in told:
             (family,) = _NDTMSG.unpack_from(chunk, start + frames.HEADER_BYTES)
-            told = frames.attributes(chunk, start + frames.HEADER_BYTES + _NDTMSG.size, end)
-            most = told.get(_NDTA_THRESH3)
-            if most is None:
-                continue
             stats = told.get(_NDTA_STATS, b"")
             refused = _STATS.unpack_from(stats)[-1] if len(stats) >= _STATS.size else 0
-            found[family] = NeighLimit(_U32.unpack(most)[0], refused)
-    return found
+            return {family: NeighLimit(_U32.unpack(told[_NDTA_THRESH3])[0], refused)}
+    return {}

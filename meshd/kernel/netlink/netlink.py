@@ -11,12 +11,12 @@ import socket
 import struct
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import NamedTuple
 
 from meshd import config
 from meshd.errors import KernelError
-from meshd.kernel.netlink import frames
+from meshd.kernel.netlink import frames, recvmmsg
 
 # of the request socket: a batch of errors of 1 KiB overflows the default 208 KiB
 NETLINK_COMMAND_RCVBUF_BYTES = 4 * 1024 * 1024
@@ -288,6 +288,17 @@ class Netlink:
             self._buffer = bytearray(size * 2)
             return None
         return bytes(memoryview(self._buffer)[:size])
+
+
+def first_of_dump(message: bytes) -> bytes:
+    """Return the first buffer of a dump in the current namespace. It has a socket of its own, since only closing that ends
+    a dump early. Raises KernelError."""
+    try:
+        with closing(Netlink()) as link:
+            link.begin_dump(message)
+            return dump_piece(next(recvmmsg.Receiver(link.fileno(), 1).queued(), b"")).messages
+    except OSError as error:
+        raise _failed(error) from None
 
 
 class DumpPiece(NamedTuple):

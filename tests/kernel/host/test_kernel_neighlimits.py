@@ -2,7 +2,6 @@
 
 import socket
 import struct
-import types
 from pathlib import Path
 
 import pytest
@@ -23,8 +22,8 @@ def test_the_limits_are_what_sysctl_says(family, tree):
     assert limit.refused >= 0
 
 
-def test_both_families_are_told_in_any_namespace(here):
-    assert neighlimits.read(here.link).keys() >= {socket.AF_INET, socket.AF_INET6}
+def test_both_families_are_told_in_any_namespace(netns):
+    assert netns.call(neighlimits.read).keys() == {socket.AF_INET, socket.AF_INET6}
 
 
 def test_how_often_a_table_was_full_is_its_last_counter_where_the_kernel_has_it():
@@ -34,5 +33,6 @@ def test_how_often_a_table_was_full_is_its_last_counter_where_the_kernel_has_it(
         return frames.request(kind, 0, struct.pack("=B3x", family) + limits + stats)
 
     of_a_device = frames.request(64, 0, struct.pack("=B3x", 2))
-    chunks = [table(2, 1024, 11), of_a_device + table(7, 1, 11, kind=1) + table(10, 4096, 10)]
-    assert neighlimits.read(types.SimpleNamespace(dump=lambda _: chunks)) == {2: (1024, 110), 10: (4096, 0)}
+    assert neighlimits.parse(table(2, 1024, 11) + of_a_device) == {2: (1024, 110)}
+    assert neighlimits.parse(table(10, 4096, 10)) == {10: (4096, 0)}
+    assert [*map(neighlimits.parse, (b"", of_a_device, table(7, 1, 11, kind=1)))] == [{}, {}, {}]

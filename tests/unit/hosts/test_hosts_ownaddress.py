@@ -314,10 +314,10 @@ async def test_a_slow_look_is_followed_by_a_long_rest_which_a_change_ends_once_i
     follower.publish_facts = publish
     await trio.sleep(10)
     nursery.start_soon(follower.own.run)
-    await trio.sleep_until(400)
+    await trio.sleep_until(600)
     follower.own.changed()
     await trio.sleep(10)
-    assert looks == [10, 312.5, 400.02]
+    assert looks == [10, 512.5, 600.02]
 
 
 async def test_neither_a_failed_peer_nor_the_host_itself_is_in_another_network(follower, autojump_clock):

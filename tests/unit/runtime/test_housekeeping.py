@@ -114,7 +114,7 @@ def test_a_forward_chain_that_takes_no_accepts_is_named_with_what_opens_it():
     assert "missing (meshctl diff has 1 more): " in shut(refused)
 
 
-@pytest.mark.parametrize("used, rest", [(0.0, 5.0), (0.01, 5.0), (0.04, 20.0), (3.0, 30.0)])
+@pytest.mark.parametrize("used, rest", [(0.0, 5.0), (0.005, 5.0), (0.02, 20.0), (3.0, 30.0)])
 def test_a_round_that_takes_long_is_followed_by_a_longer_rest(used, rest):
     assert housekeeping.rest_after(used) == rest
 
@@ -222,7 +222,7 @@ async def test_an_error_ends_its_round_and_the_next_one_tries_again(house, autoj
 
 
 async def test_rounds_that_cost_much_are_fewer(house, autojump_clock):
-    house.cost = 0.04
+    house.cost = 0.02
     await trio.sleep(45)
     assert house.steps == ROUND * 3
 
