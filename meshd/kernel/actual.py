@@ -18,7 +18,7 @@ from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses, fdbdump, hostroutes, nexthops, rows
 from meshd.model import text_ip, text_mac
 from meshd.plan import names
-from meshd.plan.objects import Addr, Dump, FdbKey, Finding, Kernel, NeighKey, Route
+from meshd.plan.objects import Addr, Dump, FdbKey, Finding, Kernel, Link, NeighKey, Route
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -47,11 +47,7 @@ def dump(
         for index, seen in _links(link, mark, found).items()
         if not names.is_lan_bridge(seen.alias)  # what is on it is the host's own
     }
-    # Read after our own namespace, so that a device on its way into a container is seen at least once.
-    for seen in container_devices.look():
-        value = linkdump.to_container_device(seen, mark)
-        if value is not None:
-            found.ours.links[value.name] = value
+    _in_containers(container_devices, mark, found)
     _addresses(link, devices, found)
     _routes(link, devices, found)
     found.ours.nexthops = dict.fromkeys(nexthops.read(link, vxlan_port))
@@ -61,6 +57,22 @@ def dump(
     found.ours.forward_chains = accepts.read()
     _fdb(fdb, devices, expected_on, found)
     return found
+
+
+def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices) -> dict[str, Link]:
+    """Read our devices, and nothing that is on them. Raises KernelError."""
+    found = Dump(ours=Kernel())
+    _links(link, mark, found)
+    _in_containers(container_devices, mark, found)
+    return found.ours.links
+
+
+def _in_containers(container_devices: ContainerDevices, mark: str, found: Dump) -> None:
+    """Call after ``_links``, so that a device on its way into a container is seen at least once."""
+    for seen in container_devices.look():
+        value = linkdump.to_container_device(seen, mark)
+        if value is not None:
+            found.ours.links[value.name] = value
 
 
 def _foreign(found: Dump, kind: str, what: str, why: str) -> None:

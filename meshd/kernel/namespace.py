@@ -15,7 +15,6 @@ from meshd.kernel.apply import Applier, Failures
 from meshd.kernel.devices import farend, supported, vxlans
 from meshd.kernel.devices.bridging import Bridging
 from meshd.kernel.devices.containers import ContainerDevices
-from meshd.kernel.devices.farend import FarEnd
 from meshd.kernel.devices.lan import Lan
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.devices.vxlans import ForeignVxlan
@@ -35,9 +34,10 @@ from meshd.kernel.rows.ahead import Ahead
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
+from meshd.plan.elements import Elements
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.host.ownaddress import Wanted
-from meshd.plan.objects import Dump, Kernel
+from meshd.plan.objects import Dump, FarEnd, Kernel, Link
 
 
 class Namespace:
@@ -102,6 +102,14 @@ class Namespace:
         for port, shortcut in self.fastpath.wanted.items():
             links[port] = msgspec.structs.replace(links[port], shortcut=shortcut)
         return found
+
+    def own_links(self, cluster_mark: str) -> dict[str, Link]:
+        """Read our devices alone, which takes no longer for all the rows on them. Raises KernelError."""
+        return actual.links(self._netlink, cluster_mark, self._container_devices)
+
+    def held_elements(self) -> Elements:
+        """Read what our sets hold, also in tables that another version made. Raises KernelError."""
+        return self._firewall.held()
 
     def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
         """Begin to read what takes longest of the next dump, on another thread. Call after ``watch``. ``by_mac``: VXLAN

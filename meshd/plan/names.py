@@ -148,14 +148,16 @@ def alias_network(text: str, mark: str) -> NetworkId | None:
 
 def alias_endpoint(text: str, mark: str) -> EndpointId | None:
     """Return the endpoint that a container device's alias names, or None if it is not one of this cluster."""
-    endpoint = text.rpartition(":")[2]
-    if alias_network(text, mark) is None or text.count(":") != CONTAINER_ALIAS_COLONS:
-        return None
-    try:
-        found = bytes.fromhex(endpoint)
-    except ValueError:
-        return None
+    found = b"" if alias_network(text, mark) is None else alias_whose(text)
     return found if len(found) == ID_BYTES else None  # a veth's names the id's beginning only
+
+
+def alias_whose(text: str) -> bytes:
+    """Return as much of an endpoint's id as an alias of ours has; b"" where it is no endpoint's."""
+    try:
+        return bytes.fromhex(text.rpartition(":")[2]) if text.count(":") == CONTAINER_ALIAS_COLONS else b""
+    except ValueError:
+        return b""
 
 
 CONTAINER_ALIAS_COLONS = 3

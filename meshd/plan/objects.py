@@ -93,6 +93,17 @@ def made_by_attach(link: Link) -> bool:
     return link.kind in ATTACHED_KINDS and not link.peer and not link.parent
 
 
+class FarEnd(msgspec.Struct, frozen=True):
+    """An endpoint's interface in its container. ``name``: what the container calls it. ``up``: it and the host's end are.
+    ``ips``: its addresses. ``link``: the ifindex here of that end, or of a macvlan's parent."""
+
+    name: str
+    up: bool
+    ips: tuple[str, ...]
+    mac: bytes
+    link: int
+
+
 class Addr(msgspec.Struct, frozen=True, order=True, gc=False):
     """An address on one of our bridges, or on the host's own device on a network. ``ip`` packed, ``prefix`` bits."""
 

@@ -1,21 +1,12 @@
 """Reads an endpoint's interface in its container without entering that: by the number that the container's namespace has here
 (containers.py)."""
 
-import msgspec
-
 from meshd.errors import KernelError
 from meshd.kernel.devices import lanlinks, linkdump
 from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses
 from meshd.model import text_ip
-
-
-class FarEnd(msgspec.Struct, frozen=True):
-    """``name``: what the container calls it. ``up``: it and the host's end are. ``ips``: its addresses."""
-
-    name: str
-    up: bool
-    ips: tuple[str, ...]
+from meshd.plan.objects import FarEnd
 
 
 def read(link: netlink.Netlink, port: str) -> FarEnd | None:
@@ -35,4 +26,4 @@ def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) ->
     there = linkdump.parse(answer, 0, len(answer))
     found = addresses.parse(link.dump(addresses.dump_request(nsid=nsid), settled=False))
     ips = dict.fromkeys(text_ip(each.ip) for each in found if each.ifindex == index)
-    return FarEnd(there.name, up and there.up, tuple(ips))
+    return FarEnd(there.name, up and there.up, tuple(ips), there.mac, there.peer)

@@ -88,6 +88,11 @@ class Firewall:
         self._generation = generation if self.generation() == generation else None
         return self._text, dict(self._elements)
 
+    def held(self) -> Elements:
+        """Return the elements of those of our sets that exist, whatever the rules are. Raises KernelError."""
+        families = self._families()
+        return self._read_elements(self._listing(families)[2]) if families else {}
+
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables by ``text`` with ``elements`` in one transaction; "" deletes them. Return False if
         they are so already. Raises KernelError with the old tables in place."""

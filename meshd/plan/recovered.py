@@ -1,0 +1,283 @@
+"""Records recovered from the kernel: desired.py backwards. Must not know which records exist, nor whether these may be
+written.
+
+The kernel has no names, labels, ranges or exclusions. It has the first bytes of a veth's endpoint id, and does not tell
+whether a network or an endpoint allowed something."""
+
+import hashlib
+import ipaddress
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+
+import msgspec
+
+from meshd.errors import BadRequest
+from meshd.model import (
+    HOST_NETNS,
+    ID_BYTES,
+    UNKNOWN_NETNS,
+    Attachment,
+    Endpoint,
+    EndpointId,
+    HostId,
+    Network,
+    NetworkId,
+    text_id,
+)
+from meshd.plan import elements, names, publish, tunnel
+from meshd.plan.changes.tracked import PORT_ADDRESSES, ROUTED, doubt
+from meshd.plan.elements import element, key_fields
+from meshd.plan.objects import CONTAINER_DEVICE_KINDS, FarEnd, Kernel, Link
+from meshd.state.addresses.layout import Layout, Prefix
+from meshd.state.addresses.singles import number
+from meshd.state.networks import allowed, encrypted, routed, vips
+from meshd.state.networks.subnets import Wanted, lay_out
+
+RUNTIME = "unknown"
+"""The owner of a recovered endpoint: which runtime asked for it is lost."""
+
+ALLOWS = {"forwarding": allowed.FORWARDING, "advertising": allowed.ADVERTISING, "dhcp": allowed.DHCP}
+"""The firewall's set -> what a port in it may send."""
+
+OPTION_MAX_CHARS = 255  # model.Short
+
+
+class Running(msgspec.Struct, frozen=True):
+    """An endpoint that is in use. ``id``: its id, or the beginning. ``device``: its name in a dump. ``ips``: packed,
+    perhaps with some that the container gave itself. ``own``: it is the host itself. ``parent``: of a macvlan or ipvlan."""
+
+    id: bytes
+    network: NetworkId
+    device: str
+    ifname: str
+    mac: bytes
+    ips: tuple[bytes, ...]
+    published: tuple[str, ...] = ()
+    allow: tuple[str, ...] = ()
+    own: bool = False
+    parent: str = ""
+    parent_index: int = 0
+
+
+def name(id_: bytes) -> str:
+    """Name a network or an endpoint whose own name is lost."""
+    return f"adopted-{text_id(id_)[: names.NAME_HEX]}"
+
+
+def is_recovered(attachment: Attachment) -> bool:
+    """Tell whether no runtime knows an endpoint as its own any more."""
+    return attachment.owner.startswith(f"{RUNTIME}/")
+
+
+# --- endpoints ------------------------------------------------------------------------------------------------
+def running(
+    kernel: Kernel, mark: str, far_ends: Mapping[str, FarEnd | None], devices: Mapping[int, str]
+) -> list[Running]:
+    """Return those endpoints' devices among ``far_ends`` that are in use. ``devices``: all, ifindex -> name.
+
+    What an attach left that was cut short is not: its far end is still in this namespace, or down and without an address."""
+    macs = {key.dev: key.mac for key, target in kernel.fdb.items() if target.local}
+    guarded, allow, published = _guarded(kernel), _allowed(kernel), _published(kernel)
+    found = []
+    for device, far in sorted(far_ends.items()):
+        link = kernel.links[device]
+        network, id_ = names.alias_network(link.alias, mark), names.alias_whose(link.alias)
+        if network is None or not id_:
+            continue
+        ips, host = guarded.get(device, ()), names.host(network)
+        if far is None:
+            if device in macs and host in kernel.links and kernel.links[host].mac == macs[device]:
+                ips = tuple(addr.ip for addr in kernel.addrs if addr.dev == host)
+                found.append(Running(id_, network, device, host, macs[device], ips, own=True))
+            continue
+        has = tuple(ipaddress.ip_address(text).packed for text in far.ips)
+        if link.kind in CONTAINER_DEVICE_KINDS and has:
+            on = devices.get(far.link, "")
+            found.append(
+                Running(id_, network, device, far.name, far.mac, has, parent=on, parent_index=far.link)
+            )
+        elif device in macs and (far.up or has):
+            ips = ips or has  # somebody has flushed the firewall
+            ports = _joined({len(ip): published[ip] for ip in ips})
+            found.append(Running(id_, network, device, far.name, macs[device], ips, ports, allow[device]))
+    return found
+
+
+def _guarded(kernel: Kernel) -> dict[str, tuple[bytes, ...]]:
+    """Return by port the addresses that it may send from, without link-local ones."""
+    found: defaultdict[str, tuple[bytes, ...]] = defaultdict(tuple)
+    for of in sorted(of for of in kernel.elements if of.set in PORT_ADDRESSES):
+        ip = key_fields(of)[-1]
+        if elements.virtual(ip) not in kernel.elements and not ipaddress.ip_address(ip).is_link_local:
+            found[elements.device(of)] += (ip,)
+    return found
+
+
+def _allowed(kernel: Kernel) -> dict[str, tuple[str, ...]]:
+    found: defaultdict[str, tuple[str, ...]] = defaultdict(tuple)
+    for which, word in ALLOWS.items():
+        for of in (of for of in kernel.elements if of.set == which):
+            found[elements.device(of)] += (word,)
+    return found
+
+
+def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
+    """Return by packed address the single ports that lead there. Those on all addresses name no family yet."""
+    found: defaultdict[bytes, set[publish.Publication]] = defaultdict(set)
+    for one in doubt(kernel.elements, ()).published:
+        family = 0 if one.address is None else _family(len(one.ip))
+        found[one.ip].add(publish.Publication(family, one.address, one.dport, one.port, 1, one.protocol))
+    return found
+
+
+def _joined(ports: Mapping[int, set[publish.Publication]]) -> tuple[str, ...]:
+    """Write what an endpoint publishes. ``ports``: by the length of each address that it has."""
+    found = [
+        one if all(one in others for others in ports.values()) else _of_family(one, _family(length))
+        for length, some in ports.items()
+        for one in some
+    ]
+    return tuple(str(part) for one in publish.joined(found) for part in one.parts())
+
+
+def _of_family(one: publish.Publication, family: int) -> publish.Publication:
+    return msgspec.structs.replace(one, family=family)
+
+
+def _family(length: int) -> int:
+    return 4 if length == 4 else 6
+
+
+def endpoint_id(found: Running, me: HostId) -> EndpointId:
+    """Fill up the beginning of an id, so that it gives the same device names."""
+    return (found.id + hashlib.blake2b(found.id + found.network + me).digest())[:ID_BYTES]
+
+
+def endpoint(found: Running, layout: Layout, me: HostId, now_ms: int) -> Endpoint | None:
+    """Return the record of an endpoint; None where it has no address that its network gives out."""
+    usable = sorted((ip for ip in found.ips if _is_given(layout, ip)), key=len)
+    if not usable:
+        return None
+    index = number(layout, usable[0])
+    ips, apart = layout.ips(index), tuple[int, ...]()
+    if not ips or not {*ips} <= {*usable}:
+        ips = tuple({len(ip): ip for ip in reversed(usable)}.values())[::-1]  # the first of each family
+        apart = tuple(number(layout, ip) for ip in ips)
+    return Endpoint(
+        found.network, me, name(found.id), index, ips, found.mac, found.ifname,
+        published=found.published, created_ms=now_ms, apart=apart,
+    )  # fmt: skip
+
+
+def _is_given(layout: Layout, ip: bytes) -> bool:
+    try:
+        return layout.why_reserved(ip) is None
+    except BadRequest:
+        return False
+
+
+def attachment(found: Running, id_: EndpointId, boot_id: str) -> Attachment:
+    """Return where an endpoint is plugged in. Its namespace is not known."""
+    if found.own:
+        return Attachment(boot_id, HOST_NETNS, "", found.ifname, names.veth(id_), found.ifname)
+    on_lan = names.container_device(id_)
+    host_if, peer_if = (on_lan, on_lan) if found.parent_index else (names.veth(id_), names.peer(id_))
+    owner = f"{RUNTIME}/{text_id(found.network)}/{text_id(id_)}"
+    return Attachment(
+        boot_id, UNKNOWN_NETNS, "", found.ifname, host_if, peer_if, owner, found.parent, found.parent_index, found.allow
+    )  # fmt: skip
+
+
+# --- networks -------------------------------------------------------------------------------------------------
+def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[NetworkId, Network]:
+    """Return the records of the networks that have a bridge here, as far as the kernel tells their subnets."""
+    found = {}
+    for link in kernel.links.values():
+        id_ = names.alias_network(link.alias, mark)
+        if id_ is not None and link.name == names.bridge(id_) and link.kind == "bridge":
+            bare = Network(name(id_), "bridge", (), mtu=link.mtu, creator=me, created_ms=now_ms)
+            try:
+                found[id_] = _network(kernel, id_, bare)
+            except BadRequest:
+                continue
+    return found
+
+
+def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
+    """Raises BadRequest where the subnets make no network."""
+    bridge, host, vxlan = names.bridge(id_), names.host(id_), kernel.links.get(names.vxlan(id_))
+    prefixes = sorted({*_prefixes(kernel, (bridge, host))}, key=lambda prefix: (prefix.version, prefix))
+    held = [addr.ip for addr in kernel.addrs if addr.dev == bridge]
+    gateways = tuple(map(str, _within(held, prefixes)))
+    options = dict(_options(kernel, bridge, prefixes, vxlan))
+    if gateways and any(ipaddress.ip_address(server).packed in held for server in names.NAME_SERVERS):
+        options["default-route"] = "no"
+    if any(len(text) > OPTION_MAX_CHARS for text in options.values()):
+        raise BadRequest("too many virtual addresses")
+    network = msgspec.structs.replace(
+        bare, internal=not gateways, options=options, host_access=host in kernel.links
+    )
+    if vxlan is not None and vxlan.vxlan is not None:
+        for_all = vxlan.port is not None and vxlan.port.bcast_flood
+        network = msgspec.structs.replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
+    return lay_out(id_, network, prefixes, Wanted(gateways=gateways or _unused(kernel, prefixes)))
+
+
+def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:
+    """Yield the subnets that devices have addresses in or routes to."""
+    told = [
+        (each.ip, each.prefix)
+        for table in (kernel.addrs, kernel.routes)
+        for each in table
+        if each.dev in devices
+    ]
+    for ip, bits in told:
+        prefix = ipaddress.ip_network((ip, bits), strict=False)
+        if 0 < bits < prefix.max_prefixlen and not prefix.is_link_local:
+            yield prefix
+
+
+def _within(ips: Iterable[bytes], prefixes: list[Prefix]) -> list[vips.Ip]:
+    addresses = map(ipaddress.ip_address, ips)
+    return [address for address in addresses if any(address in prefix for prefix in prefixes)]
+
+
+def _keys(kernel: Kernel, sets: tuple[str, ...]) -> list[bytes]:
+    """Return the last field of each element of these sets."""
+    return sorted(key_fields(of)[-1] for of in kernel.elements if of.set in sets)
+
+
+def _unused(kernel: Kernel, prefixes: list[Prefix]) -> tuple[str, ...]:
+    """Choose an internal network's gateways, which no device has: the first address that no endpoint may use."""
+    used = {*_keys(kernel, PORT_ADDRESSES)}
+    free = ((ip for ip in prefix.hosts() if ip.packed not in used) for prefix in prefixes)
+    return tuple(str(ip) for ips in free if (ip := next(ips, None)) is not None)
+
+
+def _options(
+    kernel: Kernel, bridge: str, prefixes: list[Prefix], vxlan: Link | None
+) -> Iterator[tuple[str, str]]:
+    isolated = (link.port.isolated for link in kernel.links.values() if link.master == bridge and link.port)
+    if element("apart", bridge.encode(), bridge.encode()) in kernel.elements or any(isolated):
+        yield "isolate-ports", "yes"
+    if vxlan is not None and is_tunnelled(vxlan):
+        yield encrypted.OPTION, "yes"
+    lengths = {len(ip.packed) for ip in _within(_keys(kernel, ROUTED), prefixes)}
+    if lengths:
+        yield routed.OPTION, ",".join(word for word, length in routed.BYTES.items() if length in lengths)
+    four = map(ipaddress.IPv4Network, _within(_keys(kernel, ("vips4",)), prefixes))
+    six = map(ipaddress.IPv6Network, _within(_keys(kernel, ("vips6",)), prefixes))
+    virtual: list[Prefix] = [*ipaddress.collapse_addresses(four), *ipaddress.collapse_addresses(six)]
+    if virtual:
+        yield vips.OPTION, ",".join(str(one if one.num_addresses > 1 else one[0]) for one in virtual)
+
+
+def is_tunnelled(link: Link) -> bool:
+    """Tell whether a device is the VXLAN device of an encrypted network."""
+    return link.vxlan is not None and link.vxlan.local.startswith(tunnel.SITE)
+
+
+def knew_others(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
+    """Tell whether the kernel has a row that leads to another host, or a member that is none of ``vteps``."""
+    strangers = {*_keys(kernel, ("members4", "members6"))} - {*vteps}
+    return bool(strangers) or any(key.where == "self" for key in kernel.fdb)

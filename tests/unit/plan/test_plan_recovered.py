@@ -1,0 +1,166 @@
+"""Records -> kernel -> recovered records give the same kernel."""
+
+import ipaddress
+
+import pytest
+from msgspec.structs import replace
+
+from meshd import config
+from meshd.model import HOST_NETNS, text_ip
+from meshd.plan import names, recovered
+from meshd.plan.desired import desired
+from meshd.plan.objects import FarEnd, made_by_attach
+from meshd.state.addresses.layout import Layout
+from meshd.state.networks.claims import Claims
+from meshd.state.networks.request import NetworkRequest, plan_network
+from tests.plan_world import BLUE, HOSTS, MARK, A, B, World, blue_on_two_hosts, id_of
+
+V4, V6 = "10.1.0.0/24", "fd00:1::/64"
+WEB = names.veth(id_of("web"))
+PORTS = ("8080:80/tcp", "127.0.0.1:53:5353/udp", "9000-9009:90-99/tcp")
+
+
+def packed(*ips):
+    return tuple(ipaddress.ip_address(ip).packed for ip in ips)
+
+
+def world_of(**asked):
+    """A host that is alone, with one network and two containers; ``web`` publishes ports and may forward."""
+    world = World(hosts={A: HOSTS[A]})
+    network = world.networks[BLUE] = plan_network(
+        NetworkRequest("blue", **{"subnets": (V4,), **asked}), BLUE, creator=A, created_ms=1, networks=Claims(),
+        hosts=world.hosts, pools=config.PoolSettings(), secret=b"s",
+    )  # fmt: skip
+    layout = Layout.build(BLUE, network)
+    for name, index in (("web", 2), ("db", layout.spaces[-1].start + 3), ("host", 4))[
+        : 2 + network.host_access
+    ]:
+        id_ = world.endpoint(name, BLUE, A, *layout.ips(index))
+        world.endpoints[id_] = replace(world.endpoints[id_], index=index)
+    change(world.attachments, "web", allow=("forwarding", "dhcp-server"))
+    change(world.endpoints, "web", published=() if network.internal else PORTS)
+    if network.host_access:
+        change(world.attachments, "host", netns_cookie=HOST_NETNS)
+    return world
+
+
+def change(records, name, **fields):
+    records[id_of(name)] = replace(records[id_of(name)], **fields)
+
+
+def far_ends(world):
+    return {
+        at.host_if: None
+        if at.netns_cookie == HOST_NETNS
+        else FarEnd("eth0", True, tuple(map(text_ip, world.endpoints[id_].ips)), world.endpoints[id_].mac, 9)
+        for id_, at in world.attachments.items()
+    }
+
+
+def recover(kernel, ends):
+    again = World(hosts={A: HOSTS[A]})
+    again.networks = recovered.networks(kernel, MARK, A, 1)
+    for each in recovered.running(kernel, MARK, ends, {}):
+        id_, layout = recovered.endpoint_id(each, A), Layout.build(BLUE, again.networks[BLUE])
+        again.endpoints[id_] = recovered.endpoint(each, layout, A, 1)
+        again.attachments[id_] = recovered.attachment(each, id_, "boot")
+    return again
+
+
+def web_of(world):
+    return next(each for id_, each in world.endpoints.items() if names.veth(id_) == WEB)
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        {},
+        {"driver": "bridge", "mtu": 9000},
+        {"driver": "bridge", "options": {"isolate-ports": "yes"}},
+        {"subnets": (V4, V6), "gateways": ("10.1.0.254",), "vni": 7},
+        {"subnets": (V6,)},
+        {"subnets": (V4, "10.2.0.0/24"), "host_access": True},
+        {"subnets": (V4, V6), "host_access": True, "broadcast": True},
+        {"subnets": (V4, V6), "internal": True},
+        {"subnets": (V4, V6), "options": {"routed": "ipv6", "default-route": "no"}},
+        {"subnets": (V4, V6), "options": {"vip": "10.1.0.100,10.1.0.240/29,fd00:1::99"}},
+        {"options": {"encrypted": "yes"}},
+    ],
+    ids=str,
+)
+def test_recovered_records_want_the_same_kernel_and_differ_in_names_alone(asked):
+    world = world_of(**asked)
+    kernel = desired(world.view())
+    again = recover(kernel, far_ends(world))
+    assert desired(again.view()) == kernel
+    assert again.networks == {BLUE: replace(world.networks[BLUE], name="adopted-11111111")}
+    web, was = web_of(again), world.endpoints[id_of("web")]
+    assert {*web.published} == {*was.published} - ({PORTS[1]} if len(web.ips[0]) == 16 else set())
+    assert web == replace(was, name=f"adopted-{WEB[2:]}", published=web.published)
+
+
+def test_what_a_network_allows_is_recovered_as_each_endpoints_own():
+    world = world_of(options={"allow": "router-advertisements"})
+    kernel = desired(world.view())
+    again = recover(kernel, far_ends(world))
+    assert desired(again.view()) == kernel
+    assert all("router-advertisements" in at.allow for at in again.attachments.values())
+
+
+def test_addresses_of_two_indices_and_ports_of_one_family_are_recovered():
+    world = world_of(subnets=(V4, V6))
+    ips, ports = packed("10.1.0.2", "fd00:1::dead:beef"), ("0.0.0.0:80:80/tcp", "[::]:81:80/tcp")
+    change(world.endpoints, "web", ips=ips, published=ports)
+    web = web_of(recover(desired(world.view()), far_ends(world)))
+    assert (web.ips, web.published, web.index, len(web.apart)) == (ips, ports, 2, 2)
+
+
+def test_an_internal_networks_gateway_is_no_containers_address():
+    world = world_of(internal=True, gateways=("10.1.0.254",))
+    change(world.endpoints, "web", ips=packed("10.1.0.1"))
+    kernel = desired(world.view())
+    assert desired(recover(kernel, far_ends(world)).view()) == kernel
+
+
+def test_without_the_firewall_a_container_is_known_by_the_addresses_that_it_has_in_the_subnets():
+    world = world_of()
+    kernel, ends = desired(world.view()), far_ends(world)
+    kernel.elements = {}
+    ends[WEB] = replace(ends[WEB], ips=("192.168.9.9", "10.1.0.2", "10.1.0.77", "fe80::1"))
+    assert web_of(recover(kernel, ends)).ips == packed("10.1.0.2")
+
+
+@pytest.mark.parametrize(
+    ("far", "row", "runs"),
+    [
+        (None, True, False),
+        (FarEnd("eth0", False, (), b"", 9), True, False),
+        (FarEnd("eth0", True, ("10.1.0.2",), b"", 9), False, False),
+        (FarEnd("eth0", False, ("10.1.0.2",), b"", 9), True, True),
+        (FarEnd("eth0", True, (), b"", 9), True, True),
+    ],
+    ids=["never moved", "never configured", "no row", "set down", "bridged inside"],
+)
+def test_what_an_attach_left_that_was_cut_short_is_no_container(far, row, runs):
+    kernel = desired(world_of().view())
+    assert made_by_attach(kernel.links[WEB])
+    if not row:
+        kernel.fdb = {}
+    assert bool(recovered.running(kernel, MARK, {WEB: far}, {})) == runs
+
+
+def test_a_bridge_without_a_subnet_gives_no_network():
+    kernel = desired(world_of().view())
+    kernel.addrs = {}
+    assert recovered.networks(kernel, MARK, A, 1) == {}
+
+
+def test_other_hosts_are_told_by_a_row_or_by_a_member_of_the_firewall():
+    mine, all_ = [HOSTS[A].vtep], [facts.vtep for facts in HOSTS.values()]
+    assert not recovered.knew_others(desired(world_of().view()), mine)
+    world = blue_on_two_hosts()
+    assert world.endpoints[id_of("db")].host == B
+    assert recovered.knew_others(desired(world.view()), all_)
+    world.release("db")
+    assert recovered.knew_others(desired(world.view()), mine)
+    assert not recovered.knew_others(desired(world.view()), all_)
