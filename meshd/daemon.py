@@ -27,7 +27,7 @@ from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
 from meshd.docker import binding
 from meshd.docker.server import DockerServer
-from meshd.endpoints import detach, lan
+from meshd.endpoints import adopt, detach, lan
 from meshd.errors import MeshdError, Unavailable
 from meshd.hosts import ownaddress, rollback
 from meshd.hosts.health import keep_told, status_line
@@ -113,6 +113,7 @@ async def _serve(
         nursery.start_soon(cluster.streams.serve)
         await _despite_disk(cluster.publish_facts, facts)
         cluster.gossip.underlay(facts.underlay_mtu)
+        await _despite_disk(adopt.at_start, cluster)
         await housekeeping.ensure_bridge(cluster)
         await _despite_disk(detach.release_other_boots, cluster)
         await lan.sweep(cluster)  # what an attach made that was cut short

@@ -7,6 +7,7 @@ from meshd.addresses.confirmations import Holds
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames, is_dockers
 from meshd.endpoints import hostaccess
+from meshd.endpoints.adopt import Adoption
 from meshd.endpoints.reach import Reach
 from meshd.hosts import expel, invitations, leave, twins
 from meshd.hosts.checksums import Offload
@@ -40,6 +41,7 @@ log = structlog.get_logger()
 def equip(cluster: Cluster) -> None:
     """Give a cluster the features that remember something from one event to the next."""
     cluster.holds = Holds(cluster.me, cluster.grants)
+    cluster.adoption = Adoption()
     cluster.asks = Asks(cluster)
     cluster.reach = Reach(cluster)
     cluster.mtu = MtuWatch()

@@ -19,7 +19,7 @@ import trio
 from meshd import __version__
 from meshd.bridges.keeper import Keeper
 from meshd.config import Settings, own_name
-from meshd.endpoints.adopt import cut_off, lost
+from meshd.endpoints.adopt import cut_off, undecided
 from meshd.errors import ConfigError, Expelled, StateError
 from meshd.hosts import leave, ownaddress, queries, twins
 from meshd.hosts.ownaddress import OwnAddress
@@ -183,7 +183,7 @@ def connect(
 
     cluster.reconciler = Reconciler(
         namespace, watch, cluster.view,
-        deletions_allowed=lambda: node.in_sync(cluster.now()) and not cluster.voided and not lost(cluster), on_repair=repaired,
+        deletions_allowed=lambda: node.in_sync(cluster.now()) and not cluster.voided and not undecided(cluster), on_repair=repaired,
         on_fight=cluster.eventlog.fought_over, on_others=others, on_unrecorded=partial(cut_off, cluster), on_forward_accepts=cluster.eventlog.passed_through,
         on_tunnel_repair=cluster.eventlog.repaired, tunnels=Tunnels(cluster.wireguard, who.host, cluster.mark, cluster.tunnel), loop=watchdog.loop("netlink"),
     )  # fmt: skip
@@ -205,7 +205,7 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:
-        anew = f"; for a new host instead, which cuts its containers off: {twins.how_to_begin_anew(cluster.settings)}"
+        anew = f"; for a new host instead, whose containers may lose their names: {twins.how_to_begin_anew(cluster.settings)}"
         cluster.alarm(
             "state-restored",
             f"the state in {journal.directory} was replaced by the copy that meshd keeps until a reboot: {journal.restored}; "

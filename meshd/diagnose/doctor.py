@@ -48,7 +48,7 @@ WATCHED: dict[str, tuple[str, ...]] = {
     "address": ("underlay", "two-networks", "shared-address", "translated-address", "address-families"),
     "peers": ("alone", "seeds", "unanswered-seeds", "invitation"),
     "identity": ("cloned", "cloned-image", "namesakes", "replaced-hosts", "forgotten"),
-    "state": ("rolled-back", "state-restored", "cut-off", "disk"),
+    "state": ("rolled-back", "state-restored", "adopting", "adopted", "unknown-networks", "cut-off", "disk"),
     "keys": ("exposed-secrets", "operators"),
     "networks": ("rival-networks", "rival-lan-networks", "no-bridge", "parent-gone"),
     "bridges": ("bridge-revert", "bridge-unconfirmed"),

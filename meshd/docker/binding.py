@@ -172,6 +172,21 @@ async def bind(cluster: Cluster, wanted: Wanted) -> Item:
         return item
 
 
+async def bind_again(cluster: Cluster, docker_id: str, ip: str) -> None:
+    """Where the record of a Docker network was lost, make it the one network that a container's address is of. Raises
+    BadRequest, Unavailable (disk)."""
+    if not ip or bound(cluster, docker_id) is not None:
+        return
+    address = parse_address(ip)
+    found = [
+        DockerNetwork(docker_id, id_, facts.name, facts.subnets)
+        for id_, facts in cluster.networks.items()
+        if any(address in ipaddress.ip_network(subnet.cidr) for subnet in facts.subnets)
+    ]
+    if len(found) == 1:
+        await cluster.commit([Item(*_key(docker_id), Version(0, 0, cluster.me), found[0])])
+
+
 def _already(cluster: Cluster, docker_id: str) -> Item | None:
     if bound(cluster, docker_id) is None:
         return None

@@ -92,8 +92,10 @@ async def delete_network(cluster: Cluster, ask: cnm.OfNetwork) -> cnm.Nothing:
 # --- endpoints ----------------------------------------------------------------------------------------------
 async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made:
     """Attach a container that starts or is connected."""
+    given = ask.Interface or cnm.Addresses()
+    await docker.bind_again(cluster, ask.NetworkID, _bare(given.Address or given.AddressIPv6))
     network = await docker.ensure(cluster, ask.NetworkID)
-    layout, given = Layout.of(network), ask.Interface or cnm.Addresses()
+    layout = Layout.of(network)
     said: dict[str, object] = {
         "network": cluster.networks.shown(network.id) or text_id(network.id),
         "netns": {"cookie": UNKNOWN_NETNS},

@@ -13,11 +13,13 @@ from meshd.docker import binding
 from meshd.docker import protocol as cnm
 from meshd.docker.driver import own_options
 from meshd.endpoints import reserved
-from meshd.endpoints.detach import detach
+from meshd.endpoints.detach import detach, release_vanished
+from meshd.endpoints.gone import gone
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import ID_BYTES, Item
 from meshd.networks import networks
 from meshd.plan import names
+from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import EXCLUDED, Ip, Layout, Prefix, parse_address
 from meshd.state.networks.pools import default_v4, default_v6
@@ -158,6 +160,8 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
     was away: its link went with its container, or was put back."""
     for id_ in who_has(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
+        if attachment is not None and is_recovered(attachment):
+            await release_vanished(cluster, await gone(cluster, [id_]))
         if attachment is None or not attachment.owner.startswith(f"{binding.OWNER}/"):
             continue
         link = attachment.host_if

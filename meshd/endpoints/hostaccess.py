@@ -74,6 +74,11 @@ def _here(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]
     return mine, others or cluster.locks.is_attaching(network_id)
 
 
+def own_name(cluster: Cluster) -> str:
+    """Name the host's own endpoints."""
+    return _UNFIT.sub("-", cluster.bare_name(cluster.me))
+
+
 def _device(network: Item) -> str:
     """Name the host's device on a network."""
     on_the_lan = networks.facts(network).driver in LAN_DRIVERS
@@ -97,7 +102,7 @@ async def _write(
     cluster: Cluster, network: Item, id_: EndpointId, allotted: Allotted, host_if: str, parent: str = ""
 ) -> None:
     name, now, mac = _device(network), cluster.wall_ms(), names.endpoint_mac(id_)
-    host = _UNFIT.sub("-", cluster.bare_name(cluster.me))
+    host = own_name(cluster)
     endpoint = Endpoint(
         network.id, cluster.me, host, allotted.index, allotted.ips, mac, ifname=name, created_ms=now
     )

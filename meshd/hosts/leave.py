@@ -10,6 +10,7 @@ import trio
 
 from meshd.addresses.parting import creator, write_root
 from meshd.config import BLOCK_ASK_TIMEOUT_S, LEAVE_ASK_S
+from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach_all
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, text_id
@@ -65,6 +66,7 @@ async def leave(cluster: Cluster) -> Farewell:
         cluster.stop_allocation(LEAVING, "this host is leaving the cluster")
         try:
             await _at_rest(cluster)
+            adopt_no_more(cluster)
             await detach_all(cluster, [*cluster.attachments])
             handed = await hand_on(cluster)
         except BaseException:
@@ -100,6 +102,7 @@ def _good_bye(cluster: Cluster) -> None:
 async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
     """End on a host that was forgotten: take down what it had once it knows everything, and leave."""
     cluster.alarm("forgotten", told(forgotten))
+    adopt_no_more(cluster)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
         while not cluster.node.in_sync(cluster.now()):  # noqa: ASYNC110 - it comes about by contacts, one a second
             await trio.sleep(LEAVE_ASK_S)

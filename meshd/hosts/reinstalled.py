@@ -2,9 +2,9 @@
 records as failed, with the addresses that it owns.
 
 A host with a failed one's address, name and network card is the same machine. So the old one runs no more, and the new
-one forgets it as an operator would (leave.py), once nothing of its endpoints is left here. Where the card is another,
-or not known, a copy of the old disk may still run elsewhere with the same addresses. Then an operator has to confirm
-that it does not, and ``status`` has the command."""
+one forgets it as an operator would (leave.py), once its endpoints here are adopted or deleted. Where the card is
+another, or not known, a copy of the old disk may still run elsewhere with the same addresses. Then an operator has to
+confirm that it does not, and ``status`` has the command."""
 
 from collections.abc import Iterable, Iterator
 

@@ -9,6 +9,7 @@ import trio
 from meshd.errors import Conflict
 from meshd.model import Item
 from meshd.networks import networks
+from meshd.networks.adopted import give_name
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.again import differences
@@ -28,7 +29,10 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
         except Conflict:
             there = _named(cluster, request.name)  # somebody was faster
             if there is None:
-                raise
+                adopted = await give_name(cluster, request)
+                if adopted is None:
+                    raise
+                return adopted, True
     if _may_have_twins(cluster, there):
         await trio.sleep(TWIN_S)
         first = _named(cluster, request.name)

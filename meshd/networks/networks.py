@@ -13,10 +13,11 @@ from meshd.model import (
     Network,
     NetworkId,
     Version,
+    text_first,
     text_id,
 )
 from meshd.networks import encryption, vxlans
-from meshd.plan import desired
+from meshd.plan import desired, recovered
 from meshd.plan.host.parents import missing_feature
 from meshd.plan.names import NAME_HEX
 from meshd.runtime.cluster import Cluster
@@ -51,6 +52,8 @@ UNMANAGED = {
 """Networks that are only names, and why nothing can be attached to them."""
 NO_NETWORK: NetworkId = b""
 LATER = "a later version of meshd may have made it: use a host that runs one"
+NAME_AGAIN = "meshctl network create NAME, as before and with its --subnet, gives a network its name back"
+NAMELESS_MAX = 4  # in one line of an error
 
 
 def live(cluster: Cluster) -> list[Item]:
@@ -82,12 +85,20 @@ def resolve(cluster: Cluster, name_or_id: str) -> Item:
         return by_id(cluster, named)
     try:
         return lookup.resolve(name_or_id, live(cluster))
-    except NotFound:
+    except NotFound as error:
         item = _unreadable(cluster, name_or_id)
+        if item is None and (adopted := [cluster.networks[id_] for id_ in nameless(cluster)]):
+            told = text_first(adopted, NAMELESS_MAX, lambda one: f"{one.name} ({one.subnets[0].cidr})")
+            raise NotFound(error.what, f"it may be {told}, whose name was lost: {NAME_AGAIN}") from None
         if item is None:
             raise
         why = unreadable(item.id, facts(item))
         raise Conflict(f"network {facts(item).name} cannot be used here: {why}", LATER) from None
+
+
+def nameless(cluster: Cluster) -> list[NetworkId]:
+    """List the networks that were adopted from the kernel and have not got their names back (adopted.py)."""
+    return sorted(id_ for id_, network in cluster.networks.items() if network.name == recovered.name(id_))
 
 
 def _unreadable(cluster: Cluster, name_or_id: str) -> Item | None:
@@ -196,16 +207,21 @@ async def create_network(cluster: Cluster, request: NetworkRequest, *, builtin: 
             hosts=cluster.hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin, vnis=vnis,
         )  # fmt: skip
         await encryption.check(cluster, network)
-        item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, cluster.me), network)
-        items = [item]
-        if not is_local(item):
-            layout, hosts = Layout.of(item), relied_on(cluster)
-            root = genesis(network_id, layout.end, cluster.me, hosts)
-            items += [root, *(grant for space in layout.spaces for grant in deal(root, space, hosts))]
-        await cluster.commit(items)
+        item, *grants = first_records(cluster, network_id, network)
+        await cluster.commit([item, *grants])
     if is_local(item) and not builtin:  # the daemon makes its own before the reconciler runs
         await cluster.reconciler.settled()
     return item
+
+
+def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> list[Item]:
+    """Make the record of a new network, and after it the grants of its space."""
+    item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, cluster.me), network)
+    if is_local(item):
+        return [item]
+    layout, hosts = Layout.of(item), relied_on(cluster)
+    root = genesis(network_id, layout.end, cluster.me, hosts)
+    return [item, root, *(grant for space in layout.spaces for grant in deal(root, space, hosts))]
 
 
 def relied_on(cluster: Cluster) -> list[HostId]:

@@ -53,10 +53,11 @@ async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdat
     if _has(network, prefixes, wanted.gateways):
         prefixes = []
     if prefixes:
-        await _add(cluster, item, prefixes, wanted.gateways)
+        await add(cluster, item, prefixes, wanted.gateways)
     if labels != network.labels:
         async with cluster.locks.planning:
-            await cluster.commit([_relabelled(cluster, item, wanted)])
+            labels = _labels(networks.facts(_stored(cluster, item)), wanted)
+            await cluster.commit([changed(cluster, item, labels=labels)])
     if prefixes and networks.is_local(item):
         await cluster.reconciler.settled()
     return networks.by_id(cluster, item.id)
@@ -86,15 +87,14 @@ UPDATES_TIMED_MAX = ROUND - 2**20
 """The highest version that the clock can give: there is room for more updates before the versions of removals."""
 
 
-def _relabelled(cluster: Cluster, item: Item, wanted: NetworkUpdate) -> Item:
-    """Make the network's next record. Its version is the wall clock's, so that a host that was restored from an old disk does not
+def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
+    """Make the network's next record, with other ``fields``. Its version is the wall clock's, so that a host that was restored from an old disk does not
     give one version to two records: digests would be equal where labels are not."""
     now = _stored(cluster, item)
-    labels = _labels(networks.facts(now), wanted)
     removals, updates = divmod(now.version.counter, ROUND)
     counted = max(updates + 1, min(cluster.wall_ms() // 1000, UPDATES_TIMED_MAX))
     version = Version(now.version.incarnation, removals * ROUND + counted, cluster.me)
-    return Item(now.kind, now.id, version, msgspec.structs.replace(networks.facts(now), labels=labels))
+    return Item(now.kind, now.id, version, msgspec.structs.replace(networks.facts(now), **fields))
 
 
 def _stored(cluster: Cluster, item: Item) -> Item:
@@ -104,7 +104,7 @@ def _stored(cluster: Cluster, item: Item) -> Item:
     return now
 
 
-async def _add(cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]) -> None:
+async def add(cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]) -> None:
     """Add subnets, or have the network's creator do so. What this host can tell to be wrong it refuses itself."""
     if networks.is_local(item):
         async with cluster.locks.planning:

@@ -60,7 +60,7 @@ def desired(view: View) -> objects.Kernel:
 
 def desired_parts(view: View) -> dict[NetworkId, Part]:
     """Return every network's share; networks that only endpoints name included."""
-    members: dict[NetworkId, list[EndpointId]] = {network: [] for network in view.networks}
+    members: dict[NetworkId, list[EndpointId]] = {network: [] for network in (*view.networks, *view.kept)}
     for id_, endpoint in view.endpoints.items():
         members.setdefault(endpoint.network, []).append(id_)
     members.update((bridge, []) for bridge in view.bridges)
@@ -147,7 +147,8 @@ def network_part(view: View, network_id: NetworkId, members: Sequence[EndpointId
     endpoints = [*map(view.endpoints.__getitem__, members)]
     local = sorted(id_ for id_, of in zip(members, endpoints, strict=True) if of.host == view.me)
     if network is None:
-        return _unknown(view, network_id, local, WHY_NETWORK_UNKNOWN) if local else part
+        used = local or network_id in view.kept
+        return _unknown(view, network_id, local, WHY_NETWORK_UNKNOWN) if used else part
     overlay = network.driver == "overlay"
     if network.driver in objects.CONTAINER_DEVICE_KINDS:
         _container_devices(part, view, local, network)

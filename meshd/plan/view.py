@@ -21,7 +21,8 @@ class View(msgspec.Struct, frozen=True):
     ``attachments``: this host's. ``aged``: hosts failed for so long that their rows go. ``vxlan_port``,
     ``gossip_port``: UDP (gossip: and TCP). ``source``: the live view that a narrow one is a part of. ``bridges``:
     operators', by id. ``open_forward``: our accepts may go into other firewalls' forward chains. ``coming``:
-    endpoints of this host that are wanted before their records are written; copies have them among the rest."""
+    endpoints of this host that are wanted before their records are written; copies have them among the rest. ``kept``:
+    networks without a record on which containers run."""
 
     me: HostId
     cluster: str
@@ -36,6 +37,7 @@ class View(msgspec.Struct, frozen=True):
     open_forward: bool = True
     bridges: Mapping[bytes, Bridge] = {}
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
+    kept: frozenset[NetworkId] = frozenset()
 
     def frozen(self) -> "View":
         """Return a view with copies of the mappings, for another thread: 2 ms for 100,000 endpoints. ``copy`` of a

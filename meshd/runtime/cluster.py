@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from meshd.addresses.confirmations import Holds
     from meshd.dns.server import Resolver
     from meshd.docker.containernames import ContainerNames
+    from meshd.endpoints.adopt import Adoption
     from meshd.endpoints.reach import Reach
     from meshd.hosts.checksums import Offload
     from meshd.hosts.mtuwatch import MtuWatch
@@ -121,6 +122,7 @@ class Cluster:
     streams: Streams
     reconciler: Reconciler
     # The features that remember something from one event to the next; reactions.equip makes them.
+    adoption: "Adoption"
     asks: "Asks"
     holds: "Holds"
     reach: "Reach"
@@ -186,6 +188,9 @@ class Cluster:
         self.ready = False
         self.lost_state = False
         """Whether this daemon has learnt that its state lacked something."""
+        self.kept: frozenset[NetworkId] = frozenset()
+        """Networks without a record on which containers run (``keep``)."""
+        self._keeps_tunnel = False
         self.left = trio.Event()
 
     def _make_views(self) -> None:
@@ -322,6 +327,7 @@ class Cluster:
             aged=self.aged,
             open_forward=self.settings.firewall.open_forward,
             bridges=self.bridges,
+            kept=self.kept,
         )
 
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
@@ -329,12 +335,18 @@ class Cluster:
         ``coming``: networks whose first endpoint here has no record yet."""
         here = {*self.endpoints.networks_of(self.me), *coming}
         encrypted = [id_ for id_ in here if id_ in self.networks and is_encrypted(self.networks[id_])]
-        if not encrypted:
+        if not encrypted and not self._keeps_tunnel:
             return None
         behind_nat = self.settings.gossip.advertise is not None
         called = {host for id_ in encrypted for host in self.endpoints.hosts_on(id_)} if behind_nat else ()
         port = self.settings.wireguard.port
         return tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called)
+
+    def keep(self, networks: Iterable[NetworkId], *, encrypted: bool) -> None:
+        """Leave the devices of these networks alone, and no others. ``encrypted``: one of them needs the tunnel."""
+        before, self.kept, self._keeps_tunnel = self.kept, frozenset(networks), encrypted
+        for network in before ^ self.kept:
+            self._dirty(network)
 
     def own_vtep(self, packed: bytes) -> None:
         """Note the address that this host's own kernel has. Behind NAT its record has another, by which the others

@@ -15,6 +15,7 @@ import trio
 
 from meshd.addresses.asks import answer_for
 from meshd.config import Settings
+from meshd.endpoints.adopt import Adoption
 from meshd.endpoints.attach import attach as attach_checked
 from meshd.endpoints.request import check
 from meshd.errors import Conflict, KernelError, Unavailable
@@ -377,6 +378,7 @@ class FakeCluster:
         self.bridges, self.alarms, self.records = {}, {}, {}
         self.events = EventBus(lambda: 1234.5)
         self.locks = Locks()
+        self.adoption, self.kept = Adoption(), frozenset()
         self.reconciler = FakeReconciler(self)
         self.kernel = FakeKernel(self.reconciler.being_made)
         self.wireguard, self.tunnel_key = SimpleNamespace(kind=lambda name: "kernel"), b"w" * 32
@@ -499,6 +501,9 @@ class FakeCluster:
                     view.pop(item.id, None)
                 if change.before is not None and isinstance(change.before.body, Endpoint):
                     self.emptied.append(change.before.body.network)
+
+    def keep(self, networks, *, encrypted):
+        self.kept = frozenset(networks)
 
     def background(self, job, *args):
         if self.world.nursery is not None:

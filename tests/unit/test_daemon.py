@@ -111,6 +111,7 @@ class Process:
         steps.watch("tell of state", startup, "tell_of_state")
         steps.watch("publish", Cluster, "publish_facts")
         steps.watch("underlay", Gossip, "underlay")
+        steps.skip("take over", daemon.adopt, "at_start")
         steps.skip("default bridge", daemon.housekeeping, "ensure_bridge")
         steps.skip("release other boots", daemon.detach, "release_other_boots")
         steps.skip("sweep", daemon.lan, "sweep")
@@ -171,8 +172,8 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
     async with process.running() as cluster:
         assert [step for step in process.start if step not in TASKS] == [
             "STATUS=loading the state", "lock", "open kernel", "watch kernel", "read ahead", "load", "look for twin",
-            "tell of state", "publish", "underlay", "default bridge", "release other boots", "sweep", "recover ports",
-            "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting what the kernel holds", "adopt",
+            "tell of state", "publish", "underlay", "take over", "default bridge", "release other boots", "sweep",
+            "recover ports", "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting what the kernel holds", "adopt",
             "catch up", "READY=1",
         ]  # fmt: skip
         assert TASKS.keys() - process.start == {"metrics"}

@@ -471,7 +471,8 @@ class KernelCache:
         before = self._want.pop(network_id, Part(network_id))
         if _is_here(part):
             self._want[network_id] = part
-        kernels.join(self._gone, _locally_gone(before.kernel, part.kernel))
+        if not (before.unknown and network_id in view.networks):  # else attachments may still be to come
+            kernels.join(self._gone, _locally_gone(before.kernel, part.kernel))
         kernels.subtract(self._gone, part.kernel)
         kernels.let_go(before.kernel)
 

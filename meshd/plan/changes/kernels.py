@@ -19,6 +19,8 @@ from meshd.plan.changes.ops import (
     RenameLink,
     SetFirewall,
 )
+from meshd.plan.changes.tracked import PORT_ADDRESSES
+from meshd.plan.elements import device, key_fields, value_fields
 from meshd.plan.objects import ForwardState, Kernel
 
 _TABLES = tuple(field for field in Kernel.__struct_fields__ if field != "firewall")
@@ -75,7 +77,7 @@ def size(kernel: Kernel) -> int:
 
 
 def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
-    """Return the devices whose alias names the network, and all that is on them."""
+    """Return the devices whose alias names the network, all that is on them, and the elements about their ports' addresses."""
     found = Kernel()
     found.links = {
         name: link
@@ -85,6 +87,10 @@ def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
     for kind in (*kinds.ON_DEVICES, kinds.ELEMENT):
         on = {key: value for key, value in kind.of(kernel).items() if kind.device(key) in found.links}
         setattr(found, kind.table, on)
+    ips = {key_fields(of)[-1] for of in found.elements if of.set in PORT_ADDRESSES}
+    for of, value in kernel.elements.items() if ips else ():
+        if not device(of) and not ips.isdisjoint(value_fields(of, value) or key_fields(of)):
+            found.elements[of] = value
     return found
 
 

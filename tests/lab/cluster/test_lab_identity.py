@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from meshctl.lab import daemon
+from meshctl.lab import daemon, wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.labtools import reinstall
@@ -58,6 +58,8 @@ def test_a_host_that_was_set_up_anew_has_what_the_one_before_had(lab4: Lab) -> N
         n: attach(lab4, second, n, f"old-{n}")["ips"][0] for n in ("made-there", "made-elsewhere", "bridge")
     }
     second.kill()
+    for network in had:  # no container outlives an installation
+        wires.ip("netns", "del", wires.container_namespace(lab4.id, f"old-{network}"))
     empty(second)
     second.start()
     wait_for("the old identity is given up", 60, lambda: forgotten(third) == [old])

@@ -14,6 +14,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import LAB_UID
 from meshctl.lab.host import Host, wait_for
 from meshctl.setup.files import toml
+from meshd.plan import names
 from tests.lab.labtools import Attach, NewNetwork
 
 FAILED, USAGE, UNREACHABLE = 1, 2, 3
@@ -285,7 +286,9 @@ def test_a_pool_without_a_free_prefix_leaves_all_but_the_default_bridge(tmp_path
     lab = Lab.up(1, tmp_path / "lab")
     try:
         (host,) = lab.hosts
+        bridge = names.bridge(bytes.fromhex(host.get("networks", "bridge")["id"]))
         host.kill()
+        host.run("ip", "link", "delete", bridge)
         for file in (host.dir / "state").iterdir():
             file.unlink()
         host.configure(pools={"v4": ["192.0.2.0/24"]})

@@ -2,7 +2,11 @@
 
 import os
 import shutil
+import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -10,8 +14,17 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from meshd.plan import names
-from tests.lab.labtools import STATE_FILES, Attached, lose_state, pings_between, undisturbed
+from meshd.node.core import ALONE_S
+from meshd.runtime.reconcile import DELETIONS_ASKED_S
+from tests.lab.labtools import (
+    STATE_FILES,
+    Attached,
+    lose_state,
+    no_ping_is_lost,
+    pings_between,
+    released_package,
+    undisturbed,
+)
 
 
 def flip_a_byte(state: Path) -> None:
@@ -122,22 +135,194 @@ def test_without_any_copy_a_host_takes_over_what_its_peers_and_its_kernel_tell_o
     host.json("detach", "blue", "--endpoint", "web")
 
 
+def fetched(host: Host, address: str, port: int) -> str:
+    """What a port says to a connection from the host."""
+    ask = f"import socket; print(socket.create_connection(({address!r}, {port}), 5).recv(9).decode())"
+    return host.run(sys.executable, "-c", ask).stdout.strip()
+
+
+SERVE = """
+import socket
+server = socket.create_server(("", 80))
+print(flush=True)
+for _ in range(99):
+    server.accept()[0].sendall(b"hello")
+"""
+
+
+@contextmanager
+def serving(where: Attached) -> Iterator[None]:
+    """Say hello at port 80 of a container."""
+    argv = ["ip", "netns", "exec", where.ns, sys.executable, "-c", SERVE]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as server:
+        try:
+            assert server.stdout is not None
+            server.stdout.readline()
+            yield
+        finally:
+            server.kill()
+
+
+def addressed(host: Host) -> dict[str, tuple[object, ...]]:
+    """What must outlive the records, by the device name of each endpoint of a host."""
+    endpoints = host.get("endpoints", host=host.name)
+    return {e["id"][:8]: (e["mac"], e["ips"], sorted(e["published"]), e["ifname"]) for e in endpoints}
+
+
+def health(host: Host) -> str:
+    return " ".join(host.status()["health"])
+
+
+@pytest.mark.parametrize("lab", [1], indirect=True)
+@pytest.mark.parametrize("watched_s", [0, pytest.param(ALONE_S + 10, marks=pytest.mark.long)])
+def test_without_any_copy_a_host_alone_writes_networks_and_endpoints_anew_from_its_kernel(
+    lab: Lab, watched_s: float
+) -> None:
+    """First there is no state at all, then a backup from before the networks is restored."""
+    (host,) = lab.hosts
+    backup = shutil.copytree(host.dir / "state", lab.dir / "backup")
+    blue = ("network", "create", "blue", "--subnet", "10.1.0.0/24", "--ipv6", "--host-access")
+    host.json(*blue)
+    web = attached(lab, host, "blue", "web", "--publish", "8080:80", "--publish", "127.0.0.1:8081:80")
+    db, one, two = (attached(lab, host, *each) for each in (("blue", "db"), ("bridge", "a"), ("bridge", "b")))
+    before = addressed(host)
+    with serving(web), undisturbed(lab.hosts, web, db), pings_between(one, two):
+        for restored in (None, backup):
+            host.kill()
+            lose_state(host)
+            if restored:
+                put_back(restored, host.dir / "state")
+            host.start()
+            assert addressed(host) == before
+            assert f"adopted-{web.endpoint['id'][:8]}" in health(host)
+            assert host.get("endpoints", network="bridge")
+            host.wait_in_sync()  # nothing is stale, so nothing waits to be deleted
+            time.sleep(watched_s)
+            assert fetched(host, host.address, 8080) == fetched(host, "127.0.0.1", 8081) == "hello"
+        refused = host.meshctl("attach", "blue", "--netns", one.path, "--ifname", "eth1")
+        assert "(10.1.0.0/24), whose name was lost: meshctl network create NAME" in refused.stderr
+        host.json(*blue)
+        new = attached(lab, host, "blue", "new")
+        assert len({web.v4, db.v4, new.v4}) == 3
+        no_ping_is_lost([(new, web)])
+    wires.ip("netns", "del", web.ns)
+    attached(lab, host, "blue", "next", "--publish", "8080:80")
+    assert web.endpoint["id"][:8] not in addressed(host)
+
+
 @pytest.mark.parametrize("lab", [2], indirect=True)
-def test_without_any_copy_an_older_state_costs_no_packet_of_what_peers_know_and_the_rest_is_told(
+def test_without_any_copy_an_older_state_costs_no_packet_and_only_what_no_peer_knows_loses_its_name(
     lab: Lab,
 ) -> None:
     host, _ = lab.hosts
     host.json("network", "create", "blue")
-    web = attached(lab, host, "blue", "web")
+    web, old = (
+        attached(lab, host, "blue", "web"),
+        attached(lab, host, "bridge", "old", "--publish", "8080:80"),
+    )
     backup = shutil.copytree(host.dir / "state", lab.dir / "backup")
-    db, local = attached(lab, host, "blue", "db"), attached(lab, host, "bridge", "local")
-    with pings_between(web, db):
+    host.json("detach", "bridge", "--endpoint", "old")
+    db, one = attached(lab, host, "blue", "db"), attached(lab, host, "bridge", "one")
+    two = attached(lab, host, "bridge", "two", "--publish", "8080:80")
+    before = addressed(host)
+    with serving(two), undisturbed([host], web, db), pings_between(one, two):
         host.kill()
         lose_state(host)
         put_back(backup, host.dir / "state")
         host.start()
-        device = names.veth(bytes.fromhex(local.endpoint["id"]))
-        wait_for(
-            "status names who is cut off", 60, lambda: f"(devices {device})" in str(host.status()["health"])
-        )
+        wait_for("all is taken over", 60, lambda: addressed(host) == before and "first" not in health(host))
         host.wait_in_sync()
+        assert fetched(host, host.address, 8080) == "hello"
+    adopted = {f"adopted-{each.endpoint['id'][:8]}" for each in (one, two)}
+    assert {e["name"] for e in host.get("endpoints")} == {"web", "db", *adopted}
+    assert old.endpoint["id"][:8] not in before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lab", [2], indirect=True)
+def test_a_host_with_a_new_identity_takes_over_the_containers_of_its_old_one(lab: Lab) -> None:
+    host, peer = lab.hosts
+    host.json("network", "create", "blue")
+    peer.wait_network("blue")
+    pair = [attached(lab, host, "blue", "web"), attached(lab, peer, "blue", "db")]
+    for each in lab.hosts:
+        each.wait_rows(*(one.mac for one in pair))
+    with pings_between(*pair):
+        host.kill()
+        lose_state(host)
+        (host.dir / "state" / "identity").unlink()
+        host.configure(gossip={"seeds": [peer.address]})
+        host.start()
+        wait_for(
+            "web is taken over, and the old host forgotten", 60,
+            lambda: {e["name"]: e["state"] for e in peer.get("endpoints")} == {"web": "up", "db": "up"}
+            and [m["state"] for m in peer.get("members") if m["state"] != "left"] == ["alive", "alive"]
+            and not health(host),
+        )  # fmt: skip
+        for each in lab.hosts:
+            each.wait_in_sync()
+    host.json("detach", "blue", "--endpoint", "web")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lab", [2], indirect=True)
+def test_a_network_that_all_hosts_have_lost_keeps_its_devices_until_its_containers_end(lab: Lab) -> None:
+    host, peer = lab.hosts
+    host.json("network", "create", "blue")
+    peer.wait_network("blue")
+    web, db = attached(lab, host, "blue", "web", "--publish", "8080:80"), attached(lab, peer, "blue", "db")
+    for each in lab.hosts:
+        each.wait_rows(web.mac, db.mac)
+    with serving(web), undisturbed(lab.hosts, web, db):
+        for each in lab.hosts:
+            each.kill()
+            lose_state(each)
+        for each in lab.hosts:
+            each.start()
+        for each in lab.hosts:
+            wait_for("status says so", 60, lambda h=each: "no host has a record of" in health(h))
+        time.sleep(3 * DELETIONS_ASKED_S)
+        assert [each.get("diff")["stale"] for each in lab.hosts] == [[], []]
+        assert fetched(host, host.address, 8080) == "hello"
+    wires.ip("netns", "del", web.ns)
+    wait_for("the network goes", 60, lambda: "no host has a record of" not in health(host))
+    host.wait_in_sync()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lab", [1], indirect=True)
+def test_what_the_released_version_ran_is_adopted_with_its_published_ports(lab: Lab) -> None:
+    (host,) = lab.hosts
+    host.json("network", "create", "blue")
+    web, db = attached(lab, host, "blue", "web", "--publish", "8080:80"), attached(lab, host, "blue", "db")
+    before = addressed(host)
+    with released_package(lab) as package:
+        host.stop()
+        host.start(package)
+        host.kill()
+    assert "routed4" not in host.run("nft", "list", "ruleset").stdout, "the tables are that version's"
+    with serving(web), pings_between(web, db):
+        lose_state(host)
+        host.start()
+        assert addressed(host) == before
+        host.wait_in_sync()
+        assert fetched(host, host.address, 8080) == "hello"
+
+
+@pytest.mark.parametrize("lab", [1], indirect=True)
+def test_a_container_on_the_lan_that_a_backup_lacks_is_adopted(lab: Lab) -> None:
+    (host,) = lab.hosts
+    subnet = ("--subnet", "10.7.0.0/24", "--opt", "check-subnet=no")
+    host.json("network", "create", "lan", "-d", "macvlan", "--parent", "eth0", *subnet)
+    one = attached(lab, host, "lan", "one")
+    backup = shutil.copytree(host.dir / "state", lab.dir / "backup")
+    two = attached(lab, host, "lan", "two")
+    before = addressed(host)
+    with pings_between(one, two):
+        host.kill()
+        lose_state(host)
+        put_back(backup, host.dir / "state")
+        host.start()
+        assert addressed(host) == before
+        host.wait_in_sync()
+    host.json("detach", "lan", "--endpoint", two.endpoint["id"])

@@ -1,0 +1,107 @@
+"""Networks that are written down again from the kernel (plan/recovered.py), and how they get their names back."""
+
+import ipaddress
+from collections.abc import Mapping
+from itertools import zip_longest
+
+import msgspec
+import structlog
+
+from meshd.errors import Conflict, MeshdError
+from meshd.model import Item, Network, NetworkId, text_id
+from meshd.networks import networks, update
+from meshd.plan import recovered
+from meshd.runtime.cluster import Cluster
+from meshd.state.addresses.layout import Layout
+from meshd.state.networks import encrypted
+from meshd.state.networks.again import differences
+from meshd.state.networks.claims import Claims
+from meshd.state.networks.request import NetworkRequest, plan_network
+from meshd.state.networks.subnets import parse_subnets
+
+log = structlog.get_logger()
+
+
+async def adopt_networks(
+    cluster: Cluster, found: Mapping[NetworkId, Network], *, alone: bool
+) -> list[NetworkId]:
+    """Write those networks and subnets that have no record; return the networks. An overlay is written only by a host that
+    is ``alone``: with a second first grant, addresses would be given twice. Raises Unavailable (disk)."""
+    mine = {id_: network for id_, network in found.items() if alone or network.driver == "bridge"}
+    new = {
+        id_: network
+        for id_, network in mine.items()
+        if all(cluster.store.get(kind, id_) is None for kind in networks.KINDS)
+    }
+    plain = [id_ for id_, network in new.items() if _may_be_default(cluster, network)]
+    if len(plain) == 1 and cluster.networks.named(networks.DEFAULT_BRIDGE) is None:
+        new[plain[0]] = msgspec.structs.replace(new[plain[0]], name=networks.DEFAULT_BRIDGE)
+    for id_, network in new.items():
+        await cluster.commit(networks.first_records(cluster, id_, network))
+        log.warning("network adopted: only the kernel told of it", network=network.name, id=text_id(id_))
+    for id_ in mine.keys() & cluster.networks.keys():
+        await _widen(cluster, id_, mine[id_])
+    return [*new]
+
+
+def _may_be_default(cluster: Cluster, network: Network) -> bool:
+    """Tell whether a network is just like the bridge that the daemon makes by itself."""
+    if network.driver != "bridge" or network.internal or network.options or len(network.subnets) > 1:
+        return False
+    prefix = ipaddress.ip_network(network.subnets[0].cidr)
+    return any(prefix.overlaps(ipaddress.ip_network(pool)) for pool in cluster.settings.pools.v4)
+
+
+async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
+    """Add the subnets that a network has in the kernel and not in its record."""
+    has = {subnet.cidr for subnet in cluster.networks[id_].subnets}
+    lacking = [subnet for subnet in found.subnets if subnet.cidr not in has]
+    families = ([subnet for subnet in lacking if (":" in subnet.cidr) == six] for six in (False, True))
+    for pair in zip_longest(*families):
+        subnets = [subnet for subnet in pair if subnet is not None]
+        prefixes = parse_subnets([subnet.cidr for subnet in subnets])
+        try:
+            await update.add(
+                cluster, networks.by_id(cluster, id_), prefixes, tuple(s.gateway for s in subnets)
+            )
+        except MeshdError as error:
+            log.warning("subnet not adopted", subnet=subnets[0].cidr, error=error.what)
+
+
+async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
+    """Make a network that lost its name the one that is asked for, if the request names its subnet; else return None.
+    Raises BadRequest, Conflict naming how it differs, Unavailable (disk)."""
+    async with cluster.locks.planning:
+        for id_ in networks.nameless(cluster):
+            cidrs = {subnet.cidr for subnet in cluster.networks[id_].subnets}
+            if not cidrs.isdisjoint(map(str, parse_subnets(request.subnets))):
+                item = networks.by_id(cluster, id_)
+                await cluster.commit([_named(cluster, item, request)])
+                return networks.by_id(cluster, id_)
+    return None
+
+
+def _named(cluster: Cluster, item: Item, request: NetworkRequest) -> Item:
+    """Make the next record of an adopted network. What the kernel could not tell is taken from the request."""
+    there, others = (
+        networks.facts(item),
+        Claims(each for each in cluster.claims.items() if each[0] != item.id),
+    )
+    planned = plan_network(
+        request, item.id, creator=cluster.me, created_ms=0, networks=others, hosts=cluster.hosts,
+        pools=cluster.settings.pools, secret=cluster.secret,
+    )  # fmt: skip
+    options = {key: value for key, value in request.options.items() if key != encrypted.OPTION}
+    told = {
+        "name": planned.name, "labels": there.labels | planned.labels, "ip_range": planned.ip_range,
+        "exclude": planned.exclude, "options": there.options | options,
+    }  # fmt: skip
+    named = msgspec.structs.replace(there, **told)
+    differing = differences(named, request)
+    if differing:
+        what = (
+            f"network {recovered.name(item.id)} has that subnet, and is another one: {'; '.join(differing)}"
+        )
+        raise Conflict(f"{what}; nothing was changed", "ask for it as it is, or choose another subnet")
+    Layout.build(item.id, named)
+    return update.changed(cluster, item, **told)

@@ -1,0 +1,298 @@
+"""Containers that no host has a record of. Real are the start, cluster, journal and reconciler; the kernel is in memory."""
+
+import contextlib
+import copy
+import shutil
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from meshd import startup
+from meshd.docker import binding
+from meshd.endpoints import adopt
+from meshd.endpoints.detach import detach, release
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import Conflict, NotFound, Unavailable
+from meshd.hosts import ownaddress
+from meshd.housekeeping import never_moved
+from meshd.model import HostFacts, Item, Kind, Removed, Version, text_ip
+from meshd.networks import networks
+from meshd.networks.ensure import ensure_network
+from meshd.networks.update import NetworkUpdate, update_network
+from meshd.node.core import ALONE_S
+from meshd.plan import names
+from meshd.plan.objects import FarEnd
+from meshd.state.networks.request import NetworkRequest
+from tests.unit.fake_cluster import attach
+from tests.unit.test_startup import PEER, Server
+
+pytestmark = pytest.mark.usefixtures("inline_threads")
+BLUE = NetworkRequest("blue", subnets=("10.1.0.0/24",))
+THERE = Item(Kind.HOST, PEER, Version(0, 1, PEER), HostFacts("peer", bytes((192, 0, 2, 2)), 4789, 1500))
+
+
+class Host(Server):
+    """A host whose containers configure their interfaces, and whose state can be saved and put back."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.configured, self.returned = {}, set()
+
+    def own_links(self, mark):
+        return dict(self.state.links)
+
+    def held_elements(self):
+        return dict(self.state.elements)
+
+    def far_end(self, device):
+        return self.configured.get(device) if device in self.state.links else None
+
+    def links_exist(self, asked):
+        return {*asked} & {*self.state.links, *self.returned}
+
+    def ended(self, ends):
+        return ends.keys() - self.state.links.keys()
+
+    def save(self):
+        shutil.copytree(self.state_dir, self.folder / "backup")
+
+    def restore(self):
+        shutil.rmtree(self.state_dir)
+        shutil.rmtree(self.folder / "run" / "state")
+        shutil.copytree(self.folder / "backup", self.state_dir)
+
+    async def run(self, cluster, name, **more):
+        request = AttachRequest(
+            "blue", Netns(cluster.next_seq(), "b", pid=len(self.log) + 1), name=name, **more
+        )
+        made = await attach(cluster, request)
+        ips = tuple(map(text_ip, made.endpoint.ips))
+        self.configured[made.attachment.host_if] = FarEnd("eth0", True, ips, made.endpoint.mac, 9)
+        return made
+
+    @contextlib.asynccontextmanager
+    async def up(self):
+        async with self.started() as cluster, trio.open_nursery() as nursery:
+            cluster.start(nursery)
+            nursery.start_soon(self.writer.run, cluster.store.everything)
+            await cluster.publish_facts(ownaddress.host_facts(cluster, self.place.underlay))
+            await adopt.at_start(cluster)
+            await cluster.reconciler.start()
+            nursery.start_soon(cluster.reconciler.run)
+            yield cluster
+            nursery.cancel_scope.cancel()
+
+
+async def in_sync(cluster):
+    """Wait until deletions are due, keep house once, and wait for what follows."""
+    await trio.sleep(ALONE_S + 5)
+    await adopt.adopt(cluster)
+    await trio.sleep(5)
+
+
+@pytest.fixture
+def host(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(startup, "read", lambda path: "b")
+    return Host(tmp_path_factory.mktemp("host"))
+
+
+async def lose_network(host, request=BLUE, *others):
+    """Run web on blue, then restore a state from before both."""
+    async with host.up() as cluster:
+        host.save()
+        await cluster.commit(others)
+        await networks.create_network(cluster, request)
+        web = await host.run(cluster, "web", published=("8080:80",))
+    host.restore()
+    return web
+
+
+async def lose_endpoint(host, *others):
+    """Run web on blue, then restore a state that has blue alone."""
+    async with host.up() as cluster:
+        await networks.create_network(cluster, BLUE)
+        host.save()
+        await cluster.commit(others)
+        web = await host.run(cluster, "web")
+    host.restore()
+    return web
+
+
+@pytest.mark.parametrize("driver", ["overlay", "bridge"])
+async def test_a_host_alone_adopts_at_its_start_and_changes_nothing_in_the_kernel(
+    host, autojump_clock, driver
+):
+    web = await lose_network(host, replace(BLUE, driver=driver))
+    before = copy.deepcopy(host.state)
+    async with host.up() as cluster:
+        assert [each.ips for each in cluster.endpoints.values()] == [web.endpoint.ips]
+        for id_ in (web.id, web.network.id):
+            assert f"adopted-{id_.hex()[:8]}" in cluster.alarms["adopted"]
+        await in_sync(cluster)
+        assert host.state == before
+    async with host.up() as cluster:
+        assert (len(cluster.attachments), cluster.alarms) == (1, {}), "it is on disk"
+
+
+async def test_a_network_gets_its_name_back_when_it_is_created_as_before(host, autojump_clock):
+    asked = replace(BLUE, exclude=("10.1.0.3",), labels={"team": "a"}, options={"allow": "forwarding"})
+    web = await lose_network(host, asked)
+    async with host.up() as cluster:
+        with pytest.raises(NotFound) as caught:
+            networks.resolve(cluster, "blue")
+        assert "(10.1.0.0/24), whose name was lost" in caught.value.hint
+        with pytest.raises(Conflict, match="internal is no, not yes; nothing was changed"):
+            await ensure_network(cluster, replace(asked, internal=True))
+        with pytest.raises(Conflict, match="encrypted=yes; nothing was changed"):
+            await ensure_network(cluster, replace(BLUE, options={"encrypted": "yes"}))
+        with pytest.raises(Conflict, match="overlaps network adopted-"):
+            await ensure_network(cluster, replace(BLUE, subnets=("10.1.0.0/25",)))
+        named, new = await ensure_network(cluster, asked)
+        assert (named.id, new) == (web.network.id, True)
+        assert replace(named.body, created_ms=0) == replace(web.network.body, created_ms=0)
+        assert text_ip((await host.run(cluster, "db")).endpoint.ips[0]) == "10.1.0.4"
+        await in_sync(cluster)
+        assert "networks" not in cluster.alarms["adopted"]
+
+
+@pytest.mark.parametrize(("others", "named"), [(0, True), (1, False)])
+async def test_the_default_bridge_is_known_again_unless_another_looks_the_same(
+    host, autojump_clock, others, named
+):
+    async with host.up() as cluster:
+        host.save()
+        default = await networks.ensure_default_bridge(cluster)
+        await networks.create_network(cluster, replace(BLUE, driver="bridge"))
+        for _ in range(others):
+            await networks.create_network(cluster, NetworkRequest("red", "bridge"))
+    host.restore()
+    async with host.up() as cluster:
+        assert len(cluster.networks) == 2 + others
+        assert cluster.networks.named("bridge") == (default.id if named else None)
+
+
+@pytest.mark.parametrize("driver", ["overlay", "bridge"])
+async def test_a_subnet_that_was_added_since_the_backup_is_added_again(host, autojump_clock, driver):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, replace(BLUE, driver=driver))
+        host.save()
+        wider = await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+        web = await host.run(cluster, "web", ips=("10.2.0.9",))
+    host.restore()
+    async with host.up() as cluster:
+        assert cluster.networks[wider.id] == wider.body
+        assert [each.index for each in cluster.endpoints.values()] == [web.endpoint.index]
+
+
+async def test_an_endpoint_of_the_backup_that_has_ended_since_does_not_keep_its_address(host, autojump_clock):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, replace(BLUE, subnets=("10.1.0.0/30",)))
+        old = await host.run(cluster, "old")
+        host.save()
+        await detach(cluster, old.id)
+        await trio.sleep(3600)
+        web = await host.run(cluster, "web")
+    assert (web.endpoint.ips, web.id != old.id) == (old.endpoint.ips, True)
+    host.restore()
+    async with host.up() as cluster:
+        assert [each.mac for each in cluster.endpoints.values()] == [web.endpoint.mac]
+
+
+async def test_what_a_detach_left_that_was_cut_short_is_deleted_without_an_alarm(host, autojump_clock):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, BLUE)
+        web = await host.run(cluster, "web")
+        before = copy.deepcopy(host.state)
+        await release(cluster, [web.id])
+        await cluster.reconciler.settled()
+    host.state = before
+    async with host.up() as cluster:
+        assert not cluster.allocation_stopped
+        await in_sync(cluster)
+        assert (host.state.links, len(cluster.endpoints), cluster.alarms) == ({}, 0, {})
+
+
+async def test_a_host_that_had_peers_gives_no_address_and_deletes_nothing_until_it_has_decided(
+    host, autojump_clock
+):
+    web = await lose_endpoint(host, THERE)
+    async with host.up() as cluster:
+        with pytest.raises(Unavailable, match="containers that it has no record of"):
+            await host.run(cluster, "early")
+        await in_sync(cluster)
+        assert web.attachment.host_if in host.state.links
+        assert [*cluster.alarms] == ["adopted"]
+        assert (await host.run(cluster, "db")).endpoint.ips != web.endpoint.ips
+
+
+@pytest.mark.parametrize("record", ["address", "moved", "network"])
+async def test_a_record_that_contradicts_wins_and_who_is_cut_off_is_told(host, autojump_clock, record):
+    web = await lose_endpoint(host, THERE)
+    theirs, version = replace(web.endpoint, host=PEER), Version(9, 0, PEER)
+    told = {
+        "address": Item(Kind.ENDPOINT, b"o" * 16, version, theirs, origin=PEER, seq=1),
+        "moved": Item(Kind.ENDPOINT, web.id, version, theirs, origin=PEER, seq=1),
+        "network": Item(Kind.NETWORK, web.network.id, version, Removed("blue"), dead=True),
+    }
+    async with host.up() as cluster:
+        await cluster.commit([THERE, told[record]])
+        await in_sync(cluster)
+        assert (host.state.links, len(cluster.attachments)) == ({}, 0)
+        assert web.attachment.host_if in cluster.alarms["cut-off"]
+
+
+async def test_a_peer_that_comes_back_late_gives_an_adopted_endpoint_its_name(host, autojump_clock):
+    web = await lose_endpoint(host, THERE)
+    async with host.up() as cluster:
+        await in_sync(cluster)
+        before = copy.deepcopy(host.state)
+        await cluster.commit(
+            [Item(Kind.ENDPOINT, web.id, Version(9, 0, PEER), web.endpoint, origin=PEER, seq=1)]
+        )
+        await in_sync(cluster)
+        assert [each.name for each in cluster.endpoints.values()] == ["web"]
+        assert (host.state, cluster.alarms) == (before, {})
+
+
+async def test_a_network_that_others_may_know_is_kept_and_used_once_its_record_comes(host, autojump_clock):
+    web = await lose_network(host, BLUE, THERE)
+    before = copy.deepcopy(host.state)
+    async with host.up() as cluster:
+        await in_sync(cluster)
+        assert web.network.id.hex() in cluster.alarms["unknown-networks"]
+        assert ([*cluster.store.all(Kind.GRANT)], cluster.allocation_stopped) == ([], "")
+        assert host.state.links == before.links
+        assert {of.set for of in before.elements.keys() - host.state.elements.keys()} == {"members4"}
+        await cluster.commit([THERE, web.network])
+        await in_sync(cluster)
+        assert (host.state, [*cluster.alarms]) == (before, ["adopted"])
+
+
+async def test_a_kept_network_that_is_encrypted_keeps_the_tunnel_until_the_host_leaves(host, autojump_clock):
+    web = await lose_network(host, BLUE, THERE)
+    vxlan = host.state.links[names.vxlan(web.network.id)]
+    in_tunnel = replace(vxlan.vxlan, local=bytes.fromhex("fd6d65736864") + bytes(10))
+    host.state.links[vxlan.name] = replace(vxlan, vxlan=in_tunnel)
+    async with host.up() as cluster:
+        assert cluster.tunnel() is None
+        await adopt.adopt(cluster)
+        assert cluster.tunnel() is not None
+        adopt.adopt_no_more(cluster)
+        assert (cluster.tunnel(), cluster.kept) == (None, frozenset())
+
+
+async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released(host, autojump_clock):
+    web = await lose_network(host)
+    async with host.up() as cluster:
+        await binding.bind_again(cluster, "d0c", "10.9.0.3")
+        assert binding.bound(cluster, "d0c") is None
+        await binding.bind_again(cluster, "d0c", "10.1.0.3")
+        assert binding.network_of(cluster, "d0c").id == web.network.id
+    async with host.up() as cluster:
+        moved, since = set(), {}
+        for _ in range(2):
+            assert await never_moved(cluster, moved, since) == []
+            await trio.sleep(ALONE_S)
+        host.returned.add(web.attachment.peer_if)
+        assert await never_moved(cluster, moved, since) == [*cluster.attachments] != []
