@@ -23,11 +23,11 @@ _FORMAT = 1
 _STATE = ("journal", "journal.prev", "snapshot", "snapshot.prev")
 _SECRET_BYTES = 32  # wire/keys.py, cluster_secret
 KEY_BYTES = 32
-RESTORE = (
-    "restore it from a backup; without it, move the whole state_dir aside: the host joins as a new one. Containers that run "
-    "here then lose their network, and what only this host knew is lost: bridge networks, and all networks of a host that is "
-    "alone in its cluster"
+WITHOUT_STATE = (
+    "Containers that run here keep their network. What only this host knew loses its name. A network that only this host "
+    "knew is lost if it has no container here, unless it is a bridge network"
 )
+RESTORE = f"restore it from a backup; without it, move the whole state_dir aside: the host joins as a new one. {WITHOUT_STATE}"
 
 
 class Identity(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from meshd.errors import StateError
 from meshd.model import Item
 from meshd.storage.bootcopy import BootCopy
 from meshd.storage.files import REPLACED, sync_dir, write_new
+from meshd.storage.identity import WITHOUT_STATE
 from meshd.storage.journalfiles import (
     JOURNAL_MAGIC,
     Entry,
@@ -210,10 +211,6 @@ def _keep_as(path: Path, suffix: str) -> None:
 
 def _refused(path: Path, error: ValueError) -> StateError:
     later = "run the version of meshd that wrote it, or a later one"
-    damaged = (
-        "restore the file from a backup, or move it aside: the host then learns from its peers what they know, and what only "
-        "it knew is lost: bridge networks, and all networks of a host that is alone in its cluster. Containers that run on "
-        "these lose their network"
-    )
+    damaged = f"restore the file from a backup, or move it aside: the host then learns from its peers what they know. {WITHOUT_STATE}"
     hint = later if isinstance(error, LaterFormatError) else damaged
     return StateError(f"{path}: {error}; nothing was changed", hint)

@@ -343,7 +343,8 @@ def test_without_a_copy_the_hint_says_what_a_new_identity_costs(server):
     (server.state_dir / "identity").write_text("{")
     with pytest.raises(StateError, match="does not read as an identity") as caught:
         server.load()
-    assert "Containers that run here then lose their network" in caught.value.hint
+    assert "Containers that run here keep their network" in caught.value.hint
+    assert "What only this host knew loses its name" in caught.value.hint
 
 
 @pytest.mark.parametrize(("state", "alarmed"), [("whole", False), ("lost", True), ("emptied", False)])
