@@ -19,7 +19,8 @@ import trio
 from meshd import __version__
 from meshd.bridges.keeper import Keeper
 from meshd.config import Settings, own_name
-from meshd.endpoints.adopt import cut_off, undecided
+from meshd.endpoints.adopt import undecided
+from meshd.endpoints.adoptalarms import cut_off
 from meshd.errors import ConfigError, Expelled, StateError
 from meshd.hosts import leave, ownaddress, queries, twins
 from meshd.hosts.ownaddress import OwnAddress

@@ -286,7 +286,11 @@ async def sweep(cluster: Cluster) -> None:
         try:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
             for name in found:
-                if cluster.locks.parents[name] or await _users(cluster, name):
+                if (
+                    cluster.locks.parents[name]
+                    or cluster.adoption.waits_on(name)
+                    or await _users(cluster, name)
+                ):
                     continue
                 device = await _read(cluster, name)
                 if not device.addresses and not device.master:

@@ -9,7 +9,8 @@ import trio
 from msgspec.structs import replace
 
 from meshd import startup
-from meshd.docker import binding
+from meshd.docker import binding, ipam
+from meshd.docker.protocol import ReleaseAddress
 from meshd.endpoints import adopt
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.request import AttachRequest, Netns
@@ -296,3 +297,14 @@ async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released
             await trio.sleep(ALONE_S)
         host.returned.add(web.attachment.peer_if)
         assert await never_moved(cluster, moved, since) == [*cluster.attachments] != []
+
+
+@pytest.mark.parametrize("put_back", [False, True])
+async def test_docker_gets_an_adopted_address_again_once_it_has_put_the_device_back(
+    host, autojump_clock, put_back
+):
+    web = await lose_network(host)
+    async with host.up() as cluster:
+        host.returned |= {web.attachment.peer_if} if put_back else set()
+        await ipam.release_address(cluster, ReleaseAddress("|10.1.0.0/24|", text_ip(web.endpoint.ips[0])))
+        assert len(cluster.endpoints) == (0 if put_back else 1)

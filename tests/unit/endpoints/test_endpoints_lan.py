@@ -11,6 +11,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from meshd.endpoints import hostaccess, lan
+from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach, detach_all
 from meshd.endpoints.gone import make_way
 from meshd.endpoints.orphans import Orphans, namespace_ended
@@ -25,6 +26,7 @@ from meshd.plan.changes.ops import SetFirewall
 from meshd.plan.desired import desired
 from meshd.plan.host.parents import Parent, missing_feature
 from meshd.plan.objects import Route
+from meshd.plan.recovered import Running
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import BOOT, REFUSED_BY_KERNEL, World, attach, free_counts
 from tests.unit.interleave import after, before, waits_for
@@ -594,6 +596,20 @@ async def test_a_vlan_sub_interface_is_kept_while_an_endpoint_is_made_on_it(auto
         await lan.sweep(cluster)
         assert [*cluster.kernel.links] == ["eth0.10"]
     assert await waits_for(cluster.locks.lan, lan.sweep, cluster)
+    assert cluster.kernel.links == {}
+
+
+async def test_a_vlan_sub_interface_stays_under_a_container_that_waits_to_be_adopted(autojump_clock):
+    cluster = lab()
+    network = await make(cluster, parent="eth0.10")
+    async with lan.place(cluster, network, None):
+        cluster.adoption.waiting["mu1"] = Running(
+            b"e" * 16, network.id, "mu1", "eth0", b"", (), parent="eth0.10"
+        )
+    await lan.sweep(cluster)
+    assert [*cluster.kernel.links] == ["eth0.10"]
+    adopt_no_more(cluster)
+    await lan.sweep(cluster)
     assert cluster.kernel.links == {}
 
 
