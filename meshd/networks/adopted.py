@@ -53,7 +53,7 @@ def _may_be_default(cluster: Cluster, network: Network) -> bool:
 
 
 async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
-    """Add the subnets that a network has in the kernel and not in its record."""
+    """Add the subnets that a network has in the kernel and not in its record. No other host may know the network."""
     has = {subnet.cidr for subnet in cluster.networks[id_].subnets}
     lacking = [subnet for subnet in found.subnets if subnet.cidr not in has]
     families = ([subnet for subnet in lacking if (":" in subnet.cidr) == six] for six in (False, True))
@@ -62,7 +62,7 @@ async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
         prefixes = parse_subnets([subnet.cidr for subnet in subnets])
         try:
             await update.add(
-                cluster, networks.by_id(cluster, id_), prefixes, tuple(s.gateway for s in subnets)
+                cluster, networks.by_id(cluster, id_), prefixes, tuple(s.gateway for s in subnets), alone=True
             )
         except MeshdError as error:
             log.warning("subnet not adopted", subnet=subnets[0].cidr, error=error.what)

@@ -104,8 +104,11 @@ def _stored(cluster: Cluster, item: Item) -> Item:
     return now
 
 
-async def add(cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]) -> None:
-    """Add subnets, or have the network's creator do so. What this host can tell to be wrong it refuses itself."""
+async def add(
+    cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...], *, alone: bool = False
+) -> None:
+    """Add subnets, or have the network's creator do so. What this host can tell to be wrong it refuses itself. ``alone``: no
+    other host can know of a subnet, so a lost state is no reason to wait."""
     if networks.is_local(item):
         async with cluster.locks.planning:
             now = _stored(cluster, item)
@@ -121,7 +124,7 @@ async def add(cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tu
         raise Unavailable(what, "retry once this host has heard from the others")
     opener = _opener(cluster, last)
     if opener == cluster.me:
-        await _open(cluster, item, prefixes, gateways)
+        await _open(cluster, item, prefixes, gateways, alone=alone)
         return
     _planned(cluster, item, prefixes, gateways)
     if opener is None:
@@ -155,11 +158,13 @@ def _planned(
     return plan_opening(item.id, network, prefixes, gateways)
 
 
-async def _open(cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]) -> Item:
+async def _open(
+    cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...], *, alone: bool = False
+) -> Item:
     """Add subnets to a network that this host created: a root grant, which is returned, and shares of the space for the live
     hosts. A successor does so in the creator's name, and takes the space over at once."""
     async with cluster.locks.planning:
-        if cluster.allocation_stopped:
+        if cluster.allocation_stopped and not alone:
             what = f"no subnet can be added: {cluster.allocation_stopped}"
             raise Unavailable(what, "meshctl status says more")
         item = networks.known(cluster, _stored(cluster, item))

@@ -174,14 +174,20 @@ async def test_the_default_bridge_is_known_again_unless_another_looks_the_same(
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
-async def test_a_subnet_that_was_added_since_the_backup_is_added_again(host, autojump_clock, driver):
+@pytest.mark.parametrize("damaged", [False, True])
+async def test_a_subnet_that_was_added_since_the_backup_is_added_again(host, autojump_clock, driver, damaged):
     async with host.up() as cluster:
         await networks.create_network(cluster, replace(BLUE, driver=driver))
         host.save()
         wider = await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
         web = await host.run(cluster, "web", ips=("10.2.0.9",))
     host.restore()
+    if damaged:  # in its first record
+        journal = bytearray((host.state_dir / "journal").read_bytes())
+        journal[30] ^= 1
+        (host.state_dir / "journal").write_bytes(journal)
     async with host.up() as cluster:
+        assert ("rolled-back" in cluster.alarms) == damaged
         assert cluster.networks[wider.id] == wider.body
         assert [each.index for each in cluster.endpoints.values()] == [web.endpoint.index]
 
