@@ -179,7 +179,12 @@ def _former_id(cluster: Cluster, network: Item, allotted: Allotted) -> EndpointI
     ids = cluster.usage.of(where).former.get(index, ())
     found = [item for id_ in ids if (item := cluster.store.get(kind, id_)) is not None]
     last = max(found, key=lambda item: item.version, default=None)
-    return None if last is None or has_device(cluster, last.id) else last.id
+    if last is None or has_device(cluster, last.id):
+        return None
+    adopted = names.mac_in(last.id)  # perhaps one that a container asked for, which has it still
+    if adopted and any(cluster.endpoints[id_].mac == adopted for id_ in cluster.endpoints.on(network.id)):
+        return None
+    return last.id
 
 
 def _described(cluster: Cluster, network: Item, wanted: Wanted, reserved: _Reserved) -> Attached:

@@ -40,7 +40,7 @@ def _anew(cluster: Cluster, found: Running) -> Item | None:
         return None
     if found.own:
         body = msgspec.structs.replace(body, name=hostaccess.own_name(cluster))
-    id_, version = recovered.endpoint_id(found, cluster.me), Version(now, 0, cluster.me)
+    id_, version = recovered.endpoint_id(found), Version(now, 0, cluster.me)
     if networks.is_local(network):
         return Item(Kind.LOCAL_ENDPOINT, id_, version, body)
     return Item(Kind.ENDPOINT, id_, version, body, origin=cluster.me, seq=cluster.next_seq())

@@ -80,7 +80,21 @@ def _local_mac(seed: bytes) -> bytes:
 
 def endpoint_mac(endpoint: EndpointId) -> bytes:
     """Return the 6-byte MAC of an endpoint that asked for none."""
-    return _local_mac(endpoint)
+    return mac_in(endpoint) or _local_mac(endpoint)
+
+
+MAC_FOLLOWS = b"itsmac"
+
+
+def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
+    """Make an id for an endpoint of which only devices are left: it gives the same device names and the same MAC."""
+    return beginning + MAC_FOLLOWS + mac
+
+
+def mac_in(endpoint: EndpointId) -> bytes:
+    """Return the MAC in an id that ``id_with_mac`` made, b"" for any other id."""
+    rest = endpoint[NAME_HEX // 2 :]
+    return rest.removeprefix(MAC_FOLLOWS) if rest.startswith(MAC_FOLLOWS) else b""
 
 
 def gateway_mac(network: NetworkId) -> bytes:

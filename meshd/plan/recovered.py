@@ -4,7 +4,6 @@ written.
 The kernel has no names, labels, ranges or exclusions. It has the first bytes of a veth's endpoint id, and does not tell
 whether a network or an endpoint allowed something."""
 
-import hashlib
 import ipaddress
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -148,9 +147,10 @@ def _family(length: int) -> int:
     return 4 if length == 4 else 6
 
 
-def endpoint_id(found: Running, me: HostId) -> EndpointId:
-    """Fill up the beginning of an id, so that it gives the same device names."""
-    return (found.id + hashlib.blake2b(found.id + found.network + me).digest())[:ID_BYTES]
+def endpoint_id(found: Running) -> EndpointId:
+    """Return an endpoint's id, or make one from its beginning. A container that is restarted with its address gets that id
+    again, and so the MAC that its neighbours know."""
+    return found.id if len(found.id) == ID_BYTES else names.id_with_mac(found.id, found.mac)
 
 
 def endpoint(found: Running, layout: Layout, me: HostId, now_ms: int) -> Endpoint | None:

@@ -9,15 +9,16 @@ import trio
 from msgspec.structs import replace
 
 from meshd import startup
+from meshd.addresses.singles import who_has
 from meshd.docker import binding, ipam
 from meshd.docker.protocol import ReleaseAddress
 from meshd.endpoints import adopt
-from meshd.endpoints.detach import detach, release
+from meshd.endpoints.detach import detach, detach_all, release
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.hosts import ownaddress
 from meshd.housekeeping import never_moved
-from meshd.model import HostFacts, Item, Kind, Removed, Version, text_ip
+from meshd.model import HostFacts, Item, Kind, Removed, Version, text_ip, text_mac
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
 from meshd.networks.update import NetworkUpdate, update_network
@@ -314,3 +315,16 @@ async def test_docker_gets_an_adopted_address_again_once_it_has_put_the_device_b
         host.returned |= {web.attachment.peer_if} if put_back else set()
         await ipam.release_address(cluster, ReleaseAddress("|10.1.0.0/24|", text_ip(web.endpoint.ips[0])))
         assert len(cluster.endpoints) == (0 if put_back else 1)
+
+
+@pytest.mark.parametrize("taken", [False, True])
+async def test_an_adopted_container_that_restarts_with_its_address_keeps_its_mac(host, autojump_clock, taken):
+    web = await lose_endpoint(host)
+    async with host.up() as cluster:
+        if taken:
+            await detach(cluster, *cluster.endpoints)
+            await host.run(cluster, "other", mac=text_mac(web.endpoint.mac))
+        for _ in range(2):
+            await detach_all(cluster, who_has(cluster, web.network, web.endpoint.ips[0]))
+            again = await host.run(cluster, "web", ips=(text_ip(web.endpoint.ips[0]),))
+            assert (again.endpoint.mac == web.endpoint.mac) != taken

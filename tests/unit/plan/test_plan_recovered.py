@@ -61,7 +61,7 @@ def recover(kernel, ends):
     again = World(hosts={A: HOSTS[A]})
     again.networks = recovered.networks(kernel, MARK, A, 1)
     for each in recovered.running(kernel, MARK, ends, {}):
-        id_, layout = recovered.endpoint_id(each, A), Layout.build(BLUE, again.networks[BLUE])
+        id_, layout = recovered.endpoint_id(each), Layout.build(BLUE, again.networks[BLUE])
         again.endpoints[id_] = recovered.endpoint(each, layout, A, 1)
         again.attachments[id_] = recovered.attachment(each, id_, "boot")
     return again
