@@ -203,6 +203,7 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
         cluster.node.distrust(
             "this host has an identity but neither journal nor snapshot: its state was lost", now
         )
+    cluster.adoption.may_be_old = not journal.had_copy
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:

@@ -4,13 +4,13 @@ The kernel is read once, at the start, before the reconciler changes it (plan/re
 written at once. The rest waits until the host is in sync, since peers may have its record, with the name. Until then nothing
 is deleted and no address is given.
 
-A record that contradicts wins: a tombstone, or another endpoint with the address. A network that other hosts may know is not
-written; its devices stay for as long as its containers run.
+A record that contradicts wins: a tombstone, or another endpoint with the address. But a tombstone in what may be a backup does
+not count. A network that other hosts may know is not written; its devices stay for as long as its containers run.
 
 takeover.py writes the records of one endpoint, adoptalarms.py tells the operator.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import structlog
 
@@ -19,7 +19,7 @@ from meshd.endpoints.adoptalarms import ADOPTING, tell_outcome, tell_waiting
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over
-from meshd.model import Endpoint, EndpointId, Item, Kind, Network, NetworkId, Released, text_id
+from meshd.model import Endpoint, EndpointId, Item, Kind, Network, NetworkId, Released, Version, text_id
 from meshd.networks import networks
 from meshd.networks.adopted import adopt_networks
 from meshd.plan import names, recovered
@@ -35,7 +35,8 @@ ID_START = names.NAME_HEX // 2  # bytes of an id that a device's name has
 class Adoption:
     """What the kernel had at the start without a record. ``waiting``: endpoints that are not decided yet, by device.
     ``networks``: as the kernel told them; ``encrypted``: those with a device in the tunnel. ``knew_others``: the kernel
-    told of other hosts. ``written``: ids of what was written without its name."""
+    told of other hosts. ``written``: ids of what was written without its name. ``may_be_old``: the state had no copy to be compared with.
+    ``outdated``: its tombstones of what runs, which may be of an earlier container with the same address."""
 
     def __init__(self) -> None:
         self.waiting: dict[str, Running] = {}
@@ -43,6 +44,8 @@ class Adoption:
         self.encrypted: set[NetworkId] = set()
         self.knew_others = False
         self.written: list[bytes] = []
+        self.may_be_old = False
+        self.outdated: dict[EndpointId, Version] = {}
 
     def waits_on(self, parent: str) -> bool:
         """Tell whether a waiting macvlan or ipvlan is on this device."""
@@ -92,6 +95,8 @@ async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
     far_ends = {name: await ask(kernel.far_end, name) for name in strange if name in ours.links}
     running = recovered.running(ours, cluster.mark, far_ends, dump.devices)
     adoption.waiting = {each.device: each for each in running}
+    if adoption.may_be_old:
+        adoption.outdated = {item.id: item.version for _, item in _candidates(cluster) if item.dead}
     adoption.networks = recovered.networks(ours, cluster.mark, cluster.me, cluster.wall_ms())
     tunnelled = {name for name, link in ours.links.items() if recovered.is_tunnelled(link)}
     adoption.encrypted = {each.network for each in running if names.vxlan(each.network) in tunnelled}
@@ -174,16 +179,23 @@ def _starts(cluster: Cluster) -> set[bytes]:
     return {each.id[:ID_START] for each in cluster.adoption.waiting.values()}
 
 
-def _records(cluster: Cluster) -> dict[str, Item]:
-    """Return by device the records, dead or alive, that waiting endpoints have. Of two, the live one stands."""
+def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
+    """Yield each record, dead or alive, whose id gives the device of a waiting endpoint, with that device."""
     devices = {(each.network, each.id[:ID_START]): each.device for each in cluster.adoption.waiting.values()}
-    found: dict[str, Item] = {}
     for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
         for item in cluster.store.all(kind):
             if isinstance(item.body, Endpoint | Released):
                 device = devices.get((item.body.network, item.id[:ID_START]))
-                if device is not None and (device not in found or not item.dead):
-                    found[device] = item
+                if device is not None:
+                    yield device, item
+
+
+def _records(cluster: Cluster) -> dict[str, Item]:
+    """Return by device the records that count for waiting endpoints. Of two, the live one stands."""
+    found: dict[str, Item] = {}
+    for device, item in _candidates(cluster):
+        if cluster.adoption.outdated.get(item.id) != item.version and (device not in found or not item.dead):
+            found[device] = item
     return found
 
 

@@ -20,20 +20,18 @@ from meshd.endpoints import hostaccess, lan, publish
 from meshd.endpoints.again import renew_device, same
 from meshd.endpoints.detach import release
 from meshd.endpoints.limits import check_ports
-from meshd.endpoints.records import fresh_endpoint_id, has_device, item_of
+from meshd.endpoints.records import first_item, fresh_endpoint_id, has_device, item_of
 from meshd.endpoints.refused import delete_link, device_of, explained, refusals
 from meshd.endpoints.request import Attached, Wanted
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.kernel.devices.links import PeerSpec
 from meshd.model import (
-    MOVED,
     Attachment,
     Endpoint,
     EndpointId,
     Item,
     Kind,
     Network,
-    Version,
     text_id,
     text_mac,
 )
@@ -285,18 +283,8 @@ def _records(cluster: Cluster, new: Attached) -> list[Item]:
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
         raise Conflict(f"network {networks.facts(new.network).name} was removed meanwhile")
-    former, since = item_of(cluster, new.id), new.endpoint.created_ms
-    if former is not None:
-        if not former.dead:
-            where = cluster.host_name(cluster.endpoints[new.id].host)
-            raise Conflict(f"{new.endpoint.name}'s address was attached on {where} meanwhile")
-        # Above the tombstone's, whatever the clocks say.
-        since = max(since, former.version.incarnation + 1)
-    version = Version(since, 0, cluster.me)
-    attachment = Item(Kind.ATTACHMENT, new.id, version, new.attachment)
-    if networks.is_local(new.network):
-        return [Item(Kind.LOCAL_ENDPOINT, new.id, version, new.endpoint), attachment]
-    if former is not None and (former.origin != cluster.me or former.version.counter >= MOVED):
-        version = version._replace(counter=MOVED)
-    endpoint = Item(Kind.ENDPOINT, new.id, version, new.endpoint, origin=cluster.me, seq=cluster.next_seq())
-    return [endpoint, attachment]
+    if (former := item_of(cluster, new.id)) is not None and not former.dead:
+        where = cluster.host_name(cluster.endpoints[new.id].host)
+        raise Conflict(f"{new.endpoint.name}'s address was attached on {where} meanwhile")
+    endpoint = first_item(cluster, new.id, new.endpoint, local=networks.is_local(new.network))
+    return [endpoint, Item(Kind.ATTACHMENT, new.id, endpoint.version._replace(counter=0), new.attachment)]

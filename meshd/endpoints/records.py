@@ -1,8 +1,8 @@
-"""An endpoint's records in the store: finds them, draws the id of a new one, and makes the next version of one."""
+"""An endpoint's records in the store: finds them, draws the id of a new one, and makes the first and the next version of one."""
 
 import msgspec
 
-from meshd.model import ID_BYTES, Body, Endpoint, EndpointId, Item, Kind
+from meshd.model import ID_BYTES, MOVED, Body, Endpoint, EndpointId, Item, Kind, Version
 from meshd.plan.names import container_device, veth
 from meshd.runtime.cluster import Cluster
 
@@ -18,6 +18,19 @@ def own_item(cluster: Cluster, endpoint_id: EndpointId) -> Item | None:
     item = item_of(cluster, endpoint_id)
     is_own = item is not None and isinstance(item.body, Endpoint) and item.body.host == cluster.me
     return item if is_own else None
+
+
+def first_item(cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *, local: bool) -> Item:
+    """Make the record of a new endpoint, whose id may have a tombstone. ``local``: only this host knows its network."""
+    former, since = item_of(cluster, endpoint_id), endpoint.created_ms
+    if former is not None:
+        since = max(since, former.version.incarnation + 1)  # above the tombstone's, whatever the clocks say
+    version = Version(since, 0, cluster.me)
+    if local:
+        return Item(Kind.LOCAL_ENDPOINT, endpoint_id, version, endpoint)
+    if former is not None and (former.origin != cluster.me or former.version.counter >= MOVED):
+        version = version._replace(counter=MOVED)
+    return Item(Kind.ENDPOINT, endpoint_id, version, endpoint, origin=cluster.me, seq=cluster.next_seq())
 
 
 def following(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:

@@ -5,6 +5,7 @@ import structlog
 
 from meshd.addresses.singles import who_has
 from meshd.endpoints import hostaccess
+from meshd.endpoints.records import first_item
 from meshd.model import MOVED, Item, Kind, Version, text_id
 from meshd.networks import networks
 from meshd.plan import recovered
@@ -40,10 +41,7 @@ def _anew(cluster: Cluster, found: Running) -> Item | None:
         return None
     if found.own:
         body = msgspec.structs.replace(body, name=hostaccess.own_name(cluster))
-    id_, version = recovered.endpoint_id(found), Version(now, 0, cluster.me)
-    if networks.is_local(network):
-        return Item(Kind.LOCAL_ENDPOINT, id_, version, body)
-    return Item(Kind.ENDPOINT, id_, version, body, origin=cluster.me, seq=cluster.next_seq())
+    return first_item(cluster, recovered.endpoint_id(found), body, local=networks.is_local(network))
 
 
 def _as_mine(cluster: Cluster, record: Item) -> Item | None:

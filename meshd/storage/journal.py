@@ -45,6 +45,8 @@ class Journal:
         self.notes: list[str] = []
         self.found = False
         """Whether ``load`` found anything at all, empty or not."""
+        self.had_copy = False
+        """Whether ``load`` found the boot's copy. Without it, nothing tells that the state is the latest."""
         self.restored = ""
         """Why ``load`` has replaced what was on disk by the boot's copy."""
         self.lost = ""
@@ -68,6 +70,7 @@ class Journal:
         """Replace a state that has lost something by the boot's copy."""
         if self._copy is None:
             return
+        self.had_copy = (self._copy.folder / "journal").exists()
         try:
             self.restored = self._copy.missed_by(self.directory)
         except LaterFormatError as error:

@@ -221,6 +221,29 @@ async def test_what_a_detach_left_that_was_cut_short_is_deleted_without_an_alarm
         assert (host.state.links, len(cluster.endpoints), cluster.alarms) == ({}, 0, {})
 
 
+@pytest.mark.parametrize("others", [(), (THERE,)])
+async def test_a_container_that_was_attached_again_since_the_backup_outlives_its_tombstone(
+    host, autojump_clock, others
+):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, BLUE)
+        old = await host.run(cluster, "web", ips=("10.1.0.9",))
+        await detach(cluster, old.id)
+    for _ in range(2):  # the second tombstone is of the adopted endpoint
+        host.save()
+        async with host.up() as cluster:
+            await cluster.commit(others)
+            web = await host.run(cluster, "web", ips=("10.1.0.9",))
+        assert web.attachment.host_if == old.attachment.host_if
+        host.restore()
+        shutil.rmtree(host.folder / "backup")
+        async with host.up() as cluster:
+            await in_sync(cluster)
+            assert [each.mac for each in cluster.endpoints.values()] == [web.endpoint.mac]
+            assert web.attachment.host_if in host.state.links
+            await detach(cluster, *cluster.endpoints)
+
+
 async def test_a_host_that_had_peers_gives_no_address_and_deletes_nothing_until_it_has_decided(
     host, autojump_clock
 ):
