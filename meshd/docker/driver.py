@@ -19,13 +19,14 @@ from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
 from meshd.endpoints import amend, publish, reserved
 from meshd.endpoints.attach import attach
-from meshd.endpoints.detach import detach, detach_ahead
+from meshd.endpoints.detach import detach, detach_ahead, release_vanished
 from meshd.endpoints.publish import PROTOCOL_NAMES
 from meshd.endpoints.request import AttachRequest, check
 from meshd.errors import BadRequest, InUse, NotFound
 from meshd.model import UNKNOWN_NETNS, EndpointId, Item, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.publish import Publication, check_count
+from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.docker import SHORT_ID, Wanted
@@ -169,11 +170,25 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
     """Detach. Answered once that is on disk: removing the link takes the kernel tens of milliseconds."""
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
-        return cnm.UNCHANGED
+        return cnm.Nothing() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
     await detach_ahead(cluster, id_)
     # Only now: where detaching fails Docker forgets the endpoint, and housekeeping detaches it.
     cluster.locks.left.discard(id_)
     return cnm.Nothing()
+
+
+async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
+    """Release endpoints that Docker may know by an id that was lost, if it has put their devices back; tell whether there
+    were any. Adopted ones have no id of Docker's. Those of a restored backup may have an earlier container's."""
+    mine, inherited = docker.owner(docker_network), cluster.adoption.inherited
+    peers = {
+        at.peer_if: id_
+        for id_, at in cluster.attachments.items()
+        if is_recovered(at) or (at.owner.startswith(mine) and at.netns_path and inherited.get(id_) == at)
+    }
+    back = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [*peers]) if peers else ()
+    await release_vanished(cluster, [peers[name] for name in back])
+    return bool(back)
 
 
 async def oper_info(cluster: Cluster, ask: cnm.OfEndpoint) -> dict[str, object]:

@@ -19,7 +19,18 @@ from meshd.endpoints.adoptalarms import ADOPTING, tell_outcome, tell_waiting
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over
-from meshd.model import Endpoint, EndpointId, Item, Kind, Network, NetworkId, Released, Version, text_id
+from meshd.model import (
+    Attachment,
+    Endpoint,
+    EndpointId,
+    Item,
+    Kind,
+    Network,
+    NetworkId,
+    Released,
+    Version,
+    text_id,
+)
 from meshd.networks import networks
 from meshd.networks.adopted import adopt_networks
 from meshd.plan import names, recovered
@@ -36,7 +47,8 @@ class Adoption:
     """What the kernel had at the start without a record. ``waiting``: endpoints that are not decided yet, by device.
     ``networks``: as the kernel told them; ``encrypted``: those with a device in the tunnel. ``knew_others``: the kernel
     told of other hosts. ``written``: ids of what was written without its name. ``may_be_old``: the state had no copy to be compared with.
-    ``outdated``: its tombstones of what runs, which may be of an earlier container with the same address."""
+    ``outdated``: its tombstones of what runs, which may be of an earlier container with the same address. ``inherited``: the
+    attachments that it had."""
 
     def __init__(self) -> None:
         self.waiting: dict[str, Running] = {}
@@ -45,6 +57,7 @@ class Adoption:
         self.knew_others = False
         self.written: list[bytes] = []
         self.may_be_old = False
+        self.inherited: dict[EndpointId, Attachment] = {}
         self.outdated: dict[EndpointId, Version] = {}
 
     def waits_on(self, parent: str) -> bool:
@@ -66,6 +79,7 @@ def undecided(cluster: Cluster) -> bool:
 async def at_start(cluster: Cluster) -> None:
     """Read what runs without a record, and write what needs no other host's word. Call before the reconciler starts. Raises
     KernelError, and Unavailable (disk), which ``adopt`` makes up for."""
+    cluster.adoption.inherited = dict(cluster.attachments)
     cluster.locks.left |= {id_ for id_, at in cluster.attachments.items() if recovered.is_recovered(at)}
     links = await cluster.reconciler.in_kernel_thread(cluster.kernel.own_links, cluster.mark)
     plugged = {at.host_if for at in cluster.attachments.values() if at.boot_id == cluster.boot_id}

@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from meshd import startup
 from meshd.addresses.singles import who_has
 from meshd.docker import binding, ipam
-from meshd.docker.protocol import ReleaseAddress
+from meshd.docker import driver as docker_driver
+from meshd.docker.protocol import OfEndpoint, ReleaseAddress
 from meshd.endpoints import adopt
 from meshd.endpoints.detach import detach, detach_all, release
+from meshd.endpoints.records import following
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.hosts import ownaddress
@@ -351,3 +353,27 @@ async def test_an_adopted_container_that_restarts_with_its_address_keeps_its_mac
             await detach_all(cluster, who_has(cluster, web.network, web.endpoint.ips[0]))
             again = await host.run(cluster, "web", ips=(text_ip(web.endpoint.ips[0]),))
             assert (again.endpoint.mac == web.endpoint.mac) != taken
+
+
+@pytest.mark.parametrize("in_backup", [False, True])
+async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_device(
+    host, autojump_clock, in_backup
+):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, BLUE)
+        await host.run(cluster, "db")
+        if not in_backup:
+            host.save()
+        web = await host.run(cluster, "web")
+        plugged = cluster.store.get(Kind.ATTACHMENT, web.id)
+        joined = replace(web.attachment, owner=binding.owner("d0c", "earlier"), netns_path="docker:/x")
+        await cluster.commit([following(cluster, plugged, joined)])
+        if in_backup:
+            host.save()
+    host.restore()
+    async with host.up() as cluster:
+        await docker_driver.delete_endpoint(cluster, OfEndpoint("d0c", "lost"))
+        assert len(cluster.endpoints) == 2
+        host.returned.add(web.attachment.peer_if)
+        await docker_driver.delete_endpoint(cluster, OfEndpoint("d0c", "lost"))
+        assert [each.name for each in cluster.endpoints.values()] == ["db"]
