@@ -227,10 +227,22 @@ def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Detach. Always a success: a request that does not reach the daemon is left in a file for it."""
     path = socket_of(config)
     try:
-        return output_of(ask(path, request(raw)))
+        answer = ask(path, request(raw))
+        if answer[0][0] == b"a" and (seen := look_if_there()):
+            answer = ask(path, [*request(raw), (b"T", b"2"), *seen])
+        return output_of(answer)
     except Silent:
         queue(path, pack(request(raw)))
         return b""
+
+
+def look_if_there() -> "list[Record]":
+    """Return the namespace's cookie and what is in it; nothing where it is gone or not named."""
+    try:
+        _, inside, cookie = enter()
+        return [(b"K", cookie), *look(inside)]
+    except (Fail, OSError):
+        return []
 
 
 def gc(config: "dict[str, Any]", raw: bytes) -> bytes:

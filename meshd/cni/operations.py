@@ -1,7 +1,8 @@
 """What each CNI operation does (SPEC.md 1.1.0), on the socket where the executable hands over what the runtime said.
 
 ADD and DEL end in the same attach and detach as meshctl's. DEL and GC find an endpoint by (configuration, container,
-interface), which this host has on disk: they need neither the namespace nor prevResult.
+interface), which this host has on disk: they need neither the namespace nor prevResult. Where that name was lost,
+DEL and CHECK go by the namespace (adopted.py).
 """
 
 import ipaddress
@@ -15,7 +16,7 @@ import trio
 
 from meshd.api.exchange import Request, Response, audit
 from meshd.api.views import EndpointView
-from meshd.cni import records
+from meshd.cni import adopted, records
 from meshd.cni.config import (
     CniRefusal,
     Code,
@@ -172,11 +173,23 @@ def owner_of(call: CniCall, config: Config) -> Owner:
     return Owner(config.name, container(call.environment), ifname(call.environment))
 
 
+def _netns_path(call: CniCall) -> str:
+    path = call.environment.get("CNI_NETNS", "")
+    return path[:NETNS_PATH_MAX] if path.startswith("/") else ""
+
+
+async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> EndpointId | None:
+    """Return the endpoint that a call means, which may be an adopted one. Raises CniRefusal, Unavailable (disk)."""
+    owner = owner_of(call, config)
+    if call.link and find(cluster, owner) is None:
+        await adopted.claim(cluster, call, config, str(owner), _netns_path(call))
+    return find(cluster, owner)
+
+
 # --- ADD ------------------------------------------------------------------------------------------------------
 async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     owner = owner_of(call, config)
-    path = call.environment.get("CNI_NETNS", "")
-    netns = Netns(call.cookie, path=path[:NETNS_PATH_MAX] if path.startswith("/") else "", pid=call.pid)
+    netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
     asked = wish(config, arguments(call.environment), owner.ifname, netns, owner.container)
     previous(config)
     seen = inside.seen(call.link, call.addresses, call.routes)
@@ -287,9 +300,11 @@ def _plumbing(
 
 # --- DEL, GC --------------------------------------------------------------------------------------------------
 async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
-    id_ = find(cluster, owner_of(call, config))
+    id_ = await _find_or_claim(cluster, call, config)
     if id_ is not None:
         await detach_ahead(cluster, id_)
+    elif call.turn == 1 and adopted.unclaimed(cluster, config):
+        return records.look_again()
     return records.done()
 
 
@@ -312,7 +327,7 @@ async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
 async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     owner = owner_of(call, config)
     await cluster.reconciler.settled()
-    id_ = find(cluster, owner)
+    id_ = await _find_or_claim(cluster, call, config)
     if id_ is None or id_ not in cluster.endpoints:
         there = (
             o.network for o in owned(cluster) if (o.container, o.ifname) == (owner.container, owner.ifname)

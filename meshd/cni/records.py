@@ -101,7 +101,8 @@ def refused(code: int, what: str, hint: str) -> bytes:
 
 
 def look_again() -> bytes:
-    """Answer that the interface that was seen is being deleted."""
+    """Ask for a look into the namespace. To an ADD: the interface that was seen is being deleted. To a DEL, which does not
+    look at first: the interface may be an adopted endpoint."""
     return _write([(b"a", b"")])
 
 

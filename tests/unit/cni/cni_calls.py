@@ -58,7 +58,7 @@ class Runtime:
         }  # fmt: skip
         environment = "\0".join(f"{key}={value}" for key, value in said.items()).encode()
         records = [(b"V", plugin.PROTOCOL), (b"E", environment), (b"C", config)]
-        if command in ("ADD", "CHECK"):
+        if command in ("ADD", "CHECK") or (command == "DEL" and self.turn == 2):
             records += [(b"T", b"%d" % self.turn), (b"K", struct.pack("=Q", self.cookie)), (b"L", self.link)]
             records += [(b"A", self.addresses), (b"R", self.routes), (b"S", self.own_sockets)]
         answer = await self.cni.handle(

@@ -1,0 +1,48 @@
+"""Gives an adopted endpoint (endpoints/adopt.py) back to the CNI runtime whose container has it.
+
+The runtime's name for it was lost. What the executable sees in the namespace tells which one it is. prevResult would not:
+a later container may have the same address and MAC."""
+
+import msgspec
+
+from meshd.cni.config import Config
+from meshd.cni.records import CniCall
+from meshd.endpoints.records import following
+from meshd.errors import MeshdError
+from meshd.kernel.devices import inside
+from meshd.model import EndpointId, Kind
+from meshd.networks import networks
+from meshd.plan.recovered import is_recovered
+from meshd.runtime.cluster import Cluster
+
+
+def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
+    """List the adopted endpoints that no runtime has claimed, and that may be on a configuration's network."""
+    endpoints, attachments = cluster.endpoints, cluster.attachments
+    adopted = [
+        id_
+        for id_ in cluster.locks.left  # they are all among these few
+        if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
+    ]
+    if not adopted:
+        return []
+    try:
+        meant = {networks.resolve(cluster, config.network).id}
+    except MeshdError:
+        meant = {*networks.nameless(cluster)}
+    return [id_ for id_ in adopted if endpoints[id_].network in meant]
+
+
+async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, path: str) -> None:
+    """Make the adopted endpoint ``owner``'s that is the interface in the caller's namespace, if there is one. ``path``:
+    of that namespace. Raises Unavailable (disk)."""
+    seen = inside.seen(call.link, call.addresses, call.routes)
+    ips = {ip for ip, _ in seen.addresses}
+    for id_ in unclaimed(cluster, config):
+        endpoint, item = cluster.endpoints[id_], cluster.store.get(Kind.ATTACHMENT, id_)
+        if item is not None and endpoint.mac == seen.mac and not ips.isdisjoint(endpoint.ips):
+            claimed = msgspec.structs.replace(
+                cluster.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
+            )
+            await cluster.commit([following(cluster, item, claimed)])
+            return
