@@ -5,12 +5,13 @@ written at once. The rest waits until the host is in sync, since peers may have 
 is deleted and no address is given.
 
 A record that contradicts wins: a tombstone, or another endpoint with the address. But a tombstone in what may be a backup does
-not count. A network that other hosts may know is not written; its devices stay for as long as its containers run.
+not count. A network or subnet that other hosts may know is not written; its devices stay while its containers run.
 
 takeover.py writes the records of one endpoint, adoptalarms.py tells the operator.
 """
 
 from collections.abc import Iterator, Sequence
+from ipaddress import ip_address, ip_network
 
 import structlog
 
@@ -147,7 +148,8 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
     for each in [*adoption.waiting.values()]:
         network = cluster.networks.get(each.network)
         if network is not None and (in_sync or alone or network.driver == "bridge"):
-            due.append(each)
+            if not _lacks_subnet(network, each):
+                due.append(each)
         elif any(_has_ended(cluster.store.get(kind, each.network)) for kind in networks.KINDS):
             cluster.lost_state = True
             del adoption.waiting[each.device]
@@ -158,6 +160,15 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
             await take_over(cluster, each, records.get(each.device))
             adoption.waiting.pop(each.device, None)
     tell_outcome(cluster)
+
+
+def _lacks_subnet(network: Network, found: Running) -> bool:
+    """Tell whether an endpoint is in a subnet that was added later than this record of its network."""
+    if found.parent_index or not found.ips:  # on the LAN a container may have given itself any address
+        return False
+    return not any(
+        ip_address(ip) in ip_network(subnet.cidr) for ip in found.ips for subnet in network.subnets
+    )
 
 
 def _has_ended(item: Item | None) -> bool:

@@ -39,7 +39,7 @@ def tell_outcome(cluster: Cluster) -> None:
     if cluster.kept:
         cluster.alarm(
             KEPT,
-            f"containers run on networks that no host has a record of ({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}), "
+            f"containers run on networks or subnets that no host has a record of ({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}), "
             "and keep their traffic: start a host that knows these networks, or end the containers and then create the networks anew",
         )
     else:

@@ -195,6 +195,27 @@ async def test_a_subnet_that_was_added_since_the_backup_is_added_again(host, aut
         assert [each.index for each in cluster.endpoints.values()] == [web.endpoint.index]
 
 
+async def test_a_subnet_that_others_may_know_is_kept_and_used_once_its_record_comes(host, autojump_clock):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, BLUE)
+        await host.run(cluster, "db")
+        host.save()
+        await cluster.commit([THERE])
+        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+        grants = [*cluster.store.all(Kind.GRANT)]
+        web = await host.run(cluster, "web", ips=("10.2.0.9",))
+    host.restore()
+    before = copy.deepcopy(host.state)
+    async with host.up() as cluster:
+        await in_sync(cluster)
+        await in_sync(cluster)
+        assert (host.state, [*cluster.alarms]) == (before, ["unknown-networks"])
+        await cluster.commit([THERE, *grants])
+        await in_sync(cluster)
+        assert web.endpoint.ips in [each.ips for each in cluster.endpoints.values()]
+        assert (host.state, [*cluster.alarms]) == (before, ["adopted"])
+
+
 async def test_an_endpoint_of_the_backup_that_has_ended_since_does_not_keep_its_address(host, autojump_clock):
     async with host.up() as cluster:
         await networks.create_network(cluster, replace(BLUE, subnets=("10.1.0.0/30",)))
