@@ -45,21 +45,25 @@ ID_START = names.NAME_HEX // 2  # bytes of an id that a device's name has
 
 
 class Adoption:
-    """What the kernel had at the start without a record. ``waiting``: endpoints that are not decided yet, by device.
-    ``networks``: as the kernel told them; ``encrypted``: those with a device in the tunnel. ``knew_others``: the kernel
-    told of other hosts. ``written``: ids of what was written without its name. ``may_be_old``: the state had no copy to be compared with.
-    ``outdated``: its tombstones of what runs, which may be of an earlier container with the same address. ``inherited``: the
-    attachments that it had."""
+    """What a start found in the kernel and in the state, and what became of it."""
 
     def __init__(self) -> None:
         self.waiting: dict[str, Running] = {}
+        """Endpoints that are not decided yet, by device."""
         self.networks: dict[NetworkId, Network] = {}
+        """As the kernel told them."""
         self.encrypted: set[NetworkId] = set()
+        """Networks with a device in the tunnel."""
         self.knew_others = False
+        """Whether the kernel told of other hosts."""
         self.written: list[bytes] = []
+        """Ids of what was written without its name."""
         self.may_be_old = False
-        self.inherited: dict[EndpointId, Attachment] = {}
+        """Whether the state had no copy to be compared with."""
         self.outdated: dict[EndpointId, Version] = {}
+        """Such a state's tombstones of what runs: they may be of an earlier container with the same address."""
+        self.inherited: dict[EndpointId, Attachment] = {}
+        """The attachments that the state had."""
 
     def waits_on(self, parent: str) -> bool:
         """Tell whether a waiting macvlan or ipvlan is on this device."""
