@@ -1,6 +1,7 @@
 """What the lab's tests share: an endpoint's namespace as a value, pings over every family."""
 
 import itertools
+import os
 import re
 import shutil
 import subprocess
@@ -73,6 +74,15 @@ def lose_state(host: Host) -> None:
     for name in STATE_FILES:
         (host.dir / "state" / name).unlink(missing_ok=True)
     shutil.rmtree(host.dir / "run" / "state")
+
+
+def put_back(backup: Path, state: Path) -> None:
+    """Copy the files of a backup into a state_dir."""
+    owner = state.stat()
+    for name in STATE_FILES:
+        if (backup / name).exists():
+            shutil.copy(backup / name, state / name)
+            os.chown(state / name, owner.st_uid, owner.st_gid)
 
 
 def reinstall(host: Host) -> None:

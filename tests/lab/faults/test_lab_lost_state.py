@@ -1,6 +1,5 @@
 """A host's state is damaged, moved away or put back to an older one while its containers run: nobody loses his network."""
 
-import os
 import shutil
 import subprocess
 import sys
@@ -22,6 +21,7 @@ from tests.lab.labtools import (
     lose_state,
     no_ping_is_lost,
     pings_between,
+    put_back,
     released_package,
     undisturbed,
 )
@@ -40,14 +40,6 @@ def spoil_the_identity(state: Path) -> None:
 def move_away(state: Path) -> None:
     for name in STATE_FILES:
         (state / name).unlink(missing_ok=True)
-
-
-def put_back(backup: Path, state: Path) -> None:
-    owner = state.stat()
-    for name in STATE_FILES:
-        if (backup / name).exists():
-            shutil.copy(backup / name, state / name)
-            os.chown(state / name, owner.st_uid, owner.st_gid)
 
 
 @pytest.fixture
