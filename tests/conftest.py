@@ -34,9 +34,9 @@ settings.load_profile("soak" if SOAK else "meshd")
 
 os.umask(0o022)  # the lab's daemons have a user of their own, whatever who runs the tests keeps to himself
 
-# Who runs the tests under nohup, or in a script's background, has these ignored, and so would every process started
-# here: a shell cannot trap what it was started to ignore, and a container that is interrupted would go on.
-for ignored in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+# Who runs the tests under nohup or perf, or in a script's background, has some of these ignored, and so would every
+# process started here: a shell cannot trap what it was started to ignore, and a container that is interrupted would go on.
+for ignored in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
     if signal.getsignal(ignored) == signal.SIG_IGN:
         signal.signal(ignored, signal.default_int_handler if ignored == signal.SIGINT else signal.SIG_DFL)
 

@@ -4,7 +4,8 @@ import itertools
 import shutil
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
+from subprocess import CompletedProcess
 
 import pytest
 
@@ -14,6 +15,7 @@ from meshctl.errors import CommandError
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import tail
 from meshctl.lab.host import Host
+from tests.lab import forked
 from tests.lab.labtools import Attach, Attached, NewNetwork
 
 TOOLS = ("ip", "bridge", "nft", "ping", "tcpdump", "setpriv")
@@ -24,6 +26,19 @@ def _tools() -> None:
     missing = [tool for tool in TOOLS if shutil.which(tool, path="/usr/sbin:/usr/bin:/sbin:/bin") is None]
     if missing:
         pytest.fail(f"not installed: {', '.join(missing)}; make setup installs them")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _commands_for_json_are_forked() -> Iterator[None]:
+    started = Host.meshctl
+
+    def meshctl(host: Host, *args: str) -> CompletedProcess[str]:
+        for_json = args[:2] == ("-o", "json") and len(args) > 2 and args[2] in forked.COMMANDS
+        return server.run(host, *args) if for_json else started(host, *args)
+
+    with closing(forked.Forked()) as server, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Host, "meshctl", meshctl)
+        yield
 
 
 @pytest.fixture(scope="module")
