@@ -39,6 +39,7 @@ ENDPOINTS = Listing(
     Column("RUNTIME", _runtime, wide=True),
     quiet="ID",
 )
+PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state")  # all that the narrow table and --quiet show
 
 
 @click.group(cls=Group)
@@ -52,7 +53,10 @@ def endpoint() -> None:
 @click.option("--host", type=WORD, help="Only those on this host.")
 def list_endpoints(invocation: Invocation, network: str | None, host: str | None) -> list[Record]:
     """List the endpoints of all hosts."""
-    found: list[Record] = Client(invocation.socket).get("endpoints", network=network, host=host)
+    options = click.get_current_context().params
+    plain = invocation.output == "table" and not any(map(options.get, ("filters", "template", "sort")))
+    keys = PLAIN_KEYS if plain else ()
+    found: list[Record] = Client(invocation.socket).get_keys(keys, "endpoints", network=network, host=host)
     return found
 
 

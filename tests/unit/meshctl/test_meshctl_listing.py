@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshctl import terminal
+from meshctl import client, terminal
 
 WEB = {
     "id": "a1" * 16,
@@ -36,6 +36,18 @@ def listed(daemon, meshctl):
         return result.stdout
 
     return run
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["", "-q", "-o wide", "-o json", "--format json", "--format {{.MAC}}", "--filter mac=m1", "--sort -mac"],
+)
+def test_a_long_list_is_shown_as_a_short_one_is(daemon, meshctl, monkeypatch, options):
+    daemon.answers["GET /v1/endpoints"] = (200, [{**WEB, "mac": "m1"}, {**DB, "mac": "m2"}])
+    short = meshctl("endpoint", "ls", *options.split())
+    monkeypatch.setattr(client, "LONG_BYTES", 0)
+    assert short.exit_code == 0
+    assert meshctl("endpoint", "ls", *options.split()).stdout == short.stdout
 
 
 @pytest.mark.parametrize(
