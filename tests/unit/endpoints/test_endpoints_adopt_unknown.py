@@ -398,3 +398,88 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
         host.returned.add(web.attachment.peer_if)
         await docker_driver.delete_endpoint(cluster, OfEndpoint("d0c", "lost"))
         assert [each.name for each in cluster.endpoints.values()] == ["db"]
+
+
+async def test_published_ports_are_read_also_from_tables_that_another_version_made(host, autojump_clock):
+    web = await lose_network(host)
+    held, host.state.elements = host.state.elements, {}  # a dump leaves the elements of other rules out
+    host.held_elements = lambda: held
+    async with host.up() as cluster:
+        assert [each.published for each in cluster.endpoints.values()] == [web.endpoint.published]
+
+
+async def test_a_bridge_network_is_adopted_at_once_also_by_a_host_that_had_peers(host, autojump_clock):
+    async with host.up() as cluster:
+        await cluster.commit([THERE])
+        host.save()
+        await networks.create_network(cluster, replace(BLUE, driver="bridge"))
+        await host.run(cluster, "web")
+    host.restore()
+    async with host.up() as cluster:
+        assert (len(cluster.attachments), [*cluster.alarms]) == (1, ["adopted"])
+
+
+async def test_what_was_adopted_at_the_start_is_still_told_after_what_waited(host, autojump_clock):
+    async with host.up() as cluster:
+        await cluster.commit([THERE])
+        await networks.create_network(cluster, BLUE)
+        host.save()
+        red = await networks.create_network(
+            cluster, NetworkRequest("red", "bridge", subnets=("10.9.0.0/24",))
+        )
+        web = await host.run(cluster, "web")
+    host.restore()
+    async with host.up() as cluster:
+        await in_sync(cluster)
+        assert all(id_.hex()[:8] in cluster.alarms["adopted"] for id_ in (red.id, web.id))
+
+
+async def test_all_containers_that_a_peer_knows_keep_their_names(host, autojump_clock):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, BLUE)
+        host.save()
+        await cluster.commit([THERE])
+        made = [await host.run(cluster, name) for name in ("db", "web")]
+    host.restore()
+    async with host.up() as cluster:
+        version = Version(9, 0, PEER)
+        await cluster.commit(
+            [Item(Kind.ENDPOINT, one.id, version, one.endpoint, origin=PEER, seq=1) for one in made]
+        )
+        await in_sync(cluster)
+        assert ({*cluster.attachments}, cluster.alarms) == ({one.id for one in made}, {})
+
+
+async def test_all_containers_that_were_attached_again_outlive_their_tombstones(host, autojump_clock):
+    ips = ("10.1.0.8", "10.1.0.9")
+    async with host.up() as cluster:
+        await networks.create_network(cluster, BLUE)
+        await detach_all(cluster, [(await host.run(cluster, f"a{ip}", ips=(ip,))).id for ip in ips])
+        host.save()
+        for ip in ips:
+            await host.run(cluster, f"a{ip}", ips=(ip,))
+    host.restore()
+    async with host.up() as cluster:
+        assert len(cluster.attachments) == len(ips)
+
+
+async def test_subnets_of_both_families_are_added_again_with_their_gateways(host, autojump_clock):
+    async with host.up() as cluster:
+        await networks.create_network(cluster, replace(BLUE, subnets=("10.1.0.0/24", "fd00:1::/64")))
+        host.save()
+        for n in (2, 3):
+            more = (f"10.{n}.0.0/24", f"fd00:{n}::/64")
+            gateways = (f"10.{n}.0.9", f"fd00:{n}::9")
+            wider = await update_network(cluster, "blue", NetworkUpdate(add_subnets=more, gateways=gateways))
+        await host.run(cluster, "web")
+    host.restore()
+    async with host.up() as cluster:
+        assert cluster.networks[wider.id] == wider.body
+
+
+async def test_labels_that_an_adopted_network_was_given_stay_when_it_gets_its_name(host, autojump_clock):
+    web = await lose_network(host)
+    async with host.up() as cluster:
+        await update_network(cluster, web.network.id.hex(), NetworkUpdate(labels={"seen": "yes"}))
+        named, _ = await ensure_network(cluster, replace(BLUE, labels={"team": "a"}))
+        assert named.body.labels == {"seen": "yes", "team": "a"}

@@ -9,7 +9,7 @@ from meshd import config
 from meshd.model import HOST_NETNS, text_ip
 from meshd.plan import names, recovered
 from meshd.plan.desired import desired
-from meshd.plan.objects import FarEnd, made_by_attach
+from meshd.plan.objects import FarEnd, FdbKey, FdbTarget, Kernel, Link, made_by_attach
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import NetworkRequest, plan_network
@@ -147,6 +147,35 @@ def test_what_an_attach_left_that_was_cut_short_is_no_container(far, row, runs):
     if not row:
         kernel.fdb = {}
     assert bool(recovered.running(kernel, MARK, {WEB: far}, {})) == runs
+
+
+def test_neither_a_learnt_row_nor_a_device_that_is_no_endpoints_misleads():
+    world = world_of()
+    kernel, ends = desired(world.view()), far_ends(world)
+    found = recovered.running(kernel, MARK, ends, {})
+    kernel.fdb[FdbKey(WEB, b"\2" * 6, "master")] = FdbTarget()
+    kernel.links["first"] = Link("first", "veth", names.alias(MARK, BLUE), 1500)
+    assert len(found) == len(ends)
+    assert recovered.running(kernel, MARK, {**ends, "first": ends[WEB]}, {}) == found
+
+
+def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_address():
+    id_, far = id_of("web"), FarEnd("lan0", True, ("10.1.0.2",), b"\2" * 6, 7)
+    device = names.container_device(id_)
+    kernel = Kernel(
+        links={device: Link(device, "macvlan", names.container_device_alias(MARK, BLUE, id_), 1500)}
+    )
+    assert recovered.running(kernel, MARK, {device: replace(far, ips=())}, {7: "eth1"}) == []
+    (found,) = recovered.running(kernel, MARK, {device: far}, {7: "eth1"})
+    assert (recovered.endpoint_id(found), found.mac, found.ips) == (id_, far.mac, packed("10.1.0.2"))
+    at = recovered.attachment(found, id_, "boot")
+    assert (at.ifname, at.host_if, at.peer_if, at.parent, at.parent_index) == (
+        "lan0",
+        device,
+        device,
+        "eth1",
+        7,
+    )
 
 
 def test_a_bridge_without_a_subnet_gives_no_network():
