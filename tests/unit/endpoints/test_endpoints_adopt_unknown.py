@@ -66,9 +66,13 @@ class Host(Server):
         shutil.rmtree(self.folder / "run" / "state")
         shutil.copytree(self.folder / "backup", self.state_dir)
 
-    async def run(self, cluster, name, **more):
+    def append_to_journal(self, items):
+        with contextlib.ExitStack() as stack:
+            startup.load(self.settings, stack).journal.append(items)
+
+    async def run(self, cluster, name, network="blue", **more):
         request = AttachRequest(
-            "blue", Netns(cluster.next_seq(), "b", pid=len(self.log) + 1), name=name, **more
+            network, Netns(cluster.next_seq(), "b", pid=len(self.log) + 1), name=name, **more
         )
         made = await attach(cluster, request)
         ips = tuple(map(text_ip, made.endpoint.ips))

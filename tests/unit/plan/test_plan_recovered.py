@@ -82,6 +82,8 @@ def web_of(world):
         {"subnets": (V4, "10.2.0.0/24"), "host_access": True},
         {"subnets": (V4, V6), "host_access": True, "broadcast": True},
         {"subnets": (V4, V6), "internal": True},
+        {"subnets": (V4, V6), "options": {"routed": "ipv4,ipv6"}},
+        {"subnets": (V6,), "options": {"default-route": "no"}},
         {"subnets": (V4, V6), "options": {"routed": "ipv6", "default-route": "no"}},
         {"subnets": (V4, V6), "options": {"vip": "10.1.0.100,10.1.0.240/29,fd00:1::99"}},
         {"options": {"encrypted": "yes"}},
@@ -120,6 +122,13 @@ def test_an_internal_networks_gateway_is_no_containers_address():
     change(world.endpoints, "web", ips=packed("10.1.0.1"))
     kernel = desired(world.view())
     assert desired(recover(kernel, far_ends(world)).view()) == kernel
+
+
+def test_the_firewall_tells_the_addresses_whatever_a_container_has_given_itself():
+    world = world_of(subnets=(V4, V6))
+    ends = far_ends(world)
+    ends[WEB] = replace(ends[WEB], ips=("10.1.0.77",))
+    assert web_of(recover(desired(world.view()), ends)).ips == world.endpoints[id_of("web")].ips
 
 
 def test_without_the_firewall_a_container_is_known_by_the_addresses_that_it_has_in_the_subnets():

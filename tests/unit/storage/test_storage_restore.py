@@ -199,3 +199,18 @@ def test_another_hosts_backup_keeps_its_keyring(host):
     host.load((Kind.MEMBER, member(HERE)))
     shutil.copytree(backup, host.state_dir, dirs_exist_ok=True)
     assert state(host.load()) == before
+
+
+def test_one_container_among_the_hosts_own_endpoints_is_enough_for_a_restore(host):
+    attach_instead(host, netns_cookie=HOST_NETNS)
+    write(host, Item(Kind.ATTACHMENT, b"w" * 16, Version(0, 0, PEER), WEB))
+    empty(host)
+    assert host.load().who.host == host.me
+
+
+@pytest.mark.parametrize("name", ["identity", "keyring"])
+def test_a_file_that_is_cut_short_is_restored_and_that_is_told(host, name):
+    before = written(host)
+    (host.state_dir / name).write_bytes(before[name][:5])
+    assert host.load().journal.restored == f"its {name} is damaged"
+    assert written(host) == before
