@@ -5,6 +5,8 @@ import pytest
 from meshd.endpoints.adopt import adopt
 from meshd.model import Key, Kind
 from meshd.networks import networks
+from meshd.networks.update import changed
+from meshd.plan import recovered
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.cni.cni_calls import address_dump, link_answer
 from tests.unit.cni.test_cni_operations import host, mine, runtime, world
@@ -45,3 +47,24 @@ async def test_a_del_detaches_the_adopted_endpoint_that_is_in_its_namespace_and_
         runtime.addresses = address_dump((bytes((10, 1, 0, 99)), 24))
     await runtime.call("DEL", {"network": "red" if other == "network" else "blue"})
     assert len(mine(host)) == (1 if other else 0)
+
+
+@pytest.mark.parametrize("name_lost", [False, True])
+async def test_a_del_for_a_network_that_nobody_knows_finds_only_one_that_has_lost_its_name(
+    host, runtime, name_lost
+):
+    await adopted(host, runtime)
+    blue = networks.resolve(host, "blue")
+    await host.commit([changed(host, blue, name=recovered.name(blue.id) if name_lost else "red")])
+    runtime.turn = 2
+    await runtime.call("DEL", {"network": "blue"})
+    assert len(mine(host)) == (0 if name_lost else 1)
+
+
+async def test_a_del_is_answered_at_once_where_the_adopted_endpoint_was_claimed_or_has_gone(host, runtime):
+    told = await adopted(host, runtime)
+    another = b'{"cniVersion":"1.1.0","name":"other","type":"meshd","network":"blue"}'
+    await runtime.call("CHECK", {"prevResult": told})
+    assert (await runtime.raw("DEL", another))[0][0] != b"a"
+    await runtime.call("DEL", {})
+    assert (await runtime.raw("DEL", another))[0][0] != b"a"

@@ -11,7 +11,8 @@ from meshd.model import MOVED, Item, Kind, Removed, Version, text_ip
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
 from meshd.networks.update import NetworkUpdate, update_network
-from meshd.plan import names
+from meshd.plan import names, tunnel
+from meshd.runtime.tunnels import Tunnels
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.endpoints.test_endpoints_adopt_unknown import (  # noqa: F401
     BLUE,
@@ -151,6 +152,34 @@ async def test_a_new_identity_takes_over_the_endpoints_of_the_host_that_was_at_i
         item = cluster.store.get(Kind.ENDPOINT, web.id)
         assert (item.body, item.origin, item.version) == (web.endpoint, cluster.me, (10, MOVED, cluster.me))
         assert [*cluster.attachments] == [web.id]
+
+
+async def test_an_endpoint_that_a_peer_places_on_an_unknown_host_is_not_taken_over(one, autojump_clock):
+    web = await lose_endpoint(one, THERE)
+    async with one.up() as cluster:
+        await cluster.commit([THERE, told_by_peer(web, host=b"u" * 16)])
+        await in_sync(cluster)
+        assert len(cluster.attachments) == 0
+
+
+@pytest.mark.parametrize("which", [0, -1])
+async def test_the_tunnel_is_kept_for_as_long_as_the_encrypted_one_of_two_unknown_networks(
+    one, autojump_clock, monkeypatch, which
+):
+    made = await lose_all(one, THERE, networks_too=True)
+    network = made[which].network.id
+    vxlan = one.state.links[names.vxlan(network)]
+    one.state.links[vxlan.name] = replace(
+        vxlan, vxlan=replace(vxlan.vxlan, local=tunnel.SITE.ljust(16, b"\0"))
+    )
+    monkeypatch.setattr(Tunnels, "ensure", lambda *_, **__: [])  # this kernel has no WireGuard
+    monkeypatch.setattr(Tunnels, "drop", lambda *_, **__: None)
+    async with one.up() as cluster:
+        await adopt.adopt(cluster)
+        assert cluster.tunnel() is not None
+        end(one, *(each for each in made if each.network.id == network))
+        await adopt.adopt(cluster)
+        assert (cluster.tunnel(), len(cluster.kept)) == (None, 1)
 
 
 async def test_the_hosts_own_endpoint_is_adopted_under_the_hosts_name(one, autojump_clock):

@@ -413,21 +413,16 @@ async def test_published_ports_are_read_also_from_tables_that_another_version_ma
 
 
 async def test_a_bridge_network_is_adopted_at_once_also_by_a_host_that_had_peers(host, autojump_clock):
-    async with host.up() as cluster:
-        await cluster.commit([THERE])
-        host.save()
-        await networks.create_network(cluster, replace(BLUE, driver="bridge"))
-        await host.run(cluster, "web")
-    host.restore()
+    await lose_network(host, replace(BLUE, driver="bridge"), THERE)
     async with host.up() as cluster:
         assert (len(cluster.attachments), [*cluster.alarms]) == (1, ["adopted"])
 
 
 async def test_what_was_adopted_at_the_start_is_still_told_after_what_waited(host, autojump_clock):
     async with host.up() as cluster:
-        await cluster.commit([THERE])
         await networks.create_network(cluster, BLUE)
         host.save()
+        await cluster.commit([THERE])
         red = await networks.create_network(
             cluster, NetworkRequest("red", "bridge", subnets=("10.9.0.0/24",))
         )

@@ -187,6 +187,16 @@ def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_
     )
 
 
+@pytest.mark.parametrize("lost", ["ports", "elements"])
+def test_isolated_ports_are_told_by_the_firewall_and_by_the_ports(lost):
+    kernel = desired(world_of(driver="bridge", options={"isolate-ports": "yes"}).view())
+    if lost == "ports":
+        kernel.links = {name: replace(link, port=None) for name, link in kernel.links.items()}
+    else:
+        kernel.elements = {}
+    assert recovered.networks(kernel, MARK, A, 1)[BLUE].options == {"isolate-ports": "yes"}
+
+
 def test_a_bridge_without_a_subnet_gives_no_network():
     kernel = desired(world_of().view())
     kernel.addrs = {}

@@ -214,3 +214,11 @@ def test_a_file_that_is_cut_short_is_restored_and_that_is_told(host, name):
     (host.state_dir / name).write_bytes(before[name][:5])
     assert host.load().journal.restored == f"its {name} is damaged"
     assert written(host) == before
+
+
+def test_a_state_dir_of_another_host_does_not_get_the_copys_keyring(host):
+    identity = host.state_dir / "identity"
+    identity.write_text(identity.read_text().replace(host.me.hex(), PEER.hex()))
+    for name in ("keyring", "journal", "snapshot"):
+        (host.state_dir / name).unlink()
+    assert host.load().ring != ROTATED
