@@ -178,3 +178,10 @@ def test_the_link_attached_first_keeps_its_routes_whatever_its_index(netns, atta
     attach(1, routes=wanted)
     attach(2, routes=wanted, ways=[way(2, 4)])
     assert (rules(netns, 4), routes(netns, 4, "192.0.2.0/24")) == ([], {("192.0.2.0/24", None, "net2", 0)})
+
+
+def test_a_route_by_a_device_without_an_address_has_no_source(netns):
+    netns.run("ip", "link", "add", "bare0", "up", "type", "bridge")
+    netns.run("ip", "route", "add", "192.0.2.0/24", "dev", "bare0")
+    with netns.call(Netlink) as link:
+        assert link.source("192.0.2.1") is None
