@@ -134,7 +134,8 @@ class Reconciler:
         self._compare_at = math.inf  # monotonic seconds: the comparison that events asked for
         self._refused_wait = REFUSED_AGAIN_S
         self._overran = False  # events were lost since the last comparison
-        self._others_rows = False  # the last comparison found FDB rows of others, or there may be some since
+        self._others_rows = False  # others may have written FDB rows since the last comparison began
+        self._found_none = False  # that comparison has read all FDB rows, and none was another's
         self._quiet_by = math.inf  # a burst of events delays it no further than this
         self._started = self._compared = -math.inf  # when the last comparison began and ended
         self._ask_at = -math.inf  # when to ask again whether deletions are allowed
@@ -208,7 +209,8 @@ class Reconciler:
         while True:
             await self.settled()
             marked, view = self._marked, self._seen().frozen()
-            found = await self.in_kernel_thread(self._inspect, view, self._tunnel(), self._others_rows)
+            others_rows = self._others_rows or not self._found_none
+            found = await self.in_kernel_thread(self._inspect, view, self._tunnel(), others_rows)
             if marked == self._marked:
                 return found
             if before is not None:
@@ -416,16 +418,15 @@ class Reconciler:
         """Read everything, repair it and report what others had changed since the last comparison."""
         first = self._compared == -math.inf
         self._compare_at = self._quiet_by = math.inf
-        self._overran = self._others_rows = False
+        self._overran = self._others_rows = self._found_none = False
         self._started = now = trio.current_time()
         view, making, fights = self._seen().frozen(), set(self._making), self._fights
         tunnel_wanted, mended, deleted = self._tunnel(), list[Named](), list[str]()
-        foreign: list[Finding] = []
 
         def work() -> tuple[list[Op], list[PutForwardAccepts | DelForwardAccepts]]:
             rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
             dump = self._namespace.dump(view.cluster, rules)
-            foreign.extend(dump.foreign)
+            self._found_none = not _about_fdb(dump.foreign)
             for name in making:
                 dump.ours.links.pop(name, None)
             ops, repairs = self._cache.compare(
@@ -444,7 +445,6 @@ class Reconciler:
         except KernelError as error:
             repaired, accepts_changed, self.trouble = [], [], error
         self._compared = trio.current_time()
-        self._others_rows |= self.trouble is not None or _about_fdb(foreign)
         self._try_refused_again()
         if repaired and not first:
             self._on_repair(repaired)

@@ -330,6 +330,20 @@ async def test_rows_of_others_are_shown_from_their_event_until_they_are_gone(
     assert (await rig.reconciler.diff(), asked) == (NOTHING, [set(), set(), {names.vxlan(BLUE)}])
 
 
+async def test_rows_of_others_are_shown_also_while_a_comparison_is_under_way(rig, asked, autojump_clock):
+    rig.kernel.foreign = foreign = [Finding("fdb", "02:00:00:00:00:77 dev mv11111111 self", "not ours")]
+    at_once = rig.reconciler.in_kernel_thread
+
+    async def slowly(*work):
+        await trio.sleep(2)
+        return await at_once(*work)
+
+    rig.reconciler.in_kernel_thread = slowly
+    rig.event(KernelEvent("fdb", 7, names.vxlan(BLUE)))
+    await trio.sleep(1)
+    assert (await rig.reconciler.diff())["foreign"] == foreign
+
+
 async def test_a_row_that_may_not_be_deleted_yet_is_shown_without_its_row_in_the_bridge(
     rig, asked, autojump_clock
 ):
