@@ -76,8 +76,8 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     """Read keys, identity and state. Raises StateError, ConfigError; Expelled where this host was forgotten."""
     state_dir, run_dir = Path(settings.host.state_dir), Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
-    left, boot_id = BootCopy.left_in(run_dir), read("/proc/sys/kernel/random/boot_id")
-    restored = "" if left is None else restore.restore(state_dir, left, keyring, boot_id)
+    left = BootCopy.left_in(run_dir)
+    restored = "" if left is None else restore.restore(state_dir, left, keyring, boot_id())
     ring, told = load_ring(keyring, state_dir), founding.read(keyring)
     who = identity.load(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
     journal = Journal(state_dir, BootCopy(run_dir, who.host))
@@ -142,7 +142,7 @@ def connect(
     writer.keep_reserve()
     cluster = Cluster(
         me=who.host, settings=settings, source=source, store=host.store, disk=writer, entropy=os.urandom,
-        boot_id=read("/proc/sys/kernel/random/boot_id"), mark=names.cluster_mark(cluster_id(who.secret)), secret=who.secret,
+        boot_id=boot_id(), mark=names.cluster_mark(cluster_id(who.secret)), secret=who.secret,
         operator=host.operator, gossip_port=bound.port, kernel=namespace,
         react=react,
     )  # fmt: skip
@@ -259,6 +259,11 @@ def read(path: str) -> str:
         return Path(path).read_text().strip()
     except OSError:
         return ""
+
+
+def boot_id() -> str:
+    """Return what tells this boot from all others."""
+    return read("/proc/sys/kernel/random/boot_id")
 
 
 def machine_id() -> str:

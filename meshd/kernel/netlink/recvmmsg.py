@@ -34,7 +34,7 @@ class _Mmsghdr(ctypes.Structure):
     _fields_ = (("hdr", _Msghdr), ("len", ctypes.c_uint))
 
 
-# Reads an _Mmsghdr's length five times as fast as ctypes does.
+# Reads an _Mmsghdr's length without the object that ctypes makes for each.
 _LENGTH = struct.Struct(f"={_Mmsghdr.len.offset}xI{ctypes.sizeof(_Mmsghdr) - _Mmsghdr.len.offset - 4}x")
 
 
@@ -52,9 +52,8 @@ class Receiver:
     def queued(self) -> Iterator[bytes]:
         """Yield the socket's datagrams until it has no more. Raises OSError, also for one that is too large."""
         messages, size = self._messages, self._size
-        flags = (
-            socket.MSG_DONTWAIT | socket.MSG_TRUNC
-        )  # a length is then the datagram's, also where it was cut
+        # With MSG_TRUNC a length is the datagram's, also where it was cut.
+        flags = socket.MSG_DONTWAIT | socket.MSG_TRUNC
         while (count := _libc.recvmmsg(self._fd, messages, len(messages), flags, None)) > 0:
             received = ctypes.string_at(self._buffer, count * size)
             for number, (length,) in zip(range(count), _LENGTH.iter_unpack(messages), strict=False):

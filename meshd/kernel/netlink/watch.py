@@ -219,9 +219,8 @@ class Watch:
         put = row.kind == rows.RTM_NEWNEIGH
         fdb = row.family == rows.AF_BRIDGE
         lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT) or row.flags & rows.NTF_EXT_LEARNED
-        lasting = lasting or (
-            fdb and row.dst is not None
-        )  # our VXLAN devices learn nothing: somebody wrote it
+        # Our VXLAN devices learn nothing, so somebody wrote any row that leads to a host.
+        lasting = lasting or (fdb and row.dst is not None)
         port_id = frames.HEADER.unpack_from(message)[4]
         # The event of a deleted neighbour no longer has its marks, that of a deleted FDB row still has. New neighbours
         # without a sender are those that the kernel learns or ages.

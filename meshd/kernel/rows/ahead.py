@@ -13,6 +13,7 @@ from meshd.kernel.netlink import netlink, recvmmsg
 from meshd.kernel.rows import bymac, rows
 
 READING = "reading the rows of bridges and VXLAN devices"
+BROKE_OFF = "the list broke off"
 
 
 class Ahead:
@@ -26,7 +27,7 @@ class Ahead:
         self._thread.start()
 
     def _run(self, source: Iterator[bytes]) -> None:
-        end: KernelError | None = KernelError(READING, words="the list broke off")
+        end: KernelError | None = KernelError(READING, words=BROKE_OFF)
         try:
             for chunk in source:
                 self._read.put(chunk)
@@ -58,4 +59,4 @@ def _listed() -> Iterator[bytes]:
             yield piece.messages
             if piece.last:
                 return
-    raise KernelError(READING, words="the list broke off")
+    raise KernelError(READING, words=BROKE_OFF)

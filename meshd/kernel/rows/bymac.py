@@ -2,7 +2,8 @@
 
 A VXLAN device's list has the bridge's rows for that port first, then the device's own. For each buffer the kernel walks
 both from the first row (net/core/rtnetlink.c, rtnl_fdb_dump), so the second half takes three times as long as the first.
-Here the list is given up after the first half, and the device is asked for each MAC that the bridge leads to it.
+Here the list is given up after the first half, and the device is asked for each MAC that the bridge leads to it. Before Linux
+6.16 that gains less: each answer walks one of only 256 chains.
 
 That misses a row of the device whose MAC the bridge does not lead there, and the rows for all. The caller must know that
 there are none."""

@@ -56,6 +56,17 @@ def attached(lab: Lab, host: Host, network: str, name: str, *flags: str) -> Atta
     )
 
 
+def web_and_db(lab: Lab) -> list[Attached]:
+    """Attach one to a new overlay on each of two hosts, and wait until both hosts have their rows."""
+    host, peer = lab.hosts
+    host.json("network", "create", "blue")
+    peer.wait_network("blue")
+    pair = [attached(lab, host, "blue", "web"), attached(lab, peer, "blue", "db")]
+    for each in lab.hosts:
+        each.wait_rows(*(one.mac for one in pair))
+    return pair
+
+
 @pytest.mark.parametrize("lab", [1], indirect=True)
 @pytest.mark.parametrize("harm", [flip_a_byte, spoil_the_identity])
 def test_a_host_alone_keeps_networks_endpoints_and_published_ports(
@@ -85,10 +96,8 @@ def test_a_host_alone_keeps_networks_endpoints_and_published_ports(
 
 @pytest.mark.parametrize("lab", [2], indirect=True)
 def test_an_empty_state_dir_costs_no_packet_and_not_the_rotated_key(lab: Lab) -> None:
-    host, peer = lab.hosts
-    host.json("network", "create", "blue")
-    peer.wait_network("blue")
-    pair = [attached(lab, host, "blue", "web"), attached(lab, peer, "blue", "db")]
+    host, _ = lab.hosts
+    pair = web_and_db(lab)
     host.json("key", "rotate")
     before = host.status()["host"]["id"], host.get("endpoints"), {key["id"] for key in host.get("keys")}
     with undisturbed(lab.hosts, *pair):
@@ -106,12 +115,8 @@ def test_an_empty_state_dir_costs_no_packet_and_not_the_rotated_key(lab: Lab) ->
 @pytest.mark.parametrize("lab", [2], indirect=True)
 def test_without_any_copy_a_host_takes_over_what_its_peers_and_its_kernel_tell_of(lab: Lab) -> None:
     """As on the first start after an upgrade from a version that kept no second copy."""
-    host, peer = lab.hosts
-    host.json("network", "create", "blue")
-    peer.wait_network("blue")
-    pair = [attached(lab, host, "blue", "web"), attached(lab, peer, "blue", "db")]
-    for each in lab.hosts:
-        each.wait_rows(*(one.mac for one in pair))
+    host, _ = lab.hosts
+    pair = web_and_db(lab)
     gone = attached(lab, host, "blue", "gone")
     with pings_between(*pair):
         host.kill()
@@ -234,11 +239,7 @@ def test_without_any_copy_an_older_state_costs_no_packet_and_only_what_no_peer_k
 @pytest.mark.parametrize("lab", [2], indirect=True)
 def test_a_host_with_a_new_identity_takes_over_the_containers_of_its_old_one(lab: Lab) -> None:
     host, peer = lab.hosts
-    host.json("network", "create", "blue")
-    peer.wait_network("blue")
-    pair = [attached(lab, host, "blue", "web"), attached(lab, peer, "blue", "db")]
-    for each in lab.hosts:
-        each.wait_rows(*(one.mac for one in pair))
+    pair = web_and_db(lab)
     with pings_between(*pair):
         host.kill()
         lose_state(host)
