@@ -169,11 +169,12 @@ def test_ctrl_c_reaches_the_command_once(runner):
     """The terminal sends it to the whole foreground group, in which the command is: meshctl has nothing to pass on."""
     script = """if True:
         import signal, sys
-        signal.signal(signal.SIGINT, lambda *_: print("interrupted", flush=True))
-        signal.signal(signal.SIGUSR1, lambda *_: sys.exit(5))
+        awaited = (signal.SIGINT, signal.SIGUSR1)
+        signal.pthread_sigmask(signal.SIG_BLOCK, awaited)  # no handlers: one that prints dies within another print
         print("ready", flush=True)
-        while True:
-            signal.pause()
+        while signal.sigwait(awaited) == signal.SIGINT:
+            print("interrupted", flush=True)
+        sys.exit(5)
     """
     terminal, its_end = os.openpty()
     with runner.start(
@@ -182,12 +183,13 @@ def test_ctrl_c_reaches_the_command_once(runner):
     ) as process:  # fmt: skip
         os.close(its_end)
         assert process.stdout.readline() == "ready\n"
-        process.send_signal(
-            signal.SIGSTOP
-        )  # the command is done with it before meshctl looks: two at once would be one
-        os.write(terminal, b"\x03")
-        said = process.stdout.readline()
-        process.send_signal(signal.SIGCONT)
+        # the command is done with it before meshctl looks: two at once would be one
+        process.send_signal(signal.SIGSTOP)
+        try:
+            os.write(terminal, b"\x03")
+            said = process.stdout.readline()
+        finally:
+            process.send_signal(signal.SIGCONT)
         process.send_signal(signal.SIGUSR1)  # passed on after whatever came before it
         said += process.communicate()[0]
     os.close(terminal)
