@@ -41,6 +41,7 @@ from meshd.plan.objects import FdbKey, FdbTarget
 RUN_ROWS = 200
 """Alike rows in a send. Each row of a VXLAN device takes per-CPU memory, of which the kernel has enough ready for a few
 hundred, and gets more between sends: of 1,000 in one, a row takes four times as long."""
+PACKED_ROWS = 10 * RUN_ROWS  # packed at once, which is faster than for each send
 FILLED_ROWS = 10_000  # written at once to one device: their events, 5 us each of the loop, are not read
 
 Failures = list[tuple[Op, KernelError]]
@@ -215,15 +216,17 @@ class Applier:
         pack, is_fdb = cast("RunPacker", MESSAGES[kind].run), issubclass(kind, PutFdb)
         filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
         with self._echoes.filling(filled):
-            for start in range(0, len(keys), RUN_ROWS):
-                some, of_some = keys[start : start + RUN_ROWS], values[start : start + RUN_ROWS]
+            for start in range(0, len(keys), PACKED_ROWS):
+                some, of_some = keys[start : start + PACKED_ROWS], values[start : start + PACKED_ROWS]
                 run = pack(some, of_some, index)
                 if run is None:
-                    answers += self._netlink.transact(self._noted(kind, [*map(kind, some, of_some)], index))
+                    messages = self._noted(kind, [*map(kind, some, of_some)], index)
+                    for at in range(0, len(messages), RUN_ROWS):
+                        answers += self._netlink.transact(messages[at : at + RUN_ROWS])
                     continue
                 if is_fdb and index[some[0].dev] != filled:
                     self._note_run(some[0], of_some[0], run, index)
-                answers += self._netlink.transact_run(run.data, len(some))
+                answers += self._netlink.transact_run(run.data, len(some), RUN_ROWS)
         return answers
 
     def _noted(self, kind: type, ops: Sequence[Any], index: Index) -> list[bytes]:

@@ -6,7 +6,7 @@ route its bridge has the name server's addresses. An internal network's has no g
 routing table for that server's answers alone, so that nothing else of this host gets in."""
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import cast
 
 import msgspec
@@ -17,13 +17,16 @@ from meshd.plan import firewall, names, objects, tunnel
 from meshd.plan.changes import kernels
 from meshd.plan.elements import Elements
 from meshd.plan.host.bridges import lan_link
-from meshd.plan.part import Part, add_local, add_remotes, remove_remote
+from meshd.plan.part import Part, add_local, add_remotes
 from meshd.plan.view import View
 from meshd.plan.ways import leads_out
 from meshd.state.networks import routed, vips
 from meshd.state.networks.allowed import allowed
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.lan import mode_of
+
+Members = dict[EndpointId, Endpoint]
+"""A network's endpoints, all hosts'."""
 
 BRIDGED_DRIVERS = ("overlay", "bridge")
 """Drivers that have a bridge of ours; the others have only their endpoints' devices."""
@@ -60,20 +63,20 @@ def desired(view: View) -> objects.Kernel:
 
 def desired_parts(view: View) -> dict[NetworkId, Part]:
     """Return every network's share; networks that only endpoints name included."""
-    members: dict[NetworkId, list[EndpointId]] = {network: [] for network in (*view.networks, *view.kept)}
+    members: dict[NetworkId, Members] = {network: {} for network in (*view.networks, *view.kept)}
     for id_, endpoint in view.endpoints.items():
-        members.setdefault(endpoint.network, []).append(id_)
-    members.update((bridge, []) for bridge in view.bridges)
+        members.setdefault(endpoint.network, {})[id_] = endpoint
+    members.update((bridge, {}) for bridge in view.bridges)
     return {network: network_part(view, network, of) for network, of in members.items()}
 
 
-def members_of_each(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId, list[EndpointId]]:
+def members_of_each(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId, Members]:
     """List networks' endpoints, all hosts', in one pass over what there is."""
-    members: dict[NetworkId, list[EndpointId]] = {network: [] for network in networks}
+    members: dict[NetworkId, Members] = {network: {} for network in networks}
     for id_, endpoint in view.endpoints.items():
         found = members.get(endpoint.network)
         if found is not None:
-            found.append(id_)
+            found[id_] = endpoint
     return members
 
 
@@ -136,16 +139,15 @@ def network_mtu(view: View, network: Network) -> int:
     return me.underlay_mtu - (config.VXLAN_OVERHEAD_V4 if len(me.vtep) == 4 else config.VXLAN_OVERHEAD_V6)
 
 
-def network_part(view: View, network_id: NetworkId, members: Sequence[EndpointId]) -> Part:
-    """Work out one network's share, or an operator's bridge. ``members``: its endpoints' ids, all hosts'."""
+def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
+    """Work out one network's share, or an operator's bridge."""
     part = Part(network_id)
     if network_id in view.bridges:
         link = lan_link(view.cluster, network_id, view.bridges[network_id])
         part.kernel.links[link.name] = link
         return part
     network = view.networks.get(network_id)
-    endpoints = [*map(view.endpoints.__getitem__, members)]
-    local = sorted(id_ for id_, of in zip(members, endpoints, strict=True) if of.host == view.me)
+    local = sorted(id_ for id_, of in members.items() if of.host == view.me)
     if network is None:
         used = local or network_id in view.kept
         return _unknown(view, network_id, local, WHY_NETWORK_UNKNOWN) if used else part
@@ -167,11 +169,7 @@ def network_part(view: View, network_id: NetworkId, members: Sequence[EndpointId
     if part.devices.links[names.bridge(network_id)].localnet:
         _open_loopback(part.kernel, (names.host(network_id),))
     if overlay:
-        add_remotes(part, view, zip(members, endpoints, strict=True))
-        if part.disputed:  # where two claim one address, the choice must not depend on arrival
-            for id_ in members:
-                remove_remote(part, id_)
-            add_remotes(part, view, ((id_, view.endpoints[id_]) for id_ in sorted(members)))
+        add_remotes(part, view, members)
     return part
 
 

@@ -4,7 +4,7 @@ A remote endpoint has a row in the VXLAN device (MAC -> host), one in the bridge
 answers ARP only for MACs that it knows), and a neighbour for each address. An endpoint that cannot be reached from here
 has no row, and is reported. Must not know devices' settings nor what the kernel holds."""
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 
 import msgspec
 
@@ -23,8 +23,6 @@ WHY_TAKEN = (
 
 
 _ON_BRIDGE = FdbTarget()
-_OWN = FdbTarget()
-_AGED = FdbTarget()
 
 
 class Part(msgspec.Struct):
@@ -32,8 +30,9 @@ class Part(msgspec.Struct):
     address or MAC another endpoint has. ``devices``: what of ``kernel`` is the network's own; ``ends``: what is
     each local endpoint's. ``own``, ``publishing``: local endpoints that are the host itself, and those that
     publish ports. ``unknown``: too little is known of the network, so that what the kernel holds for it stays.
-    ``claims``: MACs and packed addresses, and whose they are. ``remote``: endpoints with rows; ``users``: how many
-    of them each host has. ``broadcast``: frames for all also go to each of those hosts, at ``vteps``."""
+    ``claims``: local endpoints' MACs and packed addresses, and whose they are; remote ones claim by their rows.
+    ``remote``: endpoints with rows; ``users``: how many of them each host has. ``broadcast``: frames for all also go to
+    each of those hosts, at ``vteps``."""
 
     id: NetworkId
     kernel: Kernel = msgspec.field(default_factory=Kernel)
@@ -74,50 +73,75 @@ def remove_local(part: Part, id_: EndpointId) -> None:
             del part.claims[claim]
 
 
-def add_remotes(part: Part, view: View, endpoints: Iterable[tuple[EndpointId, Endpoint]]) -> None:
-    """Add remote endpoints' rows, or for each the finding that says why it has none. Local ones are passed over."""
-    targets: dict[HostId, FdbTarget | str] = {}
-    kernel, claims, device, bridge = part.kernel, part.claims, part.device, part.bridge
-    fdb, neigh, remote, users = kernel.fdb, kernel.neigh, part.remote, part.users
-    unclaimed = claims.keys().isdisjoint
-    for id_, endpoint in endpoints:
-        host = endpoint.host
-        target = targets.get(host)
-        if target is None:
-            target = targets[host] = _target(part, view, host)
-        if target is _OWN or target is _AGED:
-            continue
-        if isinstance(target, str):
-            _omit(part, id_, endpoint, target)
-            continue
-        mac, ips = endpoint.mac, endpoint.ips
-        if (mac in claims or not unclaimed(ips)) and _is_taken(part, id_, endpoint):
-            _omit(part, id_, endpoint, WHY_TAKEN)
-            part.disputed.add(id_)
-            continue
-        claims[mac] = id_
-        fdb[FdbKey(device, mac, "self")] = target
-        fdb[FdbKey(device, mac, "master")] = _ON_BRIDGE
-        for ip in ips:
-            claims[ip] = id_
-            neigh[NeighKey(bridge, ip)] = mac
-        remote[id_] = endpoint
-        users[host] = users.get(host, 0) + 1
-        if part.broadcast and target.dst is not None:
+def add_remote(part: Part, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
+    """Add the rows of a remote endpoint that has none, or the finding that says why not. A local one is passed over."""
+    target = _target(part, view, endpoint.host)
+    if target is None:
+        return
+    if isinstance(target, str):
+        _omit(part, id_, endpoint, target)
+    elif _is_taken(part, id_, endpoint):
+        _omit(part, id_, endpoint, WHY_TAKEN)
+        part.disputed.add(id_)
+    else:
+        _add_rows(part, {id_: endpoint}, {endpoint.host: target})
+
+
+def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]) -> None:
+    """Do that for all endpoints of a network, of which none has rows yet. Of two that claim the same, the lower id gets
+    them: the choice must not depend on which came first."""
+    hosts = {of.host for of in endpoints.values()}
+    targets = {host: to for host in hosts if isinstance(to := _target(part, view, host), FdbTarget)}
+    together = {id_: of for id_, of in endpoints.items() if of.host in targets}
+    without = [id_ for id_, of in endpoints.items() if of.host not in targets]
+    rivals = sorted(_rivals(part, together))
+    for id_ in rivals:
+        del together[id_]
+    _add_rows(part, together, targets)
+    for id_ in (*without, *rivals):
+        add_remote(part, view, id_, endpoints[id_])
+
+
+def _rivals(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[EndpointId]:
+    """Return those that share a MAC or an address with another of them, or with a local endpoint."""
+    seen, twice = set(part.claims), set[bytes]()
+    for of in endpoints.values():
+        for claim in (of.mac, *of.ips):
+            (twice if claim in seen else seen).add(claim)
+    if not twice:
+        return []
+    return [id_ for id_, of in endpoints.items() if not twice.isdisjoint((of.mac, *of.ips))]
+
+
+def _add_rows(
+    part: Part, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
+) -> None:
+    """Fill one table after the other, which is faster than all tables for one endpoint after the other."""
+    fdb, neigh, device, bridge = part.kernel.fdb, part.kernel.neigh, part.device, part.bridge
+    for of in endpoints.values():
+        fdb[FdbKey(device, of.mac, "self")] = targets[of.host]
+        fdb[FdbKey(device, of.mac, "master")] = _ON_BRIDGE
+        part.users[of.host] = part.users.get(of.host, 0) + 1
+    for of in endpoints.values():
+        for ip in of.ips:
+            neigh[NeighKey(bridge, ip)] = of.mac
+    part.remote.update(endpoints)
+    for host, target in targets.items():
+        if part.broadcast and host in part.users and target.dst is not None:
             part.vteps[host] = target.dst
-            kernel.fdb[_for_all(part, target.dst)] = target
+            fdb[_for_all(part, target.dst)] = target
 
 
-def _target(part: Part, view: View, host: HostId) -> FdbTarget | str:
-    """Return where rows of a host's endpoints lead, or why nowhere. _OWN: to this machine; _AGED: to a host that
+def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
+    """Return where rows of a host's endpoints lead, or why nowhere. None: they need none, since the host is this machine or
     has been failed for long."""
     facts, own_vtep = view.hosts.get(host), view.hosts[view.me].vtep
     if facts is None:
         return WHY_HOST_UNKNOWN
     if host in view.aged:
-        return _AGED
+        return None
     if facts.vtep == own_vtep:
-        return _OWN  # an earlier identity of this machine, or a clone's: frames would come back to us
+        return None  # an earlier identity of this machine, or a clone's: frames would come back to us
     if is_encrypted(view.networks[part.id]):
         return FdbTarget(dst=tunnel.address(view.cluster, host))
     if len(facts.vtep) != len(own_vtep):
@@ -133,8 +157,6 @@ def remove_remote(part: Part, id_: EndpointId) -> Kernel:
     went = Kernel()
     if endpoint is None:
         return went
-    for claim in (endpoint.mac, *endpoint.ips):
-        part.claims.pop(claim, None)
     for row in _fdb_keys(part, endpoint):
         went.fdb[row] = part.kernel.fdb.pop(row)
     for key in _neigh_keys(part, endpoint):
@@ -169,7 +191,18 @@ def has_rival(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
 
 
 def _is_taken(part: Part, id_: EndpointId, endpoint: Endpoint) -> bool:
-    return any(part.claims.get(claim, id_) != id_ for claim in (endpoint.mac, *endpoint.ips))
+    """Tell whether another endpoint, local or remote, has the MAC or an address."""
+    was = part.remote.get(id_)
+    own = () if was is None else (was.mac, *was.ips)
+    return any(
+        part.claims.get(claim, id_) != id_ or (claim not in own and _has_row(part, claim))
+        for claim in (endpoint.mac, *endpoint.ips)
+    )
+
+
+def _has_row(part: Part, claim: bytes) -> bool:
+    rows = part.kernel
+    return FdbKey(part.device, claim, "self") in rows.fdb or NeighKey(part.bridge, claim) in rows.neigh
 
 
 def _fdb_keys(part: Part, endpoint: Endpoint) -> tuple[FdbKey, FdbKey]:

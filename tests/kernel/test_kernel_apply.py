@@ -6,7 +6,7 @@ import pytest
 
 from meshd.config import NETLINK_BATCH
 from meshd.errors import KernelError
-from meshd.kernel.apply import RUN_ROWS
+from meshd.kernel.apply import PACKED_ROWS, RUN_ROWS
 from meshd.kernel.namespace import Namespace
 from meshd.plan.changes.kinds import text
 from meshd.plan.changes.ops import (
@@ -245,7 +245,7 @@ def test_among_more_rows_than_a_batch_each_failure_is_its_own_and_the_rest_is_do
 
 
 def test_rows_in_bulk_are_written_over_what_is_there_and_each_failure_is_its_own(host):
-    macs = [b"\x02\x09" + n.to_bytes(4, "big") for n in range(2 * RUN_ROWS + 7)]
+    macs = [b"\x02\x09" + n.to_bytes(4, "big") for n in range(2 * PACKED_ROWS + 7)]
     fdb, neigh = {}, {}
     for n, one in enumerate(macs):
         fdb[FdbKey(VXLAN, one, "master")] = FdbTarget()

@@ -42,8 +42,9 @@ class Rig(Scripted):
         self.sends += [len(messages)] if messages else []
         return [self.answers.pop(0) if self.answers else None for _ in super().transact(messages)]
 
-    def transact_run(self, packed, count):
-        return self.transact([bytes(packed[start:end]) for _, _, start, end in frames.split(packed)])
+    def transact_run(self, packed, count, batch):
+        messages = [bytes(packed[start:end]) for _, _, start, end in frames.split(packed)]
+        return [each for at in range(0, count, batch) for each in self.transact(messages[at : at + batch])]
 
     def apply(self, *todo, errors=()):
         """Return the errno of each failed op. ``errors``: for the first messages, 0 for a success."""

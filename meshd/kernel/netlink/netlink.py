@@ -116,10 +116,15 @@ class Netlink:
                 answers[start + index] = error
         return answers
 
-    def transact_run(self, data: bytearray, count: int) -> list[KernelError | None]:
-        """Send ``count`` requests of one length that lie end to end, NETLINK_BATCH at most, as ``transact`` does."""
-        errors, _ = self._ask(data, [len(data) // count] * count)
-        return [errors.get(index) for index in range(count)] if errors else [None] * count
+    def transact_run(self, data: bytearray, count: int, batch: int) -> list[KernelError | None]:
+        """Send ``count`` requests of one length that lie end to end, ``batch`` in a send, as ``transact`` does."""
+        answers: list[KernelError | None] = [None] * count
+        size = len(data) // count
+        for start in range(0, count, batch):
+            some = data[start * size : (start + batch) * size]
+            for index, error in self._ask(some, [size] * (len(some) // size))[0].items():
+                answers[start + index] = error
+        return answers
 
     def atomically(self, messages: Sequence[bytes], begin: bytes, end: bytes) -> list[KernelError]:
         """Send requests to nf_tables as one transaction between ``begin`` and ``end``; return why it was refused,

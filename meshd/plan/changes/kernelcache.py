@@ -23,7 +23,7 @@ from meshd.plan.changes.findings import findings
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.elements import Elements
 from meshd.plan.host.orphans import orphans
-from meshd.plan.part import Part, add_local, add_remotes, has_rival, remote_rows, remove_local, remove_remote
+from meshd.plan.part import Part, add_local, add_remote, has_rival, remote_rows, remove_local, remove_remote
 from meshd.plan.view import View
 
 LARGE_ENDPOINTS = 20_000  # the kernel lists the rows of fewer in a fifth of a second
@@ -370,7 +370,7 @@ class KernelCache:
                 local[id_] = endpoint if here else None
             kernels.join(touched, remove_remote(part, id_))
             if endpoint is not None and not here:
-                add_remotes(part, view, [(id_, endpoint)])
+                add_remote(part, view, id_, endpoint)
                 kernels.join(rows, remote_rows(part, id_))
         if local and not self._change_local(view, part, local, rows, touched):
             return False
@@ -444,7 +444,7 @@ class KernelCache:
         self,
         view: View,
         network_id: NetworkId,
-        members: Sequence[EndpointId],
+        members: desired.Members,
         wanted: objects.Kernel,
         touched: objects.Kernel,
     ) -> None:

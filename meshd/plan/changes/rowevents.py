@@ -37,10 +37,8 @@ def moved_from(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None
     MAC and does not report the old port."""
     if not isinstance(key, FdbKey) or key.where != "master":
         return None
-    for part in parts:
-        id_ = part.claims.get(key.mac) if part.bridge == bridge else None
-        if id_ is None:
-            continue
+    for part in (each for each in parts if each.bridge == bridge):
+        id_ = part.claims.get(key.mac)
         rows = part.ends[id_].fdb if id_ in part.ends else (FdbKey(part.device, key.mac, "master"),)
         for row in rows:
             if row != key and row in part.kernel.fdb:

@@ -101,8 +101,9 @@ def test_questions_of_several_batches_are_all_answered(link, monkeypatch):
 
 def test_a_run_of_requests_has_an_answer_for_each(link):
     good = frames.request(1, 0, bytes(4))
-    assert link.transact_run(bytearray(good * 300), 300) == [None] * 300
-    assert numbers(link.transact_run(bytearray(good + UNKNOWN + good), 3)) == [None, errno.EOPNOTSUPP, None]
+    assert link.transact_run(bytearray(good * 300), 300, 200) == [None] * 300
+    answers = link.transact_run(bytearray((good + UNKNOWN) * 2 + good), 5, 3)
+    assert numbers(answers) == [None, errno.EOPNOTSUPP, None, errno.EOPNOTSUPP, None]
 
 
 def test_answers_to_other_requests_are_passed_over(sockets, link):

@@ -1,12 +1,16 @@
 """Endpoints that come and go one by one leave a network's part as if it were worked out anew."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from meshd.model import HOST_NETNS
-from meshd.plan.desired import desired_parts
-from meshd.plan.part import add_remotes, has_rival, remote_rows, remove_local, remove_remote
+from meshd.plan.desired import desired_parts, network_part
+from meshd.plan.part import add_remote, has_rival, remote_rows, remove_local, remove_remote
 from tests.plan_world import BLUE, HOSTS, OVERLAY, A, B, C, blue_on_two_hosts, id_of
+
+FEW = st.integers(1, 12)  # MACs and addresses: so that some are claimed twice
 
 
 @pytest.mark.parametrize("third", [HOSTS[C], HOSTS[B]], ids=["apart", "at one address"])
@@ -40,15 +44,14 @@ def test_a_local_endpoint_takes_back_its_own_claims_and_no_others():
 def test_endpoints_without_rows_keep_no_later_one_from_its_own():
     world = blue_on_two_hosts()
     world.aged = {C}
-    part = desired_parts(world.view())[BLUE]
-    ids = _, unknown, twin, good = [
+    _, unknown, twin, good = [
         world.endpoint("old", BLUE, C, "10.1.0.5"),
         world.endpoint("far", BLUE, bytes(16), "10.1.0.6", bytes(15) + b"\6"),
         world.endpoint("twin", BLUE, B, "10.1.0.2"),
         world.endpoint("good", BLUE, B, "10.1.0.7"),
     ]
-    add_remotes(part, world.view(), [(id_, world.endpoints[id_]) for id_ in ids])
-    assert ([*part.remote], [*part.omitted]) == ([id_of("db"), good], [unknown, twin])
+    part = desired_parts(world.view())[BLUE]
+    assert (part.remote.keys(), part.omitted.keys()) == ({id_of("db"), good}, {unknown, twin})
     assert " 10.1.0.6,::6 " in part.omitted[unknown].what
 
 
@@ -59,3 +62,37 @@ def test_a_mac_alone_or_a_second_address_alone_makes_a_rival(host):
     part = desired_parts(world.view())[BLUE]
     assert has_rival(part, id_of("new"), replace(one, ips=()))
     assert has_rival(part, id_of("new"), replace(one, mac=bytes(6), ips=(bytes(4), bytes(16))))
+
+
+def test_a_remote_endpoint_is_no_rival_of_itself_but_of_one_whose_address_it_takes():
+    world = blue_on_two_hosts()
+    other = world.endpoints[world.endpoint("other", BLUE, B, "10.1.0.7")]
+    part, db = desired_parts(world.view())[BLUE], world.endpoints[id_of("db")]
+    assert not has_rival(part, id_of("db"), db)
+    assert has_rival(part, id_of("db"), replace(db, ips=other.ips))
+    assert has_rival(part, id_of("db"), replace(db, mac=other.mac))
+
+
+def test_an_endpoint_that_moved_away_from_here_still_claims_its_address():
+    world = blue_on_two_hosts()
+    part, moved = desired_parts(world.view())[BLUE], replace(world.endpoints[id_of("web")], host=B)
+    add_remote(part, world.view(), id_of("web"), moved)
+    remove_local(part, id_of("web"))
+    assert has_rival(part, id_of("new"), moved)
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from([A, B, C, bytes(16)]), FEW, st.sets(FEW, min_size=1, max_size=2))),
+    st.booleans(),
+)
+def test_all_at_once_is_the_same_as_one_by_one_in_the_order_of_ids(endpoints, broadcast):
+    world = blue_on_two_hosts()
+    world.networks[BLUE] = replace(OVERLAY, broadcast=broadcast)
+    for number, (host, mac, ips) in enumerate(endpoints):
+        id_ = world.endpoint(f"e{number}", BLUE, host, *(f"10.1.0.{ip}" for ip in sorted(ips)))
+        world.endpoints[id_] = replace(world.endpoints[id_], mac=bytes([2, 0, 0, 0, 0, mac]))
+    view = world.view()
+    part = network_part(view, BLUE, {id_: of for id_, of in view.endpoints.items() if of.host == A})
+    for id_ in sorted(view.endpoints):
+        add_remote(part, view, id_, view.endpoints[id_])
+    assert part == desired_parts(view)[BLUE]
