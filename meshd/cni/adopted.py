@@ -24,13 +24,21 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
         for id_ in cluster.locks.left  # they are all among these few
         if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
     ]
-    if not adopted:
-        return []
     try:
         meant = {networks.resolve(cluster, config.network).id}
     except MeshdError:
         meant = {*networks.nameless(cluster)}
     return [id_ for id_ in adopted if endpoints[id_].network in meant]
+
+
+async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
+    """Return the endpoints whose records this daemon found at its start, and whose containers run. In a backup such a record
+    may name an earlier container: one that asked for its address since then has the same device. Raises KernelError."""
+    inherited = cluster.adoption.inherited
+    same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
+    ends = {at.host_if: at.parent_index for at in same.values()}
+    ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, ends)
+    return {id_ for id_, at in same.items() if at.host_if not in ended}
 
 
 async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, path: str) -> None:

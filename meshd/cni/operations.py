@@ -308,13 +308,16 @@ async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
+def _of_config(cluster: Cluster, config: Config) -> dict[tuple[str, str], EndpointId]:
+    """Return the endpoints that were asked for by a configuration, by container and ifname."""
+    return {(of.container, of.ifname): id_ for of, id_ in owned(cluster).items() if of.network == config.name}
+
+
 async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     kept = await trio.to_thread.run_sync(valid, config)  # of 10,000 containers: the loop goes on meanwhile
-    stale = [
-        id_
-        for owner, id_ in owned(cluster).items()
-        if owner.network == config.name and (owner.container, owner.ifname) not in kept
-    ]
+    unknown = kept - _of_config(cluster, config).keys()  # their records were lost
+    spared = await adopted.in_use_since_start(cluster) if unknown else set()
+    stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
     try:
         await detach_all_ahead(cluster, stale)
     except MeshdError as error:

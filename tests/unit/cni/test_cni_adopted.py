@@ -1,6 +1,7 @@
-"""DEL and CHECK of an endpoint whose runtime's name was lost."""
+"""DEL, CHECK and GC of an endpoint whose runtime's name was lost."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshd.endpoints.adopt import adopt
 from meshd.model import Key, Kind
@@ -8,7 +9,7 @@ from meshd.networks import networks
 from meshd.networks.update import changed
 from meshd.plan import recovered
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.cni.cni_calls import address_dump, link_answer
+from tests.unit.cni.cni_calls import NETNS, address_dump, link_answer
 from tests.unit.cni.test_cni_operations import host, mine, runtime, world
 from tests.unit.cni.test_cni_operations_check import attached
 
@@ -68,3 +69,71 @@ async def test_a_del_is_answered_at_once_where_the_adopted_endpoint_was_claimed_
     assert (await runtime.raw("DEL", another))[0][0] != b"a"
     await runtime.call("DEL", {})
     assert (await runtime.raw("DEL", another))[0][0] != b"a"
+
+
+async def several(host, runtime):
+    """Attach c0, c1 and c2; return their endpoints' ids."""
+    for number in range(3):
+        runtime.cookie += 1
+        await runtime.call("ADD", container=f"c{number}")
+    return [*host.attachments]
+
+
+@pytest.mark.parametrize("which", range(3))
+async def test_a_check_claims_its_own_among_several_by_any_of_its_addresses(host, runtime, which):
+    ids = await several(host, runtime)
+    for id_ in ids:
+        host.store.drop(Key(Kind.ATTACHMENT, id_))
+        del host.attachments[id_]
+    await adopt(host)
+    endpoint = host.endpoints[ids[which]]
+    runtime.link = link_answer(endpoint.mac)
+    runtime.addresses = address_dump((bytes((192, 168, 9, 9)), 24), (endpoint.ips[1], 64))
+    await runtime.code("CHECK", {"prevResult": {"cniVersion": "1.1.0"}})
+    claimed = {id_: (at.owner, at.netns_path) for id_, at in host.attachments.items() if at.netns_path}
+    assert claimed == {ids[which]: ("cni/blue/c1/eth0", NETNS)}
+
+
+@pytest.mark.parametrize("gone", ["endpoints", "attachments"])
+async def test_a_del_passes_over_an_adopted_endpoint_that_has_lost_one_of_its_records(host, runtime, gone):
+    await adopted(host, runtime)
+    del getattr(host, gone)[next(iter(host.attachments))]
+    assert await runtime.call("DEL", {}) is None
+
+
+@pytest.mark.parametrize(("listed", "stay"), [((), 0), (("new",), 2)])
+async def test_gc_spares_what_runs_under_an_old_record_while_it_lists_a_container_without_one(
+    host, runtime, listed, stay
+):
+    """A restored backup names c0 and c1. One of them was replaced by ``new``, which asked for its address."""
+    *running, ended = await several(host, runtime)
+    host.adoption.inherited = dict(host.attachments)
+    del host.kernel.links[host.attachments[ended].host_if]
+    runtime.cookie += 1
+    await runtime.call("ADD", container="later")
+    valid = [{"containerID": name, "ifname": "eth0"} for name in listed]
+    await runtime.call("GC", {"cni.dev/valid-attachments": valid})
+    assert [*host.attachments] == running[:stay]
+
+
+async def test_gc_spares_nothing_where_each_listed_container_has_a_record(host, runtime):
+    first, *_ = await several(host, runtime)
+    host.adoption.inherited = dict(host.attachments)
+    await runtime.call("GC", {"cni.dev/valid-attachments": [{"containerID": "c0", "ifname": "eth0"}]})
+    assert [*host.attachments] == [first]
+
+
+async def test_gc_does_not_spare_an_endpoint_that_was_attached_anew_since_the_start(host, runtime):
+    await several(host, runtime)
+    host.adoption.inherited = {
+        id_: replace(at, owner="cni/blue/old/eth0") for id_, at in host.attachments.items()
+    }
+    await runtime.call("GC", {"cni.dev/valid-attachments": [{"containerID": "new", "ifname": "eth0"}]})
+    assert mine(host) == []
+
+
+async def test_a_del_has_the_executable_look_only_once(host, runtime):
+    await adopted(host, runtime)
+    runtime.turn, runtime.link = 2, b""
+    assert b"a" not in [tag for tag, _ in await runtime.raw("DEL", BLUE)]
+    assert len(mine(host)) == 1
