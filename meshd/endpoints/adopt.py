@@ -85,7 +85,7 @@ async def at_start(cluster: Cluster) -> None:
     """Read what runs without a record, and write what needs no other host's word. Call before the reconciler starts. Raises
     KernelError, and Unavailable (disk), which ``adopt`` makes up for."""
     cluster.adoption.inherited = dict(cluster.attachments)
-    cluster.locks.left |= {id_ for id_, at in cluster.attachments.items() if recovered.is_recovered(at)}
+    cluster.locks.left.update(id_ for id_, at in cluster.attachments.items() if recovered.is_recovered(at))
     links = await cluster.reconciler.in_kernel_thread(cluster.kernel.own_links, cluster.mark)
     plugged = {at.host_if for at in cluster.attachments.values() if at.boot_id == cluster.boot_id}
     strange = [name for name, link in links.items() if names.alias_whose(link.alias) and name not in plugged]
@@ -244,4 +244,4 @@ async def _settle_lost(cluster: Cluster) -> None:
         for twin in twins:  # adopted before the host that knew it was back
             await amend.rename(cluster, twin, body.name, body.aliases)
         log.info("endpoint released: nothing of it is here", endpoint=text_id(id_))
-        await detach(cluster, id_, force=True)
+        await detach(cluster, id_)

@@ -91,6 +91,14 @@ def test_rows_asked_for_by_their_macs_are_those_of_the_list(netns, dst):
     assert asked == listed
 
 
+def test_a_row_that_the_bridge_does_not_lead_to_is_missed_only_on_a_device_that_is_asked(host):
+    key = FdbKey(VXLAN, bytes((2, 1, 0, 0, 0, 9)), "self")
+    assert host.call(host.kernel.apply, [PutFdb(key, FdbTarget(dst=ip("192.0.2.9")))]) == []
+    for asked, seen in ((VXLAN, False), ("another", True)):
+        host.call(host.kernel.read_ahead, {asked})
+        assert (key in dump(host).ours.fdb) == seen
+
+
 def test_a_mac_that_moves_between_hosts_is_read_by_where_it_is(host):
     """The bridge keeps the marks of both kinds when a row is replaced; the dump must not be confused."""
     there, here = ("mv00010203", "mhe0e0e0e0")

@@ -32,8 +32,9 @@ def test_a_dump_that_is_not_whole_gives_its_buffers_and_then_an_error(netns, mon
     monkeypatch.setattr(recvmmsg.Receiver, "queued", queued)
     chunks = netns.call(Ahead).chunks()
     assert next(chunks) == ROW
-    with pytest.raises(KernelError, match=words):
+    with pytest.raises(KernelError, match=words) as refused:
         next(chunks)
+    assert refused.value.errno == (errno.ENOBUFS if "buffer" in words else 0)
     (reader,) = readers
     reader.join()
     assert reader.daemon, "it must not delay the daemon's exit"

@@ -4,9 +4,11 @@ import copy
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from meshd.endpoints import adopt, hostaccess
 from meshd.endpoints.detach import detach_all
+from meshd.errors import Conflict
 from meshd.model import MOVED, Item, Kind, Removed, Version, text_ip
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
@@ -259,3 +261,54 @@ async def test_subnets_that_were_added_to_several_networks_are_added_again(one, 
     one.restore()
     async with one.up() as cluster:
         assert {id_: network.subnets for id_, network in cluster.networks.items()} == wider
+
+
+@pytest.mark.parametrize("driver", ["overlay", "bridge"])
+async def test_networks_and_subnets_that_have_records_are_not_written_again(one, autojump_clock, driver):
+    async with one.up() as cluster:
+        await networks.create_network(cluster, replace(DUAL, driver=driver))
+        one.save()
+        await one.run(cluster, "web")
+    one.restore()
+    with capture_logs() as logs:
+        async with one.up() as cluster:
+            assert len(cluster.attachments) == 1
+    assert [each["event"] for each in logs if "adopted" in each["event"]] == []
+
+
+async def test_the_default_bridge_is_known_again_in_any_pool(one, autojump_clock):
+    one.configure('[pools]\nv4 = ["10.8.0.0/16", "10.1.0.0/16"]\n')
+    await lose_network(one, replace(BLUE, driver="bridge"))
+    async with one.up() as cluster:
+        assert [each.name for each in cluster.networks.values()] == ["bridge"]
+
+
+async def test_a_subnet_that_a_network_of_the_backup_has_is_not_added_and_the_start_goes_on(
+    one, autojump_clock
+):
+    async with one.up() as cluster:
+        await networks.create_network(cluster, replace(BLUE, driver="bridge"))
+        red = await networks.create_network(cluster, NetworkRequest("red", subnets=("10.2.0.0/24",)))
+        one.save()
+        await cluster.commit([Item(red.kind, red.id, Version(9, 0, PEER), Removed("red"), dead=True)])
+        await update_network(cluster, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
+        await one.run(cluster, "web")
+    one.restore()
+    async with one.up() as cluster:
+        assert (len(cluster.attachments), len(networks.resolve(cluster, "blue").body.subnets)) == (1, 1)
+
+
+async def test_a_network_gets_its_name_back_only_with_all_options_that_the_kernel_told(one, autojump_clock):
+    asked = replace(BLUE, driver="bridge", options={"isolate-ports": "yes", "allow": "forwarding"})
+    await lose_network(one, asked)
+    async with one.up() as cluster:
+        with pytest.raises(Conflict, match="isolate-ports=yes, not allow=forwarding"):
+            await ensure_network(cluster, replace(asked, options={"allow": "forwarding"}))
+        assert (await ensure_network(cluster, asked))[0].body.options == asked.options
+
+
+async def test_its_second_subnet_alone_gives_a_network_its_name_back(one, autojump_clock):
+    web = await lose_network(one, DUAL)
+    async with one.up() as cluster:
+        named, _ = await ensure_network(cluster, replace(DUAL, subnets=DUAL.subnets[1:]))
+        assert (named.id, named.body.subnets) == (web.network.id, web.network.body.subnets)

@@ -96,3 +96,14 @@ def test_all_at_once_is_the_same_as_one_by_one_in_the_order_of_ids(endpoints, br
     for id_ in sorted(view.endpoints):
         add_remote(part, view, id_, view.endpoints[id_])
     assert part == desired_parts(view)[BLUE]
+
+
+@pytest.mark.parametrize("host", [B, bytes(16)], ids=["disputed", "host unknown"])
+def test_an_endpoint_without_rows_leaves_no_finding_and_no_dispute(host):
+    world = blue_on_two_hosts()
+    before = desired_parts(world.view())[BLUE]
+    twin = world.endpoint("twin", BLUE, host, "10.1.0.2")
+    part = desired_parts(world.view())[BLUE]
+    assert [*part.omitted] == [twin]
+    remove_remote(part, twin)
+    assert part == before

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from meshd import config
 from meshd.model import HOST_NETNS, text_ip
-from meshd.plan import names, recovered
+from meshd.plan import firewall, names, recovered
 from meshd.plan.desired import desired
-from meshd.plan.objects import FarEnd, FdbKey, FdbTarget, Kernel, Link, made_by_attach
+from meshd.plan.objects import FarEnd, FdbKey, FdbTarget, Kernel, Link, Port, Route, made_by_attach
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import NetworkRequest, plan_network
-from tests.plan_world import BLUE, HOSTS, MARK, A, B, World, blue_on_two_hosts, id_of
+from tests.plan_world import BLUE, HOSTS, MARK, RED, A, B, World, blue_on_two_hosts, id_of
 
 V4, V6 = "10.1.0.0/24", "fd00:1::/64"
 WEB = names.veth(id_of("web"))
@@ -212,3 +212,100 @@ def test_other_hosts_are_told_by_a_row_or_by_a_member_of_the_firewall():
     world.release("db")
     assert recovered.knew_others(desired(world.view()), mine)
     assert not recovered.knew_others(desired(world.view()), all_)
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+def test_what_is_recovered_does_not_depend_on_the_order_of_a_dump(flushed):
+    world = world_of(subnets=(V4, V6))
+    kernel, ends = desired(world.view()), far_ends(world)
+    kernel.elements = {} if flushed else kernel.elements
+    turned = replace(kernel, elements=dict(reversed(kernel.elements.items())))
+    turned_ends = {name: replace(far, ips=far.ips[::-1]) for name, far in reversed(ends.items())}
+    assert [*recover(turned, turned_ends).endpoints.items()] == [*recover(kernel, ends).endpoints.items()]
+
+
+def test_of_an_address_of_each_family_that_of_ipv4_comes_first():
+    world = world_of(subnets=(V4, V6))
+    kernel, ends = desired(world.view()), far_ends(world)
+    kernel.elements, ends[WEB] = {}, replace(ends[WEB], ips=("fd00:1::9", "10.1.0.2"))
+    web = web_of(recover(kernel, ends))
+    assert (web.ips, web.index) == (packed("10.1.0.2", "fd00:1::9"), 2)
+
+
+def test_an_address_beyond_the_indices_is_recovered():
+    world = world_of(subnets=(V6,))
+    change(world.endpoints, "web", ips=packed("fd00:1::dead:beef:1"))
+    assert web_of(recover(desired(world.view()), far_ends(world))).ips == packed("fd00:1::dead:beef:1")
+
+
+@pytest.mark.parametrize(
+    "alias",
+    [names.alias(MARK, BLUE), names.alias("0" * len(MARK), BLUE, id_of("web"))],
+    ids=["network", "cluster"],
+)
+def test_a_device_with_another_mark_is_no_container(alias):
+    world = world_of()
+    kernel = desired(world.view())
+    kernel.links[WEB] = replace(kernel.links[WEB], alias=alias)
+    assert recovered.running(kernel, MARK, {WEB: far_ends(world)[WEB]}, {}) == []
+
+
+def test_only_the_pair_with_the_hosts_mac_is_the_hosts_own_endpoint():
+    world = world_of(host_access=True)
+    kernel, db = desired(world.view()), names.veth(id_of("db"))
+    kernel.fdb = {key: target for key, target in kernel.fdb.items() if key.dev != db}
+    (found,) = recovered.running(kernel, MARK, dict.fromkeys(far_ends(world)), {})
+    assert (found.own, found.ips) == (True, world.endpoints[id_of("host")].ips)
+
+
+def test_a_port_on_one_address_of_the_host_is_published_as_it_was():
+    world = world_of(subnets=(V4, V6))
+    change(world.endpoints, "web", published=("[2001:db8::1]:80:80/tcp", "192.0.2.1:80:80/tcp"))
+    web = web_of(recover(desired(world.view()), far_ends(world)))
+    assert {*web.published} == {*world.endpoints[id_of("web")].published}
+
+
+@pytest.mark.parametrize("changes", [{"name": "other"}, {"kind": "veth"}, {"alias": ""}], ids=str)
+def test_only_a_bridge_with_its_networks_name_and_mark_gives_a_network(changes):
+    kernel = desired(world_of().view())
+    kernel.links[names.bridge(BLUE)] = replace(kernel.links[names.bridge(BLUE)], **changes)
+    assert recovered.networks(kernel, MARK, A, 1) == {}
+
+
+def test_another_bridge_lends_a_network_nothing_and_does_not_hide_it():
+    kernel = desired(world_of().view())
+    alone = recovered.networks(kernel, MARK, A, 1)
+    bare = Link(names.bridge(RED), "bridge", names.alias(MARK, RED), 1500)
+    port = Link("port", "veth", "", 1500, master=bare.name, port=Port(isolated=True))
+    kernel.links = {bare.name: bare, port.name: port, **kernel.links}
+    assert recovered.networks(kernel, MARK, A, 1) == alone != {}
+
+
+def test_devices_that_have_left_their_bridge_or_lost_their_settings_still_give_a_network():
+    kernel, vxlan = desired(world_of().view()), names.vxlan(BLUE)
+    kernel.links = {name: replace(link, port=None) for name, link in kernel.links.items()}
+    assert recovered.networks(kernel, MARK, A, 1)[BLUE].driver == "overlay"
+    kernel.links[vxlan] = replace(kernel.links[vxlan], vxlan=None)
+    assert recovered.networks(kernel, MARK, A, 1)[BLUE].driver == "bridge"
+
+
+def test_a_default_route_on_the_bridge_is_no_subnet():
+    kernel = desired(world_of().view())
+    kernel.routes[Route(names.bridge(BLUE), bytes(4), packed("10.1.0.1")[0], 0)] = None
+    assert [each.cidr for each in recovered.networks(kernel, MARK, A, 1)[BLUE].subnets] == [V4]
+
+
+def test_each_subnet_of_an_internal_network_gets_a_gateway_that_no_container_has():
+    world = world_of(subnets=(V4, V6), internal=True, gateways=("10.1.0.254", "fd00:1::fe"))
+    change(world.endpoints, "web", ips=packed("10.1.0.1", "fd00:1::1"))
+    subnets = recovered.networks(desired(world.view()), MARK, A, 1)[BLUE].subnets
+    assert [each.gateway for each in subnets] == ["10.1.0.2", "fd00:1::2"]
+
+
+@pytest.mark.parametrize(("short", "fits"), [(3, True), (2, False)])
+def test_virtual_addresses_that_no_record_can_hold_give_no_network(short, fits):
+    """26 addresses: 255 characters with their commas, or 256."""
+    ips = [f"10.1.0.{n}" for n in (*range(1, 2 * short + 2, 2), *range(11, 99, 2))][:26]
+    kernel = desired(world_of(gateways=("10.1.0.254",), options={"routed": "ipv4"}).view())
+    kernel.elements |= firewall.vip_elements(packed(*ips))
+    assert (len(",".join(ips)), BLUE in recovered.networks(kernel, MARK, A, 1)) == (256 - fits, fits)

@@ -294,3 +294,30 @@ def test_a_copy_that_cannot_be_written_is_warned_of_once_and_stops_nothing(host,
     assert [line["log_level"] for line in logged] == ["warning"]
     assert not copy.folder.exists()
     assert host.daemon() == {1, 2}
+
+
+def test_a_copy_that_cannot_be_compared_is_neither_of_the_disk_nor_nearly_equal(host):
+    host.daemon([attached(1)])
+    copy = BootCopy(host.run, ME)
+    assert (copy.is_of(host.disk), copy.nearly_equals(host.disk)) == (True, True)
+    (host.disk / "journal").unlink()
+    (host.disk / "journal").mkdir()
+    assert (copy.is_of(host.disk), copy.nearly_equals(host.disk)) == (False, False)
+
+
+def test_two_wrong_bytes_on_the_disk_are_not_nearly_the_copy(host):
+    host.daemon([attached(1)])
+    (host.disk / "journal").write_bytes(b"??" + (host.disk / "journal").read_bytes()[2:])
+    assert not BootCopy(host.run, ME).nearly_equals(host.disk)
+
+
+def test_a_file_that_has_left_the_disk_leaves_the_copy(host):
+    (host.disk / "keyring").write_text("old")
+    host.daemon([attached(1)])
+    (host.disk / "keyring").unlink()
+    host.daemon()
+    assert BootCopy(host.run, ME).read("keyring") == b""
+
+
+def test_an_empty_copy_is_of_no_disk(host):
+    assert not BootCopy(host.run, ME).is_of(host.disk)

@@ -222,3 +222,30 @@ def test_a_state_dir_of_another_host_does_not_get_the_copys_keyring(host):
     for name in ("keyring", "journal", "snapshot"):
         (host.state_dir / name).unlink()
     assert host.load().ring != ROTATED
+
+
+def test_a_copy_of_another_machine_puts_nothing_into_an_empty_state_dir(host):
+    (host.copy / "identity").write_bytes(b"?")
+    empty(host)
+    assert host.load().ring == RING
+
+
+def test_a_copy_without_a_keyring_is_not_of_the_cluster_of_another_key(host):
+    (host.copy / "keyring").unlink()
+    seed(host, FOREIGN)
+    empty(host)
+    assert host.load().who.new
+
+
+def test_a_damaged_keyring_of_the_copy_replaces_none(host):
+    (host.copy / "keyring").write_bytes(b"?")
+    (host.state_dir / "journal").write_bytes(b"meshdjn1")
+    assert host.load().ring == ROTATED
+
+
+def test_a_journal_that_cannot_be_read_beside_a_wrong_keyring_is_told_in_our_words(host):
+    (host.state_dir / "keyring").write_bytes(b"?")
+    (host.state_dir / "journal").unlink()
+    (host.state_dir / "journal").mkdir()
+    with pytest.raises(StateError, match="directory"):
+        host.load()
