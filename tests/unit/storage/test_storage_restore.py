@@ -1,6 +1,7 @@
 """What a start takes from the boot's copy where state_dir is empty, or one of its files is wrong."""
 
 import contextlib
+import itertools
 import os
 import shutil
 from types import SimpleNamespace
@@ -249,3 +250,11 @@ def test_a_journal_that_cannot_be_read_beside_a_wrong_keyring_is_told_in_our_wor
     (host.state_dir / "journal").mkdir()
     with pytest.raises(StateError, match="directory"):
         host.load()
+
+
+@pytest.mark.parametrize("names", [*itertools.combinations(FILES, 2), FILES], ids="+".join)
+def test_files_that_are_damaged_together_are_all_restored(host, names):
+    before, files = state(host.load()), written(host)
+    for name in names:
+        (host.state_dir / name).write_bytes(files[name][:5])
+    assert (state(host.load()), written(host)) == (before, files)
