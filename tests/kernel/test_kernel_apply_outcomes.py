@@ -134,6 +134,12 @@ def test_many_rows_go_200_in_a_send_in_their_order_and_their_events_are_expected
     assert all(rig.echoes.take_row(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs)
 
 
+def test_ops_behind_rows_in_bulk_are_carried_out_too(rig):
+    first, second = many(2, DST)
+    assert rig.apply(ops.PutRows(dict([first]), {}), ops.PutRows(dict([second]), {}), ops.DelFdb(SELF)) == {}
+    assert rig.changes == [*rows.put_fdb([first, second], INDEX), *rows.del_fdb([SELF], INDEX)]
+
+
 def test_events_of_10_000_fdb_rows_on_one_device_are_kept_in_the_kernel_and_not_expected(rig):
     todo = [ops.PutFdb(SELF, DST)] * 10_000 + [ops.PutNeigh(NEIGHBOUR, MAC)] * 10_000
     assert rig.apply(*todo) == {}
