@@ -6,6 +6,7 @@ failed op does not stop the others."""
 import errno
 import itertools
 from collections.abc import Callable, Mapping, Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
 from meshd.errors import KernelError
@@ -41,7 +42,7 @@ from meshd.plan.objects import FdbKey, FdbTarget
 RUN_ROWS = 200
 """Alike rows in a send. Each row of a VXLAN device takes per-CPU memory, of which the kernel has enough ready for a few
 hundred, and gets more between sends: of 1,000 in one, a row takes four times as long."""
-PACKED_ROWS = 10 * RUN_ROWS  # packed at once, which is faster than for each send
+PACKED_ROWS = 10 * RUN_ROWS  # in one system call; their refusals, 1 KiB each, fit the socket's buffer
 FILLED_ROWS = 10_000  # written at once to one device: their events, 5 us each of the loop, are not read
 
 Failures = list[tuple[Op, KernelError]]
@@ -211,14 +212,18 @@ class Applier:
     def _runs(
         self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
     ) -> list[KernelError | None]:
-        """Write many rows by ops of one class, in one buffer where they are alike."""
+        """Write many rows by ops of one class, in one buffer where they are alike. Another thread packs the next ones
+        while the kernel writes."""
         answers: list[KernelError | None] = []
         pack, is_fdb = cast("RunPacker", MESSAGES[kind].run), issubclass(kind, PutFdb)
         filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
-        with self._echoes.filling(filled):
-            for start in range(0, len(keys), PACKED_ROWS):
-                some, of_some = keys[start : start + PACKED_ROWS], values[start : start + PACKED_ROWS]
-                run = pack(some, of_some, index)
+
+        def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], rowruns.Run | None]:
+            some, of_some = keys[start : start + PACKED_ROWS], values[start : start + PACKED_ROWS]
+            return some, of_some, pack(some, of_some, index)
+
+        with self._echoes.filling(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:
+            for some, of_some, run in packer.map(packed, range(0, len(keys), PACKED_ROWS)):
                 if run is None:
                     messages = self._noted(kind, [*map(kind, some, of_some)], index)
                     for at in range(0, len(messages), RUN_ROWS):

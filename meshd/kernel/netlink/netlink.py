@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from meshd import config
 from meshd.errors import KernelError
-from meshd.kernel.netlink import frames, recvmmsg
+from meshd.kernel.netlink import frames, mmsg
 
 # of the request socket: a batch of errors of 1 KiB overflows the default 208 KiB
 NETLINK_COMMAND_RCVBUF_BYTES = 4 * 1024 * 1024
@@ -118,13 +118,9 @@ class Netlink:
 
     def transact_run(self, data: bytearray, count: int, batch: int) -> list[KernelError | None]:
         """Send ``count`` requests of one length that lie end to end, ``batch`` in a send, as ``transact`` does."""
-        answers: list[KernelError | None] = [None] * count
         size = len(data) // count
-        for start in range(0, count, batch):
-            some = data[start * size : (start + batch) * size]
-            for index, error in self._ask(some, [size] * (len(some) // size))[0].items():
-                answers[start + index] = error
-        return answers
+        errors, _ = self._ask(data, [size] * count, batch * size)
+        return [errors.get(index) for index in range(count)] if errors else [None] * count
 
     def atomically(self, messages: Sequence[bytes], begin: bytes, end: bytes) -> list[KernelError]:
         """Send requests to nf_tables as one transaction between ``begin`` and ``end``; return why it was refused,
@@ -216,8 +212,10 @@ class Netlink:
         """Send a batch; return errors and replies by index."""
         return self._ask(bytearray(b"".join(batch)), [*map(len, batch)])
 
-    def _ask(self, data: bytearray, sizes: Sequence[int]) -> tuple[dict[int, KernelError], dict[int, bytes]]:
-        """The same for requests that lie end to end, of these sizes."""
+    def _ask(
+        self, data: bytearray, sizes: Sequence[int], cut: int = 0
+    ) -> tuple[dict[int, KernelError], dict[int, bytes]]:
+        """The same for requests that lie end to end, of these sizes. ``cut``: bytes in each send, if not all."""
         first = self._number(len(sizes))
         _number_all(data, sizes, first)
         number = first + len(sizes) - 1
@@ -225,7 +223,10 @@ class Netlink:
         errors: dict[int, KernelError] = {}
         replies: dict[int, bytes] = {}
         try:
-            self.send(data)
+            if cut:
+                mmsg.send(self.fileno(), data, cut)
+            else:
+                self.send(data)
             while not self._sort(self._receive(), first, number, errors, replies):
                 pass
         except OSError as error:
@@ -301,7 +302,7 @@ def first_of_dump(message: bytes) -> bytes:
     try:
         with closing(Netlink()) as link:
             link.begin_dump(message)
-            return dump_piece(next(recvmmsg.Receiver(link.fileno(), 1).queued(), b"")).messages
+            return dump_piece(next(mmsg.Receiver(link.fileno(), 1).queued(), b"")).messages
     except OSError as error:
         raise _failed(error) from None
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Set
 from contextlib import closing
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink import netlink, recvmmsg
+from meshd.kernel.netlink import mmsg, netlink
 from meshd.kernel.rows import bymac, rows
 
 READING = "reading the rows of bridges and VXLAN devices"
@@ -52,7 +52,7 @@ def _listed() -> Iterator[bytes]:
     """Yield the buffers of the kernel's list. Raises OSError, KernelError."""
     with closing(netlink.Netlink()) as link:
         link.begin_dump(rows.dump_request(rows.AF_BRIDGE))
-        for chunk in recvmmsg.Receiver(link.fileno()).queued():
+        for chunk in mmsg.Receiver(link.fileno()).queued():
             piece = netlink.dump_piece(chunk)
             if piece.interrupted:
                 raise KernelError(READING, words="interrupted by changes")

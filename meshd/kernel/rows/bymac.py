@@ -12,7 +12,7 @@ import socket
 from collections.abc import Iterator, Sequence, Set
 from contextlib import closing
 
-from meshd.kernel.netlink import frames, netlink, recvmmsg
+from meshd.kernel.netlink import frames, mmsg, netlink
 from meshd.kernel.rows import rows
 
 ASKED_AT_ONCE = 1000  # their answers take 1 KiB each of the socket's buffer
@@ -37,7 +37,7 @@ def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
     """Yield the bridge's rows for a port, and their MACs. Only closing its socket ends a dump early."""
     with closing(netlink.Netlink()) as link:
         link.begin_dump(rows.dump_request(rows.AF_BRIDGE, index))
-        for received in recvmmsg.Receiver(link.fileno()).queued():
+        for received in mmsg.Receiver(link.fileno()).queued():
             chunk, macs = netlink.dump_piece(received).messages, list[bytes]()
             for _, _, start, _ in frames.split(chunk):
                 if chunk[start + rows.FLAGS_AT] & rows.NTF_SELF:
@@ -49,7 +49,7 @@ def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
 
 def _asked(link: netlink.Netlink, index: int, macs: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the device's rows for these MACs. Where it has none there is an error, which readers of rows pass over."""
-    answers = recvmmsg.Receiver(link.fileno(), ASKED_AT_ONCE, ANSWER_BYTES)
+    answers = mmsg.Receiver(link.fileno(), ASKED_AT_ONCE, ANSWER_BYTES)
     for start in range(0, len(macs), ASKED_AT_ONCE):
         link.send(b"".join(rows.get_fdb(index, macs[start : start + ASKED_AT_ONCE])))
         yield b"".join(answers.queued())

@@ -8,6 +8,7 @@ import struct
 import pytest
 
 from meshd import config
+from meshd.kernel.apply import PACKED_ROWS, RUN_ROWS
 from meshd.kernel.netlink import frames, netlink
 from tests.kernel.inplace import refusal
 
@@ -196,3 +197,8 @@ def test_a_large_transaction_is_cut_by_bytes_and_ends_at_a_refused_part(sockets,
 def test_a_transaction_without_an_acknowledgement_has_failed(sockets, link, script, refused):
     sockets.script += script
     assert numbers(link.atomically([NOOP], NOOP, NOOP)) == refused
+
+
+def test_a_whole_run_of_the_applier_may_be_refused_and_no_reason_is_lost(link):
+    answers = link.transact_run(bytearray(UNKNOWN * PACKED_ROWS), PACKED_ROWS, RUN_ROWS)
+    assert numbers(answers) == [errno.EOPNOTSUPP] * PACKED_ROWS

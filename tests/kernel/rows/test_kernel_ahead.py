@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink import frames, recvmmsg
+from meshd.kernel.netlink import frames, mmsg
 from meshd.kernel.rows.ahead import Ahead
 from tests.kernel.scripted import netlink_sockets, no_sockets
 
@@ -29,7 +29,7 @@ def test_a_dump_that_is_not_whole_gives_its_buffers_and_then_an_error(netns, mon
         readers.append(threading.current_thread())
         return [ROW, *rest]
 
-    monkeypatch.setattr(recvmmsg.Receiver, "queued", queued)
+    monkeypatch.setattr(mmsg.Receiver, "queued", queued)
     chunks = netns.call(Ahead).chunks()
     assert next(chunks) == ROW
     with pytest.raises(KernelError, match=words) as refused:

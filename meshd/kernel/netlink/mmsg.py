@@ -1,5 +1,5 @@
-"""recvmmsg(2), which Python lacks. After each system call a thread waits for the interpreter's lock, a millisecond while
-another one computes. So a thread that only receives asks for many buffers in one call."""
+"""recvmmsg(2) and sendmmsg(2), which Python lacks. After each system call a thread waits for the interpreter's lock, a
+millisecond while another one computes. So a thread that does little else moves many buffers in one call."""
 
 import ctypes
 import errno
@@ -62,3 +62,19 @@ class Receiver:
                 yield received[number * size : number * size + length]
         if (code := ctypes.get_errno()) != errno.EAGAIN:
             raise OSError(code, os.strerror(code))
+
+
+def send(fd: int, data: bytearray, size: int) -> None:
+    """Send ``data`` as datagrams of ``size`` bytes; the last may be shorter. Raises OSError."""
+    buffer = (ctypes.c_char * len(data)).from_buffer(data)
+    starts = range(0, len(data), size)
+    messages = (_Mmsghdr * len(starts))()
+    for start, message in zip(starts, messages, strict=True):
+        piece = _Iovec(ctypes.addressof(buffer) + start, min(size, len(data) - start))
+        message.hdr.iov, message.hdr.iovlen = ctypes.pointer(piece), 1
+    sent = 0
+    while sent < len(starts):  # an error behind the first datagram is told by the next call
+        count = _libc.sendmmsg(fd, ctypes.byref(messages[sent]), len(starts) - sent, 0)
+        if count < 0:
+            raise OSError(code := ctypes.get_errno(), os.strerror(code))
+        sent += count
