@@ -24,6 +24,8 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
         for id_ in cluster.locks.left  # they are all among these few
         if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
     ]
+    if not adopted:
+        return []
     try:
         meant = {networks.resolve(cluster, config.network).id}
     except MeshdError:

@@ -317,6 +317,7 @@ async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     kept = await trio.to_thread.run_sync(valid, config)  # of 10,000 containers: the loop goes on meanwhile
     unknown = kept - _of_config(cluster, config).keys()  # their records were lost
     spared = await adopted.in_use_since_start(cluster) if unknown else set()
+    # Listed again: endpoints may have come and gone while the kernel was asked.
     stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
     try:
         await detach_all_ahead(cluster, stale)

@@ -29,7 +29,6 @@ from tests.unit.endpoints.test_endpoints_adopt_unknown import (  # noqa: F401
     host,
     in_sync,
     lose_endpoint,
-    lose_network,
 )
 from tests.unit.test_startup import PEER, member
 

@@ -51,7 +51,7 @@ def test_endpoints_without_rows_keep_no_later_one_from_its_own():
         world.endpoint("good", BLUE, B, "10.1.0.7"),
     ]
     part = desired_parts(world.view())[BLUE]
-    assert (part.remote.keys(), part.omitted.keys()) == ({id_of("db"), good}, {unknown, twin})
+    assert ([*part.remote], [*part.omitted]) == ([id_of("db"), good], [unknown, twin])
     assert " 10.1.0.6,::6 " in part.omitted[unknown].what
 
 
