@@ -1,0 +1,52 @@
+"""The endpoint names of Kubernetes pods, which keep namespaces apart.
+
+A pod's endpoint is called POD.NAMESPACE.pod. The namespace is recorded nowhere else, so hosts that know nothing
+about namespaces answer the full name and never the bare one. The suffix is no top-level domain: a pod
+`wiki.example` in the namespace `org` cannot take over a public name.
+"""
+
+import hashlib
+
+SUFFIX = ".pod"
+NAME_MAX_CHARS = 63  # of any endpoint; Kubernetes allows 253 for a pod and 63 for a namespace
+NAMESPACE_MAX_CHARS = 40  # leaves at least 18 for the pod
+
+CLUSTER_DNS_NAMESPACE = "kube-system"
+"""Cluster DNS forwards the queries of every namespace from here, so bare names are not answered here."""
+
+
+def full_name(pod: str, namespace: str) -> str:
+    """Return the name of a pod's endpoint. A part that is too long is cut and ends in a hash of the whole."""
+    tail = f".{_fit(namespace, NAMESPACE_MAX_CHARS)}{SUFFIX}"
+    return _fit(pod, NAME_MAX_CHARS - len(tail)) + tail
+
+
+def namespace_of(name: str) -> str:
+    """Return the namespace in an endpoint's name, or "" if it is not the name of a pod."""
+    return _split(name)[1]
+
+
+def candidates(name: str, namespace: str) -> tuple[str, ...]:
+    """Return the endpoint names that a queried name can mean, best first.
+
+    `name` is in lower case. `namespace` is that of the pod that asks, or "" for any other client. A name with a
+    dot is never taken for a bare pod name, because it may be a name of the site.
+    """
+    pod, its_namespace = _split(name)
+    if its_namespace:
+        return (full_name(pod, its_namespace),)
+    if namespace and namespace != CLUSTER_DNS_NAMESPACE and "." not in name:
+        return full_name(name, namespace), name
+    return (name,)
+
+
+def _split(name: str) -> tuple[str, str]:
+    pod, _, namespace = name.removesuffix(SUFFIX).rpartition(".")
+    return (pod, namespace) if pod and name.endswith(SUFFIX) else ("", "")
+
+
+def _fit(text: str, limit: int) -> str:
+    if len(text) <= limit:
+        return text
+    digest = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+    return f"{text[: limit - len(digest) - 1]}-{digest}"
