@@ -369,7 +369,8 @@ def own_name(settings: Settings, hostname: str, source: str) -> str:
 
 def is_interface(text: str) -> bool:
     """Tell whether a text can only be an interface's name: an address has no letters, or colons between them."""
-    return re.fullmatch(r"[^\s/:]{1,15}", text) is not None and re.search("[A-Za-z]", text) is not None
+    fits = re.fullmatch(r"[^\s/:]{1,127}", text)  # an alternative name may be this long
+    return fits is not None and re.search("[A-Za-z]", text) is not None
 
 
 def seeds_family(seeds: tuple[str, ...]) -> int:

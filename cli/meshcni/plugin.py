@@ -202,12 +202,16 @@ def plumb(wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, 
     """Send the daemon's netlink messages; return what was refused, or ""."""
     index = 0
     for tag, value in wanted:
-        if tag not in b"hitd":  # on the host, inside, inside where a refusal does not matter, to turn IPv6 on
+        # h: on the host; i: inside; t: inside, and may be refused; d: turn IPv6 on; g: announce addresses
+        if tag not in b"hitdg":
             continue
         words, message = step(value, namespace, index)
         try:
             if tag == b"d":
-                turn_ipv6_on()
+                set_sysctl(b"ipv6", b"disable_ipv6", b"0")
+            elif tag == b"g":
+                set_sysctl(b"ipv4", b"arp_notify", b"1")
+                set_sysctl(b"ipv6", b"ndisc_notify", b"1")
             else:
                 index = say(here if tag == b"h" else inside, message) or index
         except OSError as error:
@@ -471,11 +475,11 @@ def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
     return words, packed
 
 
-def turn_ipv6_on() -> None:
-    """Allow IPv6 addresses on the interface. /proc/sys/net shows the namespace that this process is in."""
-    name = posix.environ[b"CNI_IFNAME"]
-    file = posix.open(b"/proc/sys/net/ipv6/conf/" + name + b"/disable_ipv6", posix.O_WRONLY | posix.O_CLOEXEC)
-    posix.write(file, b"0")
+def set_sysctl(family: bytes, setting: bytes, value: bytes) -> None:
+    """Change a setting of the interface. /proc/sys/net shows the namespace that this process is in."""
+    path = b"/".join((b"/proc/sys/net", family, b"conf", posix.environ[b"CNI_IFNAME"], setting))
+    file = posix.open(path, posix.O_WRONLY | posix.O_CLOEXEC)
+    posix.write(file, value)
     posix.close(file)
 
 

@@ -10,6 +10,7 @@ import click
 from meshctl.report import TYPOGRAPHIC
 
 IFNAME_BYTES = 15  # IFNAMSIZ - 1
+ALTNAME_BYTES = 127  # ALTIFNAMSIZ - 1
 HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})")
 MAC_ADDRESS = re.compile(r"[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}")
 PUBLISH = re.compile(
@@ -113,11 +114,11 @@ def _mac(value: str) -> str:
     return mac
 
 
-def _ifname(value: str) -> str:
+def _ifname(value: str, limit: int = IFNAME_BYTES) -> str:
     """Check an interface's name as the kernel does (dev_valid_name)."""
     bad = any(c in "/:%" or c.isspace() or not c.isprintable() for c in value)
-    if bad or value in ("", ".", "..", "lo") or len(value.encode()) > IFNAME_BYTES:
-        raise ValueError(f"{value!r} cannot be an interface's name: 1 to 15 bytes, no /, : or space")
+    if bad or value in ("", ".", "..", "lo") or len(value.encode()) > limit:
+        raise ValueError(f"{value!r} cannot be an interface's name: 1 to {limit} bytes, no /, : or space")
     return value
 
 
@@ -165,6 +166,7 @@ IP = Value("ip", _ip)
 CIDR = Value("cidr", _cidr)
 MAC = Value("mac", _mac)
 IFNAME = Value("ifname", _ifname)
+INTERFACE = Value("interface", lambda value: _ifname(value, ALTNAME_BYTES))  # may be an alternative name
 DURATION = Value("duration", _duration)
 KEY_VALUE = Value("key=value", _key_value)
 LISTENER = Value("address:port", _listener)

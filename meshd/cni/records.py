@@ -116,7 +116,8 @@ def _line(text: str) -> str:
 
 
 def _step(step: Step) -> tuple[bytes, bytes]:
-    tag = b"h" if not step.inside else b"d" if not step.message else b"t" if step.optional else b"i"
+    required, optional = (b"i", b"t") if step.message else (b"d", b"g")
+    tag = b"h" if not step.inside else optional if step.optional else required
     words = step.what.encode()
     return tag, _STEP.pack(step.index_at, step.namespace_at, len(words)) + words + step.message
 

@@ -148,7 +148,7 @@ BAD = [
         f"f: host.run_dir: /{'é' * 45}/api.sock is too long: a socket's path has at most 98 bytes",
     ),
     ('[host]\nname = "-a"', "f: host.name: '-a' is not a host name"),
-    (f'[gossip]\nbind = "{"e" * 16}"', f"f: gossip.bind: '{'e' * 16}' is not an IPv4 or IPv6 address"),
+    (f'[gossip]\nbind = "{"e" * 128}"', f"f: gossip.bind: '{'e' * 128}' is not an IPv4 or IPv6 address"),
     ("[gossip]\nfailed_rows_age_h = -1", "f: gossip.failed_rows_age_h: expected `float` >= 0.0"),
     ("[vxlan]\nport = 0", "f: vxlan.port: expected `int` >= 1"),
     ("[vxlan]\nport = 65536", "f: vxlan.port: expected `int` <= 65535"),

@@ -36,7 +36,7 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None) -> Non
     mtu = ends["mtu"] if other["id"] else 0  # beyond the cluster, hosts find out what a path carries
     found = None
     if ends["here"] and os.geteuid() == 0:
-        with probe.namespace_of(one["mac"]) as within:
+        with probe.namespace_of(one) as within:
             if within is not None:
                 at = (one["ip"], other["ip"], port or 0)
                 with progress("trying the path"):

@@ -27,7 +27,8 @@ NLA_TYPE_MASK = 0x3FFF
 RTM_NEWLINK, RTM_GETLINK, RTM_NEWADDR, RTM_GETADDR, RTM_NEWROUTE, RTM_GETROUTE = 16, 18, 20, 22, 24, 26
 RTM_NEWRULE, RTM_DELRULE = 32, 33
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_AF_SPEC, IFLA_NET_NS_FD = 1, 3, 4, 26, 28
-IFLA_MASTER, IFLA_LINKINFO, IFLA_INFO_KIND = 10, 18, 1
+IFLA_MASTER, IFLA_LINKINFO, IFLA_INFO_KIND, IFLA_IFALIAS, IFLA_ALT_IFNAME = 10, 18, 1, 20, 53
+IFNAMSIZ = 16
 IFLA_INET6_ADDR_GEN_MODE, ADDR_GEN_NONE = 8, 1
 IFF_UP = 0x1
 IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS, IFA_F_NODAD = 1, 2, 8, 0x02
@@ -77,6 +78,8 @@ class Interface(NamedTuple):
     name: str
     kind: str
     master: int
+    mac: bytes = b""
+    alias: str = ""
 
 
 class Address(NamedTuple):
@@ -105,8 +108,9 @@ class Netlink:
         self.socket.close()
 
     def link(self, name: str) -> Link | None:
-        """Return the link of that name, or None."""
-        body = IFINFO.pack(socket.AF_UNSPEC, 0, 0, 0, 0) + _name(name)
+        """Return the link with this name or alternative name, or None."""
+        which = IFLA_IFNAME if len(name.encode()) < IFNAMSIZ else IFLA_ALT_IFNAME
+        body = IFINFO.pack(socket.AF_UNSPEC, 0, 0, 0, 0) + _attribute(which, name.encode() + b"\0")
         try:
             (answer,) = self._ask(f"{name} cannot be looked up", RTM_GETLINK, body)
         except KernelRefused as error:
@@ -214,7 +218,8 @@ class Netlink:
             attributes = _attributes(answer[IFINFO.size :])
             kind = _attributes(attributes.get(IFLA_LINKINFO, b"")).get(IFLA_INFO_KIND, b"")
             name, master = _text(attributes[IFLA_IFNAME]), _number(attributes.get(IFLA_MASTER))
-            found[IFINFO.unpack_from(answer)[2]] = Interface(name, _text(kind), master)
+            mac, alias = attributes.get(IFLA_ADDRESS, b""), _text(attributes.get(IFLA_IFALIAS, b""))
+            found[IFINFO.unpack_from(answer)[2]] = Interface(name, _text(kind), master, mac, alias)
         return found
 
     def addresses(self) -> list[Address]:

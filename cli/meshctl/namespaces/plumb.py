@@ -6,6 +6,7 @@ cut off anywhere."""
 import contextlib
 import errno
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from meshctl.errors import Failed
@@ -13,6 +14,7 @@ from meshctl.namespaces import netns
 from meshctl.namespaces.netlink import KernelRefused, Link, Netlink
 
 DEFAULTS = ("default", "0.0.0.0/0", "::/0")
+LAN_DEVICE = "mu"  # the daemon's prefix for an endpoint's macvlan or ipvlan
 
 
 def plumb(wanted: dict[str, Any], namespace: netns.Namespace) -> None:
@@ -20,6 +22,8 @@ def plumb(wanted: dict[str, Any], namespace: netns.Namespace) -> None:
     the kernel's words. What was done before that stays until the caller removes the endpoint."""
     with Netlink() as here, netns.inside(namespace.fd, namespace.path, Netlink) as inside:
         link = _bring_in(wanted, namespace, here, inside)
+        if wanted["link"].startswith(LAN_DEVICE):
+            netns.inside(namespace.fd, namespace.path, lambda: _enable_announcements(wanted["ifname"]))
         _configure(wanted, link.ifindex, inside)
 
 
@@ -53,6 +57,15 @@ def _bring_in(wanted: dict[str, Any], namespace: netns.Namespace, here: Netlink,
             "detach the endpoint and attach again",
         )
     return arrived
+
+
+def _enable_announcements(name: str) -> None:
+    """Have the kernel announce an interface's addresses when it comes up and when its MAC changes.
+
+    Without gratuitous ARP and unsolicited neighbour advertisements the LAN keeps sending to the old MAC."""
+    for setting in (f"ipv4/conf/{name}/arp_notify", f"ipv6/conf/{name}/ndisc_notify"):
+        with contextlib.suppress(OSError):  # no IPv6, or a read-only /proc/sys
+            Path("/proc/sys/net", setting).write_text("1")
 
 
 def _configure(wanted: dict[str, Any], index: int, inside: Netlink) -> None:

@@ -3,19 +3,20 @@
 ICMP by a raw socket: ping(8) may not be installed, and its own kind of socket is not everybody's (ping_group_range)."""
 
 import errno
-import fcntl
 import glob
 import os
+import re
 import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from meshctl.errors import CommandError
+from meshctl.namespaces.netlink import Netlink
 from meshctl.namespaces.netns import NAMED, inside, opened
 
 T = TypeVar("T")
@@ -23,13 +24,13 @@ T = TypeVar("T")
 ANSWER_S = 0.4
 TRIES = 3
 AGAIN_S = 0.2  # between two probes while the daemons watch
-SIOCGIFHWADDR = 0x8927  # linux/sockios.h
 IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: do not fragment, whatever is known of the path
 IPV6_MTU_DISCOVER, IPV6_PMTUDISC_PROBE, IPV6_DONTFRAG = 23, 3, 62  # linux/in6.h
 ECHO_REQUEST, ECHO_REPLY, IP_HEADER, ICMP_HEADER = {4: 8, 6: 128}, {4: 0, 6: 129}, {4: 20, 6: 40}, 8
 _ECHO = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence
 NO_WAY = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
 PLACES = (f"{NAMED}/*", "/run/docker/netns/*", "/proc/[0-9]*/ns/net")
+LAN_ALIAS = re.compile(r"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})")  # of an endpoint's macvlan or ipvlan
 
 
 class Within(Protocol):
@@ -41,10 +42,11 @@ class Within(Protocol):
 
 
 @contextmanager
-def namespace_of(mac: str) -> Iterator[Within | None]:
-    """Open the namespace that has an interface with this MAC, perhaps this one; None where none has it that may be
-    entered."""
-    if mac in _macs():
+def namespace_of(end: Mapping[str, str]) -> Iterator[Within | None]:
+    """Open the namespace of an endpoint, given its ``id``, ``mac`` and ``ip``. That may be the current one.
+
+    Yields None if the endpoint is in no namespace that can be entered."""
+    if _has_interface(end):
         yield lambda work: work()
         return
     seen = {os.stat("/proc/self/ns/net").st_ino}
@@ -55,7 +57,7 @@ def namespace_of(mac: str) -> Iterator[Within | None]:
                 continue
             seen.add(inode)
             with opened(path) as namespace:
-                found = mac in inside(namespace.fd, path, _macs)
+                found = inside(namespace.fd, path, partial(_has_interface, end))
             if found:
                 break
     else:
@@ -65,14 +67,20 @@ def namespace_of(mac: str) -> Iterator[Within | None]:
         yield partial(inside, namespace.fd, path)
 
 
-def _macs() -> set[str]:
-    """Return the MACs of the present namespace's interfaces."""
-    found = set()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as anyone:
-        for _, name in socket.if_nameindex():
-            answer = fcntl.ioctl(anyone, SIOCGIFHWADDR, struct.pack("16s24x", name.encode()))
-            found.add(answer[18:24].hex(":"))
-    return found
+def _has_interface(end: Mapping[str, str]) -> bool:
+    """Return whether the current namespace has the endpoint's interface.
+
+    The MAC alone does not identify it, because an ipvlan shares its MAC with its parent and its siblings."""
+    with Netlink() as link:
+        for index, interface in link.interfaces().items():
+            if marked := LAN_ALIAS.fullmatch(interface.alias):
+                if marked["endpoint"] == end["id"]:
+                    return True
+            elif interface.mac.hex(":") == end["mac"] and any(
+                each.ifindex == index and str(each.at.ip) == end["ip"] for each in link.addresses()
+            ):
+                return True
+    return False
 
 
 def try_path(source: str, target: str, port: int, mtu: int) -> dict[str, Any]:

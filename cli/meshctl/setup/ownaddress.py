@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from meshctl.errors import Failed
 from meshctl.namespaces.netlink import Address, Interface, Netlink
-from meshctl.params import IFNAME, IP, Value
+from meshctl.params import INTERFACE, IP, Value
 from meshctl.setup.token import address_and_port
 
 SHOW_ADDRESSES = "this host's addresses: ip -br address"
@@ -19,7 +19,7 @@ ELSEWHERE = ("192.0.0.8", "100::1")
 INWARD = ("dummy", "vxlan")
 """Kinds of links whose addresses no other host reaches."""
 
-BIND = Value("address|interface", lambda text: (IFNAME if is_interface(text) else IP).parse(text))
+BIND = Value("address|interface", lambda text: (INTERFACE if is_interface(text) else IP).parse(text))
 """An address of this host, or the name of the interface that has it."""
 
 

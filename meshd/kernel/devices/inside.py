@@ -21,6 +21,7 @@ from meshd.kernel.devices.linkdump import (
 )
 from meshd.kernel.netlink import frames
 from meshd.kernel.rows import addresses, hostroutes
+from meshd.plan import names
 from meshd.plan.ways import Rule, Way
 
 RTM_NEWRULE, RTM_DELRULE = 32, 33
@@ -39,7 +40,7 @@ class Step(NamedTuple):
     """One message. ``inside``: sent in the container's namespace, else in the host's. ``index_at``,
     ``namespace_at``: where the caller writes the ifindex that it was last told, and the namespace's descriptor; 0
     for nowhere. ``what``: for the error; ``optional``: a refusal is none. Without a message IPv6 is turned on for
-    the interface, since runtimes turn it off."""
+    the interface, since runtimes turn it off; if such a step is optional, it enables address announcements."""
 
     inside: bool
     what: str
@@ -132,6 +133,8 @@ def plumb(
         what = f"{made} cannot be moved into the namespace as {ifname}"
         steps += [Step(False, what, linkdump.get_request(made)), _move(what, ifname, mtu)]
     steps.append(Step(True, f"{ifname} cannot be found in the namespace", linkdump.get_request(ifname)))
+    if made.startswith(names.CONTAINER_DEVICE):  # or the LAN keeps the address's previous MAC in its caches
+        steps.append(Step(True, "", b"", optional=True))
     if any(len(ip) == 16 for ip, _ in addrs):
         steps.append(Step(True, f"IPv6 cannot be turned on for {ifname}", b""))
     else:

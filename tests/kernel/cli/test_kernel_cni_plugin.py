@@ -144,6 +144,15 @@ def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_i
         assert seen.defaults == ((socket.AF_INET, link["ifindex"], GATEWAY, 0),)
 
 
+@pytest.mark.parametrize(("made", "announces"), [("mu1", "1"), ("mp2", "0")])
+def test_only_an_interface_on_the_lan_announces_its_addresses(runtime, container, made, announces):
+    runtime.host.run("ip", "link", "set", "mp1", "name", made)
+    steps = inside.plumb(made, "eth0", 1400, [(V4, 24), (V6, 64)], [], moved=False)
+    assert runtime("ADD", records.done(b"{}", steps)) == (0, {})
+    settings = ("/proc/sys/net/ipv4/conf/eth0/arp_notify", "/proc/sys/net/ipv6/conf/eth0/ndisc_notify")
+    assert container.run("cat", *settings).stdout.split() == [announces] * 2
+
+
 @pytest.mark.parametrize(
     ("steps", "said"),
     [

@@ -143,7 +143,7 @@ def test_netlink_reads_links_addresses_and_sources_as_they_are(netns):
     """
     netns.run("ip", "-batch", "-", input=script)
     with netns.call(Netlink) as link:
-        assert link.interfaces()[50] == ("eth0", "veth", link.link("br0").ifindex)
+        assert link.interfaces()[50][:3] == ("eth0", "veth", link.link("br0").ifindex)
         assert {str(each.at): each.stable for each in link.addresses() if not each.at.is_loopback} == {
             "10.1.0.2/24": True, "10.1.0.3/24": True, "10.2.0.2/32": True,
             "fd00::2/64": True, "fd00::3/64": False, "fd00::4/64": False,
@@ -185,3 +185,19 @@ def test_a_route_by_a_device_without_an_address_has_no_source(netns):
     netns.run("ip", "route", "add", "192.0.2.0/24", "dev", "bare0")
     with netns.call(Netlink) as link:
         assert link.source("192.0.2.1") is None
+
+
+def test_only_an_interface_on_the_lan_announces_its_addresses(netns, attach):
+    attach(1, link="mu1")
+    attach(2)
+    for setting in ("ipv4/conf/net{}/arp_notify", "ipv6/conf/net{}/ndisc_notify"):
+        paths = (f"/proc/sys/net/{setting.format(number)}" for number in (1, 2))
+        assert netns.run("cat", *paths).stdout.split() == ["1", "0"]
+
+
+@pytest.mark.parametrize("name", ["enp3s0", "enP65p1s0f0np0v12"])
+def test_a_link_is_found_by_an_alternative_name(netns, name):
+    netns.run("ip", "link", "add", "eth0", "index", "50", "type", "bridge")
+    netns.run("ip", "link", "property", "add", "dev", "eth0", "altname", name)
+    with netns.call(Netlink) as link:
+        assert (link.link(name).ifindex, link.link(f"{name}x")) == (50, None)

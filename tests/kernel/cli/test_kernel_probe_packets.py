@@ -108,6 +108,7 @@ def test_probes_go_on_until_the_body_ends(netns, icmp, server, monkeypatch):
 
 def test_the_search_for_a_mac_passes_over_what_is_no_namespace(netns, monkeypatch, tmp_path):
     netns.run("ip", "link", "add", "sought", "address", "02:00:00:00:5e:07", "type", "bridge")
+    netns.run("ip", "address", "add", "10.8.0.7/24", "dev", "sought")
     (tmp_path / "file").touch()
     (tmp_path / "ended").symlink_to("nothing")
     (tmp_path / "last").symlink_to(f"/run/netns/{netns.name}")
@@ -115,7 +116,7 @@ def test_the_search_for_a_mac_passes_over_what_is_no_namespace(netns, monkeypatc
     monkeypatch.setattr(probe, "glob", SimpleNamespace(iglob=lambda place: sorted(glob.glob(place))))
 
     def found():
-        with probe.namespace_of("02:00:00:00:5e:07") as within:
+        with probe.namespace_of({"id": "", "mac": "02:00:00:00:5e:07", "ip": "10.8.0.7"}) as within:
             return within and within(socket.if_nameindex)[-1][1]
 
     assert found() == "sought"

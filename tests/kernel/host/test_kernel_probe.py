@@ -1,5 +1,7 @@
 """What `meshctl trace` finds by its own probes, from a container's namespace."""
 
+import socket
+
 import pytest
 
 from meshctl.namespaces import probe
@@ -21,7 +23,7 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
     one, two, mac = pair
 
     def found(source, target, port=0, mtu=0):
-        with probe.namespace_of(mac) as within:
+        with probe.namespace_of({"id": "", "mac": mac, "ip": source}) as within:
             return within(lambda: probe.try_path(source, target, port, mtu))
 
     for source, target in (("10.8.0.1", "10.8.0.2"), ("fd00::1", "fd00::2")):
@@ -34,5 +36,19 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
     assert found("10.8.0.1", "10.8.0.2", mtu=1500) == {"answer": "answered", "full": False}
     two.run("ip", "address", "flush", "dev", "eth0")
     assert found("10.8.0.1", "10.8.0.2")["answer"] == "silent"
-    with probe.namespace_of("02:00:00:00:00:00") as nowhere:
+    with probe.namespace_of({"id": "", "mac": "02:00:00:00:00:00", "ip": "10.8.0.1"}) as nowhere:
         assert nowhere is None
+
+
+def test_an_endpoint_that_shares_its_parents_mac_is_found_by_its_alias(pair, make_netns):
+    host, _, mac = pair
+    container, endpoint = make_netns(), "e1" * 16
+    host.run("ip", "link", "add", "link", "eth0", "name", "shared", "type", "macvlan", "mode", "passthru")
+    host.run("ip", "link", "set", "shared", "alias", f"meshd:c1:a1:{endpoint}", "netns", container.name)
+
+    def devices(endpoint):
+        with probe.namespace_of({"id": endpoint, "mac": mac, "ip": "10.8.0.9"}) as within:
+            return within and [name for _, name in within(socket.if_nameindex)]
+
+    assert host.call(devices, endpoint) == ["lo", "shared"]
+    assert host.call(devices, "e2" * 16) is None

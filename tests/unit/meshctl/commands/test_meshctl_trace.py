@@ -71,7 +71,7 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
 
     namespaces = {mac: lambda work: {"inside": work()}}
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    monkeypatch.setattr(probe, "namespace_of", lambda mac: contextlib.nullcontext(namespaces.get(mac)))
+    monkeypatch.setattr(probe, "namespace_of", lambda end: contextlib.nullcontext(namespaces.get(end["mac"])))
     monkeypatch.setattr(probe, "try_path", lambda *path: path)
     monkeypatch.setattr(probe, "going_on", going_on)
     ends = ENDS | {"here": here, "target": {"id": target, "ip": "192.0.2.9"}}
