@@ -164,8 +164,6 @@ async def _serve(
             await writer.flush()
         if not cluster.dns.waits:  # nobody answers until the next start: the site's resolvers do
             await cluster.reconciler.in_kernel_thread(cluster.kernel.names.clear)
-        # An earlier version, which may be started next, would not keep them right.
-        await cluster.reconciler.in_kernel_thread(cluster.kernel.fastpath.clear)
         nursery.cancel_scope.cancel()
 
 

@@ -12,7 +12,6 @@ from typing import Any, cast
 from meshd.errors import KernelError
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.firewall.conntrack import Conntrack
-from meshd.kernel.firewall.fastpath import FastPath
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
@@ -61,14 +60,12 @@ class Applier:
         firewall: Firewall,
         accepts: ForwardAccepts,
         echoes: Echoes,
-        fastpath: FastPath,
     ) -> None:
         self._netlink = link
         self._forward_accepts = accepts
         self._links = links
         self._firewall = firewall
         self._echoes = echoes
-        self._fastpath = fastpath
         self._conntrack = Conntrack()
 
     def close(self) -> None:
@@ -79,9 +76,7 @@ class Applier:
         """Carry out ops in order; return those that failed, with the reason. ``peers``: see Links.ensure."""
         self._echoes.at_work = True
         try:
-            failures = self._apply(ops, peers)
-            self._fastpath.settle()
-            return failures
+            return self._apply(ops, peers)
         finally:
             self._echoes.at_work = False
 
@@ -113,10 +108,7 @@ class Applier:
                     failures.append((op, error))
                     if isinstance(op, DelLink):
                         kept.add(op.key)
-                elif isinstance(op, DelLink):
-                    self._fastpath.drop(op.key)
                 elif isinstance(op, PutLink):
-                    self._fastpath.put(op.link)
                     there.add(op.key)
         self._rows(together, failures, there)
         return failures

@@ -6,8 +6,6 @@ in which the object was made."""
 from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Self
 
-import msgspec
-
 from meshd.config import VXLAN_PORT
 from meshd.errors import KernelError
 from meshd.kernel import actual
@@ -19,7 +17,6 @@ from meshd.kernel.devices.lan import Lan
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.kernel.firewall import nfttool
-from meshd.kernel.firewall.fastpath import FastPath
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nameredirect import NameRedirect
 from meshd.kernel.firewall.nft import Elsewhere, Firewall
@@ -63,9 +60,8 @@ class Namespace:
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._echoes, self._table)
         self._forward_accepts = ForwardAccepts(self._echoes, self._firewall.generation, self._table)
-        self.fastpath = FastPath(self._firewall, self._table, self._links.indices)
         self._applier = Applier(
-            self._netlink, self._links, self._firewall, self._forward_accepts, self._echoes, self.fastpath
+            self._netlink, self._links, self._firewall, self._forward_accepts, self._echoes
         )
         self.names = NameRedirect(self._firewall, self._echoes, self._netlink, self._table)
         self.packets = PacketWatch(self._firewall, self._echoes, self._table)
@@ -93,15 +89,10 @@ class Namespace:
         A row that is as ``expected`` is taken out of there and left out of the dump. So rows are compared while the
         kernel still lists others, and only differences take memory."""
         ahead, self._ahead = self._ahead or Ahead(), None
-        found = actual.dump(
+        return actual.dump(
             self._netlink, self._firewall, self._forward_accepts, cluster_mark, firewall, self._container_devices, self._vxlan_port,
             ahead.chunks(), expected,
         )  # fmt: skip
-        links = found.ours.links
-        self.fastpath.check(links)
-        for port, shortcut in self.fastpath.wanted.items():
-            links[port] = msgspec.structs.replace(links[port], shortcut=shortcut)
-        return found
 
     def own_links(self, cluster_mark: str) -> dict[str, Link]:
         """Read our devices alone, which takes no longer for all the rows on them. Raises KernelError."""

@@ -311,7 +311,6 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
         master=names.bridge(endpoint.network),
         port=objects.Port(isolated=firewall.isolates_ports(network), hairpin=bool(endpoint.published)),
         peer=far if is_host else None,
-        shortcut=_shortcut(endpoint, network, is_host=is_host),
     )
     if is_host:
         kernel.links[far] = objects.Link(
@@ -332,18 +331,6 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
         kernel.elements.update(firewall.published_elements(endpoint))
         kernel.elements.update(firewall.loop_elements(attachment.host_if, endpoint))
     return kernel
-
-
-def _shortcut(endpoint: Endpoint, network: Network, *, is_host: bool) -> objects.Shortcut | None:
-    """Return the fast path of an endpoint, None where it has none. Only overlays whose tunnel takes nothing but
-    frames with a row have it: without the bridge, other frames would follow the row for everybody. The host's own
-    packets take the usual way, where they are not tracked twice (plan/firewall.py)."""
-    if network.driver != "overlay" or _tunnel_port(network) != VXLAN_PORT:
-        return None
-    id_ = endpoint.network
-    return objects.Shortcut(
-        names.vxlan(id_), names.gateway_mac(id_), endpoint.mac, () if is_host else endpoint.ips
-    )
 
 
 def _other_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[objects.Route]:

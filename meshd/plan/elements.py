@@ -4,7 +4,6 @@ published ports is an element, never a rule: so one more costs the same among 10
 Keys and data are the bytes that the kernel holds: fields in network order, each padded to 4 bytes where there are
 several. So a dump is compared without conversion. Must not know which elements there should be."""
 
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
@@ -49,11 +48,9 @@ FIELDS: dict[str, Field] = {
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # of a UDP packet of VXLAN: its VNI
     "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # of neighbour discovery: its target
-    "@ll,0,48": Field(6, lambda value: f"0x{value.hex()}"),  # of a frame: its destination
     "@ll,48,64": Field(8, lambda value: f"0x{value.hex()}"),  # of a frame: its source MAC and its type
     "@nh,96,32": Field(4, lambda value: f"0x{value.hex()}"),  # of an IPv4 packet: its source
     "@nh,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # of an IPv6 packet: its source
-    "iif": Field(4, lambda value: str(int.from_bytes(value, sys.byteorder))),
 }
 
 
@@ -98,10 +95,6 @@ SETS: dict[str, SetSpec] = {
     "dhcp": SetSpec("bridge", ("ifname",)),
     "vips4": SetSpec("bridge", ("ipv4_addr",)),
     "vips6": SetSpec("bridge", ("ipv6_addr",)),
-    "near": SetSpec("netdev", ("@ll,0,48",)),
-    "tunnels4": SetSpec("netdev", ("iif", "@ll,48,64", "@nh,96,32"), ("iif",)),
-    "tunnels6": SetSpec("netdev", ("iif", "@ll,48,64", "@nh,64,128"), ("iif",)),
-    "ends": SetSpec("netdev", ("iif", "@ll,0,48"), ("iif",)),
 }
 """All our sets. No rule uses ``vips4`` and ``vips6``: they tell tracked.py which addresses are virtual."""
 
@@ -170,8 +163,8 @@ def _text(kinds: tuple[str, ...], packed: bytes) -> str:
     return " . ".join(FIELDS[kind].text(value) for kind, value in fields)
 
 
-_UNNAMED = ("fib saddr oifname", "iif")
-"""These types, and what is cut out of a packet, nft takes by something that is of them (``typeof``)."""
+_UNNAMED = ("fib saddr oifname",)
+"""nft has no name for these types, nor for raw packet fields, so their sets are declared with ``typeof``."""
 
 _LIKE = {"ifname": "iifname"}
 

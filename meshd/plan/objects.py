@@ -35,17 +35,6 @@ class Vxlan(msgspec.Struct, frozen=True):
     port: int
 
 
-class Shortcut(msgspec.Struct, frozen=True):
-    """The fast path between a container and other hosts, past bridge and firewall. ``tunnel``: the network's VXLAN
-    device; ``near``: its bridge's MAC. Packets from other sources than ``mac`` and ``ips`` (packed) take the usual
-    way."""
-
-    tunnel: str
-    near: bytes
-    mac: bytes
-    ips: tuple[bytes, ...]
-
-
 LinkKind = Literal["bridge", "vxlan", "veth", "macvlan", "ipvlan"]
 CONTAINER_DEVICE_KINDS = ("macvlan", "ipvlan")
 ATTACHED_KINDS = ("veth", *CONTAINER_DEVICE_KINDS)
@@ -80,7 +69,6 @@ class Link(msgspec.Struct, frozen=True):
     localnet: bool = False
     parent: str | None = None
     mode: str | None = None
-    shortcut: Shortcut | None = None
 
 
 def container_device(name: str, kind: LinkKind, alias: str) -> Link:

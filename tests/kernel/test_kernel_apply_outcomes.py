@@ -1,4 +1,4 @@
-"""What the applier makes of each answer, what it tells the fast path and conntrack, and which events it expects."""
+"""What the applier makes of each answer, what it tells conntrack, and which events it expects."""
 
 import errno
 from unittest.mock import Mock, call
@@ -31,11 +31,11 @@ class Rig(Scripted):
 
     def __init__(self):
         super().__init__()
-        self.links, self.firewall, self.accepts, self.fastpath = (Mock() for _ in range(4))
+        self.links, self.firewall, self.accepts = (Mock() for _ in range(3))
         self.links.indices.return_value, self.firewall.elements = INDEX, {}
         self.echoes, self.sends, self.filled, self.answers = Echoes(), [], [], []
         self.echoes.listens, self.echoes.fill = True, self.filled.append
-        self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes, self.fastpath)
+        self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes)
 
     def transact(self, messages):
         assert self.echoes.at_work
@@ -154,7 +154,7 @@ def test_work_ends_also_where_the_kernel_cannot_be_asked(rig):
     assert not rig.echoes.at_work
 
 
-def test_a_device_is_made_anew_only_once_it_is_gone_and_the_fast_path_hears_of_successes_alone(rig):
+def test_a_device_is_made_anew_only_once_it_is_gone(rig):
     stays, lost, made = (ops.RemakeLink(Link(name, "vxlan", "", 0), "") for name in ("mv3", "mv2", "mv1"))
     rig.links.delete.side_effect = [[BUSY, None, None], [BUSY, None]]
     rig.links.ensure.return_value = [refusal(errno.ENOMEM), None]
@@ -162,7 +162,6 @@ def test_a_device_is_made_anew_only_once_it_is_gone_and_the_fast_path_hears_of_s
     assert failed == {stays: errno.EBUSY, lost: errno.ENOMEM, ops.DelLink("mh1"): errno.EBUSY}
     rig.links.ensure.assert_called_once_with([lost.link, made.link])
     rig.links.indices.assert_called_once_with(["mv1"], {"mv1"})
-    assert rig.fastpath.mock_calls == [call.put(made.link), call.drop("mh2"), call.settle()]
 
 
 def test_each_of_several_ops_of_one_class_has_its_own_outcome(rig):

@@ -12,7 +12,7 @@ from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
 from meshd.plan.changes.ops import DelElement, PutLink, PutNeigh
 from meshd.plan.elements import element
-from meshd.plan.objects import Link, NeighKey, Shortcut
+from meshd.plan.objects import Link, NeighKey
 from tests.kernel.layout import ALIAS, BRIDGE, ENDPOINTS, MARK, NETWORK, ip, mac, make_pair
 from tests.kernel.scripted import netlink_sockets, no_sockets
 
@@ -35,14 +35,14 @@ def test_a_socket_that_cannot_be_opened_is_a_kernel_error(monkeypatch):
     assert (refused.value.errno, refused.value.words) == (errno.EMFILE, "Too many open files")
 
 
-def test_a_dump_shows_a_ports_shortcut_until_the_port_is_deleted(netns):
-    port = Link("mh1", "veth", ALIAS, 1400, shortcut=Shortcut("mv1", mac(0), mac(1), ()))
+def test_a_dump_shows_a_port_until_it_is_deleted(netns):
+    port = Link("mh1", "veth", ALIAS, 1400)
     with netns.call(Namespace) as kernel:
         netns.call(make_pair, kernel, port, "mp1", mac(1), 1400)
-        assert netns.call(kernel.dump, MARK).ours.links["mh1"].shortcut == port.shortcut
+        assert list(netns.call(kernel.dump, MARK).ours.links) == ["mh1"]
         assert netns.call(kernel.links_exist, ["mh1", "mh2"]) == {"mh1"}
         netns.call(kernel.delete_link, "mh1")
-        assert netns.call(kernel.dump, MARK).ours.links == kernel.fastpath.wanted == {}
+        assert netns.call(kernel.dump, MARK).ours.links == {}
         with pytest.raises(KernelError):
             netns.call(kernel.delete_link, "lo")
 
@@ -90,7 +90,7 @@ def test_an_event_that_names_our_socket_is_our_own(netns):
         assert netns.call(trio.run, told, kernel).mine
 
 
-def test_a_dump_has_every_device_in_a_container_and_every_shortcut(netns, make_netns):
+def test_a_dump_has_every_device_in_a_container(netns, make_netns):
     box = make_netns()
     lines = ["link add card type veth peer other"]
     for n, endpoint in enumerate(ENDPOINTS):
@@ -100,18 +100,10 @@ def test_a_dump_has_every_device_in_a_container_and_every_shortcut(netns, make_n
             f"link set eth{n} alias {alias} netns {box.name}",
         ]
     netns.run("ip", "-batch", "-", input="\n".join(lines))
-    shortcuts = {f"mh{n}": Shortcut("mv1", mac(0), mac(n), ()) for n in (0, 1)}
     with netns.call(Namespace) as kernel:
-        for name, shortcut in shortcuts.items():
-            netns.call(
-                make_pair, kernel, Link(name, "veth", ALIAS, 1400, shortcut=shortcut), f"p{name}", b"", 1400
-            )
         found = netns.call(kernel.dump, MARK).ours.links
     assert all(link.name == name for name, link in found.items())
-    assert {name: link.shortcut for name, link in found.items()} == shortcuts | {
-        "mue0e0e0e0": None,
-        "mue1e1e1e1": None,
-    }
+    assert set(found) == {"mue0e0e0e0", "mue1e1e1e1"}
 
 
 def test_a_cluster_on_another_port_hears_of_its_own_tables(netns):

@@ -97,7 +97,7 @@ class Process:
         kernel.close = lambda: steps.append("close kernel")
         kernel.forwarding = lambda: FORWARDING
         kernel.names = SimpleNamespace(clear=lambda: steps.append("end redirect of names"))
-        kernel.fastpath = SimpleNamespace(clear=lambda: steps.append("end fast path"))
+
         steps.watch("open kernel", daemon, "Namespace", lambda port: kernel)
         steps.skip("read ahead", kernel, "read_ahead")
 
@@ -229,7 +229,7 @@ async def test_a_daemon_that_is_stopped_tells_its_peers_first_and_flushes_after_
         assert len(stopped) == 3, "each of the servers"
         assert process.steps == [
             "announce", "send", "STOPPING=1", "stop serving", "stop ports", "stop serving", "stop serving", "flush",
-            "end redirect of names", "end fast path", "close kernel",
+            "end redirect of names", "close kernel",
         ]  # fmt: skip
         assert (process.left, process.steps.args["announce"], sockets(server)) == (False, (0.0, 30.0), [])
 
@@ -286,7 +286,7 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
             assert {line["name"] for line in logged if "is not served" in line["event"]} == {"other", "odd"}
             cluster.dns.waits = True
             await process.signal(signal.SIGTERM)
-            assert process.steps[-3:] == ["flush", "end fast path", "close kernel"]
+            assert process.steps[-2:] == ["flush", "close kernel"]
 
 
 @pytest.mark.parametrize(("value", "hours"), [("9", 9), ("-1", 72)])

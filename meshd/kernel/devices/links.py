@@ -14,7 +14,7 @@ from meshd.kernel.devices.linkdump import Seen
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan import names
-from meshd.plan.changes.devices import FIELDS, differing, why_remake
+from meshd.plan.changes.devices import differing, why_remake
 from meshd.plan.objects import Link
 
 # devices in one deletion: each takes 1.2 ms so and 17 ms alone, and holds up all other changes of devices
@@ -254,7 +254,7 @@ def _objection(link: Link, seen: Seen | None, parent: int) -> KernelError | None
 
 def _is_right(link: Link, seen: Seen, master: int) -> bool:
     have = linkdump.to_link(seen, link.master, link.parent)
-    return have is not None and seen.master == master and not differing(link, have, FIELDS)
+    return have is not None and seen.master == master and not differing(link, have)
 
 
 def _gone(name: str) -> KernelError:

@@ -32,6 +32,9 @@ NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
 
 _NAMES = {number: name for name, number in nftelements.FAMILIES.items()}
 _SEAL = re.compile(r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
+_FAST_PATH = "_fast"
+"""Suffix of a table that earlier versions leave behind when they are killed. It forwards packets past the
+bridge by stale interface indexes, so it is deleted when their rules are replaced."""
 _NEVER_ASKED = (errno.EINVAL, errno.EOPNOTSUPP)  # no nf_tables in this kernel
 
 
@@ -127,13 +130,8 @@ class Firewall:
         if refused:
             self._replace(self._text, have)
 
-    def commit(self, messages: Sequence[bytes]) -> list[KernelError]:
-        """Carry out one transaction on a table that is not one of these; return why it was refused, if it was."""
-        link = self._socket()
-        return self._commit(link, messages) if link is not None and messages else []
-
     def run(self, script: str) -> None:
-        """Have nft(8) carry out a script on such a table. Raises KernelError."""
+        """Have nft(8) carry out a script that changes other tables than these. Raises KernelError."""
         before = self._generation
         nfttool.run(self._echoes, ["-f", "-"], script)
         self._note_generation(before, commits=1)
@@ -183,6 +181,8 @@ class Firewall:
         clear = "".join(
             f"table {family} {self._table}\ndelete table {family} {self._table}\n" for family in families
         )
+        if self.has("netdev", self._table + _FAST_PATH):
+            clear += f"delete table netdev {self._table}{_FAST_PATH}\n"
         nfttool.run(self._echoes, ["-f", "-"], clear + script(text, elements, self._table))
         self._text, self._elements = "", {}
         families = dict.fromkeys(self._families())

@@ -3,7 +3,7 @@ generation by one. Layouts: linux/netfilter/nf_tables.h, linux/netfilter/nfnetli
 
 import itertools
 import struct
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from meshd.kernel.netlink import frames
 from meshd.plan.elements import SETS, Element
@@ -54,18 +54,6 @@ def put(table: str, elements: Mapping[Element, bytes]) -> list[bytes]:
 def delete(table: str, elements: Mapping[Element, bytes]) -> list[bytes]:
     """Pack the messages that delete elements."""
     return _messages(NFT_MSG_DELSETELEM, 0, table, elements)
-
-
-def forget(family: str, table: str, name: str, keys: Iterable[bytes]) -> list[bytes]:
-    """Pack messages that delete keys from a set that rules fill. Only existing keys can be deleted, so each is
-    added first."""
-    messages = []
-    for some in _chunks([Element(name, key) for key in keys]):
-        listed = frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, b"".join(_element(each, b"") for each in some))
-        body = head(FAMILIES[family]) + _where(table, name) + listed
-        for kind, flags in ((NFT_MSG_NEWSETELEM, frames.CREATE), (NFT_MSG_DELSETELEM, 0)):
-            messages.append(frames.request(SUBSYSTEM << 8 | kind, flags, body))
-    return messages
 
 
 def dump_request(table: str, name: str) -> bytes:

@@ -13,7 +13,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from meshd.plan.changes.devices import FIELDS, differing
+from meshd.plan.changes.devices import differing
 from meshd.plan.objects import Link
 
 ECHOES_MAX = 200_000  # own row changes whose events are not read yet; above, they count as somebody else's
@@ -144,7 +144,7 @@ class Echoes:
         if time.monotonic() > until:
             self._devices.pop(name, None)
             return False
-        arrived = state is final if state is None or final is None else not differing(final, state, FIELDS)
+        arrived = state is final if state is None or final is None else not differing(final, state)
         if arrived:
             self._devices.pop(name, None)
         return True

@@ -9,16 +9,15 @@ MAC_BYTES = 6
 FIELDS = (
     "kind", "vxlan", "parent", "mode", "alias", "mtu", "mac", "master", "port", "narrow", "localnet", "up",
 )  # fmt: skip
-"""What a device itself says. Its shortcut is in the firewall."""
-_OPTIONAL = ("mac", "port", "narrow", "mtu", "shortcut")
+_OPTIONAL = ("mac", "port", "narrow", "mtu")
 """Not compared where nothing is wanted: None, off or 0."""
 
 
-def differing(want: Link, have: Link, fields: tuple[str, ...] = (*FIELDS, "shortcut")) -> list[str]:
+def differing(want: Link, have: Link) -> list[str]:
     """Return the fields in which a device differs."""
     return [
         field
-        for field in fields
+        for field in FIELDS
         if (desired := getattr(want, field)) != getattr(have, field)
         and not (field in _OPTIONAL and not desired)
     ]

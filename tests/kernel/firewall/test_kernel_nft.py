@@ -9,7 +9,7 @@ import time
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import fastpath, nftelements, nfttool, packetwatch
+from meshd.kernel.firewall import nftelements, nfttool, packetwatch
 from meshd.kernel.firewall.nft import UNKNOWN, Elsewhere, Firewall
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import frames, netlink
@@ -282,6 +282,12 @@ def test_a_text_that_nft_refuses_leaves_the_old_tables(host):
     assert host.call(host.firewall.current) == (TEXT, ELEMENTS)
 
 
+def test_the_fast_path_of_an_earlier_version_is_deleted_with_its_rules(host):
+    host.run("nft", "add table inet meshd; add table netdev meshd_fast; add table netdev meshd-8472_fast")
+    host.call(host.firewall.set, TEXT, ELEMENTS)
+    assert host.run("nft", "list", "tables", "netdev").stdout == "table netdev meshd-8472_fast\n"
+
+
 def test_other_tables_are_left_alone(host):
     host.run("nft", "add table inet other; add table ip meshd2")
     host.call(host.firewall.set, TEXT, ELEMENTS)
@@ -346,8 +352,7 @@ def test_a_socket_of_ours_is_known_by_its_port(host):
 
 def test_no_rule_needs_the_file_of_protocols_names_that_minimal_systems_lack(netns):
     """Debian has it in netbase. nft itself knows tcp, udp, icmp and icmpv6."""
-    fast = "\n".join(declarations("netdev"))
-    tables = TEXT + f"table netdev fast {{\n{fast}\n{fastpath._RULES}}}\n"
+    tables = TEXT
     for match in (*packetwatch.bare(FIRST, FIRST), *packetwatch.bare(bytes(16), bytes(16))):
         tables += f"add rule inet meshd input {match}\n"
     load = "mount --bind /dev/null /etc/protocols && exec nft -f -"
@@ -365,7 +370,6 @@ def test_tables_are_set_and_elements_written_only_where_they_differ(host):
     host.call(firewall.current)[1].clear()  # the caller's own copy
     before = host.call(firewall.generation)
     host.call(firewall.change, ELEMENTS, member_elements([THIRD]))
-    assert host.call(firewall.commit, []) == []
     assert (host.call(firewall.generation), firewall.elements) == (before, ELEMENTS)
 
 
@@ -386,10 +390,8 @@ def test_what_was_read_or_committed_here_is_not_listed_again(host, monkeypatch):
     assert known() == ("", {})
 
 
-def test_a_refused_transaction_or_a_script_of_ours_hides_no_commit_of_somebody_else(host):
+def test_a_script_of_ours_hides_no_commit_of_somebody_else(host):
     host.call(host.firewall.set, SMALL, ELEMENTS)
-    (refused,) = host.call(host.firewall.commit, nftelements.put("nosuch", MEMBERS))
-    assert refused.errno == errno.ENOENT
     host.run("nft", "flush map inet meshd everywhere4")
     assert host.call(host.firewall.current) == (SMALL, MEMBERS)
     host.run("nft", "flush set inet meshd members4")
@@ -434,7 +436,6 @@ def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_a
     no_sockets(monkeypatch, errno.EPROTONOSUPPORT)
     firewall.change(MEMBERS, {})
     assert (firewall.generation(), firewall.current(), firewall.elsewhere()) == (None, ("", {}), [])
-    assert firewall.commit([b"message"]) == []
     no_sockets(monkeypatch, errno.EMFILE)
     with pytest.raises(KernelError, match="Too many open files"):
         firewall.current()

@@ -22,20 +22,7 @@ def test_other_messages_and_an_attribute_without_a_length_have_no_elements():
 
 
 def test_nothing_to_change_is_no_message():
-    assert nftelements.put("t", {}) == nftelements.forget("netdev", "t", "asked", []) == []
-
-
-def test_keys_that_may_be_absent_are_added_and_then_deleted():
-    one = {element("near", b"\2" * 6): b""}
-    assert nftelements.forget("netdev", "t", "near", [b"\2" * 6]) == nftelements.put(
-        "t", one
-    ) + nftelements.delete("t", one)
-
-
-def test_all_of_many_keys_are_forgotten():
-    keys = [n.to_bytes(8) for n in range(501)]
-    chunk = b"".join(nftelements.forget("netdev", "t", "near", keys))
-    assert [each.key for each, _ in nftelements.parse("near", chunk)] == keys
+    assert nftelements.put("t", {}) == []
 
 
 def test_elements_of_one_set_share_a_message_in_whichever_order_they_come():

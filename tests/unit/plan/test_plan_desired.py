@@ -30,7 +30,6 @@ from meshd.plan.objects import (
     NeighKey,
     Port,
     Route,
-    Shortcut,
     Vxlan,
     container_device,
 )
@@ -94,7 +93,6 @@ def test_one_overlay_on_two_hosts_is_exactly_this():
                 port=Port(
                     learning=False, flood=False, mcast_flood=True, bcast_flood=True, neigh_suppress=False
                 ),
-                shortcut=Shortcut(vxlan, names.gateway_mac(BLUE), web, (ip4("10.1.0.2"),)),
             ),
         },
         addrs={Addr(bridge, bytes([10, 1, 0, 1]), 20): None},
@@ -441,7 +439,7 @@ def test_the_host_on_an_overlay_has_a_device_of_its_own_with_the_routes():
         own, "veth", names.alias(MARK, BLUE), 1450, OWN_MAC, peer=port, narrow=True
     )
     assert (kernel.links[bridge].narrow, kernel.links[bridge].localnet) == (True, False)
-    assert (kernel.links[port].peer, kernel.links[port].shortcut.ips) == (own, ())
+    assert kernel.links[port].peer == own
     assert kernel.addrs.keys() == {
         Addr(bridge, ip4("10.1.0.1"), 32), Addr(own, ip4("10.1.0.3"), 20), Addr(own, OWN_V6, 64), Addr(own, link_local(OWN_MAC), 64),
     }  # fmt: skip
@@ -476,18 +474,6 @@ def test_of_an_unknown_network_only_containers_here_are_guarded():
         element("ports", names.veth(id_of(name)).encode()) for name in ("web", "job")
     }
     assert (parts[RED].unknown, parts[RED].omitted) == (False, {})
-
-
-@pytest.mark.parametrize(
-    "network", [BRIDGE, replace(OVERLAY, broadcast=True), replace(OVERLAY, options={"vip": "10.1.0.9"})]
-)
-def test_there_is_no_fast_path_without_a_tunnel_that_takes_known_frames_alone(network):
-    world = blue_on_two_hosts()
-    world.networks[BLUE] = network
-    kernel = desired(world.view())
-    assert {link.shortcut for link in kernel.links.values()} == {None}
-    assert all(link.port.locked and not link.port.learning for link in kernel.links.values() if link.vxlan)
-    assert bool(kernel.neigh) == (network is not BRIDGE)
 
 
 def test_a_network_without_a_default_route_has_its_gateway_and_the_name_server_of_each_family():
@@ -566,3 +552,14 @@ def test_an_option_that_says_the_default_changes_nothing(options):
     plain, said = blue_on_two_hosts(), blue_on_two_hosts()
     plain.networks[BLUE], said.networks[BLUE] = BRIDGE, replace(BRIDGE, options=options)
     assert desired(said.view()) == desired(plain.view())
+
+
+@pytest.mark.parametrize(
+    "network", [BRIDGE, replace(OVERLAY, broadcast=True), replace(OVERLAY, options={"vip": "10.1.0.9"})]
+)
+def test_every_tunnel_port_is_locked_and_only_overlays_have_neighbour_entries(network):
+    world = blue_on_two_hosts()
+    world.networks[BLUE] = network
+    kernel = desired(world.view())
+    assert all(link.port.locked and not link.port.learning for link in kernel.links.values() if link.vxlan)
+    assert bool(kernel.neigh) == (network is not BRIDGE)

@@ -3,14 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.plan.changes.devices import FIELDS, differences, differing, why_remake
-from meshd.plan.objects import Link, Port, Shortcut, Vxlan
+from meshd.plan.changes.devices import differences, differing, why_remake
+from meshd.plan.objects import Link, Port, Vxlan
 from tests.plan_world import ip4
 
 PLAIN = Link("mo1", "bridge", "a", 1450)
 MAC = b"\2\0\0\0\0\1"
 TUNNEL = Vxlan(5, ip4("192.0.2.1"), 4789)
-SHORTCUT = Shortcut("mv1", MAC, MAC, ())
 
 
 @pytest.mark.parametrize(
@@ -27,7 +26,6 @@ SHORTCUT = Shortcut("mv1", MAC, MAC, ())
         ("parent", "eth0", "eth1", "parent is eth1, should be eth0", True),
         ("parent", None, "eth1", "parent is eth1, should be none", False),
         ("mode", None, "vepa", "mode is vepa, should be none", False),
-        ("shortcut", SHORTCUT, None, "shortcut is none, should be set", False),
         ("port", Port(locked=True), Port(flood=True), "flood is on, should be off; locked is off, should be on", False),
         ("vxlan", TUNNEL, None, "vxlan is none, should be set", False),
         ("vxlan", None, TUNNEL, "vxlan is set, should be none", False),
@@ -43,12 +41,8 @@ def test_a_field_that_differs_is_named_with_both_values(field, wanted, found, to
 
 
 def test_optional_settings_are_not_compared_where_none_is_wanted():
-    have = replace(PLAIN, mac=MAC, port=Port(), narrow=True, shortcut=SHORTCUT)
+    have = replace(PLAIN, mac=MAC, port=Port(), narrow=True)
     assert differences(replace(PLAIN, mtu=0), have) == ""
-
-
-def test_a_device_itself_says_nothing_of_its_shortcut():
-    assert differing(replace(PLAIN, shortcut=SHORTCUT), PLAIN, FIELDS) == []
 
 
 def test_the_hosts_own_macvlan_is_made_anew_for_another_kind_or_mode():
