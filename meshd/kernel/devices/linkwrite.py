@@ -20,6 +20,7 @@ from meshd.config import MTU_MIN_V6
 from meshd.kernel.devices import linkdump
 from meshd.kernel.netlink import frames
 from meshd.kernel.netlink.codec import link_message
+from meshd.plan import names
 from meshd.plan.objects import Link, Port, Vxlan
 
 VXLAN_TTL = 64  # of the outer packet, whatever ip_default_ttl says
@@ -198,7 +199,9 @@ def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
 
 def _data(link: Link, df: bool) -> _Attrs:
     if link.kind == "bridge":
-        return [("IFLA_BR_STP_STATE", 0), ("IFLA_BR_MCAST_SNOOPING", 0)]
+        # With a default VLAN the kernel stores every FDB entry twice. An operator's own bridge may need one.
+        no_vlan = [] if names.is_lan_bridge(link.alias) else [("IFLA_BR_VLAN_DEFAULT_PVID", 0)]
+        return [("IFLA_BR_STP_STATE", 0), ("IFLA_BR_MCAST_SNOOPING", 0), *no_vlan]
     if link.mode is not None:
         return [("IFLA_MACVLAN_MODE", link.mode)]
     return [] if link.vxlan is None else _vxlan(link.vxlan, df)

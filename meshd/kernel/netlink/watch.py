@@ -218,6 +218,10 @@ class Watch:
             return None
         put = row.kind == rows.RTM_NEWNEIGH
         fdb = row.family == rows.AF_BRIDGE
+        if fdb and not (row.master or row.dst or row.nhid):
+            # Before Linux 6.13, rtnetlink follows the VXLAN driver's event with one of its own. That one has
+            # neither destination nor flags, so it would look like another program's change.
+            return None
         lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT) or row.flags & rows.NTF_EXT_LEARNED
         # Our VXLAN devices learn nothing, so somebody wrote any row that leads to a host.
         lasting = lasting or (fdb and row.dst is not None)

@@ -30,7 +30,7 @@ def read(large: Set[str]) -> Iterator[bytes]:
             for chunk, more in _of_bridge(index):
                 macs += more
                 yield chunk
-            yield from _asked(link, index, macs)
+            yield from _asked(link, index, list(dict.fromkeys(macs)))  # a MAC is listed once per VLAN
 
 
 def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:

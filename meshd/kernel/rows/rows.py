@@ -33,7 +33,7 @@ RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
 AF_BRIDGE = 7
 NUD_NOARP, NUD_PERMANENT = 0x40, 0x80
 NTF_SELF, NTF_MASTER, NTF_EXT_LEARNED = 0x02, 0x04, 0x10
-NDA_DST, NDA_LLADDR, NDA_MASTER, NDA_NH_ID = 1, 2, 9, 13
+NDA_DST, NDA_LLADDR, NDA_VLAN, NDA_MASTER, NDA_NH_ID = 1, 2, 5, 9, 13
 
 _PUT = frames.REQUEST | frames.CREATE | frames.REPLACE
 _CREATE = frames.REQUEST | frames.CREATE | frames.EXCL
@@ -203,7 +203,10 @@ def neigh_mac(row: Row) -> bytes | None:
 
 
 def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
-    """Walk a received buffer. ``only``: ifindexes to look at; others are skipped before being parsed."""
+    """Walk a received buffer. ``only``: ifindexes to look at; others are skipped before being parsed.
+
+    FDB entries of a VLAN are skipped. A kernel built with CONFIG_BRIDGE_VLAN_FILTERING adds and deletes a
+    copy of each bridge entry for the port's default VLAN, which a bridge without filtering never uses."""
     unpack_row, unpack_attribute, unpack_u32 = (
         _ROW.unpack_from,
         frames.ATTRIBUTE.unpack_from,
@@ -216,7 +219,7 @@ def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
             return
         end = offset + length
         if kind in (RTM_NEWNEIGH, RTM_DELNEIGH) and (only is None or ifindex in only):
-            mac, dst, nhid, master = b"", None, None, 0
+            mac, dst, nhid, master, vlan = b"", None, None, 0, False
             at = offset + _ROW_BYTES
             while at + 4 <= end:
                 length, attribute = unpack_attribute(chunk, at)
@@ -230,6 +233,9 @@ def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
                     (nhid,) = unpack_u32(chunk, at + 4)
                 elif attribute == NDA_MASTER:
                     (master,) = unpack_u32(chunk, at + 4)
+                elif attribute == NDA_VLAN:
+                    vlan = any(chunk[at + 4 : at + length])
                 at += (length + 3) & ~3
-            yield Row(kind, family, ifindex, state, flags, mac, dst, nhid, master)
+            if not vlan:
+                yield Row(kind, family, ifindex, state, flags, mac, dst, nhid, master)
         offset = (end + 3) & ~3

@@ -32,6 +32,7 @@ BRIDGE, VXLAN, PEER = "mo00000005", "mv00000006", "mp00000008"
 MAC, OWN_MAC, IP = b"\2" * 6, b"\4" * 6, ip("10.1.0.2")
 US, SOMEBODY, NETFILTER = 4711, 4712, 12
 REACHABLE, STATIC, PERMANENT, MARKED = 0x02, 0x40, 0x80, 0x10
+SELF = 0x02
 
 
 def message(kind, head, attrs, by=0):
@@ -43,10 +44,11 @@ def message(kind, head, attrs, by=0):
     return struct.pack("=IHHII", 16 + len(body), kind, 0, 0, by) + body
 
 
-def fdb(kind=NEWNEIGH, index=6, state=PERMANENT, flags=MARKED, mac=MAC, dst=b"", master=0, nhid=0, by=0):
-    return message(
-        kind, struct.pack("=B3xiHBx", 7, index, state, flags), {2: mac, 1: dst, 9: master, 13: nhid}, by
-    )
+def fdb(
+    kind=NEWNEIGH, index=6, state=PERMANENT, flags=MARKED, mac=MAC, dst=b"", master=0, nhid=0, vlan=b"", by=0
+):
+    attributes = {2: mac, 1: dst, 9: master, 13: nhid, 5: vlan}
+    return message(kind, struct.pack("=B3xiHBx", 7, index, state, flags), attributes, by)
 
 
 def neighbour(kind=NEWNEIGH, index=5, state=PERMANENT, flags=MARKED, mac=MAC, by=0):
@@ -128,7 +130,7 @@ def test_a_rows_event_names_it_and_says_where_it_leads(watch):
         fdb(dst=IP): (6, own, Told(FdbTarget(dst=IP))),
         fdb(DELNEIGH, dst=IP): (6, own, Told(gone=True)),
         fdb(mac=group, dst=IP, flags=0): (6, FdbKey(VXLAN, group, "self"), Told()),
-        fdb(mac=OWN_MAC, flags=0): (6, FdbKey(VXLAN, OWN_MAC, "self"), Told()),
+        fdb(mac=OWN_MAC, dst=IP, flags=0): (6, FdbKey(VXLAN, OWN_MAC, "self"), Told()),
         fdb(master=5, state=REACHABLE): (6, bridges, Told(FdbTarget(), bridge=BRIDGE)),
         fdb(master=5, flags=0): (6, bridges, Told(bridge=BRIDGE)),
         fdb(master=5, mac=OWN_MAC, state=STATIC, flags=0): (6, ports, Told(bridge=BRIDGE)),
@@ -156,6 +158,9 @@ def test_what_the_kernel_does_by_itself_or_on_others_devices_is_no_event(watch):
     for what, said in {
         "another's row": fdb(index=7),
         "another's neighbour": neighbour(index=7),
+        "rtnetlink's copy of an event, before Linux 6.13": fdb(flags=SELF),
+        "the same for a deletion": fdb(DELNEIGH, flags=SELF),
+        "the copy of an entry for the default VLAN": fdb(master=5, vlan=struct.pack("=H", 1)),
         "a learnt row": fdb(master=5, state=REACHABLE, flags=0),
         "an aged row": fdb(DELNEIGH, master=5, state=REACHABLE, flags=0),
         "a learnt neighbour": neighbour(state=REACHABLE, flags=0),
