@@ -9,6 +9,10 @@ from typing import NamedTuple
 
 from meshd.model import text_ip, text_mac
 
+PREFIX = "m_"
+"""Starts the name of every chain and set in the kernel. New versions of nft turn plain words into keywords
+(``vxlan`` in 1.0.7, ``tunnel`` in 1.1), and a name cannot be quoted. ``SETS`` and ``Element`` leave it out."""
+
 IFNAME_BYTES = 16
 FIELD_BYTES = 4
 """Fields of a concatenation start at multiples of this: nf_tables' 32-bit registers."""
@@ -179,7 +183,7 @@ def declarations(family: str) -> Iterable[str]:
         like = (_LIKE.get(kind, kind) for kind in spec.key)
         kind = f"typeof {_join(like)}" if unnamed else f"type {_join(spec.key)}"
         leads = f" : {_join(spec.data)}" if spec.data else ""
-        yield f"\t{sort} {name} {{\n\t\t{kind}{leads}\n\t}}\n"
+        yield f"\t{sort} {PREFIX}{name} {{\n\t\t{kind}{leads}\n\t}}\n"
 
 
 def _join(kinds: Iterable[str]) -> str:
@@ -192,6 +196,6 @@ def commands(elements: Mapping[Element, bytes], table: str) -> str:
     for of in sorted(elements):
         by_set.setdefault(of.set, []).append(text(of, elements[of]))
     return "".join(
-        f"add element {SETS[name].family} {table} {name} {{ {', '.join(listed)} }}\n"
+        f"add element {SETS[name].family} {table} {PREFIX}{name} {{ {', '.join(listed)} }}\n"
         for name, listed in by_set.items()
     )

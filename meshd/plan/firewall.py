@@ -1,7 +1,7 @@
 """The rules of the tables ``inet meshd`` and ``bridge meshd`` (names.table: on another VXLAN port they have other
 names). The rules never change; networks, endpoints, members and published ports are elements of sets (elements.py).
 
-Reasons, by chain:
+Every chain and set name starts with ``m_`` (elements.PREFIX), which the text below leaves out. Reasons, by chain:
 
 ``raw``: a packet from a container's address that comes by another device than our bridges is forged, since containers'
 packets leave masqueraded. Strict rp_filter drops it too, but for IPv4 alone. VXLAN packets come from members and are
@@ -72,137 +72,137 @@ _ANYBODYS = f"iifname {_BRIDGES}"
 speak with the other's members in this host's name."""
 
 _INET = """\
-	chain raw {
+	chain m_raw {
 		type filter hook prerouting priority raw; policy accept;
-		iifname "BRIDGES*" goto loopback
+		iifname "BRIDGES*" goto m_loopback
 		iif "lo" accept
 		udp dport VXLAN_PORT accept
-		fib saddr oifname @ways drop
+		fib saddr oifname @m_ways drop
 	}
 
-	chain loopback {
-		ip daddr 127.0.0.0/8 iifname @bridges drop
-		ip saddr 127.0.0.0/8 iifname @bridges drop
+	chain m_loopback {
+		ip daddr 127.0.0.0/8 iifname @m_bridges drop
+		ip saddr 127.0.0.0/8 iifname @m_bridges drop
 	}
 
-	chain clamp {
-		iifname @bridges tcp option maxseg size set rt mtu
-		oifname @bridges tcp option maxseg size set rt mtu
+	chain m_clamp {
+		iifname @m_bridges tcp option maxseg size set rt mtu
+		oifname @m_bridges tcp option maxseg size set rt mtu
 	}
 
-	chain forward {
+	chain m_forward {
 		type filter hook forward priority filter; policy accept;
 		iifname != "BRIDGES*" oifname != "BRIDGES*" accept
-		iifname . oifname @same accept
-		tcp flags syn / syn,rst jump clamp
-		iifname @internal drop
-		oifname @internal drop
-		iifname @bridges oifname @bridges ct status dnat accept
-		iifname @bridges oifname @bridges goto open
+		iifname . oifname @m_same accept
+		tcp flags syn / syn,rst jump m_clamp
+		iifname @m_internal drop
+		oifname @m_internal drop
+		iifname @m_bridges oifname @m_bridges ct status dnat accept
+		iifname @m_bridges oifname @m_bridges goto m_open
 		udp dport CLOSED_UDP FROM_CONTAINERS OUTWARD drop
 		tcp dport CLOSED_TCP FROM_CONTAINERS OUTWARD drop
-		oifname @bridges ct state established,related accept
-		oifname @bridges ct status dnat accept
-		oifname @bridges goto open
+		oifname @m_bridges ct state established,related accept
+		oifname @m_bridges ct status dnat accept
+		oifname @m_bridges goto m_open
 	}
 
-	chain open {
-		ct state established,related ct direction reply ip saddr @routed4 accept
-		ct state established,related ct direction reply ip6 saddr @routed6 accept
-		ip daddr . meta l4proto . th dport @open4 accept
-		ip6 daddr . meta l4proto . th dport @open6 accept
-		icmp type echo-request ip daddr @routed4 accept
-		icmpv6 type echo-request ip6 daddr @routed6 accept
+	chain m_open {
+		ct state established,related ct direction reply ip saddr @m_routed4 accept
+		ct state established,related ct direction reply ip6 saddr @m_routed6 accept
+		ip daddr . meta l4proto . th dport @m_open4 accept
+		ip6 daddr . meta l4proto . th dport @m_open6 accept
+		icmp type echo-request ip daddr @m_routed4 accept
+		icmpv6 type echo-request ip6 daddr @m_routed6 accept
 		drop
 	}
 
-	chain input {
+	chain m_input {
 		type filter hook input priority filter; policy accept;
-		iifname "BRIDGES*" goto containers
-		udp dport VXLAN_PORT goto vxlan
+		iifname "BRIDGES*" goto m_containers
+		udp dport VXLAN_PORT goto m_vxlan
 	}
 
-	chain containers {
-		iifname @internal goto closed
-		ip daddr NAME_SERVER4 goto closed
-		ip6 daddr NAME_SERVER6 goto closed
+	chain m_containers {
+		iifname @m_internal goto m_closed
+		ip daddr NAME_SERVER4 goto m_closed
+		ip6 daddr NAME_SERVER6 goto m_closed
 		udp dport CLOSED_UDP FROM_CONTAINERS drop
 		tcp dport CLOSED_TCP FROM_CONTAINERS drop
-		udp dport VXLAN_PORT goto vxlan
+		udp dport VXLAN_PORT goto m_vxlan
 	}
 
-	chain closed {
+	chain m_closed {
 		ip daddr NAME_SERVER4 meta l4proto { tcp, udp } th dport NAME_PORT accept
 		ip6 daddr NAME_SERVER6 meta l4proto { tcp, udp } th dport NAME_PORT accept
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 		drop
 	}
 
-	chain vxlan {
-		iif "lo" goto stranger
-		ip saddr @members4 accept
+	chain m_vxlan {
+		iif "lo" goto m_stranger
+		ip saddr @m_members4 accept
 		iifname "TUNNEL*" accept
-		@th,96,24 @encrypted drop
-		ip6 saddr @members6 accept
-		goto stranger
+		@th,96,24 @m_encrypted drop
+		ip6 saddr @m_members6 accept
+		goto m_stranger
 	}
 
-	chain stranger {
-		@th,96,24 @vnis drop
+	chain m_stranger {
+		@th,96,24 @m_vnis drop
 	}
 
-	chain prerouting {
+	chain m_prerouting {
 		type nat hook prerouting priority dstnat; policy accept;
-		fib daddr type local jump published
+		fib daddr type local jump m_published
 	}
 
-	chain output {
+	chain m_output {
 		type nat hook output priority -100; policy accept;
-		fib daddr type local jump published
+		fib daddr type local jump m_published
 	}
 
-	chain published {
+	chain m_published {
 		ip6 daddr ::1 return
-		meta l4proto { tcp, udp, sctp } dnat ip to ip daddr . meta l4proto . th dport map @publish4
-		meta nfproto ipv4 meta l4proto { tcp, udp, sctp } dnat ip to meta l4proto . th dport map @everywhere4
-		meta l4proto { tcp, udp, sctp } dnat ip6 to ip6 daddr . meta l4proto . th dport map @publish6
-		meta nfproto ipv6 meta l4proto { tcp, udp, sctp } dnat ip6 to meta l4proto . th dport map @everywhere6
+		meta l4proto { tcp, udp, sctp } dnat ip to ip daddr . meta l4proto . th dport map @m_publish4
+		meta nfproto ipv4 meta l4proto { tcp, udp, sctp } dnat ip to meta l4proto . th dport map @m_everywhere4
+		meta l4proto { tcp, udp, sctp } dnat ip6 to ip6 daddr . meta l4proto . th dport map @m_publish6
+		meta nfproto ipv6 meta l4proto { tcp, udp, sctp } dnat ip6 to meta l4proto . th dport map @m_everywhere6
 	}
 
-	chain postrouting {
+	chain m_postrouting {
 		type nat hook postrouting priority srcnat; policy accept;
-		iifname . oifname @same ct status dnat masquerade
-		iifname . oifname @apart ct status dnat masquerade
-		ip saddr . ip daddr @selves4 masquerade
-		ip6 saddr . ip6 daddr @selves6 masquerade
-		oifname @bridges ip saddr 127.0.0.0/8 masquerade
-		iifname @bridges oifname != @bridges goto outward
+		iifname . oifname @m_same ct status dnat masquerade
+		iifname . oifname @m_apart ct status dnat masquerade
+		ip saddr . ip daddr @m_selves4 masquerade
+		ip6 saddr . ip6 daddr @m_selves6 masquerade
+		oifname @m_bridges ip saddr 127.0.0.0/8 masquerade
+		iifname @m_bridges oifname != @m_bridges goto m_outward
 	}
 
-	chain outward {
-		ip daddr @members4 masquerade
-		ip6 daddr @members6 masquerade
-		ip saddr @routed4 accept
-		ip6 saddr @routed6 accept
+	chain m_outward {
+		ip daddr @m_members4 masquerade
+		ip6 daddr @m_members6 masquerade
+		ip saddr @m_routed4 accept
+		ip6 saddr @m_routed6 accept
 		masquerade
 	}
 
-	chain leaving {
+	chain m_leaving {
 		type filter hook postrouting priority srcnat + 10; policy accept;
-		udp dport VXLAN_PORT goto tunnelled
+		udp dport VXLAN_PORT goto m_tunnelled
 		tcp flags == rst ct state invalid fib saddr type local drop
 		iifname != "BRIDGES*" accept
 		ct status snat,dnat accept
-		iifname @bridges oifname != @bridges goto bare
+		iifname @m_bridges oifname != @m_bridges goto m_bare
 	}
 
-	chain bare {
-		ip saddr @routed4 accept
-		ip6 saddr @routed6 accept
+	chain m_bare {
+		ip saddr @m_routed4 accept
+		ip6 saddr @m_routed6 accept
 		drop
 	}
 
-	chain tunnelled {
+	chain m_tunnelled {
 		meta iifkind "vxlan" accept
 		meta iifkind "vrf" accept
 		meta oifkind "vrf" accept
@@ -215,72 +215,81 @@ _INET = """\
 """Written as ``nft list`` of 1.0.6 prints it, so that people can compare the two by eye."""
 
 _BRIDGE = """\
-	chain prerouting {
+	chain m_prerouting {
 		type filter hook prerouting priority filter; policy accept;
 		iifname != "PORTS*" accept
-		iifname . @ll,48,64 . @nh,96,32 @ips4 goto container_ip
-		iifname . @ll,48,64 . @nh,64,128 @ips6 goto container_ip6
-		ether type ip6 goto unspecified
-		ether type arp goto container_arp
-		goto other
+		iifname . @ll,48,64 . @nh,96,32 @m_ips4 goto m_container_ip
+		iifname . @ll,48,64 . @nh,64,128 @m_ips6 goto m_container_ip6
+		ether type ip6 goto m_unspecified
+		ether type arp goto m_container_arp
+		goto m_other
 	}
 
-	chain forward {
+	chain m_forward {
 		type filter hook forward priority filter; policy accept;
-		meta pkttype != other iifname . oifname @loops meta pkttype { broadcast, multicast } drop
+		meta pkttype != other iifname . oifname @m_loops meta pkttype { broadcast, multicast } drop
 	}
 
-	chain container_ip {
+	chain m_container_ip {
 		meta l4proto != udp accept
-		th sport 67 iifname != @dhcp drop
-		th dport 68 iifname != @dhcp drop
+		th sport 67 iifname != @m_dhcp drop
+		th dport 68 iifname != @m_dhcp drop
 	}
 
-	chain container_ip6 {
+	chain m_container_ip6 {
 		meta l4proto tcp accept
-		meta l4proto udp goto container_udp6
-		icmpv6 type nd-router-advert iifname @advertising accept
+		meta l4proto udp goto m_container_udp6
+		icmpv6 type nd-router-advert iifname @m_advertising accept
 		icmpv6 type { nd-router-advert, nd-redirect } drop
-		icmpv6 type nd-neighbor-advert iifname . @th,64,128 != @targets6 drop
+		icmpv6 type nd-neighbor-advert goto m_target
 	}
 
-	chain container_udp6 {
-		th sport 547 iifname != @dhcp drop
-		th dport 546 iifname != @dhcp drop
-	}
-
-	chain unspecified {
-		ip6 saddr :: icmpv6 type nd-neighbor-solicit iifname . ether saddr @macs iifname . @th,64,128 @targets6 accept
-		goto other
-	}
-
-	chain container_arp {
-		iifname . ether saddr != @macs goto other
-		iifname . arp saddr ether != @macs drop
-		arp saddr ip 0.0.0.0 accept
-		iifname . arp saddr ip @targets4 accept
+	chain m_target {
+		iifname . @th,64,128 @m_targets6 accept
 		drop
 	}
 
-	chain other {
-		iifname @ports goto foreign
-		iifname @own notrack
+	chain m_container_udp6 {
+		th sport 547 iifname != @m_dhcp drop
+		th dport 546 iifname != @m_dhcp drop
 	}
 
-	chain foreign {
+	chain m_unspecified {
+		ip6 saddr :: icmpv6 type nd-neighbor-solicit iifname . ether saddr @m_macs goto m_target
+		goto m_other
+	}
+
+	chain m_container_arp {
+		iifname . ether saddr != @m_macs goto m_other
+		iifname . arp saddr ether != @m_macs drop
+		arp saddr ip 0.0.0.0 accept
+		iifname . arp saddr ip @m_targets4 accept
+		drop
+	}
+
+	chain m_other {
+		iifname @m_ports goto m_foreign
+		iifname @m_own notrack
+	}
+
+	chain m_foreign {
 		ip saddr 0.0.0.0 drop
 		icmp type redirect drop
-		ether type ip iifname . ether saddr @forwarding goto container_ip
+		ether type ip iifname . ether saddr @m_forwarding goto m_container_ip
 		ip6 saddr { ::, fe80::/10 } drop
 		icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, nd-redirect } drop
-		ether type ip6 iifname . ether saddr @forwarding goto container_ip6
+		ether type ip6 iifname . ether saddr @m_forwarding goto m_container_ip6
 		drop
 	}
 """
 """One look-up for a container's IPv4 packet, none for frames from the tunnel. Frames that are neither ARP nor IP
 are dropped, tagged ones too: what is inside them would pass unseen. A container that may forward (``foreign``)
 still speaks only for itself in what no router forwards: ARP, neighbour discovery, redirects, and packets without a
-source or with a link-local one."""
+source or with a link-local one.
+
+``target`` checks the target address of neighbour discovery. It has its own chain because nft 1.0.9 and later
+list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then refuse their own
+listing: a saved ruleset would not load."""
 
 FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
 """A frame's type by the length of the addresses in it: what follows the source MAC."""
@@ -299,8 +308,8 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "NAME_SERVER4": names.NAME_SERVERS[0],
         "NAME_SERVER6": names.NAME_SERVERS[1],
         "NAME_PORT": str(names.NAME_PORT),
-        "FROM_CONTAINERS OUTWARD": "iifname @bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",
-        "FROM_CONTAINERS": "iifname @bridges" if usual else _ANYBODYS,
+        "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",
+        "FROM_CONTAINERS": "iifname @m_bridges" if usual else _ANYBODYS,
     }
     rules = functools.reduce(lambda text, word: text.replace(word, says[word]), says, _INET)
     table = names.table(vxlan_port)

@@ -97,7 +97,6 @@ class Process:
         kernel.close = lambda: steps.append("close kernel")
         kernel.forwarding = lambda: FORWARDING
         kernel.names = SimpleNamespace(clear=lambda: steps.append("end redirect of names"))
-
         steps.watch("open kernel", daemon, "Namespace", lambda port: kernel)
         steps.skip("read ahead", kernel, "read_ahead")
 

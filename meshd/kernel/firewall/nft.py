@@ -18,7 +18,7 @@ from meshd.kernel.firewall import nftelements, nfttool
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan import names
-from meshd.plan.elements import PROTOCOLS, SETS, Element, Elements, key_fields
+from meshd.plan.elements import PREFIX, PROTOCOLS, SETS, Element, Elements, key_fields
 from meshd.plan.firewall import script
 
 __all__ = ["NFT_MSG_NEWGEN", "SUBSYSTEM", "UNKNOWN", "Firewall"]
@@ -31,7 +31,7 @@ NFT_MSG_NEWTABLE, NFT_MSG_GETTABLE, NFT_MSG_NEWGEN, NFT_MSG_GETGEN = 0, 1, 15, 1
 NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
 
 _NAMES = {number: name for name, number in nftelements.FAMILIES.items()}
-_SEAL = re.compile(r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
+_SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
 _FAST_PATH = "_fast"
 """Suffix of a table that earlier versions leave behind when they are killed. It forwards packets past the
 bridge by stale interface indexes, so it is deleted when their rules are replaced."""
@@ -81,12 +81,12 @@ class Firewall:
         if not families:
             self._text, self._elements = "", {}
         else:
-            listing, seal, sets = self._listing(families)
+            listing, seal = self._listing(families)
             texts = {_hash(text): text for text in (self._text, candidate) if text}
             if seal is None or seal[1] != listing or seal[0] not in texts:
                 self._generation = None
                 return UNKNOWN, {}
-            self._text, self._elements = texts[seal[0]], self._read_elements(sets)
+            self._text, self._elements = texts[seal[0]], self.held()
         # Text and elements fit together only if nobody committed meanwhile.
         self._generation = generation if self.generation() == generation else None
         return self._text, dict(self._elements)
@@ -94,7 +94,7 @@ class Firewall:
     def held(self) -> Elements:
         """Return the elements of those of our sets that exist, whatever the rules are. Raises KernelError."""
         families = self._families()
-        return self._read_elements(self._listing(families)[2]) if families else {}
+        return self._read(self._table, [name for name, spec in SETS.items() if spec.family in families])
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables by ``text`` with ``elements`` in one transaction; "" deletes them. Return False if
@@ -187,8 +187,8 @@ class Firewall:
         self._text, self._elements = "", {}
         families = dict.fromkeys(self._families())
         if families:
-            listing, _, _ = self._listing([*families])
-            seal = f"seal_{_hash(text)}_{listing}"
+            listing, _ = self._listing([*families])
+            seal = f"{PREFIX}seal_{_hash(text)}_{listing}"
             nfttool.run(self._echoes, ["-f", "-"], f"add chain {next(iter(families))} {self._table} {seal}\n")
         self._text, self._elements = text, elements
         self._note_generation(before, commits=2 if families else 1)
@@ -207,19 +207,12 @@ class Firewall:
 
     def elsewhere(self) -> list[Elsewhere]:
         """Return what other clusters' daemons publish on this host, and their VXLAN ports. Raises KernelError."""
-        link = self._socket()
         found: list[Elsewhere] = []
         others = {name for name, family in self._tables() if family == "inet" and _ANOTHERS.match(name)}
-        for table in sorted(others - {self._table}) if link is not None else ():
+        for table in sorted(others - {self._table}):
             found.append(Elsewhere(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port(table)))
             for name, family in _PUBLISHED:
-                try:
-                    chunks = link.dump(nftelements.dump_request(table, name))  # type: ignore[union-attr]
-                except KernelError as error:
-                    if error.errno != errno.ENOENT:  # goes just now, or an older version's
-                        raise
-                    continue
-                for of, _ in (each for chunk in chunks for each in nftelements.parse(name, chunk)):
+                for of in self._read(table, [name]):
                     *address, protocol, port = key_fields(of)
                     at = address[0] if address else None
                     found.append(Elsewhere(table, protocol[0], (family,), at, int.from_bytes(port, "big")))
@@ -250,17 +243,16 @@ class Firewall:
                     found.append((name.rstrip(b"\0").decode(errors="replace"), family))
         return found
 
-    def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None, list[str]]:
-        """Return (hash of the tables without elements as nft lists them, what the seal says or None, the sets)."""
+    def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
+        """Return the hash of nft's listing of the tables without elements, and the seal's two hashes or None."""
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
-        sets: list[str] = []
         for family in families:
             output = nfttool.run(self._echoes, ["-j", "-s", "-t", "list", "table", family, self._table])
             try:
                 items = nfttool.listed(output)
             except ValueError:
-                return _hash(output), None, []  # not ours as we set it, whatever it is
+                return _hash(output), None  # not ours as we set it, whatever it is
             for item in items:
                 ((kind, value),) = item.items()
                 match = _SEAL.match(value.get("name", "")) if kind == "chain" else None
@@ -270,17 +262,24 @@ class Firewall:
                     kept.append(
                         (kind, {key: part for key, part in value.items() if key not in ("handle", "elem")})
                     )
-                    spec = SETS.get(value["name"]) if kind in ("set", "map") else None
-                    if spec is not None and spec.family == family:
-                        sets.append(value["name"])
-        return _hash(json.dumps(kept, sort_keys=True)), seal, sets
+        return _hash(json.dumps(kept, sort_keys=True)), seal
 
-    def _read_elements(self, sets: list[str]) -> Elements:
+    def _read(self, table: str, sets: Sequence[str]) -> Elements:
+        """Return the elements of those ``sets`` that exist. Earlier versions named them without the prefix."""
         link = self._socket()
         found: Elements = {}
-        for name in sets if link is not None else ():
-            for chunk in link.dump(nftelements.dump_request(self._table, name)):  # type: ignore[union-attr]
-                found.update(nftelements.parse(name, chunk))
+        if link is None:
+            return found
+        for name in sets:
+            for prefix in (PREFIX, ""):
+                try:
+                    chunks = link.dump(nftelements.dump_request(table, name, prefix))
+                except KernelError as error:
+                    if error.errno != errno.ENOENT:
+                        raise
+                else:
+                    found.update(each for chunk in chunks for each in nftelements.parse(name, chunk))
+                    break
         return found
 
 

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterator, Mapping
 
 from meshd.kernel.netlink import frames
-from meshd.plan.elements import SETS, Element
+from meshd.plan.elements import PREFIX, SETS, Element
 
 NFT_ELEMENTS_A_MESSAGE = 500  # 40 to 60 bytes each: the list is one attribute, of at most 64 KiB
 
@@ -56,11 +56,10 @@ def delete(table: str, elements: Mapping[Element, bytes]) -> list[bytes]:
     return _messages(NFT_MSG_DELSETELEM, 0, table, elements)
 
 
-def dump_request(table: str, name: str) -> bytes:
-    """Pack the dump request for one set."""
-    return frames.request(
-        SUBSYSTEM << 8 | NFT_MSG_GETSETELEM, 0, head(FAMILIES[SETS[name].family]) + _where(table, name)
-    )
+def dump_request(table: str, name: str, prefix: str) -> bytes:
+    """Pack the dump request for one set, whose name in the kernel starts with ``prefix``."""
+    body = head(FAMILIES[SETS[name].family]) + _where(table, prefix + name)
+    return frames.request(SUBSYSTEM << 8 | NFT_MSG_GETSETELEM, 0, body)
 
 
 def parse(name: str, chunk: bytes) -> Iterator[tuple[Element, bytes]]:
@@ -82,7 +81,7 @@ def _messages(kind: int, flags: int, table: str, elements: Mapping[Element, byte
     for name, group in itertools.groupby(sorted(elements), lambda element: element.set):
         for some in _chunks(list(group)):
             packed = b"".join(_element(element, elements[element]) for element in some)
-            body = _where(table, name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
+            body = _where(table, PREFIX + name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
             messages.append(
                 frames.request(SUBSYSTEM << 8 | kind, flags, head(FAMILIES[SETS[name].family]) + body)
             )

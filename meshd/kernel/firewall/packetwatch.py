@@ -16,6 +16,7 @@ from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.model import text_ip
+from meshd.plan.elements import PREFIX
 
 SUFFIX = "_watch_"
 """In the table's name: an earlier version of meshd takes every table of its own name for one of those that it knows."""
@@ -30,6 +31,7 @@ NFTA_VERDICT_CODE = 1
 RECEIVE_BYTES = 1 << 20
 _FAMILIES = {number: name for name, number in nftelements.FAMILIES.items()}
 
+_MARK = "quota until 64 kbytes meta nftrace set 1"
 _FIRST, _LAST = -350, 350
 _STAGES = {
     "arrives": ("prerouting", _FIRST),
@@ -102,13 +104,13 @@ class PacketWatch:
             self._firewall.run("".join(map(self._no_table, left)))
 
     def _text(self, name: str, flows: Mapping[str, Sequence[str]]) -> str:
-        jumps = [f"{match} goto {flow}" for flow, matches in flows.items() for match in matches]
+        jumps = [f"{match} goto {PREFIX}{flow}" for flow, matches in flows.items() for match in matches]
         parts: list[str] = []
         for family, stages in _FAMILIES_WATCHED.items():
             parts.append(f"table {family} {self._table}{name} {{")
-            parts += [f"chain {flow} {{\nquota until 64 kbytes meta nftrace set 1\n}}" for flow in flows]
+            parts += [f"chain {PREFIX}{flow} {{\n{_MARK}\n}}" for flow in flows]
             for chain, (hook, priority) in stages.items():
-                parts += [f"chain {chain} {{", f"type filter hook {hook} priority {priority}; policy accept;"]
+                parts += [f"chain {PREFIX}{chain} {{", f"type filter hook {hook} priority {priority};"]
                 parts += [*(jumps if priority == _FIRST else ()), "}"]
             parts.append("}")
         return "\n".join(parts) + "\n"
@@ -184,15 +186,15 @@ def _sights(events: Iterator[_Event], table: str) -> dict[str, tuple[set[str], l
     found: dict[str, tuple[set[str], list[Drop]]] = {}
     packets: dict[int, str] = {}
     for event in events:
-        ours = event.table == table
-        if ours and event.chain not in _STAGES:
-            packets[event.packet] = event.chain
+        ours, chain = event.table == table, event.chain.removeprefix(PREFIX)
+        if ours and chain not in _STAGES:
+            packets[event.packet] = chain
         flow = packets.get(event.packet)
         if flow is None:
             continue
         stages, drops = found.setdefault(flow, (set(), []))
-        if ours and event.chain in _STAGES and event.family == "inet":
-            stages.add(event.chain)
+        if ours and chain in _STAGES and event.family == "inet":
+            stages.add(chain)
         elif event.verdict >= 0 and not event.verdict & 0xFF:  # NF_DROP; above it the kernel may put a reason
             drops.append((event.family, event.table, event.chain, event.handle))
     return found

@@ -59,7 +59,8 @@ def _leads(_: FdbKey, target: FdbTarget) -> str:
 
 
 def _element(key: elements.Element) -> str:
-    return f"element {elements.SETS[key.set].family} {MARK} {key.set} {{ {elements.text(key)} }}"
+    where = f"{elements.SETS[key.set].family} {MARK} {elements.PREFIX}{key.set}"
+    return f"element {where} {{ {elements.text(key)} }}"
 
 
 def _nowhere(_: object) -> str:

@@ -227,7 +227,7 @@ def test_frames_of_an_encrypted_network_come_by_the_tunnel_alone(site, family):
 
 def test_a_container_is_no_member_even_with_a_member_s_address(site):
     s = site()
-    s.host.run("nft", "add", "element", "inet", "meshd", "members4", "{ 10.77.0.11 }")
+    s.host.run("nft", "add", "element", "inet", "meshd", "m_members4", "{ 10.77.0.11 }")
     with (
         udp_from(s, "friend") as friend,
         packet_socket(s.boxes[1], "eth0") as out,
@@ -246,7 +246,7 @@ def test_a_container_is_no_member_even_with_a_member_s_address(site):
             return arrives(into, injected, lambda mark: tunnelled(s, friend, VNI, inner(s, mark)))
 
         assert not came()
-        s.host.run("nft", "flush", "chain", "inet", "meshd", "containers")
+        s.host.run("nft", "flush", "chain", "inet", "meshd", "m_containers")
         assert came()  # so the rule was what held it back
 
 
@@ -311,7 +311,7 @@ def test_a_machine_of_the_lan_cannot_send_with_a_container_s_address(site, famil
         came = {n: arrives(into, from_(address(n)), honest) for n in (1, 2, 3)}
         assert came == {1: False, 2: False, 3: False}  # 3 is another host's
         assert arrives(into, from_(ip("198.51.100.7" if family == 4 else "2001:db8:1::7")), honest)
-        s.host.run("nft", "flush", "chain", "inet", "meshd", "raw")
+        s.host.run("nft", "flush", "chain", "inet", "meshd", "m_raw")
         assert arrives(into, from_(address(1)), honest)  # so the rule was what held it back
 
 

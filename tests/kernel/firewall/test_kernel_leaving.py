@@ -118,7 +118,7 @@ def test_a_segment_outside_the_window_ends_no_connection_of_a_container(site, fa
             assert mark in outside.recv(100)
 
         goes_on()
-        s.host.run("nft", "flush", "chain", "inet", "meshd", "leaving")
+        s.host.run("nft", "flush", "chain", "inet", "meshd", "m_leaving")
         with pytest.raises(ConnectionResetError):
             goes_on()  # so the rule was what held it back
 
@@ -159,7 +159,7 @@ def test_nothing_leaves_with_a_container_s_own_address(site, family):
             "not tracked": frames.checked(ip(own), ip(there), 17, frames.udp(1, 9999, b"untracked")),
         }
         assert {name: sent(packet) for name, packet in packets.items()} == {name: [] for name in packets}
-        s.host.run("nft", "flush", "chain", "inet", "meshd", "leaving")
+        s.host.run("nft", "flush", "chain", "inet", "meshd", "m_leaving")
         assert {name: len(sent(packet)) for name, packet in packets.items()} == dict.fromkeys(packets, 1)
 
 
@@ -242,7 +242,7 @@ def test_only_vxlan_devices_send_from_here_to_the_tunnel_s_port(site, make_netns
         forgers = (process, masqueraded, pretender)
         assert [leaves(sock, 8472) for sock in forgers] == [True] * 3, "any other port is open"
         assert [leaves(sock) for sock in forgers] == [False] * 3
-        s.host.run("nft", "flush", "chain", "inet", "meshd", "leaving")
+        s.host.run("nft", "flush", "chain", "inet", "meshd", "m_leaving")
         assert [leaves(sock) for sock in forgers] == [True] * 3  # so the rule was what held them back
 
 

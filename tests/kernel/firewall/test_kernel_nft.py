@@ -16,7 +16,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.plan.elements import declarations, element
-from meshd.plan.firewall import member_elements, render
+from meshd.plan.firewall import member_elements, render, script
 from tests.kernel.scripted import Scripted, no_sockets, raising, refusal, several_buffers
 
 WAIT_S = 60.0
@@ -51,7 +51,7 @@ def restarted(host):
 
 def listed(host, name):
     return host.run(
-        "nft", "list", "set" if name.startswith("members") else "map", "inet", "meshd", name
+        "nft", "list", "set" if name.startswith("members") else "map", "inet", "meshd", f"m_{name}"
     ).stdout
 
 
@@ -73,11 +73,11 @@ RULES_CHANGED = {
     "flushed": "flush table inet meshd",
     "the bridge family's flushed": "flush table bridge meshd",
     "one of two deleted": "delete table bridge meshd",
-    "a rule more": "insert rule inet meshd input drop",
+    "a rule more": "insert rule inet meshd m_input drop",
     "a chain more": "add chain inet meshd extra",
     "a set more": "add set inet meshd extra { type ipv4_addr; }",
-    "policy changed": "chain inet meshd input { policy drop; }",
-    "a seal more": "add chain inet meshd seal_0000000000000000_0000000000000000",
+    "policy changed": "chain inet meshd m_input { policy drop; }",
+    "a seal more": "add chain inet meshd m_seal_0000000000000000_0000000000000000",
 }
 
 
@@ -98,7 +98,7 @@ def test_a_change_that_comes_while_the_tables_are_made_shows_too(host, monkeypat
     def and_somebody_else(echoes, arguments, text=""):
         done = run(echoes, arguments, text)
         if "seal_" in text:
-            host.run("nft", "insert rule inet meshd input drop")
+            host.run("nft", "insert rule inet meshd m_input drop")
         return done
 
     monkeypatch.setattr(nfttool, "run", and_somebody_else)
@@ -132,9 +132,11 @@ def test_a_table_that_another_process_owns_is_seen_to_be_so_and_taken_back_once_
 
 
 ELEMENTS_CHANGED = {
-    "add element inet meshd members4 { 192.0.2.3 }": {**ELEMENTS, **member_elements([THIRD])},
-    "delete element inet meshd members4 { 192.0.2.1 }": {k: v for k, v in ELEMENTS.items() if k.key != FIRST},
-    "flush map inet meshd everywhere4": MEMBERS,
+    "add element inet meshd m_members4 { 192.0.2.3 }": {**ELEMENTS, **member_elements([THIRD])},
+    "delete element inet meshd m_members4 { 192.0.2.1 }": {
+        k: v for k, v in ELEMENTS.items() if k.key != FIRST
+    },
+    "flush map inet meshd m_everywhere4": MEMBERS,
 }
 
 
@@ -147,13 +149,13 @@ def test_a_changed_element_shows_as_just_that(host, change):
 
 def test_an_element_that_we_would_never_add_can_be_named(host):
     host.call(host.firewall.set, TEXT, ELEMENTS)
-    host.run("nft", "add element inet meshd everywhere4 { gre . 80 : 10.1.0.2 . 80 }")
-    host.run("nft", b'add element inet meshd bridges { "\xfc" }')
+    host.run("nft", "add element inet meshd m_everywhere4 { gre . 80 : 10.1.0.2 . 80 }")
+    host.run("nft", b'add element inet meshd m_bridges { "\xfc" }')
     _, found = host.call(host.firewall.current)
     added = sorted(DelElement(each).named[1] for each in found.keys() - ELEMENTS.keys())
     assert added == [
-        'element inet meshd bridges { "\ufffd" }',
-        "element inet meshd everywhere4 { 47 . 80 }",
+        'element inet meshd m_bridges { "\ufffd" }',
+        "element inet meshd m_everywhere4 { 47 . 80 }",
     ]
 
 
@@ -199,12 +201,12 @@ def test_elements_are_added_changed_and_deleted_without_nft(host, monkeypatch):
 
 def test_somebody_elses_commit_has_all_of_it_read_again(host):
     host.call(host.firewall.set, TEXT, MEMBERS)
-    host.run("nft", "delete element inet meshd members4 { 192.0.2.1 }")
+    host.run("nft", "delete element inet meshd m_members4 { 192.0.2.1 }")
     host.call(host.firewall.change, {PORT: LEADS}, {})
     assert host.call(host.firewall.current) == (TEXT, {PORT: LEADS, **member_elements([SECOND])})
 
 
-@pytest.mark.parametrize("damage", ["flush ruleset", "delete element inet meshd members4 { 192.0.2.1 }"])
+@pytest.mark.parametrize("damage", ["flush ruleset", "delete element inet meshd m_members4 { 192.0.2.1 }"])
 def test_a_change_that_meets_damage_makes_the_tables_anew(host, damage):
     host.call(host.firewall.set, TEXT, MEMBERS)
     host.run("nft", damage)
@@ -282,6 +284,13 @@ def test_a_text_that_nft_refuses_leaves_the_old_tables(host):
     assert host.call(host.firewall.current) == (TEXT, ELEMENTS)
 
 
+def test_the_sets_of_an_earlier_version_are_read_by_their_names_without_prefix(host):
+    old = script(SMALL, ELEMENTS).replace(" m_", " ")
+    host.run("nft", "-f", "-", input=old + old.replace("meshd", "meshd-1"))
+    assert host.call(host.firewall.held) == ELEMENTS
+    assert Elsewhere("meshd-1", 6, (4,), None, 8080) in host.call(host.firewall.elsewhere)
+
+
 def test_the_fast_path_of_an_earlier_version_is_deleted_with_its_rules(host):
     host.run("nft", "add table inet meshd; add table netdev meshd_fast; add table netdev meshd-8472_fast")
     host.call(host.firewall.set, TEXT, ELEMENTS)
@@ -326,7 +335,7 @@ def test_elements_are_one_send_as_long_as_nobody_else_commits_and_else_are_read_
     assert len(sent) == 2
     assert host.call(firewall.current) == (TEXT, MEMBERS)
     assert len(sent) == 3  # the generation alone
-    host.run("nft", "add element inet meshd members4 { 192.0.2.77 }")
+    host.run("nft", "add element inet meshd m_members4 { 192.0.2.77 }")
     host.call(firewall.change, {third: b""}, {})  # the transaction was meant for another ruleset
     assert len(sent) == 5
     stranger = element("members4", bytes((192, 0, 2, 77)))
@@ -354,7 +363,7 @@ def test_no_rule_needs_the_file_of_protocols_names_that_minimal_systems_lack(net
     """Debian has it in netbase. nft itself knows tcp, udp, icmp and icmpv6."""
     tables = TEXT
     for match in (*packetwatch.bare(FIRST, FIRST), *packetwatch.bare(bytes(16), bytes(16))):
-        tables += f"add rule inet meshd input {match}\n"
+        tables += f"add rule inet meshd m_input {match}\n"
     load = "mount --bind /dev/null /etc/protocols && exec nft -f -"
     netns.run("unshare", "--mount", "sh", "-c", load, input=tables)
 
@@ -392,9 +401,9 @@ def test_what_was_read_or_committed_here_is_not_listed_again(host, monkeypatch):
 
 def test_a_script_of_ours_hides_no_commit_of_somebody_else(host):
     host.call(host.firewall.set, SMALL, ELEMENTS)
-    host.run("nft", "flush map inet meshd everywhere4")
+    host.run("nft", "flush map inet meshd m_everywhere4")
     assert host.call(host.firewall.current) == (SMALL, MEMBERS)
-    host.run("nft", "flush set inet meshd members4")
+    host.run("nft", "flush set inet meshd m_members4")
     host.call(host.firewall.run, "add table ip other\n")
     assert host.call(host.firewall.current) == (SMALL, {})
 
@@ -412,10 +421,10 @@ def test_counters_do_not_break_the_seal_and_tables_without_one_are_unknown(host)
 
 def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_table(host, monkeypatch):
     host.run("nft", "-f", "-", input=SMALL.replace("meshd", "meshd-1") + """
-        add element inet meshd-1 publish4 { 192.0.2.1 . tcp . 80 : 10.0.0.2 . 1 }
-        add element inet meshd-1 publish6 { :: . udp . 81 : fd00::2 . 1 }
-        add element inet meshd-1 everywhere6 { sctp . 82 : fd00::2 . 1, sctp . 83 : fd00::2 . 1 }
-        delete map inet meshd-1 everywhere4
+        add element inet meshd-1 m_publish4 { 192.0.2.1 . tcp . 80 : 10.0.0.2 . 1 }
+        add element inet meshd-1 m_publish6 { :: . udp . 81 : fd00::2 . 1 }
+        add element inet meshd-1 m_everywhere6 { sctp . 82 : fd00::2 . 1, sctp . 83 : fd00::2 . 1 }
+        delete map inet meshd-1 m_everywhere4
         table bridge meshd-2; table inet meshd_names; table inet meshd-3; table inet not-meshd; table inet other
     """)  # fmt: skip
     assert sorted(host.call(host.firewall.elsewhere), key=lambda one: (one.table, one.port)) == [

@@ -140,7 +140,7 @@ OTHERS = {
     "ip route del 2001:db8:4::4/128": [("route", BRIDGE, True)],
     "bridge fdb add 02:00:00:00:00:78 dev {vxlan} dst 192.0.2.9 self dynamic": [("fdb", VXLAN, False)],
     "nft flush table inet meshd": [("firewall", "", False)],
-    "nft add element inet meshd members4 {{ 192.0.2.7 }}": [("firewall", "", False)],
+    "nft add element inet meshd m_members4 {{ 192.0.2.7 }}": [("firewall", "", False)],
     "nft delete table bridge meshd": [("firewall", "", False)],
     "nft add chain ip other forward {{ type filter hook forward priority 0; policy drop; }}": [
         ("firewall", "", False)

@@ -379,7 +379,7 @@ for line in sys.stdin:
         for command in (
             "true",
             "nft flush ruleset",
-            "nft flush chain inet meshd published",
+            "nft flush chain inet meshd m_published",
             "nft delete table bridge meshd",
         ):
             host.run("sh", "-c", f"nft add table inet theirs; {command}")

@@ -533,7 +533,7 @@ def test_a_container_may_send_what_its_network_allows_and_what_it_was_allowed_it
 def test_tunnels_and_tables_have_the_ports_of_this_hosts_settings():
     kernel = desired(replace(blue_on_two_hosts().view(), vxlan_port=8472, gossip_port=7000))
     assert kernel.links["mv11111111"].vxlan.port == 8472
-    assert "udp dport 8472 goto vxlan" in kernel.firewall
+    assert "udp dport 8472 goto m_vxlan" in kernel.firewall
     assert "tcp dport { 7000, 7947 }" in kernel.firewall
 
 

@@ -54,8 +54,8 @@ def test_the_rules_depend_on_two_ports_and_nothing_else():
         world.endpoint(f"e{n}", BLUE, A, f"10.1.0.{n}")
     world.networks[LAN] = BRIDGE
     assert desired(world.view()).firewall == few == table()
-    assert "udp dport { 4789, 7000 } iifname @bridges drop" in table(gossip=7000)
-    assert "tcp dport 7000 iifname @bridges drop" in table(gossip=7000)
+    assert "udp dport { 4789, 7000 } iifname @m_bridges drop" in table(gossip=7000)
+    assert "tcp dport 7000 iifname @m_bridges drop" in table(gossip=7000)
 
 
 def test_on_another_port_the_tables_have_another_name_and_no_cluster_s_containers_speak_for_its_host():
@@ -65,7 +65,7 @@ def test_on_another_port_the_tables_have_another_name_and_no_cluster_s_container
     assert 'udp dport { 4789, 7000, 7947, 8472 } iifname "mo*" oifname != "mo*" drop' in text
     assert 'tcp dport { 7000, 7947 } iifname "mo*" oifname != "mo*" drop' in text
     assert "FROM" not in text
-    assert "udp dport 8472 goto vxlan" in text
+    assert "udp dport 8472 goto m_vxlan" in text
 
 
 def test_without_networks_there_is_neither_table_nor_element():
@@ -238,10 +238,10 @@ def test_nft_lists_the_rules_as_they_were_written():
 
 @pytest.mark.parametrize(
     ("vxlan", "whose"),
-    [(4789, "tcp dport 7947 iifname @bridges drop"), (8472, 'tcp dport 7947 iifname "mo*" drop')],
+    [(4789, "tcp dport 7947 iifname @m_bridges drop"), (8472, 'tcp dport 7947 iifname "mo*" drop')],
 )
 def test_the_hosts_own_ports_are_closed_to_all_containers_only_on_another_port(vxlan, whose):
-    assert whose in table(vxlan=vxlan).partition("chain containers")[2]
+    assert whose in table(vxlan=vxlan).partition("chain m_containers")[2]
     assert ('iifname "mo*" oifname' in table(vxlan=vxlan)) == (vxlan != 4789)
 
 
@@ -298,7 +298,7 @@ def test_a_port_may_use_the_virtual_addresses_of_both_families():
 def test_elements_are_written_in_a_settled_order():
     assert elements.commands(
         firewall.member_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
-    ) == ("add element inet t members4 { 192.0.2.1, 192.0.2.2 }\nadd element inet t members6 { :: }\n")
+    ) == ("add element inet t m_members4 { 192.0.2.1, 192.0.2.2 }\nadd element inet t m_members6 { :: }\n")
 
 
 def chains(text):
@@ -310,7 +310,7 @@ def test_every_chain_is_reached_and_every_set_is_asked_but_those_of_virtual_addr
         inner = {name for name, rules in chains(text).items() if " hook " not in rules}
         assert {*re.findall(r"(?:goto|jump) (\w+)", text)} == inner
         declared = {*re.findall(r"\t(?:set|map) (\w+) \{", text)}
-        assert {*re.findall(r"@(\w+)\s", text)} == declared - {"vips4", "vips6"}
+        assert {*re.findall(r"@(\w+)\s", text)} == declared - {"m_vips4", "m_vips6"}
 
 
 def test_what_is_routed_meets_the_same_rules_in_both_families_but_for_the_loopback():

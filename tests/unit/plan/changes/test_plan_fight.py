@@ -133,7 +133,7 @@ def test_elements_and_accepts_are_fought_over_by_name_whatever_becomes_of_their_
     todo = diff(want, found, deletions=True)
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
     named = {
-        ("nft", 'element inet meshd bridges { "mo11111111" }'),
+        ("nft", 'element inet meshd m_bridges { "mo11111111" }'),
         ("nft", "accepts for our bridges in chain ip filter FORWARD"),
     }
     assert {key for key in fights.going if key[0] == "nft"} == named
