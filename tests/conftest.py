@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from meshctl.setup import closed
 from meshd.runtime.worker import Worker
+from tests.platforms import marker
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 REAL = os.environ.get("MESHD_REAL") == "1"
@@ -70,6 +71,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(ROOT_FOLDERS[folder])
             if os.geteuid() != 0:
                 item.add_marker(pytest.mark.skip(reason="needs root: it makes network namespaces"))
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    marker.check(item)
 
 
 def pytest_collection_finish() -> None:

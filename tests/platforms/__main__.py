@@ -1,0 +1,43 @@
+"""Run a command on another platform, as root: ``python -m tests.platforms PLATFORM COMMAND...``
+
+    python -m tests.platforms debian13 pytest -q tests/kernel
+    python -m tests.platforms 6.1 python -m meshctl.lab.demo
+    python -m tests.platforms 6.12 sh -c 'uname -r; ip link add bond0 type bond'
+
+The command runs in a snapshot of the checkout, with .venv/bin on its PATH. The exit status is the command's."""
+
+import os
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.platforms import debian13, guest
+from tests.platforms.common import BuildError
+
+EXIT_NOT_RUN = 125
+
+
+def main(arguments: list[str]) -> int:
+    platforms = (debian13.NAME, *guest.KERNELS)
+    if len(arguments) < 2 or arguments[0] not in platforms or os.geteuid() != 0:
+        print(f"{__doc__}\nPlatforms: {', '.join(platforms)}", file=sys.stderr)
+        return 2
+    name, *command = arguments
+    os.umask(0o022)
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
+    try:
+        with tempfile.TemporaryDirectory(prefix=f"meshd-{name}-") as scratch:
+            if name == debian13.NAME:
+                return debian13.run(command, Path(scratch))
+            return guest.run(name, command, Path(scratch))
+    except BuildError as error:
+        print(f"error: {name}: {error}", file=sys.stderr)
+        return EXIT_NOT_RUN
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,156 @@
+"""Runs a command on one of Debian 12's kernels, in a QEMU guest with software emulation and no network.
+
+The guest has no disk image. Its root is this machine's, shared read-only, with the kernel's modules and a
+snapshot of the checkout layered on top. Changes stay in the guest's memory. ``guest-init`` mounts all that."""
+
+import lzma
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from tests.platforms.common import CHECKOUT, BuildError, apt_source, cached, call, environment, snapshot
+
+KERNELS = {"6.1": "linux-image-amd64", "6.12": "linux-image-6.12-amd64"}
+"""Kernel series -> the Debian 12 metapackage that depends on its latest build."""
+
+BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
+UNUSED_MODULES = ("sound", "drivers/gpu", "drivers/media", "drivers/net/ethernet", "drivers/net/wireless")
+
+KERNEL_ARGUMENTS = (
+    "console=ttyS0",
+    "quiet",
+    "panic=-1",  # with -no-reboot, a panic ends QEMU
+    "no_timer_check",  # the boot-time timer test can fail under emulation
+    "tsc=reliable",
+    "nokaslr",  # fixed addresses let QEMU reuse translated code across processes
+    "norandmaps",
+    "mitigations=off",  # this and the rest only save instructions
+    "init_on_alloc=0",
+    "audit=0",
+    "cryptomgr.notests",
+)
+TEST_TIMEOUT_S = 1800
+"""pytest's limit for one test, on the guest's clock."""
+
+
+def run(series: str, command: Sequence[str], scratch: Path) -> int:
+    """Run ``command`` in the checkout on a kernel of ``series``, print its output and return its status."""
+    kernel = cached(f"linux-{series}", partial(_fetch_kernel, KERNELS[series]))
+    job = scratch / "job"
+    job.mkdir()
+    _compile(command)
+    snapshot(scratch / "checkout")
+    variables = environment(series, Path(sys.prefix)) | {"PYTEST_TIMEOUT": str(TEST_TIMEOUT_S)}
+    assignments = [f"{key}={value}" for key, value in variables.items()]
+    (job / "checkout").write_text(str(CHECKOUT))
+    (job / "command").write_text(shlex.join(["exec", "env", "-i", *assignments, *command]))
+    (job / "output").touch()
+    _make_initramfs(kernel, scratch)
+    with subprocess.Popen(_qemu(kernel, scratch), stdin=subprocess.DEVNULL) as qemu:
+        try:
+            _follow(job / "output", qemu)
+        finally:
+            qemu.kill()
+    if not (job / "status").exists():
+        console = (scratch / "console").read_text(errors="replace") if (scratch / "console").exists() else ""
+        raise BuildError(f"the guest stopped before the command ended. Its console:\n{console[-4000:]}")
+    return int((job / "status").read_text())
+
+
+def _fetch_kernel(metapackage: str, folder: Path) -> None:
+    """Unpack a kernel into ``folder``: vmlinuz, and layer/ with the modules and modprobe. Install nothing."""
+    apt, unpacked, layer = folder / "apt", folder / "unpacked", folder / "layer"
+    (apt / "lists" / "partial").mkdir(parents=True)
+    (apt / "sources.list").write_text(f"{apt_source('bookworm')}\n{apt_source('bookworm', '-security')}\n")
+    settings = {
+        "Dir::Etc::SourceList": apt / "sources.list",
+        "Dir::Etc::SourceParts": "-",
+        "Dir::State::Lists": apt / "lists",
+        "Dir::State::Status": os.devnull,
+        "Dir::Cache": apt,
+        "APT::Sandbox::User": "root",
+    }
+    private = [f"--option={key}={value}" for key, value in settings.items()]
+    call("apt-get", *private, "update", "--error-on=any")
+    depends = call("apt-cache", *private, "depends", metapackage).split()
+    package = depends[depends.index("Depends:") + 1]
+    version = package.removeprefix("linux-image-")
+    call("apt-get", *private, "download", package, "kmod", cwd=apt)
+    for archive in apt.glob("*.deb"):
+        call("dpkg-deb", "--extract", archive, unpacked)
+
+    (unpacked / "boot" / f"vmlinuz-{version}").rename(folder / "vmlinuz")
+    modules = layer / "usr/lib/modules" / version
+    modules.parent.mkdir(parents=True)
+    next(unpacked.glob(f"**/lib/modules/{version}")).rename(modules)
+    for tree in UNUSED_MODULES:
+        shutil.rmtree(modules / "kernel" / tree)
+    tools = layer / "usr/sbin"
+    tools.mkdir()
+    (unpacked / "bin/kmod").rename(tools / "modprobe")
+    for name in ("depmod", "lsmod", "modinfo", "rmmod"):
+        (tools / name).symlink_to("modprobe")
+    call(tools / "depmod", "--basedir", layer / "usr", version)
+    call("chmod", "-R", "a+rX", layer)
+
+    # The initramfs loads these in the order of their names, which is the order of their dependencies.
+    (folder / "boot-modules").mkdir()
+    where = ("--dirname", layer / "usr", "--set-version", version)
+    steps = call(tools / "modprobe", *where, "--show-depends", "--all", *BOOT_MODULES).splitlines()
+    files = dict.fromkeys(Path(step.split()[1]) for step in steps if step.startswith("insmod "))
+    for number, file in enumerate(files):
+        code = lzma.decompress(file.read_bytes()) if file.suffix == ".xz" else file.read_bytes()
+        (folder / "boot-modules" / f"{number:02}.ko").write_bytes(code)
+    shutil.rmtree(apt)
+    shutil.rmtree(unpacked)
+
+
+def _compile(command: Sequence[str]) -> None:
+    """Byte-compile the code here, which would take minutes in the guest."""
+    writing = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
+    call(sys.executable, "-m", "compileall", "-q", "meshd", "cli", cwd=CHECKOUT, env=writing)
+    if command[0] == "pytest":  # it caches test modules with rewritten asserts; the guest reports any error
+        collect = [sys.executable, "-m", *command, "--collect-only", "-p", "no:cacheprovider"]
+        subprocess.run(collect, cwd=CHECKOUT, env=writing, capture_output=True, check=False)
+
+
+def _make_initramfs(kernel: Path, scratch: Path) -> None:
+    tree = scratch / "initramfs"
+    shutil.copytree(kernel / "boot-modules", tree / "modules")
+    shutil.copy(shutil.which("busybox") or "/bin/busybox", tree / "busybox")
+    shutil.copy(Path(__file__).with_name("guest-init"), tree / "init")
+    call("sh", "-c", "find . | ./busybox cpio -o -H newc >../initramfs.cpio", cwd=tree)
+
+
+def _qemu(kernel: Path, scratch: Path) -> list[str]:
+    def share(tag: str, folder: Path, access: str = "readonly=on") -> tuple[str, str]:
+        return "-virtfs", f"local,mount_tag={tag},path={folder},security_model=none,multidevs=remap,{access}"
+
+    return [
+        "qemu-system-x86_64", "-nodefaults", "-display", "none", "-nic", "none", "-no-reboot",
+        "-accel", "tcg", "-smp", "1", "-m", "3G",
+        # The guest's clock advances 1 ns per instruction, so load on this machine trips no timeout in the guest.
+        "-icount", "shift=0",
+        "-kernel", str(kernel / "vmlinuz"), "-initrd", str(scratch / "initramfs.cpio"),
+        "-append", " ".join(KERNEL_ARGUMENTS), "-serial", f"file:{scratch / 'console'}",
+        "-device", "virtio-rng-pci",
+        *share("machine", Path("/")), *share("kernel", kernel / "layer"), *share("checkout", scratch / "checkout"),
+        *share("job", scratch / "job", "readonly=off"),
+    ]  # fmt: skip
+
+
+def _follow(output: Path, qemu: subprocess.Popen) -> None:
+    """Copy what the guest appends to ``output`` to standard output, until QEMU has exited."""
+    with output.open("rb") as file:
+        running = True
+        while running:
+            time.sleep(0.5)
+            running = qemu.poll() is None
+            sys.stdout.buffer.write(file.read())
+            sys.stdout.flush()
