@@ -8,19 +8,12 @@ A dump of another namespace numbers the namespaces that its devices are tied to.
 kernel (a lab) each other's containers are seen too; ours are those whose device stands on one in our namespace."""
 
 import errno
-import struct
 from collections.abc import Mapping
 
 from meshd.errors import KernelError
-from meshd.kernel.devices import lanlinks, linkdump
+from meshd.kernel.devices import lanlinks, linkdump, nsids
 from meshd.kernel.devices.linkdump import Seen
-from meshd.kernel.netlink import frames, netlink
-
-RTM_NEWNSID, RTM_GETNSID = 88, 90
-NETNSA_NSID, NETNSA_PID, NETNSA_FD = 1, 2, 3
-_RTGENMSG = bytes(4)  # family, padded
-_S32 = struct.Struct("=i")
-_U32 = struct.Struct("=I")
+from meshd.kernel.netlink import netlink
 
 
 def container_device_name(seen: Seen) -> str | None:
@@ -47,13 +40,13 @@ class ContainerDevices:
         if not self._any:
             return []
         container_devices: list[Seen] = []
-        for nsid in self._namespaces():
+        for nsid in nsids.known(self._netlink):
             try:
                 there = linkdump.read(self._netlink, lanlinks.get_there(0, nsid))
             except KernelError:
                 continue  # it ended meanwhile, or its owner does not let us look
             named = [(name, seen) for seen in there if (name := container_device_name(seen)) is not None]
-            own = self._own() if named else None
+            own = nsids.own(self._netlink) if named else None
             for name, seen in named:
                 if seen.nsid == own:
                     self.found[name] = (nsid, seen.ifindex)
@@ -80,7 +73,7 @@ class ContainerDevices:
     def ends_at(self, pid: int, ifname: str, head: str) -> list[str]:
         """Return the host's ends of veth pairs, marked with ``head``, whose other end is ``ifname`` in a process's
         namespace: one at most. Raises KernelError."""
-        nsid = self._number(frames.attribute(NETNSA_PID, _U32.pack(pid)))
+        nsid = nsids.of_process(self._netlink, pid)
         ends = linkdump.read(self._netlink, linkdump.dump_kind("veth"))
         there = [end for end in ends if end.elsewhere and end.nsid == nsid and end.alias.startswith(head)]
         others = self._netlink.get([lanlinks.get_there(end.peer, nsid) for end in there])
@@ -122,27 +115,3 @@ class ContainerDevices:
             isinstance(answer, bytes)
             and container_device_name(linkdump.parse(answer, 0, len(answer))) == name
         )
-
-    def _own(self) -> int:
-        """Return our own namespace's number in itself, which the kernel chooses when it first names it to us."""
-        with self._netlink.namespace() as fd:
-            return self._number(frames.attribute(NETNSA_FD, _S32.pack(fd)))
-
-    def _number(self, which: bytes) -> int:
-        """Return the number here of the namespace that an attribute names; negative where it has none."""
-        (answer,) = self._netlink.get([frames.request(RTM_GETNSID, 0, _RTGENMSG + which)])
-        if isinstance(answer, KernelError):
-            raise answer
-        value = frames.attributes(answer, frames.HEADER_BYTES + len(_RTGENMSG), len(answer))
-        return int(_S32.unpack(value[NETNSA_NSID])[0])
-
-    def _namespaces(self) -> list[int]:
-        numbers: list[int] = []
-        for chunk in self._netlink.dump(frames.request(RTM_GETNSID, 0, _RTGENMSG)):
-            for kind, _, start, end in frames.split(chunk):
-                value = frames.attributes(chunk, start + frames.HEADER_BYTES + len(_RTGENMSG), end)
-                if kind == RTM_NEWNSID and NETNSA_NSID in value:
-                    (number,) = _S32.unpack(value[NETNSA_NSID])
-                    if number >= 0:
-                        numbers.append(number)
-        return numbers

@@ -9,8 +9,8 @@ from meshd.kernel.devices.linkwrite import NO_LINK_LOCAL, change, marked, named,
 from meshd.kernel.netlink import frames
 
 IFLA_TARGET_NETNSID = 46
-IFLA_IPVLAN_MODE, IFLA_VLAN_ID = 1, 1
-IPVLAN_MODES = {"l2": 0, "l3": 1, "l3s": 2}
+IFLA_VLAN_ID, IFLA_VLAN_PROTOCOL = 1, 5
+ETH_P_8021Q = b"\x81\x00"
 
 _U16 = struct.Struct("=H")
 _U32 = struct.Struct("=I")
@@ -20,9 +20,9 @@ _S32 = struct.Struct("=i")
 def new_container_device(name: str, kind: str, mode: str, parent: int, mtu: int, mac: bytes | None) -> bytes:
     """Pack the request for an endpoint's device on the device ``parent`` (ifindex). ``mtu`` bytes."""
     data = (
-        frames.attribute(linkdump.IFLA_MACVLAN_MODE, _U32.pack(linkdump.MACVLAN_MODES[mode]))
+        frames.attribute(linkdump.IFLA_MODE, _U32.pack(linkdump.MACVLAN_MODES[mode]))
         if kind == "macvlan"
-        else frames.attribute(IFLA_IPVLAN_MODE, _U16.pack(IPVLAN_MODES[mode]))
+        else frames.attribute(linkdump.IFLA_MODE, _U16.pack(linkdump.IPVLAN_MODES[mode]))
     )
     return new_device(name, kind, data, mtu=mtu, mac=mac, parent=parent)
 
@@ -30,6 +30,12 @@ def new_container_device(name: str, kind: str, mode: str, parent: int, mtu: int,
 def new_vlan(name: str, parent: int, number: int) -> bytes:
     """Pack the request for the 802.1Q sub-interface ``number`` of the device ``parent``."""
     return new_device(name, "vlan", frames.attribute(IFLA_VLAN_ID, _U16.pack(number)), parent=parent)
+
+
+def vlan_id(seen: linkdump.Seen) -> int | None:
+    """Return the id of an 802.1Q sub-interface, or None for any other device."""
+    tagged = seen.kind == "vlan" and seen.data.get(IFLA_VLAN_PROTOCOL, ETH_P_8021Q) == ETH_P_8021Q
+    return linkdump.number(seen.data.get(IFLA_VLAN_ID)) if tagged else None
 
 
 def settle(name: str, alias: str, *, inet6: bool) -> bytes:

@@ -14,6 +14,7 @@ RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
 IFF_UP, IFF_RUNNING = 0x1, 0x40
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINK, IFLA_MASTER, IFLA_PROTINFO = 1, 3, 4, 5, 10, 12
 IFLA_LINKINFO, IFLA_IFALIAS, IFLA_AF_SPEC, IFLA_EXT_MASK, IFLA_LINK_NETNSID = 18, 20, 26, 29, 37
+IFLA_PROP_LIST, IFLA_ALT_IFNAME = 52, 53
 IFLA_INFO_KIND, IFLA_INFO_DATA, IFLA_INFO_SLAVE_KIND, IFLA_INFO_SLAVE_DATA = 1, 2, 4, 5
 IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 17
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
@@ -36,8 +37,9 @@ PORT_FLAGS = {
 }  # fmt: skip
 """Field of plan.objects.Port -> IFLA_BRPORT_*."""
 MACVLAN_MODES = {"private": 1, "vepa": 2, "bridge": 4, "passthru": 8}
-_MODES = {number: mode for mode, number in MACVLAN_MODES.items()}
-IFLA_MACVLAN_MODE = 1
+IPVLAN_MODES = {"l2": 0, "l3": 1, "l3s": 2}
+_MODES = {"macvlan": MACVLAN_MODES, "macvtap": MACVLAN_MODES, "ipvlan": IPVLAN_MODES, "ipvtap": IPVLAN_MODES}
+IFLA_MODE = 1  # IFLA_MACVLAN_MODE and IFLA_IPVLAN_MODE
 DEVICES_KEPT = 4096
 """Devices that are not parsed again while the kernel says the same of them, which it does of most at each dump."""
 
@@ -63,6 +65,13 @@ class Seen(NamedTuple):
     port: dict[int, bytes] | None
     flags: int = 0
     hardware: int = 0
+    altnames: tuple[str, ...] = ()
+
+    @property
+    def mode(self) -> str:
+        """Return the mode of a macvlan or ipvlan as ip-link(8) names it, or ""."""
+        modes = _MODES.get(self.kind, {})
+        return next((mode for mode in modes if modes[mode] == number(self.data.get(IFLA_MODE))), "")
 
     @property
     def running(self) -> bool:
@@ -134,7 +143,21 @@ def _parse(said: bytes) -> Seen:
         port=None if port is None else _nested(port),
         flags=flags,
         hardware=hardware,
+        altnames=tuple(_altnames(found.get(IFLA_PROP_LIST, b""))),
     )
+
+
+def _altnames(properties: bytes) -> Iterator[str]:
+    while len(properties) > frames.ATTRIBUTE.size:
+        size, kind = frames.ATTRIBUTE.unpack_from(properties)
+        if kind == IFLA_ALT_IFNAME:
+            yield _text(properties[frames.ATTRIBUTE.size : size])
+        properties = properties[max((size + 3) & ~3, frames.ATTRIBUTE.size) :]
+
+
+def find(devices: Iterable[Seen], name: str) -> Seen | None:
+    """Return the device with this name or alternative name."""
+    return next((seen for seen in devices if name == seen.name or name in seen.altnames), None)
 
 
 _parse_again = functools.lru_cache(DEVICES_KEPT)(_parse)
@@ -212,7 +235,7 @@ def to_link(seen: Seen, master: str | None, parent: str | None = None) -> Link |
         up=seen.up,
         narrow=all(seen.knob(at) == value for at, value in NARROW.items()),
         parent=parent if seen.kind == "macvlan" else None,
-        mode=_MODES.get(number(seen.data.get(IFLA_MACVLAN_MODE))) if seen.kind == "macvlan" else None,
+        mode=(seen.mode or None) if seen.kind == "macvlan" else None,
         localnet=seen.localnet and (seen.kind == "bridge" or seen.name.startswith(names.HOST)),
     )
 

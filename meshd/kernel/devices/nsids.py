@@ -1,0 +1,58 @@
+"""The ids (nsids) by which this network namespace refers to others.
+
+With CAP_NET_ADMIN and a namespace's id, the daemon can list that namespace's devices without entering it."""
+
+import contextlib
+import os
+import struct
+from pathlib import Path
+
+from meshd.errors import KernelError
+from meshd.kernel.netlink import frames, netlink
+
+RTM_NEWNSID, RTM_GETNSID = 88, 90
+NETNSA_NSID, NETNSA_PID, NETNSA_FD = 1, 2, 3
+NAMED = Path("/run/netns")
+_RTGENMSG = bytes(4)  # family, padded
+_S32 = struct.Struct("=i")
+
+
+def known(link: netlink.Netlink) -> list[int]:
+    """Return all assigned ids. Raises KernelError."""
+    found: list[int] = []
+    for chunk in link.dump(frames.request(RTM_GETNSID, 0, _RTGENMSG)):
+        for kind, _, start, end in frames.split(chunk):
+            value = frames.attributes(chunk, start + frames.HEADER_BYTES + len(_RTGENMSG), end)
+            if kind == RTM_NEWNSID and NETNSA_NSID in value:
+                found += _S32.unpack(value[NETNSA_NSID])
+    return [nsid for nsid in found if nsid >= 0]
+
+
+def own(link: netlink.Netlink) -> int:
+    """Return this namespace's id for itself, which the kernel assigns when a dump first mentions it."""
+    with link.namespace() as fd:
+        return _get(link, frames.attribute(NETNSA_FD, _S32.pack(fd)))
+
+
+def of_process(link: netlink.Netlink, pid: int) -> int:
+    """Return the id of a process's namespace, or a negative number if it has none. Raises KernelError."""
+    return _get(link, frames.attribute(NETNSA_PID, _S32.pack(pid)))
+
+
+def assign_to_named(link: netlink.Netlink) -> None:
+    """Give an id to each namespace in /run/netns that lacks one.
+
+    The kernel assigns an id when a device moves to a namespace, but not when a device is created there."""
+    any_id = frames.attribute(NETNSA_NSID, _S32.pack(-1))
+    for path in NAMED.glob("*"):
+        with contextlib.suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            which = frames.attribute(NETNSA_FD, _S32.pack(file.fileno()))
+            link.transact([frames.request(RTM_NEWNSID, 0, _RTGENMSG + which + any_id)])  # may have one
+
+
+def _get(link: netlink.Netlink, which: bytes) -> int:
+    (answer,) = link.get([frames.request(RTM_GETNSID, 0, _RTGENMSG + which)])
+    if isinstance(answer, KernelError):
+        raise answer
+    value = frames.attributes(answer, frames.HEADER_BYTES + len(_RTGENMSG), len(answer))
+    return int(_S32.unpack(value[NETNSA_NSID])[0])
