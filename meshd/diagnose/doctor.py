@@ -16,6 +16,7 @@ from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.hosts.health import health
 from meshd.model import HostId, text_first
+from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import State
 
@@ -68,7 +69,11 @@ FATAL = frozenset({"underlay", "cloned", "rolled-back", "disk", "forgotten", "in
 
 def watched(cluster: Cluster) -> Iterator[Finding]:
     """Sort what `status` shows into checks. What belongs to none is a check of its own."""
-    told = set()
+    missing = encryption.missing_barriers(cluster)
+    told = set(missing)
+    yield from (said("encryption", FAIL, text) for text in missing)
+    if not missing and encryption.in_use(cluster):
+        yield Finding("encryption", OK, "the routing and firewall barriers against clear text are in place")
     for check, kinds in WATCHED.items():
         raised = [(kind, cluster.alarms[kind]) for kind in kinds if kind in cluster.alarms]
         told |= {text for _, text in raised}

@@ -24,6 +24,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _FAMILIES = (2, 10)  # AF_INET, AF_INET6
+_OF_TUNNEL = (names.TUNNEL, names.SINK)
 _PROTOCOL_KERNEL = 2  # linux/rtnetlink.h, RTPROT_KERNEL: the way to a device's own prefix
 
 
@@ -85,7 +86,7 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
     by_index = found.devices = {seen.ifindex: seen.name for seen in everything}
     ours: dict[int, linkdump.Seen] = {}
     for seen in everything:
-        if names.alias_network(seen.alias, mark) is None:
+        if names.alias_network(seen.alias, mark) is None or seen.name.startswith(_OF_TUNNEL):
             continue
         value = linkdump.to_container_device(seen, mark) or linkdump.to_link(
             seen, by_index.get(seen.master), by_index.get(seen.peer)
@@ -102,7 +103,7 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
             continue
         if seen.peer in ours and not seen.elsewhere and not seen.alias:
             continue  # the other end of a pair of ours, on its way into a namespace
-        if seen.name.startswith(names.TUNNEL) and names.alias_network(seen.alias, mark) is not None:
+        if seen.name.startswith(_OF_TUNNEL) and names.alias_network(seen.alias, mark) is not None:
             continue  # kernel/wireguard looks after it
         why = (
             f"carries the mark {seen.alias}"

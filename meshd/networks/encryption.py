@@ -4,6 +4,7 @@ from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import KernelError, Unavailable
 from meshd.model import Network, text_first
 from meshd.plan import names
+from meshd.plan.changes.ops import SetFirewall
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.encrypted import is_encrypted
 
@@ -25,8 +26,39 @@ def trouble(cluster: Cluster, network: Network) -> KernelError | None:
     return cluster.reconciler.tunnel_trouble() if is_encrypted(network) else None
 
 
+def in_use(cluster: Cluster) -> bool:
+    """Tell whether this host has an endpoint on an encrypted network."""
+    here = (cluster.networks.get(id_) for id_ in cluster.endpoints.networks_of(cluster.me))
+    return any(network is not None and is_encrypted(network) for network in here)
+
+
+def missing_barriers(cluster: Cluster) -> list[str]:
+    """Return a line for each barrier against clear text that the daemon could not put in place."""
+    reconciler = cluster.reconciler
+    faults: dict[str, tuple[str, str]] = {}
+    if fault := reconciler.tunnel_barrier_fault():
+        faults["routing"] = fault, "ip -6 rule"
+    for op, error in reconciler.failures().items():
+        if isinstance(op, SetFirewall) and in_use(cluster):
+            faults["firewall"] = error.what, "nft list ruleset"
+    effect = "traffic may leave this host unencrypted" if len(faults) > 1 else "the other barrier still holds"
+    lines = [
+        f"encrypted networks have lost their {barrier} barrier against clear text ({effect}); "
+        f"check {command}: {fault}"
+        for barrier, (fault, command) in faults.items()
+    ]
+    if reconciler.trouble is not None and in_use(cluster):
+        lines.append(f"the barriers of encrypted networks cannot be checked: {reconciler.trouble.what}")
+    return lines
+
+
 def health(cluster: Cluster) -> list[str]:
-    """Return a line where no encrypted network's packets leave this host, or those to some hosts do not arrive."""
+    """Return the lines that `status` shows about encrypted networks."""
+    return [*missing_barriers(cluster), *_outages(cluster)]
+
+
+def _outages(cluster: Cluster) -> list[str]:
+    """Return a line if encrypted networks reach no other host, or do not reach some hosts."""
     error = cluster.reconciler.tunnel_trouble()
     if error is not None:
         remedy = f"; {error.hint}" if error.hint else ""

@@ -26,7 +26,8 @@ BRIDGE = "mo"
 HOST = BRIDGE + "x"
 """Bridges and the host's own devices begin alike, so one pair of rules in somebody else's chain covers them all."""
 VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms", "mw"
-PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL)
+SINK = "md"
+PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
 
 
 def table(vxlan_port: int) -> str:
@@ -64,6 +65,13 @@ container_device = _by_id(CONTAINER_DEVICE)
 tunnel = _by_id(TUNNEL)
 """Names the device of the tunnel of encrypted networks, by the id of the host. wireguard-go files its socket under that
 name, for all network namespaces of a machine."""
+sink = _by_id(SINK)
+"""Names the device that drops the tunnel's packets while WireGuard is down, by the id of the host."""
+
+
+def sink_peer(host_id: bytes) -> str:
+    """Name the other end of the sink's veth pair."""
+    return sink(bytes(byte ^ 0xFF for byte in host_id))
 
 
 def is_ours(name: str) -> bool:

@@ -1,15 +1,15 @@
 """This host's end of the tunnel between hosts, by which encrypted networks' VXLAN packets leave: what there should be,
 and what must be done where the kernel has something else.
 
-It is one WireGuard device for all these networks, with an address that follows from the host's id. Their VXLAN devices
-have such addresses at both ends, so routes decide that a packet is encrypted. Beneath the route into the tunnel lies one
-that leads nowhere (the barrier): without the device a packet would follow the default route, in clear."""
+One WireGuard device serves all these networks. Its address follows from the host's id, and their VXLAN
+devices use such addresses at both ends. Two independent barriers keep those packets off every other
+interface: routes (kernel/wireguard/barrier.py) and a firewall rule (firewall.py)."""
 
 from collections.abc import Container, Iterator, Mapping
 
 import msgspec
 
-from meshd.config import MTU_DEFAULT
+from meshd.config import MTU_DEFAULT, VXLAN_PORT
 from meshd.model import HostFacts, HostId, text_ip
 from meshd.plan import names
 from meshd.plan.objects import Finding
@@ -18,6 +18,7 @@ from meshd.state.networks.encrypted import tunnel_room
 SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose random part is "meshd"
 PREFIX_BITS = 80  # SITE and the cluster's mark; the rest is the beginning of a host's id
 _ID_BYTES = 6
+LOCAL_TABLE = 255  # the routing table that the kernel consults first
 
 MTU_MIN = 1280  # a device with less has no IPv6
 KEEPALIVE_S = 25  # routers forget a UDP connection after 30 s and more
@@ -43,6 +44,7 @@ class Device(msgspec.Struct, frozen=True):
     key: bytes
     port: int
     up: bool = True
+    master: int = 0  # ifindex of a VRF that somebody has put it into
 
 
 class Tunnel(msgspec.Struct, frozen=True):
@@ -52,6 +54,9 @@ class Tunnel(msgspec.Struct, frozen=True):
     device: Device
     address: bytes
     peers: Mapping[bytes, Peer]
+    sink: str  # name of the device that drops the tunnel's packets while WireGuard is down
+    sink_peer: str  # name of the other end of that veth pair
+    vxlan_port: int = VXLAN_PORT
 
     @property
     def prefix(self) -> bytes:
@@ -78,9 +83,15 @@ class Seen(msgspec.Struct, frozen=True):
     peers: Mapping[bytes, SeenPeer] = {}
 
 
-ADDRESS, WAY, BARRIER = "address", "way", "barrier"
-ROUTES = (BARRIER, ADDRESS, WAY)
-"""In the order in which they are put: the barrier comes before all else."""
+ADDRESS = "address"  # this host's address on the WireGuard device
+MAIN_ROUTE = "main-route"  # the route into the tunnel, in the main table
+LOCAL_ROUTE = "local-route"  # the same route in the local table
+UNREACHABLE = "unreachable"  # the main table's fallback while the device is down
+SINK = "sink"  # the local table's fallback: a device that leads nowhere, and the route to it
+RULE = "rule"  # looks the tunnel's prefix up in the local table
+ROUTES = (ADDRESS, UNREACHABLE, MAIN_ROUTE, LOCAL_ROUTE, SINK, RULE)
+WITHOUT_DEVICE = frozenset({UNREACHABLE, SINK, RULE})
+"""The parts that can exist without the WireGuard device."""
 
 
 class Steps(msgspec.Struct, frozen=True):
@@ -135,7 +146,8 @@ def wanted(
     }
     mtu = max(MTU_MIN, tunnel_room(mine.underlay_mtu or MTU_DEFAULT, mine.vtep))
     device = Device(names.alias(cluster, me), mtu, key, port)
-    return Tunnel(names.tunnel(me), device, address(cluster, me), peers)
+    sink = names.sink(me), names.sink_peer(me)
+    return Tunnel(names.tunnel(me), device, address(cluster, me), peers, *sink, mine.vxlan_port)
 
 
 def steps(want: Tunnel, seen: Seen, told: Tunnel | None, *, deletions: bool) -> Steps:
@@ -175,10 +187,14 @@ def findings(want: Tunnel, seen: Seen) -> Iterator[Finding]:
     todo, device = steps(want, seen, None, deletions=False), f"dev {want.name}"
     if todo.device:
         yield Finding("link", device, "not in the kernel" if seen.device is None else "is set otherwise")
+    to = f"{text_ip(want.prefix)}/{PREFIX_BITS}"
     told = {
         ADDRESS: ("addr", f"{text_ip(want.address)}/128 {device}"),
-        WAY: ("route", f"{text_ip(want.prefix)}/{PREFIX_BITS} {device}"),
-        BARRIER: ("route", f"unreachable {text_ip(want.prefix)}/{PREFIX_BITS}"),
+        UNREACHABLE: ("route", f"unreachable {to}"),
+        MAIN_ROUTE: ("route", f"{to} {device}"),
+        LOCAL_ROUTE: ("route", f"{to} {device} table local"),
+        SINK: ("route", f"{to} dev {want.sink} table local"),
+        RULE: ("rule", f"to {to} lookup local"),
     }
     for route in todo.routes:
         yield Finding(*told[route], "not in the kernel")

@@ -289,6 +289,10 @@ class Reconciler:
         """Return why the tunnel of encrypted networks is not as it should be, if so."""
         return None if self._tunnels is None else self._tunnels.trouble
 
+    def tunnel_barrier_fault(self) -> str:
+        """Return why the routing barrier of encrypted networks does not hold; "" while it does."""
+        return "" if self._tunnels is None else self._tunnels.barrier_fault
+
     def tunnel_by(self) -> str:
         """Return whose WireGuard encrypts: "kernel", "wireguard-go", or "" where there is no encrypted network."""
         return "" if self._tunnels is None else self._tunnels.by

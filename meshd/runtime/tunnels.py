@@ -3,7 +3,6 @@ any device or row that needs it, and goes after them."""
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 
 from meshd.errors import KernelError
 from meshd.kernel.wireguard.tunnel import Kind, Wireguard
@@ -30,9 +29,12 @@ class Tunnels:
         self.trouble: KernelError | None = None
         self.by: Kind = ""
         self.unanswered: frozenset[bytes] = frozenset()
+        self.barrier_fault = ""
+        """Why the routing barrier does not hold; "" while it does."""
         self._told_at = 0.0
         self._kernel = kernel
         self._name, self._address = names.tunnel(me), tunnel.address(cluster, me)
+        self._sink = names.sink(me)
         self._told: Tunnel | None = None
         self._left = True  # by an earlier daemon, perhaps
 
@@ -40,7 +42,7 @@ class Tunnels:
         """Put right what there should be, after a change or, with ``look``, in any case. Return what had been changed by
         others."""
         if want is None:
-            self.trouble, self.unanswered, self.by = None, frozenset(), ""
+            self.trouble, self.unanswered, self.by, self.barrier_fault = None, frozenset(), "", ""
         if want is None or (want == self._told and not look):
             return []
         try:
@@ -49,10 +51,10 @@ class Tunnels:
             if steps:
                 self._kernel.apply(want, steps)
             self.by = self._kernel.kind(self._name)
+            self.barrier_fault = self._kernel.detour(want)
         except KernelError as error:
-            self.trouble = error
-            with suppress(KernelError):
-                self._kernel.bar(want)  # whatever else is wrong
+            self._left, self.trouble = True, error
+            self._bar(want)
             return []
         self._left, self.trouble = True, None
         if want != self._told:
@@ -62,12 +64,20 @@ class Tunnels:
             self.unanswered = tunnel.unanswered(want, seen)
         return [(each.object, each.what) for each in tunnel.findings(want, seen)]
 
+    def _bar(self, want: Tunnel) -> None:
+        """Keep the routing barrier in place although the tunnel does not work."""
+        try:
+            self._kernel.bar(want)
+            self.barrier_fault = self._kernel.detour(want)
+        except KernelError as error:
+            self.barrier_fault = error.what
+
     def drop(self, want: Tunnel | None, *, deletions: bool) -> None:
         """Take it down where nothing needs it any more. What this daemon did not make waits for ``deletions``."""
         if want is not None or not self._left or not (deletions or self._told):
             return
         try:
-            self._kernel.remove(self._name, tunnel.prefix(self._address))
+            self._kernel.remove(self._name, self._sink, tunnel.prefix(self._address))
         except KernelError as error:
             self.trouble = error
             return

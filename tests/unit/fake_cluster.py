@@ -175,6 +175,7 @@ class FakeReconciler:
         self.being_made = set()
         self.lost = {}
         self.trouble_of_tunnel, self.silent_in_tunnel = None, frozenset()
+        self.trouble, self.barrier_fault = None, ""
 
     def changed(self, network_id=None, endpoint_id=None):
         self.told.append((network_id, endpoint_id))
@@ -185,6 +186,9 @@ class FakeReconciler:
 
     def tunnel_trouble(self):
         return self.trouble_of_tunnel
+
+    def tunnel_barrier_fault(self):
+        return self.barrier_fault
 
     def tunnel_by(self):
         return ""

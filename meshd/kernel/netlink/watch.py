@@ -22,6 +22,7 @@ from meshd.kernel.firewall import forwardaccepts, nft
 from meshd.kernel.netlink import eventfilter, frames, netlink
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.kernel.rows import addresses, hostroutes, rows
+from meshd.kernel.wireguard import barrier
 from meshd.plan import names
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.objects import FdbTarget, Link, NeighKey
@@ -33,10 +34,11 @@ EVENTS_PER_READ = 256  # kernel events taken in one go, before the loop gets its
 What = Literal["link", "fdb", "neighbour", "address", "route", "firewall"]
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 5, 9
-RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE = 7, 11
+RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 11, 19
 NFNLGRP_NFTABLES = 7
 _GROUPS = (
     RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE,
+    RTNLGRP_IPV6_RULE,
 )  # fmt: skip
 _TABLE_NAME = 1  # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}
 _CHAIN_CHANGES = (3, 5)  # NFT_MSG_NEWCHAIN, NFT_MSG_DELCHAIN
@@ -202,6 +204,8 @@ class Watch:
             name = self._name(index)
             mine = mine or (gone and self._echoes.leaving(name))
             return KernelEvent("route", index, name, gone, mine) if index else None
+        if kind in (barrier.RTM_NEWRULE, barrier.RTM_DELRULE):  # IPv6 rules may divert encrypted networks
+            return KernelEvent("route", gone=kind == barrier.RTM_DELRULE, mine=mine)
         if kind in (addresses.RTM_NEWADDR, addresses.RTM_DELADDR):
             address = addresses.parse_event(chunk, start, end)
             put = kind == addresses.RTM_NEWADDR

@@ -170,7 +170,7 @@ def test_what_the_kernel_does_by_itself_or_on_others_devices_is_no_event(watch):
         "a port's own MAC": fdb(master=5, mac=OWN_MAC, flags=0),
         "that of a port not known yet": fdb(master=5, index=99, flags=0),
         "another's route": route(protocol=4),
-        "a rule": message(32, bytes(12), {}),
+        "a qdisc": message(36, bytes(12), {}),
         "a port that leaves": port(6, DELLINK),
         "an unknown port": port(99),
         "a bridge as its own port": port(5),

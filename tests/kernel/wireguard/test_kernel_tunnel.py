@@ -7,14 +7,21 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.wireguard import tunnel
-from meshd.plan.tunnel import ADDRESS, BARRIER, ROUTES, WAY, Device, Peer, Seen, Steps, Tunnel
-from tests.kernel.inplace import DELLINK, DELROUTE, GETLINK, NEWADDR, NEWLINK, NEWROUTE, kind_of, refusal
+from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, Seen, Steps, Tunnel
+from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
 from tests.kernel.layout import ALIAS, ip
 from tests.kernel.scripted import several_buffers
 
-NAME = "mw01234567"
+NAME, SINK_NAME = "mw01234567", "md01234567"
 PEER = Peer(ip("fd6d::2"), ip("192.0.2.2"), 17947)
-WANT = Tunnel(NAME, Device(ALIAS, 1420, b"public of secret", 17948), ip("fd6d::1"), {b"two": PEER})
+WANT = Tunnel(
+    NAME,
+    Device(ALIAS, 1420, b"public of secret", 17948),
+    ip("fd6d::1"),
+    {b"two": PEER},
+    SINK_NAME,
+    "md76543210",
+)
 ALL = Steps(True, ROUTES, WANT.peers)
 BARRED = "unreachable fd6d::/80 dev lo proto 109 metric 4000000000 pref medium"
 
@@ -69,15 +76,107 @@ def routes(here):
     return [line for line in here.run("ip", "-6", "route") if "/80" in line]
 
 
-def test_the_barrier_comes_first_and_goes_last_and_the_device_is_marked_as_it_is_made(here, end):
+def rules(here):
+    return [line for line in here.run("ip", "-6", "rule") if "/80" in line]
+
+
+def routed_by(here):
+    """Return the device that the kernel chooses for a marked packet to the peer."""
+    words = here.run("ip", "-6", "route", "get", "fd6d::2", "from", "fd6d::1", "mark", "7")[0].split()
+    return words[words.index("dev") + 1]
+
+
+def add_uplink(here, *rules_):
+    """Give table 52 a default route by eth0, and run these `ip -6 rule` commands."""
+    here.ip("link add eth0 up type bridge", "route add ::/0 dev eth0 table 52")
+    here.run("ip", "-6", "-batch", "-", script="\n".join(f"rule {rule}" for rule in rules_))
+
+
+MOVE_LOCAL = ("add pref 32765 lookup local", "del pref 0")
+
+
+def test_removal_leaves_no_device_route_or_rule(here, end):
     assert end.look(WANT) == Seen()
     end.apply(WANT, ALL)
-    end.remove(NAME, WANT.prefix)
-    assert [[*map(kind_of, batch)] for batch in here.link.sent] == [
-        [NEWROUTE], [NEWLINK, NEWLINK], [NEWLINK], [NEWADDR], [NEWROUTE], [DELLINK], [DELROUTE],
-    ]  # fmt: skip
-    assert (here.devices(), routes(here)) == ({}, [])
-    end.remove(NAME, WANT.prefix)
+    end.remove(NAME, SINK_NAME, WANT.prefix)
+    assert (here.devices(), routes(here), rules(here)) == ({}, [], [])
+    end.remove(NAME, SINK_NAME, WANT.prefix)
+
+
+@pytest.mark.parametrize(
+    "added",
+    [
+        ["add pref 5270 lookup 52"],
+        ["add lookup 52"],
+        ["add pref 0 lookup 52"],
+        ["add pref 1 fwmark 7 lookup 52"],
+        ["add pref 1 to fd6d::2 lookup 52"],
+        ["add pref 1 prohibit"],
+        [*MOVE_LOCAL, "add pref 1000 lookup 52"],
+    ],
+    ids="; ".join,
+)
+def test_no_rule_diverts_the_tunnels_packets_even_while_its_device_is_down_or_gone(here, end, added):
+    end.apply(WANT, ALL)
+    add_uplink(here, *added)
+    here.sysctl("ipv6/conf/all/ignore_routes_with_linkdown", 1)
+    assert (routed_by(here), end.detour(WANT)) == (NAME, "")
+    for damage in (f"link set {NAME} down", f"link delete {NAME}"):
+        here.ip(damage)
+        assert (routed_by(here), end.detour(WANT)) == (SINK_NAME, "")
+
+
+def test_the_rule_takes_priority_zero_only_while_that_is_vacant(here, end):
+    end.apply(WANT, ALL)
+    add_uplink(here, *MOVE_LOCAL, "add pref 1 lookup 52")
+    assert end.detour(WANT) == "routing table 52 sends the tunnel's packets to eth0"
+    assert set(ROUTES) - end.look(WANT).routes == {RULE}
+    end.apply(WANT, Steps(routes=(RULE,)))
+    assert (routed_by(here), rules(here)) == (NAME, ["0: from all to fd6d::/80 lookup local"])
+    here.run("ip", "-6", "rule", "add", "pref", "0", "lookup", "local")
+    assert RULE not in end.look(WANT).routes
+    end.apply(WANT, Steps(routes=(RULE,)))
+    assert rules(here) == ["53: from all to fd6d::/80 lookup local"]
+
+
+def test_a_rule_that_rejects_the_tunnels_packets_is_reported(here, end):
+    end.apply(WANT, ALL)
+    add_uplink(here, *MOVE_LOCAL, "add pref 0 prohibit")
+    assert end.detour(WANT) == "a routing rule or route rejects the tunnel's packets (Permission denied)"
+
+
+def test_a_device_that_was_given_a_master_is_released(here, end):
+    end.apply(WANT, ALL)
+    here.ip(f"link del {NAME}", f"link add {NAME} type veth", f"link set {NAME} alias {ALIAS}")
+    here.ip("link add br9 type bridge", f"link set {NAME} master br9")
+    assert end.look(WANT).device.master
+    end.apply(WANT, ALL)
+    assert end.look(WANT).device == WANT.device
+
+
+def test_a_strangers_device_with_the_sinks_name_is_neither_used_nor_deleted(here, end):
+    here.ip(f"link add {SINK_NAME} up type bridge")
+    assert "was left alone" in refusal(end.bar, WANT)[1]
+    assert end.look(WANT).routes == WITHOUT_DEVICE - {SINK}
+    end.remove(NAME, SINK_NAME, WANT.prefix)
+    assert list(here.devices()) == [SINK_NAME]
+
+
+@pytest.mark.parametrize("damage", [f"set {SINK_NAME} down", "set md76543210 down", f"del {SINK_NAME}"])
+def test_a_damaged_sink_is_noticed_and_replaced(here, end, damage):
+    end.bar(WANT)
+    here.ip(f"link {damage}")
+    assert SINK not in end.look(WANT).routes
+    end.bar(WANT)
+    assert routed_by(here) == SINK_NAME
+
+
+def test_the_sink_is_made_again_once_ipv6_is_allowed(here, end):
+    here.sysctl("ipv6/conf/default/disable_ipv6", 1)
+    assert refusal(end.bar, WANT)[0] == errno.EACCES
+    here.sysctl("ipv6/conf/default/disable_ipv6", 0)
+    end.bar(WANT)
+    assert end.look(WANT).routes == WITHOUT_DEVICE
 
 
 @pytest.mark.parametrize("kind", ["wireguard", "tun"])
@@ -98,9 +197,9 @@ def test_a_tunnel_is_seen_as_it_was_wanted_and_putting_it_again_repairs_it(here,
 def test_each_step_is_done_alone(here, end):
     end.apply(WANT, Steps(device=True))
     assert end.look(WANT).routes == set()
-    for done in ([ADDRESS], [ADDRESS, WAY], [ADDRESS, WAY, BARRIER]):
-        end.apply(WANT, Steps(routes=(done[-1],)))
-        assert end.look(WANT).routes == set(done)
+    for count, part in enumerate(ROUTES, start=1):
+        end.apply(WANT, Steps(routes=(part,)))
+        assert end.look(WANT).routes == set(ROUTES[:count])
     here.link.sent.clear()
     end.apply(WANT, Steps(peers={b"two": PEER, b"three": PEER}))
     end.apply(WANT, Steps(removed=(b"two",)))
@@ -112,7 +211,8 @@ def test_the_barrier_is_seen_without_a_device_and_nothing_else_can_be_put(end):
         errno.ENODEV,
         f"the tunnel, device {NAME}: does not exist",
     )
-    assert end.look(WANT) == Seen(None, frozenset({BARRIER}))
+    end.bar(WANT)
+    assert end.look(WANT) == Seen(None, WITHOUT_DEVICE)
 
 
 def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end, monkeypatch):
@@ -145,7 +245,7 @@ def test_a_device_that_is_made_but_not_marked_gets_no_key(here, end, keys):
 def test_wireguard_gos_device_stays_down_and_without_peers(here, end):
     make(here, "tun")
     end.apply(WANT, ALL)
-    end.remove(NAME, WANT.prefix)
+    end.remove(NAME, SINK_NAME, WANT.prefix)
     assert end.look(WANT) == Seen(Device(ALIAS, 1420, b"public of secret", 17948, up=False))
 
 
@@ -158,8 +258,8 @@ def test_a_strangers_device_of_that_name_is_neither_changed_nor_deleted(here, en
         errno.EEXIST,
         "delete or rename it, if nothing else needs it",
     )
-    end.remove(NAME, WANT.prefix)
-    assert [kind_of(each) for batch in here.link.sent for each in batch] == [NEWROUTE, DELROUTE]
+    end.remove(NAME, SINK_NAME, WANT.prefix)
+    assert here.devices()[NAME]["ifalias"] == alias
 
 
 @pytest.mark.parametrize(
@@ -187,11 +287,11 @@ def test_the_barrier_stays_until_the_device_is_known_to_be_gone(here, end):
     end.apply(WANT, ALL)
     for kind in (GETLINK, DELLINK):
         here.link.refuse(kind, errno.EPERM, times=1)
-        assert refusal(end.remove, NAME, WANT.prefix)[0] == errno.EPERM
-        assert BARRIER in end.look(WANT).routes
-    here.link.refuse(DELLINK, errno.ENODEV)
-    end.remove(NAME, WANT.prefix)
-    assert BARRIER not in end.look(WANT).routes
+        assert refusal(end.remove, NAME, SINK_NAME, WANT.prefix)[0] == errno.EPERM
+        assert end.look(WANT).routes >= WITHOUT_DEVICE
+    here.link.refuse(DELLINK, errno.ENODEV, times=1)
+    end.remove(NAME, SINK_NAME, WANT.prefix)
+    assert not WITHOUT_DEVICE & end.look(WANT).routes
 
 
 @pytest.mark.parametrize(

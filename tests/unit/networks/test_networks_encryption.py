@@ -4,10 +4,12 @@ import msgspec
 import pytest
 
 from meshd.config import GossipSettings, Settings
+from meshd.diagnose import doctor
 from meshd.errors import KernelError, Unavailable
 from meshd.model import Network
 from meshd.networks import encryption
 from meshd.networks.networks import create_network
+from meshd.plan.changes.ops import SetFirewall
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import World
 
@@ -68,3 +70,25 @@ def test_nat_is_blamed_only_behind_nat_and_for_hosts_that_are_alive_and_known():
     one.settings = Settings(gossip=GossipSettings(advertise="203.0.113.7"))
     one.world.down.add(two.me)
     assert encryption.health(one) == []
+
+
+def test_status_and_doctor_name_each_missing_barrier_and_warn_when_both_are_lost(pair, monkeypatch):
+    one, _ = pair
+
+    def checks():
+        return [(each.state, each.remedy) for each in doctor.watched(one) if "barrier" in each.detail]
+
+    one.reconciler.refused = {SetFirewall("rules"): KernelError("nft refused")}
+    assert encryption.health(one) == checks() == [], "no encrypted network is on this host"
+    monkeypatch.setattr(encryption, "in_use", lambda cluster: True)
+    (line,) = encryption.health(one)
+    assert "firewall barrier against clear text (the other barrier still holds); check nft" in line
+    one.reconciler.barrier_fault = "routing table 52 sends the tunnel's packets to eth0"
+    assert ["may leave this host unencrypted" in line for line in encryption.health(one)] == [True, True]
+    assert checks() == [("fail", "ip -6 rule"), ("fail", "nft list ruleset")]
+    one.reconciler.refused, one.reconciler.barrier_fault = {}, ""
+    assert checks() == [("ok", "")]
+    one.reconciler.trouble = KernelError("nft is not installed")
+    assert encryption.health(one) == [
+        "the barriers of encrypted networks cannot be checked: nft is not installed"
+    ]

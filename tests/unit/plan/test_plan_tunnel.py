@@ -5,7 +5,7 @@ import pytest
 
 from meshd.model import HostFacts
 from meshd.plan import names, tunnel
-from meshd.plan.tunnel import ADDRESS, BARRIER, ROUTES, WAY, Seen, SeenPeer, Steps
+from meshd.plan.tunnel import ROUTES, Seen, SeenPeer, Steps
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 MARK = "0badcafe"
@@ -69,10 +69,10 @@ def test_the_device_takes_what_the_underlay_leaves_and_never_loses_ipv6(underlay
     assert wanted({**HOSTS, ME: facts("a", 1, underlay_mtu=underlay)}).device.mtu == mtu
 
 
-def test_nothing_is_done_where_all_is_right_and_the_barrier_comes_first_where_nothing_is():
+def test_nothing_is_done_where_all_is_right_and_everything_where_nothing_is():
     want = wanted()
     assert not steps(want, as_wanted(want))
-    assert steps(want, Seen()) == Steps(device=True, routes=(BARRIER, ADDRESS, WAY), peers=want.peers)
+    assert steps(want, Seen()) == Steps(device=True, routes=ROUTES, peers=want.peers)
 
 
 def test_a_peer_that_speaks_from_elsewhere_is_followed_until_it_is_silent():
@@ -106,9 +106,12 @@ def test_what_differs_is_named_as_ip_names_it():
     told = [f"{one.object} {one.what}" for one in tunnel.findings(want, Seen())]
     assert told == [
         "link dev mwaaaaaaaa",
-        "route unreachable fd6d:6573:6864:bad:cafe::/80",
         "addr fd6d:6573:6864:bad:cafe:aaaa:aaaa:aaaa/128 dev mwaaaaaaaa",
+        "route unreachable fd6d:6573:6864:bad:cafe::/80",
         "route fd6d:6573:6864:bad:cafe::/80 dev mwaaaaaaaa",
+        "route fd6d:6573:6864:bad:cafe::/80 dev mwaaaaaaaa table local",
+        "route fd6d:6573:6864:bad:cafe::/80 dev mdaaaaaaaa table local",
+        "rule to fd6d:6573:6864:bad:cafe::/80 lookup local",
         "peer fd6d:6573:6864:bad:cafe:bbbb:bbbb:bbbb dev mwaaaaaaaa",
     ]
     assert next(tunnel.findings(want, Seen())).why == "not in the kernel"

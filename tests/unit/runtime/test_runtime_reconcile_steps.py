@@ -13,6 +13,7 @@ from meshd.plan import names
 from meshd.plan.changes import kernelcache, ops
 from meshd.plan.changes.rowevents import Told
 from meshd.plan.objects import FdbKey, FdbTarget, Finding, ForwardChain, ForwardState
+from meshd.plan.tunnel import ROUTES, UNREACHABLE
 from meshd.plan.view import View
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tunnels import Tunnels
@@ -237,7 +238,7 @@ async def test_a_tunnel_that_was_refused_or_changed_is_shown_and_put_right(rig, 
     rig.wireguard.refuses = None
     await trio.sleep(1)
     assert rig.reconciler.tunnel_trouble() is None
-    rig.wireguard.seen = replace(rig.wireguard.seen, routes=frozenset({"address", "way"}))
+    rig.wireguard.seen = replace(rig.wireguard.seen, routes=frozenset(ROUTES) - {UNREACHABLE})
     (missing,) = (await rig.reconciler.diff())["missing"]
     await trio.sleep(30)
     assert rig.told == [[("route", missing.what)]]
@@ -367,7 +368,7 @@ async def test_rows_and_routes_of_the_tunnel_that_are_missing_are_shown_together
     await rig.change()
     del rig.kernel.state.neigh[ROW]
     (row,) = (await rig.reconciler.diff())["missing"]
-    rig.wireguard.seen = replace(rig.wireguard.seen, routes=frozenset({"address", "way"}))
+    rig.wireguard.seen = replace(rig.wireguard.seen, routes=frozenset(ROUTES) - {UNREACHABLE})
     first, second = (await rig.reconciler.diff())["missing"]
     assert (first, second.object) == (row, "route")
 

@@ -28,6 +28,7 @@ MORE = tunnel.wanted(ME, b"a" * 32, 9, MARK, {**HOSTS, THIRD: facts("c", 3)})
 class FakeWireguard:
     def __init__(self):
         self.seen, self.refuses, self.looks, self.removed, self.barred = Seen(), None, 0, 0, 0
+        self.diverted = ""
 
     def kind(self, name):
         return "kernel"
@@ -39,6 +40,9 @@ class FakeWireguard:
     def bar(self, want):
         self.barred += 1
 
+    def detour(self, want):
+        return self.diverted
+
     def apply(self, want, steps):
         if self.refuses:
             raise self.refuses
@@ -49,8 +53,8 @@ class FakeWireguard:
             del peers[key]
         self.seen = Seen(want.device, frozenset(ROUTES), peers)
 
-    def remove(self, name, prefix):
-        assert (name, prefix) == (WANT.name, WANT.prefix)
+    def remove(self, name, sink, prefix):
+        assert (name, sink, prefix) == (WANT.name, WANT.sink, WANT.prefix)
         self.removed += 1
         self.seen = Seen()
 
@@ -78,7 +82,7 @@ def test_a_change_is_followed_and_no_change_costs_no_look(tunnels, kernel):
 
 def test_what_others_changed_is_put_right_and_told(tunnels, kernel):
     tunnels.ensure(WANT, deletions=False)
-    kernel.seen = msgspec.structs.replace(kernel.seen, routes=frozenset({"address", "way"}))
+    kernel.seen = msgspec.structs.replace(kernel.seen, routes=frozenset(ROUTES) - {tunnel.UNREACHABLE})
     assert tunnels.ensure(WANT, deletions=False, look=True) == [
         ("route", "unreachable fd6d:6573:6864:bad:cafe::/80")
     ]
@@ -148,9 +152,17 @@ def test_silent_peers_are_named_once_they_had_time_and_nothing_is_said_of_a_tunn
         assert tunnels.unanswered == unanswered
     kernel.refuses, kernel.bar = KernelError("first"), raising(KernelError("second"))
     tunnels.ensure(MORE, deletions=False)
-    assert tunnels.trouble.what == "first"
+    assert (tunnels.trouble.what, tunnels.barrier_fault) == ("first", "second")
     assert tunnels.ensure(None, deletions=False, look=True) == []
-    assert (tunnels.trouble, tunnels.unanswered, tunnels.by) == (None, set(), "")
+    assert (tunnels.trouble, tunnels.unanswered, tunnels.by, tunnels.barrier_fault) == (None, set(), "", "")
+
+
+@pytest.mark.parametrize("refusal", [None, KernelError("no WireGuard")])
+def test_a_detour_is_reported_while_it_lasts_whether_or_not_the_tunnel_works(tunnels, kernel, refusal):
+    kernel.refuses = refusal
+    for kernel.diverted in ("", "by eth0", ""):
+        tunnels.ensure(WANT, deletions=False, look=True)
+        assert tunnels.barrier_fault == kernel.diverted
 
 
 def test_all_that_others_changed_at_once_is_told(tunnels, kernel):

@@ -1,0 +1,204 @@
+"""The routing barrier: routes that keep packets for tunnel addresses on the WireGuard device, or drop them.
+
+The routes are in the ``local`` table, which the kernel consults before any rule that a VPN, a second uplink
+or a firewall mark adds. A rule of our own at priority 0 would do the same, but the kernel would then give
+priority 0 to every later rule that names none, which reverses the order that wg-quick relies on.
+
+While the WireGuard device is down or missing, a second route leads into the *sink*: a veth pair on which no
+neighbour answers. An ``unreachable`` route would be simpler, but systemd-networkd deletes routes that have no
+device, and after a rollback it would block the tunnel, whereas earlier versions delete the sink as stale. An
+empty bridge loses its carrier, and ``ignore_routes_with_linkdown`` would then skip the route.
+
+Hosts with VRFs often move the rule for the local table behind other rules. A rule for the tunnel's prefix
+alone keeps the table early. The main table has the two routes that earlier versions maintain.
+
+Layouts: linux/rtnetlink.h, linux/fib_rules.h."""
+
+import errno
+import socket
+import struct
+from collections.abc import Collection, Iterator
+
+from meshd.config import ROUTE_PROTOCOL
+from meshd.errors import KernelError
+from meshd.kernel.devices import linkdump, linkwrite
+from meshd.kernel.netlink import frames, netlink
+from meshd.kernel.rows import hostroutes
+from meshd.kernel.rows.hostroutes import RT_TABLE_MAIN, RTA_DST, RTA_OIF, RTA_TABLE, RTMSG, RTN_UNICAST
+from meshd.kernel.wireguard.requests import find_device, name_taken, send
+from meshd.plan.objects import Route
+from meshd.plan.tunnel import (
+    LOCAL_ROUTE,
+    LOCAL_TABLE,
+    MAIN_ROUTE,
+    PREFIX_BITS,
+    RULE,
+    SINK,
+    SITE,
+    UNREACHABLE,
+    Tunnel,
+)
+
+RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
+FRA_DST, FRA_PRIORITY, FRA_PROTOCOL = 1, 6, 21
+FR_ACT_TO_TBL = 1
+RTA_SRC, RTA_IP_PROTO, RTA_DPORT = 2, 27, 29
+RTN_UNREACHABLE = 7
+RTPROT_KERNEL = 2
+
+FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes precedence
+RULE_PRIORITY = 53  # that of the name server's rule, so the default priority of later rules stays as it is
+SINK_MTU = 65535  # a smaller one would make VXLAN tell containers to lower their path MTU
+IFF_LOWER_UP = 0x10000
+
+_U32 = struct.Struct("=I")
+_PUT = frames.CREATE | frames.REPLACE
+
+
+class Barrier:
+    """Reads and writes the barrier. All methods block and raise KernelError."""
+
+    def __init__(self, link: netlink.Netlink) -> None:
+        self._netlink = link
+
+    def present(self, want: Tunnel, device: int) -> set[str]:
+        """Return the parts that are in place. ``device``: the WireGuard device's ifindex, 0 if missing."""
+        sink = find_device(self._netlink, want.sink)
+        parts = {
+            (RT_TABLE_MAIN, RTN_UNREACHABLE, 0): UNREACHABLE,
+            (RT_TABLE_MAIN, RTN_UNICAST, device): MAIN_ROUTE,
+            (LOCAL_TABLE, RTN_UNICAST, device): LOCAL_ROUTE,
+        }
+        if sink is not None and _is_sink(sink) and sink.flags & IFF_LOWER_UP:
+            parts[LOCAL_TABLE, RTN_UNICAST, sink.ifindex] = SINK
+        found = {parts[route] for route in self._routes(want.prefix) if route in parts}
+        ours, priority = self._rules(want.prefix)
+        return found | {RULE} if ours == {priority} else found
+
+    def put(self, want: Tunnel, parts: Collection[str], device: int = 0) -> None:
+        """Put these parts in place. The route into the tunnel precedes the sink, so no packet is lost."""
+        if UNREACHABLE in parts:
+            send(self._netlink, [_fallback(hostroutes.RTM_NEWROUTE, _PUT, want.prefix)])
+        for part, table in ((MAIN_ROUTE, 0), (LOCAL_ROUTE, LOCAL_TABLE)):
+            if part in parts:
+                route = Route(want.name, want.prefix, want.address, PREFIX_BITS, table)
+                send(self._netlink, hostroutes.put([route], {want.name: device}))
+        if RULE in parts:
+            ours, priority = self._rules(want.prefix)
+            added = [_rule(RTM_NEWRULE, want.prefix, each) for each in {priority} - ours]
+            deleted = [_rule(RTM_DELRULE, want.prefix, each) for each in ours - {priority}]
+            send(self._netlink, [*added, *deleted])
+        if SINK in parts:
+            self._put_sink(want)
+
+    def remove(self, sink: str, prefix: bytes) -> None:
+        """Delete all that does not disappear with the WireGuard device."""
+        self._delete_sink(sink)
+        rules = [_rule(RTM_DELRULE, prefix, priority) for priority in self._rules(prefix)[0]]
+        send(self._netlink, rules, ignore=errno.ENOENT)
+        send(self._netlink, [_fallback(hostroutes.RTM_DELROUTE, 0, prefix)], ignore=errno.ESRCH)
+
+    def detour(self, want: Tunnel) -> str:
+        """Ask the kernel how it routes VXLAN packets to each peer.
+
+        Return "" if all of them go to the tunnel or the sink, else a phrase that says where one goes."""
+        ours = (find_device(self._netlink, name) for name in (want.name, want.sink))
+        safe = {device.ifindex for device in ours if device is not None}
+        for answer in self._netlink.get([_lookup(want, peer.address) for peer in want.peers.values()]):
+            if isinstance(answer, KernelError):
+                return f"a routing rule or route rejects the tunnel's packets ({answer.words})"
+            route = frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size, len(answer))
+            index, table = (linkdump.number(route.get(field)) for field in (RTA_OIF, RTA_TABLE))
+            if index not in safe:
+                device = find_device(self._netlink, "", index)
+                name = device.name if device is not None else f"interface {index}"
+                return f"routing table {table} sends the tunnel's packets to {name}"
+        return ""
+
+    def _put_sink(self, want: Tunnel) -> None:
+        """Create the sink anew, whatever is wrong with it, and its route."""
+        for name in (want.sink, want.sink_peer):
+            self._delete_sink(name)
+            if find_device(self._netlink, name) is not None:
+                raise name_taken(name)
+        peer = linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + linkwrite.named(want.sink_peer)
+        requests = [linkwrite.new_device(want.sink, "veth", frames.attribute(linkwrite.VETH_INFO_PEER, peer))]
+        settings = linkwrite.marked(want.device.alias) + linkwrite.sized(SINK_MTU) + linkwrite.NO_LINK_LOCAL
+        for end in map(linkwrite.named, (want.sink, want.sink_peer)):
+            requests += [linkwrite.change(end + settings), linkwrite.change(end, up=True)]
+        send(self._netlink, requests)  # the kernel completes one send even if we are killed
+        index = self._netlink.index_of(want.sink)
+        if index is None:
+            raise KernelError(f"device {want.sink}", errno=errno.ENODEV, words="does not exist")
+        send(self._netlink, [_fallback(hostroutes.RTM_NEWROUTE, _PUT, want.prefix, index)])
+
+    def _delete_sink(self, name: str) -> None:
+        seen = find_device(self._netlink, name)
+        if seen is not None and _is_sink(seen):
+            request = linkwrite.change(b"", seen.ifindex, kind=linkdump.RTM_DELLINK)
+            send(self._netlink, [request], ignore=errno.ENODEV)
+
+    def _routes(self, prefix: bytes) -> Iterator[tuple[int, int, int]]:
+        """Yield table, type and ifindex (0 unless unicast) of our routes to the prefix."""
+        for table in (RT_TABLE_MAIN, LOCAL_TABLE):
+            head = RTMSG.pack(socket.AF_INET6, 0, 0, 0, table, ROUTE_PROTOCOL, 0, 0, 0)
+            for fields, route in self._dump(hostroutes.RTM_GETROUTE, head, hostroutes.RTM_NEWROUTE):
+                _, bits, _, _, in_table, protocol, _, kind, _ = fields
+                if (bits, protocol, route.get(RTA_DST)) == (PREFIX_BITS, ROUTE_PROTOCOL, prefix):
+                    yield in_table, kind, linkdump.number(route.get(RTA_OIF)) if kind == RTN_UNICAST else 0
+
+    def _rules(self, prefix: bytes) -> tuple[set[int], int]:
+        """Return the priorities that our rule has, and the one that it should have.
+
+        That is 0 where the host has vacated it: the first rule does not affect default priorities."""
+        ours, wanted = set[int](), 0
+        head = RTMSG.pack(socket.AF_INET6, 0, 0, 0, 0, 0, 0, 0, 0)
+        for (_, bits, _, _, table, *_), rule in self._dump(RTM_GETRULE, head, RTM_NEWRULE):
+            priority, destination = linkdump.number(rule.get(FRA_PRIORITY)), rule.get(FRA_DST, b"")
+            if (destination, bits, table) == (prefix, PREFIX_BITS, LOCAL_TABLE):
+                ours.add(priority)
+            elif priority == 0 and not (destination.startswith(SITE) and table == LOCAL_TABLE):
+                wanted = RULE_PRIORITY
+        return ours, wanted
+
+    def _dump(
+        self, request: int, head: bytes, answer: int
+    ) -> Iterator[tuple[tuple[int, ...], dict[int, bytes]]]:
+        """Yield header fields and attributes of each route or rule; both headers have the same layout."""
+        for chunk in self._netlink.dump(frames.request(request, 0, head)):
+            for kind, _, start, end in frames.split(chunk):
+                at = start + frames.HEADER_BYTES
+                if kind == answer:
+                    yield RTMSG.unpack_from(chunk, at), frames.attributes(chunk, at + RTMSG.size, end)
+
+
+def _is_sink(seen: linkdump.Seen) -> bool:
+    return seen.kind == "veth" and linkdump.marked(seen)
+
+
+def _fallback(kind: int, flags: int, prefix: bytes, sink: int = 0) -> bytes:
+    """Pack a request for the sink's route in the local table or, without ``sink``, the unreachable one."""
+    table, route_type = (LOCAL_TABLE, RTN_UNICAST) if sink else (RT_TABLE_MAIN, RTN_UNREACHABLE)
+    body = RTMSG.pack(socket.AF_INET6, PREFIX_BITS, 0, 0, table, ROUTE_PROTOCOL, 0, route_type, 0)
+    body += frames.attribute(RTA_DST, prefix)
+    body += frames.attribute(hostroutes.RTA_PRIORITY, _U32.pack(FALLBACK_METRIC))
+    return frames.request(kind, flags, body + (frames.attribute(RTA_OIF, _U32.pack(sink)) if sink else b""))
+
+
+def _rule(kind: int, prefix: bytes, priority: int) -> bytes:
+    """Pack a request for ``to PREFIX lookup local``. systemd-networkd keeps rules of protocol ``kernel``."""
+    body = RTMSG.pack(socket.AF_INET6, PREFIX_BITS, 0, 0, LOCAL_TABLE, 0, 0, FR_ACT_TO_TBL, 0)
+    body += frames.attribute(FRA_DST, prefix) + frames.attribute(FRA_PRIORITY, _U32.pack(priority))
+    if kind == RTM_DELRULE:
+        return frames.request(kind, 0, body)
+    protocol = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))
+    return frames.request(kind, frames.CREATE | frames.EXCL, body + protocol)
+
+
+def _lookup(want: Tunnel, peer: bytes) -> bytes:
+    """Pack the route lookup that a VXLAN device makes for a packet to a peer."""
+    body = RTMSG.pack(socket.AF_INET6, 128, 128, 0, 0, 0, 0, 0, 0)
+    body += frames.attribute(RTA_DST, peer) + frames.attribute(RTA_SRC, want.address)
+    body += frames.attribute(RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
+    body += frames.attribute(RTA_DPORT, want.vxlan_port.to_bytes(2, "big"))
+    return frames.request(hostroutes.RTM_GETROUTE, 0, body)
