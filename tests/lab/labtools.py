@@ -98,27 +98,27 @@ RELEASED = "564cdd5"
 """The commit of the released version."""
 
 
-def unpack_released(folder: Path, *trees: str) -> None:
+def unpack_released(folder: Path, *trees: str, commit: str = RELEASED) -> None:
     """Write the released version's ``trees``, all where none is named, into a folder."""
     root = Path(__file__).parents[2]
     made = subprocess.run(
-        ["git", "-c", f"safe.directory={root}", "-C", root, "archive", RELEASED, *trees],
+        ["git", "-c", f"safe.directory={root}", "-C", root, "archive", commit, *trees],
         capture_output=True,
         check=False,
     )
     if made.returncode:
-        pytest.skip(f"needs the repository's history with {RELEASED}")
+        pytest.skip(f"needs the repository's history with {commit}")
     folder.mkdir()
     subprocess.run(["tar", "-x", "-C", folder], input=made.stdout, check=True)
 
 
 @contextmanager
-def released_package(lab: Lab) -> Iterator[Path]:
+def released_package(lab: Lab, commit: str = RELEASED) -> Iterator[Path]:
     """Have the released version's package where a lab's daemons can read it: ``host.start(package)``. Its commands are in
     ``cli`` beside it."""
     folder = ROOT / f"released-{lab.id}"
     try:
-        unpack_released(folder, "meshd", "cli")
+        unpack_released(folder, "meshd", "cli", commit=commit)
         yield folder / "meshd"
     finally:
         shutil.rmtree(folder, ignore_errors=True)

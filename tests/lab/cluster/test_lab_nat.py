@@ -7,10 +7,11 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
+from meshd.config import VXLAN_PORT
 from meshd.model import text_ip
 from tests.lab import nat
+from tests.lab.capture import Capture
 from tests.lab.labtools import Attached, no_ping_is_lost
-from tests.lab.networks.test_lab_overlay import VXLAN_PORT, Capture
 
 FIRST = "192.0.2.1"
 

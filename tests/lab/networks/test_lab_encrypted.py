@@ -10,9 +10,10 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
+from meshd.config import VXLAN_PORT
 from tests.lab import nat, wireguard
+from tests.lab.capture import Capture
 from tests.lab.labtools import Attached, no_ping_is_lost
-from tests.lab.networks.test_lab_overlay import VXLAN_PORT, Capture
 
 TUNNEL_PORT = 17947
 MOVED = wires.address(77)

@@ -5,7 +5,6 @@ import os
 import signal
 import struct
 import subprocess
-import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +13,7 @@ from meshctl.client import Client
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
+from tests.lab.capture import Capture
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
 
 ARP, IPV4, IPV6 = 0x0806, 0x0800, 0x86DD
@@ -221,50 +221,3 @@ def inner_kind(frame: bytes) -> int | tuple[int, int]:
     if kind == IPV6 and inner[14 + 6] == 58 and inner[14 + 40] in NEIGHBOUR_DISCOVERY:
         return (IPV6, inner[14 + 40])
     return int(kind)
-
-
-class Capture:
-    """tcpdump on a device of a namespace, from entering to leaving; then the frames."""
-
-    def __init__(self, namespace: str, device: str, what: str, base: Path) -> None:
-        self.file = base.with_suffix(".pcap")
-        command = [
-            "ip",
-            "netns",
-            "exec",
-            namespace,
-            "tcpdump",
-            "--immediate-mode",
-            "-U",
-            "-n",
-            "-i",
-            device,
-            "-w",
-            str(self.file),
-            *([what] if what else []),
-        ]
-        self.said = base.with_suffix(".txt")
-        with self.said.open("wb") as output:
-            self.process = subprocess.Popen(
-                [*command[:5], "-Z", "root", *command[5:]], stdin=subprocess.DEVNULL, stderr=output
-            )
-
-    def __enter__(self) -> "Capture":
-        wait_for("tcpdump listens", 25, lambda: b"listening on" in self.said.read_bytes())
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        time.sleep(0.2)  # what was sent last is still on its way through tcpdump's buffer
-        self.process.send_signal(signal.SIGINT)
-        self.process.wait(timeout=60)
-
-    def frames(self) -> list[bytes]:
-        """Return the captured frames: pcap with a 24-byte header and 16 bytes before each frame."""
-        raw = self.file.read_bytes()
-        order = "<" if raw[:4] in (b"\xd4\xc3\xb2\xa1", b"\x4d\x3c\xb2\xa1") else ">"
-        found, at = [], 24
-        while at + 16 <= len(raw):
-            (length,) = struct.unpack_from(f"{order}I", raw, at + 8)
-            found.append(raw[at + 16 : at + 16 + length])
-            at += 16 + length
-        return found
