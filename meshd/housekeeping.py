@@ -65,6 +65,7 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
         now, used = cluster.now(), time.process_time()
         _tell_of_disk(cluster, writer)
         cluster.look_for_twin()
+        cluster.check_bridge_netfilter()
         _tell(cluster, EXPOSED, exposed(secrets(cluster.settings)))
         _tell(cluster, NAMESAKES, namesakes(cluster.members.values()))
         _tell(cluster, ALONE, solitude.look(cluster))

@@ -33,6 +33,7 @@ from meshd.node import (
     SyncWanted,
 )
 from meshd.runtime.cluster import Cluster
+from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.swim import events as swim
 
 log = structlog.get_logger()
@@ -105,6 +106,8 @@ def _changed(cluster: Cluster, event: Changed) -> None:
         cluster.background(leave.end_forgotten, cluster, body)
     if isinstance(former, Network) and before is not None and change.item is not None and item is None:
         cluster.background(keep_if_in_use, cluster, before)
+    if any(isinstance(each, Network) and is_kubernetes(each) for each in (body, former)):
+        cluster.background(hostaccess.follow, cluster, change.key.id)
     if isinstance(former, Endpoint) and item is None:
         cluster.background(_endpoint_gone, cluster, former.network)
     if change.key.kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):

@@ -48,7 +48,8 @@ async def detach(
         return await release(cluster, [endpoint_id])
     if attachment.netns_cookie == HOST_NETNS and not force:
         what = f"endpoint {text_id(endpoint_id)} is this host itself"
-        raise Conflict(what, "it goes with the last other endpoint here")
+        hint = "meshd releases it with the last other endpoint here, or with a --kubernetes network itself"
+        raise Conflict(what, hint)
     return await _unplug(cluster, {endpoint_id: attachment}, ended)
 
 

@@ -1,8 +1,11 @@
-"""The host's own endpoint on a network that was made with --host-access.
+"""The host's own endpoint on a network that was made with --host-access or --kubernetes.
 
 It has an address and a MAC like any other, and a device of its own (plan/desired.py): on an overlay a veth pair, on a macvlan
 network a macvlan, since the kernel does not let the parent reach those on it. The host has it as long as it has another endpoint
 on the network. Whoever attaches or detaches sees to that, and housekeeping in case one of them was cut short.
+
+On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
+NodePorts must reach pods from nodes that run none.
 """
 
 import re
@@ -15,12 +18,13 @@ from meshd.endpoints import lan
 from meshd.endpoints.detach import release
 from meshd.endpoints.records import following, fresh_endpoint_id, item_of
 from meshd.errors import MeshdError
-from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, Version
-from meshd.networks import networks
+from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId, Version
+from meshd.networks import encryption, networks
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allotted
+from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import LAN_DRIVERS
 
 _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
@@ -32,9 +36,14 @@ async def keep(cluster: Cluster, network: Item) -> None:
         return
     async with cluster.locks.hosting(network.id):
         mine, others = _here(cluster, network.id)
-        if others and mine is None and not cluster.allocation_stopped:
-            await _create(cluster, network)
-        elif mine is not None and not others:
+        permanent = _is_permanent(cluster, network.id)
+        if mine is None and not cluster.allocation_stopped:
+            if others:
+                await _create(cluster, network)
+            elif permanent and not _may_be_adopted(cluster, network.id):
+                await encryption.check(cluster, networks.facts(network))
+                await _create(cluster, network)
+        elif mine is not None and not others and not permanent:
             await release(cluster, [mine])
             if networks.facts(network).driver in LAN_DRIVERS:
                 await cluster.reconciler.settled()
@@ -43,16 +52,45 @@ async def keep(cluster: Cluster, network: Item) -> None:
             await _rename(cluster, network, mine)
 
 
+async def follow(cluster: Cluster, network_id: NetworkId) -> None:
+    """Create or release this host's own endpoint after its network was created, changed or removed."""
+    if network_id in cluster.networks:
+        await keep(cluster, networks.by_id(cluster, network_id))
+        return
+    async with cluster.locks.hosting(network_id):
+        item = cluster.store.get(Kind.NETWORK, network_id)
+        mine, others = _here(cluster, network_id)
+        if item is not None and item.dead and mine is not None and not others:
+            await release(cluster, [mine])
+
+
 async def keep_all(cluster: Cluster) -> None:
     """Do it for every network, also where it fails on one. Raises the first error then."""
     refused: list[MeshdError] = []
-    for network in networks.live(cluster):
+    with_access = [id_ for id_, network in cluster.networks.items() if network.host_access]
+    removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
+    for network_id in (*with_access, *removed):
         try:
-            await keep(cluster, network)
+            await follow(cluster, network_id)
         except MeshdError as error:
             refused.append(error)
     if refused:
         raise refused[0]
+
+
+def _is_permanent(cluster: Cluster, network_id: NetworkId) -> bool:
+    """Tell whether this host needs its own endpoint on a network even without other endpoints there."""
+    network = cluster.networks.get(network_id)
+    return network is not None and is_kubernetes(network) and not network.removing
+
+
+def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
+    """Tell whether the kernel may still hold this host's endpoint from before its state was lost (adopt.py)."""
+    return (
+        not cluster.ready
+        or any(each.network == network_id for each in cluster.adoption.waiting.values())
+        or any(id_ not in cluster.attachments for id_ in cluster.endpoints.at(network_id, cluster.me))
+    )
 
 
 async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:

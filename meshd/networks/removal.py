@@ -3,16 +3,22 @@
 A host that has an endpoint on it at that moment writes the network anew above the tombstone, marked ``removing``. It takes no new
 endpoints then, and when its last one is gone, every host that sees this writes the same tombstone. Both records follow from what
 they replace, so hosts that act at once write the same one.
+
+The hosts' own endpoints on a Kubernetes network do not count as users: each host releases its endpoint when it
+learns of the removal (endpoints/hostaccess.py), so a host that is down does not hold the removal up.
 """
 
 from collections import Counter
+from collections.abc import Iterable
 
 import msgspec
 
 from meshd.errors import BadRequest, InUse
-from meshd.model import HostId, Item, Network, NetworkId, Removed, Version
+from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version
 from meshd.networks import networks
+from meshd.plan import names
 from meshd.runtime.cluster import Cluster
+from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.request import BUILTIN_NAMES
 
 ROUND = 1 << 32
@@ -30,17 +36,26 @@ async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
         name = networks.facts(item).name
         if networks.is_local(item) and name in BUILTIN_NAMES:
             raise BadRequest(f"network {name} cannot be removed: it always exists")
-        using = cluster.endpoints.users(item.id)
-        if using:
-            total, told = sum(using.values()), ", ".join(_told(cluster, using))
+        users = _users(cluster, item, cluster.endpoints.on(item.id))
+        if users:
+            by_host = Counter(cluster.endpoints[id_].host for id_ in users)
+            total, told = len(users), ", ".join(_told(cluster, by_host))
             raise InUse(
                 f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}",
                 f"detach them first; meshctl endpoint ls --network {name} lists them",
-                cluster.endpoints.on(item.id),
+                users,
             )
         with cluster.locks.closing(item.id, name):
             await cluster.commit([_tombstone(item)])
     return item
+
+
+def _users(cluster: Cluster, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
+    """Return those of a network's endpoints that keep it from being removed."""
+    if not is_kubernetes(networks.facts(network)):
+        return list(endpoints)
+    host_device = names.host(network.id)
+    return [id_ for id_ in endpoints if cluster.endpoints[id_].ifname != host_device]
 
 
 def _told(cluster: Cluster, using: Counter[HostId]) -> list[str]:
@@ -62,7 +77,7 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     now = cluster.store.get(before.kind, before.id)
     if now is None or not now.dead or not isinstance(before.body, Network):
         return False
-    if not cluster.endpoints.at(before.id, cluster.me):
+    if not _users(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
         return False
     # Hosts that knew different updates keep different records, of which the newest stands.
     updates = before.version.counter % ROUND

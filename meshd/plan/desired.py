@@ -23,6 +23,7 @@ from meshd.plan.ways import leads_out
 from meshd.state.networks import routed, vips
 from meshd.state.networks.allowed import allowed
 from meshd.state.networks.encrypted import is_encrypted
+from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import mode_of
 
 Members = dict[EndpointId, Endpoint]
@@ -244,9 +245,19 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     alias, mtu = names.alias(view.cluster, network_id), network_mtu(view, network)
     bridge = names.bridge(network_id)
     mac = names.gateway_mac(network_id)
+    netfilter = is_kubernetes(network) and view.bridge_netfilter
     kernel.links[bridge] = objects.Link(
-        bridge, "bridge", alias, mtu, mac=mac, narrow=host, localnet=bool(part.publishing)
+        bridge,
+        "bridge",
+        alias,
+        mtu,
+        mac=mac,
+        narrow=host,
+        localnet=bool(part.publishing),
+        netfilter=netfilter,
     )
+    if is_kubernetes(network):
+        kernel.elements.update(firewall.node_elements(names.host(network_id), bridge_netfilter=netfilter))
     also = (names.host(network_id),) if host else ()
     kernel.elements.update(firewall.network_elements(bridge, network, also))
     kernel.elements.update(firewall.vip_elements(vips.packed(network)))

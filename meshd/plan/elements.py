@@ -72,6 +72,8 @@ SETS: dict[str, SetSpec] = {
     "internal": SetSpec("inet", ("ifname",)),
     "same": SetSpec("inet", ("ifname", "ifname")),
     "apart": SetSpec("inet", ("ifname", "ifname")),
+    "nodes": SetSpec("inet", ("ifname",)),
+    "unmasqueraded": SetSpec("inet", ("ifname",)),
     "selves4": SetSpec("inet", ("ipv4_addr", "ipv4_addr")),
     "selves6": SetSpec("inet", ("ipv6_addr", "ipv6_addr")),
     "members4": SetSpec("inet", ("ipv4_addr",)),

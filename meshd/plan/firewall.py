@@ -27,6 +27,10 @@ over IPv4 reaches.
 
 ``postrouting``: a neighbour that uses the host's address for a published port is masqueraded: else the answer would go
 to it directly, without translation. With br_netfilter the bridge translates and the neighbour's address stays.
+On a Kubernetes network kube-proxy's translations are routed out through the host's own device. They keep the pod's
+address if br_netfilter is there to translate the bridged answers (``unmasqueraded``). What the node itself sends to
+pods always gets its overlay address (``nodes``): after kube-proxy's DNAT it still has a LAN address as its source, and
+the answer would leave through the backend's node.
 
 ``outward``: containers known outside by their own addresses (``routed4``, ``routed6``) are still masqueraded towards
 members. A member on the same overlay would take their packets for forged.
@@ -171,7 +175,8 @@ _INET = """\
 
 	chain m_postrouting {
 		type nat hook postrouting priority srcnat; policy accept;
-		iifname . oifname @m_same ct status dnat masquerade
+		oifname != @m_unmasqueraded iifname . oifname @m_same ct status dnat masquerade
+		oifname @m_nodes fib saddr type local masquerade
 		iifname . oifname @m_apart ct status dnat masquerade
 		ip saddr . ip daddr @m_selves4 masquerade
 		ip6 saddr . ip6 daddr @m_selves6 masquerade
@@ -344,6 +349,12 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
         if is_encrypted(network):
             found[element("encrypted", vni)] = b""
     return found
+
+
+def node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
+    """Return the elements for the host's own device on a Kubernetes network."""
+    sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
+    return {element(name, host_device.encode()): b"" for name in sets}
 
 
 def closed_elements(links: Iterable[Link]) -> Elements:

@@ -29,7 +29,7 @@ from meshd.plan.elements import element, key_fields
 from meshd.plan.objects import CONTAINER_DEVICE_KINDS, FarEnd, Kernel, Link
 from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.singles import number
-from meshd.state.networks import allowed, encrypted, routed, vips
+from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
 from meshd.state.networks.subnets import Wanted, lay_out
 
 RUNTIME = "unknown"
@@ -212,6 +212,8 @@ def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
     options = dict(_options(kernel, bridge, prefixes, vxlan))
     if gateways and any(ipaddress.ip_address(server).packed in held for server in names.NAME_SERVERS):
         options["default-route"] = "no"
+    if element("nodes", host.encode()) in kernel.elements:
+        options[kubernetes.OPTION] = "yes"
     if any(len(text) > OPTION_MAX_CHARS for text in options.values()):
         raise BadRequest("too many virtual addresses")
     network = msgspec.structs.replace(

@@ -38,6 +38,7 @@ class View(msgspec.Struct, frozen=True):
     bridges: Mapping[bytes, Bridge] = {}
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
     kept: frozenset[NetworkId] = frozenset()
+    bridge_netfilter: bool = False  # the kernel has br_netfilter
 
     def frozen(self) -> "View":
         """Return a view with copies of the mappings, for another thread: 2 ms for 100,000 endpoints. ``copy`` of a

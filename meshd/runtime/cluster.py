@@ -16,6 +16,7 @@ import trio
 
 from meshd.config import Settings
 from meshd.errors import MeshdError
+from meshd.kernel.host import brnetfilter
 from meshd.kernel.host.offload import Device
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.wireguard.tunnel import Wireguard
@@ -191,6 +192,7 @@ class Cluster:
         self.kept: frozenset[NetworkId] = frozenset()
         """Networks without a record on which containers run (``keep``)."""
         self._keeps_tunnel = False
+        self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
 
     def _make_views(self) -> None:
@@ -328,7 +330,14 @@ class Cluster:
             open_forward=self.settings.firewall.open_forward,
             bridges=self.bridges,
             kept=self.kept,
+            bridge_netfilter=self.bridge_netfilter,
         )
+
+    def check_bridge_netfilter(self) -> None:
+        """Reprogram the kernel if br_netfilter was loaded or unloaded. Call periodically."""
+        if (loaded := brnetfilter.is_loaded()) != self.bridge_netfilter:
+            self.bridge_netfilter = loaded
+            self._dirty(None)
 
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
         """Return what there should be of the tunnel of encrypted networks: None where no such network is on this host.

@@ -8,6 +8,7 @@ about namespaces answer the full name and never the bare one. The suffix is no t
 import hashlib
 
 SUFFIX = ".pod"
+PRIMARY_IFNAME = "eth0"  # of every pod; Multus gives further interfaces other names
 NAME_MAX_CHARS = 63  # of any endpoint; Kubernetes allows 253 for a pod and 63 for a namespace
 NAMESPACE_MAX_CHARS = 40  # leaves at least 18 for the pod
 

@@ -32,7 +32,10 @@ DRIVER = click.Choice(DRIVERS)
 MTU = click.IntRange(1, 65535)
 VNI = click.IntRange(1, 2**24 - 1)
 MODES = "macvlan: bridge, private, vepa, passthru; ipvlan: l2, l3, l3s."
-OPTIONS = "Driver option: allow, check-subnet, default-route, encrypted, isolate-ports, routed, vip (docs/networks.md)."
+OPTIONS = (
+    "Driver option: allow, check-subnet, default-route, encrypted, isolate-ports, kubernetes, routed, vip "
+    "(docs/networks.md)."
+)
 ADD_SUBNET = "More addresses; twice for an IPv4 and an IPv6 subnet that go together."
 
 
@@ -58,6 +61,7 @@ def network() -> None:
 @click.option("--host-access", is_flag=True, help="Each host with an endpoint gets an address there itself.")
 @click.option("--broadcast", is_flag=True, help="Carry broadcast and multicast to all endpoints.")
 @click.option("--encrypted", is_flag=True, help="Encrypt traffic between hosts by WireGuard.")
+@click.option("--kubernetes", is_flag=True, help="Make it a Kubernetes pod network (docs/kubernetes.md).")
 @click.option("--mtu", type=MTU, metavar="BYTES", help="Size of a packet.  [default: what fits the underlay]")
 @click.option("--vni", type=VNI, metavar="ID", help="VXLAN network identifier.  [default: drawn]")
 @click.option("--parent", type=WORD, metavar="IF", help="LAN interface.  [default: the default route's]")
@@ -71,8 +75,8 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     It is an overlay for the cluster, a bridge on this host, or the LAN itself (macvlan, ipvlan). If it exists as asked,
     that is no error. If it differs, the error names the difference.
     """
-    encrypted = {"encrypted": "yes"} if wanted.pop("encrypted") else {}
-    wanted.update(options={**dict(wanted["options"]), **encrypted}, labels=dict(wanted["labels"]))
+    switched_on = {flag: "yes" for flag in ("encrypted", "kubernetes") if wanted.pop(flag)}
+    wanted.update(options={**dict(wanted["options"]), **switched_on}, labels=dict(wanted["labels"]))
     for flag in ("parent", "mode"):
         if wanted[flag] is None:
             del wanted[flag]

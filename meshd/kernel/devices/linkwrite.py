@@ -28,6 +28,7 @@ VXLAN_TTL = 64  # of the outer packet, whatever ip_default_ttl says
 ADDR_GEN_MODE_NONE, IFLA_INET6_ADDR_GEN_MODE = 1, 8
 IFLA_NET_NS_PID, IFLA_GROUP, VETH_INFO_PEER = 19, 27, 1
 IFLA_BR_STP_STATE, IFLA_BR_MCAST_SNOOPING = 5, 23
+IFLA_BR_NF_CALL_IPTABLES, IFLA_BR_NF_CALL_IP6TABLES = 36, 37
 VXLAN_DF_SET = 1
 
 _Attrs = list[tuple[str, Any]]
@@ -37,10 +38,6 @@ NO_LINK_LOCAL = frames.attribute(
     frames.attribute(
         linkdump.AF_INET6, frames.attribute(IFLA_INET6_ADDR_GEN_MODE, bytes([ADDR_GEN_MODE_NONE]))
     ),
-)
-_BRIDGE = frames.attribute(linkdump.IFLA_INFO_KIND, b"bridge\0") + frames.attribute(
-    linkdump.IFLA_INFO_DATA,
-    frames.attribute(IFLA_BR_STP_STATE, bytes(4)) + frames.attribute(IFLA_BR_MCAST_SNOOPING, bytes(1)),
 )
 
 
@@ -178,7 +175,7 @@ def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
     name = b"" if index else named(link.name)
     inet6 = inet6 and (not link.mtu or link.mtu >= MTU_MIN_V6)
     more = (sized(link.mtu) if link.mtu else b"") + marked(link.alias) + (NO_LINK_LOCAL if inet6 else b"")
-    info = _BRIDGE if link.kind == "bridge" else b""
+    info = _bridge(netfilter=link.netfilter) if link.kind == "bridge" else b""
     if link.port is not None and link.master is not None:
         info += _port(link.port)
     if info:
@@ -188,6 +185,17 @@ def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
         *([_inet(link.name, linkdump.NARROW)] if link.narrow else []),
         change(name, index, up=link.up),
     ]
+
+
+def _bridge(*, netfilter: bool) -> bytes:
+    """Pack a bridge's own settings. Without ``netfilter`` those flags are left as they are."""
+    data = frames.attribute(IFLA_BR_STP_STATE, bytes(4)) + frames.attribute(IFLA_BR_MCAST_SNOOPING, bytes(1))
+    if netfilter:
+        data += b"".join(
+            frames.attribute(flag, b"\1") for flag in (IFLA_BR_NF_CALL_IPTABLES, IFLA_BR_NF_CALL_IP6TABLES)
+        )
+    kind = frames.attribute(linkdump.IFLA_INFO_KIND, b"bridge\0")
+    return kind + frames.attribute(linkdump.IFLA_INFO_DATA, data)
 
 
 def _inet(name: str, knobs: Mapping[int, int]) -> bytes:

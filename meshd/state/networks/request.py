@@ -10,7 +10,7 @@ from meshd import config
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, HostFacts, HostId, Kind, Network, NetworkId
 from meshd.state.addresses.layout import QUOTED_MAX_CHARS, Layout, Prefix
-from meshd.state.networks import allowed, encrypted, routed, vips
+from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.encap import plan_mtu, plan_vni
 from meshd.state.networks.lan import (
@@ -61,10 +61,11 @@ OPTIONS = {
     allowed.OPTION: Option((), allowed.DRIVERS),
     routed.OPTION: Option((), routed.DRIVERS),
     encrypted.OPTION: Option(("yes",), encrypted.DRIVERS),
+    kubernetes.OPTION: Option(("yes",), kubernetes.DRIVERS),
 }
-"""``vip``, ``allow``, ``routed`` and ``encrypted`` are described in their modules here. ``default-route``: whether endpoints get
-one by this network. ``check-subnet``: whether a parent with addresses must have one in the network's subnet.
-``isolate-ports``: whether endpoints are kept from each other."""
+"""``vip``, ``allow``, ``routed``, ``encrypted`` and ``kubernetes`` are described in their modules here.
+``default-route``: whether endpoints get one by this network. ``check-subnet``: whether a parent with addresses
+must have one in the network's subnet. ``isolate-ports``: whether endpoints are kept from each other."""
 
 WHY_NOT_ASKED = {
     "host access": (
@@ -103,6 +104,8 @@ class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "options", encrypted.spelled(self.options))
+        if kubernetes.OPTION in self.options:
+            msgspec.structs.force_setattr(self, "host_access", True)
 
 
 def plan_network(
@@ -129,6 +132,7 @@ def plan_network(
     (name, subnet or vni in use) or Unavailable (pools exhausted)."""
     _check_driver(request.driver)
     _check_name(request.name, networks, builtin=builtin)
+    _check_kubernetes(request)
     _check_options(request.options, request.driver)
     options = plan_options(
         request.driver, request.parent, request.mode, request.subnets, request.options, networks.on_parent
@@ -259,6 +263,21 @@ def _check_driver(driver: str) -> None:
     if driver not in KIND_OF_DRIVER:
         raise BadRequest(
             f"unknown driver {driver[:QUOTED_MAX_CHARS]!r}", f"one of {', '.join(KIND_OF_DRIVER)}"
+        )
+
+
+def _check_kubernetes(request: NetworkRequest) -> None:
+    if kubernetes.OPTION not in request.options:
+        return
+    if request.driver not in kubernetes.DRIVERS:
+        raise BadRequest(
+            f"a Kubernetes pod network must be an overlay, not {article(request.driver)} network",
+            "leave out --driver or --kubernetes",
+        )
+    if request.internal:
+        raise BadRequest(
+            "a Kubernetes pod network cannot be internal: nodes must reach pods",
+            "leave out --internal or --kubernetes",
         )
 
 
