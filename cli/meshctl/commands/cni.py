@@ -10,11 +10,12 @@ import click
 from meshctl.errors import Failed
 from meshctl.group import Group
 from meshctl.output import Invocation
-from meshctl.params import FOLDER
+from meshctl.params import FOLDER, WORD
 from meshctl.report import note
 from meshctl.setup import files
 
 NAME = "meshd"
+CONF_DIR = "/etc/cni/net.d"
 PYTHON = "/usr/bin/python3"  # that of the executable's first line
 BUILD = """
 import marshal, sys, _frozen_importlib_external as python
@@ -44,10 +45,29 @@ def directory_option(default: str, text: str) -> Callable[[Callable[..., Any]], 
 
 @cni.command()
 @directory_option("/opt/cni/bin", "Where the runtime looks for plugins.")
+@click.option("--network", type=WORD, help="Also write a configuration file for this network.")
+@click.option("--conf-dir", type=FOLDER, help=f"Where to write that file.  [default: {CONF_DIR}]")
 @click.pass_obj
-def install(invocation: Invocation, directory: Path) -> None:
-    """Install the CNI executable meshd, in place of an older one."""
-    install_plugin(invocation, build(source()), directory)
+def install(invocation: Invocation, directory: Path, network: str | None, conf_dir: Path | None) -> None:
+    """Install the CNI executable meshd, in place of an older one.
+
+    With --network the runtime attaches its containers to that network. If it is a Kubernetes pod network, the
+    kernel module br_netfilter is loaded too, now and at every boot.
+    """
+    if network is None:
+        if conf_dir is not None:
+            raise click.UsageError("--conf-dir needs --network")
+        install_plugin(invocation, build(source()), directory)
+        return
+    from meshctl.setup import cniconfig  # slow to import, and netavark's plugin loads this module
+
+    for_pods = cniconfig.is_pod_network(invocation.socket, network)
+    plugin, _ = put(build(source()), directory)
+    config = cniconfig.write(conf_dir or Path(CONF_DIR), network, invocation.socket)
+    if for_pods:
+        cniconfig.prepare_node(directory)
+    document = {"installed": str(plugin), "config": str(config)}
+    invocation.emit(document, lambda: [f"installed {path}" for path in document.values()])
 
 
 def install_plugin(invocation: Invocation, executable: bytes, directory: Path) -> None:
