@@ -20,7 +20,7 @@ from meshd.bridges import bridges
 from meshd.bridges import ports as bridgeports
 from meshd.diagnose import doctor, trace
 from meshd.dns import records
-from meshd.endpoints import reach
+from meshd.endpoints import hostaccess, reach
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, find
 from meshd.endpoints.gone import make_way
@@ -262,7 +262,7 @@ def _draining(draining: bool) -> Handler:
     async def answer(call: Call) -> Response:
         _expect_nothing(call)
         await call.cluster.drain(draining)
-        return _json(shapes.DrainShape(draining, len(call.cluster.attachments)))
+        return _json(shapes.DrainShape(draining, hostaccess.left_to_drain(call.cluster)))
 
     return answer
 

@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from meshd import __version__
+from meshd.diagnose import kubernetes
 from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.hosts.health import health
@@ -200,6 +201,10 @@ async def examine(cluster: Cluster) -> list[Finding]:
     """Go through all checks of this host."""
     found = [look(cluster) for look in LOOKED_AT]
     found += [await clocks(cluster), *watched(cluster)]
+    found += [
+        Finding(check.name, OK if check.passed else WARN, check.detail, check.remedy)
+        for check in kubernetes.checks(cluster)
+    ]
     features = await cluster.reconciler.in_kernel_thread(cluster.kernel.lacking)
     found += [
         Finding(f"kernel: {name}", ABSENT, f"not in this kernel: {what}") for name, what in features.items()

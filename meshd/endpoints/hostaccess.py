@@ -78,6 +78,12 @@ async def keep_all(cluster: Cluster) -> None:
         raise refused[0]
 
 
+def left_to_drain(cluster: Cluster) -> int:
+    """Count this host's endpoints, without its own ones on Kubernetes networks, which never end."""
+    own = (cluster.endpoints[id_] for id_ in cluster.attachments.hosts_own() if id_ in cluster.endpoints)
+    return len(cluster.attachments) - sum(_is_permanent(cluster, each.network) for each in own)
+
+
 def _is_permanent(cluster: Cluster, network_id: NetworkId) -> bool:
     """Tell whether this host needs its own endpoint on a network even without other endpoints there."""
     network = cluster.networks.get(network_id)

@@ -24,7 +24,15 @@ from meshctl.setup.install import (
     texts,
 )
 
-STATE = ("etc/meshd", "var/lib/meshd", "run/meshd", "opt/cni/bin/meshd", "usr/local/lib/netavark/meshd")
+STATE = (
+    "etc/meshd",
+    "var/lib/meshd",
+    "run/meshd",
+    "opt/cni/bin/meshd",
+    "etc/cni/net.d/10-meshd.conflist",
+    "etc/modules-load.d/meshd-kubernetes.conf",
+    "usr/local/lib/netavark/meshd",
+)
 
 
 @click.command()

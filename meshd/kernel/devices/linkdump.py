@@ -23,6 +23,8 @@ NARROW = {8: 2, 18: 2, 19: 1}
 """Link.narrow as IPV4_DEVCONF_* -> value. Answers take the other of two devices, so rp_filter is loose. Linux
 answers ARP on every device for all its addresses, which arp_announce and arp_ignore stop."""
 
+NETFILTER_FLAGS = (36, 37)  # Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
+
 OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
 
 _U16 = struct.Struct("=H")
@@ -237,6 +239,7 @@ def to_link(seen: Seen, master: str | None, parent: str | None = None) -> Link |
         parent=parent if seen.kind == "macvlan" else None,
         mode=(seen.mode or None) if seen.kind == "macvlan" else None,
         localnet=seen.localnet and (seen.kind == "bridge" or seen.name.startswith(names.HOST)),
+        netfilter=seen.kind == "bridge" and all(number(seen.data.get(flag)) for flag in NETFILTER_FLAGS),
     )
 
 

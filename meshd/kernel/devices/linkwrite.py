@@ -28,7 +28,6 @@ VXLAN_TTL = 64  # of the outer packet, whatever ip_default_ttl says
 ADDR_GEN_MODE_NONE, IFLA_INET6_ADDR_GEN_MODE = 1, 8
 IFLA_NET_NS_PID, IFLA_GROUP, VETH_INFO_PEER = 19, 27, 1
 IFLA_BR_STP_STATE, IFLA_BR_MCAST_SNOOPING = 5, 23
-IFLA_BR_NF_CALL_IPTABLES, IFLA_BR_NF_CALL_IP6TABLES = 36, 37
 VXLAN_DF_SET = 1
 
 _Attrs = list[tuple[str, Any]]
@@ -191,9 +190,7 @@ def _bridge(*, netfilter: bool) -> bytes:
     """Pack a bridge's own settings. Without ``netfilter`` those flags are left as they are."""
     data = frames.attribute(IFLA_BR_STP_STATE, bytes(4)) + frames.attribute(IFLA_BR_MCAST_SNOOPING, bytes(1))
     if netfilter:
-        data += b"".join(
-            frames.attribute(flag, b"\1") for flag in (IFLA_BR_NF_CALL_IPTABLES, IFLA_BR_NF_CALL_IP6TABLES)
-        )
+        data += b"".join(frames.attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
     kind = frames.attribute(linkdump.IFLA_INFO_KIND, b"bridge\0")
     return kind + frames.attribute(linkdump.IFLA_INFO_DATA, data)
 

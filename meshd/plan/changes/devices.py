@@ -8,8 +8,9 @@ from meshd.plan.objects import Link
 MAC_BYTES = 6
 FIELDS = (
     "kind", "vxlan", "parent", "mode", "alias", "mtu", "mac", "master", "port", "narrow", "localnet", "up",
+    "netfilter",
 )  # fmt: skip
-_OPTIONAL = ("mac", "port", "narrow", "mtu")
+_OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter")
 """Not compared where nothing is wanted: None, off or 0."""
 
 

@@ -56,7 +56,9 @@ async def test_every_host_has_an_endpoint_before_its_first_pod_and_after_its_las
     _, (one, two) = await cluster_of(2)
     before = dict(one.endpoints)
     assert endpoint_names(one) == ["host1", "host2"]
-    await detach(two, (await attach(two, POD)).id)
+    pod = await attach(two, POD)
+    assert [hostaccess.left_to_drain(host) for host in (one, two)] == [0, 1]
+    await detach(two, pod.id)
     await housekeeping(one, two)
     assert one.endpoints == before
 

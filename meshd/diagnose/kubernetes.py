@@ -1,0 +1,95 @@
+"""The checks of `meshctl doctor` for Kubernetes nodes. Clusters without pods or a pod network get none."""
+
+import os
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from meshd.model import NetworkId, text_first
+from meshd.plan import names
+from meshd.runtime.cluster import Cluster
+from meshd.state import pods
+from meshd.state.networks.kubernetes import is_kubernetes
+
+HOSTS_NAMED = 5
+PLUGIN_DIRS = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni", "/var/lib/rancher/k3s/data/cni")
+"""Where runtimes look for CNI plugins, the usual folder first."""
+
+
+class Check(NamedTuple):
+    """One line of the report."""
+
+    name: str
+    passed: bool
+    detail: str
+    remedy: str = ""  # a command
+
+
+def checks(cluster: Cluster) -> Iterator[Check]:
+    """Yield the checks that apply to this host."""
+    pod_networks = [
+        id_ for id_, each in cluster.networks.items() if is_kubernetes(each) and not each.removing
+    ]
+    unfit = _ordinary_networks_with_pods(cluster)
+    for name in unfit:
+        detail = (
+            f"pods run on network {name}, which was created without --kubernetes: Services and NodePorts can "
+            "fail; move them to a pod network (docs/kubernetes.md)"
+        )
+        yield Check("Kubernetes network", False, detail)
+    for id_ in pod_networks:
+        yield _nodes(cluster, id_)
+    if pod_networks or unfit:
+        yield _bridge_netfilter(cluster)
+        yield _loopback(PLUGIN_DIRS)
+
+
+def _ordinary_networks_with_pods(cluster: Cluster) -> list[str]:
+    """Name the networks without the option that are the primary network of a pod on this host."""
+    local = (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me))
+    used = {
+        each.network for each in local if each.ifname == pods.PRIMARY_IFNAME and pods.namespace_of(each.name)
+    }
+    networks = (cluster.networks[id_] for id_ in used & cluster.networks.keys())
+    return sorted(network.name for network in networks if not is_kubernetes(network))
+
+
+def _nodes(cluster: Cluster, network: NetworkId) -> Check:
+    """Check that every live host has its own endpoint on a pod network."""
+    name, device, endpoints = cluster.networks[network].name, names.host(network), cluster.endpoints
+    missing = sorted(
+        cluster.host_name(host)
+        for host in cluster.alive()
+        if not any(endpoints[id_].ifname == device for id_ in endpoints.at(network, host))
+    )
+    if not missing:
+        return Check("Kubernetes network", True, f"every live host has an address on {name}")
+    detail = (
+        f"no address on {name}, and so no route to pods: {text_first(missing, HOSTS_NAMED)}; "
+        "upgrade meshd there if it predates --kubernetes, otherwise read its log"
+    )
+    return Check("Kubernetes network", False, detail)
+
+
+def _bridge_netfilter(cluster: Cluster) -> Check:
+    name = "Kubernetes br_netfilter"
+    if cluster.bridge_netfilter:
+        return Check(name, True, "loaded")
+    detail = (
+        "br_netfilter is not loaded: Service backends see the node's address instead of the calling pod's"
+    )
+    return Check(name, False, detail, "modprobe br_netfilter")
+
+
+def _loopback(plugin_dirs: Sequence[str]) -> Check:
+    """Look for the loopback plugin beside meshd's own."""
+    name = "Kubernetes plugins"
+    used = [folder for folder in plugin_dirs if os.path.exists(f"{folder}/meshd")] or plugin_dirs[:1]
+    for folder in used:
+        if os.path.exists(f"{folder}/loopback"):
+            return Check(name, True, f"loopback is in {folder}")
+    detail = (
+        f"{used[0]} has no loopback plugin, without which containerd starts no pod; if this host is a node, "
+        "install it from the CNI reference plugins"
+    )
+    packaged = [folder for folder in plugin_dirs if os.path.exists(f"{folder}/loopback")]
+    return Check(name, False, detail, f"install -D -t {used[0]} {packaged[0]}/loopback" if packaged else "")

@@ -1,0 +1,90 @@
+"""What `meshctl doctor` says about Kubernetes nodes. Hosts are in memory."""
+
+import pytest
+
+from meshd.diagnose import kubernetes
+from meshd.endpoints import hostaccess
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.networks.networks import create_network
+from meshd.state.networks.request import NetworkRequest
+from tests.unit.fake_cluster import BOOT, World, attach
+
+
+@pytest.fixture
+def plugins(monkeypatch, tmp_path):
+    """Return a function that installs plugins, given as FOLDER/NAME."""
+    monkeypatch.setattr(kubernetes, "PLUGIN_DIRS", [str(tmp_path / name) for name in ("opt", "usr")])
+
+    def install(*paths):
+        for path in paths:
+            (tmp_path / path).parent.mkdir(exist_ok=True)
+            (tmp_path / path).touch()
+
+    return install
+
+
+async def nodes(count=1):
+    hosts = World(count).hosts
+    await create_network(hosts[0], NetworkRequest("pods", options={"kubernetes": "yes"}))
+    for host in hosts:
+        host.bridge_netfilter = True
+        await hostaccess.keep_all(host)
+    return hosts
+
+
+def failed(host):
+    return {check.name: check for check in kubernetes.checks(host) if not check.passed}
+
+
+@pytest.mark.parametrize(
+    ("name", "ifname", "reported"),
+    [("db-0.shop.pod", "eth0", True), ("db-0.shop.pod", "net1", False), ("db-0", "eth0", False)],
+)
+async def test_only_a_pods_primary_network_needs_the_option(plugins, name, ifname, reported):
+    (host,) = World().hosts
+    host.bridge_netfilter = True
+    await create_network(host, NetworkRequest("blue"))
+    await attach(host, AttachRequest("blue", Netns(1, BOOT), ifname=ifname, name=name))
+    if reported:
+        assert (
+            "network blue, which was created without --kubernetes"
+            in failed(host)["Kubernetes network"].detail
+        )
+    else:
+        assert list(kubernetes.checks(host)) == []
+
+
+@pytest.mark.parametrize(
+    ("installed", "passes"),
+    [
+        ([], False),
+        (["opt/meshd"], False),
+        (["opt/meshd", "opt/loopback"], True),
+        (["usr/meshd", "usr/loopback"], True),
+        (["usr/meshd", "opt/loopback"], False),
+    ],
+)
+async def test_the_loopback_plugin_must_be_beside_meshd(plugins, installed, passes):
+    (host,) = await nodes()
+    plugins(*installed)
+    assert list(failed(host)) == ([] if passes else ["Kubernetes plugins"])
+
+
+async def test_the_remedy_copies_a_packaged_loopback_plugin(plugins, tmp_path):
+    (host,) = await nodes()
+    plugins("opt/meshd", "usr/loopback")
+    assert (
+        failed(host)["Kubernetes plugins"].remedy == f"install -D -t {tmp_path}/opt {tmp_path}/usr/loopback"
+    )
+
+
+async def test_missing_br_netfilter_is_reported(plugins):
+    (host,) = await nodes()
+    host.bridge_netfilter = False
+    assert failed(host)["Kubernetes br_netfilter"].remedy == "modprobe br_netfilter"
+
+
+async def test_a_host_without_an_address_is_named(plugins):
+    one, two = await nodes(2)
+    del one.endpoints[next(one.endpoints.of(two.me))]
+    assert "no route to pods: host2;" in failed(one)["Kubernetes network"].detail
