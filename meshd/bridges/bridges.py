@@ -45,6 +45,8 @@ async def find(cluster: Cluster, name: str) -> tuple[bytes, Bridge]:
         if bridge.name == name:
             return bridge_id, bridge
     card = await look(cluster, name)
+    if card.name != name:  # an alternative name
+        return await find(cluster, card.name)
     if names.is_lan_bridge(card.alias):
         raise taken(cluster, card, None)
     raise NotFound(f"no bridge {name[:64]!r}", "meshctl bridge ls lists them")
@@ -144,6 +146,7 @@ async def remove(cluster: Cluster, name: str) -> None:
     """Remove a bridge without ports. Raises NotFound, Conflict, Unavailable, KernelError."""
     async with cluster.locks.bridging:
         card = await look(cluster, name)
+        name = card.name
         try:
             bridge_id, bridge = await find(cluster, name)
         except NotFound:
@@ -159,9 +162,10 @@ async def remove(cluster: Cluster, name: str) -> None:
         if using := await lan.users(cluster, name):
             what = f"bridge {name} is the parent of endpoints of {', '.join(using)}; nothing was changed"
             raise Conflict(what, "detach them first")
-        if card.above:
-            what = f"bridge {name} is the parent of {', '.join(card.above)}; nothing was changed"
-            raise Conflict(what, "remove those first")
+        dependent = cluster.kernel.bridging.dependent
+        if not card.missing and (upper := await cluster.reconciler.in_kernel_thread(dependent, card.index)):
+            what = f"bridge {name} is the parent of {upper}; nothing was changed"
+            raise Conflict(what, "remove that device first: it would be deleted with the bridge")
         await forget(cluster, bridge_id)
         await cluster.reconciler.settled()
         for op, error in cluster.reconciler.failures().items():

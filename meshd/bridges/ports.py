@@ -84,12 +84,13 @@ async def add(cluster: Cluster, request: PortRequest) -> Added:
         )
     async with cluster.locks.bridging:
         bridge_id, bridge = await _named(cluster, request.bridge, request.interface, adding=True)
-        if any(port.name == request.interface for port in bridge.ports):
+        card = await look(cluster, request.interface)
+        if any(port.name == card.name for port in bridge.ports):
             return Added(await found(cluster, bridge_id), (), new=False)
         if len(bridge.ports) >= PORTS_MAX:
             what = f"bridge {bridge.name} has {PORTS_MAX} cards, and takes no more; nothing was changed"
             raise Conflict(what, "take one out, or use another bridge")
-        card, device = await look(cluster, request.interface), await look(cluster, bridge.name)
+        device = await look(cluster, bridge.name)
         await _check_may_join(cluster, card, device)
         owner = await _managed(card, device)
         told = [advice.at_boot(owner, device.name, card.name)] if owner is not None else []
@@ -124,7 +125,9 @@ async def _check_may_join(cluster: Cluster, card: Card, device: Card) -> None:
         what = f"{card.name} cannot be a port of {device.name}: it is the parent of endpoints of {', '.join(using)}"
         hint = f"detach them first, and have those networks made with --parent {device.name}"
         raise Conflict(f"{what}; nothing was changed", hint)
-    rules.check_port(card, device.name)
+    in_kernel_thread, sharing = cluster.reconciler.in_kernel_thread, cluster.kernel.bridging.sharing
+    above = [] if card.missing else await in_kernel_thread(sharing, card.index)
+    rules.check_port(card, device.name, [*map(str, above)])
     if device.missing:
         what = f"bridge {device.name} is being made anew just now; nothing was changed"
         raise Unavailable(what, "try again")
@@ -283,6 +286,8 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
     """Take a port out, with what is its on the bridge. Raises NotFound, Conflict, Unavailable, KernelError."""
     async with cluster.locks.bridging:
         bridge_id, bridge = await _named(cluster, name, interface, adding=False)
+        if all(port.name != interface for port in bridge.ports):  # perhaps an alternative name
+            interface = (await look(cluster, interface)).name
         port = next((port for port in bridge.ports if port.name == interface), None)
         if port is None:
             device = await look(cluster, name)
@@ -295,7 +300,7 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
         refused = await _take_out(cluster, bridge_id, port, strict=not port.deadline_ms)
         if refused:
             raise refused[0]
-        publish("bridge-port-removed", cluster, bridge=name, port=interface)
+        publish("bridge-port-removed", cluster, bridge=bridge.name, port=interface)
 
 
 async def _take_out(

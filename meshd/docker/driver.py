@@ -23,7 +23,7 @@ from meshd.endpoints.detach import detach, detach_ahead, release_vanished
 from meshd.endpoints.publish import PROTOCOL_NAMES
 from meshd.endpoints.request import AttachRequest, check
 from meshd.errors import BadRequest, InUse, NotFound
-from meshd.model import UNKNOWN_NETNS, EndpointId, Item, Subnet, text_id, text_ip, text_mac
+from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.publish import Publication, check_count
 from meshd.plan.recovered import is_recovered
@@ -120,11 +120,13 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
         if kept is not None:
             reserved.free(cluster, network.id, kept.endpoint)
     has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
+    # Docker sets the MAC that it is told on the device, and the kernel refuses that for an ipvlan.
+    fixed_mac = networks.facts(network).driver == "ipvlan"
     return cnm.Made(
         cnm.Addresses(
             Address="" if given.Address else has.get(4, ""),
             AddressIPv6="" if given.AddressIPv6 else has.get(16, ""),
-            MacAddress="" if given.MacAddress else text_mac(found.endpoint.mac),
+            MacAddress="" if given.MacAddress or fixed_mac else text_mac(found.endpoint.mac),
         )
     )
 
@@ -212,10 +214,11 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     direct = []
     there = _routes_there(cluster, id_)
     for route in (*routes_inside(network, endpoint), *default_routes(network, endpoint)):
-        if route.via is None:
-            direct += [] if route.dst in there else [cnm.StaticRoute(route.dst, 1)]
-        else:
-            gateway[ipaddress.ip_address(route.via).version] = route.via
+        via = route.via or (_nominal_gateway(network, endpoint, route.dst) if route.dst in ANY_POOLS else "")
+        if via:
+            gateway[ipaddress.ip_address(via).version] = via
+        elif route.dst not in there:
+            direct.append(cnm.StaticRoute(route.dst, 1))
     return cnm.Joined(
         cnm.Moved(cluster.attachments[id_].peer_if, PREFIX),
         Gateway=gateway[4],
@@ -223,6 +226,15 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
         StaticRoutes=tuple(direct),
         DisableGatewayService=not gateway[4],
     )
+
+
+def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
+    """Return a gateway for the default route of ipvlan l3 and l3s, where no next hop is ever resolved.
+
+    Docker chooses among the gateways of a container's networks, but fails on a second default route."""
+    mine = [ip for ip in map(ipaddress.ip_address, endpoint.ips) if ip in ipaddress.ip_network(default)]
+    around = (each for each in network.subnets if any(ip in ipaddress.ip_network(each.cidr) for ip in mine))
+    return next((subnet.gateway for subnet in around), "")
 
 
 def _routes_there(cluster: Cluster, id_: EndpointId) -> set[str]:

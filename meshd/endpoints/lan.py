@@ -6,9 +6,11 @@ whether an address is free, and creates the endpoint's device. That moves into t
 """
 
 import ipaddress
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import asynccontextmanager
+from functools import partial
 from types import MappingProxyType
+from typing import TypeVar
 
 import msgspec
 import structlog
@@ -37,6 +39,11 @@ PROBE_POLL_S = 0.05  # how often the answer is looked for
 SOLICITS_WAIT_S = 3.0  # a card has a link-local address 1 to 2 s after it came up (RFC 4862, 5.4.2)
 STRANGERS_MAX = 8  # addresses of others that one attach passes over
 NOBODY: Mapping[EndpointId, str] = MappingProxyType({})
+LEAVING_WAIT_S = 1.0  # the devices of a deleted namespace linger while the kernel dismantles it
+LEAVING_POLL_S = 0.1
+LINK_LOCAL = b"\xfe\x80" + bytes(6)
+
+T = TypeVar("T")
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -60,13 +67,14 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
         parent = await _parent(cluster, network)
         cluster.locks.parents[parent.name] += 1
     try:
-        parent = await _heard(cluster, parent, facts)
-        warnings = [*parents.warnings(parent, facts)]
-        for line in warnings:
-            log.warning("parent", network=facts.name, warning=line)
-        if not facts.host_access:
-            warnings.append(f"{facts.name}: this host and the endpoint do not reach each other")
-        yield Place(parent, None if own else parent.mac, tuple(warnings))
+        await _check_mode(cluster, facts, parent)
+        async with _link_local(cluster, parent, facts) as ready:
+            warnings = [*parents.warnings(ready, facts)]
+            for line in warnings:
+                log.warning("parent", network=facts.name, warning=line)
+            if not facts.host_access:
+                warnings.append(f"{facts.name}: this host and the endpoint do not reach each other")
+            yield Place(ready, None if own else ready.mac, tuple(warnings))
     except BaseException:
         cluster.locks.parents[parent.name] -= 1
         if vlan_of(parent.name) is not None:
@@ -105,8 +113,55 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
 
 
 async def _create_vlan(cluster: Cluster, network: NetworkId, name: str, carrier: Parent, number: int) -> None:
+    if carrier.master and not (other := await _read(cluster, f"{carrier.master}.{number}")).missing:
+        what = f"{name} would take the frames of {other.name}, because {carrier.name} is a port of {carrier.master}"
+        raise Conflict(f"{what}; nothing was changed", f"use --parent {other.name}")
     make, alias = cluster.kernel.lan.make_vlan, names.alias(cluster.mark, network)
     await cluster.reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
+
+
+async def _check_mode(cluster: Cluster, facts: Network, parent: Parent) -> None:
+    """Raise Conflict if a new ipvlan could change the mode of those that are on the parent already."""
+
+    async def conflict() -> tuple[str, str] | None:
+        found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.ipvlan_on, parent.index)
+        return parents.mode_conflict(parent.name, mode_of(facts), found)
+
+    if facts.driver == "ipvlan" and (refusal := await _lasting(conflict)):
+        what, hint = refusal
+        raise Conflict(f"{what}; nothing was changed", hint)
+
+
+async def _lasting(find: Callable[[], Awaitable[T | None]]) -> T | None:
+    """Return the obstacle that ``find`` reports, unless it disappears within LEAVING_WAIT_S."""
+    deadline = trio.current_time() + LEAVING_WAIT_S
+    while True:
+        found = await find()
+        if found is None or trio.current_time() >= deadline:
+            return found
+        await trio.sleep(LEAVING_POLL_S)
+
+
+@asynccontextmanager
+async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> AsyncIterator[Parent]:
+    """Yield the parent once it has the link-local address that probing for IPv6 addresses needs.
+
+    meshd's own VLANs have no address, so that the host cannot be reached from them. They get one meanwhile."""
+    if not parents.has_ipv6(facts) or not _is_own_vlan(cluster, parent):
+        yield await _heard(cluster, parent, facts)
+        return
+    kernel, ip = cluster.reconciler.in_kernel_thread, LINK_LOCAL + cluster.entropy(8)
+    try:
+        await kernel(cluster.kernel.lan.add_link_local, parent.index, ip)
+        seen = await _read(cluster, parent.name)
+        yield parent if seen.missing else seen
+    finally:
+        with trio.CancelScope(shield=True):
+            await kernel(cluster.kernel.lan.remove_link_local, parent.index, ip)
+
+
+def _is_own_vlan(cluster: Cluster, device: Parent) -> bool:
+    return device.kind == "vlan" and names.alias_network(device.alias, cluster.mark) is not None
 
 
 async def _heard(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
@@ -241,6 +296,7 @@ async def create(
     )
     with cluster.reconciler.making(host_if):
         async with cluster.locks.lan:
+            await _check_mode(cluster, facts, where.parent)  # again, since getting an address takes a while
             await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.make_container_device, device)
         try:
             await cluster.commit(records())
@@ -280,8 +336,9 @@ def may_be_made_for(parent: str) -> bool:
 
 
 async def sweep(cluster: Cluster) -> None:
-    """Delete the VLAN sub-interfaces of ours that no endpoint of this host uses. One that has an address or is in a bridge is
-    used by the host itself, and stays. What the kernel refuses is tried again next time."""
+    """Delete the VLAN sub-interfaces that meshd created and nobody uses. Failures are retried next time.
+
+    A VLAN stays if it has an address, is a port of a bridge, or carries another program's device."""
     async with cluster.locks.lan:
         try:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
@@ -293,7 +350,17 @@ async def sweep(cluster: Cluster) -> None:
                 ):
                     continue
                 device = await _read(cluster, name)
-                if not device.addresses and not device.master:
+                addresses = map(ipaddress.ip_interface, device.addresses)
+                if (
+                    device.missing
+                    or device.master
+                    or any(a.version == 4 or not a.is_link_local for a in addresses)
+                ):
+                    continue
+                kernel, dependent = cluster.reconciler.in_kernel_thread, cluster.kernel.lan.dependent
+                if upper := await _lasting(partial(kernel, dependent, device.index)):
+                    log.info("VLAN sub-interface kept", link=name, carries=str(upper), seldom=True)
+                else:
                     await delete_link(cluster, name)
         except MeshdError as error:
             log.warning("VLAN sub-interfaces not looked at", error=error.what, seldom=True)

@@ -78,6 +78,8 @@ def at_start(kernel: Namespace, want: Wanted, facts: HostFacts | None, mark: str
         return kernel.underlay(want, mark)
     except ConfigError as error:
         was_there = want.bind in (None, want.card) or want.address == want.before
+        if want.bind and not was_there:  # perhaps an alternative name
+            was_there = kernel.bridging.card(want.bind).name == want.card
         if facts is None or not want.before or not was_there:
             raise
         address = Address.unpack(want.before, 0).host

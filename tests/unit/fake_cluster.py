@@ -74,11 +74,18 @@ class FakeBridging:
         self.moves = []
         self.refuse = None
         self.kept_back = []
+        self.uppers = {}  # by ifindex
 
     def card(self, name):
         return self.cards.get(name, Card(name, missing=True))
 
     brief = card
+
+    def sharing(self, index):
+        return self.uppers.get(index, [])
+
+    def dependent(self, index):
+        return next(iter(self.sharing(index)), None)
 
     def device_configuration(self, index):
         return self.on.get(index, DeviceConfiguration())

@@ -6,17 +6,17 @@ from pathlib import Path
 from typing import Any
 
 from meshd.errors import KernelError
-from meshd.kernel.devices import configuration, linkdump, portmove
+from meshd.kernel.devices import configuration, linkdump, portmove, uppers
 from meshd.kernel.devices.configuration import Device
 from meshd.kernel.host import forwarding
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
+from meshd.plan.host.parents import Upper
 
 ARPHRD_ETHER = 1
 IFF_LOOPBACK, IFF_LOWER_UP = 0x8, 0x10000
 SYSFS = Path("/sys/class/net")
 IFLA_TXQLEN = 13
-ON_TOP = ("macvlan", "macvtap", "ipvlan", "ipvtap")
 
 
 def described(seen: linkdump.Seen, master: linkdump.Seen | None) -> dict[str, Any]:
@@ -36,19 +36,25 @@ class Bridging:
         self._netlink = link
 
     def card(self, name: str) -> Card:
-        """Read a device. Raises KernelError."""
+        """Read a device by its name or alternative name. Raises KernelError."""
         devices = {seen.ifindex: seen for seen in linkdump.read(self._netlink)}
-        index = next((number for number, seen in devices.items() if seen.name == name), 0)
-        if not index:
+        seen = linkdump.find(devices.values(), name)
+        if seen is None:
             return Card(name, missing=True)
-        seen = devices[index]
-        others = [other for other in devices.values() if other.ifindex != index]
         return Card(
             **described(seen, devices.get(seen.master)),
-            above=tuple(o.name for o in others if o.kind in ON_TOP and o.peer == index and not o.elsewhere),
-            ports=tuple(o.name for o in others if o.master == index),
-            accept_ra=self._accepts_ra(index),
+            ports=tuple(other.name for other in devices.values() if other.master == seen.ifindex),
+            accept_ra=self._accepts_ra(seen.ifindex),
         )
+
+    def sharing(self, index: int) -> list[Upper]:
+        """Return the macvlans and ipvlans on an ifindex, which keep it out of a bridge. Raises KernelError."""
+        kinds = (*uppers.MACVLANS, *uppers.IPVLANS)
+        return [upper for upper in uppers.visible(self._netlink, index) if upper.kind in kinds]
+
+    def dependent(self, index: int) -> Upper | None:
+        """Return a device that would be deleted with this ifindex. Raises KernelError."""
+        return uppers.dependent(self._netlink, index)
 
     def _accepts_ra(self, index: int) -> bool:
         forwards, accept_ra = forwarding.device_settings(self._netlink).get(index, (0, 0))

@@ -6,12 +6,20 @@ from collections.abc import Sequence
 import msgspec
 
 from meshd.errors import KernelError
-from meshd.kernel.devices import lanlinks, linkdump, linkwrite, parents
+from meshd.kernel.devices import lanlinks, linkdump, linkwrite, parents, uppers
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.host import conflict
 from meshd.kernel.netlink import netlink
+from meshd.kernel.rows import addresses
 from meshd.plan import names
-from meshd.plan.host.parents import Parent, missing_feature
+from meshd.plan.host.parents import Parent, Upper, missing_feature
+from meshd.plan.objects import Addr
+
+LINK_LOCAL_S = 60  # lifetime of a borrowed link-local address, in case the daemon dies before removing it
+VLAN_HINTS = {
+    errno.EEXIST: "this VLAN is in use in another network namespace: move it back, or use another VLAN",
+    errno.EOPNOTSUPP: "the interface cannot carry VLANs, like a tunnel or an empty bond: use another --parent",
+}
 
 
 class ContainerDevice(msgspec.Struct, frozen=True):
@@ -53,11 +61,53 @@ class Lan:
             container_device.mtu,
             container_device.mac,
         )
-        self._make(container_device.name, container_device.kind, new, container_device.alias, up=False)
+        try:
+            self._make(container_device.name, container_device.kind, new, container_device.alias, up=False)
+        except KernelError as error:
+            raise self._explained(container_device, error) from None
+
+    def _explained(self, device: ContainerDevice, error: KernelError) -> KernelError:
+        """Name the device on the same parent that made the kernel refuse, if there is one."""
+        if error.errno == errno.EBUSY:
+            kinds = uppers.IPVLANS if device.kind == "macvlan" else uppers.MACVLANS
+            found = (upper for upper in uppers.visible(self._netlink, device.parent) if upper.kind in kinds)
+            other = next(found, Upper(kinds[0]))
+            hint = f"macvlan and ipvlan cannot share a parent: use -d {kinds[0]}, or another --parent"
+        elif error.errno == errno.EINVAL and device.kind == "macvlan":
+            for other in uppers.visible(self._netlink, device.parent):
+                if other.kind in uppers.MACVLANS and "passthru" in (other.mode, device.mode):
+                    break
+            else:
+                return error
+            hint = "a macvlan in mode passthru must be alone on its parent: use another --parent"
+        else:
+            return error
+        what = f"no {device.kind} can be created: the parent carries {other}; nothing was changed"
+        return KernelError(what, hint, errno=error.errno)
+
+    def ipvlan_on(self, parent: int) -> Upper | None:
+        """Return an ipvlan whose mode would change with a new one on this ifindex. Raises KernelError."""
+        return uppers.ipvlan_on(self._netlink, parent)
+
+    def dependent(self, index: int) -> Upper | None:
+        """Return a device that would be deleted with this ifindex. Raises KernelError."""
+        return uppers.dependent(self._netlink, index)
+
+    def add_link_local(self, index: int, ip: bytes) -> None:
+        """Give a device a short-lived link-local address. Does nothing where IPv6 is off."""
+        self._netlink.transact([addresses.put_expiring(Addr("", ip, 64), {"": index}, LINK_LOCAL_S)])
+
+    def remove_link_local(self, index: int, ip: bytes) -> None:
+        """Undo ``add_link_local``."""
+        self._netlink.transact(addresses.delete([Addr("", ip, 64)], {"": index}))
 
     def make_vlan(self, name: str, parent: int, number: int, alias: str) -> int:
         """Make the VLAN sub-interface of a device, up; return its ifindex. Raises as ``make_container_device``."""
-        return self._make(name, "vlan", lanlinks.new_vlan(name, parent, number), alias, up=True)
+        try:
+            return self._make(name, "vlan", lanlinks.new_vlan(name, parent, number), alias, up=True)
+        except KernelError as error:
+            hint = VLAN_HINTS.get(error.errno, error.hint)
+            raise KernelError(f"vlan device {name}", hint, errno=error.errno, words=error.words) from None
 
     def vlans(self, mark: str) -> dict[str, str]:
         """Return the VLAN sub-interfaces that are ours: name -> alias. ``mark``: names.cluster_mark."""
@@ -96,6 +146,6 @@ class Lan:
             refused = found
         if answers[0] is None:
             self._netlink.transact([linkwrite.change(linkwrite.named(name), kind=linkdump.RTM_DELLINK)])
-        elif refused.errno == errno.EOPNOTSUPP:
+        elif refused.errno == errno.EOPNOTSUPP and not self.supports(kind):
             raise missing_feature(kind)
         raise KernelError(f"{kind} device {name}", refused.hint, errno=refused.errno, words=refused.words)

@@ -2,15 +2,16 @@
 
 import ipaddress
 import socket
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Literal
 
 from meshd.errors import Unavailable
-from meshd.kernel.devices import linkdump
+from meshd.kernel.devices import lanlinks, linkdump
 from meshd.kernel.devices.bridging import described
 from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.plan.host.parents import Parent
+from meshd.state.networks.lan import vlan_of
 
 IFF_PROMISC = 0x100
 
@@ -27,9 +28,10 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
                 "make the network with --parent, naming it on every host",
             )
     else:
-        index = next((number for number, seen in devices.items() if seen.name == name), 0)
-        if not index:
+        found = _find(devices.values(), name)
+        if found is None:
             return Parent(name, missing=True)
+        index = found.ifindex
     seen = devices[index]
     held = [one for one in addresses.read(link) if one.ifindex == index]
     return Parent(
@@ -38,6 +40,18 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
         addresses=tuple(f"{ipaddress.ip_address(one.ip)}/{one.prefix}" for one in held if one.ip),
         solicits=_solicits(held),
     )
+
+
+def _find(devices: Collection[linkdump.Seen], name: str) -> linkdump.Seen | None:
+    """Find a device by name or alternative name. ``eth0.10`` also finds VLAN 10 of eth0 under another name."""
+    if found := linkdump.find(devices, name):
+        return found
+    vlan = vlan_of(name)
+    lower = _find(devices, vlan[0]) if vlan else None
+    if vlan is None or lower is None:
+        return None
+    on_lower = (seen for seen in devices if seen.peer == lower.ifindex and not seen.elsewhere)
+    return next((seen for seen in on_lower if lanlinks.vlan_id(seen) == vlan[1]), None)
 
 
 def _solicits(held: Sequence[addresses.Seen]) -> Literal["yes", "soon", "no"]:

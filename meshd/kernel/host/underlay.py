@@ -54,7 +54,7 @@ def read_underlay(link: netlink.Netlink, wanted: Wanted, mark: str) -> Underlay:
     def source(destination: bytes, card: str) -> bytes | None:
         return source_towards(link, destination, numbers[card] if card else 0)
 
-    here = _with_masters(link, wanted.card if wanted.bind is None else wanted.bind, devices)
+    here = _with_masters(wanted.card if wanted.bind is None else wanted.bind, devices)
     told = _told(held, devices, ours, here)
     ip = ownaddress.choose(wanted, told, source)
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
@@ -86,11 +86,11 @@ def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -
     return frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size, len(answer)).get(RTA_PREFSRC)
 
 
-def _with_masters(link: netlink.Netlink, name: str, devices: Mapping[int, linkdump.Seen]) -> set[int]:
+def _with_masters(name: str, devices: Mapping[int, linkdump.Seen]) -> set[int]:
     """Return the device of that name (or alternative name) and the bridge or bond that it is a port of, which has
     its address then."""
-    answer = link.get([linkdump.get_request(name)])[0] if name else b""
-    index = linkdump.index_of(answer) if isinstance(answer, bytes) and answer else 0
+    named = linkdump.find(devices.values(), name)
+    index = named.ifindex if named else 0
     found: set[int] = set()
     while index in devices and index not in found:
         found.add(index)

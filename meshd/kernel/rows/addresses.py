@@ -11,7 +11,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.plan.objects import Addr
 
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
-IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS, IFA_TARGET_NETNSID, IFA_PROTO = 1, 2, 8, 10, 11
+IFA_ADDRESS, IFA_LOCAL, IFA_CACHEINFO, IFA_FLAGS, IFA_TARGET_NETNSID, IFA_PROTO = 1, 2, 6, 8, 10, 11
 IFA_F_TEMPORARY, IFA_F_NODAD, IFA_F_DEPRECATED, IFA_F_TENTATIVE = 0x01, 0x02, 0x20, 0x40
 IFA_F_OPTIMISTIC, IFA_F_DADFAILED = 0x04, 0x08
 IFA_F_UNSURE = IFA_F_TENTATIVE | IFA_F_OPTIMISTIC  # whether it is unique is being found out
@@ -38,6 +38,12 @@ def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
         _message(RTM_NEWADDR, how, addr, index, _PROTO + (_NODAD if len(addr.ip) == 16 else b""))
         for addr in addrs
     ]
+
+
+def put_expiring(addr: Addr, index: Mapping[str, int], seconds: int) -> bytes:
+    """Pack the request for an IPv6 address that the kernel removes again. It lacks meshd's protocol number."""
+    lifetimes = frames.attribute(IFA_CACHEINFO, struct.pack("=4I", seconds, seconds, 0, 0))
+    return _message(RTM_NEWADDR, frames.CREATE | frames.REPLACE, addr, index, _NODAD + lifetimes)
 
 
 def delete(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:

@@ -1,6 +1,6 @@
 """Operators' bridges: the device, its allowed names, and which devices may be ports."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -16,8 +16,8 @@ RESERVED = ("lo", "all", "default", ".", "..")
 
 class Card(msgspec.Struct, frozen=True):
     """A device of this host. ``missing``: there is none of that name, and all else means nothing. ``kind``: "" for
-    hardware. ``master``: the device that it is a port of. ``above``: macvlan and ipvlan devices on it; ``ports``:
-    its own. ``accept_ra``: takes router advertisements, forwarding considered."""
+    hardware. ``master``: the device that it is a port of. ``ports``: its own.
+    ``accept_ra``: takes router advertisements, forwarding considered."""
 
     name: str
     missing: bool = False
@@ -33,7 +33,6 @@ class Card(msgspec.Struct, frozen=True):
     master_kind: str = ""
     mtu: int = 0
     mac: bytes = b""
-    above: tuple[str, ...] = ()
     ports: tuple[str, ...] = ()
     accept_ra: bool = False
 
@@ -84,7 +83,7 @@ def check_name(name: str) -> None:
         raise BadRequest(f"bridge: {name!r} is named as meshd names its own devices", "choose another name")
 
 
-def _faults(card: Card) -> Iterator[tuple[str, str]]:
+def _faults(card: Card, above: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield what keeps a card from being a port, and what to do about it."""
     name_another = "name a network card"
     if card.missing:
@@ -103,14 +102,14 @@ def _faults(card: Card) -> Iterator[tuple[str, str]]:
     if card.wireless:
         what = "is wireless: access points take only frames from the MAC that associated"
         yield what, "use a wired card; or give endpoints an overlay or bridge network"
-    if card.above:
+    if above:
         hint = "remove those first; a macvlan network with --parent BRIDGE does the same on the bridge"
-        yield f"is the parent of {', '.join(card.above)}", hint
+        yield f"is the parent of {', '.join(above)}", hint
     if not card.up:
         yield "is down", "ip link set it up"
 
 
-def check_port(card: Card, bridge: str) -> None:
-    """Refuse a device that cannot be a port. Raises Conflict: nothing was changed."""
-    for words, hint in _faults(card):
+def check_port(card: Card, bridge: str, above: Sequence[str] = ()) -> None:
+    """Raise Conflict if a device cannot be a port. ``above``: the macvlans and ipvlans on it."""
+    for words, hint in _faults(card, above):
         raise Conflict(f"{card.name} cannot be a port of {bridge}: it {words}; nothing was changed", hint)

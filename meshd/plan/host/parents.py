@@ -25,6 +25,20 @@ class Parent(Card, frozen=True):
     solicits: Literal["yes", "soon", "no"] = "yes"
 
 
+class Upper(NamedTuple):
+    """A device that is stacked on an interface, possibly by another program."""
+
+    kind: str
+    name: str = ""  # empty if its namespace is out of meshd's sight
+    mode: str = ""  # of a macvlan or ipvlan, if known
+    elsewhere: bool = False  # in another network namespace
+
+    def __str__(self) -> str:
+        if not self.name:
+            return f"another program's {self.kind} in a network namespace that meshd cannot see"
+        return f"{self.kind} {self.name}{' in another network namespace' if self.elsewhere else ''}"
+
+
 class Other(NamedTuple):
     """Another network that has endpoints on the same device of this host."""
 
@@ -70,6 +84,8 @@ def faults(asked: Asked) -> Iterator[tuple[str, str]]:
         yield "does not exist on this host", "see `ip link` for those it has; --parent names one on all hosts"
     if parent.loopback:
         yield "is the loopback device, which is on no LAN", "name the network card with --parent"
+    if not parent.ethernet:
+        yield "is no Ethernet interface", "name the network card with --parent, or use an overlay network"
     if parent.master:
         what = f"is a port of {parent.master_kind or 'device'} {parent.master}"
         yield what, "name the bridge or bond itself as the parent"
@@ -91,6 +107,17 @@ def check(asked: Asked) -> None:
     """Refuse a device that cannot carry the network. Raises Conflict: nothing was changed."""
     for words, hint in faults(asked):
         raise Conflict(f"parent {asked.parent.name} of network {asked.network.name} {words}", hint)
+
+
+def mode_conflict(parent: str, mode: str, found: Upper | None) -> tuple[str, str] | None:
+    """Return an error and a hint if a new ipvlan in ``mode`` could switch ``found`` to another mode."""
+    if found is None or found.mode == mode:
+        return None
+    if not found.mode:
+        what = f"parent {parent} carries {found}, which a new ipvlan could switch to mode {mode}"
+        return what, "make that namespace visible with `ip netns attach NAME PID`, or use another --parent"
+    what = f"parent {parent} carries {found} in mode {found.mode}, which a new ipvlan would switch to {mode}"
+    return what, f"all ipvlans of a parent share one mode: use --mode {found.mode}, or another --parent"
 
 
 def has_ipv6(network: Network) -> bool:

@@ -266,7 +266,9 @@ def test_a_card_says_what_it_is(host):
     host.give("link add mv0 link eth1 type macvlan\nlink set eth0 master br0\n")
     eth0, eth1, br0, lo = (host.bridging.card(name) for name in ("eth0", "eth1", "br0", "lo"))
     assert (eth0.master, eth0.master_kind, eth0.up, eth0.ethernet) == ("br0", "bridge", True, True)
-    assert (eth1.above, eth1.master) == (("mv0",), "")
+    assert ([*map(str, host.bridging.sharing(eth1.index))], eth1.master) == (["macvlan mv0"], "")
+    host.ns.run("ip", "link", "property", "add", "dev", "eth1", "altname", "enp3s0", "altname", "e" * 40)
+    assert host.bridging.card("enp3s0") == host.bridging.card("e" * 40) == eth1
     assert (br0.ports, br0.kind, names.is_lan_bridge(br0.alias)) == (("eth0",), "bridge", True)
     assert (host.bridging.brief("eth0").master, host.bridging.brief("br0").master) == ("br0", "")
     assert (host.bridging.brief("eth0").index, host.bridging.brief("nosuch").missing) == (eth0.index, True)

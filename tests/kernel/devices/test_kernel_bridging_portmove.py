@@ -238,7 +238,12 @@ def test_above_a_card_are_the_macvlans_and_ipvlans_that_stand_on_it(here, host):
     )
     here.another().ip(card("eth0", 5), f"link add guest link eth0 netns {here.path} type macvlan")
     here.link.kinds = {"top1": "macvtap", "top2": "ipvlan", "top3": "ipvtap", "top4": "vlan"}
-    assert sorted(host.card("eth0").above) == ["top0", "top1", "top2", "top3"]
+    assert sorted(upper.name for upper in host.sharing(host.card("eth0").index)) == [
+        "top0",
+        "top1",
+        "top2",
+        "top3",
+    ]
 
 
 def test_a_card_that_forwards_hears_routers_only_if_told_to(here, host):

@@ -141,7 +141,7 @@ def test_endpoints_reach_the_lan_and_each_other_as_the_mode_says(host, mode, mee
 def test_a_passthru_device_has_its_parents_mac_and_is_alone(host):
     host.make(0, "passthru", mac=None)
     assert pings(host.into_container(0, "192.0.2.20/24"), "192.0.2.9")
-    with pytest.raises(Exception, match="macvlan device"):
+    with pytest.raises(Exception, match="the parent carries macvlan eth5"):
         host.make(1, "passthru", mac=None)
     assert host.found() == wanted(0)
 

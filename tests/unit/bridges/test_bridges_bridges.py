@@ -19,6 +19,7 @@ from meshd.plan import names
 from meshd.plan.changes.ops import DelLink, PutLink
 from meshd.plan.host.bridges import Card, DeviceConfiguration
 from meshd.plan.host.managers import Owner
+from meshd.plan.host.parents import Upper
 from meshd.plan.objects import Link
 from tests.unit.fake_cluster import BOOT, World
 
@@ -208,8 +209,8 @@ async def test_a_bridge_that_the_kernel_does_not_make_or_delete_has_the_record_t
 
 
 async def test_a_bridge_that_other_devices_are_on_stays(site):
-    site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], above=("vlan7",))
-    with pytest.raises(Conflict, match="br0 is the parent of vlan7"):
+    site.kernel.uppers[9] = [Upper("vlan", "vlan7")]
+    with pytest.raises(Conflict, match="br0 is the parent of vlan vlan7"):
         await bridges.remove(site.cluster, "br0")
     assert site.cluster.bridges
 

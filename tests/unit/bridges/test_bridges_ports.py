@@ -14,6 +14,7 @@ from meshd.model import BridgePort
 from meshd.plan import names
 from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
 from meshd.plan.host.managers import Owner
+from meshd.plan.host.parents import Upper
 from meshd.wire.items import decode_item, encode_item
 from tests.unit.bridges.test_bridges_bridges import (
     ETH_MAC,
@@ -329,12 +330,26 @@ async def test_a_network_in_the_way_is_named_and_not_the_device_that_a_host_has_
         return {"eth0": ["yard"], "br0": ["barn", "shed"]}[parent]
 
     monkeypatch.setattr(lan, "users", users)
-    for name in ("eth0", "br0"):
-        site.kernel.cards[name] = msgspec.structs.replace(site.kernel.cards[name], above=("ms79c4b9f8",))
+    site.kernel.uppers = {index: [Upper("macvlan", "ms79c4b9f8")] for index in (2, 9)}
     with pytest.raises(Conflict, match="it is the parent of endpoints of yard;"):
         await site.add()
     with pytest.raises(Conflict, match="bridge br0 is the parent of endpoints of barn, shed;"):
         await bridges.remove(site.cluster, "br0")
+
+
+async def test_a_card_that_carries_a_macvlan_in_a_container_does_not_join(site, autojump_clock):
+    site.kernel.uppers[2] = [Upper("macvlan", "net1", elsewhere=True)]
+    with pytest.raises(Conflict, match="is the parent of macvlan net1 in another network namespace"):
+        await site.add()
+
+
+async def test_cards_and_bridges_may_be_named_by_an_alternative_name(site, autojump_clock):
+    site.kernel.cards |= {"enp3s0": site.kernel.cards["eth0"], "lan": site.kernel.cards["br0"]}
+    await site.add("enp3s0", "lan")
+    assert not (await site.add("enp3s0")).new
+    assert site.ports == [("eth0", True)]
+    await ports.remove(site.cluster, "lan", "enp3s0")
+    assert site.ports == []
 
 
 async def test_what_does_not_move_in_one_step_does_not_move(site, autojump_clock):
@@ -353,7 +368,6 @@ async def test_what_does_not_move_in_one_step_does_not_move(site, autojump_clock
         ({"kind": "bridge"}, "bridges do not nest"),
         ({"ethernet": False}, "no Ethernet"),
         ({"wireless": True}, "wireless"),
-        ({"above": ("mv0", "mv1")}, "the parent of mv0, mv1"),
         ({"up": False}, "is down"),
     ],
 )

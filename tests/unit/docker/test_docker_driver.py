@@ -1063,9 +1063,9 @@ async def test_a_vlan_sub_interface_goes_with_the_address_whose_endpoint_never_c
     assert engine.cluster.kernel.links == {}
 
 
-async def test_an_ipvlan_network_in_a_routed_mode_has_the_device_itself_as_way_out(autojump_clock):
+async def test_an_ipvlan_network_in_a_routed_mode_names_a_gateway_and_no_mac(autojump_clock):
     engine = Engine(World().hosts[0])
     await engine.create(ipam={}, pool="10.44.0.0/24", options={"driver": "ipvlan", "mode": "l3"})
     made = await engine.run(ip="10.44.0.9")
-    assert made["StaticRoutes"] == [{"Destination": "0.0.0.0/0", "RouteType": 1}]
-    assert "Gateway" not in made
+    assert (made["Gateway"], made.get("StaticRoutes", [])) == ("10.44.0.1", [])
+    assert not made.get("MacAddress")

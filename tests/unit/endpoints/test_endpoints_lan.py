@@ -24,7 +24,7 @@ from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.changes.ops import SetFirewall
 from meshd.plan.desired import desired
-from meshd.plan.host.parents import Parent, missing_feature
+from meshd.plan.host.parents import Parent, Upper, missing_feature
 from meshd.plan.objects import Route
 from meshd.plan.recovered import Running
 from meshd.state.networks.request import NetworkRequest
@@ -42,9 +42,15 @@ class FakeLan:
     def __init__(self, cluster):
         self.cluster, self.devices, self.held = cluster, {"eth0": ETH}, {}
         self.asked, self.kinds, self.refuse = [], {"macvlan", "ipvlan", "vlan"}, None
+        self.upper = None  # another program's device on the parent
 
     def parent(self, name):
         return self.devices.get(name or "eth0", Parent(name or "eth0", missing=True))
+
+    def dependent(self, index):
+        return self.upper
+
+    ipvlan_on = dependent
 
     def supports(self, kind):
         return kind in self.kinds
@@ -322,6 +328,44 @@ async def test_two_networks_in_two_modes_do_not_share_the_device_that_both_found
 
 
 # --- a parent that went away -----------------------------------------------------------------------------------
+async def test_a_vlan_sub_interface_stays_while_another_programs_device_is_on_it(autojump_clock):
+    cluster = lab()
+    await make(cluster, parent="eth0.10")
+    made = await attach(cluster, ask())
+    cluster.kernel.lan.upper = Upper("macvlan")
+    await detach(cluster, made.id)
+    assert [*cluster.kernel.links] == ["eth0.10"]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lan.sweep, cluster)
+        await trio.sleep(lan.LEAVING_WAIT_S / 2)
+        cluster.kernel.lan.upper = None  # its namespace was being dismantled
+    assert cluster.kernel.links == {}
+
+
+async def test_no_vlan_is_created_on_a_port_whose_bridge_has_that_vlan(autojump_clock):
+    cluster = lab()
+    cluster.kernel.lan.devices = {"eth0": replace(ETH, master="br0"), "br0.10": replace(ETH, name="vlan10")}
+    await make(cluster, parent="eth0.10")
+    with pytest.raises(Conflict, match=r"eth0\.10 would take the frames of vlan10"):
+        await attach(cluster, ask())
+    assert cluster.kernel.links == {}
+
+
+@pytest.mark.parametrize(
+    ("upper", "words"),
+    [(Upper("ipvlan", "theirs", "l2"), "ipvlan theirs in mode l2"), (Upper("ipvlan"), "meshd cannot see")],
+)
+async def test_no_ipvlan_is_created_that_could_change_the_mode_of_another(autojump_clock, upper, words):
+    cluster = lab()
+    await make(cluster, "ipvlan", mode="l3")
+    cluster.kernel.lan.upper = upper
+    with pytest.raises(Conflict, match=words):
+        await attach(cluster, ask())
+    assert cluster.kernel.links == {}
+    cluster.kernel.lan.upper = upper._replace(mode="l3")
+    assert (await attach(cluster, ask())).created
+
+
 WHY = "its parent eth0 went away"
 
 

@@ -126,11 +126,13 @@ def test_a_host_that_nobody_knows_is_free_to_choose():
 
 
 class NoAddressYet:
+    bridging = SimpleNamespace(card=lambda name: SimpleNamespace(name={"enp3s0": "eth1"}.get(name, name)))
+
     def underlay(self, want, mark):
         raise ConfigError("eth1 has no address yet")
 
 
-@pytest.mark.parametrize("bind", [None, "eth1", "192.0.2.1"])
+@pytest.mark.parametrize("bind", [None, "eth1", "enp3s0", "192.0.2.1"])
 def test_a_daemon_starts_before_its_address_is_there(bind):
     known = store((PEER, OTHER))
     found = at_start(NoAddressYet(), wanted(known, ME, bind, []), own_facts(known, ME), "mark")

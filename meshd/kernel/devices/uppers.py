@@ -1,0 +1,85 @@
+"""Finds the devices that are stacked on an interface ("upper devices"), in any network namespace.
+
+meshd checks for them before the two changes that would silently harm them: deleting an interface deletes its
+upper devices, and creating an ipvlan switches all ipvlans of that parent to the new one's mode.
+
+The kernel lists no upper devices across namespaces, so they are searched for. A namespace may be out of
+sight, so a trial request also checks whether the interface carries any macvlan or ipvlan."""
+
+import errno
+import secrets
+from collections.abc import Iterator
+
+from meshd.errors import KernelError
+from meshd.kernel.devices import lanlinks, linkdump, linkwrite, nsids
+from meshd.kernel.devices.linkdump import Seen
+from meshd.kernel.netlink import netlink
+from meshd.plan.host.parents import Upper
+
+IPVLANS = ("ipvlan", "ipvtap")
+MACVLANS = ("macvlan", "macvtap")
+STACKED = (*IPVLANS, *MACVLANS, "vlan", "macsec")  # kinds whose IFLA_LINK is their lower device
+IFLA_VXLAN_LINK = 3
+
+# The kernel checks a new device's name last, so a request with this one never creates anything.
+INVALID_NAME = "m/trial"
+
+
+def visible(link: netlink.Netlink, index: int) -> Iterator[Upper]:
+    """Yield the upper devices of an ifindex, reading namespaces only as needed. Raises KernelError."""
+    for seen in linkdump.read(link):
+        if _lower(seen) == index and not seen.elsewhere:
+            yield Upper(seen.kind, seen.name, seen.mode)
+    known = nsids.known(link)
+    yield from _in_namespaces(link, index, known)
+    nsids.assign_to_named(link)
+    yield from _in_namespaces(link, index, sorted({*nsids.known(link)} - {*known}))
+
+
+def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
+    """Return an ipvlan whose mode would change with a new one on this parent, if any. Raises KernelError."""
+    (answer,) = link.get([linkdump.get_request("", index)])
+    if isinstance(answer, KernelError):
+        return None
+    parent = linkdump.parse(answer, 0, len(answer))
+    if parent.kind in IPVLANS:  # the kernel would put the new device beside this one
+        return Upper(parent.kind, parent.name, parent.mode)
+    (error,) = link.transact(
+        [lanlinks.new_container_device(INVALID_NAME, "macvlan", "bridge", index, 0, None)]
+    )
+    refusal = error.errno if error else 0
+    if refusal == errno.EINVAL and parent.kind not in MACVLANS:  # on a macvlan the trial tests its parent
+        return None
+    hidden = Upper("ipvlan") if refusal == errno.EBUSY else None
+    return next((upper for upper in visible(link, index) if upper.kind in IPVLANS), hidden)
+
+
+def dependent(link: netlink.Netlink, index: int) -> Upper | None:
+    """Return a device that would be deleted with this interface, if any. Raises KernelError.
+
+    Call only when about to delete the interface: the trial makes it drop frames for a moment."""
+    if found := next(visible(link, index), None):
+        return found
+    name = f"mt{secrets.token_hex(4)}"
+    create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)  # must be alone
+    error, _ = link.transact([create, linkwrite.change(linkwrite.named(name), kind=linkdump.RTM_DELLINK)])
+    kind = {errno.EINVAL: "macvlan", errno.EBUSY: "ipvlan"}.get(error.errno if error else 0)
+    return Upper(kind) if kind else None
+
+
+def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> Iterator[Upper]:
+    for nsid in namespaces:
+        try:
+            there = linkdump.read(link, lanlinks.get_there(0, nsid))
+        except KernelError:
+            continue  # the namespace has ended, or belongs to another user namespace
+        for seen in there:
+            if _lower(seen) == index and seen.elsewhere and seen.nsid == nsids.own(link):
+                yield Upper(seen.kind, seen.name, seen.mode, elsewhere=True)
+
+
+def _lower(seen: Seen) -> int:
+    """Return the ifindex of the device that this one is stacked on, or 0."""
+    if seen.kind == "vxlan":
+        return linkdump.number(seen.data.get(IFLA_VXLAN_LINK))
+    return seen.peer if seen.kind in STACKED else 0
