@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
-from meshd import __version__, config
+from meshd import __version__, config, fips
 from meshd.errors import ConfigError, Expelled, MeshdError
 from meshd.storage import files
 from meshd.text import escaped
@@ -50,6 +50,7 @@ def main(argv: list[str] | None = None) -> int:
             namesender.main(settings.docker.socket)
             return 0
         gc.disable()  # an import makes hardly any garbage, and looking for it took a sixth of the start
+        fips.check()  # before the import, which already computes hashes
         from meshd import daemon  # a check of the configuration needs none of it
 
         gc.enable()

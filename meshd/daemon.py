@@ -68,7 +68,10 @@ def main(settings: Settings, source: Path) -> bool:
     logging.configure(settings.log)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
     gc.set_threshold(*GC_THRESHOLDS)
-    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MAPPED_MIN_BYTES)
+    if mallopt := getattr(
+        ctypes.CDLL(None), "mallopt", None
+    ):  # musl has none, and returns large blocks anyway
+        mallopt(M_MMAP_THRESHOLD, MAPPED_MIN_BYTES)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     return trio.run(_run, settings, source)
 

@@ -201,6 +201,12 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
     assert process.tuned.keys() == {"log", "set_threshold", "freeze", "mallopt", "setswitchinterval"}
 
 
+async def test_the_daemon_starts_on_a_libc_without_mallopt(process, monkeypatch):
+    monkeypatch.setattr(daemon, "ctypes", SimpleNamespace(CDLL=lambda _: SimpleNamespace()))
+    async with process.running() as cluster:
+        assert cluster.ready
+
+
 async def test_the_timer_of_gossip_measures_the_lag_and_has_the_clocks_looked_at(process, mock_clock):
     process.steps.skip("clocks", daemon.rollback.Watch, "look")
     async with process.running() as cluster:

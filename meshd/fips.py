@@ -1,0 +1,44 @@
+"""Refuses to start where the crypto libraries withhold an algorithm that meshd needs, as they do in FIPS mode.
+
+The algorithms are part of the wire and disk formats, so there is no substitute. Each one is tried rather than inferred
+from the kernel's FIPS flag, because distributions differ in what the flag disables."""
+
+import hashlib
+from collections.abc import Callable
+
+from meshd.errors import Unavailable
+
+_KEY = bytes(range(32))
+
+
+def _blake2b() -> object:
+    return hashlib.blake2b(key=_KEY, digest_size=8, person=b"meshd").digest()
+
+
+def _x25519() -> object:
+    from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+    key = X25519PrivateKey.from_private_bytes(_KEY)
+    return key.exchange(key.public_key())
+
+
+def _ed25519() -> object:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    return Ed25519PrivateKey.from_private_bytes(_KEY).sign(b"")
+
+
+ALGORITHMS: dict[str, Callable[[], object]] = {"BLAKE2b": _blake2b, "X25519": _x25519, "Ed25519": _ed25519}
+
+
+def check() -> None:
+    """Raise Unavailable if one of the algorithms does not work."""
+    for name, attempt in ALGORITHMS.items():
+        try:
+            attempt()
+        except ImportError:
+            raise
+        except Exception:  # TypeError, ValueError or the library's own, depending on the distribution
+            raise Unavailable(
+                f"meshd needs {name}, which this host's crypto library refuses: FIPS mode is not supported"
+            ) from None
