@@ -34,6 +34,9 @@ COMMAND = re.compile(
 )
 """What can be pasted, in an alarm's text."""
 
+FIREWALL_COMMANDS = re.compile(r"(?<=: )(?:firewall-cmd|ufw|nft|ip6?tables\S*) (?:-|allow|').*")
+"""These end an alarm's text. There may be several, and they may contain colons and semicolons."""
+
 
 class Finding(msgspec.Struct, frozen=True):
     """One line. ``state``: ok, warn, fail, or absent for what this kernel does not have. ``remedy``: a command, or "".
@@ -86,7 +89,7 @@ def watched(cluster: Cluster) -> Iterator[Finding]:
 
 def said(check: str, state: str, text: str) -> Finding:
     """Make a line of an alarm's text, with the first command in it as remedy."""
-    found = COMMAND.search(text)
+    found = FIREWALL_COMMANDS.search(text) or COMMAND.search(text)
     return Finding(check, state, text, found[0] if found else "")
 
 

@@ -4,7 +4,10 @@ A chain is shut if it is a base chain of the forward hook (ip, ip6 or inet) whos
 drops or rejects the rest, as firewalld's does. An accept in our own tables cannot help: a drop in any chain of the hook
 is final. Docker's FORWARD asks DOCKER-USER first and leaves that to others, so the accepts go there if it exists. They
 are written as iptables-nft writes them: it shows a rule that it cannot read as one that accepts everything, and would
-restore it so. All other rules are only read."""
+restore it so. All other rules are only read.
+
+A table that its program owns (firewalld since 2.2) accepts no rule from meshd. There the operator has to let containers
+out, so such a chain counts as shut only while its rules really drop their outbound packets."""
 
 import errno
 import re
@@ -12,13 +15,13 @@ from collections.abc import Callable
 from typing import Any
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import legacy, nfttool
+from meshd.kernel.firewall import foreign, legacy, nfttool
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan import names
 from meshd.plan.changes.kinds import opened_by_hand
+from meshd.plan.host import remedies, verdicts
 from meshd.plan.objects import FORWARD_ACCEPTS, ForwardChain, ForwardState
 
-FAMILIES = ("ip", "ip6", "inet")
 DOCKER_USER = "DOCKER-USER"
 PURPOSE = "open_forward"
 COMMENT = f"{names.MARK}: {PURPOSE}"
@@ -27,14 +30,7 @@ PLACES = tuple((way, f"{names.BRIDGE}*") for way in ("iifname", "oifname"))
 """One accept each: packets from and to our bridges and the host's own devices on overlays."""
 _FORMER = tuple((way, "mx*") for way in ("iifname", "oifname"))
 """Also ours, and to go: what named the host's own devices before they were called like the bridges."""
-OWNED = (
-    "its table belongs to the process that made it, which alone may change it (flags owner); firewalld gives that up with "
-    "NftablesTableOwner=no in firewalld.conf"
-)
-_LAST_WORDS = {"drop", "reject"}
-_SILENT = {"counter", "log"}
-_SILENT_XT = {"comment", "LOG", "NFLOG"}
-"""What decides nothing about a packet, as nft has it and as extensions of iptables'."""
+OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can change it"
 
 
 class ForwardAccepts:
@@ -48,6 +44,7 @@ class ForwardAccepts:
         self._generation = generation
         self._read_at: int | None = None
         self._found: dict[ForwardChain, ForwardState] = {}
+        self._outranked = False  # whether firewalld drops containers' packets because of their source address
 
     def read(self) -> dict[ForwardChain, ForwardState]:
         """Return the chains that are shut, and those where accepts of ours are. Raises KernelError."""
@@ -89,23 +86,28 @@ class ForwardAccepts:
             except KernelError as error:
                 if error.errno != errno.EPERM:
                     raise
-                raise KernelError(about, errno=error.errno, words=OWNED) from None
+                raise KernelError(f"{OWNED}; {self._remedy(chain)}", errno=error.errno) from None
 
     def _look(self) -> dict[ForwardChain, ForwardState]:
-        chains: list[dict[str, Any]] = [item["chain"] for item in self._list(["chains"]) if "chain" in item]
+        chains = foreign.listing(self._echoes, "chain", "chains")
         docker = {(chain["family"], chain["table"]) for chain in chains if chain["name"] == DOCKER_USER}
         found: dict[ForwardChain, ForwardState] = {}
         for chain in chains:
             place = (chain["family"], chain["table"])
             if (
                 chain.get("hook") != "forward"
-                or chain["family"] not in FAMILIES
+                or chain["family"] not in foreign.FAMILIES
                 or chain["table"] == self._table
             ):
                 continue
             base = ForwardChain(*place, chain["name"])
             rules = self._readable(base)
-            shut = chain.get("policy") == "drop" or (bool(rules) and ends_all(rules[-1]))
+            shut = chain.get("policy") == "drop" or (bool(rules) and verdicts.ends_all(rules[-1]))
+            if shut and foreign.is_owned(*place):
+                if (verdict := self._outbound_drop(chain)) is not None:
+                    found[base] = ForwardState(shut=True, accepts=0)
+                    self._outranked = verdict.rule is not None and verdicts.tests_source(verdict.rule)
+                continue
             if place in docker:
                 # Accepts from before Docker came, if any.
                 found[base] = ForwardState(shut=False, accepts=self._accepts(rules))
@@ -113,6 +115,22 @@ class ForwardAccepts:
                 rules = self._readable(base)
             found[base] = ForwardState(shut, self._accepts(rules))
         return {chain: state for chain, state in found.items() if state.shut or state.accepts}
+
+    def _outbound_drop(self, chain: dict[str, Any]) -> verdicts.Verdict | None:
+        """Return the verdict by which a chain keeps some bridge's packets from leaving by every uplink, if it does."""
+        table = foreign.Table(self._echoes, chain["family"], chain["table"])
+        senders, uplinks = foreign.topology()
+        for sender in senders:
+            if sender.outbound and chain["family"] in ("inet", sender.family):
+                packets = [sender.packet(oifname=uplink) for uplink in uplinks] or [sender.packet()]
+                if not any(verdicts.judge(table.rules, chain, packet).accepted for packet in packets):
+                    return verdicts.judge(table.rules, chain, packets[0])
+        return None
+
+    def _remedy(self, chain: ForwardChain) -> str:
+        if chain.table == remedies.FIREWALLD:
+            return f"run: {remedies.trust_bridges(outranked=self._outranked)}"
+        return f"let that program forward packets from {names.BRIDGE}*"
 
     def _readable(self, chain: ForwardChain) -> list[dict[str, Any]]:
         """Return a chain's rules; none if it has gone, or if its name is a word of nft's language (``fwd``), which
@@ -123,11 +141,7 @@ class ForwardAccepts:
             return []
 
     def _rules(self, chain: ForwardChain) -> list[dict[str, Any]]:
-        listed = self._list(["chain", chain.family, chain.table, chain.chain])
-        return [item["rule"] for item in listed if "rule" in item]
-
-    def _list(self, what: list[str]) -> list[dict[str, Any]]:
-        return list_others(self._echoes, what)
+        return foreign.listing(self._echoes, "rule", "chain", chain.family, chain.table, chain.chain)
 
     def _place(self, rule: dict[str, Any]) -> tuple[str, str] | None:
         """Return which of our accepts a rule is. iptables-restore loses comments, so the rule itself is compared
@@ -156,24 +170,3 @@ class ForwardAccepts:
 def _is_comment(part: dict[str, Any]) -> bool:
     """Tell whether a part of a rule is iptables' comment. An extension that nft does not name is taken for one."""
     return "xt" in part and (not isinstance(part["xt"], dict) or part["xt"].get("name") == "comment")
-
-
-def list_others(echoes: Echoes, what: list[str]) -> list[dict[str, Any]]:
-    """Have nft list tables of others, or parts of them. Raises KernelError."""
-    about = "reading other tables' chains"
-    output = nfttool.run(echoes, ["-j", "-a", "-t", "list", *what], about=about)
-    try:
-        return nfttool.listed(output)
-    except ValueError as error:
-        raise KernelError(about, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
-
-
-def ends_all(rule: dict[str, Any]) -> bool:
-    """Tell whether a rule drops or rejects all that reaches it. iptables' REJECT is an extension, which nft names."""
-    extensions = [part["xt"].get("name") if "xt" in part else None for part in rule.get("expr", ())]
-    said = [
-        part
-        for part, extension in zip(rule.get("expr", ()), extensions, strict=True)
-        if not _SILENT & part.keys() and extension not in _SILENT_XT
-    ]
-    return len(said) == 1 and (bool(_LAST_WORDS & said[0].keys()) or "REJECT" in extensions)

@@ -6,6 +6,7 @@ is loaded. The list of tables would be exact, but only root may read it. A kerne
 in. Layouts: linux/netfilter/x_tables.h, linux/netfilter_ipv4/ip_tables.h, linux/netfilter_ipv6/ip6_tables.h."""
 
 import ctypes
+import ipaddress
 import os
 import socket
 import struct
@@ -53,8 +54,8 @@ INTERFACE_BYTES = 16
 
 
 class Rule(NamedTuple):
-    """``target``: "" is the standard one, with a verdict. ``certain``: it asks for nothing but interfaces, whose
-    names begin with ``into`` and ``out`` (b"" any). ``next``: offset of the next rule."""
+    """``target``: "" is the standard one, with a verdict. ``certain``: its only conditions are interfaces, whose
+    names begin with ``into`` and ``out`` (b"" any), and a destination. ``next``: offset of the next rule."""
 
     certain: bool
     into: bytes
@@ -62,6 +63,8 @@ class Rule(NamedTuple):
     target: str
     verdict: int
     next: int
+    destination: int
+    destination_mask: int  # 0 for any destination
 
 
 def read() -> dict[ForwardChain, ForwardState]:
@@ -76,13 +79,14 @@ def read() -> dict[ForwardChain, ForwardState]:
     return found
 
 
-def closed_input() -> str:
-    """Name the command whose INPUT drops what containers send to this host, "" where none does."""
-    for family in FAMILIES:
+def closed_input() -> list[str]:
+    """Return the programs whose INPUT chain drops the DNS queries that containers send to this host."""
+    closed = []
+    for family, server in zip(FAMILIES, names.NAME_SERVERS, strict=True):
         table = _table(family, NF_INET_LOCAL_IN) if _in_use(family) else None
-        if table is not None and _end(*table, 0) == DROP:
-            return family.command
-    return ""
+        if table is not None and _end(*table, 0, ipaddress.ip_address(server).packed) == DROP:
+            closed.append(family.command)
+    return closed
 
 
 def _in_use(family: Family) -> bool:
@@ -132,9 +136,11 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
         interfaces = at + family.addresses
         fields = [entries[interfaces + i * INTERFACE_BYTES :][:INTERFACE_BYTES] for i in range(4)]
         into, out, into_mask, out_mask = fields
-        asks = any(entries[at:interfaces]) or any(
-            entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2]
+        size = family.addresses // 4
+        _, destination, source_mask, destination_mask = (
+            int.from_bytes(entries[start : start + size]) for start in range(at, interfaces, size)
         )
+        asks = source_mask or any(entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2])
         name, verdict = _extension(entries, at + target_at)
         yield (
             at,
@@ -145,6 +151,8 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
                 target=name,
                 verdict=verdict,
                 next=at + length,
+                destination=destination,
+                destination_mask=destination_mask,
             ),
         )
         at += length
@@ -175,13 +183,17 @@ def _chains(rules: dict[int, Rule]) -> set[str]:
     return {rule.target.removeprefix("ERROR ") for rule in rules.values() if rule.target.startswith("ERROR ")}
 
 
-def _end(rules: dict[int, Rule], at: int, way: int) -> int:
+def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"") -> int:
     """Return the verdict for a packet that one of our bridges sends (way 0) or gets (1), following only rules that
-    take it for certain."""
+    take it for certain. ``to``: its packed destination address, if that is known."""
     while (rule := rules.get(at)) is not None:
         at = rule.next
         named, other = (rule.into, rule.out) if way == 0 else (rule.out, rule.into)
         if not rule.certain or other or not names.BRIDGE.encode().startswith(named):
+            continue
+        if rule.destination_mask and (
+            not to or int.from_bytes(to) & rule.destination_mask != rule.destination
+        ):
             continue
         if rule.target == "REJECT":
             return DROP
@@ -191,6 +203,6 @@ def _end(rules: dict[int, Rule], at: int, way: int) -> int:
             continue
         if rule.verdict < 0:
             return rule.verdict
-        if rule.verdict != at and (verdict := _end(rules, rule.verdict, way)) != RETURN:
+        if rule.verdict != at and (verdict := _end(rules, rule.verdict, way, to)) != RETURN:
             return verdict
     return RETURN

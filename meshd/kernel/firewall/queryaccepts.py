@@ -1,70 +1,106 @@
-"""Has other firewalls take what containers ask this host's name server.
+"""Makes other firewalls accept the DNS queries that containers send to this host's name server.
 
-An input chain of somebody else's that would drop the queries (by its policy, or by its last rule) gets our accept at its
-head, written as iptables-nft writes it. That names the server's address and no port, since our own table lets nothing else
-through to it (plan/firewall.py). Blocking."""
+If another program's input chain would drop the queries, an accept rule is inserted at its head, in the form that
+iptables-nft writes. The rule names the server's address and no port, because meshd's own table lets nothing else through
+to that address (plan/firewall.py). Blocking."""
 
 import errno
 from collections.abc import Iterator
 from typing import Any
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import legacy, nfttool
-from meshd.kernel.firewall.forwardaccepts import FAMILIES, OWNED, ends_all, list_others
+from meshd.kernel.firewall import foreign, legacy, nfttool
 from meshd.kernel.netlink.echoes import Echoes
-from meshd.plan.names import BRIDGE, MARK, NAME_SERVERS
+from meshd.plan.host import remedies, verdicts
+from meshd.plan.host.remedies import SERVERS
+from meshd.plan.names import BRIDGE, MARK, NAME_PORT
+from meshd.plan.objects import ForwardChain
 
 COMMENT = f"{MARK}: queries"
-SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
-BY_HAND = (
-    f"iptables -I INPUT -i {BRIDGE}+ -d {NAME_SERVERS[0]} -j ACCEPT, or the same in your firewall's own words"
-)
+DROPS = "drops what containers ask this host"
 
 
 def allow(echoes: Echoes, *, write: bool) -> None:
-    """Have queries taken. ``write``: our accepts may go into others' chains; otherwise those that are there are taken out.
-    Raises KernelError, also naming who drops the queries all the same."""
-    dropped = legacy.closed_input()
-    for chain, families, table in _shut(echoes):
-        ours = [rule for rule in table if rule.get("comment") == COMMENT]
-        others = [rule for rule in table if rule not in ours]
-        missing = [family for family in families if SERVERS[family] not in str(table if write else others)]
-        if write:
-            _change(
-                echoes,
-                chain,
-                [
-                    f'insert rule {chain} iifname "{BRIDGE}*" {family} daddr {SERVERS[family]} counter accept comment "{COMMENT}"'
-                    for family in missing
-                ],
-            )
+    """Insert the accept rules where they are needed, or with ``write`` false remove them.
+
+    Raises KernelError if a firewall still drops the queries. Its hint has the commands for all such firewalls."""
+    problems = [
+        (f"{program} {DROPS}", remedies.iptables_accept_queries(program)) for program in legacy.closed_input()
+    ]
+    chains = foreign.listing(echoes, "chain", "chains")
+    for chain in chains:
+        if (
+            chain.get("hook") == "input"
+            and chain["family"] in foreign.FAMILIES
+            and not chain["table"].startswith(MARK)
+        ):
+            neighbours = [each["name"] for each in chains if each["table"] == chain["table"]]
+            problems += _open(echoes, chain, neighbours, write=write)
+    if problems:
+        commands = dict.fromkeys(command for _, command in problems if command)
+        hint = " && ".join(commands) or f"let that program accept input from {BRIDGE}*"
+        raise KernelError(problems[-1][0], hint)
+
+
+def _open(
+    echoes: Echoes, chain: dict[str, Any], neighbours: list[str], *, write: bool
+) -> list[tuple[str, str]]:
+    """Bring one input chain up to date. Return a description and a command for each family that it still drops."""
+    place = ForwardChain(chain["family"], chain["table"], chain["name"])
+    table = foreign.Table(echoes, place.family, place.table)
+    own = table.rules(place.chain)
+    ours = [rule for rule in own if rule.get("comment") == COMMENT]
+    if ours and not write:
+        _change(echoes, place, [f"delete rule {place} handle {rule['handle']}" for rule in ours])
+    kept = str(ours) if write else ""
+    for rules in table.chains.values():
+        rules[:] = [rule for rule in rules if rule.get("comment") != COMMENT]
+
+    senders, _ = foreign.topology()
+    missing = []
+    for family in SERVERS if place.family == "inet" else (place.family,):
+        asking = [each for each in senders if each.family == family] or [
+            foreign.Sender(foreign.ANY_BRIDGE, family)
+        ]
+        passes = all(
+            verdicts.judge(table.rules, chain, query).accepted
+            for sender in asking
+            for query in _queries(sender)
+        )
+        # An operator's rule that names the server counts even if its other conditions cannot be decided.
+        if not passes and SERVERS[family] not in kept + str(table.chains):
+            missing.append(family)
+
+    what, owned = f"chain {place} {DROPS}", False
+    if write and missing:
+        rule = f'insert rule {place} iifname "{BRIDGE}*" {{}} daddr {{}} counter accept comment "{COMMENT}"'
+        try:
+            _change(echoes, place, [rule.format(family, SERVERS[family]) for family in missing])
+        except KernelError as error:
+            owned = error.errno == errno.EPERM
+            what = f"{what}, and only the program that owns its table can change it" if owned else error.what
         else:
-            _change(echoes, chain, [f"delete rule {chain} handle {rule['handle']}" for rule in ours])
-            dropped = f"chain {chain}" if missing else dropped
-    if dropped:
-        raise KernelError(f"{dropped} drops what containers ask this host", BY_HAND)
+            return []
+    unknown_owner = owned and place.table != remedies.FIREWALLD
+    return [
+        (what, "" if unknown_owner else remedies.accept_queries(place, family, neighbours))
+        for family in missing
+        if any(sender.family == family for sender in senders)
+    ]
 
 
-def _shut(echoes: Echoes) -> Iterator[tuple[str, tuple[str, ...], list[dict[str, Any]]]]:
-    """Yield others' input chains that drop what they do not know: each with the families that pass it, and the rules of its
-    table, without our accepts in other chains. Where these name our server, they are taken to accept the queries."""
-    for chain in [item["chain"] for item in list_others(echoes, ["chains"]) if "chain" in item]:
-        family, table, name = chain["family"], chain["table"], chain["name"]
-        if chain.get("hook") != "input" or family not in FAMILIES or table.startswith(MARK):
-            continue
-        rules = [item["rule"] for item in list_others(echoes, ["table", family, table]) if "rule" in item]
-        own = [rule for rule in rules if rule["chain"] == name]
-        if chain.get("policy") == "drop" or (own and ends_all(own[-1])):
-            rules = [rule for rule in rules if rule["chain"] == name or rule.get("comment") != COMMENT]
-            yield f"{family} {table} {name}", tuple(SERVERS) if family == "inet" else (family,), rules
+def _queries(sender: foreign.Sender) -> Iterator[verdicts.Packet]:
+    """Describe a query over each transport as an input chain sees it, after the redirect to the server's port."""
+    for protocol in ("udp", "tcp"):
+        yield {
+            **sender.packet(l4proto=protocol),
+            "ct status": "dnat",
+            f"{sender.family} daddr": SERVERS[sender.family],
+            "ip protocol" if sender.family == "ip" else "ip6 nexthdr": protocol,
+            f"{protocol} dport": NAME_PORT,
+            "th dport": NAME_PORT,
+        }
 
 
-def _change(echoes: Echoes, chain: str, lines: list[str]) -> None:
-    if not lines:
-        return
-    about = f"chain {chain} drops what containers ask this host"
-    try:
-        nfttool.run(echoes, ["-f", "-"], "\n".join(lines) + "\n", about=about)
-    except KernelError as error:
-        words = OWNED if error.errno == errno.EPERM else error.words
-        raise KernelError(about, BY_HAND, errno=error.errno, words=words) from None
+def _change(echoes: Echoes, place: ForwardChain, lines: list[str]) -> None:
+    nfttool.run(echoes, ["-f", "-"], "\n".join(lines) + "\n", about=f"chain {place} {DROPS}")

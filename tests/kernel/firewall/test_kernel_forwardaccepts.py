@@ -10,11 +10,12 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
-from meshd.kernel.firewall.forwardaccepts import COMMENT, ForwardAccepts, ends_all
+from meshd.kernel.firewall.forwardaccepts import COMMENT, ForwardAccepts
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan.changes.findings import findings
 from meshd.plan.changes.ops import DelForwardAccepts, PutForwardAccepts
+from meshd.plan.host.verdicts import ends_all
 from meshd.plan.objects import FORWARD_ACCEPTS, Dump, ForwardChain, ForwardState, Kernel
 from tests.kernel.scripted import refusal
 
@@ -218,7 +219,7 @@ def test_a_chain_that_nft_cannot_name_is_told_of_and_hides_no_other(host):
     assert forward_chains(host) == {theirs: shut, ufw: ForwardState(shut=True, accepts=FORWARD_ACCEPTS)}
 
 
-def test_a_table_that_a_process_owns_is_told_of_with_what_to_do(host):
+def test_a_table_that_a_process_owns_is_reported_until_its_rules_let_containers_out(host):
     chain = CASES["firewalld"][1]
     command = ["ip", "netns", "exec", host.name, "nft", "-i"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True) as owner:
@@ -231,7 +232,14 @@ def test_a_table_that_a_process_owns_is_told_of_with_what_to_do(host):
             assert time.monotonic() < until
             time.sleep(0.02)
         ((_, error),) = host.call(host.kernel.apply, [PutForwardAccepts(chain)])
-        assert "NftablesTableOwner=no" in error.words
+        assert error.what.endswith("&& firewall-cmd --zone=trusted --add-interface=mo+")
+        owner.stdin.write(f"add chain {chain.family} {chain.table} trusted\n")
+        owner.stdin.write(f"add rule {chain.family} {chain.table} trusted accept\n")
+        owner.stdin.write(f'add rule {chain} iifname "mo*" jump trusted\n')
+        owner.stdin.flush()
+        while forward_chains(host):
+            assert time.monotonic() < until
+            time.sleep(0.02)
         owner.stdin.close()
 
 
@@ -420,7 +428,7 @@ def test_chains_are_listed_only_after_a_commit_and_never_without_nftables(netns,
             netns.call(accepts.read)
 
 
-@pytest.mark.parametrize(("number", "words"), [(errno.EPERM, "flags owner"), (errno.ENOMEM, "ENOMEM")])
+@pytest.mark.parametrize(("number", "words"), [(errno.EPERM, "owns its table"), (errno.ENOMEM, "ENOMEM")])
 def test_only_a_forbidden_change_is_put_down_to_an_owner(monkeypatch, number, words):
     def read_only(echoes, arguments, script="", **_):
         if script:

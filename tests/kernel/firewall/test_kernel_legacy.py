@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.kernel.firewall import legacy
+from meshd.plan.host import remedies
 from meshd.plan.objects import ForwardChain, ForwardState
 from tests.kernel.scripted import raising
 
@@ -45,17 +46,22 @@ def test_only_rules_that_take_all_packets_of_our_bridges_decide(netns, command, 
     for rules, shut in SHUT.items():
         load(netns, command, rules.format(ip=ip))
         assert netns.call(legacy.read) == (found if shut else {}), rules
-        assert netns.call(legacy.closed_input) == ""
+        assert netns.call(legacy.closed_input) == []
 
 
 @pytest.mark.parametrize("command", [V4, V6])
 def test_an_input_chain_that_drops_what_our_bridges_bring_is_named_by_its_command(netns, command):
-    assert netns.call(legacy.closed_input) == ""
+    assert netns.call(legacy.closed_input) == []
     assert netns.run("sh", "-c", "cat /proc/net/ip*_tables_names", check=False).stdout == ""
     load(netns, command, ":INPUT DROP")
-    assert netns.call(legacy.closed_input) == command
+    assert netns.call(legacy.closed_input) == [command]
+    elsewhere = "192.0.2.0/24" if command == V4 else "2001:db8::/32"
+    load(netns, command, f":INPUT DROP; -A INPUT -i mo+ -d {elsewhere} -j ACCEPT")
+    assert netns.call(legacy.closed_input) == [command]
+    netns.run("sh", "-c", remedies.iptables_accept_queries(command))
+    assert netns.call(legacy.closed_input) == []
     load(netns, command, ":INPUT DROP; -A INPUT -i mo+ -j ACCEPT")
-    assert netns.call(legacy.closed_input) == ""
+    assert netns.call(legacy.closed_input) == []
 
 
 def test_without_the_list_of_tables_one_is_read_only_where_that_loads_no_module(netns, monkeypatch):

@@ -55,13 +55,13 @@ def test_each_of_two_chains_in_one_table_gets_and_loses_its_own_accept(netns):
 
 def test_a_legacy_table_that_drops_queries_is_named_though_nftables_takes_them(netns, monkeypatch):
     netns.run("nft", f"table ip t {{ chain one {{ {SHUT} {V4} accept; }}; }}")
-    monkeypatch.setattr(legacy, "closed_input", lambda: "iptables-legacy")
+    monkeypatch.setattr(legacy, "closed_input", lambda: ["iptables-legacy"])
     for write in (True, False):
         with pytest.raises(KernelError, match="iptables-legacy drops"):
             allow(netns, write)
 
 
-def test_a_chain_that_refuses_the_accept_is_named_with_the_reason_and_a_command(netns, monkeypatch):
+def test_a_chain_that_refuses_the_accept_is_named_with_the_reason(netns, monkeypatch):
     netns.run("nft", f"table ip t {{ chain one {{ {SHUT} }}; }}")
     run, errors = nfttool.run, [errno.EPERM, errno.EINVAL]
 
@@ -71,12 +71,65 @@ def test_a_chain_that_refuses_the_accept_is_named_with_the_reason_and_a_command(
         return run(echoes, arguments, **more)
 
     monkeypatch.setattr(nfttool, "run", read_only)
-    for words in ("NftablesTableOwner=no", "EINVAL"):
-        with pytest.raises(KernelError, match=f"chain ip t one drops .*{words}") as refused:
+    for words, hint in (
+        ("chain ip t one drops .* owns its table", "let that program"),
+        ("EINVAL", "nft "),
+    ):
+        with pytest.raises(KernelError, match=words) as refused:
             allow(netns)
-        assert refused.value.hint.startswith("iptables -I INPUT -i mo+ -d 169.254.53.53 -j ACCEPT")
+        assert refused.value.hint.startswith(hint)
     netns.run("nft", f"add rule ip t one {V4} accept")
     allow(netns)  # nothing is left to write
+
+
+def test_one_printed_command_line_opens_every_firewall(netns):
+    netns.run("nft", f"table inet site {{ chain one {{ {SHUT} }}; }}")
+    netns.run("sh", "-c", "iptables -P INPUT DROP; ip6tables -A INPUT -j REJECT")
+    with pytest.raises(KernelError) as refused:
+        allow(netns, write=False)
+    netns.run("sh", "-c", refused.value.hint)
+    allow(netns, write=False)
+
+
+ZONES = {
+    'iifname "mo*" jump trusted': True,
+    'iifname { "mo01234567", "eth0" } goto trusted': True,
+    'iifname vmap { "mo01234567" : jump trusted }': True,
+    'iifname != "eth0" accept': True,
+    "ip saddr 10.9.0.0/16 jump trusted": True,
+    "ip saddr 10.9.0.0-10.9.0.255 accept": True,
+    "ct status dnat accept": True,
+    "ct state new,established meta l4proto { tcp, udp } th dport 7000-8000 counter accept": True,
+    "udp dport 7953 accept": False,
+    "meta l4proto { tcp, udp } th dport 53 accept": False,
+    "ct state established,related accept": False,
+    'iifname "mo*" jump empty': False,
+    'iifname "mo*" goto empty; accept': False,
+    'iifname "mo*" return; accept': False,
+    'iifname "mo*" limit rate 1/hour accept': False,
+    'iifname vmap { "eth0" : jump trusted }': False,
+    "ip saddr 192.168.0.0/16 jump trusted": False,
+    "ip saddr != @friends accept": False,
+    'ip saddr 10.0.0.0/8 reject; iifname "mo*" accept': False,
+}
+
+
+def test_jumps_are_followed_with_the_name_and_address_of_each_bridge(netns):
+    netns.run("ip", "link", "add", "mo01234567", "type", "bridge")
+    netns.run("ip", "address", "add", "10.9.0.1/24", "dev", "mo01234567")
+    for rules, passes in ZONES.items():
+        netns.run("nft", "-f", "-", input=f"""
+            flush ruleset
+            table ip t {{
+                set friends {{ type ipv4_addr; }}
+                chain trusted {{ accept; }}
+                chain empty {{ }}
+                chain zones {{ {rules}; }}
+                chain one {{ {INPUT} jump zones; reject; }}
+            }}
+        """)  # fmt: skip
+        allow(netns)
+        assert accepts(netns) == ({} if passes else {"one": [V4]}), rules
 
 
 def test_both_accepts_go_from_behind_the_operators_own(netns):

@@ -25,6 +25,8 @@ SOURCE = Path(doctor.__file__).parents[1]
         ("IPv4 is not forwarded; run: sysctl -w net/ipv4/ip_forward=1", "sysctl -w net/ipv4/ip_forward=1"),
         ("others may open /a/b (mode 0644): who reads that is in; chmod 600", "chmod 600"),
         ("say which: meshctl key trust KEY; then", "meshctl key trust KEY"),
+        ("queries are dropped: ufw allow in on mo+ to fd53::53", "ufw allow in on mo+ to fd53::53"),
+        ("(meshctl diff has 1 more); run: iptables -I A; iptables -I B", "iptables -I A; iptables -I B"),
     ],
 )
 def test_the_command_in_a_sentence_is_its_remedy(text, remedy):

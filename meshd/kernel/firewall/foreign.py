@@ -1,0 +1,113 @@
+"""Reads other programs' nftables tables, and the devices between which containers' packets pass them. Blocking."""
+
+import contextlib
+import errno
+import ipaddress
+import socket
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from meshd.errors import KernelError
+from meshd.kernel.firewall import nft, nftelements, nfttool
+from meshd.kernel.netlink import frames, netlink
+from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.rows import addresses
+from meshd.plan import names
+from meshd.plan.host.verdicts import Packet
+
+FAMILIES = ("ip", "ip6", "inet")
+NFTA_TABLE_OWNER = 7
+ANY_BRIDGE = names.BRIDGE + "?" * names.NAME_HEX
+"""A name that only a wildcard matches."""
+
+_ABOUT = "reading other tables' chains"
+
+
+def listing(echoes: Echoes, kind: str, *what: str) -> list[dict[str, Any]]:
+    """Run ``nft list WHAT`` and return the objects of one kind, "chain" or "rule". Raises KernelError."""
+    try:
+        output = nfttool.run(echoes, ["-j", "-a", "-t", "list", *what], about=_ABOUT)
+        return [item[kind] for item in nfttool.listed(output) if kind in item]
+    except ValueError as error:
+        raise KernelError(_ABOUT, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
+
+
+class Table:
+    """The rules of one table, read once."""
+
+    def __init__(self, echoes: Echoes, family: str, name: str) -> None:
+        self._echoes = echoes
+        self._place = (family, name)
+        self.chains: dict[str, list[dict[str, Any]]] = {}
+        """The rules that have been read, by chain."""
+        self._complete = False
+        with contextlib.suppress(KernelError):  # nft 1.0.6 can list an owned table only chain by chain
+            for rule in listing(echoes, "rule", "table", family, name):
+                self.chains.setdefault(rule["chain"], []).append(rule)
+            self._complete = True
+
+    def rules(self, chain: str) -> list[dict[str, Any]]:
+        """Return the rules of a chain; none if it has just been deleted or nft cannot name it."""
+        if not self._complete and chain not in self.chains:
+            self.chains[chain] = []
+            with contextlib.suppress(KernelError):
+                self.chains[chain] = listing(self._echoes, "rule", "chain", *self._place, chain)
+        return self.chains.get(chain, [])
+
+
+def is_owned(family: str, table: str) -> bool:
+    """Tell whether a table has the flag ``owner``, which lets only the process that created it change it."""
+    name = frames.attribute(nft.NFTA_TABLE_NAME, table.encode() + b"\0")
+    head = nftelements.head(nftelements.FAMILIES[family])
+    with _socket(netlink.NETLINK_NETFILTER) as link:
+        (answer,) = link.get(
+            [frames.request(nftelements.SUBSYSTEM << 8 | nft.NFT_MSG_GETTABLE, 0, head + name)]
+        )
+    if isinstance(answer, KernelError):
+        return False
+    return NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES, len(answer))
+
+
+class Sender(NamedTuple):
+    """The containers of one bridge and address family."""
+
+    bridge: str
+    family: str  # ip or ip6
+    address: str = ""  # the gateway's, which stands for the subnet; "" where it is not known
+    outbound: bool = True  # whether they have a route out of their network
+
+    def packet(self, **more: str) -> Packet:
+        """Describe the first packet of a connection from these containers. ``more``: further meta fields."""
+        meta = {"iifname": self.bridge, "nfproto": "ipv4" if self.family == "ip" else "ipv6", **more}
+        source = {f"{self.family} saddr": self.address} if self.address else {}
+        return {"ct state": "new", **source, **{f"meta {key}": value for key, value in meta.items()}}
+
+
+def topology() -> tuple[list[Sender], list[str]]:
+    """Return the senders on this host, and the names of the devices by which their packets may leave.
+
+    A host without bridges yields one sender per family that stands for any future bridge. Raises KernelError."""
+    with _socket(netlink.NETLINK_ROUTE) as link:
+        found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
+        devices = dict(socket.if_nameindex())
+    senders: list[Sender] = []
+    uplinks: dict[str, None] = {}
+    for each in found:
+        device, ip = devices.get(each.ifindex, "lo"), ipaddress.ip_address(each.ip)
+        if ip.version == 6 and ip.is_link_local:
+            continue
+        family, routed = "ip" if ip.version == 4 else "ip6", str(ip) not in names.NAME_SERVERS
+        if not names.is_ours(device):
+            uplinks |= {device: None} if routed and device != "lo" else {}
+        elif device.startswith(names.BRIDGE) and not device.startswith(names.HOST):
+            senders.append(Sender(device, family, str(ip) if routed else "", routed))
+    return senders or [Sender(ANY_BRIDGE, "ip"), Sender(ANY_BRIDGE, "ip6")], list(uplinks)
+
+
+@contextlib.contextmanager
+def _socket(protocol: int) -> Iterator[netlink.Netlink]:
+    try:
+        with contextlib.closing(netlink.Netlink(protocol)) as link:
+            yield link
+    except OSError as error:
+        raise KernelError(_ABOUT, errno=error.errno or 0, words=error.strerror or "") from None

@@ -1,0 +1,40 @@
+"""The commands with which an operator lets containers through a firewall that meshd cannot or may not change."""
+
+from collections.abc import Collection
+
+from meshd.plan.names import BRIDGE, NAME_SERVERS
+from meshd.plan.objects import ForwardChain
+
+FIREWALLD = "firewalld"  # the name of its table
+SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
+"""The name server's address by nft family."""
+
+
+def trust_bridges(*, outranked: bool = False) -> str:
+    """Return the commands that put meshd's bridges into firewalld's trusted zone, now and permanently.
+
+    ``outranked``: another zone claims the containers by source address, which takes precedence over an interface."""
+    add = f"--zone=trusted --add-interface={BRIDGE}+"
+    if not outranked:
+        return f"firewall-cmd --permanent {add} && firewall-cmd {add}"
+    first = "firewall-cmd --permanent --zone=trusted --set-priority=-1"
+    return f"{first} && firewall-cmd --permanent {add} && firewall-cmd --reload"
+
+
+def accept_queries(chain: ForwardChain, family: str, neighbours: Collection[str]) -> str:
+    """Return the command that makes an input chain accept containers' DNS queries of one family (ip or ip6).
+
+    ``neighbours``: the names of the chains in the same table, which show what program manages it."""
+    if chain.table == FIREWALLD:
+        return trust_bridges()
+    if any(name.startswith("ufw") for name in neighbours):
+        return f"ufw allow in on {BRIDGE}+ to {SERVERS[family]}"
+    if (chain.family, chain.table, chain.chain) == (family, "filter", "INPUT"):
+        return iptables_accept_queries(f"{family}tables")
+    return f"nft 'insert rule {chain} iifname \"{BRIDGE}*\" {family} daddr {SERVERS[family]} accept'"
+
+
+def iptables_accept_queries(program: str) -> str:
+    """Return the same command for iptables, ip6tables or their legacy variants."""
+    server = SERVERS["ip6" if program.startswith("ip6") else "ip"]
+    return f"{program} -I INPUT -i {BRIDGE}+ -d {server} -j ACCEPT"

@@ -1,0 +1,128 @@
+"""Predicts what another program's nftables chain does with a packet, from the rules as ``nft -j list`` prints them.
+
+Jumps, gotos and verdict maps are followed. A rule with a condition that cannot be decided (a named set, a rate limit, an
+iptables extension, a field that the packet leaves open) is taken not to match."""
+
+import functools
+import ipaddress
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+Rule = Mapping[str, Any]
+Packet = Mapping[str, str | int]
+"""The known fields of a packet, named as in nft: "meta iifname", "ip saddr", "ct state", "udp dport"."""
+
+MAX_JUMPS = 16  # the kernel's NFT_JUMP_STACK_SIZE
+_VERDICTS = {"accept", "drop", "reject", "return", "jump", "goto"}
+_NEUTRAL = {"counter", "log"}
+_NEUTRAL_EXTENSIONS = {"comment", "LOG", "NFLOG"}
+
+
+class Verdict(NamedTuple):
+    """The fate of a packet."""
+
+    accepted: bool
+    rule: Rule | None = None  # the rule that decided; None for the chain's policy
+
+
+def judge(rules_of: Callable[[str], Sequence[Rule]], chain: Mapping[str, Any], packet: Packet) -> Verdict:
+    """Return the verdict of a base chain. ``rules_of`` returns the rules of any chain in its table."""
+    return _walk(rules_of, chain["name"], packet, MAX_JUMPS) or Verdict(chain.get("policy") != "drop")
+
+
+def ends_all(rule: Rule) -> bool:
+    """Tell whether a rule drops or rejects every packet that reaches it."""
+    parts = _significant(rule)
+    return len(parts) == 1 and bool({"drop", "reject"} & parts[0].keys())
+
+
+def tests_source(rule: Rule) -> bool:
+    """Tell whether a rule has a condition on the source address."""
+    return any(
+        _field(part["match"]["left"]).endswith(" saddr") for part in _significant(rule) if "match" in part
+    )
+
+
+def _walk(
+    rules_of: Callable[[str], Sequence[Rule]], chain: str, packet: Packet, jumps: int
+) -> Verdict | None:
+    """Return the verdict of one chain, or None if the packet returns from it."""
+    for rule in rules_of(chain) if jumps else ():
+        match _action(rule, packet):
+            case {"accept": _}:
+                return Verdict(accepted=True, rule=rule)
+            case {"drop": _} | {"reject": _}:
+                return Verdict(accepted=False, rule=rule)
+            case {"return": _}:
+                return None
+            case {"goto": {"target": target}}:
+                return _walk(rules_of, target, packet, jumps - 1)
+            case {"jump": {"target": target}}:
+                if (verdict := _walk(rules_of, target, packet, jumps - 1)) is not None:
+                    return verdict
+    return None
+
+
+def _significant(rule: Rule) -> list[Mapping[str, Any]]:
+    """Return a rule's parts without counters, logging and comments. iptables' REJECT becomes nft's reject."""
+    parts: list[Mapping[str, Any]] = []
+    for part in rule.get("expr", ()):
+        extension = part["xt"].get("name") if isinstance(part.get("xt"), dict) else None
+        if not _NEUTRAL & part.keys() and extension not in _NEUTRAL_EXTENSIONS:
+            parts.append({"reject": None} if extension == "REJECT" else part)
+    return parts
+
+
+def _action(rule: Rule, packet: Packet) -> Mapping[str, Any] | None:
+    """Return the verdict statement that a rule certainly applies to the packet, if any."""
+    for part in _significant(rule):
+        if _VERDICTS & part.keys():
+            return part
+        if "vmap" in part:
+            value, entries = packet.get(_field(part["vmap"]["key"])), part["vmap"]["data"]
+            if value is None or not isinstance(entries, dict):
+                return None
+            return next((action for key, action in entries["set"] if _equals(value, key)), None)
+        if "match" not in part or not _holds(part["match"], packet):
+            return None
+    return None
+
+
+def _holds(condition: Mapping[str, Any], packet: Packet) -> bool:
+    value, wanted = packet.get(_field(condition["left"])), condition["right"]
+    if value is None or (isinstance(wanted, str) and wanted.startswith("@")):
+        return False
+    if condition["op"] == "!=":
+        return not _equals(value, wanted)
+    return condition["op"] in ("==", "in") and _equals(value, wanted)
+
+
+def _field(expression: object) -> str:
+    """Name the packet field that an expression reads; "" for anything more complex."""
+    match expression:
+        case {"meta": {"key": key}}:
+            return f"meta {key}"
+        case {"ct": {"key": key, **direction}} if not direction:
+            return f"ct {key}"
+        case {"payload": {"protocol": protocol, "field": field}}:
+            return f"{protocol} {field}"
+    return ""
+
+
+def _equals(value: str | int, wanted: object) -> bool:
+    match wanted:
+        case {"set": [*members]} | [*members]:
+            return any(_equals(value, member) for member in members)
+        case {"prefix": {"addr": address, "len": length}}:
+            return _address(value) in _network(f"{address}/{length}")
+        case {"range": [int(low), int(high)]}:
+            return isinstance(value, int) and low <= value <= high
+        case {"range": [low, high]} if isinstance(value, str):
+            return int(_address(low)) <= int(_address(value)) <= int(_address(high))
+        case str() if wanted.endswith("*"):
+            return str(value).startswith(wanted[:-1])
+    return value == wanted
+
+
+_address = functools.lru_cache(ipaddress.ip_address)
+_network = functools.lru_cache(functools.partial(ipaddress.ip_network, strict=False))
