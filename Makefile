@@ -60,7 +60,7 @@ mutants: setup  ## put bugs in and list those that no test catches; ARGS: source
 deb:  ## build dist/meshd_VERSION_ARCH.deb, which installs without a network
 	@systemd/deb/build
 
-install:  ## install on this host: PREFIX, the unit and its user, sysctl and module settings
+install:  ## install on this host, with the unit and its settings; takes PREFIX= and PYTHON= (3.11 or later)
 	@systemd/install
 
 clean:  ## remove what the targets above made here

@@ -7,6 +7,7 @@ host has an overlay of its own on it.
 
 import hashlib
 import os
+import platform
 import secrets
 import shutil
 import signal
@@ -23,12 +24,14 @@ ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".cache"
 PACKAGES = (
     "systemd", "systemd-sysv", "dbus", "iproute2", "nftables", "python3", "iputils-ping", "adduser",
-    "init-system-helpers", "procps", "kmod", "curl",
+    "init-system-helpers", "procps", "kmod", "curl", "udev",
 )  # fmt: skip
 """What a Debian 12 server has by default, what the package depends on, and what README's commands use: nothing is fetched
 on the hosts."""
 TOOLS = {"mmdebstrap": "mmdebstrap", "systemd-nspawn": "systemd-container"}
 SOURCES = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/debian.sources")
+UDEV_UNITS = ("systemd-udevd.service", "systemd-udevd-kernel.socket", "systemd-udevd-control.socket")
+"""These do not start where /sys is read-only, as it is here. udev can still configure new network devices, over netlink."""
 BOOT_S = 60.0
 LOOK_EVERY_S = 0.02
 POWER_OFF = signal.SIGRTMIN + 4  # systemd(1)
@@ -61,18 +64,17 @@ def install_tools(tools: Mapping[str, str] = TOOLS) -> None:
         assert done.returncode == 0, done.stderr
 
 
-def base(*more: str) -> Path:
-    """Return the root file system with PACKAGES and ``more``, made where it is not there yet."""
+def base(*more: str, release: str = "bookworm") -> Path:
+    """Return the root file system of a Debian release with PACKAGES and ``more``, building it on first use."""
     install_tools()
     packages = [*PACKAGES, *more]
-    place = CACHE / f"bookworm-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:8]}"
+    place = CACHE / f"{release}-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:8]}"
     if not place.exists():
         CACHE.mkdir(exist_ok=True)
-        sources = [path for path in SOURCES if Path(path).exists() and Path(path).read_text().strip()]
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
-            fresh = Path(scratch) / "root"
+            fresh, sources = Path(scratch) / "root", _sources(release, Path(scratch))
             done = subprocess.run(
-                ["mmdebstrap", "--variant=apt", f"--include={','.join(packages)}", "bookworm", str(fresh), *sources],
+                ["mmdebstrap", "--variant=apt", f"--include={','.join(packages)}", release, str(fresh), *sources],
                 capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL,
             )  # fmt: skip
             assert done.returncode == 0, done.stderr[-3000:]
@@ -81,6 +83,15 @@ def base(*more: str) -> Path:
             fresh.chmod(0o755)
             fresh.rename(place)
     return place
+
+
+def _sources(release: str, folder: Path) -> list[Path]:
+    """Copy this machine's package sources into ``folder``, changed to name ``release``."""
+    own = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    present = [path for path in map(Path, SOURCES) if path.exists() and path.read_text().strip()]
+    for path in present:
+        (folder / path.name).write_text(path.read_text().replace(own, release))
+    return [folder / path.name for path in present]
 
 
 class BootedHost:
@@ -102,6 +113,8 @@ class BootedHost:
         subprocess.run(["mount", "-t", "overlay", "overlay", "-o", options, str(self.root)], check=True)
         (self.root / "etc" / "hostname").write_text(f"{self.name}\n")
         (self.root / "etc" / "machine-id").write_text(f"{secrets.token_hex(16)}\n")
+        for unit in UDEV_UNITS:
+            self.write(f"/etc/systemd/system/{unit}.d/container.conf", "[Unit]\nConditionPathIsReadWrite=\n")
 
     def boot(self) -> None:
         """Boot, and wait until systemd has started everything."""

@@ -281,5 +281,6 @@ def test_every_sysctl_exists_in_this_kernel(name: str) -> None:
     for line in (ROOT / "systemd" / name).read_text().splitlines():
         key, equals, value = line.partition(" = ")
         if equals and not line.startswith("#"):
-            assert Path("/proc/sys", key.replace(".", "/")).exists(), key
+            for_any_device = re.sub(r"[^.]*\[[^.]*", "default", key)
+            assert Path("/proc/sys", for_any_device.replace(".", "/")).exists(), key
             assert value.isdigit()

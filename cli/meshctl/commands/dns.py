@@ -19,7 +19,8 @@ from meshctl.setup import systemd
 NAMES = Listing(Column("NAME", "name", cut=True), Column("ADDRESSES", "addresses"))
 RESOLVED = "systemd-resolved"
 ADDRESS = "169.254.53.53"
-DEVICE = "moresolved"  # network managers leave devices alone that are called like ours
+DEVICE, PEER = "moresolved", "mpresolved"  # network managers ignore devices that are named like meshd's
+DEVICES = Path("/sys/class/net")
 SETTINGS = {
     "default-route": "no", "domain": "~mesh.internal", "llmnr": "no", "mdns": "no", "dnssec": "no", "dnsovertls": "no",
     "dns": f"{ADDRESS}:7953",
@@ -80,12 +81,24 @@ def host(invocation: Invocation) -> None:
 
 
 def _make_device() -> None:
-    """Make the device whose name server the daemon is to be. It leads nowhere: resolved takes neither the loopback device nor a
-    bridge that has lost its ports. Raises Failed."""
-    if not Path("/sys/class/net", DEVICE).exists():
-        systemd.call("ip", "link", "add", DEVICE, "type", "bridge", hint=HARMLESS)
+    """Create the device on which the daemon is resolved's name server, or repair it. Raises Failed.
+
+    resolved ignores the loopback device and devices without carrier. A veth pair always has carrier. The empty bridge
+    that earlier versions created loses it for good when udev changes its MAC address."""
+    if not _has_carrier():
+        if (DEVICES / DEVICE).exists():
+            systemd.call("ip", "link", "delete", DEVICE, hint=HARMLESS)
+        systemd.call("ip", "link", "add", DEVICE, "type", "veth", "peer", "name", PEER, hint=HARMLESS)
+        systemd.call("ip", "link", "set", PEER, "up", hint=HARMLESS)
     systemd.call("ip", "address", "replace", f"{ADDRESS}/32", "dev", DEVICE, hint=HARMLESS)
     systemd.call("ip", "link", "set", DEVICE, "up", hint=HARMLESS)
+
+
+def _has_carrier() -> bool:
+    try:
+        return (DEVICES / DEVICE / "carrier").read_text().strip() == "1"
+    except OSError:  # the device is missing or down
+        return False
 
 
 def _tell_resolved() -> None:

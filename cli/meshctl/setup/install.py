@@ -14,8 +14,7 @@ import click
 from meshctl.errors import CommandError, Failed, reason
 from meshctl.output import Invocation
 from meshctl.report import note, warn
-from meshctl.setup import distribution, files, systemd
-from meshctl.setup.closed import reachable
+from meshctl.setup import distribution, files, runnable, systemd
 
 LIBRARY = "usr/local/lib"
 DOCKER_DOWN = "meshd-docker-down.socket"
@@ -32,6 +31,7 @@ PLACES = {
         )
     },
     "00-meshd.network": f"{LIBRARY}/systemd/network/00-meshd.network",
+    "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",
     "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",  # it reads nothing below /usr/local
     "meshd.sysusers.conf": f"{LIBRARY}/sysusers.d/meshd.conf",
     "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (lasts)
@@ -42,7 +42,6 @@ PLACES = {
 ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # what the script accept-ra prints on this host
 DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"  # answers while meshd is down
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
-HIDDEN = tuple(Path(path) for path in ("/home", "/root", "/run/user"))  # from the unit, by ProtectHome=
 MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # for whom there are drop-ins
 SOURCES = "WHEEL, a checkout's folder or git+URL"  # what pip is given: no index has this meshd
 PROGRAM = re.compile(r"(?m)^(Exec[A-Za-z]*=[+-]*)/opt/meshd/bin/(\S+)")
@@ -103,11 +102,12 @@ def _check(scripts: Path, root: Path) -> None:
     if not program.is_file():
         what = f"there is no {program}; nothing was changed"
         raise Failed(what, f"install the whole package, with pip: {SOURCES}")
-    hidden = any(program.resolve().is_relative_to(folder) for folder in HIDDEN)
-    if root == Path("/") and (hidden or not reachable(program)):
+    needed = [program, *runnable.interpreter_files(), Path(__file__)]
+    if root == Path("/") and (obstacle := runnable.obstacle(*needed, sandboxed=systemd.runs())):
         raise Failed(
-            f"the unit's user cannot run {program}; nothing was changed",
-            f"install it where all may read: python3 -m venv /opt/meshd; /opt/meshd/bin/pip install {SOURCES}",
+            f"the unit's user cannot run {program}; nothing was changed: {obstacle}",
+            "use a Python (3.11 or later) and a folder that all users can read: "
+            f"/usr/bin/python3 -m venv --clear /opt/meshd; /opt/meshd/bin/pip install {SOURCES}",
         )
 
 

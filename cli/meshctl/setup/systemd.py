@@ -21,9 +21,12 @@ def runs() -> bool:
 
 
 def is_active(unit: str) -> bool:
-    """Return whether a unit runs. The unit need not exist."""
+    """Return whether a unit runs. Neither the unit nor systemd need exist."""
     command = ["systemctl", "is-active", "--quiet", unit]
-    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+    try:
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
+    except FileNotFoundError:
+        return False
 
 
 def has_left() -> bool:

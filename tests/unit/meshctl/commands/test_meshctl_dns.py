@@ -60,15 +60,30 @@ def test_where_it_does_not_run_nothing_is_changed(told, meshctl, monkeypatch):
     assert "nothing was changed" in result.stderr
 
 
-@pytest.mark.parametrize(("device", "made"), [("monosuch", ["ip link add monosuch type bridge"]), ("lo", [])])
-def test_the_device_is_made_once_and_is_up_before_resolved_hears_of_it(
-    programs, meshctl, monkeypatch, device, made
+CREATE = ["ip link add moresolved type veth peer name mpresolved", "ip link set mpresolved up"]
+
+
+@pytest.mark.parametrize(
+    ("carrier", "made"), [(None, CREATE), ("0", ["ip link delete moresolved", *CREATE]), ("1", [])]
+)
+def test_the_device_is_created_or_replaced_unless_it_has_carrier(
+    programs, meshctl, monkeypatch, tmp_path, carrier, made
 ):
-    monkeypatch.setattr(dns, "DEVICE", device)
-    assert json.loads(meshctl("-o", "json", "dns", "host").stdout) == {"device": device}
+    monkeypatch.setattr(dns, "DEVICES", tmp_path)
+    if carrier is not None:
+        (tmp_path / "moresolved").mkdir()
+        (tmp_path / "moresolved/carrier").write_text(f"{carrier}\n")
+    assert json.loads(meshctl("-o", "json", "dns", "host").stdout) == {"device": "moresolved"}
     assert programs.called[1 : -len(SETTINGS)] == [
-        *made, f"ip address replace 169.254.53.53/32 dev {device}", f"ip link set {device} up",
+        *made, "ip address replace 169.254.53.53/32 dev moresolved", "ip link set moresolved up",
     ]  # fmt: skip
+
+
+def test_a_host_without_systemctl_is_left_unchanged(programs, meshctl):
+    programs.answers["systemctl"] = FileNotFoundError()
+    result = meshctl("dns", "host")
+    assert (result.exit_code, len(programs.called)) == (0, 1)
+    assert "nothing was changed" in result.stderr
 
 
 def test_a_revert_that_fails_too_does_not_hide_the_first_error(programs, meshctl):

@@ -8,6 +8,7 @@ import ctypes
 import json
 import os
 import shutil
+import sys
 import sysconfig
 from pathlib import Path
 from types import SimpleNamespace
@@ -99,7 +100,7 @@ def test_install_has_systemd_and_the_network_managers_that_run_read_what_it_wrot
     programs.answers["systemctl is-active --quiet systemd-networkd.service"] = (3, "", "")
     done = meshctl("install")
     assert (done.exit_code, done.stderr) == (0, "")
-    assert done.stdout.startswith("wrote 16 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
+    assert done.stdout.startswith("wrote 17 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
     assert programs.called == [
         *APPLIED,
         "systemctl daemon-reload",
@@ -115,6 +116,7 @@ def test_each_text_is_where_its_reader_looks(meshctl, within):
     assert said["scripts"] == "/srv/bin"
     assert [path for path in said["written"] if not path.startswith(f"/{UNITS}/")] == [
         "/usr/local/lib/systemd/network/00-meshd.network",
+        "/usr/local/lib/systemd/network/00-meshd.link",
         "/etc/NetworkManager/conf.d/meshd.conf",
         "/usr/local/lib/sysusers.d/meshd.conf",
         "/usr/local/lib/tmpfiles.d/meshd.conf",
@@ -171,9 +173,35 @@ def test_a_program_that_the_unit_could_not_run_is_good_for_an_image_alone(meshct
     assert meshctl("install", "--root", "/srv").exit_code == 0
 
 
+@pytest.mark.parametrize(
+    ("hops", "closed", "why"),
+    [
+        (["root/.pyenv/python"], "", "/root/.pyenv/python is in /root"),
+        (["home/a/python", "srv/python3"], "", "/home/a/python is in /home"),
+        (["var/tmp/python"], "", "/var/tmp/python is in /var/tmp"),
+        (["opt/private/python"], "opt/private", "/opt/private/python is not accessible"),
+        (["opt/private/python", "srv/python3"], "opt/private", "/opt/private/python is not accessible"),
+        (["opt/public/python", "srv/python3"], "", ""),
+    ],
+)
+def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
+    meshctl, tmp_path, monkeypatch, hops, closed, why
+):
+    make(tmp_path / hops[-1])
+    for link, target in zip(["srv/bin/python", *hops], hops, strict=False):
+        (tmp_path / link).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / link).symlink_to(f"/{target}")
+    if closed:
+        (tmp_path / closed).chmod(0o700)
+    monkeypatch.setattr(sys, "executable", "/srv/bin/python")
+    done = meshctl("install")
+    assert why in done.stderr
+    assert (done.exit_code, (tmp_path / UNITS).exists()) == ((1, False) if why else (0, True))
+
+
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 16 files; /etc/meshd, /var/lib/meshd and the user meshd stay\n"
+    assert done.stdout == "removed 17 files; /etc/meshd, /var/lib/meshd and the user meshd stay\n"
     assert done.stderr == (
         "warning: 1 endpoint(s) on this host keep their traffic for now, but nothing repairs it any more\n"
     )
@@ -209,7 +237,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stdout) == (0, "removed 18 files; nothing is left\n")
+    assert (done.exit_code, done.stdout) == (0, "removed 19 files; nothing is left\n")
     assert done.stderr.splitlines() == [
         "warning: br0 stays",
         "warning: br1 too",
