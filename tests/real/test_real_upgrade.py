@@ -23,6 +23,7 @@ from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, release
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
+RELEASES = ("564cdd5", "a2fc07c")
 BLUE = "blue"
 NETWORKS = {
     BLUE: ("--ipv6",),
@@ -79,9 +80,14 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
     made.down()
 
 
+@pytest.fixture(params=RELEASES)
+def commit(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture
-def released(lab: Lab) -> Iterator[Released]:
-    with released_package(lab) as package:
+def released(lab: Lab, commit: str) -> Iterator[Released]:
+    with released_package(lab, commit) as package:
         yield Released(lab, package)
 
 
@@ -178,8 +184,10 @@ BEFORE = "0.0.9"
 
 
 @pytest.mark.timeout(900)
-def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_packet(tmp_path: Path) -> None:
-    unpack_released(tmp_path / "released")
+def test_the_released_debian_package_is_upgraded_and_put_back_without_a_lost_packet(
+    tmp_path: Path, commit: str
+) -> None:
+    unpack_released(tmp_path / "released", commit=commit)
     old = build(BEFORE, tmp_path, tmp_path / "released")
     new = build(VERSION, tmp_path)
     lan = BootedLan(2)
