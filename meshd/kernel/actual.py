@@ -17,7 +17,7 @@ from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses, fdbdump, hostroutes, nexthops, rows
 from meshd.model import text_ip, text_mac
-from meshd.plan import names
+from meshd.plan import names, recovered, tunnel
 from meshd.plan.objects import Addr, Dump, FdbKey, Finding, Kernel, Link, NeighKey, Route
 
 K = TypeVar("K")
@@ -135,9 +135,11 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: 
     own = (names.SHIM, names.HOST)
     shims = {index: seen.name for index, seen in devices.items() if seen.name.startswith(own)}
     bridges = {index: seen.name for index, seen in devices.items() if seen.kind == "bridge"}
+    encrypted = any(recovered.is_tunnelled(each) for each in found.ours.links.values())
     for table, named, family in (
         *((0, shims, family) for family in _FAMILIES if shims),
         *((names.NAME_TABLE, bridges, family) for family in _FAMILIES if bridges),
+        *((tunnel.LOCAL_TABLE, shims | bridges, family) for family in _FAMILIES if encrypted),
     ):
         for route in hostroutes.read(link, family, table or hostroutes.RT_TABLE_MAIN):
             name = named.get(route.devices[0]) if route.prefix and len(route.devices) == 1 else None

@@ -274,6 +274,8 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
             bits = prefix.max_prefixlen if host else prefix.prefixlen
             gateway = ipaddress.ip_address(subnet.gateway).packed
             kernel.addrs |= _addresses(bridge, mac, {gateway: bits})
+            if is_encrypted(network) and not host:
+                kernel.routes[_pinned(bridge, prefix, gateway)] = None
     if network.driver == "overlay":
         name = names.vxlan(network_id)
         here = tunnel.address(view.cluster, view.me) if is_encrypted(network) else view.hosts[view.me].vtep
@@ -329,6 +331,8 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
         )
         kernel.addrs |= _addresses(far, endpoint.mac, {ip: _prefixlen(network, ip) for ip in endpoint.ips})
         kernel.routes |= dict.fromkeys(_other_subnets(network, endpoint, far))
+        if is_encrypted(network):
+            kernel.routes |= dict.fromkeys(_pinned_subnets(network, endpoint, far))
     kernel.fdb[objects.FdbKey(attachment.host_if, endpoint.mac, "master")] = objects.FdbTarget(local=True)
     kernel.elements.update(
         firewall.own_port_elements(attachment.host_if, endpoint)
@@ -353,6 +357,23 @@ def _other_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[ob
         ip = source.get(len(prefix.network_address.packed))
         if ip is not None and ipaddress.ip_address(ip) not in prefix:
             yield objects.Route(device, prefix.network_address.packed, ip, prefix.prefixlen)
+
+
+def _pinned(
+    device: str, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network, source: bytes
+) -> objects.Route:
+    """Return the route to an encrypted network's subnet in the local table.
+
+    In the main table alone, a VPN's routing rule could send the host's own packets for containers to the LAN."""
+    return objects.Route(device, subnet.network_address.packed, source, subnet.prefixlen, tunnel.LOCAL_TABLE)
+
+
+def _pinned_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[objects.Route]:
+    """Yield those routes for the host's own device on the network."""
+    source = {len(ip): ip for ip in mine.ips}
+    for prefix in (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets):
+        if (ip := source.get(len(prefix.network_address.packed))) is not None:
+            yield _pinned(device, prefix, ip)
 
 
 def _open_loopback(kernel: objects.Kernel, devices: Iterable[str]) -> None:

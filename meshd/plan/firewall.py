@@ -1,5 +1,7 @@
-"""The rules of the tables ``inet meshd`` and ``bridge meshd`` (names.table: on another VXLAN port they have other
-names). The rules never change; networks, endpoints, members and published ports are elements of sets (elements.py).
+"""The rules of the tables ``inet meshd``, ``bridge meshd`` and ``ip6 meshd`` (names.table: on another VXLAN
+port they have other names).
+
+The rules never change; networks, endpoints, members and published ports are elements of sets (elements.py).
 
 Every chain and set name starts with ``m_`` (elements.PREFIX), which the text below leaves out. Reasons, by chain:
 
@@ -55,11 +57,12 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence, Set
 
 from meshd import config
-from meshd.model import Endpoint, Network
+from meshd.model import Endpoint, Network, text_ip
 from meshd.plan import names
 from meshd.plan.elements import FIELD_BYTES, Element, Elements, commands, data, declarations, element, virtual
 from meshd.plan.objects import Link
 from meshd.plan.publish import Publication, readable
+from meshd.plan.tunnel import SITE
 from meshd.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.state.networks.encrypted import is_encrypted
 
@@ -219,6 +222,17 @@ _INET = """\
 """
 """Written as ``nft list`` of 1.0.6 prints it, so that people can compare the two by eye."""
 
+_IP6 = """\
+	chain m_encrypted {
+		type filter hook postrouting priority raw; policy accept;
+		ip6 saddr TUNNEL_SITE meta l4proto udp oifname != "TUNNEL*" drop
+	}
+"""
+"""The firewall barrier of encrypted networks: their VXLAN packets leave by the WireGuard device or not at all.
+
+The rule runs after the last routing decision and before source NAT, so it matches whatever has changed the
+route, the destination or the port. It needs no set element, and in a table of its own IPv4 packets skip it."""
+
 _BRIDGE = """\
 	chain m_prerouting {
 		type filter hook prerouting priority filter; policy accept;
@@ -302,9 +316,10 @@ FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
 
 @functools.cache
 def render(*, gossip_port: int, vxlan_port: int) -> str:
-    """Return both tables with empty sets, ports UDP (gossip: and TCP) as numbers."""
+    """Return the tables with empty sets, ports UDP (gossip: and TCP) as numbers."""
     usual = vxlan_port == config.VXLAN_PORT
     says = {
+        "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
         "CLOSED_UDP": _ports({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
         "CLOSED_TCP": _ports({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
         "VXLAN_PORT": str(vxlan_port),
@@ -316,11 +331,14 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",
         "FROM_CONTAINERS": "iifname @m_bridges" if usual else _ANYBODYS,
     }
-    rules = functools.reduce(lambda text, word: text.replace(word, says[word]), says, _INET)
+    inet, ip6 = (
+        functools.reduce(lambda text, word: text.replace(word, says[word]), says, rules)
+        for rules in (_INET, _IP6)
+    )
     table = names.table(vxlan_port)
     return "\n".join(
         f"table {family} {table} {{\n" + "\n".join(declarations(family)) + "\n" + text + "}"
-        for family, text in (("inet", rules), ("bridge", _BRIDGE.replace("PORTS", names.VETH)))
+        for family, text in (("inet", inet), ("bridge", _BRIDGE.replace("PORTS", names.VETH)), ("ip6", ip6))
     ) + "\n"  # fmt: skip
 
 

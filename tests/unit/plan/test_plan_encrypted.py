@@ -1,5 +1,7 @@
 """What an encrypted network has otherwise than others: addresses of the tunnel."""
 
+from ipaddress import ip_network
+
 import msgspec
 import pytest
 
@@ -51,3 +53,13 @@ def test_no_row_leads_to_a_host_failed_for_days_nor_to_this_machine():
     aged, clone = world(), world()
     aged.aged, clone.hosts[B] = {B}, clone.hosts[A]
     assert desired(aged.view()).neigh == desired(clone.view()).neigh == {}
+
+
+def test_the_host_routes_its_subnets_by_the_local_table_unless_it_is_internal():
+    def pinned(made):
+        return {(r.dev, r.ip) for r in desired(made.view()).routes if r.table == tunnel.LOCAL_TABLE}
+
+    assert pinned(world()) == {
+        ("mo11111111", ip_network(s.cidr).network_address.packed) for s in OVERLAY.subnets
+    }
+    assert pinned(world(internal=True)) == pinned(blue_on_two_hosts()) == set()
