@@ -13,6 +13,24 @@ SCRIPT = Path(__file__).parents[3] / "systemd/forget"
 OURS, YARD = names.bridge(NETWORK), "yard0"
 
 
+def test_a_purge_leaves_a_parent_that_carries_another_programs_device(netns, make_netns):
+    other, alias = make_netns(), names.alias("c1c2c3c4", NETWORK)
+    script = [
+        *(f"link add {name} type bridge" for name in ("card0.1", "card0.2", "card0.3", YARD)),
+        *(f"link set card0.{n} alias {alias}" for n in (1, 2, 3)),
+        f"link set {YARD} alias {alias}:lan",
+        f"link add link card0.1 name one netns {other.name} type macvlan",
+        f"link add link {YARD} name two netns {other.name} type macvlan",
+        "link add tunnel type vxlan id 5 dstport 4789 dev card0.2",
+        f"link add link card0.3 name {names.shim(NETWORK)} type macvlan",
+        f"link set {names.shim(NETWORK)} alias {alias}",
+    ]
+    netns.run("ip", "-batch", "-", input="\n".join(script))
+    netns.run("sh", str(SCRIPT))
+    left = [{link["ifname"] for link in ns.json("ip", "-j", "link")} - {"lo"} for ns in (netns, other)]
+    assert left == [{"card0.1", "card0.2", YARD, "tunnel"}, {"one", "two"}]
+
+
 def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_card(netns):
     for line in (
         f"link add {OURS} type bridge",
