@@ -26,7 +26,7 @@ def test_a_purge_leaves_a_parent_that_carries_another_programs_device(netns, mak
         f"link set {names.shim(NETWORK)} alias {alias}",
     ]
     netns.run("ip", "-batch", "-", input="\n".join(script))
-    netns.run("sh", str(SCRIPT))
+    netns.run("sh", "-e", str(SCRIPT))  # as the package's postrm runs it
     left = [{link["ifname"] for link in ns.json("ip", "-j", "link")} - {"lo"} for ns in (netns, other)]
     assert left == [{"card0.1", "card0.2", YARD, "tunnel"}, {"one", "two"}]
 
