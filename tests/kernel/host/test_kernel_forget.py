@@ -44,8 +44,12 @@ def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_c
         "addr add 192.0.2.1/24 dev card0.1",
     ):
         netns.run("ip", *line.split())
-    netns.run("nft", "add table inet meshd; add table bridge meshd-8472; add table inet meshd-mine")
+    netns.run(
+        "nft",
+        "add table inet meshd; add table ip6 meshd; add table bridge meshd-8472; add table inet meshd-mine",
+    )
     netns.run("ip", "rule", "add", "from", "169.254.53.53", "lookup", "7953", "priority", "53")
+    netns.run("ip", "-6", "rule", "add", "to", "fd6d:6573:6864:1:2::/80", "lookup", "local", "priority", "53")
     done = netns.run("env", "PATH=/usr/bin:/bin", "sh", str(SCRIPT))
     assert f"bridge {YARD} and its ports are left as they are" in done.stderr
     assert "card0.1, which this host uses, is left as it is" in done.stderr
@@ -55,6 +59,7 @@ def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_c
     assert not any("ifalias" in link for link in links.values())
     assert netns.run("nft", "list", "tables").stdout == "table inet meshd-mine\n"
     assert "7953" not in netns.run("ip", "rule").stdout
+    assert netns.run("ip", "-6", "rule").stdout.count("lookup local") == 1
 
 
 MOUNTED = """
