@@ -94,8 +94,13 @@ class Barrier:
     def remove(self, sink: str, prefix: bytes) -> None:
         """Delete all that does not disappear with the WireGuard device."""
         self._delete_sink(sink)
-        rules = [_rule(RTM_DELRULE, prefix, priority) for priority in self._rules(prefix)[0]]
-        send(self._netlink, rules, ignore=errno.ENOENT)
+        try:
+            priorities, _ = self._rules(prefix)
+        except KernelError as error:
+            if error.errno == errno.EAFNOSUPPORT:  # booted with ipv6.disable=1: nothing was ever added
+                return
+            raise
+        send(self._netlink, [_rule(RTM_DELRULE, prefix, each) for each in priorities], ignore=errno.ENOENT)
         send(self._netlink, [_fallback(hostroutes.RTM_DELROUTE, 0, prefix)], ignore=errno.ESRCH)
 
     def detour(self, want: Tunnel) -> str:

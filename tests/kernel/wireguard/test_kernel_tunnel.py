@@ -6,7 +6,7 @@ import errno
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.wireguard import tunnel
+from meshd.kernel.wireguard import barrier, tunnel
 from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, Seen, Steps, Tunnel
 from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
 from tests.kernel.layout import ALIAS, ip
@@ -101,6 +101,12 @@ def test_removal_leaves_no_device_route_or_rule(here, end):
     end.remove(NAME, SINK_NAME, WANT.prefix)
     assert (here.devices(), routes(here), rules(here)) == ({}, [], [])
     end.remove(NAME, SINK_NAME, WANT.prefix)
+
+
+def test_removal_is_no_error_on_a_host_without_ipv6(here, end):
+    here.link.refuse(barrier.RTM_GETRULE, errno.EAFNOSUPPORT)
+    end.remove(NAME, SINK_NAME, WANT.prefix)
+    assert here.link.sent == []
 
 
 @pytest.mark.parametrize(
