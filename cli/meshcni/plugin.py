@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     Record = tuple[bytes, bytes]
 
 SOCKET = "/run/meshd/cni.sock"
-VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
+RELEASE = "0.1.0"  # meshctl.__version__, which cannot be imported here
+VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 PROTOCOL = b"1"  # of the records; meshd/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # a GC that lists 10,000 containers twice is 2 MB
 ANSWER_S = 60.0
@@ -31,10 +32,11 @@ SHOWN_CHARS = 30  # of a wrong value, in an error
 QUEUE = "cni-del"  # a folder beside the socket, for requests that did not reach the daemon
 
 UNKNOWN_CONTAINER, ENVIRONMENT, IO, DECODING = 3, 4, 5, 6  # error codes of the specification
-AGAIN, LIMITED, KERNEL = 11, 51, 100
+AGAIN, LIMITED, KERNEL, DIFFERENT = 11, 51, 100, 103
 CLONE_NEWNET, SO_NETNS_COOKIE, SOL_NETLINK, NETLINK_CAP_ACK, NETLINK_EXT_ACK = 0x40000000, 71, 270, 10, 11
 EEXIST = 17
 RTM_GETLINK, RTM_GETADDR, RTM_GETROUTE, IFLA_IFNAME = 18, 22, 26, 3
+IFF_UP, IFLA_ADDRESS, IFA_ADDRESS, RTA_GATEWAY, MAIN_TABLE = 1, 1, 1, 5, 254
 
 
 class Fail(Exception):
@@ -61,6 +63,10 @@ class Reading:
 
 def main() -> int:
     """Do what CNI_COMMAND says; return the exit status."""
+    if not any(name in posix.environ for name in (b"CNI_COMMAND", b"CNI_CONTAINERID")):
+        # Like the reference plugins. Nomad takes the first version number in this text.
+        tell(f"CNI meshd plugin v{RELEASE}\nCNI protocol versions supported: {', '.join(VERSIONS)}".encode())
+        return 0
     config, output, status = {}, b"", 0
     try:
         raw = utf8(read_input())
@@ -81,6 +87,14 @@ def main() -> int:
     except OSError:  # the runtime has gone; a DEL ends what it does not know of
         return 1
     return status
+
+
+def tell(line: bytes) -> None:
+    """Write a line to standard error, if anybody reads it."""
+    try:  # noqa: SIM105 - contextlib is written in Python
+        posix.write(2, line + b"\n")
+    except OSError:
+        pass
 
 
 def read_input() -> bytes:
@@ -180,22 +194,56 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def own_sockets(asked: bytes) -> bytes:
-    """Return which of these sockets (inodes, by commas) are held by a process that has the container's id among its
-    arguments. podman's conmon keeps the container's ports on the host so."""
-    container, found = posix.environ.get(b"CNI_CONTAINERID", b""), set()
-    for process in posix.listdir(b"/proc"):
-        if not process.isdigit():
-            continue
-        try:
-            file = posix.open(b"/proc/" + process + b"/cmdline", posix.O_RDONLY | posix.O_CLOEXEC)
-            words = posix.read(file, 1 << 16).split(b"\0")
-            posix.close(file)
-            if container in words:
-                for each in posix.listdir(b"/proc/" + process + b"/fd"):
-                    found.add(posix.readlink(b"/proc/" + process + b"/fd/" + each)[8:-1])  # socket:[INODE]
-        except OSError:
-            pass  # it has ended
+    """Return which of these sockets (inodes, by commas) podman holds to reserve the container's ports.
+
+    The holder is conmon, which has the container's id among its arguments. From podman 5.3 on it is at first
+    the podman process that runs this plugin. No other ancestor counts: sshd and systemd hold ports of their own.
+    """
+    container, callers = posix.environ.get(b"CNI_CONTAINERID", b""), podman_ancestors()
+    found: set[bytes] = set()
+    for process in filter(bytes.isdigit, posix.listdir(b"/proc")):
+        if process in callers or container in read_proc(process, b"cmdline").split(b"\0"):
+            found.update(open_sockets(process))
     return b",".join(one for one in asked.split(b",") if one in found) or b"-"
+
+
+def podman_ancestors() -> set[bytes]:
+    """Return the ids of this process's ancestors that are podman."""
+    found, process = set(), b"self"
+    while stat := read_proc(process, b"stat"):  # PID (NAME) STATE PARENT ...; the first process has parent 0
+        name, _, fields = stat.rpartition(b")")
+        if b"podman" in name:
+            found.add(process)
+        process = fields.split()[1]
+    return found
+
+
+def read_proc(process: bytes, name: bytes) -> bytes:
+    """Read a file of a process in /proc; b"" if the process has ended."""
+    try:
+        file = posix.open(b"/proc/" + process + b"/" + name, posix.O_RDONLY | posix.O_CLOEXEC)
+        try:
+            return posix.read(file, 1 << 16)
+        finally:
+            posix.close(file)
+    except OSError:
+        return b""
+
+
+def open_sockets(process: bytes) -> "Iterator[bytes]":
+    """Yield the inodes of a process's sockets."""
+    folder = b"/proc/" + process + b"/fd/"
+    try:
+        descriptors = posix.listdir(folder)
+    except OSError:
+        return
+    for each in descriptors:
+        try:
+            target = posix.readlink(folder + each)
+        except OSError:  # closed meanwhile
+            continue
+        if target.startswith(b"socket:["):
+            yield target[8:-1]
 
 
 def plumb(wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, namespace: int) -> str:
@@ -221,10 +269,59 @@ def plumb(wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, 
 
 
 def check(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Let the daemon compare the namespace with its records."""
+    """Let the daemon compare the namespace with its records, or else compare it with prevResult.
+
+    Traffic flows while the daemon is down or starting, and Nomad destroys a namespace whose CHECK fails.
+    """
     path = socket_of(config)
     _, inside, cookie = enter()
-    return plain(path, [*request(raw), (b"K", cookie), *look(inside)], AGAIN)
+    seen = dict(look(inside))
+    try:
+        return plain(path, [*request(raw), (b"K", cookie), *seen.items()], AGAIN)
+    except Fail as error:
+        if error.code != AGAIN:
+            raise
+        try:
+            wrong = differences(config["prevResult"], seen)
+        except (LookupError, TypeError, AttributeError, ValueError, OSError):
+            raise error from None  # there is no usable prevResult
+    if wrong:
+        raise Fail(DIFFERENT, "; ".join(wrong), "attach it anew")
+    return b""
+
+
+def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]:
+    """Say how the namespace differs from the result of its ADD. Raises what reading a malformed result raises."""
+    name = posix.environ[b"CNI_IFNAME"].decode()
+    listed = result["interfaces"]
+    place = [each.get("name") == name and bool(each.get("sandbox")) for each in listed].index(True)
+    told = listed[place]
+    if not seen[b"L"]:
+        return [f"there is no interface {name}"]
+    ((link, attributes),) = entries(seen[b"L"], 16)
+    wrong = [] if int.from_bytes(link[8:12], sys.byteorder) & IFF_UP else [f"{name} is down"]
+    if told.get("mac") and attributes[IFLA_ADDRESS].hex(":") != told["mac"].lower():
+        wrong.append(f"{name} has MAC {attributes[IFLA_ADDRESS].hex(':')}, not {told['mac']}")
+    addresses = {
+        (more.get(IFA_ADDRESS), head[1]) for head, more in entries(seen[b"A"], 8) if head[4:] == link[4:8]
+    }
+    for each in result["ips"]:
+        address, _, length = each["address"].partition("/")
+        if each.get("interface") == place and (packed_ip(address), int(length)) not in addresses:
+            wrong.append(f"{name} does not have {each['address']}")
+    gateways = {
+        more.get(RTA_GATEWAY, b"")
+        for head, more in entries(seen[b"R"], 12)
+        if (head[1], head[4]) == (0, MAIN_TABLE)
+    }
+    defaults = [each.get("gw", "") for each in result.get("routes") or () if each["dst"].endswith("/0")]
+    missing = [gateway for gateway in defaults if packed_ip(gateway) not in gateways]
+    return wrong + [f"the default route by {gateway or name} is missing" for gateway in missing]
+
+
+def packed_ip(text: str) -> bytes:
+    """Pack an address of either family; b"" for none."""
+    return _socket.inet_pton(_socket.AF_INET6 if ":" in text else _socket.AF_INET, text) if text else b""
 
 
 def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
@@ -382,6 +479,8 @@ def output_of(records: "list[Record]") -> bytes:
         if tag == b"F":
             code, msg, details = value.decode().split("\0")
             raise Fail(int(code), msg, details)
+        if tag == b"w":
+            tell(b"meshd: warning: " + value)
         if tag == b"O":
             return value
     return b""
@@ -462,6 +561,20 @@ def look(there: _socket.socket) -> "Iterator[Record]":
             if kinds & {2, 3}:  # NLMSG_ERROR, NLMSG_DONE
                 break
         yield tag, dump
+
+
+def entries(dump: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, bytes]]]":
+    """Yield the fixed head and the attributes of each link, address or route in an answer of the kernel."""
+    while len(dump) >= 16:
+        length = max(int.from_bytes(dump[:4], sys.byteorder), 16)
+        if int.from_bytes(dump[4:6], sys.byteorder) >= 16:  # below are control messages
+            rest, attributes = dump[16 + head_bytes : length], {}
+            while len(rest) >= 4:
+                size = max(int.from_bytes(rest[:2], sys.byteorder), 4)
+                attributes[int.from_bytes(rest[2:4], sys.byteorder)] = rest[4:size]
+                rest = rest[(size + 3) & ~3 :]
+            yield dump[16 : 16 + head_bytes], attributes
+        dump = dump[(length + 3) & ~3 :]
 
 
 def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:

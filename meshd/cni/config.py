@@ -1,23 +1,24 @@
 """What a CNI runtime may say: environment, network configuration, runtimeConfig, CNI_ARGS and args.cni. Each has its rule
 and the specification's error code (SPEC.md 1.1.0, CONVENTIONS.md). An ADD becomes an attach request here.
 
-Runtimes written in Go match keys whatever their case: containerd's CRI says HostPort, podman hostPort.
+Runtimes spell keys differently: containerd's CRI says HostPort, podman hostPort, Cloud Foundry host_port.
 """
 
 import enum
-import hashlib
 import ipaddress
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any
 
 import msgspec
 
 from meshd.api.body import convert, depth
-from meshd.endpoints.request import IFNAMES_TAKEN, AttachRequest, EndpointName, Netns
+from meshd.cni import keys, mesos, names
+from meshd.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
 from meshd.errors import MeshdError
 
-VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
+VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
+"""A configuration without cniVersion is of the first."""
 SINCE = {"CHECK": "0.4.0", "GC": "1.1.0", "STATUS": "1.1.0"}
 """Operation -> the first version that has it."""
 
@@ -43,18 +44,14 @@ class Code(enum.IntEnum):
 
 JSON_DEPTH = 32  # a delegated configuration with its prevResult
 NAME_MAX_CHARS = 255  # of a container's id or a configuration's name: both are in one journal record
-DRAWN = re.compile(r"[0-9a-f]{12}$")  # the end of an id that no person chose
-ENDPOINT_NAME_CHARS = 63
 SHOWN_CHARS = 80  # of what was said, in an error
 CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 IFNAME = re.compile(r"[A-Za-z0-9_.-]{1,15}")
-KEYS = (
-    "cniVersion", "cniVersions", "name", "type", "network", "socket", "capabilities", "runtimeConfig", "args", "dns",
-    "prevResult", "ipMasq", "ipam", "disableCheck", "disableGC", "allow",
-)  # fmt: skip
-K8S = "K8S_"
+KEYS = (*keys.WRITTEN_BY_OPERATORS, *keys.WRITTEN_BY_RUNTIMES)
+RUNTIME_ARGS = ("K8S_", "NOMAD_")
 ARGS = ("IP", "MAC", "IGNOREUNKNOWN")
 VALID = "cni.dev/valid-attachments"
+NETAVARK = "meshd/netavark"
 
 
 class CniRefusal(MeshdError):
@@ -115,12 +112,33 @@ class Valid(msgspec.Struct, frozen=True):
     ifname: str
 
 
+Metric = Annotated[int, msgspec.Meta(ge=0, le=2**31)]
+
+
+class StaticRoute(msgspec.Struct, frozen=True):
+    """One `podman network create --route`."""
+
+    destination: str
+    gateway: str
+    metric: Metric | None = None
+
+
+class Netavark(msgspec.Struct, frozen=True):
+    """The podman settings that CNI has no keys for. `meshctl netavark` passes them under NETAVARK."""
+
+    metric: Metric | None = None  # of the default routes
+    routes: tuple[StaticRoute, ...] = ()
+
+
 class Wish(msgspec.Struct, frozen=True):
     """What an ADD asks for."""
 
     request: AttachRequest
     dns: Dns
     bandwidth: Bandwidth
+    netavark: Netavark | None = None  # None for other runtimes
+    needs_ipv6: bool = False
+    warnings: tuple[str, ...] = ()  # about the parts of the request that have no effect
 
 
 class Config(msgspec.Struct, frozen=True):
@@ -143,6 +161,7 @@ def read_config(text: bytes, command: str) -> Config:
     if not isinstance(raw, dict):
         raise CniRefusal(Code.DECODING, "the network configuration is not a JSON object")
     version = raw.get("cniVersion", "")
+    version = VERSIONS[0] if version == "" else version
     if version not in VERSIONS:
         what = f"cniVersion: {shown(version)} is not one of {', '.join(VERSIONS)}"
         raise CniRefusal(Code.INCOMPATIBLE, what)
@@ -161,18 +180,28 @@ def read_config(text: bytes, command: str) -> Config:
 
 
 def _supported(raw: Mapping[str, Any]) -> None:
-    """Refuse what meshd would silently not do. Keys with a "/" are runtimes' own (cni.dev/...), and x-... is anybody's."""
-    for key, value in raw.items():
-        if key not in KEYS and "/" not in key and not key.startswith(("x-", "_")):
-            known = ", ".join(key for key in KEYS if key not in ("prevResult", "runtimeConfig", "args"))
-            what = f"{key}: {shown(value)}: meshd has no such key"
-            raise CniRefusal(Code.UNSUPPORTED, what, f"it has {known}")
+    """Refuse misspelt keys, and settings that meshd would silently ignore."""
+    for key in _unknown_keys(raw):
+        what = f"{key[:SHOWN_CHARS]}: {shown(raw[key])}: meshd has no such key"
+        if key.lower() in keys.NETWORK_SETTINGS:
+            hint = "network settings belong to meshctl network create; the keys here are "
+            raise CniRefusal(Code.UNSUPPORTED, what, hint + ", ".join(keys.WRITTEN_BY_OPERATORS))
+        if meant := keys.resembled(key, KEYS):
+            raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
+    for key in _object(raw.get("capabilities"), "capabilities"):
+        if key not in keys.CAPABILITIES and (meant := keys.resembled(key, keys.CAPABILITIES)):
+            what = f"capabilities: meshd has no capability {shown(key)}"
+            raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
     if raw.get("ipam"):
         what = f"ipam: {shown(raw['ipam'])}: addresses are the network's"
         raise CniRefusal(Code.UNSUPPORTED, what, "leave ipam out")
     if raw.get("ipMasq") is False:
         what = "ipMasq: false: whether a network is masqueraded is said where it is created"
         raise CniRefusal(Code.UNSUPPORTED, what, "leave it out, or use a network made with --internal")
+
+
+def _unknown_keys(raw: Mapping[str, Any]) -> list[str]:
+    return [key for key in raw if key not in KEYS and not keys.is_extension(key)]
 
 
 def shown(value: object) -> str:
@@ -208,8 +237,8 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
         found[key.strip()] = value.strip()
     lenient = found.get("IgnoreUnknown", "").lower() in ("1", "true", "yes", "on")
     for key in found:
-        if not lenient and key.upper() not in ARGS and not key.startswith(K8S):
-            hint = "known are IP, MAC, K8S_...; IgnoreUnknown=1 lets it pass"
+        if not lenient and key.upper() not in ARGS and not key.startswith(RUNTIME_ARGS):
+            hint = "known are IP, MAC, K8S_..., NOMAD_...; IgnoreUnknown=1 lets it pass"
             raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {key} is unknown", hint)
     return found
 
@@ -218,28 +247,47 @@ def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, con
     """Return what an ADD asks for. Where something is said twice, runtimeConfig comes first, then args.cni, then CNI_ARGS
     (CONVENTIONS.md: a plugin that understands args must ignore the equivalent of CNI_ARGS). Raises CniRefusal."""
     runtime = _object(config.raw.get("runtimeConfig"), "runtimeConfig")
-    said = _object(_object(config.raw.get("args"), "args").get("cni"), "args.cni")
-    ips = _either(runtime, said, "ips", Texts) or tuple(filter(None, args.get("IP", "").split(",")))
-    mac = _either(runtime, said, "mac", str) or args.get("MAC") or None
-    ports = runtime.get("portMappings")
-    form = tuple[PortMapping, ...]
-    mappings = convert([] if ports is None else lower(ports), form, "runtimeConfig.portMappings")
+    conventions = _object(config.raw.get("args"), "args")
+    said, task = _object(conventions.get("cni"), "args.cni"), mesos.read(conventions)
+    ips = _either(runtime, said, "ips", Texts) or task.ips or filter(None, args.get("IP", "").split(","))
+    name, aliases = names.names_of(args, container)
+    aliases += _aliases(runtime.get("aliases"), config) + _cloud_foundry_aliases(config)
+    aliases += tuple(filter(None, map(str.strip, task.label(mesos.ALIASES_LABEL).split(","))))
+    ports = [
+        *_ports(runtime.get("portMappings"), "runtimeConfig.portMappings"),
+        *_ports([*task.port_mappings], f"{mesos.WHERE}.port_mappings"),
+    ]
     request = {
         "network": config.network,
         "netns": netns,
         "ifname": ifname,
-        "name": endpoint_name(args.get("K8S_POD_NAME") or given_name(container)),
-        "aliases": _aliases(runtime.get("aliases"), config),
-        "ips": tuple(_address(ip) for ip in ips),
-        "mac": mac,
-        "published": tuple(dict.fromkeys(mapping.text() for mapping in mappings if mapping.hostport)),
+        "name": names.fitted(task.label(mesos.NAME_LABEL)) if task.label(mesos.NAME_LABEL) else name,
+        "aliases": tuple(dict.fromkeys(filter(names.is_name, aliases))),
+        "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
+        "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
+        "published": tuple(dict.fromkeys(ports)),
         "allow": config.raw.get("allow") or (),  # from the configuration alone: args may be a pod's own words
     }
+    podman = config.raw.get(NETAVARK)
     return Wish(
         request=convert(request, AttachRequest, ""),
         dns=_dns(config.raw.get("dns"), runtime.get("dns")),
         bandwidth=convert(lower(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
+        netavark=None if podman is None else convert(podman, Netavark, NETAVARK),
+        needs_ipv6=task.needs_ipv6,
+        warnings=tuple(_without_effect(config, runtime, aliases)),
     )
+
+
+def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]) -> Iterator[str]:
+    """Yield a warning for each part of a request that meshd cannot honour, but that must not stop a container."""
+    for alias in aliases:
+        if not names.is_name(alias):
+            yield f"alias {shown(alias)} is left out: a name has 1 to 63 letters, digits, '_', '.' and '-'"
+    if runtime.get("netOutRules"):
+        yield "netOutRules are not enforced: meshd does not restrict the container's outbound traffic"
+    if unknown := _unknown_keys(config.raw):
+        yield f"these keys of the network configuration have no effect: {shown(unknown)}"
 
 
 def valid(config: Config) -> set[tuple[str, str]]:
@@ -250,25 +298,6 @@ def valid(config: Config) -> set[tuple[str, str]]:
     said = config.raw[VALID]
     found = convert([] if said is None else lower(said), tuple[Valid, ...], VALID)
     return {(one.containerid, one.ifname) for one in found}
-
-
-def given_name(container: str) -> str:
-    """Return the name that a person gave a container whose id it is, as with `ctr run`, which puts its namespace before it; ""
-    where a runtime drew the id."""
-    if len(container) > ENDPOINT_NAME_CHARS or DRAWN.search(container):
-        return ""
-    return container.removeprefix("default-")
-
-
-def endpoint_name(pod: str) -> str | None:
-    """Turn a pod's name (up to 253 characters) into an endpoint's. One that does not fit is cut and ends in its hash."""
-    if not pod:
-        return None
-    name = re.sub(r"[^A-Za-z0-9_.-]", "-", pod).lstrip("_.-")
-    if name == pod and len(name) <= ENDPOINT_NAME_CHARS:
-        return name
-    digest = hashlib.blake2b(pod.encode(), digest_size=4).hexdigest()
-    return f"{name[: ENDPOINT_NAME_CHARS - len(digest) - 1]}-{digest}" if name else digest
 
 
 def lower(value: Any) -> Any:
@@ -298,9 +327,25 @@ def _aliases(said: object, config: Config) -> tuple[str, ...]:
     """Read aliases: a list, or podman's object of lists by network."""
     if isinstance(said, dict):
         said = said.get(config.name, [])
-    form = Annotated[tuple[EndpointName, ...], msgspec.Meta(max_length=64)]
-    found: tuple[str, ...] = convert(said or [], form, "runtimeConfig.aliases")
+    found: tuple[str, ...] = convert(said or [], tuple[str, ...], "runtimeConfig.aliases")
     return found
+
+
+def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
+    """Return the GUID of the Cloud Foundry app, which then names all of the app's instances."""
+    metadata = config.raw.get("metadata")
+    app = metadata.get("app_id") if isinstance(metadata, dict) else None
+    return (app,) if isinstance(app, str) and app else ()
+
+
+def _ports(said: object, where: str) -> list[str]:
+    """Read a list of port mappings, and write them as --publish does."""
+    mappings = [] if said is None else lower(said)
+    for mapping in mappings if isinstance(mappings, list) else ():
+        for key in ("host_port", "container_port", "host_ip"):
+            if isinstance(mapping, dict) and key in mapping:
+                mapping[key.replace("_", "")] = mapping.pop(key)
+    return [each.text() for each in convert(mappings, tuple[PortMapping, ...], where) if each.hostport]
 
 
 def _dns(static: object, runtime: object) -> Dns:

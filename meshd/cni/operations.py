@@ -6,7 +6,7 @@ DEL and CHECK go by the namespace (adopted.py).
 """
 
 import ipaddress
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,8 +16,9 @@ import trio
 
 from meshd.api.exchange import Request, Response, audit
 from meshd.api.views import EndpointView
-from meshd.cni import adopted, records
+from meshd.cni import adopted, ports, records, routes
 from meshd.cni.config import (
+    NETAVARK,
     CniRefusal,
     Code,
     Config,
@@ -36,11 +37,12 @@ from meshd.endpoints.attach import attach, clear_strays
 from meshd.endpoints.detach import detach, detach_ahead, detach_all_ahead
 from meshd.endpoints.gone import make_way
 from meshd.endpoints.refused import refusals
-from meshd.endpoints.request import NETNS_PATH_MAX, Attached, Netns, Wanted, check
+from meshd.endpoints.request import NETNS_PATH_MAX, Attached, Netns, check
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
 from meshd.kernel.devices import inside
-from meshd.model import Attachment, EndpointId, text_id, text_ip, text_mac
+from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
 from meshd.networks import networks
+from meshd.plan.ways import Way
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.lan import LAN_DRIVERS
 
@@ -168,6 +170,16 @@ def find(cluster: Cluster, owner: Owner) -> EndpointId | None:
     return next(iter(cluster.attachments.owned(str(owner))), None)
 
 
+def _siblings(cluster: Cluster, owner: Owner, cookie: int) -> list[EndpointId]:
+    """Return the other endpoints that CNI attached to the same container in the namespace `cookie`."""
+    return [
+        id_
+        for id_ in cluster.attachments.within(cluster.boot_id, cookie)
+        if (name := cluster.attachments[id_].owner) != str(owner)
+        and name.split("/")[::2] == ["cni", owner.container]
+    ]
+
+
 def owner_of(call: CniCall, config: Config) -> Owner:
     """Return the runtime's name for an endpoint. Raises CniRefusal."""
     return Owner(config.name, container(call.environment), ifname(call.environment))
@@ -206,16 +218,33 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
             return records.look_again()
         what = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
         raise CniRefusal(Code.CONFLICT, what, "choose another name")
-    wanted = await _wanted(cluster, call, owner, asked)
+    network = networks.facts(networks.resolve(cluster, asked.request.network))
+    _check_network(network, asked)
+    wanted, warnings = await check(asked.request), [*asked.warnings]
+    requested, siblings = wanted.published, _siblings(cluster, owner, call.cookie)
+    if requested and (why := publish.unfit(network)) is not None:
+        # No error: podman asks for the ports on each of a container's networks.
+        warnings.append(f"ports are not published on this network: {why.what.removeprefix('published: ')}")
+        requested = ()
+    wanted = wanted._replace(
+        published=ports.not_published_by(cluster, siblings, requested),
+        owner=str(owner),
+        caller=call.pid,
+        own_sockets=call.sockets,
+    )
     try:
         found = await make_way(cluster, lambda: attach(cluster, wanted))
     except publish.Taken as taken:
         if call.looks:
             return records.whose(taken.inodes)
         raise
+    for warning in warnings:
+        _log.warning(warning, container=owner.container)
     try:
-        steps, given = _plumbing(cluster, call, found, seen, asked)
-        return records.done(result(config, given), steps, created=found.created)
+        former_ways = EndpointView(cluster).attached(found).plumb.ways if siblings else []
+        await ports.take_over(cluster, found.id, siblings, requested)
+        steps, given = _plumbing(cluster, call, found, seen, asked, former_ways)
+        return records.done(result(config, given), steps, created=found.created, warnings=warnings)
     except BaseException:
         if found.created:
             with trio.CancelScope(shield=True):
@@ -223,10 +252,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         raise
 
 
-async def _wanted(cluster: Cluster, call: CniCall, owner: Owner, asked: Wish) -> Wanted:
-    """Check what an ADD asks for, and leave out ports that cannot be published here or are published by another of the
-    container's endpoints: podman asks for all ports on each of a container's networks, in any order."""
-    network = networks.facts(networks.resolve(cluster, asked.request.network))
+def _check_network(network: Network, asked: Wish) -> None:
+    """Refuse a request that this kind of network cannot honour."""
     if asked.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
         raise CniRefusal(
             Code.UNSUPPORTED,
@@ -234,21 +261,9 @@ async def _wanted(cluster: Cluster, call: CniCall, owner: Owner, asked: Wish) ->
             "end on this host",
             "limit it at the switch, or use an overlay or bridge network",
         )
-    wanted = await check(asked.request)
-    wanted = wanted._replace(owner=str(owner), caller=call.pid, own_sockets=call.sockets)
-    if not wanted.published:
-        return wanted
-    if (why := publish.unfit(network)) is not None:
-        ports = asked.request.published
-        _log.warning("ports not published", container=owner.container, ports=ports, why=why.what)
-        return wanted._replace(published=())
-    others = {
-        text
-        for other, id_ in owned(cluster).items()
-        if other.container == owner.container and other != owner and id_ in cluster.endpoints
-        for text in cluster.endpoints[id_].published
-    }
-    return wanted._replace(published=tuple(one for one in wanted.published if str(one) not in others))
+    if asked.needs_ipv6 and not any(":" in subnet.cidr for subnet in network.subnets):
+        what = f"the task asks for an IPv6 address, but network {network.name} has no IPv6 subnet"
+        raise CniRefusal(Code.INVALID, what, "use a network that was created with --ipv6")
 
 
 async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.Seen, cookie: int) -> bool:
@@ -261,36 +276,56 @@ async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.Seen, cookie:
     return bool(await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.peer_if]))
 
 
+def _default_metric(found: Attached, asked: Wish) -> tuple[int | None, bool]:
+    """Return the metric of an endpoint's default routes, and whether it makes them the container's way out."""
+    podman, ifname = asked.netavark, found.attachment.ifname
+    if podman is not None and podman.metric is not None:
+        return max(podman.metric, 1), False  # IPv6 would turn 0 into 1024
+    # Ports that this network cannot publish arrive by another one, and the replies must leave by that one.
+    ports_elsewhere = asked.request.published and publish.unfit(networks.facts(found.network))
+    if ifname != routes.PRIMARY or ports_elsewhere:
+        return routes.secondary_metric(ifname), False
+    return None if podman is None else routes.PODMAN_PRIMARY_METRIC, True
+
+
 def _plumbing(
-    cluster: Cluster, call: CniCall, found: Attached, seen: inside.Seen, asked: Wish
+    cluster: Cluster, call: CniCall, found: Attached, seen: inside.Seen, asked: Wish, former: Sequence[Way]
 ) -> tuple[list[inside.Step], Given]:
-    """Return what the executable is to do in the namespace, and what there is once that is done."""
+    """Return what the executable is to do in the namespace, and what there is once that is done.
+
+    `former` are the container's ways out before ports were moved between its endpoints.
+    """
     plumb, host_if = EndpointView(cluster).attached(found).plumb, found.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
-    routes = []
-    for route in plumb.routes:
-        via = ipaddress.ip_address(route.via) if route.via else None
-        everything = "::/0" if via is not None and via.version == 6 else "0.0.0.0/0"
-        dst = ipaddress.ip_network(everything if route.dst == "default" else route.dst)
-        routes.append(inside.Route(dst, via.packed if via else None))
-    ranked = inside.ranked(routes, seen)
+    metric, is_way_out = _default_metric(found, asked)
+    ranked = routes.with_metric([routes.parse(each.dst, each.via) for each in plumb.routes], metric, seen)
+    static = [
+        routes.parse(each.destination, each.gateway, metric if each.metric is None else each.metric)
+        for each in (asked.netavark.routes if asked.netavark else ())
+    ]
+    ranked += static
+    # Replies of a container with several ways out use the interface's own table, which needs them too.
+    tables = {way.table for way in plumb.ways if way.ifname == plumb.ifname}
+    copies = [route._replace(table=table) for table in tables for route in static]
     created_there = found.created and call.pid and host_if != plumb.link
     steps = inside.plumb(
-        plumb.link, plumb.ifname, plumb.mtu, [(a.ip.packed, a.network.prefixlen) for a in addresses], ranked,
+        plumb.link, plumb.ifname, plumb.mtu, [(a.ip.packed, a.network.prefixlen) for a in addresses],
+        [*ranked, *copies],
         moved=bool(seen.ifindex or created_there),
     )  # fmt: skip
-    steps += inside.ways_out(plumb.ifname, plumb.ways, ranked, seen)
+    steps += routes.delete_stale_rules(former, plumb.ways)
+    # Unless this interface is the way out, another network's default route may still be added in front of it.
+    steps += inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
     limits = asked.bandwidth
     into, out = (limits.ingressrate, limits.ingressburst), (limits.egressrate, limits.egressburst)
     steps += inside.shape(host_if, plumb.ifname, into, out)
     nameservers = (plumb.name_server,) if plumb.name_server else ()
     gateways = {ipaddress.ip_address(route.via).version: route.via for route in plumb.routes if route.via}
-    metrics = {route.dst: route for route in ranked}
     host_end = [] if host_if == plumb.link else [Interface(host_if, mtu=plumb.mtu)]
     given = Given(
         interfaces=[*host_end, Interface(plumb.ifname, plumb.mac, plumb.mtu, call.environment["CNI_NETNS"])],
         ips=[(str(a), gateways.get(a.version, "")) for a in addresses],
-        routes=[metrics.get(route.dst, route) for route in routes],
+        routes=ranked,
         dns=asked.dns
         if asked.dns.nameservers
         else msgspec.structs.replace(asked.dns, nameservers=nameservers),
@@ -302,6 +337,9 @@ def _plumbing(
 async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     id_ = await _find_or_claim(cluster, call, config)
     if id_ is not None:
+        if NETAVARK in config.raw:  # podman's ports belong to the container, not to one of its networks
+            cookie = cluster.attachments[id_].netns_cookie
+            await ports.hand_on(cluster, id_, _siblings(cluster, owner_of(call, config), cookie))
         await detach_ahead(cluster, id_)
     elif call.turn == 1 and adopted.unclaimed(cluster, config):
         return records.look_again()

@@ -89,10 +89,14 @@ def _write(records: Iterable[tuple[bytes, bytes]]) -> bytes:
     return b"".join(_HEAD.pack(tag, len(value)) + value for tag, value in [*records, (b".", b"")])
 
 
-def done(output: bytes = b"", steps: Iterable[Step] = (), *, created: bool = True) -> bytes:
+def done(
+    output: bytes = b"", steps: Iterable[Step] = (), *, created: bool = True, warnings: Iterable[str] = ()
+) -> bytes:
     """Answer with what goes to standard output once all ``steps`` are taken. ``created``: where a step fails, the executable has
-    the endpoint deleted."""
-    return _write([*([] if created else [(b"n", b"")]), *(_step(step) for step in steps), (b"O", output)])
+    the endpoint deleted. ``warnings`` go to standard error; an older executable skips them."""
+    existed = [] if created else [(b"n", b"")]
+    lines = [(b"w", _line(warning).encode()) for warning in warnings]
+    return _write([*existed, *map(_step, steps), *lines, (b"O", output)])
 
 
 def refused(code: int, what: str, hint: str) -> bytes:

@@ -1,6 +1,7 @@
 """The result of an ADD in each version's form, and what CHECK looks for in it.
 
 It stands behind that of earlier plugins in the chain (SPEC.md 1.1.0, section 5; 0.4.0 and 0.3.1: "Result").
+Versions 0.1.0 and 0.2.0 have no chains and no interfaces, only `ip4`, `ip6` and `dns`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -8,11 +9,13 @@ from typing import Any
 
 import msgspec
 
+from meshd.cni import mesos
 from meshd.cni.config import CniRefusal, Code, Config, Dns, lower, shown
 from meshd.kernel.devices.inside import Route
 from meshd.model import text_ip
 
 PARTS = ("interfaces", "ips", "routes")
+LEGACY_VERSIONS = ("0.1.0", "0.2.0")
 
 
 class Interface(msgspec.Struct, frozen=True):
@@ -51,6 +54,9 @@ def previous(config: Config) -> dict[str, Any]:
 
 def result(config: Config, given: Given) -> bytes:
     """Write the result: what came before ours, then ours; other keys of prevResult are passed through."""
+    dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
+    if config.version in LEGACY_VERSIONS:
+        return msgspec.json.encode({"cniVersion": config.version, **_by_family(given), "dns": dns}) + b"\n"
     before = previous(config)
     interfaces, ips, routes = (list(before.get(part) or ()) for part in PARTS)
     ours = len(interfaces) + len(given.interfaces) - 1
@@ -58,10 +64,21 @@ def result(config: Config, given: Given) -> bytes:
     interfaces += [_interface(one, with_mtu=detailed) for one in given.interfaces]
     ips += [_ip(config.version, address, gateway, ours) for address, gateway in given.ips]
     routes += [_route(route, with_priority=detailed) for route in given.routes]
-    dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
     told = {**before, "cniVersion": config.version, "interfaces": interfaces, "ips": ips, "routes": routes}
     told["dns"] = before.get("dns") or dns
+    if mesos.KEY in (config.raw.get("args") or ()):  # Mesos reads only the legacy keys, whatever the version
+        told |= _by_family(given)
     return msgspec.json.encode(told) + b"\n"
+
+
+def _by_family(given: Given) -> dict[str, Any]:
+    """Return `ip4` and `ip6` of a legacy result."""
+    told: dict[str, Any] = {}
+    for address, gateway in given.ips:
+        version = 6 if ":" in address else 4
+        routes = [_route(each, with_priority=False) for each in given.routes if each.dst.version == version]
+        told[f"ip{version}"] = {"ip": address, **({"gateway": gateway} if gateway else {}), "routes": routes}
+    return told
 
 
 def _interface(one: Interface, *, with_mtu: bool) -> dict[str, Any]:
@@ -77,7 +94,7 @@ def _interface(one: Interface, *, with_mtu: bool) -> dict[str, Any]:
 
 def _ip(version: str, address: str, gateway: str, interface: int) -> dict[str, Any]:
     told: dict[str, Any] = {"interface": interface, "address": address}
-    if version in ("0.3.1", "0.4.0"):
+    if version in ("0.3.0", "0.3.1", "0.4.0"):
         told["version"] = "6" if ":" in address else "4"
     if gateway:
         told["gateway"] = gateway

@@ -1,5 +1,8 @@
 """Changes what may change of an endpoint while it lives: its name, its aliases and the ports that it publishes."""
 
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+
 import msgspec
 import trio
 
@@ -9,7 +12,7 @@ from meshd.errors import NotFound
 from meshd.model import Attachment, Endpoint, EndpointId, Kind, text_id
 from meshd.networks import networks
 from meshd.plan.changes import ops
-from meshd.plan.publish import Publication
+from meshd.plan.publish import Publication, recorded
 from meshd.runtime.cluster import Cluster
 
 
@@ -49,6 +52,28 @@ async def publish_ports(
             with trio.CancelScope(shield=True):
                 await _amend(cluster, endpoint_id, published=())
             raise error
+
+
+async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequence[Publication]]) -> None:
+    """Replace the published ports of one container's endpoints in a single journal record.
+
+    The ports are not checked again, so they must be ones that these endpoints publish between them already.
+    Nothing changes if one of the endpoints is gone. Raises BadRequest (too many ports), Unavailable (disk).
+    """
+    async with AsyncExitStack() as locks:
+        for endpoint_id in sorted(ports):
+            await locks.enter_async_context(cluster.locks.plugging(endpoint_id))
+        changed = []
+        for endpoint_id, published in ports.items():
+            item = own_item(cluster, endpoint_id)
+            if item is None or not isinstance(item.body, Endpoint):
+                return
+            texts = tuple(map(str, recorded(published)))
+            if texts != item.body.published:
+                changed.append((item, msgspec.structs.replace(item.body, published=texts)))
+        if changed:
+            await cluster.commit([following(cluster, item, body) for item, body in changed])
+    await cluster.reconciler.settled()
 
 
 async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:

@@ -5,6 +5,7 @@ It translates between netavark's JSON and CNI's, so that the daemon handles thes
 import json
 import os
 import posix
+import re
 import shlex
 import sys
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ import click
 from meshcni import plugin as cni
 from meshctl import __version__
 from meshctl.client import Client
-from meshctl.commands.attach import is_gone
+from meshctl.commands import podman
 from meshctl.commands.cni import NAME, directory_option, install_plugin
 from meshctl.errors import CommandError, Failed, reason
 from meshctl.group import Group
@@ -24,8 +25,8 @@ from meshctl.output import Invocation
 
 API_VERSION = "1.0.0"
 CNI_VERSION = "1.0.0"
-NETWORK_FIELDS = ("driver", "parent", "mode")
-"""Options of ``podman network create -o`` that are fields of a network; others are options of it."""
+SETTINGS = "meshd/netavark"  # the configuration key that meshd/cni/config.py reads as Netavark
+CONTAINER_OPTIONS = ("allow", "metric")  # of `podman run --network NAME:KEY=VALUE`
 
 
 @click.group(cls=Group)
@@ -61,7 +62,7 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
         asked = json.load(sys.stdin) if verb != "info" else {}
         match verb:
             case "create":
-                answer = create(Client(invocation.socket), asked)
+                answer = podman.create_network(Client(invocation.socket), asked)
             case "setup":
                 answer = status(json.loads(call("ADD", asked, netns, invocation.socket)), asked)
             case "teardown":
@@ -73,48 +74,6 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
         click.echo(json.dumps({"error": _message(error)}))
         ctx.exit(1)
     click.echo(json.dumps(answer))
-
-
-def create(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
-    """Join the network that is meant, or make it; return podman's record of it. Raises Failed. The record has no
-    subnets, since meshd gives the addresses."""
-    options = dict(wanted.get("options") or {})
-    name = options.pop("network", wanted["name"])
-    subnets = wanted.get("subnets") or []
-    if any(subnet.get("lease_range") for subnet in subnets):
-        raise Failed(
-            "--ip-range is not taken here; nothing was made",
-            f"meshctl network create {name} --subnet CIDR --ip-range CIDR, then the same without --subnet and --ip-range",
-        )
-    body = {
-        "name": name,
-        "subnets": [subnet["subnet"] for subnet in subnets],
-        "gateways": [subnet["gateway"] for subnet in subnets if subnet.get("gateway")],
-        "internal": bool(wanted.get("internal")),
-        "ipv6": bool(wanted.get("ipv6_enabled")),
-        **{key: options.pop(key) for key in NETWORK_FIELDS if key in options},
-        "options": options,
-    }
-    try:
-        found = client.get("networks", name)
-    except Failed as error:
-        if not is_gone(error):
-            raise
-        _, found = client.post("networks", body=body)
-    for cidr in body["subnets"]:
-        if cidr not in found["subnets"]:
-            raise Failed(
-                f"network {name} exists, with {', '.join(found['subnets'])} and not {cidr}; nothing was changed",
-                "leave --subnet out to join it",
-            )
-    return {
-        **wanted,
-        "options": {"network": found["name"]},
-        "subnets": [],
-        "ipam_options": {"driver": "none"},
-        "internal": found["internal"],
-        "dns_enabled": False,
-    }
 
 
 def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
@@ -140,8 +99,27 @@ def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
             "mac": options.get("static_mac") or "",
             "aliases": options.get("aliases") or [],
         },
+        # A teardown must succeed whatever the options are.
+        **(_settings(network, options.get("options") or {}) if command == "ADD" else {SETTINGS: {}}),
     }
     return cni.COMMANDS[command](config, json.dumps(config).encode()).decode()
+
+
+def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any]:
+    """Return the configuration keys for a network's routes and a container's own options. Raises Failed."""
+    if unknown := sorted(options.keys() - {*CONTAINER_OPTIONS}):
+        raise Failed(
+            f"--network {network['name']}:{unknown[0]}=: meshd has no such option",
+            f"besides podman's ip, ip6, mac, alias and interface_name it has {', '.join(CONTAINER_OPTIONS)}",
+        )
+    metric = options.get("metric", (network.get("options") or {}).get("metric"))
+    return {
+        "allow": re.split(r"[+,]", options["allow"]) if "allow" in options else [],  # podman splits at commas
+        SETTINGS: {
+            "metric": None if metric is None else podman.metric(metric),
+            "routes": network.get("routes") or [],
+        },
+    }
 
 
 def ports(mappings: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:

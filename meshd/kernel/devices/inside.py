@@ -31,6 +31,7 @@ FRA_SRC, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE, FRA_IP_PROTO, FRA_SPOR
 FR_ACT_TO_TBL = 1
 RTPROT_STATIC = 4
 SCOPE_GLOBAL, SCOPE_LINK = 0, 253
+KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # of a route that is added without one
 
 _U32 = struct.Struct("=I")
 _INDEX_OF_LINK = frames.HEADER_BYTES + 4  # the interface's number in ifinfomsg and ifaddrmsg
@@ -99,22 +100,6 @@ def _defaults(dump: bytes) -> Iterator[Default]:
         if not route.prefix:
             family = socket.AF_INET if len(route.ip) == 4 else socket.AF_INET6
             yield Default(family, next(iter(route.devices), 0), route.via, route.metric)
-
-
-def ranked(routes: Sequence[Route], there: Seen) -> list[Route]:
-    """Leave out default routes that this interface has, and give the others their metric: the network attached
-    first is the way out, later ones take over when it goes."""
-    found: list[Route] = []
-    for route in routes:
-        if route.dst.prefixlen:
-            found.append(route)
-            continue
-        family = socket.AF_INET if route.dst.version == 4 else socket.AF_INET6
-        others = [default for default in there.defaults if default.family == family]
-        if there.ifindex and any(other.ifindex == there.ifindex for other in others):
-            continue
-        found.append(route._replace(metric=max((other.metric + 1 for other in others), default=None)))
-    return found
 
 
 def plumb(
@@ -191,13 +176,15 @@ def _address(ifname: str, ip: bytes, prefix: int) -> Step:
     return Step(True, f"{ifname} cannot have the address {ipaddress.ip_address(ip)}", message, _INDEX_OF_LINK)
 
 
-def ways_out(ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: Seen) -> list[Step]:
-    """Give each address a way out of its own where the namespace has several. ``routes``: those that ``plumb``
-    sets."""
+def ways_out(
+    ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: Seen, *, always: bool = False
+) -> list[Step]:
+    """Give each address a way out of its own where the namespace has several, or ``always``. ``routes``: those that
+    ``plumb`` sets."""
     steps: list[Step] = []
     for version in (4, 6):
         some = [way for way in ways if way.version == version]
-        if len(some) > 1 or (some and not _is_way_out(version, routes, there)):
+        if len(some) > 1 or always or not _is_way_out(version, routes, there):
             for way in some:
                 steps += _way(way, ifname, there)
     return steps
@@ -206,10 +193,15 @@ def ways_out(ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: S
 def _is_way_out(version: int, routes: Sequence[Route], there: Seen) -> bool:
     """Tell whether packets without a source address leave by the interface that was asked for."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
-    defaults = [default for default in there.defaults if default.family == family]
-    if not defaults:
-        return any(route.dst.version == version and not route.dst.prefixlen for route in routes)
-    return min(defaults, key=lambda default: default.metric).ifindex == there.ifindex
+    defaults = [
+        (each.metric, each.ifindex == there.ifindex) for each in there.defaults if each.family == family
+    ]
+    defaults += [
+        (KERNEL_METRICS[family] if route.metric is None else route.metric, True)
+        for route in routes
+        if route.dst.version == version and not route.dst.prefixlen
+    ]
+    return bool(defaults) and min(defaults)[1]
 
 
 def _way(way: Way, ifname: str, there: Seen) -> Iterator[Step]:

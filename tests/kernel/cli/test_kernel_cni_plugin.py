@@ -32,14 +32,14 @@ class Runtime:
 
     def __init__(self, folder, monkeypatch, host, container):
         self.folder, self.monkeypatch, self.host, self.container = folder, monkeypatch, host, container
-        self.calls, self.synced = [], []
+        self.calls, self.synced, self.config = [], [], {}
 
     def __call__(self, command, *answers, **variables):
         """Return status and output. An answer is a body, (status, body), or a function that returns a body."""
         said = {"CNI_COMMAND": command, "CNI_CONTAINERID": "c-nobodys", "CNI_IFNAME": "eth0",
                 "CNI_NETNS": f"/run/netns/{self.container.name}", **variables}  # fmt: skip
         (self.folder / "in").write_text(
-            json.dumps({"cniVersion": "0.4.0", "socket": f"{self.folder}/cni.sock"})
+            json.dumps({"cniVersion": "0.4.0", "socket": f"{self.folder}/cni.sock", **self.config})
         )
         with contextlib.ExitStack() as stack:
             self._be_process(stack, said)
@@ -119,6 +119,37 @@ def container(runtime, make_netns):
     )
     runtime.container.call(Path("/proc/sys/net/ipv6/conf/default/disable_ipv6").write_text, "1")
     return runtime.container
+
+
+@pytest.mark.parametrize(
+    ("damage", "says"),
+    [
+        ("link del eth0", "there is no interface eth0"),
+        ("link set eth0 down", "eth0 is down"),
+        ("link set eth0 address 02:00:00:00:00:08", "eth0 has MAC 02:00:00:00:00:08"),
+        ("address del fd00::2/64 dev eth0", "eth0 does not have fd00::2/64"),
+        ("route del default", "the default route by 10.1.0.1 is missing"),
+    ],
+)
+def test_without_a_ready_daemon_check_compares_the_namespace_with_the_result(
+    runtime, container, damage, says
+):
+    steps = inside.plumb("mp1", "eth0", 1400, [(V4, 24), (V6, 64)], [DEFAULT], moved=False)
+    runtime("ADD", records.done(b"{}", steps))
+    runtime.config["prevResult"] = {
+        "interfaces": [{"name": "mh1"}, {"name": "eth0", "mac": "02:00:00:00:00:07", "sandbox": "/ns"}],
+        "ips": [{"address": address, "interface": 1} for address in ("10.1.0.2/24", "fd00::2/64")],
+        "routes": [{"dst": "0.0.0.0/0", "gw": "10.1.0.1"}],
+    }
+    for silence in (b"", records.refused(11, "meshd is starting", "")):
+        assert runtime("CHECK", silence) == (0, None)
+    assert runtime("CHECK", records.refused(3, "no such endpoint", ""))[1]["code"] == 3
+    container.run("ip", *damage.split())
+    status, error = runtime("CHECK", b"")
+    assert (status, error["code"]) == (1, 103)
+    assert says in error["msg"]
+    runtime.config["prevResult"] = {"interfaces": 5}
+    assert runtime("CHECK", b"")[1]["code"] == 11
 
 
 def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_is_there(runtime, container):

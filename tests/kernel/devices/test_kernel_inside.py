@@ -118,20 +118,6 @@ def test_what_the_caller_saw_is_read(here):
     assert not inside.seen(*here.link.get([linkdump.get_request("eth0")]), b"", b"").up
 
 
-@pytest.mark.parametrize(
-    ("seen", "metrics"),
-    [
-        (there(), {"0.0.0.0/0": None, "::/0": None}),
-        (there(5, [(V4, 6, 0), (V4, 7, 8), (V6, 6, 1024)]), {"0.0.0.0/0": 9, "::/0": 1025}),
-        (there(5, [(V4, 6, 0), (V4, 5, 1)]), {"::/0": None}),
-        (there(0, [(V6, 0, 3)]), {"0.0.0.0/0": None, "::/0": 4}),
-    ],
-)
-def test_a_default_route_comes_behind_those_of_its_family_unless_the_interface_has_one(seen, metrics):
-    found = inside.ranked([route("0.0.0.0/0"), route("10.9.0.0/16"), route("::/0")], seen)
-    assert {str(each.dst): each.metric for each in found} == metrics | {"10.9.0.0/16": None}
-
-
 def way(ifname, table, address, gateway=None):
     own = ipaddress.ip_interface(address)
     rules = [
@@ -150,7 +136,8 @@ def test_a_lone_address_needs_a_table_only_where_its_interface_is_not_the_way_ou
         ([default[other], default[own]], [(other, 6, 0)], False),
         ([default[other], route(one.prefixes[0])], [], True),
         ([], [(own, 6, 2), (own, 5, 1)], False),
-        ([default[own]], [(own, 5, 2), (own, 6, 1)], True),
+        ([default[own]._replace(metric=2)], [(own, 6, 1)], True),
+        ([default[own]._replace(metric=1)], [(own, 6, 100)], False),
     ):
         assert bool(inside.ways_out("eth0", [one], routes, there(5, defaults))) == needed, (routes, defaults)
 

@@ -34,8 +34,8 @@ def devices(ns: str) -> set[str]:
 
 def container(runtime: Runtime, result: dict[str, Any], ns: str) -> Attached:
     """An endpoint that CNI made, as a value that the lab's helpers take."""
-    mac = next(one["mac"] for one in result["interfaces"] if one.get("sandbox"))
-    (shown,) = [e for e in runtime.host.get("endpoints") if e["mac"] == mac]
+    address = result["ip4"]["ip"] if "ip4" in result else result["ips"][0]["address"]
+    (shown,) = [e for e in runtime.host.get("endpoints") if address in e["ips"]]
     return Attached(runtime.host, ns, shown)
 
 
@@ -65,7 +65,7 @@ def test_a_container_of_each_version_meets_one_that_was_attached_by_hand(
         name = f"pod-{number}"
         result = runtime.add(f"c{number}", f"/run/netns/{ns}", args=f"IgnoreUnknown=1;K8S_POD_NAME={name}")
         assert result["cniVersion"] == version
-        if version != "0.3.1":
+        if version >= "0.4.0":
             runtime.check(f"c{number}")
         made.append(container(runtime, result, ns))
         assert made[-1].name == name
@@ -225,7 +225,10 @@ def test_a_container_without_network_gets_one_while_it_runs_and_then_a_second(
             for result in (first, second):
                 assert ping(ns, result["ips"][0]["gateway"]).lost == 0
             routes = json.loads(wires.ip("-j", "-n", ns, "route", "show", "default"))
-            assert {(route["dev"], route.get("metric", 0)) for route in routes} == {("eth0", 0), ("eth1", 1)}
+            assert {(route["dev"], route.get("metric", 0)) for route in routes} == {
+                ("eth0", 0),
+                ("eth1", 1026),
+            }
             runtime.check("c1")
             other.check("c1", "eth1")
             runtime.delete("c1")

@@ -1,4 +1,4 @@
-"""The netavark plugin by its documented protocol (netavark's plugin-API.md): podman 5 is not in Debian 12."""
+"""The netavark plugin by its documented protocol (netavark's plugin-API.md), in each order of calls."""
 
 import json
 import subprocess
@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
+from tests.lab.endpoints.test_lab_publish import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
+from tests.lab.labtools import NewNetwork
 
 NETWORK_ID = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9"
 SETTLE_S = 20.0
@@ -59,12 +62,12 @@ def test_containers_of_two_hosts_meet_on_a_network_that_podman_made(lab3: Lab, p
     assert (code, joined["options"]) == (0, {"network": "pods"})
 
     spaces = [lab3.container(name) for name in ("na-one", "na-two")]
-    asked = [
+    requests = [
         container("web", made, port_mappings=[{"container_port": 80, "host_ip": "", "host_port": 8080, "protocol": "tcp,udp", "range": 2}]),
         container("db", joined, static_mac="02:11:22:33:44:55"),
     ]  # fmt: skip
     found = []
-    for host, ns, each in zip((one, two), spaces, asked, strict=True):
+    for host, ns, each in zip((one, two), spaces, requests, strict=True):
         code, status = plugin(host, "setup", f"/run/netns/{ns}", **each)
         assert code == 0, status
         found.append(status["interfaces"]["eth0"])
@@ -75,11 +78,44 @@ def test_containers_of_two_hosts_meet_on_a_network_that_podman_made(lab3: Lab, p
     two.wait_rows(web["mac"])
     for subnet in found[0]["subnets"]:
         assert ping(spaces[1], subnet["ipnet"].partition("/")[0]).lost == 0
-    for host, ns, each in zip((one, two), spaces, asked, strict=True):
+    for host, ns, each in zip((one, two), spaces, requests, strict=True):
         for _ in range(2):  # podman may ask again for what is gone
             assert plugin(host, "teardown", f"/run/netns/{ns}", **each) == (0, None)
     wait_for("both to be gone", SETTLE_S, lambda: one.get("endpoints", network="pods") == [])
     one.json("network", "rm", "pods")
+
+
+PORT = [{"container_port": 80, "host_ip": "", "host_port": 8080, "protocol": "tcp,udp", "range": 1}]
+
+
+def port_answers(lab: Lab, ns: str) -> bool:
+    questions = [(kind, address, 8080) for kind in BOTH for address in (V4, V6)]
+    with server_in(ns, SERVER):
+        return asked(lab.lan, *questions, seconds=3) == [LAN_V4, LAN_V6] * 2
+
+
+def way_out(ns: str, destination: str = LAN_V4) -> dict[str, Any]:
+    return dict(json.loads(wires.ip("-j", "-n", ns, "route", "get", destination))[0])
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_routes_and_ports_do_not_depend_on_the_order_of_two_networks(
+    lab3: Lab, plugin: Plugin, new_network: NewNetwork, order: tuple[int, int]
+) -> None:
+    host, ns = lab3.hosts[0], lab3.container(f"order{order[0]}")
+    both = [
+        container("web", network(new_network("--ipv6")), interface_name=f"eth{number}", port_mappings=PORT)
+        for number in range(2)
+    ]
+    for number in order:
+        assert plugin(host, "setup", f"/run/netns/{ns}", **both[number])[0] == 0
+    assert [way_out(ns, address)["dev"] for address in (LAN_V4, LAN_V6)] == ["eth0", "eth0"]
+    assert [each["ifname"] for each in host.get("endpoints") if each["published"]] == ["eth0"]
+    assert port_answers(lab3, ns)
+    plugin(host, "teardown", f"/run/netns/{ns}", **both[0])
+    wait_for("eth1 to take over", SETTLE_S, lambda: way_out(ns)["dev"] == "eth1")
+    assert port_answers(lab3, ns)
+    plugin(host, "teardown", f"/run/netns/{ns}", **both[1])
 
 
 def test_what_cannot_be_done_is_said_as_netavark_reads_it(lab3: Lab, plugin: Plugin) -> None:
@@ -88,7 +124,7 @@ def test_what_cannot_be_done_is_said_as_netavark_reads_it(lab3: Lab, plugin: Plu
     subnet = {"subnet": "10.77.0.0/24", "gateway": "10.77.0.1"}
     assert plugin(host, "create", **network("taken", subnets=[subnet]))[0] == 0
     code, answer = plugin(host, "create", **network("taken", subnets=[{"subnet": "10.78.0.0/24"}]))
-    assert (code, "exists, with 10.77.0.0/24" in answer["error"]) == (1, True)
+    assert (code, "exists, but it has 10.77.0.0/24" in answer["error"]) == (1, True)
     code, answer = plugin(host, "setup", "/run/netns/nosuch", **container("x", network("taken")))
     assert (code, "there is no /run/netns/nosuch" in answer["error"]) == (1, True)
     code, answer = plugin(host, "setup", "/run/netns/nosuch", nonsense=True)

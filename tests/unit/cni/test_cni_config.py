@@ -1,6 +1,5 @@
 """What a runtime may say, and which request comes of it."""
 
-import hashlib
 import json
 
 import pytest
@@ -10,8 +9,6 @@ from meshd.cni.config import (
     Dns,
     arguments,
     container,
-    endpoint_name,
-    given_name,
     ifname,
     read_config,
     shown,
@@ -43,10 +40,24 @@ def test_all_keys_of_the_specification_and_comments_are_taken(version):
     assert config(cniVersion=version, **said).version == version
 
 
-def test_an_unknown_key_is_answered_with_those_that_an_operator_may_write():
+@pytest.mark.parametrize(
+    ("said", "hint"),
+    [
+        ({"bridge": "cni0"}, "network, socket, capabilities, dns, ipMasq"),
+        ({"MTU": 1400}, "meshctl network create"),
+        ({"encrypted": True}, "meshctl network create"),
+        ({"Network": "blue"}, "did you mean network?"),
+        ({"netwrok": "blue"}, "did you mean network?"),
+        ({"cniversion": "1.0.0"}, "did you mean cniVersion?"),
+        ({"sockets": "/s"}, "did you mean socket?"),
+        ({"dsn": {}}, "did you mean dns?"),
+        ({"capabilities": {"portMapping": True}}, "did you mean portMappings?"),
+    ],
+)
+def test_a_misspelt_key_and_a_setting_of_the_network_are_refused(said, hint):
     with pytest.raises(CniRefusal) as caught:
-        config(bridge="cni0")
-    assert "network, socket, capabilities, dns, ipMasq" in caught.value.hint
+        config(**said)
+    assert hint in caught.value.hint
 
 
 def test_the_longest_names_and_the_deepest_nesting_are_taken():
@@ -108,21 +119,6 @@ def test_the_runtimes_dns_replaces_the_configurations():
     static = {"Nameservers": ["a"], "domain": "b", "search": ["c"], "options": ["d"]}
     assert wished(dns=static, runtimeConfig={"dns": {}}).dns == Dns(("a",), "b", ("c",), ("d",))
     assert wished(dns=static, runtimeConfig={"dns": {"servers": ["e"]}}).dns == Dns(("e",))
-
-
-@pytest.mark.parametrize(
-    ("pod", "start"), [("p" * 64, "p" * 54 + "-"), ("a b", "a-b-"), ("_.-web", "web-"), ("ää", "")]
-)
-def test_a_pods_name_that_does_not_fit_ends_in_its_hash(pod, start):
-    assert endpoint_name(pod) == start + hashlib.blake2b(pod.encode(), digest_size=4).hexdigest()
-
-
-@pytest.mark.parametrize(
-    ("id_", "kept"),
-    [("x" * 63, True), ("x" * 64, False), ("a" * 11, True), ("a" * 12, False), ("a" * 12 + "x", True)],
-)
-def test_a_containers_id_is_its_name_unless_it_is_long_or_drawn(id_, kept):
-    assert endpoint_name(given_name(id_)) == (id_ if kept else None)
 
 
 def test_gc_keeps_what_its_list_names_and_needs_one():

@@ -55,7 +55,7 @@ def mine(host):
 
 
 # --- ADD --------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", VERSIONS[2:])
 async def test_a_result_has_its_versions_shape(host, runtime, version):
     told = await runtime.call("ADD", version=version)
     (endpoint,) = mine(host)
@@ -68,7 +68,7 @@ async def test_a_result_has_its_versions_shape(host, runtime, version):
     v4, v6 = told["ips"]
     assert (v4["address"], v4["gateway"], v4["interface"]) == ("10.1.0.2/24", "10.1.0.1", 1)
     assert (v6["address"], v6["gateway"], v6["interface"]) == ("fd00:1::2/64", "fd00:1::1", 1)
-    families = ("4", "6") if version in ("0.3.1", "0.4.0") else (None, None)
+    families = ("4", "6") if version in ("0.3.0", "0.3.1", "0.4.0") else (None, None)
     assert (v4.get("version"), v6.get("version")) == families
     assert told["routes"] == [{"dst": "0.0.0.0/0", "gw": "10.1.0.1"}, {"dst": "::/0", "gw": "fd00:1::1"}]
     assert told["dns"] == {}
@@ -356,7 +356,7 @@ async def test_the_address_of_each_family_is_said_by_itself(runtime):
 
 
 ERRORS = [
-    ({"cniVersion": "2.0.0"}, {}, 1, "cniVersion: '2.0.0' is not one of 0.3.1"),
+    ({"cniVersion": "2.0.0"}, {}, 1, "cniVersion: '2.0.0' is not one of 0.1.0"),
     ({"cniVersion": None}, {}, 1, "cniVersion"),
     ({"ipam": {"type": "host-local"}}, {}, 2, 'ipam: {"type":"host-local"}'),
     ({"nework": "blue"}, {}, 2, "nework: 'blue'"),
@@ -394,7 +394,7 @@ ERRORS = [
     ({"runtimeConfig": {"portMappings": [{"hostPort": 70000, "containerPort": 1}]}}, {}, 7, "runtimeConfig.portMappings[0]"),
     ({"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "protocol": "icmp"}]}}, {}, 7, "icmp"),
     ({"runtimeConfig": {"portMappings": {}}}, {}, 7, "runtimeConfig.portMappings"),
-    ({"runtimeConfig": {"aliases": ["-"]}}, {}, 7, "runtimeConfig.aliases[0]"),
+    ({"runtimeConfig": {"aliases": [5]}}, {}, 7, "runtimeConfig.aliases[0]"),
     ({"runtimeConfig": {"bandwidth": {"ingressRate": -1}}}, {}, 7, "runtimeConfig.bandwidth"),
     ({"prevResult": []}, {}, 7, "prevResult"),
     ({"prevResult": {"ips": {}}}, {}, 7, "prevResult.ips"),

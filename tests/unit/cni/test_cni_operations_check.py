@@ -127,7 +127,7 @@ async def test_check_of_what_is_not_attached(host, runtime):
 # --- versions, STATUS -------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("command", "since"),
-    [("ADD", "0.3.1"), ("DEL", "0.3.1"), ("CHECK", "0.4.0"), ("GC", "1.1.0"), ("STATUS", "1.1.0")],
+    [("ADD", "0.1.0"), ("DEL", "0.1.0"), ("CHECK", "0.4.0"), ("GC", "1.1.0"), ("STATUS", "1.1.0")],
 )
 async def test_an_operation_that_a_version_does_not_have_is_incompatible(runtime, command, since):
     for version in VERSIONS:

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshcni import plugin
+from meshctl import __version__
 from meshctl.commands.cni import build, put, source
 from meshd.api.errors import error_response
 from meshd.api.http import _BUSY, _canned, _turn_away
@@ -88,6 +89,24 @@ def test_both_sides_know_the_same_constants():
     assert plugin.VERSIONS == VERSIONS
     assert plugin.PROTOCOL == cnirecords.PROTOCOL
     assert plugin.QUEUE == QUEUE
+
+
+def test_run_without_a_command_it_prints_its_version_first(executable):
+    done = subprocess.run([executable], env={}, stdin=subprocess.DEVNULL, capture_output=True, check=True)
+    assert done.stderr.decode().splitlines()[0] == f"CNI meshd plugin v{__version__}"
+
+
+@pytest.mark.parametrize(("ancestor", "is_own"), [("podman", True), ("sshd", False)])
+def test_a_socket_of_an_ancestor_is_the_containers_own_only_if_that_is_podman(tmp_path, ancestor, is_own):
+    (tmp_path / ancestor).symlink_to("/bin/sh")
+    with socket.create_server(("127.0.0.1", 0)) as held:
+        inode = os.fstat(held.fileno()).st_ino
+        ask = f"from meshcni import plugin; print(plugin.own_sockets(b'{inode}').decode())"
+        done = subprocess.run(
+            [tmp_path / ancestor, "-c", """sh -c '"$@"; true' netavark "$@"; true""", "-", sys.executable, "-c", ask],
+            env={"CNI_CONTAINERID": "c-nobodys"}, pass_fds=[held.fileno()], capture_output=True, check=True,
+        )  # fmt: skip
+    assert done.stdout.decode().strip() == (str(inode) if is_own else "-")
 
 
 def test_version_needs_no_daemon_and_no_namespace(run):

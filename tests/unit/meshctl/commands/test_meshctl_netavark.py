@@ -8,10 +8,14 @@ import pytest
 from meshcni import plugin
 from meshctl import __version__
 from meshctl.client import Client
-from meshctl.commands import netavark
+from meshctl.commands import netavark, podman
 from meshctl.errors import Failed
+from meshd.cni.config import NETAVARK
 
-BLUE = {"name": "blue", "subnets": ["10.1.0.0/24"], "internal": False}
+BLUE = {
+    "name": "blue", "driver": "overlay", "subnets": ["10.1.0.0/24"], "gateways": ["10.1.0.1"], "internal": False,
+    "mtu": 1450, "vni": 7, "host_access": False, "broadcast": True, "options": {"allow": "forwarding,dhcp-server"},
+}  # fmt: skip
 GONE = (404, {"error": "no network", "hint": "", "code": "not-found"})
 
 
@@ -37,13 +41,15 @@ def test_a_range_of_ports_of_two_protocols_is_told_one_by_one():
 def test_a_network_that_is_there_is_joined_and_another_is_made_with_what_podman_said(daemon):
     client = Client(str(daemon.path))
     daemon.answers["GET /v1/networks/blue"] = (200, BLUE)
-    there = netavark.create(client, {"name": "podman1", "options": {"network": "blue"}, "dns_enabled": True})
+    there = podman.create_network(
+        client, {"name": "podman1", "options": {"network": "blue"}, "dns_enabled": True}
+    )
     assert there["options"] == {"network": "blue"}
     assert (there["subnets"], there["dns_enabled"], there["internal"]) == ([], False, False)
     assert daemon.asked() == ["GET /v1/networks/blue"]
     daemon.answers |= {"GET /v1/networks/blue": GONE, "POST /v1/networks": (201, BLUE)}
     subnet = {"subnet": "10.1.0.0/24", "gateway": "10.1.0.9"}
-    netavark.create(
+    podman.create_network(
         client, {"name": "blue", "subnets": [subnet], "options": {"driver": "overlay", "arp": "no"}}
     )
     made = daemon.requests[-1].body
@@ -51,23 +57,54 @@ def test_a_network_that_is_there_is_joined_and_another_is_made_with_what_podman_
     assert (made["driver"], made["options"]) == ("overlay", {"arp": "no"})
 
 
-def test_a_subnet_that_the_network_does_not_have_and_a_part_of_one_are_refused(daemon):
-    client = Client(str(daemon.path))
+@pytest.mark.parametrize(
+    ("said", "error"),
+    [
+        ({"subnets": [{"subnet": "10.9.0.0/24"}]}, "it has 10.1.0.0/24 and not 10.9.0.0/24"),
+        ({"subnets": [{"subnet": "10.1.0.0/24", "gateway": "10.1.0.9"}]}, "10.1.0.1 and not 10.1.0.9"),
+        ({"internal": True}, "it is not internal"),
+        ({"ipv6_enabled": True}, "it has no IPv6 subnet"),
+        ({"options": {"encrypted": "true"}}, "its option encrypted is not set, not true"),
+        ({"options": {"encrypted": ""}}, "its option encrypted is not set, not yes"),
+        ({"options": {"default-route": "no"}}, "its option default-route is yes, not no"),
+        ({"options": {"mtu": "1300"}}, "its mtu is 1450, not 1300"),
+        ({"options": {"driver": "bridge"}}, "its driver is overlay, not bridge"),
+        ({"options": {"parent": "eth0"}}, "its parent is not set, not eth0"),
+        ({"options": {"host-access": "true"}}, "its host-access is no, not yes"),
+        ({"options": {"mtu": "large"}}, "option mtu cannot be 'large'"),
+        ({"options": {"broadcast": "maybe"}}, "option broadcast cannot be 'maybe'"),
+        ({"options": {"metric": "9" * 10}}, "option metric cannot be"),
+        ({"subnets": [{"subnet": "10.1.0.0/24", "lease_range": {"a": 1}}]}, "does not support --ip-range"),
+        ({"ipam_options": {"driver": "dhcp"}}, "does not support --ipam-driver dhcp"),
+        ({"network_interface": "br0"}, "does not support --interface-name"),
+        ({"network_dns_servers": ["192.0.2.53"]}, "does not support --dns"),
+        ({"routes": [{"destination": "10.9.0.0/16", "gateway": "10.2.0.9"}]}, "is in no subnet"),
+        ({"routes": [{"destination": "fd09::/48", "gateway": "10.1.0.9"}]}, "is in no subnet"),
+        ({"routes": [{"destination": "10.9.0.0/16", "route_type": "blackhole"}]}, "only routes by a gateway"),
+    ],
+)
+def test_a_flag_that_cannot_be_honoured_is_refused(daemon, said, error):
     daemon.answers["GET /v1/networks/blue"] = (200, BLUE)
-    with pytest.raises(Failed, match=r"10\.1\.0\.0/24 and not 10\.9\.0\.0/24"):
-        netavark.create(
-            client, {"name": "blue", "subnets": [{"subnet": "10.1.0.0/24"}, {"subnet": "10.9.0.0/24"}]}
-        )
-    before = len(daemon.requests)
-    with pytest.raises(Failed, match="--ip-range is not taken here"):
-        netavark.create(
-            client,
-            {
-                "name": "x",
-                "subnets": [{"subnet": "fd00::/64"}, {"subnet": "10.9.0.0/24", "lease_range": {"a": 1}}],
-            },
-        )
-    assert len(daemon.requests) == before
+    with pytest.raises(Failed, match=error):
+        podman.create_network(Client(str(daemon.path)), {"name": "blue", **said})
+    assert "POST /v1/networks" not in daemon.asked()
+
+
+def test_options_that_an_existing_network_meets_are_accepted_in_any_spelling(daemon):
+    daemon.answers["GET /v1/networks/blue"] = (200, BLUE)
+    options = {"encrypted": "false", "mtu": "1450", "broadcast": "true", "allow": "dhcp-server, forwarding"}
+    routes = [{"destination": "10.9.0.0/16", "gateway": "10.1.0.9"}]
+    wanted = {"name": "blue", "options": options | {"metric": "50"}, "routes": routes}
+    record = podman.create_network(Client(str(daemon.path)), wanted)
+    assert (record["options"], record["routes"]) == ({"network": "blue", "metric": "50"}, routes)
+
+
+def test_an_unknown_option_is_answered_with_podmans_own_spelling(daemon):
+    refusal = {"error": "unknown option 'x'", "hint": "known: vip; --mtu is a flag", "code": "bad-request"}
+    daemon.answers |= {"GET /v1/networks/blue": GONE, "POST /v1/networks": (400, refusal)}
+    with pytest.raises(Failed) as caught:
+        podman.create_network(Client(str(daemon.path)), {"name": "blue", "options": {"x": "1"}})
+    assert caught.value.hint.startswith("known: vip, driver, parent, mode, mtu")
 
 
 def test_a_container_is_attached_by_cni_and_podman_told_what_it_has_inside(monkeypatch):
@@ -127,6 +164,7 @@ def test_info_needs_no_input_and_no_daemon(ask):
     [
         ({"internal": True}, {"internal": True}),
         ({"ipv6_enabled": True}, {"ipv6": True}),
+        ({"options": {"mtu": "1300", "host-access": "true"}}, {"mtu": 1300, "host_access": True}),
         ({"subnets": [{"subnet": "10.1.0.0/24"}]}, {"subnets": ["10.1.0.0/24"]}),
         (
             {"name": "x", "options": {"network": "blue", "parent": "eth0", "mode": "l2"}},
@@ -164,7 +202,12 @@ def test_setup_is_an_add_and_teardown_a_del_with_all_that_podman_said(ask, monke
 
     monkeypatch.setattr(plugin, "COMMANDS", {"ADD": operation, "DEL": operation})
     more = {
-        "network_options": {"interface_name": "eth1", "static_mac": "02:01", "aliases": ["www"]},
+        "network_options": {
+            "interface_name": "eth1",
+            "static_mac": "02:01",
+            "aliases": ["www"],
+            "options": {"allow": "forwarding+dhcp-server", "metric": "7"},
+        },
         "port_mappings": [{"host_port": 8080, "container_port": 80}],
     }
     inside = {"eth1": {"mac_address": "of eth1", "subnets": []}}
@@ -190,10 +233,19 @@ def test_setup_is_an_add_and_teardown_a_del_with_all_that_podman_said(ask, monke
         "socket": f"{tmp_path}/cni.sock",
     }
     port = {"hostPort": 8080, "containerPort": 80, "protocol": "tcp", "hostIP": ""}
+    assert [told.pop(NETAVARK) for _, told in calls] == [{"metric": 7, "routes": []}, {}]
+    assert calls[0][1].pop("allow") == ["forwarding", "dhcp-server"]
     assert [told for _, told in calls] == [
         config | {"runtimeConfig": {"portMappings": [port], "ips": [], "mac": "02:01", "aliases": ["www"]}},
         config | {"runtimeConfig": {"portMappings": [], "ips": [], "mac": "", "aliases": []}},
     ]
+
+
+def test_an_unknown_option_of_a_container_fails_its_setup_but_not_its_teardown(ask, monkeypatch):
+    monkeypatch.setitem(plugin.COMMANDS, "DEL", lambda *_: b"")
+    asked = PLAIN | {"network_options": {"interface_name": "eth0", "options": {"host_interface_name": "x"}}}
+    assert "blue:host_interface_name=: meshd has no such option" in ask(asked, "setup", "/ns")[1]["error"]
+    assert ask(asked, "teardown", "/ns") == (0, None)
 
 
 def test_a_result_may_name_no_name_server():

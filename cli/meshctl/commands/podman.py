@@ -1,0 +1,168 @@
+"""`podman network create -d meshd`: creates the cluster's network, or checks that an existing one fits.
+
+Every flag and option is either honoured or refused. One that is not given matches any existing network.
+"""
+
+import ipaddress
+from collections.abc import Iterator
+from typing import Any
+
+from meshctl.client import Client
+from meshctl.commands.attach import is_gone
+from meshctl.errors import Failed
+
+TEXT_OPTIONS = ("driver", "parent", "mode")
+NUMBER_OPTIONS = ("mtu", "vni")
+SWITCH_OPTIONS = ("host-access", "broadcast")
+LOCAL_OPTIONS = ("network", "metric")  # stored in podman's record, not in the cluster's network
+
+SWITCHES = {"": True, "yes": True, "true": True, "no": False, "false": False}
+OPTION_DEFAULTS = {"default-route": "yes", "check-subnet": "yes"}  # any other switch is off unless it is set
+METRIC_MAX = 2**31
+
+
+def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
+    """Join or create the network, and return podman's record of it. Raises Failed.
+
+    The record has no subnets because meshd assigns the addresses.
+    """
+    options = wanted.get("options") or {}
+    name = options.get("network", wanted["name"])
+    _refuse_unsupported(wanted, name)
+    request = _request(wanted, name)
+    local = {"metric": str(metric(options["metric"]))} if "metric" in options else {}
+    try:
+        found = client.get("networks", name)
+    except Failed as error:
+        if not is_gone(error):
+            raise
+        _check_routes(wanted, request["subnets"])
+        found = _create(client, request)
+    else:
+        if differences := [*_differences(found, request)]:
+            raise Failed(
+                f"network {name} exists, but {'; '.join(differences)}; nothing was changed",
+                "leave that out to join the network as it is, or choose another name",
+            )
+        _check_routes(wanted, found["subnets"])
+    return {
+        **wanted,
+        "options": {"network": found["name"], **local},
+        "subnets": [],
+        "ipam_options": {"driver": "none"},
+        "internal": found["internal"],
+        "dns_enabled": False,
+    }
+
+
+def metric(text: str) -> int:
+    """Read the option `metric`. Raises Failed."""
+    if (found := _number("metric", text)) > METRIC_MAX:
+        raise Failed(f"option metric cannot be {found}", f"give at most {METRIC_MAX}")
+    return found
+
+
+def _refuse_unsupported(wanted: dict[str, Any], name: str) -> None:
+    ipam = (wanted.get("ipam_options") or {}).get("driver") or "host-local"
+    unsupported = (
+        (
+            any(subnet.get("lease_range") for subnet in wanted.get("subnets") or []),
+            "--ip-range",
+            f"run meshctl network create {name} --subnet CIDR --ip-range CIDR, then join that network",
+        ),
+        (ipam != "host-local", f"--ipam-driver {ipam}", "leave it out: meshd assigns the addresses"),
+        (wanted.get("network_interface"), "--interface-name", "leave it out: meshd names its own devices"),
+        (
+            wanted.get("network_dns_servers"),
+            "--dns on a network",
+            "use podman run --dns, or set [dns] upstream in meshd.toml",
+        ),
+    )
+    for given, flag, hint in unsupported:
+        if given:
+            raise Failed(f"meshd does not support {flag}; nothing was created", hint)
+
+
+def _request(wanted: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return the body of POST /v1/networks."""
+    subnets = wanted.get("subnets") or []
+    request: dict[str, Any] = {
+        "name": name,
+        "subnets": [subnet["subnet"] for subnet in subnets],
+        "gateways": [subnet["gateway"] for subnet in subnets if subnet.get("gateway")],
+        "internal": bool(wanted.get("internal")),
+        "ipv6": bool(wanted.get("ipv6_enabled")),
+        "options": {},
+    }
+    for key, value in (wanted.get("options") or {}).items():
+        if key in TEXT_OPTIONS:
+            request[key] = value
+        elif key in NUMBER_OPTIONS:
+            request[key] = _number(key, value)
+        elif key in SWITCH_OPTIONS:
+            if value not in SWITCHES:
+                raise Failed(f"option {key} cannot be {value!r}", "give yes or no")
+            request[key.replace("-", "_")] = SWITCHES[value]
+        elif key not in LOCAL_OPTIONS:
+            request["options"][key] = value
+    return request
+
+
+def _number(key: str, text: str) -> int:
+    if not (text.isascii() and text.isdigit()):
+        raise Failed(f"option {key} cannot be {text!r}", "give a whole number")
+    return int(text)
+
+
+def _create(client: Client, request: dict[str, Any]) -> Any:
+    try:
+        return client.post("networks", body=request)[1]
+    except Failed as error:
+        if error.what.startswith("unknown option"):  # the daemon's hint ends with flags of meshctl
+            more = (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS, *LOCAL_OPTIONS)
+            error.hint = ", ".join((error.hint.partition(";")[0], *more))
+        raise
+
+
+def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str]:
+    """Yield each way in which an existing network is not what was asked for."""
+    for key in ("subnets", "gateways"):
+        for text in request[key]:
+            if text not in found[key]:
+                yield f"it has {', '.join(found[key])} and not {text}"
+    if request["internal"] and not found["internal"]:
+        yield "it is not internal"
+    if request["ipv6"] and not any(":" in cidr for cidr in found["subnets"]):
+        yield "it has no IPv6 subnet"
+    actual = {**OPTION_DEFAULTS, **found.get("options", {})}
+    for key, value in request["options"].items():
+        if _normalized(value) != _normalized(actual.get(key, "no")):
+            yield f"its option {key} is {actual.get(key, 'not set')}, not {value or 'yes'}"
+    for key in (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS):
+        field = key.replace("-", "_")
+        if field in request and request[field] != (value := found.get(field, actual.get(key, "not set"))):
+            yield f"its {key} is {_shown(value)}, not {_shown(request[field])}"
+
+
+def _normalized(value: str) -> bool | set[str]:
+    """Make the spellings of a switch, and the orders of a list, compare equal."""
+    return SWITCHES[value] if value in SWITCHES else {word.strip() for word in value.split(",")}
+
+
+def _shown(value: object) -> str:
+    return ("yes" if value else "no") if isinstance(value, bool) else str(value)
+
+
+def _check_routes(wanted: dict[str, Any], subnets: list[str]) -> None:
+    """Refuse a --route that the kernel would refuse at every start of a container."""
+    for route in wanted.get("routes") or []:
+        what = f"--route {route['destination']}"
+        if not route.get("gateway"):
+            raise Failed(f"{what}: meshd supports only routes by a gateway; nothing was created")
+        gateway = ipaddress.ip_address(route["gateway"])
+        same_family = gateway.version == ipaddress.ip_network(route["destination"], strict=False).version
+        if not (same_family and any(gateway in ipaddress.ip_network(cidr) for cidr in subnets)):
+            raise Failed(
+                f"{what}: the gateway {gateway} is in no subnet of that family; nothing was created",
+                f"the subnets are {', '.join(subnets)}" if subnets else "give --subnet as well",
+            )

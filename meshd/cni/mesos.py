@@ -1,0 +1,81 @@
+"""Reads the NetworkInfo that Mesos' network/cni isolator passes in args["org.apache.mesos"].
+
+Mesos sends neither runtimeConfig nor CNI_ARGS. Field names are those of mesos.proto.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from meshd.api.body import convert
+from meshd.errors import BadRequest
+
+KEY = "org.apache.mesos"
+WHERE = f'args["{KEY}"].network_info'
+
+LABEL_PREFIX = "meshd."  # other labels are meant for other software
+NAME_LABEL, ALIASES_LABEL = "meshd.name", "meshd.aliases"
+
+
+class Address(msgspec.Struct, frozen=True):
+    """A request for an address: a specific one, or any of that protocol."""
+
+    protocol: str = "IPv4"
+    ip_address: str = ""
+
+
+class Label(msgspec.Struct, frozen=True):
+    """One label of the network attachment."""
+
+    key: str
+    value: str = ""
+
+
+class Labels(msgspec.Struct, frozen=True):
+    """Mesos wraps the list of labels in an object."""
+
+    labels: tuple[Label, ...] = ()
+
+
+class NetworkInfo(msgspec.Struct, frozen=True):
+    """What a task asks of one network. It is empty for other runtimes."""
+
+    ip_addresses: tuple[Address, ...] = ()
+    port_mappings: tuple[dict[str, Any], ...] = ()
+    labels: Labels = Labels()
+    groups: tuple[str, ...] = ()
+
+    @property
+    def ips(self) -> tuple[str, ...]:
+        """The specific addresses that the task asks for."""
+        return tuple(each.ip_address for each in self.ip_addresses if each.ip_address)
+
+    @property
+    def needs_ipv6(self) -> bool:
+        """Whether the task asks for IPv6. "IPv4" says nothing: Mesos fills it in as the default."""
+        return any(each.protocol == "IPv6" for each in self.ip_addresses)
+
+    def label(self, key: str) -> str:
+        """Return a label's value, or "" if it is not set."""
+        return next((each.value for each in self.labels.labels if each.key == key), "")
+
+
+class _Args(msgspec.Struct, frozen=True):
+    network_info: NetworkInfo = NetworkInfo()
+
+
+def read(args: Mapping[str, Any]) -> NetworkInfo:
+    """Read the configuration's `args`. Raises BadRequest for a request that meshd cannot honour."""
+    info: NetworkInfo = convert(args.get(KEY) or {}, _Args, f'args["{KEY}"]').network_info
+    if info.groups:
+        raise BadRequest(
+            f"{WHERE}.groups: meshd has no network groups", "use a separate network for each group"
+        )
+    for label in info.labels.labels:
+        if label.key.startswith(LABEL_PREFIX) and label.key not in (NAME_LABEL, ALIASES_LABEL):
+            raise BadRequest(
+                f"{WHERE}.labels: unknown label {label.key[:80]!r}",
+                f"meshd reads {NAME_LABEL} and {ALIASES_LABEL}",
+            )
+    return info

@@ -1,0 +1,69 @@
+"""Decides which of a container's endpoints publishes its ports.
+
+podman asks for all ports on each of a container's networks, in random order. A port can lead to one address
+only, so it goes to the endpoint with the lowest interface number, whichever was attached first.
+"""
+
+from collections.abc import Sequence
+
+from meshd.cni.routes import rank
+from meshd.endpoints import amend, publish
+from meshd.model import EndpointId
+from meshd.networks import networks
+from meshd.plan.publish import Publication, readable
+from meshd.runtime.cluster import Cluster
+
+
+def not_published_by(
+    cluster: Cluster, siblings: Sequence[EndpointId], asked: Sequence[Publication]
+) -> tuple[Publication, ...]:
+    """Return the requested ports that none of the container's other endpoints publishes."""
+    taken = {one for id_ in siblings for one in _published(cluster, id_)}
+    return tuple(one for one in asked if one not in taken)
+
+
+async def take_over(
+    cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId], asked: Sequence[Publication]
+) -> None:
+    """Move the requested ports to an endpoint from the siblings that rank behind it."""
+    for sibling in _live(cluster, siblings):
+        if _order(cluster, id_) < _order(cluster, sibling):
+            await _move(cluster, sibling, id_, asked)
+
+
+async def hand_on(cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId]) -> None:
+    """Move the ports of an endpoint that is about to be detached to the best sibling that can have them."""
+    for sibling in sorted(_live(cluster, siblings), key=lambda each: _order(cluster, each)):
+        await _move(cluster, id_, sibling, _published(cluster, id_))
+
+
+async def _move(
+    cluster: Cluster, source: EndpointId, target: EndpointId, some: Sequence[Publication]
+) -> None:
+    endpoint, held = cluster.endpoints.get(target), _published(cluster, source)
+    if endpoint is None or publish.unfit(networks.facts(networks.by_id(cluster, endpoint.network))):
+        return
+    families = {4 if len(ip) == 4 else 6 for ip in endpoint.ips}
+    moving = {one for one in {*some} & {*held} if families.intersection(one.families())}
+    if moving:
+        await amend.redistribute_ports(
+            cluster,
+            {
+                source: [one for one in held if one not in moving],
+                target: [*_published(cluster, target), *(one for one in held if one in moving)],
+            },
+        )
+
+
+def _live(cluster: Cluster, ids: Sequence[EndpointId]) -> list[EndpointId]:
+    return [id_ for id_ in ids if id_ in cluster.endpoints]
+
+
+def _order(cluster: Cluster, id_: EndpointId) -> tuple[float, str]:
+    endpoint = cluster.endpoints.get(id_)  # it may have been detached during an earlier move
+    return (rank(endpoint.ifname), endpoint.ifname) if endpoint else (float("inf"), "")
+
+
+def _published(cluster: Cluster, id_: EndpointId) -> tuple[Publication, ...]:
+    endpoint = cluster.endpoints.get(id_)
+    return tuple(readable(endpoint.published)) if endpoint else ()

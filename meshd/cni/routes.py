@@ -1,0 +1,77 @@
+"""A container's routes, and the metric of its default routes.
+
+podman sets up a container's networks in random order, so the metric follows from the interface name and not
+from the routes that exist already: eth0 is the way out, and eth1, eth2 and so on take over in that order.
+"""
+
+import ipaddress
+import re
+import socket
+import zlib
+from collections.abc import Sequence
+
+from meshd.errors import BadRequest
+from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, Route, Seen, Step, pack_rule
+from meshd.plan.ways import Way
+
+PRIMARY = "eth0"
+PODMAN_PRIMARY_METRIC = 1  # ahead of podman's own networks, which use 100 in both families
+SECONDARY_METRIC = 1025  # behind podman's networks, DHCP clients and the kernel's defaults
+UNNUMBERED_RANKS = range(10_000, 20_000)
+
+
+def parse(destination: str, gateway: str | None, metric: int | None = None) -> Route:
+    """Read a route whose destination is a prefix or "default". Raises BadRequest."""
+    try:
+        via = ipaddress.ip_address(gateway) if gateway else None
+        everything = "::/0" if via is not None and via.version == 6 else "0.0.0.0/0"
+        prefix = ipaddress.ip_network(everything if destination == "default" else destination, strict=False)
+    except ValueError as error:
+        raise BadRequest(f"route: {error}") from None
+    return Route(prefix, via.packed if via else None, metric)
+
+
+def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step]:
+    """Return the steps that delete the policy rules of UDP ports that have moved to another interface."""
+    kept = {(way.version, rule) for way in after for rule in way.rules}
+    return [
+        Step(True, "", pack_rule(RTM_DELRULE, way.version, rule), optional=True)
+        for way in before
+        for rule in way.rules
+        if (way.version, rule) not in kept
+    ]
+
+
+def rank(ifname: str) -> int:
+    """Return an interface's place among those of its container: the number that ends its name, if any."""
+    if number := re.search(r"\d{1,4}$", ifname):
+        return int(number[0])
+    return UNNUMBERED_RANKS[zlib.crc32(ifname.encode()) % len(UNNUMBERED_RANKS)]
+
+
+def secondary_metric(ifname: str) -> int:
+    """Return the metric for an interface that is not meant to be the way out."""
+    return SECONDARY_METRIC + rank(ifname)
+
+
+def with_metric(routes: Sequence[Route], metric: int | None, seen: Seen) -> list[Route]:
+    """Give the default routes a metric (None: the kernel's), or the next free one if that is taken.
+
+    A default route that the interface has already keeps its metric, so a repeated ADD changes nothing.
+    """
+    return [
+        route if route.dst.prefixlen else route._replace(metric=_free_metric(route, metric, seen))
+        for route in routes
+    ]
+
+
+def _free_metric(route: Route, wanted: int | None, seen: Seen) -> int | None:
+    family = socket.AF_INET if route.dst.version == 4 else socket.AF_INET6
+    owners = {default.metric: default.ifindex for default in seen.defaults if default.family == family}
+    metric = KERNEL_METRICS[family] if wanted is None else wanted
+    if seen.ifindex and seen.ifindex in owners.values():
+        metric = min(each for each, ifindex in owners.items() if ifindex == seen.ifindex)
+    else:
+        while metric in owners:
+            metric += 1
+    return None if metric == KERNEL_METRICS[family] else metric
