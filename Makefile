@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE  # as images of Python set it: compiling took a
 PREFIX ?= /opt/meshd
 export PREFIX
 
-.PHONY: help setup demo test test-real check offered format bench soak mutants deb install clean
+.PHONY: help setup demo test test-real check reference offered format bench soak mutants deb install clean
 
 help:  ## show this
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 18
@@ -39,6 +39,10 @@ check: setup  ## format, lint, types, import rules, promises to users
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-logo
 	@$(BIN)/python -m tests.offered
+	@$(BIN)/python -m tests.reference
+
+reference: setup  ## regenerate the manual's reference pages from the code
+	@$(BIN)/python -m tests.reference --write
 
 offered: setup  ## add what is new to the lists of what users rely on
 	@$(BIN)/python -m tests.offered --add

@@ -31,7 +31,9 @@ def shown(page: Path) -> list[str]:
     return [found[0] for each in lines if (found := re.search(r"\bmeshctl [a-z].*", each))]
 
 
-@pages
+@pytest.mark.parametrize(
+    "page", [page for page in MANUAL if page.name != "commands.md"], ids=lambda page: page.name
+)
 def test_every_command_line_is_understood(page: Path) -> None:
     known = lists.read("commands")
     for line in shown(page):

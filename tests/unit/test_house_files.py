@@ -230,7 +230,8 @@ def test_every_file_that_a_document_links_to_exists(document: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "document", [one for one in DOCUMENTS if one not in ("ARCHITECTURE.md", "CHANGELOG.md")]
+    "document",
+    [one for one in DOCUMENTS if one not in ("ARCHITECTURE.md", "CHANGELOG.md", "docs/commands.md")],
 )
 def test_every_command_that_a_document_names_exists(document: str) -> None:
     text = (ROOT / document).read_text()

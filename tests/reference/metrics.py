@@ -1,0 +1,24 @@
+"""docs/metrics.md: every metric, from the daemon's collector."""
+
+from unittest.mock import MagicMock
+
+from meshd.api import metrics
+from tests.reference.markdown import code, document, table
+
+SUFFIXES = {"counter": "_total", "info": "_info"}
+
+INTRODUCTION = """
+`meshctl metrics` prints this host's metrics in Prometheus' text format. To let Prometheus scrape them over TCP, set
+`listen` in [`[metrics]`](settings.md#metrics). The project ships [alerting rules](../configs/prometheus-alerts.yml) and
+a [Grafana dashboard](../configs/grafana.json).
+"""
+
+
+def page() -> str:
+    rows = []
+    for family in metrics._Collector(MagicMock()).collect():
+        name = family.name + SUFFIXES.get(family.type, "")
+        labels = family.samples[0].labels if family.samples else family._labelnames
+        rows.append((code(name), family.type, code(*labels), family.documentation))
+    listed = table(("Metric", "Type", "Labels", "Description"), sorted(rows))
+    return document("Metrics reference", "meshd/api/metrics.py", INTRODUCTION, listed)
