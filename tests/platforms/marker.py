@@ -17,8 +17,12 @@ def kernel_has(link_type: str) -> bool:
     """Return whether this kernel can create links of a type. The attempt has a network namespace of its own."""
     if link_type not in LINK_TYPES:
         raise ValueError(f"the guest marker takes {', '.join(LINK_TYPES)}, not {link_type!r}")
-    stacked = {"ipvlan": "link a type ipvlan", "vlan": "link a type vlan id 1", "vrf": "type vrf table 1"}
-    script = f"link add a type veth peer name b\nlink add c {stacked.get(link_type, f'type {link_type}')}\n"
+    arguments = {
+        "ipvlan": "link lower type ipvlan",
+        "vlan": "link lower type vlan id 1",
+        "vrf": "type vrf table 1",
+    }
+    script = f"link add name lower type veth\nlink add name probe {arguments.get(link_type, f'type {link_type}')}\n"
     command = ["unshare", "--net", "ip", "-batch", "-"]
     return subprocess.run(command, input=script, text=True, capture_output=True, check=False).returncode == 0
 
