@@ -99,6 +99,10 @@ class _Collector:
         text = "Kernel objects that somebody else had changed, put right."
         yield labelled(CounterMetricFamily, "repairs", text, "kind", repairs)
         yield labelled(CounterMetricFamily, "refused", "Messages refused.", "reason", refused)
+        text = "DNS queries that meshd answered itself or relayed."
+        yield labelled(CounterMetricFamily, "dns_queries", text, "result", cluster.dns.queries)
+        text = "DNS queries and connections that were refused or dropped."
+        yield labelled(CounterMetricFamily, "dns_refused", text, "reason", cluster.dns.refused())
         text = "Since when a host has been failed, in unix time."
         yield labelled(GaugeMetricFamily, "member_failed_since_seconds", text, "host", failed_since(cluster))
         text = "1 for each kind of alarm that `meshctl doctor` explains."

@@ -278,7 +278,7 @@ class EndpointView:
             endpoint = self._cluster.endpoints.get(id_)
             network = self._cluster.networks.get(endpoint.network) if endpoint is not None else None
             if endpoint is not None and network is not None:
-                yield from ways(network, endpoint, _gateways(network, endpoint))
+                yield from ways(network, endpoint, _gateways(network, endpoint), self._cluster.dns.redirected)
 
 
 def _runtime(attachment: Attachment) -> tuple[str, str]:

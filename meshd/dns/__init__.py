@@ -1,1 +1,1 @@
-"""Names: endpoints are found by them from every container of their networks; all else is asked of the site's resolvers."""
+"""The name server: answers containers' DNS queries for cluster names and relays all other queries."""

@@ -1,130 +1,91 @@
-"""DNS messages (RFC 1035, RFC 6891), as far as a server of addresses and names needs them. No I/O.
+"""Parses DNS queries and builds meshd's own replies (RFC 1035, RFC 6891). No I/O.
 
-A question is read by hand: it is the hot path, and what comes from a container is not to be trusted. Of an answer of
-others only the header and the shortest lifetime are read; it is passed on as it came.
+Queries are parsed by hand because this is the hot path. Relayed messages are never rebuilt.
 """
 
+import itertools
+import random
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-A, PTR, AAAA, OPT, ANY = 1, 12, 28, 41, 255
+A, SOA, PTR, AAAA, OPT = 1, 6, 12, 28, 41
 IN = 1
+NOERROR, SERVFAIL, NXDOMAIN, REFUSED, BADVERS = 0, 2, 3, 5, 16
 
-NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 2, 3, 4, 5
-
-RESPONSE, AUTHORITATIVE, TRUNCATED, RECURSION_DESIRED, RECURSION_AVAILABLE = (
-    0x8000,
-    0x0400,
-    0x0200,
-    0x0100,
-    0x0080,
-)
-OPCODE, CHECKING_DISABLED, RCODE = 0x7800, 0x0010, 0x000F
-
-HEADER = struct.Struct(">HHHHHH")
-"""Id, flags, and the number of questions, answers, authorities and additional records."""
-
-_FIXED = struct.Struct(">HHIH")  # of a record, behind its name: type, class, lifetime, length of the data
-_TYPE_CLASS = struct.Struct(">HH")
+RESPONSE, OPCODE, AUTHORITATIVE, TRUNCATED = 0x8000, 0x7800, 0x0400, 0x0200
+RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED, RCODE = 0x0100, 0x0080, 0x0010, 0x000F
+DNSSEC_OK = 0x8000  # among the flags of the OPT record
 
 LABEL_MAX, NAME_MAX = 63, 255
-PLAIN_MAX_BYTES = 512
-"""What whoever says nothing of EDNS takes by UDP."""
+PLAIN_MAX_BYTES = 512  # of a UDP reply to a client without EDNS
+EDNS_MAX_BYTES = 1232  # of any UDP reply of ours: this size is not fragmented (DNS flag day 2020)
+MESSAGE_MAX_BYTES = 65535
 
-EDNS_MAX_BYTES = 1232
-"""What is sent by UDP at the most: it passes every path unfragmented (DNS flag day 2020)."""
+QUESTION_NAME = b"\xc0\x0c"
+"""A compression pointer to the name in the question."""
 
-_POINTER = 0xC000
-_QUESTION_NAME = (_POINTER | HEADER.size).to_bytes(2, "big")
+_HEADER = struct.Struct(">2xHHHHH")  # flags, then the number of records in each section
+_RECORD = struct.Struct(">HHIH")  # after the name: type, class, TTL, length of the data
+_OPT = struct.Struct(">BHHBBHH")  # root name, type, UDP size, extended rcode, version, flags, length
+_TYPE_CLASS = struct.Struct(">HH")
 
 
 class Question(NamedTuple):
-    """One question. ``name``: in small letters, labels joined by dots, without the last dot; "" is the root. ``section``:
-    as it came, for the answer repeats it. ``size``: bytes that the asker takes by UDP; ``edns``: it said so."""
+    """A standard query for one name."""
 
     flags: int
-    name: str
+    name: str  # in lower case, without the final dot
     type: int
-    section: bytes
-    size: int = PLAIN_MAX_BYTES
-    edns: bool = False
+    section: bytes  # the question section as received, which the reply repeats
+    size: int = PLAIN_MAX_BYTES  # of the largest UDP reply that the client accepts
+    edns: int | None = None  # the EDNS version, if the query has an OPT record
+    edns_flags: int = 0
 
 
 def is_request(packet: bytes) -> bool:
-    """Tell whether a packet may be a request: who answers an answer helps to forge traffic."""
-    return len(packet) >= HEADER.size and not packet[2] & RESPONSE >> 8
+    """Tell whether a packet is a request. Replying to a response could start an endless exchange."""
+    return len(packet) >= _HEADER.size and not packet[2] & RESPONSE >> 8
 
 
 def read(packet: bytes) -> Question | None:
-    """Read a question about names of the Internet's class; None for all else: updates, transfers, what is malformed."""
-    if len(packet) < HEADER.size:
+    """Parse a standard query of class IN. Return None for updates, signed queries and malformed packets."""
+    if len(packet) < _HEADER.size:
         return None
-    _, flags, questions, answers, authorities, additional = HEADER.unpack_from(packet)
-    if flags & RESPONSE or (questions, answers, authorities) != (1, 0, 0) or additional > 1:
+    flags, questions, answers, authorities, additional = _HEADER.unpack_from(packet)
+    if flags & (RESPONSE | OPCODE) or questions != 1 or answers or authorities or additional > 1:
         return None
-    end, labels = HEADER.size, []
-    while True:
-        if end >= len(packet):
-            return None
-        length = packet[end]
-        if length == 0:
-            break
-        if length > LABEL_MAX or end - HEADER.size + length + 2 > NAME_MAX:
-            return None  # a pointer has nothing to point at yet
-        labels.append(packet[end + 1 : end + 1 + length])
-        end += 1 + length
-    end += 5
-    if end > len(packet):
+    end, labels = _HEADER.size, []
+    try:
+        while length := packet[end]:
+            if length > LABEL_MAX or end - _HEADER.size + length + 2 > NAME_MAX:
+                return None
+            labels.append(packet[end + 1 : end + 1 + length])
+            end += 1 + length
+        kind, class_ = _TYPE_CLASS.unpack_from(packet, end + 1)
+        end += 5
+        opt = _OPT.unpack_from(packet, end) if additional else None
+    except (IndexError, struct.error):
         return None
-    kind, of = _TYPE_CLASS.unpack_from(packet, end - 4)
-    if of != IN:
+    if class_ != IN:
         return None
-    name = b".".join(labels).lower().decode("latin-1")
-    size, edns = PLAIN_MAX_BYTES, False
-    if additional:
-        if len(packet) < end + 11 or packet[end] != 0:
-            return None
-        record, asked, _, data = _FIXED.unpack_from(packet, end + 1)
-        if record != OPT or end + 11 + data != len(packet):
-            return None
-        size, edns = min(max(asked, PLAIN_MAX_BYTES), EDNS_MAX_BYTES), True
-    elif end != len(packet):
+    name, section = b".".join(labels).lower().decode("latin-1"), packet[_HEADER.size : end]
+    if opt is None:
+        return Question(flags, name, kind, section) if end == len(packet) else None
+    owner, record, size, _, version, edns_flags, length = opt
+    if owner or record != OPT or end + _OPT.size + length != len(packet):
         return None
-    return Question(flags, name, kind, packet[HEADER.size : end], size, edns)
+    size = min(max(size, PLAIN_MAX_BYTES), EDNS_MAX_BYTES)
+    return Question(flags, name, kind, section, size, version, edns_flags)
 
 
-class Record(NamedTuple):
-    """One record of an answer, about the name that was asked for. ``data``: as on the wire."""
-
-    type: int
-    ttl: int
-    data: bytes
-
-
-def answer(
-    id_: bytes, question: Question, code: int, records: Sequence[Record] = (), *, most: int | None = None
-) -> bytes:
-    """Pack an answer of our own. What does not fit into ``most`` bytes (the asker's limit by UDP) is left out, and the
-    answer says so."""
-    opt = b"\0" + _FIXED.pack(OPT, EDNS_MAX_BYTES, 0, 0) if question.edns else b""
-    room = (question.size if most is None else most) - HEADER.size - len(question.section) - len(opt)
-    packed, count, cut = b"", 0, 0
-    for record in records:
-        one = _QUESTION_NAME + _FIXED.pack(record.type, IN, record.ttl, len(record.data)) + record.data
-        if len(packed) + len(one) > room:
-            cut = TRUNCATED
-            break
-        packed += one
-        count += 1
-    flags = RESPONSE | AUTHORITATIVE | RECURSION_AVAILABLE | cut | code
-    flags |= question.flags & (OPCODE | RECURSION_DESIRED | CHECKING_DISABLED)
-    head = HEADER.pack(0, flags, 1, count, 0, 1 if opt else 0)
-    return id_ + head[2:] + question.section + packed + opt
+def pack_record(kind: int, ttl: int, data: bytes, owner: bytes = QUESTION_NAME) -> bytes:
+    """Pack a resource record."""
+    return owner + _RECORD.pack(kind, IN, ttl, len(data)) + data
 
 
 def pack_name(name: str) -> bytes:
-    """Pack a name as a record has it. Raises ValueError where it is too long."""
+    """Pack a domain name. Raises ValueError if a label is empty or the name is too long."""
     packed = b""
     for label in name.encode("latin-1").split(b"."):
         if not 1 <= len(label) <= LABEL_MAX:
@@ -135,43 +96,72 @@ def pack_name(name: str) -> bytes:
     return packed + b"\0"
 
 
-def lifetime(packet: bytes, most: int, none: int) -> int:
-    """Return for how many seconds an answer of others may be kept: its shortest lifetime, ``most`` at the most; ``none``
-    where it has no record that says so, 0 where it cannot be read."""
-    try:
-        _, _, questions, *counts = HEADER.unpack_from(packet)
-        at = HEADER.size
-        for _ in range(questions):
-            at = _skip_name(packet, at) + 4
-        found = [ttl for kind, ttl in _records(packet, at, sum(counts)) if kind != OPT]
-    except (struct.error, IndexError):
-        return 0
-    return min([most, *found]) if found else none
+class Answer:
+    """A response code with packed records. Many replies can share one answer."""
+
+    def __init__(self, code: int, records: Sequence[bytes] = (), authority: bytes = b"") -> None:
+        self.code, self.count, self.authority = code, len(records), authority
+        self.longest = max(map(len, records), default=1)
+        self.data = b"".join(records) * 2  # so that every rotation is one slice
+        self._offsets = [0, *itertools.accumulate(map(len, [*records] * 2))]
+        self._firsts: list[int] = []
+
+    def rotated(self, count: int) -> bytes:
+        """Return ``count`` records. Each record comes first once per round, and rounds are shuffled.
+
+        A fixed rotation would give two clients that take turns the same first address every time.
+        """
+        if not self._firsts:
+            self._firsts = random.sample(range(self.count), self.count)
+        first = self._firsts.pop()
+        return self.data[self._offsets[first] : self._offsets[first + count]]
 
 
-def _records(packet: bytes, at: int, count: int) -> Iterator[tuple[int, int]]:
-    """Yield type and lifetime of each record."""
-    for _ in range(count):
-        at = _skip_name(packet, at)
-        kind, _, ttl, length = _FIXED.unpack_from(packet, at)
-        at += _FIXED.size + length
-        if at > len(packet):
-            raise IndexError(at)
-        yield kind, ttl
+class Reply:
+    """An answer prepared for one query. Records beyond ``limit`` bytes are left out and TC is set."""
+
+    __slots__ = ("_answer", "_count", "_head", "_tail")
+
+    def __init__(self, question: Question, answer: Answer, limit: int) -> None:
+        edns = question.edns is not None
+        self._answer, self._tail = answer, answer.authority
+        if edns:
+            echoed = question.edns_flags & DNSSEC_OK
+            self._tail += _OPT.pack(0, OPT, EDNS_MAX_BYTES, answer.code >> 4, 0, echoed, 0)
+        room = limit - _HEADER.size - len(question.section) - len(self._tail)
+        self._count = min(answer.count, room // answer.longest)
+        flags = _reply_flags(question.flags, answer.code)
+        flags |= AUTHORITATIVE if answer.code in (NOERROR, NXDOMAIN) else 0
+        flags |= TRUNCATED if self._count < answer.count else 0
+        header = _HEADER.pack(flags, 1, self._count, bool(answer.authority), edns)
+        self._head = header[2:] + question.section
+        if answer.count <= 1:
+            self._head += answer.data[: self._count * answer.longest] + self._tail
+            self._count = 0
+
+    def pack(self, query: bytes) -> bytes:
+        """Return the reply with the id of ``query``."""
+        if not self._count:
+            return query[:2] + self._head
+        return query[:2] + self._head + self._answer.rotated(self._count) + self._tail
 
 
-def _skip_name(packet: bytes, at: int) -> int:
-    while True:
-        length = packet[at]
-        if length >= 0xC0:
-            return at + 2
-        if length == 0:
-            return at + 1
-        at += 1 + length
+def error(request: bytes, code: int) -> bytes:
+    """Build an error reply to any request, also to one that ``read`` does not understand."""
+    question = read(request)
+    if question is not None:
+        return Reply(question, Answer(code), question.size).pack(request)
+    flags = _reply_flags(_HEADER.unpack_from(request)[0], code)
+    return request[:2] + _HEADER.pack(flags, 0, 0, 0, 0)[2:]
+
+
+def _reply_flags(asked: int, code: int) -> int:
+    echoed = asked & (OPCODE | RECURSION_DESIRED | CHECKING_DISABLED)
+    return RESPONSE | RECURSION_AVAILABLE | echoed | code & RCODE
 
 
 def reversed_address(name: str) -> bytes | None:
-    """Return the address that a name of in-addr.arpa or ip6.arpa asks for, packed; None where it asks for none."""
+    """Return the packed address in a name below in-addr.arpa or ip6.arpa, or None for other names."""
     labels = name.split(".")
     if labels[-2:] == ["in-addr", "arpa"] and len(labels) == 6:
         numbers = [int(label) if label.isdecimal() and len(label) < 4 else 256 for label in labels[3::-1]]

@@ -1,95 +1,148 @@
-"""What this cluster answers to a question, and what it leaves to the site's resolvers. No I/O.
+"""Decides which names belong to the cluster, and what their records are. No I/O.
 
-An endpoint is known as NAME and NAME.NETWORK, and by both with the cluster's own domain behind them. Whoever asks is told of
-the networks that he is on himself.
+meshd is authoritative below mesh.internal and for the reverse names of its subnets. Outside of those, a
+short name (NAME or NAME.NETWORK) overrides only the address records: the rest of that name is the site's.
 """
 
+import functools
 import ipaddress
-from collections.abc import Collection, Iterator, Mapping
+import struct
+from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from meshd.dns import message
-from meshd.dns.message import Question, Record
-from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId, Rng
-from meshd.state.names import Names
+from meshd.dns.message import NOERROR, NXDOMAIN, Answer
+from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
+from meshd.state import pods
+from meshd.state.names import Names, parents_of
 
 DOMAIN = "mesh.internal"
-"""``internal`` is kept for private use and never in the public DNS (ICANN, 2024)."""
+"""The top-level domain ``internal`` is reserved for private use (ICANN, 2024)."""
 
 TTL_S = 5
-"""How long others may keep an answer. A container that moves keeps its address, so little changes."""
+NEGATIVE_TTL_S = 1  # short, because clients often ask for a container just before it starts
 
-OWN_TYPES = {message.A: 4, message.AAAA: 16}
-
-
-class Answer(NamedTuple):
-    """A code of message.py, and records in any order."""
-
-    code: int
-    records: list[Record]
+_SUFFIX = f".{DOMAIN}"
+_ADDRESS_BYTES = {message.A: 4, message.AAAA: 16}
+_APEX = message.pack_name(DOMAIN)
+_SOA = _APEX + b"\x0ahostmaster" + _APEX + struct.pack(">5I", 1, 3600, 600, 86400, NEGATIVE_TTL_S)
 
 
-class Zone(NamedTuple):
-    """What is known of the cluster. ``records``: addresses by names that an operator gave. ``failed``: hosts whose
-    endpoints are named only where nobody else has the name."""
+class Client(NamedTuple):
+    """Everything about the sender of a query that the answer depends on."""
+
+    networks: tuple[NetworkId, ...]  # the client sees the names of these networks
+    internal: bool = False  # on internal networks only: a relayed query could carry data out
+    namespace: str = ""  # of a Kubernetes pod
+    search: tuple[str, ...] = ()  # suffixes that its resolver tries before the bare name, each with a dot
+
+
+@dataclass
+class Zone:
+    """A view of the cluster's names. Make a new one after every change."""
 
     names: Names
     endpoints: Mapping[EndpointId, Endpoint]
     networks: Mapping[NetworkId, Network]
-    records: Mapping[str, Collection[bytes]]
-    failed: Collection[HostId]
+    records: Mapping[str, Collection[bytes]]  # from `meshctl dns add`
+    failed: Collection[HostId]  # their endpoints are answered only if no other endpoint has the name
 
-    def answer(self, question: Question, on: Collection[NetworkId], random: Rng) -> Answer | None:
-        """Answer who is on these networks; None for what the site's resolvers are to be asked."""
-        if question.type == message.PTR:
-            return self._reverse(question.name, on)
-        name = question.name.removesuffix(f".{DOMAIN}")
-        ours = name != question.name or name == DOMAIN
-        found = self.addresses(name, on)
-        if not found:
-            return Answer(message.NOERROR if name == DOMAIN else message.NXDOMAIN, []) if ours else None
-        # Without an address of the family asked for the answer is empty: at NXDOMAIN musl gives the other one up too.
-        size = OWN_TYPES.get(question.type)
-        records = [Record(question.type, TTL_S, ip) for ip in found if len(ip) == size]
-        random.shuffle(records)
-        return Answer(message.NOERROR, records)
+    def answer(self, name: str, kind: int, client: Client) -> Answer | None:
+        """Return the cluster's answer, or None if the query is to be relayed."""
+        if name == DOMAIN and kind == message.SOA:
+            return Answer(NOERROR, [message.pack_record(kind, TTL_S, _SOA)])
+        if name == DOMAIN or name.endswith(_SUFFIX):
+            short = name[: -len(_SUFFIX)]
+            code = NOERROR if self._exists(short, client) else NXDOMAIN
+            return _answer(code, self._addresses(short, kind, client) or [], _APEX)
+        if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:
+            return _answer(NOERROR if pointers else NXDOMAIN, pointers)
+        if kind in _ADDRESS_BYTES:
+            # A name without an address of this family still exists: NXDOMAIN would make musl drop both.
+            records = self._addresses(name, kind, client)
+            for suffix in client.search:
+                if records is None and name.endswith(suffix):
+                    records = self._addresses(name[: -len(suffix)].removesuffix(_SUFFIX), kind, client)
+            if records is not None:
+                return _answer(NOERROR, records)
+        if client.internal:
+            return _answer(NOERROR if self._holders(name, client) or name in self.records else NXDOMAIN, [])
+        return None
 
-    def addresses(self, name: str, on: Collection[NetworkId]) -> list[bytes]:
-        """Return the addresses that a name, in small letters and without our domain, has on these networks."""
-        holders = [*self._holders(name, on)]
-        living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
-        found = [ip for endpoint in living or holders for ip in endpoint.ips]
-        return [*dict.fromkeys(found or self.records.get(name, ()))]
-
-    def _holders(self, name: str, on: Collection[NetworkId]) -> Iterator[Endpoint]:
-        """Yield who has a name; where nobody has it, who has what stands before a network's name."""
-        found = [id_ for network in on for id_ in self.names.named(network, name)]
-        if not found:
-            for network in on:
-                short = name.removesuffix(f".{self.networks[network].name.lower()}")
-                if short != name:
-                    found += self.names.named(network, short)
-        yield from (self.endpoints[id_] for id_ in found if id_ in self.endpoints)
-
-    def _reverse(self, name: str, on: Collection[NetworkId]) -> Answer | None:
-        """Name who has an address; None where it is in none of these networks."""
-        ip = message.reversed_address(name)
-        if ip is None:
+    def _addresses(self, name: str, kind: int, client: Client) -> list[bytes] | None:
+        """Return the address records of a short name, or None if it has no address of either family."""
+        if kind not in _ADDRESS_BYTES:
             return None
-        near = [id_ for id_ in on if _within(self.networks[id_], ip)]
-        if not near:
+        ips = self.records.get(name, ())
+        if holders := [self.endpoints[id_] for id_ in self._holders(name, client) if id_ in self.endpoints]:
+            living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
+            ips = dict.fromkeys(ip for endpoint in living or holders for ip in endpoint.ips)
+        if not ips:
+            return None
+        return [message.pack_record(kind, TTL_S, ip) for ip in ips if len(ip) == _ADDRESS_BYTES[kind]]
+
+    def _holders(self, name: str, client: Client) -> list[EndpointId]:
+        """Return the endpoints called ``name``. If there are none, read it as NAME.NETWORK."""
+        found = self._named(name, client.networks, client.namespace)
+        if not found:
+            for network in client.networks:
+                short = name.removesuffix(self._suffix(network))
+                if short != name:
+                    found += self._named(short, (network,), client.namespace)
+        return found
+
+    def _named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[EndpointId]:
+        for candidate in pods.candidates(name, namespace):
+            if found := [id_ for network in networks for id_ in self.names.named(network, candidate)]:
+                return found
+        return []
+
+    def _exists(self, name: str, client: Client) -> bool:
+        """Tell whether a short name has records or names below it. NXDOMAIN denies both (RFC 8020)."""
+        if not name or name in self._record_names or self._holders(name, client):
+            return True
+        return any(
+            self._suffix(network).endswith(f".{name}")
+            or self.names.is_parent(network, name)
+            or self.names.is_parent(network, name.removesuffix(self._suffix(network)))
+            for network in client.networks
+        )
+
+    @functools.cached_property
+    def _record_names(self) -> set[str]:
+        return {each for name in self.records for each in (name, *parents_of(name))}
+
+    def _suffix(self, network: NetworkId) -> str:
+        return f".{self.networks[network].name.lower()}"
+
+    def _pointers(self, name: str, client: Client) -> list[bytes] | None:
+        """Return the PTR records of a reverse name, or None if it is in none of the client's networks."""
+        ip = message.reversed_address(name)
+        networks = [id_ for id_ in client.networks if ip and contains(self.networks[id_], ip)]
+        if ip is None or not networks:
             return None
         records = []
-        for network in near:
+        for network in networks:
             for id_ in self.names.at(network, ip):
                 if id_ in self.endpoints:
-                    whole = f"{self.endpoints[id_].name}.{self.networks[network].name}.{DOMAIN}"
-                    with suppress(ValueError):  # "a..b" is a name too
-                        records.append(Record(message.PTR, TTL_S, message.pack_name(whole)))
-        return Answer(message.NOERROR if records else message.NXDOMAIN, records)
+                    full = f"{self.endpoints[id_].name}.{self.networks[network].name}{_SUFFIX}"
+                    with suppress(ValueError):  # "a..b" is a valid endpoint name
+                        records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
+        return records
 
 
-def _within(network: Network, ip: bytes) -> bool:
+def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
+    """Add the SOA that a negative answer needs (RFC 2308). Short names have only the root above them."""
+    authority = b"" if records else message.pack_record(message.SOA, NEGATIVE_TTL_S, _SOA, apex)
+    return Answer(code, records, authority)
+
+
+_prefix = functools.lru_cache(4096)(ipaddress.ip_network)
+
+
+def contains(network: Network, ip: bytes) -> bool:
+    """Tell whether a packed address lies in one of a network's subnets."""
     address = ipaddress.ip_address(ip)
-    return any(address in ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
+    return any(address in _prefix(subnet.cidr) for subnet in network.subnets)

@@ -294,6 +294,9 @@ _BRIDGE = """\
 	chain m_foreign {
 		ip saddr 0.0.0.0 drop
 		icmp type redirect drop
+		ip daddr NAME_SERVER4 drop
+		ip6 daddr NAME_SERVER6 drop
+		th dport 53 meta priority set FORWARDED_QUERY
 		ether type ip iifname . ether saddr @m_forwarding goto m_container_ip
 		ip6 saddr { ::, fe80::/10 } drop
 		icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, nd-redirect } drop
@@ -304,7 +307,7 @@ _BRIDGE = """\
 """One look-up for a container's IPv4 packet, none for frames from the tunnel. Frames that are neither ARP nor IP
 are dropped, tagged ones too: what is inside them would pass unseen. A container that may forward (``foreign``)
 still speaks only for itself in what no router forwards: ARP, neighbour discovery, redirects, and packets without a
-source or with a link-local one.
+source or with a link-local one. It cannot pose as another container to the name server.
 
 ``target`` checks the target address of neighbour discovery. It has its own chain because nft 1.0.9 and later
 list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then refuse their own
@@ -328,17 +331,19 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "NAME_SERVER4": names.NAME_SERVERS[0],
         "NAME_SERVER6": names.NAME_SERVERS[1],
         "NAME_PORT": str(names.NAME_PORT),
+        "FORWARDED_QUERY": names.FORWARDED_QUERY,
+        "PORTS": names.VETH,
         "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",
         "FROM_CONTAINERS": "iifname @m_bridges" if usual else _ANYBODYS,
     }
-    inet, ip6 = (
+    inet, bridge, ip6 = (
         functools.reduce(lambda text, word: text.replace(word, says[word]), says, rules)
-        for rules in (_INET, _IP6)
+        for rules in (_INET, _BRIDGE, _IP6)
     )
     table = names.table(vxlan_port)
     return "\n".join(
         f"table {family} {table} {{\n" + "\n".join(declarations(family)) + "\n" + text + "}"
-        for family, text in (("inet", inet), ("bridge", _BRIDGE.replace("PORTS", names.VETH)), ("ip6", ip6))
+        for family, text in (("inet", inet), ("bridge", bridge), ("ip6", ip6))
     ) + "\n"  # fmt: skip
 
 

@@ -22,6 +22,11 @@ NAME_TABLE = 7953
 """The host's routing table for its name server's answers alone: the ways into internal networks, which the main table
 does not have."""
 
+FORWARDED_QUERY = "0:35"
+"""The packet priority that labels a DNS query which a container forwards for another machine. The name server
+knows its clients by source address, so such a query is not redirected to it. A packet mark could collide with
+the marks of other programs."""
+
 BRIDGE = "mo"
 HOST = BRIDGE + "x"
 """Bridges and the host's own devices begin alike, so one pair of rules in somebody else's chain covers them all."""

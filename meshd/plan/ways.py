@@ -9,19 +9,24 @@ In this order, right before the main table and behind whatever rules the contain
    container is on by another interface.
 2. Everything else takes the main table's routes first, but for default routes.
 3. What has this address leaves by its network. A UDP server that names no source, as most do, is known by its port.
+
+Ahead of these, DNS queries for the host's resolvers leave through the endpoint, so that the name server sees
+them whichever network has the default route. A socket that already has another source address is not affected.
 """
 
 import ipaddress
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
 from meshd.model import Endpoint, Network, text_ip
 from meshd.plan.elements import PROTOCOLS
+from meshd.plan.names import NAME_SERVERS
 from meshd.plan.publish import readable
+from meshd.state.networks.lan import LAN_DRIVERS
 
-SERVERS, SPECIFIC, OWN = 32763, 32764, 32765
+QUERIES, SERVERS, SPECIFIC, OWN = 32762, 32763, 32764, 32765
 """Priorities. The main table's rule has 32766; what is added later without one goes before all that there are."""
 
 MAIN = 254
@@ -43,6 +48,7 @@ class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
     protocol: int = 0
     ports: tuple[int, int] | None = None
     specific: bool = False
+    resolver: str = ""  # matches only port 53 of this destination
 
 
 class Way(msgspec.Struct, frozen=True):
@@ -55,6 +61,7 @@ class Way(msgspec.Struct, frozen=True):
     prefixes: list[str]
     gateway: str | None
     rules: list[Rule]
+    query_rules: list[Rule] = []  # apart from ``rules``, where an earlier meshctl would ignore ``resolver``
 
 
 def leads_out(network: Network) -> bool:
@@ -62,8 +69,16 @@ def leads_out(network: Network) -> bool:
     return not network.internal and network.options.get("default-route") != "no"
 
 
-def ways(network: Network, endpoint: Endpoint, gateways: Iterable[tuple[int, str | None]]) -> Iterator[Way]:
-    """Yield a way for each family that the network leads out of: ``gateways``, each with its family."""
+def ways(
+    network: Network,
+    endpoint: Endpoint,
+    gateways: Iterable[tuple[int, str | None]],
+    resolvers: Sequence[str] = (),
+) -> Iterator[Way]:
+    """Yield a way for each family that the network leads out of: ``gateways``, each with its family.
+
+    ``resolvers``: the addresses whose DNS queries this host redirects to its name server.
+    """
     table = TABLES + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
     udp = sorted(
         {
@@ -86,4 +101,11 @@ def ways(network: Network, endpoint: Endpoint, gateways: Iterable[tuple[int, str
         prefixes = [
             subnet.cidr for subnet in network.subnets if ipaddress.ip_network(subnet.cidr).version == version
         ]
-        yield Way(version, endpoint.ifname, table, prefixes, gateway, rules)
+        # A socket without a source address yet matches 0.0.0.0; for IPv6 a flag of the rule does that.
+        query_rules = [
+            Rule(QUERIES, table, sender, resolver=resolver)
+            for resolver in (() if network.driver in LAN_DRIVERS else (*NAME_SERVERS, *resolvers))
+            if (":" in resolver) == (version == 6)
+            for sender in ((source, "0.0.0.0") if version == 4 else (source,))
+        ]
+        yield Way(version, endpoint.ifname, table, prefixes, gateway, rules, query_rules)

@@ -1,6 +1,7 @@
 """Endpoints by name and address, so that a look-up costs the same among 100,000 as among ten."""
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Iterator
 
 from meshd.model import Endpoint, EndpointId, NetworkId
 
@@ -16,17 +17,20 @@ class Names:
     def __init__(self) -> None:
         self._named: _Index = {}
         self._at: _Index = {}
+        self._parents: Counter[tuple[NetworkId, str]] = Counter()  # how many names end in each
 
     def put(self, id_: EndpointId, before: Endpoint | None, after: Endpoint | None) -> None:
         """Take in that an endpoint came, changed or went."""
         if before is not None:
             for name in names_of(before):
                 _take(self._named, before.network, name, id_)
+                self._count_parents(before.network, name, -1)
             for ip in before.ips:
                 _take(self._at, before.network, ip, id_)
         if after is not None:
             for name in names_of(after):
                 _add(self._named, after.network, name, id_)
+                self._count_parents(after.network, name, 1)
             for ip in after.ips:
                 _add(self._at, after.network, ip, id_)
 
@@ -37,6 +41,22 @@ class Names:
     def at(self, network: NetworkId, ip: bytes) -> tuple[EndpointId, ...]:
         """Return who has an address on a network; one, but for what two halves of a cluster gave out."""
         return _ids(self._at.get(network, {}).get(ip))
+
+    def is_parent(self, network: NetworkId, name: str) -> bool:
+        """Tell whether a longer name on a network ends in ``name``, as a.b ends in b."""
+        return (network, name) in self._parents
+
+    def _count_parents(self, network: NetworkId, name: str, change: int) -> None:
+        for parent in parents_of(name) if "." in name else ():
+            self._parents[network, parent] += change
+            if not self._parents[network, parent]:
+                del self._parents[network, parent]
+
+
+def parents_of(name: str) -> Iterator[str]:
+    """Yield the domains above a name: b.c and c for a.b.c."""
+    while name := name.partition(".")[2]:
+        yield name
 
 
 def names_of(endpoint: Endpoint) -> Iterable[str]:

@@ -15,6 +15,7 @@ import trio
 
 from meshd.addresses.asks import answer_for
 from meshd.config import Settings
+from meshd.dns.server import Resolver
 from meshd.endpoints.adopt import Adoption
 from meshd.endpoints.attach import attach as attach_checked
 from meshd.endpoints.request import check
@@ -405,6 +406,7 @@ class FakeCluster:
         self.asked = []
         self.asks = FakeAsks(self)
         self.reach = FakeReach()
+        self.dns = Resolver(self)
         self.mtu, self.forwarding = MtuWatch(), None
         ring = RingKeys(self.me, Trust(b"k" * 32, self.cluster_id, bytes), RING, self.entropy, 0.0)
         sealer = SimpleNamespace(keyring=RING, ring_key_of=lambda host: RING.primary.id)

@@ -35,6 +35,7 @@ IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS, IFA_F_NODAD = 1, 2, 8, 0x02
 IFA_F_UNSTABLE = 0x61  # temporary, deprecated, tentative; the first means "secondary" for IPv4
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 6, 7, 15
 FRA_SRC, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE, FRA_IP_PROTO, FRA_SPORT_RANGE = 2, 6, 14, 15, 22, 23
+FRA_DST, FRA_DPORT_RANGE, FIB_RULE_FIND_SADDR = 1, 24, 0x10000
 FR_ACT_TO_TBL = 1
 RT_TABLE_MAIN, RTPROT_STATIC, RTN_UNICAST = 254, 4, 1
 RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 0, 253
@@ -203,8 +204,12 @@ class Netlink:
             attributes += _attribute(FRA_SPORT_RANGE, struct.pack("=HH", *rule["ports"]))
         if rule.get("specific"):
             attributes += _u32(FRA_SUPPRESS_PREFIXLEN, 0)
-        length = (32 if version == 4 else 128) if source else 0
-        self._ask(what, RTM_NEWRULE, _rule(version, rule, length) + attributes, NLM_F_CREATE | NLM_F_EXCL)
+        if resolver := rule.get("resolver", ""):
+            attributes += _attribute(FRA_DST, ipaddress.ip_address(resolver).packed)
+            attributes += _attribute(FRA_DPORT_RANGE, struct.pack("=HH", 53, 53))
+        bits = 32 if version == 4 else 128
+        head = _rule(version, rule, bits if source else 0, bits if resolver else 0)
+        self._ask(what, RTM_NEWRULE, head + attributes, NLM_F_CREATE | NLM_F_EXCL)
 
     def delete_rule(self, what: str, version: int, rule: dict[str, Any]) -> None:
         """Delete a rule of this priority and table. Raises KernelRefused with ENOENT where there is none."""
@@ -281,8 +286,9 @@ def _kernel_words(flags: int, payload: bytes) -> str:
     return _text(_attributes(payload[4 + HEADER.size :]).get(NLMSGERR_ATTR_MSG, b""))
 
 
-def _rule(version: int, rule: dict[str, Any], source_length: int) -> bytes:
-    body = RTMSG.pack(_family(version), 0, source_length, 0, 0, 0, 0, FR_ACT_TO_TBL, 0)
+def _rule(version: int, rule: dict[str, Any], source_length: int, resolver_length: int = 0) -> bytes:
+    flags = FIB_RULE_FIND_SADDR if resolver_length else 0
+    body = RTMSG.pack(_family(version), resolver_length, source_length, 0, 0, 0, 0, FR_ACT_TO_TBL, flags)
     return body + _u32(FRA_PRIORITY, rule["priority"]) + _u32(FRA_TABLE, rule["table"])
 
 

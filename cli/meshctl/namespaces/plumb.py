@@ -124,11 +124,12 @@ def _add_way(way: dict[str, Any], inside: Netlink) -> None:
     for destination, via in (*((prefix, None) for prefix in way["prefixes"]), (default, way["gateway"])):
         with _ignored(errno.EEXIST):
             inside.add_route(what, link.ifindex, destination, via, table=way["table"])
-    for rule in way["rules"]:
+    rules = [*way["rules"], *way.get("query_rules", ())]
+    for rule in rules:
         if rule["table"] == way["table"]:
             with _ignored(errno.ENOENT):
                 inside.delete_rule(what, version, rule)
-    for rule in way["rules"]:
+    for rule in rules:
         with _ignored(errno.EEXIST):
             inside.add_rule(what, version, rule)
 

@@ -1,15 +1,13 @@
-"""Leads containers' DNS queries to this host's own name server (meshd/dns): queries to the site's resolvers and to the
-server's own addresses.
+"""Redirects containers' DNS queries to this host's name server (meshd/dns). Blocking; one thread at a time.
 
-This ends ALIVE_S after the server last sent itself a datagram, so while the daemon is away the site's resolvers
-answer. A packet renews it and not a change of the ruleset, which other programs would react to. All rules are in chains
-that only the first packet of a connection passes, so each such datagram must begin one. All first packets have the same
-direction, which is therefore the key of ``alive``: one datagram does for both families.
+The redirect is active while the set ``m_alive`` has its element. The server renews it by sending an empty
+datagram to port 53 of its own address, so the redirect ends ALIVE_S after the daemon dies or hangs. The
+heartbeat is a packet because other programs react to changes of the ruleset.
 
-Nothing is led here while another firewall drops the queries. Blocking; one thread at a time.
-
-The server's answers are first looked up in a routing table of their own, which knows the way into internal networks
-(plan/desired.py). Its rule is put there again and again: systemd-networkd removes those that it does not know."""
+NAT is decided once for each connection, and nginx keeps one UDP socket for ever. Redirected UDP queries are
+therefore tracked in a conntrack zone of their own. When the redirect starts or ends, the next query falls
+into the other zone and counts as a new connection.
+"""
 
 import contextlib
 import functools
@@ -20,76 +18,104 @@ from meshd.errors import KernelError
 from meshd.kernel.devices import inside
 from meshd.kernel.firewall import queryaccepts
 from meshd.kernel.firewall.nft import Firewall
+from meshd.kernel.firewall.redirected import UNREACHABLE_PRIORITY
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.kernel.rows import addresses
-from meshd.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS, NAME_TABLE
+from meshd.plan.names import BRIDGE, FORWARDED_QUERY, NAME_PORT, NAME_SERVERS, NAME_TABLE
 from meshd.plan.objects import Addr
 from meshd.plan.ways import Rule
 
 SUFFIX = "_names"
-"""Ends the table's name: an earlier version of meshd takes every table of its own name for one of those that it knows."""
+"""Ends the table's name. Earlier versions would mistake a table called meshd for their own."""
 
 ALIVE_S = 6
-"""Longer than a restart takes, shorter than a resolver in a container waits altogether (glibc: 10 s)."""
+"""Longer than a restart, and shorter than the total timeout of a container's resolver (glibc: 10 s)."""
+
+ZONE = 7953
 
 LOOPBACK = {"lo": 1}
-"""The server's addresses are this host's wherever they are; on a card a network manager would take them for its own."""
+"""The device that has the server's addresses. A network manager would remove them from a NIC."""
 
 BEFORE_OTHERS = 53
-"""The rule's priority. A VPN's would have the answers leave by its tunnel."""
+"""The priority of the routing rule for replies. A VPN's rules would send them into its tunnel."""
 
 _TABLE = """\
 table inet {table} {{
-	set alive {{
-		typeof ct direction
+	set m_alive {{
+		type inet_service
 		size 4
 		flags dynamic,timeout
 		timeout {alive}s
-		elements = {{ original }}
+		elements = {{ 53 }}
 	}}
 
-	chain containers {{
+	set m_resolvers4 {{
+		type ipv4_addr
+		elements = {{ {resolvers4} }}
+	}}
+
+	set m_resolvers6 {{
+		type ipv6_addr
+		elements = {{ {resolvers6} }}
+	}}
+
+	chain m_raw {{
+		type filter hook prerouting priority raw + 5; policy accept;
+		udp dport 53 iifname "{bridges}*" udp dport @m_alive meta priority != {forwarded} goto m_zone
+	}}
+
+	chain m_zone {{
+		ip daddr @m_resolvers4 ct original zone set {zone}
+		ip6 daddr @m_resolvers6 ct original zone set {zone}
+	}}
+
+	chain m_containers {{
 		type nat hook prerouting priority dstnat - 5; policy accept;
-		iifname "{bridges}*" meta l4proto {{ tcp, udp }} th dport 53 ct direction @alive jump led
+		udp dport 53 ct original zone {zone} goto m_redirect
+		iifname "{bridges}*" tcp dport @m_alive meta priority != {forwarded} goto m_redirect
 	}}
 
-	chain host {{
+	chain m_host {{
 		type nat hook output priority -105; policy accept;
-		ip daddr {v4} udp dport {port} update @alive {{ ct direction }}
-		ip6 daddr {v6} udp dport {port} update @alive {{ ct direction }}
-		ip daddr {v4} meta l4proto {{ tcp, udp }} th dport 53 ct direction @alive jump led
-		ip6 daddr {v6} meta l4proto {{ tcp, udp }} th dport 53 ct direction @alive jump led
+		ip daddr {v4} udp dport 53 udp length 8 update @m_alive {{ udp dport }}
+		ip6 daddr {v6} udp dport 53 udp length 8 update @m_alive {{ udp dport }}
+		udp dport 53 meta priority {unreachable} reject
+		ip daddr {v4} meta l4proto {{ tcp, udp }} th dport 53 goto m_redirect
+		ip6 daddr {v6} meta l4proto {{ tcp, udp }} th dport 53 goto m_redirect
 	}}
 
-	chain led {{
-		ip daddr {{ {resolvers4} }} meta l4proto {{ tcp, udp }} dnat ip to {v4}:{port}
-		ip6 daddr {{ {resolvers6} }} meta l4proto {{ tcp, udp }} dnat ip6 to [{v6}]:{port}
+	chain m_redirect {{
+		ip daddr @m_resolvers4 meta l4proto {{ tcp, udp }} dnat ip to {v4}:{port}
+		ip6 daddr @m_resolvers6 meta l4proto {{ tcp, udp }} dnat ip6 to [{v6}]:{port}
 	}}
 }}
 """
 
 
 class NameRedirect:
-    """One of these for each namespace."""
+    """The redirect of one network namespace."""
 
     def __init__(self, firewall: Firewall, echoes: Echoes, link: Netlink, table: str) -> None:
         self._firewall = firewall
         self._echoes = echoes
-        self._seen_at: int | None = None
-        """The ruleset's generation at which all was found well."""
+        self._seen_at: int | None = None  # the ruleset's generation at the last successful check
         self._link = link
         self._table = table + SUFFIX
         self._resolvers: set[str] = set()
         self._opens = False
 
     def lead(self, resolvers: Collection[str], *, opens: bool = True) -> None:
-        """Lead queries to these resolvers here, and check that they still are. ``opens``: accepts of ours may go into other
-        firewalls. Raises KernelError, also where one of these drops the queries; they then go where they always went."""
+        """Redirect queries for these resolvers, and repair the redirect if somebody has removed it.
+
+        ``opens``: whether accept rules may be added to other firewalls. Raises KernelError, also if another
+        firewall would drop the queries. The redirect is then removed, so that the resolvers answer.
+        """
         wanted = {*resolvers, *NAME_SERVERS}
         seen = (self._resolvers, self._opens, self._seen_at)
         if seen != (wanted, opens, self._firewall.generation()):
             self._check(wanted, opens=opens)
+        # Replies into internal networks need the rule, and systemd-networkd deletes rules of others.
         self._link.transact(_rules(inside.RTM_NEWRULE))
 
     def _check(self, wanted: set[str], *, opens: bool) -> None:
@@ -110,7 +136,8 @@ class NameRedirect:
         self._firewall.run(
             self._no_table()
             + _TABLE.format(
-                table=self._table, bridges=BRIDGE, alive=ALIVE_S, v4=v4, v6=v6, port=NAME_PORT,
+                table=self._table, bridges=BRIDGE, alive=ALIVE_S, v4=v4, v6=v6, port=NAME_PORT, zone=ZONE,
+                forwarded=FORWARDED_QUERY, unreachable="{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16)),
                 resolvers4=", ".join(sorted(each for each in wanted if ":" not in each)),
                 resolvers6=", ".join(sorted(each for each in wanted if ":" in each)),
             )
@@ -118,7 +145,7 @@ class NameRedirect:
         self._resolvers = wanted
 
     def clear(self) -> None:
-        """Have the site's resolvers asked again."""
+        """Remove the redirect and the server's addresses."""
         self._resolvers = set()
         with contextlib.suppress(KernelError):
             self._firewall.run(self._no_table())

@@ -1,10 +1,12 @@
 """Where containers' DNS queries go: to the daemon's server while somebody answers there, else where they always went."""
 
 import socket
+from contextlib import closing
 
 import pytest
 
 from meshd.errors import KernelError
+from meshd.kernel.firewall.redirected import Flows, send_unreachable
 from meshd.kernel.namespace import Namespace
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
 
@@ -18,56 +20,59 @@ def host(netns):
         yield netns, kernel
 
 
-def listen(netns):
-    sock = netns.call(lambda: socket.socket(type=socket.SOCK_DGRAM))
-    sock.bind((NAME_SERVERS[0], NAME_PORT))
-    sock.settimeout(1)
+def udp(netns, address, port=0):
+    sock = netns.call(socket.socket, socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
+    sock.bind((address, port))
+    sock.settimeout(10)
     return sock
 
 
-def test_queries_are_led_here_only_while_the_server_beats(host):
-    netns, kernel = host
-    netns.call(kernel.names.lead, [SITE])
-    netns.run("nft", "flush", "set", "inet", "meshd_names", "alive")
-
-    def send(text, port):
-        with netns.call(lambda: socket.socket(type=socket.SOCK_DGRAM)) as asker:
-            asker.sendto(text, (NAME_SERVERS[0], port))
-
-    with listen(netns) as server:
-        send(b"early", 53)
-        with pytest.raises(TimeoutError):
-            server.recv(10)
-        send(b"beat", NAME_PORT)
-        assert server.recv(10) == b"beat"
-        send(b"query", 53)
-        assert server.recv(10) == b"query"
-    for family, server in zip(("-4", "-6"), NAME_SERVERS, strict=True):
-        assert f"from {server} lookup 7953" in netns.run("ip", family, "rule").stdout
-        netns.run("ip", family, "rule", "delete", "priority", "53")
-        netns.call(kernel.names.lead, [SITE])
-        assert f"from {server} lookup 7953" in netns.run("ip", family, "rule").stdout
-    netns.call(kernel.names.clear)
-    assert "7953" not in netns.run("ip", "rule").stdout
-    assert "_names" not in netns.run("nft", "list", "tables").stdout
-    assert NAME_SERVERS[0] not in netns.run("ip", "address").stdout
-
-
-def test_a_beat_by_ipv4_has_queries_by_ipv6_led_here_too_also_in_a_ruleset_that_was_saved_and_restored(host):
-    netns, kernel = host
-    netns.call(kernel.names.lead, [SITE])
-    netns.run("sh", "-ec", 'saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -')
-    netns.run("nft", "flush", "set", "inet", "meshd_names", "alive")
-    v4, server, asker = (
-        netns.call(socket.socket, family, socket.SOCK_DGRAM)
-        for family in (socket.AF_INET, socket.AF_INET6, socket.AF_INET6)
+@pytest.mark.parametrize(
+    ("server", "site", "gateway", "source", "bits"),
+    [
+        (NAME_SERVERS[0], SITE, "10.1.0.1", "10.1.0.2", 24),
+        (NAME_SERVERS[1], "2001:db8::53", "fd01::1", "fd01::2", 64),
+    ],
+)
+def test_a_kept_socket_is_redirected_only_while_heartbeats_come_also_in_a_restored_ruleset(
+    host, make_netns, server, site, gateway, source, bits
+):
+    (netns, kernel), container = host, make_netns()
+    netns.run(
+        "ip", "link", "add", "mo1", "up", "type", "veth", "peer", "name", "eth0", "netns", container.name
     )
-    with v4, server, asker:
-        server.bind((NAME_SERVERS[1], NAME_PORT))
-        server.settimeout(10)
-        v4.sendto(b"", (NAME_SERVERS[0], NAME_PORT))
-        asker.sendto(b"query", (NAME_SERVERS[1], 53))
-        assert server.recv(10) == b"query"
+    container.run("ip", "link", "set", "eth0", "up")
+    nodad = ["nodad"] * (":" in site)
+    netns.run("ip", "address", "add", site, "dev", "lo", *nodad)
+    netns.run("ip", "address", "add", f"{gateway}/{bits}", "dev", "mo1", *nodad)
+    container.run("ip", "address", "add", f"{source}/{bits}", "dev", "eth0", *nodad)
+    container.run("ip", "route", "add", "default", "via", gateway)
+    netns.call(kernel.names.lead, [site])
+    netns.run("sh", "-ec", 'saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -')
+    with (
+        udp(netns, server, NAME_PORT) as meshd,
+        udp(netns, site, 53) as resolver,
+        udp(container, source) as client,
+        closing(netns.call(Flows)) as flows,
+    ):
+        client.connect((site, 53))
+        for beat, receiver in ((b"", meshd), (b"a query of the host", resolver), (b"", meshd)):
+            netns.run("nft", "flush", "set", "inet", "meshd_names", "m_alive")
+            with udp(netns, "0.0.0.0") as own:
+                own.sendto(beat, (NAME_SERVERS[0], 53))
+            client.send(b"query")
+            while (received := receiver.recvfrom(99))[0] != b"query":
+                pass
+            receiver.sendto(b"reply", received[1])
+            assert client.recv(99) == b"reply"
+        flow = flows.find(socket.IPPROTO_UDP, meshd.getsockname(), received[1])
+        assert flow == (source, client.getsockname()[1], site)
+        assert flows.find(socket.IPPROTO_TCP, meshd.getsockname(), received[1]) is None
+    with udp(container, source) as client:
+        client.connect((site, 53))
+        assert netns.call(send_unreachable, flow._replace(client_port=client.getsockname()[1]))
+        with pytest.raises(ConnectionRefusedError):
+            client.recv(99)
 
 
 def test_the_table_is_made_anew_where_somebody_flushed_it_and_for_other_resolvers(host):
@@ -129,33 +134,18 @@ def test_where_nothing_changed_nothing_is_asked_again(host, monkeypatch):
     netns.call(kernel.names.lead, [SITE])
 
 
-def test_the_table_leads_both_families_and_protocols_from_our_bridges_and_all_of_it_goes_again(host):
+def test_routing_rules_are_repaired_and_clear_leaves_nothing(host):
     netns, kernel = host
 
     def state():
-        shown = netns.run("sh", "-c", "ip -o address; ip rule; ip -6 rule; nft -s -y list ruleset").stdout
-        return " ".join(shown.split())
+        return netns.run("sh", "-c", "ip -o address; ip rule; ip -6 rule; nft list ruleset").stdout
 
     before = state()
-    netns.call(kernel.names.lead, [SITE, "2001:db8::53"])
-    both, found = "meta l4proto { tcp, udp }", state()
-    query = f"{both} th dport 53 ct direction @alive jump led"
-    for part in (
-        "lo inet 169.254.53.53/32",
-        "lo inet6 fd53::53/128",
-        "53: from 169.254.53.53 lookup 7953",
-        "53: from fd53::53 lookup 7953",
-        "timeout 6s",
-        f'hook prerouting priority -105; policy accept; iifname "mo*" {query}',
-        "hook output priority -105; policy accept;",
-        "ip daddr 169.254.53.53 udp dport 7953 update @alive",
-        "ip6 daddr fd53::53 udp dport 7953 update @alive",
-        f"ip daddr 169.254.53.53 {query}",
-        f"ip6 daddr fd53::53 {query}",
-        f"ip daddr {{ 169.254.53.53, 192.0.2.53 }} {both} dnat ip to 169.254.53.53:7953",
-        f"ip6 daddr {{ 2001:db8::53, fd53::53 }} {both} dnat ip6 to [fd53::53]:7953",
-    ):
-        assert part in found
+    netns.call(kernel.names.lead, [SITE])
+    for family, server in zip(("-4", "-6"), NAME_SERVERS, strict=True):
+        netns.run("ip", family, "rule", "delete", "priority", "53")
+        netns.call(kernel.names.lead, [SITE])
+        assert f"from {server} lookup 7953" in state()
     netns.call(kernel.names.clear)
     assert state() == before
 

@@ -1,16 +1,18 @@
-"""Questions that are read by hand, and answers that others must read: dnspython is the judge."""
+"""Parsing queries and building replies, checked against dnspython."""
 
-import dns.exception
+from collections import Counter
+
 import dns.flags
 import dns.message
 import dns.name
 import dns.rdatatype
+import dns.update
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.dns import message
-from meshd.dns.message import Record, answer, lifetime, pack_name, read, reversed_address
+from meshd.dns.message import Answer, Reply, pack_name, pack_record, read, reversed_address
 
 LABEL = st.text("abcXYZ019-_", min_size=1, max_size=63)
 NAME = st.lists(LABEL, min_size=1, max_size=6).filter(lambda labels: len(".".join(labels)) < 250)
@@ -21,21 +23,27 @@ def query(name="web", kind="A", **more):
     return dns.message.make_query(name, kind, **more)
 
 
+def answer(request, code, ips=(), most=None):
+    question = read(request)
+    records = [pack_record(message.A, 5, ip) for ip in ips]
+    return Reply(question, Answer(code, records), most or question.size).pack(request)
+
+
 @given(labels=NAME, kind=TYPES, edns=st.none() | st.integers(0, 65535))
 def test_what_dnspython_asks_is_read_as_it_was_meant(labels, kind, edns):
     asked = query(".".join(labels), kind, use_edns=0 if edns is not None else False, payload=edns or 0)
     question = read(asked.to_wire())
     assert question.name == ".".join(labels).lower()
     assert question.type == dns.rdatatype.from_text(kind)
-    assert question.edns == (edns is not None)
+    assert question.edns == (None if edns is None else 0)
     assert question.size == min(max(edns or 0, message.PLAIN_MAX_BYTES), message.EDNS_MAX_BYTES)
 
 
-@given(labels=NAME, edns=st.booleans(), ips=st.lists(st.binary(min_size=4, max_size=4), max_size=100))
+@given(labels=NAME, edns=st.booleans(), ips=st.sets(st.binary(min_size=4, max_size=4), max_size=100))
 def test_dnspython_reads_every_answer_and_takes_it_for_one_to_its_question(labels, edns, ips):
     asked = query(".".join(labels), use_edns=edns)
     question = read(asked.to_wire())
-    packet = answer(asked.to_wire()[:2], question, message.NOERROR, [Record(message.A, 5, ip) for ip in ips])
+    packet = answer(asked.to_wire(), message.NOERROR, ips)
     assert len(packet) <= question.size
     reply = dns.message.from_wire(packet)
     assert asked.is_response(reply)
@@ -50,7 +58,6 @@ def test_no_packet_upsets_the_reader(packet):
     found = read(packet)
     if found is not None:
         assert dns.message.from_wire(packet, ignore_trailing=True).question
-    assert 0 <= lifetime(packet, 300, 5) <= 300
 
 
 @given(cut=st.integers(0, 40), flip=st.integers(0, 400), value=st.integers(0, 255))
@@ -74,16 +81,6 @@ def test_answers_and_what_is_no_question_are_not_answered():
     twice.question += query("db").question
     assert read(twice.to_wire()) is None
     assert read(b"") is None
-
-
-def test_an_answer_is_kept_for_as_long_as_its_shortest_record_lives():
-    reply = dns.message.make_response(query("www.example.org"))
-    reply.answer.append(dns.rrset.from_text("www.example.org.", 60, "IN", "CNAME", "example.org."))
-    reply.answer.append(dns.rrset.from_text("example.org.", 30, "IN", "A", "192.0.2.1"))
-    assert lifetime(reply.to_wire(), 300, 5) == 30
-    assert lifetime(reply.to_wire(), 10, 5) == 10
-    assert lifetime(dns.message.make_response(query()).to_wire(), 300, 5) == 5
-    assert lifetime(reply.to_wire()[:-3], 300, 5) == 0
 
 
 @pytest.mark.parametrize("ip", ["192.0.2.7", "2001:db8::7", "fd53::53", "fd01:2345:6789:abce::"])
@@ -143,7 +140,7 @@ def test_a_question_is_read_only_where_every_part_is_in_its_place():
     }
     assert [why for why, packet in wrong.items() if read(packet)] == []
     assert len(read(asking(63, 63, 63, 61)).name) == 253
-    assert read(changed(EDNS, 31, 4) + bytes(4)) == (0x0100, "web", 1, PLAIN[12:], 1232, True)
+    assert read(changed(EDNS, 31, 4) + bytes(4)) == (0x0100, "web", 1, PLAIN[12:], 1232, 0, 0)
 
 
 def test_a_request_has_a_whole_header_that_is_no_answers():
@@ -155,9 +152,7 @@ def test_a_request_has_a_whole_header_that_is_no_answers():
 
 
 def test_an_answer_repeats_the_flags_that_are_the_askers_and_says_what_this_server_takes():
-    reply = dns.message.from_wire(
-        answer(b"id", read(query(flags=0x013F, payload=4096).to_wire()), message.NXDOMAIN)
-    )
+    reply = dns.message.from_wire(answer(query(flags=0x013F, payload=4096).to_wire(), message.NXDOMAIN))
     assert (dns.flags.to_text(reply.flags), reply.rcode(), reply.payload) == ("QR AA RD RA CD", 3, 1232)
 
 
@@ -167,22 +162,13 @@ def test_an_answer_repeats_the_flags_that_are_the_askers_and_says_what_this_serv
     ids=["plain", "edns", "just fits", "a byte short"],
 )
 def test_an_answer_has_the_records_that_fit_and_says_whether_there_are_more(asked, records, most, told):
-    some = [Record(message.A, 5, number.to_bytes(4)) for number in range(records)]
-    reply = dns.message.from_wire(answer(b"id", read(asked), message.NOERROR, some, most=most))
+    some = [number.to_bytes(4) for number in range(records)]
+    reply = dns.message.from_wire(answer(asked, message.NOERROR, some, most=most))
     assert (len(reply.answer[0]), reply.answer[0].ttl, bool(reply.flags & dns.flags.TC)) == (
         told,
         5,
         told < records,
     )
-
-
-def test_the_lifetimes_of_all_sections_count_and_opt_has_none():
-    reply = dns.message.make_response(query(use_edns=0))
-    reply.authority.append(dns.rrset.from_text("org.", 40, "IN", "SOA", "a. b. 1 2 3 4 50"))
-    assert lifetime(reply.to_wire(), 300, 5) == 40
-    reply.question += query("db").question
-    reply.additional.append(dns.rrset.from_text("a.", 20, "IN", "A", "192.0.2.1"))
-    assert lifetime(reply.to_wire(), 300, 5) == 20
 
 
 def test_the_longest_name_and_the_highest_address_are_valid():
@@ -191,3 +177,25 @@ def test_the_longest_name_and_the_highest_address_are_valid():
     with pytest.raises(ValueError):
         pack_name(longest + "c")
     assert reversed_address("255.0.0.10.in-addr.arpa") == bytes((10, 0, 0, 255))
+
+
+@pytest.mark.parametrize("dnssec", [False, True])
+def test_the_do_bit_is_echoed_and_unknown_edns_flags_are_not(dnssec):
+    asked = query(use_edns=0, ednsflags=0x8001 if dnssec else 0x0001)
+    assert dns.message.from_wire(answer(asked.to_wire(), message.NOERROR)).ednsflags == 0x8000 * dnssec
+
+
+def test_an_error_can_be_sent_for_any_request():
+    for asked in (query(use_edns=0), dns.update.UpdateMessage("example.org")):
+        reply = dns.message.from_wire(message.error(asked.to_wire(), message.REFUSED))
+        assert asked.is_response(reply)
+        assert (reply.rcode(), reply.flags & dns.flags.AA) == (message.REFUSED, 0)
+
+
+@pytest.mark.parametrize("replicas", [2, 12, 100])
+def test_every_record_comes_first_equally_often_also_in_truncated_replies(replicas):
+    records = [pack_record(message.A, 5, number.to_bytes(4)) for number in range(replicas)]
+    reply = Reply(read(PLAIN), Answer(message.NOERROR, records), 512)
+    firsts = [reply.pack(PLAIN)[len(PLAIN) : len(PLAIN) + 16] for _ in range(40 * replicas)]
+    assert Counter(firsts) == dict.fromkeys(records, 40)
+    assert len(set(firsts[::2])) > replicas / 2, "a client that sends every second query sees more than half"

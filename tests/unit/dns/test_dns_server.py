@@ -1,316 +1,275 @@
-"""The server on loopback, with resolvers of the site that the test plays."""
+"""The name server on loopback, without the redirect. tests/lab has the queries that are redirected."""
 
+import contextlib
 import socket
-import struct
 from types import SimpleNamespace
 
-import dns.flags
+import dns.edns
 import dns.message
 import dns.rcode
 import dns.rrset
 import dns.update
-import msgspec
 import pytest
 import trio
+import trio.testing
 
-from meshd.dns import server, upstream
+from meshd.config import parse
+from meshd.dns import directory, relay, resolvconf, server, tcp, udp
 from meshd.dns.server import Resolver
-from meshd.model import Address, Attachment, Endpoint, Network, Subnet
+from meshd.errors import KernelError
+from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
 from meshd.runtime.sockets import bind
 from tests.unit.fake_cluster import BOOT, World
 
-NET = b"n" * 16
-WEB, CLIENT = b"w" * 16, b"c" * 16
+NET, CLIENT, OTHER, STRANGER = b"n" * 16, "127.0.0.1", "127.0.0.3", "127.1.0.1"
+FIRST, SECOND = "127.2.0.1", "127.2.0.2"
 
 
-class Site:
-    """A resolver of the site at an address of loopback. ``say`` answers a question, or does not (None)."""
+async def settle():
+    await trio.testing.wait_all_tasks_blocked(0.01)
 
-    def __init__(self, host, say):
-        self.host, self.say, self.asked = host, say, []
 
-    async def run(self, task_status=trio.TASK_STATUS_IGNORED):
-        with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as sock:
-            await sock.bind((self.host, upstream.PORT))
-            listener = (await trio.open_tcp_listeners(upstream.PORT, host=self.host))[0]
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(trio.serve_listeners, self._stream, [listener])
+class Rig:
+    """A host with two containers on 127.0.0.0/24."""
+
+    def __init__(self, nursery, folder):
+        self.nursery, self.folder = nursery, folder
+        self.host, self.peer = World(2).hosts
+        self.host.records = {}
+        self.host.networks[NET] = Network("blue", "overlay", (Subnet("127.0.0.0/24", "127.0.0.2"),))
+        self.host.kernel.names = SimpleNamespace(lead=lambda resolvers, opens: None)
+        for last in (1, 3):
+            self.plug(last, f"client{last}")
+        self.resolver = Resolver(self.host)
+        self.udp, self.tcp = (
+            bind(Address(CLIENT, 0), kind) for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM)
+        )
+
+    def put(self, last, name, host):
+        id_ = bytes([last]) * 16
+        self.host.endpoints[id_] = Endpoint(
+            NET, host.me, name, last, (bytes((127, 0, 0, last)),), bytes(6), "eth0"
+        )
+        return id_
+
+    def plug(self, last, name, owner=""):
+        attachment = Attachment(BOOT, last, "", "eth0", f"mh{last}", f"mp{last}", owner)
+        self.host.attachments[self.put(last, name, self.host)] = attachment
+
+    async def start(self, upstream=(), resolv_conf=""):
+        (self.folder / "resolv.conf").write_text(resolv_conf)
+        self.host.settings = parse(
+            f'[host]\nrun_dir = "{self.folder}"\n[dns]\nupstream = {[*upstream]}', "file"
+        )
+        self.address = {False: self.udp.getsockname(), True: self.tcp.getsockname()}
+        self.nursery.start_soon(self.resolver.run, [self.udp, self.tcp])
+        await settle()
+
+    async def site(self, address, *, code=0, delay=0):
+        """Run a UDP resolver that answers with its own address; with ``code`` None it is silent."""
+
+        async def serve(task_status):
+            with trio.socket.socket(type=socket.SOCK_DGRAM) as sock:
+                await sock.bind((address, relay.PORT))
                 task_status.started()
                 while True:
-                    packet, source = await sock.recvfrom(4096)
-                    answer = self._answer(packet, "udp")
-                    if answer is not None:
-                        await sock.sendto(answer, source)
+                    packet, source = await sock.recvfrom(512)
+                    reply = dns.message.make_response(dns.message.from_wire(packet))
+                    if code is not None and "silent" not in str(reply.question[0]):
+                        await trio.sleep(delay)
+                        reply.set_rcode(code)
+                        reply.answer.append(
+                            dns.rrset.from_text(reply.question[0].name, 9, "IN", "A", address)
+                        )
+                        await sock.sendto(bytes([packet[0] ^ 1]) + reply.to_wire()[1:], source)  # a wrong id
+                        await sock.sendto(reply.to_wire(), source)
 
-    async def _stream(self, stream):
-        packet = await upstream.receive_one(stream)
-        answer = self._answer(packet, "tcp")
-        if answer is not None:
-            await stream.send_all(len(answer).to_bytes(2, "big") + answer)
+        await self.nursery.start(serve)
 
-    def _answer(self, packet, by):
-        asked = dns.message.from_wire(packet)
-        self.asked.append((asked.question[0].name.to_text(), by))
-        reply = dns.message.make_response(asked)
-        return self.say(reply, by)
-
-
-def says(ip, ttl=60):
-    def say(reply, _):
-        reply.answer.append(dns.rrset.from_text(reply.question[0].name, ttl, "IN", "A", ip))
-        return reply.to_wire()
-
-    return say
-
-
-@pytest.fixture
-async def asked(monkeypatch, nursery):
-    """A running server whose asker, 127.0.0.1, is a container on a network with ``web``."""
-    monkeypatch.setattr(server, "HOSTS_OWN", ("127.0.0.9",))
-    monkeypatch.setattr(server, "of_host", lambda: ([], set()))
-    monkeypatch.setattr(upstream, "PORT", 17953)
-    monkeypatch.setattr(upstream, "ANSWER_S", 0.3)
-    (host,) = World().hosts
-    host.records = {}
-    host.networks[NET] = Network("blue", "overlay", (Subnet("127.0.0.0/8", "127.0.0.2"),))
-    for id_, name, ip in ((WEB, "web", b"\x7f\0\0\5"), (CLIENT, "client", b"\x7f\0\0\1")):
-        host.endpoints[id_] = Endpoint(NET, host.me, name, 1, (ip,), b"\2" + bytes(5), "eth0")
-        host.attachments[id_] = Attachment(BOOT, ip[3], "", "eth0", f"mh{ip[3]}", f"mp{ip[3]}")
-    host.kernel.names = SimpleNamespace(lead=lambda resolvers, opens: None)
-    host.dns = resolver = Resolver(host)
-    udp, tcp = (bind(Address("127.0.0.1", 0), kind) for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM))
-    nursery.start_soon(resolver.serve, [udp], [tcp])
-    await trio.testing.wait_all_tasks_blocked(0.01)
-
-    async def ask(name, kind="A", *, source="127.0.0.1", by_tcp=False, wait=3.0, **more):
-        query = dns.message.make_query(name, kind, **more) if isinstance(name, str) else name
-        with trio.move_on_after(wait):
-            if by_tcp:
-                async with await trio.open_tcp_stream(*tcp.getsockname(), local_address=source) as stream:
-                    await stream.send_all(len(query.to_wire()).to_bytes(2, "big") + query.to_wire())
-                    packet = await upstream.receive_one(stream)
-            else:
-                with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as sock:
-                    await sock.bind((source, 0))
-                    await sock.sendto(query.to_wire(), udp.getsockname())
-                    packet = await sock.recv(65535)
-            reply = dns.message.from_wire(packet)
-            assert query.is_response(reply)
-            return (
-                dns.rcode.to_text(reply.rcode())
-                if reply.rcode()
-                else sorted(each.to_text() for found in reply.answer for each in found)
-            )
+    async def ask(self, name, *, source=CLIENT, by_tcp=False, wait=5, **more):
+        query = dns.message.make_query(name, "A", **more) if isinstance(name, str) else name
+        packet = query.to_wire(max_size=65535)
+        with trio.move_on_after(wait), contextlib.suppress(ConnectionResetError):
+            with trio.socket.socket(type=socket.SOCK_STREAM if by_tcp else socket.SOCK_DGRAM) as sock:
+                await sock.bind((source, 0))
+                await sock.connect(self.address[by_tcp])
+                await sock.send(len(packet).to_bytes(2) * by_tcp + packet)
+                received = (await sock.recv(65535))[2 * by_tcp :]
+            if received:
+                reply = dns.message.from_wire(received)
+                assert query.is_response(reply)
+                found = sorted(each.to_text() for rrset in reply.answer for each in rrset)
+                return dns.rcode.to_text(reply.rcode()) if reply.rcode() else found
         return None
 
-    ask.host, ask.resolver, ask.nursery, ask.tcp = host, resolver, nursery, tcp.getsockname()
-    yield ask
-    nursery.cancel_scope.cancel()
-
-
-async def test_a_container_finds_another_and_a_change_is_seen_at_once(asked):
-    for _ in range(3):
-        assert await asked("web") == await asked("web", by_tcp=True) == ["127.0.0.5"]
-    before = asked.host.endpoints[WEB]
-    asked.host.endpoints[WEB] = Endpoint(NET, asked.host.me, "db", 1, before.ips, before.mac, "eth0")
-    asked.resolver.changed(WEB, before)
-    await trio.testing.wait_all_tasks_blocked(0.01)
-    assert await asked("db") == ["127.0.0.5"]
-    assert await asked("web.mesh.internal") == "NXDOMAIN"
-
-
-async def test_a_stranger_gets_no_answer(asked):
-    assert await asked("web", source="127.0.0.77", wait=0.3) is None
-    assert await asked("example.org", source="127.0.0.77", wait=0.3) is None
-
-
-async def test_from_internal_networks_alone_no_question_leaves(asked):
-    """It could carry what nobody outside is to know."""
-    site = Site("127.0.0.53", says("192.0.2.80"))
-    await asked.nursery.start(site.run)
-    asked.resolver.upstream.use([site.host])
-    blue = asked.host.networks[NET]
-    asked.host.networks[NET] = msgspec.structs.replace(blue, internal=True)
-    assert await asked("web") == ["127.0.0.5"]
-    assert await asked("example.org") == await asked("example.org", by_tcp=True) == "NXDOMAIN"
-    assert await asked("example.org", source="127.0.0.9") == ["192.0.2.80"], "the host itself"
-    other = b"o" * 16
-    asked.host.networks[other] = blue
-    asked.host.endpoints[other] = Endpoint(
-        other, asked.host.me, "c2", 1, (b"\x7f\0\0\x22",), b"\2" + bytes(5), "eth1"
-    )
-    asked.host.attachments[other] = msgspec.structs.replace(asked.host.attachments[CLIENT], ifname="eth1")
-    asked.resolver.forget()
-    assert await asked("example.org") == ["192.0.2.80"], "the container is on another network too"
-
-
-async def test_what_is_not_ours_is_asked_of_the_site_once_for_as_long_as_it_lives(asked):
-    site = Site("127.0.0.53", says("192.0.2.80"))
-    await asked.nursery.start(site.run)
-    asked.resolver.upstream.use([site.host])
-    for name in ("example.org", "EXAMPLE.org", "example.org"):
-        assert await asked(name) == ["192.0.2.80"]
-    assert [by for _, by in site.asked] == ["udp", "udp"], (
-        "a question in other letters is repeated as it came"
-    )
-    assert await asked("example.org", by_tcp=True) == ["192.0.2.80"]
-    assert site.asked[-1][1] == "tcp", "whoever asks by TCP was told that UDP is too narrow"
-
-
-async def test_the_next_resolver_is_asked_where_one_is_silent_or_fails_and_stays_the_first(asked):
-    def fails(reply, _):
-        reply.set_rcode(dns.rcode.SERVFAIL)
-        return reply.to_wire()
-
-    sites = [
-        Site("127.0.0.61", lambda *_: None),
-        Site("127.0.0.62", fails),
-        Site("127.0.0.63", says("192.0.2.81")),
-    ]
-    for site in sites:
-        await asked.nursery.start(site.run)
-    for name in ("one.example", "two.example", "two.example"):
-        asked.resolver.upstream.use([site.host for site in sites])  # as each look at resolv.conf does
-        assert await asked(name) == ["192.0.2.81"]
-    assert [len(site.asked) for site in sites] == [1, 1, 2]
-
-
-async def test_once_the_host_has_other_resolvers_these_are_asked_also_what_is_remembered(asked):
-    sites = [Site("127.0.0.61", says("192.0.2.81")), Site("127.0.0.62", says("192.0.2.82"))]
-    for site in sites:
-        await asked.nursery.start(site.run)
-    for site, answer in zip(sites, ("192.0.2.81", "192.0.2.82"), strict=True):
-        asked.resolver.upstream.use([site.host])
-        assert await asked("one.example") == [answer]
-        assert await asked("one.example") == [answer]
-    assert [len(site.asked) for site in sites] == [1, 1]
-
-
-async def test_without_a_resolver_that_answers_the_asker_is_told_so(asked):
-    assert await asked("example.org") == "SERVFAIL"
-    asked.resolver.upstream.use(["127.0.0.64"])
-    assert await asked("example.org") == "SERVFAIL"
-
-
-async def test_updates_and_other_classes_are_the_sites_own_business(asked):
-    """A container that updates a zone of the site's asks the server that also resolves."""
-    site = Site("127.0.0.69", lambda reply, _: reply.to_wire())
-    await asked.nursery.start(site.run)
-    asked.resolver.upstream.use([site.host])
-    update = dns.update.UpdateMessage("example.org")
-    update.add("www", 60, "A", "192.0.2.84")
-    for request in (update, dns.message.make_query("version.bind", "TXT", "CH")):
-        for by_tcp in (False, True):
-            assert await asked(request, by_tcp=by_tcp) == []
-    assert len(site.asked) == 4
-    assert await asked(update, source="127.0.0.9", wait=0.5) is None, "it may go in a circle"
-    assert await asked(update, source="127.0.0.77", wait=0.5) is None, "a stranger"
-
-
-async def test_equal_questions_share_one_failure_but_no_answer_that_lives_for_one_question(asked):
-    silent, hasty = Site("127.0.0.67", lambda *_: None), Site("127.0.0.68", says("192.0.2.83", ttl=0))
-    for site, answer, times in ((silent, "SERVFAIL", upstream.TRIES), (hasty, ["192.0.2.83"], 5)):
-        await asked.nursery.start(site.run)
-        asked.resolver.upstream.use([site.host])
-        answers = []
-
-        async def ask():
-            answers.append(await asked("example.org", wait=20))  # noqa: B023
-
-        async with trio.open_nursery() as nursery:
-            for _ in range(5):
-                nursery.start_soon(ask)
-        assert answers == [answer] * 5
-        assert len(site.asked) == times
-
-
-async def test_a_question_that_comes_back_from_this_host_is_not_passed_on_again(asked):
-    """The host's resolver asks meshd, and meshd asks the host's resolver."""
-    came_back = []
-
-    def circle(reply, _):
-        asked.nursery.start_soon(again, reply.question[0].name.to_text())
-
-    async def again(name):
-        came_back.append(await asked(name, source="127.0.0.9"))
-
-    site = Site("127.0.0.65", circle)
-    await asked.nursery.start(site.run)
-    asked.resolver.upstream.use([site.host])
-    assert await asked("example.org", wait=5) == "SERVFAIL"
-    assert came_back[0] == "SERVFAIL"
-    assert len(site.asked) <= upstream.TRIES
-
-
-async def test_many_questions_of_one_container_do_not_hold_up_another(asked, monkeypatch):
-    monkeypatch.setattr(server, "ASKED_AT_ONCE", 2)
-    site = Site("127.0.0.66", lambda *_: None)
-    await asked.nursery.start(site.run)
-    asked.resolver.upstream.use([site.host])
-    async with trio.open_nursery() as nursery:
-        for number in range(10):
-            nursery.start_soon(lambda name: asked(name, wait=0.2), f"{number}.example")
-    assert len(site.asked) == 2
-    assert await asked("web") == ["127.0.0.5"]
-
-
-async def test_only_so_many_answers_stand_ready_however_many_names_are_asked_for(asked, monkeypatch):
-    monkeypatch.setattr(server, "READY_MAX", 4)
-    for number in range(20):
-        assert await asked(f"web{number}.mesh.internal") == "NXDOMAIN"
-        assert 1 <= len(asked.resolver._ready) <= 4
-
-
-async def test_only_so_many_askers_are_remembered_however_many_addresses_ask(asked, monkeypatch):
-    monkeypatch.setattr(server, "READY_MAX", 4)
-    for number in range(20):
-        assert asked.resolver._asker(f"198.51.100.{number}") is None
-        assert 1 <= len(asked.resolver._askers) <= 4
-
 
 @pytest.fixture
-def beats(monkeypatch):
-    """The sockets for which the firewall is told that somebody answers."""
-    told = []
-
-    async def beat(_, sock):
-        told.append(sock.type)
-
-    monkeypatch.setattr(Resolver, "_beat", beat)
-    return told
-
-
-async def test_the_firewall_is_told_that_somebody_answers(beats, asked):
-    assert beats == [socket.SOCK_DGRAM]
+async def rig(monkeypatch, nursery, tmp_path):
+    monkeypatch.setattr(directory, "HOST_SOURCES", ())
+    monkeypatch.setattr(resolvconf, "RESOLV_CONF", tmp_path / "resolv.conf")
+    monkeypatch.setattr(resolvconf, "BEHIND", ())
+    with socket.create_server((FIRST, 0)) as reserved:
+        monkeypatch.setattr(relay, "PORT", reserved.getsockname()[1])
+    for name, seconds in (("FAILOVER_S", 0.1), ("SWEEP_S", 0.02)):
+        monkeypatch.setattr(relay, name, seconds)
+    return Rig(nursery, tmp_path)
 
 
-async def test_who_connects_and_is_gone_at_once_leaves_the_server_to_others(asked):
-    """A port scanner ends its connections so."""
-    for _ in range(20):
-        with socket.create_connection(asked.tcp) as scanner:
-            scanner.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    assert await asked("web", by_tcp=True) == ["127.0.0.5"]
+async def test_an_endpoint_is_named_once_it_is_reachable_and_until_it_is_removed(rig):
+    old, written = rig.put(5, "web", rig.peer), trio.Semaphore(0)
+    rig.host.reconciler.settled = written.acquire
+    await rig.start()
+    assert await rig.ask("web") == await rig.ask("web", by_tcp=True) == ["127.0.0.5"]
+    rig.resolver.changed(old, rig.host.endpoints.pop(old))
+    rig.resolver.changed(rig.put(6, "web", rig.peer), None)
+    await settle()
+    assert await rig.ask("web.mesh.internal") == "NXDOMAIN"
+    written.release()
+    await settle()
+    assert await rig.ask("web") == ["127.0.0.6"]
 
 
-async def test_where_a_resolver_cuts_the_connection_the_next_one_is_asked(asked):
-    class Cuts(Site):
-        async def _stream(self, stream):
-            stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            await stream.aclose()
-
-    sites = [Cuts("127.0.0.61", None), Site("127.0.0.62", says("192.0.2.82"))]
-    for site in sites:
-        await asked.nursery.start(site.run)
-    asked.resolver.upstream.use([site.host for site in sites])
-    assert await asked("one.example", by_tcp=True) == ["192.0.2.82"]
+async def test_endpoints_of_a_failed_host_give_way_to_others(rig):
+    rig.put(5, "client1", rig.peer)
+    await rig.start()
+    assert await rig.ask("client1") == [CLIENT, "127.0.0.5"]
+    was = rig.host.members[rig.peer.me]
+    rig.host.members[was.id] = type(was)(was.id, was.version._replace(counter=Rank.FAILED), was.facts)
+    rig.resolver.forget()
+    assert await rig.ask("client1") == [CLIENT]
 
 
-async def test_a_resolver_that_the_host_has_no_more_may_still_answer(asked):
-    def answers(reply, _):
-        asked.resolver.upstream.use([])
-        return says("192.0.2.81")(reply, _)
+async def test_a_virtual_address_is_a_client_and_a_stranger_is_not(rig):
+    await rig.start()
+    assert await rig.ask("client1", source="127.0.0.200") == [CLIENT]
+    for by_tcp in (False, True):
+        assert await rig.ask("client1", source=STRANGER, by_tcp=by_tcp, wait=0.1) is None
+    assert rig.resolver.refused()["unknown-client"] == 2
 
-    site = Site("127.0.0.61", answers)
-    await asked.nursery.start(site.run)
-    asked.resolver.upstream.use([site.host])
-    assert await asked("one.example") == ["192.0.2.81"]
+
+async def test_an_unknown_edns_version_is_an_error(rig):
+    await rig.start()
+    assert await rig.ask("client1", use_edns=1) == "BADVERS"
+
+
+@pytest.mark.parametrize(
+    ("name", "owner", "options", "stripped"),
+    [
+        ("plain", "", "", True),
+        ("db.shop.pod", "cni/blue/1/eth0", "", False),
+        ("docker", "docker/1/2", "", False),
+        ("docker", "docker/1/2", "ndots:2", True),
+    ],
+)
+async def test_the_search_domain_is_stripped_only_for_containers_that_need_it(
+    rig, name, owner, options, stripped
+):
+    rig.plug(7, name, owner)
+    await rig.start(resolv_conf=f"search corp.example\noptions {options}\n")
+    assert await rig.ask("client1.corp.example", source="127.0.0.7") == ([CLIENT] if stripped else "SERVFAIL")
+
+
+async def test_nothing_is_relayed_for_an_internal_network(rig):
+    rig.host.networks[NET] = Network("blue", "overlay", rig.host.networks[NET].subnets, internal=True)
+    await rig.start([FIRST])
+    assert await rig.ask("example.org") == "NXDOMAIN"
+    assert await rig.ask(dns.update.UpdateMessage("example.org")) == "REFUSED"
+    assert rig.resolver.queries["relayed"] == 0
+
+
+@pytest.mark.parametrize("first", ["closed", None, dns.rcode.SERVFAIL, dns.rcode.REFUSED])
+async def test_the_next_upstream_server_is_asked_if_one_fails(rig, first):
+    if first != "closed":
+        await rig.site(FIRST, code=first)
+    await rig.site(SECOND)
+    await rig.start([FIRST, SECOND])
+    assert await rig.ask("example.org") == [SECOND]
+
+
+async def test_the_first_server_is_first_again_at_once_and_its_late_reply_counts(rig):
+    await rig.site(SECOND, code=dns.rcode.REFUSED)
+    await rig.start(resolv_conf=f"nameserver {FIRST}\nnameserver {SECOND}\n")
+    assert await rig.ask("example.org") == "REFUSED"
+    await rig.site(FIRST, delay=0.3)
+    assert await rig.ask("example.org") == [FIRST]
+
+
+@pytest.mark.parametrize("by_tcp", [False, True])
+async def test_without_a_server_the_client_gets_servfail(rig, by_tcp):
+    await rig.start([FIRST, SECOND])
+    assert await rig.ask("example.org", by_tcp=by_tcp) == "SERVFAIL"
+
+
+async def test_open_queries_are_shared_and_expire(rig, monkeypatch):
+    monkeypatch.setattr(server, "OPEN_QUERIES_MAX", 2)
+    await rig.site(FIRST)
+    await rig.start([FIRST])
+    assert [await rig.ask("silent", wait=0.1) for _ in range(2)] == [None, None]
+    assert await rig.ask("example.org") == "SERVFAIL"
+    assert await rig.ask("example.org", source=OTHER) == [FIRST]
+    assert rig.resolver.refused()["open-queries"] == 2
+    monkeypatch.setattr(relay, "EXPIRY_S", 0.01)
+    assert await rig.ask("silent", wait=0.3) is None
+    monkeypatch.setattr(relay, "EXPIRY_S", 30)
+    assert await rig.ask("example.org") == [FIRST]
+
+
+async def test_a_client_that_lost_its_socket_to_another_still_gets_its_reply(rig, monkeypatch):
+    monkeypatch.setattr(udp, "QUEUES_MAX", 1)
+    await rig.site(FIRST, delay=0.1)
+    await rig.start([FIRST])
+    async with trio.open_nursery() as nursery:
+
+        @nursery.start_soon
+        async def slow():
+            assert await rig.ask("example.org") == [FIRST]
+
+        await settle()
+        assert await rig.ask("client1", source=OTHER) == [CLIENT]
+    with socket.socket(type=socket.SOCK_DGRAM) as other:
+        other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with pytest.raises(OSError, match="in use"):
+            other.bind(rig.address[False])
+
+
+async def test_the_cache_is_bounded_in_bytes_and_oversized_queries_are_refused(rig, monkeypatch):
+    monkeypatch.setattr(directory, "CACHE_MAX_BYTES", 20_000)
+    await rig.start()
+    for size in range(4000, 4020):
+        assert await rig.ask("client1", options=[dns.edns.GenericOption(12, bytes(size))]) == [CLIENT]
+        assert len(rig.resolver._directory.replies) <= 3
+    assert await rig.ask("client1", options=[dns.edns.GenericOption(12, bytes(5000))]) == "REFUSED"
+
+
+async def test_idle_reset_and_garbled_connections_end_and_harm_nobody(rig, monkeypatch):
+    monkeypatch.setattr(tcp, "IDLE_S", 0.1)
+    await rig.start()
+    with socket.create_connection(rig.address[True]) as reset:
+        reset.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes([1, 0, 0, 0, 0, 0, 0, 0]))
+    for sent in (b"", b"\0", b"\0\0", b"\0\2id"):
+        async with await trio.open_tcp_stream(*rig.address[True]) as stream:
+            await stream.send_all(sent)
+            assert await stream.receive_some() == b""
+    monkeypatch.setattr(tcp, "IDLE_S", 30)
+    assert await rig.ask("client1", by_tcp=True) == [CLIENT]
+
+
+async def test_a_firewall_that_refuses_the_redirect_is_an_alarm_until_it_accepts(rig, mock_clock):
+    def refuse(*_, **__):
+        raise KernelError("no", "mend it")
+
+    works, rig.host.kernel.names.lead = rig.host.kernel.names.lead, refuse
+    await rig.start()
+    assert rig.host.alarms == {"names": "containers do not find each other by name: no: mend it"}
+    rig.host.kernel.names.lead = works
+    mock_clock.jump(server.CHECK_S)
+    await settle()
+    assert rig.host.alarms == {}
+
+
+async def test_a_port_that_is_taken_is_an_alarm(rig, monkeypatch):
+    monkeypatch.setattr(server, "NAME_SERVERS", [CLIENT])
+    monkeypatch.setattr(server, "NAME_PORT", rig.udp.getsockname()[1])
+    with rig.udp, rig.tcp:
+        await rig.resolver.run([])
+    assert "cannot be used: Address already in use" in rig.host.alarms["names"]

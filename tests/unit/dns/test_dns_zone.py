@@ -1,13 +1,13 @@
 """Whom a container finds by which name."""
 
 from ipaddress import ip_address
-from random import Random
 
+import dns.message
+import dns.rdatatype
 import pytest
 
 from meshd.dns import message
-from meshd.dns.message import Question
-from meshd.dns.zone import Zone
+from meshd.dns.zone import Client, Zone
 from meshd.model import Endpoint, Network, Subnet
 from meshd.state.names import Names
 
@@ -30,12 +30,17 @@ def site(*endpoints, records=(), failed=()):
     return Zone(names, known, NETWORKS, dict(records), failed)
 
 
-def ask(zone, name, kind=message.A, on=(BLUE,)):
-    """Return the addresses answered, or the code where there are none; None where others are to be asked."""
-    found = zone.answer(Question(0, name, kind, b""), on, Random(1))
-    if found is None or not found.records:
-        return found and found.code
-    return {str(ip_address(record.data)) for record in found.records}
+def reply(zone, name, kind=message.A, on=(BLUE,), **client):
+    """Return the reply as dnspython reads it, or None if the query is relayed."""
+    found = zone.answer(name, kind, Client(on, **client))
+    query = dns.message.make_query(name or ".", kind).to_wire()
+    return found and dns.message.from_wire(message.Reply(message.read(query), found, 65535).pack(query))
+
+
+def ask(*args, **more):
+    """Return the records of the answer, or its code if it has none, or None if the query is relayed."""
+    found = reply(*args, **more)
+    return found and ({each.to_text() for rrset in found.answer for each in rrset} or found.rcode())
 
 
 WEB = site((BLUE, "Web", "10.1.0.5 fd00:1::5"), (RED, "web", "10.2.0.5"), (RED, "db", "10.2.0.6"))
@@ -62,7 +67,7 @@ def test_nobody_is_told_of_a_network_that_he_is_not_on():
 def test_a_name_without_an_address_of_the_family_is_an_empty_answer():
     """musl gives up a name at NXDOMAIN, whatever the other family's answer says."""
     assert ask(WEB, "db", message.AAAA, on=(RED,)) == message.NOERROR
-    assert ask(WEB, "db", 15, on=(RED,)) == message.NOERROR
+    assert ask(WEB, "db.mesh.internal", 15, on=(RED,)) == message.NOERROR
     assert ask(WEB, "mesh.internal") == message.NOERROR
 
 
@@ -71,14 +76,9 @@ def test_what_is_not_ours_is_for_the_sites_resolvers():
         assert ask(WEB, name) is None
 
 
-def test_an_alias_is_answered_with_all_who_have_it_in_any_order():
+def test_an_alias_is_answered_with_all_who_have_it():
     zone = site(*((BLUE, f"web-{n}", f"10.1.0.{n}", HERE, "web") for n in range(2, 12)))
     assert len(ask(zone, "web")) == 10
-    orders = {
-        tuple(record.data for record in zone.answer(Question(0, "web", 1, b""), (BLUE,), random).records)
-        for random in map(Random, range(5))
-    }
-    assert len(orders) == 5
 
 
 def test_endpoints_of_failed_hosts_are_named_only_where_nobody_else_is():
@@ -89,8 +89,7 @@ def test_endpoints_of_failed_hosts_are_named_only_where_nobody_else_is():
 
 
 def test_an_address_leads_back_to_the_whole_name():
-    found = WEB.answer(Question(0, "5.0.1.10.in-addr.arpa", message.PTR, b""), (BLUE,), Random(1))
-    assert [record.data for record in found.records] == [message.pack_name("Web.Blue.mesh.internal")]
+    assert ask(WEB, "5.0.1.10.in-addr.arpa", message.PTR) == {"Web.Blue.mesh.internal."}
     assert ask(WEB, "9.0.1.10.in-addr.arpa", message.PTR) == message.NXDOMAIN
 
 
@@ -129,15 +128,13 @@ def test_names_follow_endpoints_that_change_and_go():
 
 def test_a_name_with_a_dot_stands_before_a_networks_and_an_address_is_told_once_for_five_seconds():
     zone = site((BLUE, "web.blue", "10.1.0.5"), (BLUE, "web.blue", "10.1.0.5"), (BLUE, "web", "10.1.0.6"))
-    assert zone.answer(Question(0, "web.blue", 1, b""), (BLUE,), Random(1)) == (
-        0,
-        [(1, 5, bytes((10, 1, 0, 5)))],
-    )
+    assert zone.answer("web.blue", message.A, Client((BLUE,))).count == 1
+    assert reply(zone, "web.blue").answer[0].to_text() == "web.blue. 5 IN A 10.1.0.5"
 
 
 def test_an_ipv6_address_leads_back_too_and_other_pointers_are_the_sites():
-    asked = Question(0, ip_address("fd00:1::5").reverse_pointer, 12, b"")
-    assert WEB.answer(asked, (RED, BLUE), Random(1)) == (0, [(12, 5, b"\3Web\4Blue\4mesh\x08internal\0")])
+    name = ip_address("fd00:1::5").reverse_pointer
+    assert ask(WEB, name, message.PTR, (RED, BLUE)) == {"Web.Blue.mesh.internal."}
     assert ask(WEB, "_http._tcp.example.org", message.PTR) is None
     assert ask(WEB, "web", 28) == {"fd00:1::5"}
 
@@ -149,7 +146,53 @@ def test_all_who_have_a_name_or_an_address_on_twin_networks_are_told():
         (RED, "www", "10.1.0.5"),
         (RED, "web", "10.1.0.6"),
     )
-    zone = zone._replace(networks=dict.fromkeys(NETWORKS, NETWORKS[BLUE]))
+    zone.networks = dict.fromkeys(NETWORKS, NETWORKS[BLUE])
     assert ask(zone, "web.blue", on=(BLUE, RED)) == {"10.1.0.5", "10.1.0.6"}
-    found = zone.answer(Question(0, "5.0.1.10.in-addr.arpa", message.PTR, b""), (BLUE, RED), Random(1))
-    assert [record.data.partition(b"\4Blue")[0] for record in found.records] == [b"\3web", b"\2db", b"\3www"]
+    found = ask(zone, "5.0.1.10.in-addr.arpa", message.PTR, (BLUE, RED))
+    assert found == {f"{name}.Blue.mesh.internal." for name in ("web", "db", "www")}
+
+
+@pytest.mark.parametrize("kind", ["TXT", "MX", "SOA", "NS", "DS", "DNSKEY", "PTR"])
+def test_a_short_name_overrides_only_address_records(kind):
+    kind = dns.rdatatype.from_text(kind)
+    assert ask(WEB, "web", kind) is None
+    assert ask(WEB, "web.blue.mesh.internal", kind) == message.NOERROR
+    assert ask(WEB, "web", kind, internal=True) == message.NOERROR
+    assert ask(WEB, "example.org", kind, internal=True) == message.NXDOMAIN
+
+
+def test_a_search_domain_is_stripped_from_cluster_names_only():
+    search = (".example", ".corp.example")
+    for name in ("web", "web.blue", "web.blue.mesh.internal"):
+        assert ask(WEB, f"{name}.corp.example", search=search) == {"10.1.0.5"}
+        assert ask(WEB, f"{name}.corp.example") is None
+    assert ask(WEB, "db.corp.example", message.AAAA, (RED,), search=search) == message.NOERROR
+    for name in ("db.corp.example", "corp.example", "web.other.example"):
+        assert ask(WEB, name, search=search) is None
+
+
+def test_every_domain_above_a_name_exists():
+    zone = site((BLUE, "db-0.shop.pod", "10.1.0.5"), records={"printer.lan": (bytes(4),)})
+    for name in ("blue", "pod.blue", "shop.pod.blue", "shop.pod", "lan"):
+        assert ask(zone, f"{name}.mesh.internal") == message.NOERROR, name
+    for name in ("red", "shop.blue", "lan.blue", "lue"):
+        assert ask(zone, f"{name}.mesh.internal") == message.NXDOMAIN, name
+    zone.names.put(bytes(16), zone.endpoints[bytes(16)], None)
+    assert ask(zone, "pod.blue.mesh.internal") == message.NXDOMAIN
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "owner"),
+    [("no.red.mesh.internal", 1, "mesh.internal."), ("db", 28, "."), ("9.0.2.10.in-addr.arpa", 12, ".")],
+)
+def test_a_negative_answer_has_the_soa_of_a_domain_above_the_name(name, kind, owner):
+    (soa,) = reply(WEB, name, kind, (RED,)).authority
+    assert (soa.name.to_text(), soa.ttl, soa[0].minimum) == (owner, 1, 1)
+    assert ask(WEB, "mesh.internal", message.SOA) == {soa[0].to_text()}
+
+
+def test_a_bare_pod_name_is_answered_only_in_its_namespace():
+    zone = site((BLUE, "db.shop.pod", "10.1.0.5"), (BLUE, "db.bank.pod", "10.1.0.6"))
+    assert ask(zone, "db", namespace="shop") == ask(zone, "db.blue", namespace="shop") == {"10.1.0.5"}
+    assert ask(zone, "db") is None
+    assert ask(zone, "db.bank.pod", namespace="shop") == {"10.1.0.6"}

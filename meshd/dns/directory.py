@@ -1,0 +1,160 @@
+"""Answers queries from the cluster's current state, and tells who sent a query."""
+
+import trio
+
+from meshd.dns import message
+from meshd.dns.message import Answer, Reply
+from meshd.dns.resolvconf import HostResolvers
+from meshd.dns.zone import Client, Zone, contains
+from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId
+from meshd.plan.firewall import isolates_ports
+from meshd.plan.names import NAME_SERVERS
+from meshd.runtime.cluster import Cluster
+from meshd.state import pods
+from meshd.state.names import Names
+from meshd.state.networks.lan import LAN_DRIVERS
+from meshd.swim.members import State
+
+HOST_SOURCES = ("127.0.0.1", "::1", *NAME_SERVERS)  # of this host's own queries
+
+INDEX_BATCH = 1000  # endpoints indexed in one step, which takes a few milliseconds
+CACHE_MAX_BYTES = 8 << 20
+ENTRY_BYTES = 700  # Python's overhead for one cache entry
+RECORD_BYTES = 120  # and for each record of an answer
+
+
+class Directory:
+    """The name index, with caches that are dropped whenever the cluster changes."""
+
+    def __init__(self, cluster: Cluster, resolvers: HostResolvers) -> None:
+        self._cluster, self._resolvers = cluster, resolvers
+        self._names = Names()
+        self._due: dict[EndpointId, Endpoint | None] = {}  # changed endpoints, as the index still has them
+        self._wake = trio.Event()
+        self._zone: Zone | None = None
+        self._clients: dict[str, Client | None] = {}
+        self._reachable: dict[tuple[str, str], bool] = {}
+        self._answers: dict[tuple[Client, str, int], Answer] = {}
+        self._cached_bytes = 0
+        self.replies: dict[tuple[str, bytes], Reply] = {}
+        """UDP replies by source address and query without its id. A repeated query is not even parsed."""
+
+    def changed(self, id_: EndpointId, before: Endpoint | None) -> None:
+        """Note that an endpoint was added, changed or removed."""
+        self._due.setdefault(id_, before)
+        self._wake.set()
+
+    def forget(self) -> None:
+        """Drop all caches."""
+        for cache in (self.replies, self._answers, self._clients, self._reachable):
+            cache.clear()
+        self._zone, self._cached_bytes = None, 0
+
+    async def load(self) -> None:
+        """Index all endpoints. They are reachable already, because the kernel has kept their entries."""
+        self._due = dict.fromkeys(self._cluster.endpoints)
+        ids = [*self._due]
+        for start in range(0, len(ids), INDEX_BATCH):
+            self._index(ids[start : start + INDEX_BATCH])
+            await trio.lowlevel.checkpoint()
+
+    async def follow(self) -> None:
+        """Keep the index current. A new endpoint gets its name only once the kernel can reach it."""
+        while True:
+            await self._wake.wait()
+            self._wake = trio.Event()
+            self._index([id_ for id_ in self._due if id_ not in self._cluster.endpoints])
+            due = [*self._due]
+            await self._cluster.reconciler.settled()
+            self._index(due)
+
+    def _index(self, ids: list[EndpointId]) -> None:
+        for id_ in ids:
+            if id_ in self._due:
+                self._names.put(id_, self._due.pop(id_), self._cluster.endpoints.get(id_))
+        self.forget()
+
+    def reply(self, source: str, request: bytes, *, tcp: bool) -> bytes | None:
+        """Return meshd's own reply to a known client's request, or None if it is to be relayed."""
+        client, question = self.client(source), message.read(request)
+        if client is None or question is None:
+            return message.error(request, message.REFUSED) if client is None or client.internal else None
+        key = client, question.name, question.type
+        answer = self._answers.get(key)
+        if answer is None:
+            answer = self._current().answer(question.name, question.type, client)
+            if answer is None:
+                return None
+            self._charge(len(answer.data) + RECORD_BYTES * answer.count)
+            self._answers[key] = answer
+        if question.edns:
+            answer = Answer(message.BADVERS)
+        reply = Reply(question, answer, message.MESSAGE_MAX_BYTES if tcp else question.size)
+        if not tcp:
+            self._charge(2 * len(request))
+            self.replies[source, request[2:]] = reply
+        return reply.pack(request)
+
+    def _charge(self, size: int) -> None:
+        if self._cached_bytes > CACHE_MAX_BYTES:
+            self.forget()
+        self._cached_bytes += ENTRY_BYTES + size
+
+    def _current(self) -> Zone:
+        if self._zone is None:
+            cluster = self._cluster
+            failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
+            self._zone = Zone(self._names, cluster.endpoints, cluster.networks, cluster.records, failed)
+        return self._zone
+
+    def client(self, source: str) -> Client | None:
+        """Return the client at a source address, or None if it is neither this host nor a local container."""
+        if source not in self._clients:
+            self._charge(0)
+            self._clients[source] = self._identify(source)
+        return self._clients[source]
+
+    def _identify(self, source: str) -> Client | None:
+        cluster = self._cluster
+        if source in HOST_SOURCES:
+            return Client(tuple(sorted(cluster.networks)))
+        ip, local = Address(source, 0).packed, self._local_networks()
+        ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
+        ids = [other for id_ in ids for other in cluster.attachments.beside(cluster.attachments[id_])]
+        endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
+        # Without an endpoint it is a virtual address, or a container so new that it is not indexed yet.
+        found = {each.network for each in endpoints} or {
+            n for n in local if contains(cluster.networks[n], ip)
+        }
+        networks = tuple(sorted(found & cluster.networks.keys()))
+        if not networks:
+            return None
+        namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
+        searches = not namespace and all(self._searches_first(cluster.attachments[id_]) for id_ in ids)
+        search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
+        return Client(networks, all(cluster.networks[id_].internal for id_ in networks), namespace, search)
+
+    def _searches_first(self, attachment: Attachment) -> bool:
+        """Tell whether a container may ask for web.corp.example before it asks for web."""
+        if attachment.owner.startswith("docker/"):
+            return self._resolvers.sets_ndots  # otherwise Docker sets ndots:0
+        return True
+
+    def may_reach(self, source: str, server: str) -> bool:
+        """Tell whether meshd's firewall lets a container send to a server, which may be a container too."""
+        if (source, server) not in self._reachable:
+            self._charge(0)
+            client, ip = self.client(source), Address(server, 0).packed
+            self._reachable[source, server] = client is not None and all(
+                (id_ in client.networks and not isolates_ports(network))
+                or server in [subnet.gateway for subnet in network.subnets]
+                for id_ in self._local_networks()
+                if contains(network := self._cluster.networks[id_], ip)
+            )
+        return self._reachable[source, server]
+
+    def _local_networks(self) -> list[NetworkId]:
+        """Return the networks that have a bridge and an endpoint on this host."""
+        networks = self._cluster.networks
+        used = self._cluster.endpoints.networks_of(self._cluster.me)
+        return [id_ for id_ in used if id_ in networks and networks[id_].driver not in LAN_DRIVERS]

@@ -1,0 +1,145 @@
+"""Receives DNS queries over UDP, with a kernel queue for each client.
+
+A client's first query arrives on the listening socket. meshd then binds another socket to the same port and
+connects it to the client's address with port 0, which matches every port of that client. A flood now
+overflows only the flooder's own socket, and the sockets are read in turn.
+"""
+
+import contextlib
+import functools
+import select
+import socket
+import struct
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import trio
+
+from meshd.dns import message
+from meshd.dns.directory import Directory
+from meshd.dns.relay import Relay, Router
+
+QUERY_MAX_BYTES = 4096
+QUEUES_MAX = 64  # the client that was quiet for longest loses its socket first
+QUEUE_BYTES = 1 << 20  # of kernel memory, about 1,200 queries
+BATCH = 128  # queries handled before other tasks get their turn; at least BATCH_MIN from each socket
+BATCH_MIN = 4
+
+_SO_RCVBUFFORCE, _SO_MEMINFO = 33, 55  # asm-generic/socket.h
+_MEMINFO = struct.Struct("=32xI")  # up to SK_MEMINFO_DROPS
+
+
+class UdpServer:
+    """Serves the listening UDP sockets. ``queries`` and ``refused`` are the counters of the metrics."""
+
+    def __init__(
+        self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
+    ) -> None:
+        self._directory, self._router, self._queries, self._refused = directory, router, queries, refused
+        self._relay = Relay(slots, refused)
+        self._epoll = select.epoll()
+        self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}  # with local address and client, or ""
+        self._queues: dict[str, socket.socket] = {}  # by client, least recently used first
+
+    def overflows(self) -> int:
+        """Return how many queries the kernel has dropped from the sockets that are open now."""
+        return sum(_drops(sock) for sock, _, _ in self._sockets.values())
+
+    async def run(self, listeners: Sequence[socket.socket]) -> None:
+        """Serve until cancelled, then close the sockets."""
+        try:
+            for listener in listeners:
+                self._watch(listener, "")
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._relay.run)
+                while True:
+                    await trio.lowlevel.wait_readable(self._epoll)
+                    ready = self._epoll.poll(0, BATCH // BATCH_MIN)
+                    for fd, _ in ready:
+                        if fd in self._sockets:
+                            self._read(*self._sockets[fd], BATCH // len(ready))
+        finally:
+            while self._sockets:
+                self._sockets.popitem()[1][0].close()
+            self._epoll.close()
+
+    def _read(self, sock: socket.socket, local: Any, client: str, most: int) -> None:
+        if client in self._queues:
+            self._queues[client] = self._queues.pop(client)
+        replies, answered = self._directory.replies, 0
+        while most > 0:
+            most -= 1
+            try:
+                packet, peer = sock.recvfrom(QUERY_MAX_BYTES + 1)
+                if not client and peer[0] not in self._queues and self._directory.client(peer[0]):
+                    self._open_queue(sock, local, peer[0])
+                reply = replies.get((peer[0], packet[2:]))
+                if reply is not None:
+                    sock.sendto(reply.pack(packet), peer)
+                    answered += 1
+                else:
+                    most -= 3  # parsing and relaying take longer
+                    self._handle(sock, local, packet, peer)
+            except BlockingIOError:
+                break
+            except OSError:
+                continue  # the client is gone
+        self._queries["answered"] += answered
+
+    def _handle(self, sock: socket.socket, local: Any, packet: bytes, peer: Any) -> None:
+        if not message.is_request(packet):
+            return
+        if self._directory.client(peer[0]) is None:
+            self._refused["unknown-client"] += 1
+        elif len(packet) > QUERY_MAX_BYTES:
+            self._refused["too-large"] += 1
+            sock.sendto(message.error(packet, message.REFUSED), peer)
+        elif (reply := self._directory.reply(peer[0], packet, tcp=False)) is not None:
+            self._queries["answered"] += 1
+            sock.sendto(reply, peer)
+        else:
+            self._queries["relayed"] += 1
+            route = self._router(socket.IPPROTO_UDP, local, peer)
+            self._relay.start(peer[0], packet, route, functools.partial(self._respond, local, peer))
+
+    def _respond(self, local: Any, peer: Any, reply: bytes) -> None:
+        """Send a relayed reply. The socket on which the query arrived may be closed by now."""
+        sock = self._queues.get(peer[0]) or next(s for s, at, _ in self._sockets.values() if at == local)
+        with contextlib.suppress(OSError):
+            sock.sendto(reply, peer)
+
+    def _open_queue(self, listener: socket.socket, local: Any, client: str) -> None:
+        """Give a client a socket of its own. If that fails, the client stays on the listening socket."""
+        if len(self._queues) >= QUEUES_MAX:
+            self._close_queue(next(iter(self._queues)))
+        with contextlib.suppress(OSError), contextlib.ExitStack() as on_error:
+            sock = on_error.enter_context(socket.socket(listener.family, socket.SOCK_DGRAM))
+            sock.setblocking(False)
+            for each in (sock, listener):
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                sock.bind(local)
+            finally:  # or any local process could bind the port too
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+            sock.connect((client, 0))
+            self._watch(sock, client)
+            self._queues[client] = sock
+            on_error.pop_all()
+
+    def _close_queue(self, client: str) -> None:
+        fd = self._queues[client].fileno()
+        self._read(*self._sockets[fd], BATCH)
+        del self._sockets[fd]
+        with self._queues.pop(client) as sock:
+            self._refused["queue-full"] += _drops(sock)
+
+    def _watch(self, sock: socket.socket, client: str) -> None:
+        with contextlib.suppress(PermissionError):  # the kernel doubles the value
+            sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, QUEUE_BYTES // 2 if client else QUEUE_BYTES)
+        self._epoll.register(sock, select.EPOLLIN)
+        self._sockets[sock.fileno()] = sock, sock.getsockname(), client
+
+
+def _drops(sock: socket.socket) -> int:
+    return int(_MEMINFO.unpack(sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))[0])

@@ -1,0 +1,102 @@
+"""Finds the server that a redirected DNS query was addressed to, and reports that server as unreachable.
+
+Neither call waits, so the event loop makes them itself. Layouts: linux/netfilter/nfnetlink_conntrack.h.
+"""
+
+import contextlib
+import socket
+import struct
+from typing import Any, NamedTuple
+
+from meshd.kernel.firewall import conntrack as ct
+from meshd.kernel.netlink import frames
+from meshd.kernel.netlink.frames import attribute, nested
+from meshd.kernel.netlink.netlink import NETLINK_NETFILTER
+
+UNREACHABLE_PRIORITY = 0x53_0001
+"""The packet priority with which ``send_unreachable`` asks the redirect table for an ICMP error."""
+
+_TRANSPARENT = {socket.AF_INET: (socket.IPPROTO_IP, 19), socket.AF_INET6: (socket.IPPROTO_IPV6, 75)}
+"""IP_TRANSPARENT and IPV6_TRANSPARENT, which allow a foreign source address."""
+
+_TUPLE_AT = frames.HEADER_BYTES + 4  # after struct nfgenmsg
+_TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 16 + size}x{size}s16xH") for size in (4, 16)}
+"""Destination address and source port of the original tuple, with which the kernel's answer always begins."""
+
+
+class Flow(NamedTuple):
+    """A connection as the container sees it."""
+
+    client: str
+    client_port: int
+    server: str
+
+
+class Flows:
+    """Looks connections up in conntrack."""
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        self._prefixes: dict[tuple[int, Any], tuple[bytes, bytes, bytes]] = {}
+        with contextlib.suppress(OSError):
+            kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+            self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
+
+    def close(self) -> None:
+        """Close the netlink socket."""
+        if self._socket is not None:
+            self._socket.close()
+
+    def find(self, protocol: int, local: Any, peer: Any) -> Flow | None:
+        """Return the connection between two socket addresses, or None if conntrack does not know it."""
+        if self._socket is None:
+            return None
+        family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
+        if (protocol, local) not in self._prefixes:
+            self._prefixes[protocol, local] = _request(family, protocol, local)
+        head, middle, tail = self._prefixes[protocol, local]
+        try:
+            ip = socket.inet_pton(family, peer[0])
+            self._socket.send(head + ip + middle + peer[1].to_bytes(2, "big") + tail)
+            answer = self._socket.recv(4096)
+        except OSError:
+            return None
+        if frames.HEADER.unpack_from(answer)[1] == frames.NLMSG_ERROR:
+            return None
+        server, port = _TUPLES[len(ip)].unpack_from(answer)
+        return Flow(peer[0], port, socket.inet_ntop(family, server))
+
+
+def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
+    """Pack a lookup by reply tuple, and cut it where the peer's address and port go."""
+    ip = socket.inet_pton(family, local[0])
+    size = len(ip)
+    ips = attribute(ct.CTA_IP_SRC[size], ip) + attribute(ct.CTA_IP_DST[size], bytes(size))
+    ports = attribute(ct.CTA_PROTO_NUM, bytes([protocol]))
+    ports += attribute(ct.CTA_PROTO_SRC_PORT, local[1].to_bytes(2, "big"))
+    ports += attribute(ct.CTA_PROTO_DST_PORT, bytes(2))
+    body = nested(ct.CTA_TUPLE_REPLY, nested(ct.CTA_TUPLE_IP, ips) + nested(ct.CTA_TUPLE_PROTO, ports))
+    packed = frames.request(ct.SUBSYSTEM << 8 | ct.IPCTNL_MSG_CT_GET, 0, bytes([family, 0, 0, 0]) + body)
+    ip_at = _TUPLE_AT + 16 + size
+    return packed[:ip_at], packed[ip_at + size : -4], packed[-2:]
+
+
+def send_unreachable(flow: Flow) -> bool:
+    """Send a container the ICMP error that it would have received for its query. Return whether that worked.
+
+    The daemon may not open raw sockets. It sends an empty datagram with the query's addresses and ports
+    instead, which the redirect table rejects. The kernel then addresses the ICMP error to the container.
+    """
+    family = socket.AF_INET6 if ":" in flow.client else socket.AF_INET
+    with (
+        contextlib.suppress(OSError),
+        socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock,
+    ):
+        sock.setsockopt(*_TRANSPARENT[family], 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, UNREACHABLE_PRIORITY)
+        sock.bind((flow.client, flow.client_port))
+        try:
+            sock.sendto(b"", (flow.server, 53))
+        except PermissionError:
+            return True
+    return False
