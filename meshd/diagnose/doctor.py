@@ -61,7 +61,7 @@ WATCHED: dict[str, tuple[str, ...]] = {
     "other programs": ("kernel-fight", "shadowed-sockets"),
     "neighbour tables": ("neighbours",),
     "checksums": ("checksum-offload",),
-    "names": ("names", "docker-names"),
+    "names": ("names", "docker-names", "docker-dns"),
     "settings": ("restart-needed", "metrics"),
     "Docker": ("no-docker",),
 }

@@ -160,7 +160,7 @@ async def bind(cluster: Cluster, wanted: Wanted) -> Item:
         there = with_subnets(cluster, asked.subnets)
         if there is not None:
             check_fit(networks.facts(there), wanted)
-            check_kind(networks.facts(there), asked)
+            check_kind(networks.facts(there), asked, wanted.options)
         item = there or await networks.create_network(cluster, asked)
         try:
             await _keep(cluster, wanted, item, msgspec.json.encode(asked).decode())

@@ -1,4 +1,6 @@
-"""Names Docker's endpoints after their containers, of which Docker tells a network driver nothing.
+"""Names Docker's endpoints after their containers, whose names Docker does not tell a network driver.
+
+Docker 29 passes the container's name to the IPAM driver (ipam.py), but neither aliases nor later renames.
 
 Who may use the engine's socket is root, so the daemon, which many hosts talk to, may not. A program of its own reads the names
 (namesender.py): systemd starts it once the daemon connects to its socket, which is when the first endpoint of Docker's comes.
@@ -17,6 +19,7 @@ import trio
 from meshd.config import API_READ_BYTES, Settings
 from meshd.docker import engine
 from meshd.docker.binding import OWNER
+from meshd.docker.dnswarning import DnsWarning
 from meshd.docker.engine import Called
 from meshd.endpoints import amend
 from meshd.errors import MeshdError
@@ -43,6 +46,7 @@ class ContainerNames:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.wanted = trio.Event()
+        self.dns_warning = DnsWarning(cluster)
 
     async def run(self) -> None:
         """Follow the names for ever, also while the engine is away."""
@@ -84,6 +88,9 @@ class ContainerNames:
                 await amend.rename(self._cluster, id_, name, called.aliases)
             except MeshdError as error:
                 log.info("container not named", container=called.name, error=error.what)
+        if called.docker:
+            self.dns_warning.docker_is(called.docker)
+            self.dns_warning.review()
 
     def _endpoint(self, docker_endpoint: str) -> EndpointId | None:
         for id_, attachment in self._cluster.attachments.items():

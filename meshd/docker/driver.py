@@ -1,6 +1,6 @@
 """Docker's NetworkDriver calls. Answers come from this host's own state. Docker is never asked: it waits for the answer.
 
-The calls of one container's life (dockerd 20.10 to 28): CreateEndpoint, Join, ProgramExternalConnectivity, EndpointOperInfo
+The calls of one container's life (dockerd 20.10 to 29): CreateEndpoint, Join, ProgramExternalConnectivity, EndpointOperInfo
 now and then; at its end RevokeExternalConnectivity, Leave (dockerd puts the container's end of the veth pair back into the
 host's namespace), DeleteEndpoint. Each of the last three may never come, and any may come twice.
 """
@@ -17,19 +17,18 @@ from meshd.api.body import convert, decode
 from meshd.api.views import default_routes, routes_inside
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
-from meshd.endpoints import amend, publish, reserved
+from meshd.endpoints import amend, reserved
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, detach_ahead, release_vanished
-from meshd.endpoints.publish import PROTOCOL_NAMES
-from meshd.endpoints.request import AttachRequest, check
+from meshd.endpoints.request import Attached, AttachRequest, check
 from meshd.errors import BadRequest, InUse, NotFound
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
-from meshd.plan.publish import Publication, check_count
 from meshd.plan.recovered import is_recovered
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.docker import SHORT_ID, Wanted
+from meshd.state.networks.lan import LAN_DRIVERS
 from meshd.state.networks.subnets import parse_prefix
 
 ADDRESS_SPACE = "meshd"  # the only one: addresses are unique in the cluster whoever asks
@@ -37,9 +36,8 @@ ANY_POOLS = ("0.0.0.0/0", "::/0")
 """What Docker's ``--ipam-driver null`` gives: no address of its own."""
 
 PREFIX = "eth"
-PORTS = (49153, 65535)  # what -P and -p PORT draw a host port from: Docker's own range
 ENDPOINT_OPTIONS = ("name", "alias", "allow")
-"""What ``--driver-opt`` of an endpoint may say. Docker tells a driver no container's name."""
+"""What ``--driver-opt`` of an endpoint may say."""
 
 
 async def activate(cluster: Cluster, _ask: cnm.Nothing) -> dict[str, object]:
@@ -58,6 +56,8 @@ async def not_in_swarm(_cluster: Cluster, _ask: cnm.Nothing) -> cnm.Nothing:
 async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> cnm.Nothing:
     """Decide which network this Docker network is, once and for all."""
     await docker.bind(cluster, _wanted(ask))
+    if cnm.IPV4 in (ask.Options or {}):
+        cluster.container_names.dns_warning.docker_is(28)
     return cnm.Nothing()
 
 
@@ -112,6 +112,8 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
     await _replace(cluster, network, ips, ask)
     kept = await reserved.take(cluster, network, ips)
     wanted = wanted._replace(owner=docker.owner(ask.NetworkID, ask.EndpointID), reserved=kept)
+    if kept is not None and kept.container and "name" not in (ask.Options or {}):
+        wanted = wanted._replace(request=msgspec.structs.replace(wanted.request, name=kept.container))
     try:
         found = await attach(cluster, wanted)
     except InUse as error:
@@ -119,6 +121,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
     finally:
         if kept is not None:
             reserved.free(cluster, network.id, kept.endpoint)
+    _check_resolvers(cluster, found, ask)
     has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
     # Docker sets the MAC that it is told on the device, and the kernel refuses that for an ipvlan.
     fixed_mac = networks.facts(network).driver == "ipvlan"
@@ -131,8 +134,20 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
     )
 
 
+def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint) -> None:
+    """Warn if the container will not find the cluster's names."""
+    network, warning = networks.facts(found.network), cluster.container_names.dns_warning
+    # Docker never shows the resolvers for an internal network, and those of a LAN are not meshd's business.
+    if not (network.internal or network.driver in LAN_DRIVERS or (ask.Options or {}).get(cnm.DNS_SERVERS)):
+        warning.inherits_resolvers(found.id)
+    warning.review()
+
+
 def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
     """Read the endpoint's name, aliases and what it is allowed to send from --driver-opt. Raises BadRequest."""
+    if (ask.Options or {}).get(cnm.IFNAME):
+        what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
+        raise BadRequest(what, "leave it out (in Compose: interface_name)")
     texts = convert(own_options(ask.Options, "driver-opt", ENDPOINT_OPTIONS), cnm.Strings, "--driver-opt")
     aliases, allow = ([*filter(None, texts.get(key, "").split(","))] for key in ("alias", "allow"))
     return {"name": texts.get("name", ask.EndpointID[:SHORT_ID]), "aliases": aliases, "allow": allow}
@@ -176,6 +191,7 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
     await detach_ahead(cluster, id_)
     # Only now: where detaching fails Docker forgets the endpoint, and housekeeping detaches it.
     cluster.locks.left.discard(id_)
+    cluster.container_names.dns_warning.review()
     return cnm.Nothing()
 
 
@@ -205,7 +221,7 @@ async def oper_info(cluster: Cluster, ask: cnm.OfEndpoint) -> dict[str, object]:
 
 async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     """Say which device dockerd is to move into the container, and the container's routes."""
-    id_ = _endpoint(cluster, ask.NetworkID, ask.EndpointID)
+    id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     await amend.place(cluster, id_, f"docker:{ask.SandboxKey}")
     endpoint = cluster.endpoints[id_]
@@ -248,7 +264,7 @@ def _routes_there(cluster: Cluster, id_: EndpointId) -> set[str]:
     }
 
 
-def _endpoint(cluster: Cluster, docker_network: str, docker_endpoint: str) -> EndpointId:
+def live_endpoint(cluster: Cluster, docker_network: str, docker_endpoint: str) -> EndpointId:
     """Find a live endpoint by Docker's ids. Raises NotFound."""
     id_ = docker.endpoint_of(cluster, docker_network, docker_endpoint)
     if id_ is None or id_ not in cluster.endpoints:
@@ -263,42 +279,4 @@ async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is not None:
         cluster.locks.left.add(id_)
-    return cnm.Nothing()
-
-
-# --- published ports ----------------------------------------------------------------------------------------
-async def program(cluster: Cluster, ask: cnm.External) -> cnm.Nothing:
-    """Publish a container's ports. Docker asks it of the one network that is the container's way out."""
-    bindings = convert((ask.Options or {}).get(cnm.PORTMAP) or [], list[cnm.Binding], "-p")
-    check_count(len(bindings))
-    if not bindings:
-        return cnm.UNCHANGED
-    id_ = _endpoint(cluster, ask.NetworkID, ask.EndpointID)
-    if cluster.endpoints[id_].published:
-        return cnm.UNCHANGED
-    fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
-    others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
-    await amend.publish_ports(cluster, id_, await publish.choose(cluster, others, fixed))
-    return cnm.Nothing()
-
-
-def _port(said: cnm.Binding) -> publish.Choice:
-    """Read one -p. Raises BadRequest."""
-    protocol = PROTOCOL_NAMES.get(said.Proto)
-    if protocol is None:
-        raise BadRequest(f"-p: protocol {said.Proto} is not one of tcp, udp, sctp")
-    first, last = PORTS
-    if said.HostPort:
-        first, last = said.HostPort, max(said.HostPort, said.HostPortEnd)
-    where = f"[{said.HostIP}]:" if ":" in said.HostIP else f"{said.HostIP}:" if said.HostIP else ""
-    one = Publication.parse(f"{where}{first}:{said.Port}/{protocol}")
-    return publish.Choice(one, last, anywhere=not said.HostPort)
-
-
-async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
-    """Publish nothing any more."""
-    id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
-    if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
-        return cnm.UNCHANGED
-    await amend.publish_ports(cluster, id_, ())
     return cnm.Nothing()

@@ -1,6 +1,6 @@
 """Asks Docker's engine what its containers are called, and follows what changes of it.
 
-Only GET requests are made, and only names, aliases and endpoint ids are passed on: what the engine shows of a container has
+Only GET requests are made, and only names, endpoint ids and the version are passed on: what the engine shows of a container has
 its secrets too.
 """
 
@@ -25,6 +25,7 @@ ALIASES_MAX = 64  # as in model.Endpoint
 
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # the header in each answer
 FILTERS = '{"type":["network","container"],"event":["connect","start","rename"]}'
 
 
@@ -34,6 +35,7 @@ class Called(msgspec.Struct, frozen=True, omit_defaults=True):
     endpoint: str
     name: str = ""
     aliases: tuple[str, ...] = ()
+    docker: int = 0  # the engine's major version, 0 if unknown
 
 
 class Plugged(msgspec.Struct, frozen=True):
@@ -41,6 +43,9 @@ class Plugged(msgspec.Struct, frozen=True):
 
     EndpointID: str = ""
     Aliases: list[str] | None = None
+    DNSNames: list[str] | None = (
+        None  # from Docker 25 on; later engines list the hostname and short id only here
+    )
     DriverOpts: dict[str, str] | None = None
 
 
@@ -93,18 +98,18 @@ async def follow(path: str) -> AsyncGenerator[list[Called], None]:
     """Yield [] once the engine answers, then the endpoints of each container that runs, then those of each that starts, is
     connected or renamed, until the stream of events ends. Raises UNANSWERED, trio.TooSlowError."""
     async with _Exchange(path) as events:
-        await events.ask(f"/events?filters={quote(FILTERS)}")
+        version = await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
         for listed in await _get(path, "/containers/json", list[Listed]):
-            yield await _look(path, listed.Id)
+            yield await _look(path, listed.Id, version)
         async with contextlib.aclosing(events.lines()) as lines:
             async for line in lines:
                 container = msgspec.json.decode(line, type=Event).container
                 if container:
-                    yield await _look(path, container)
+                    yield await _look(path, container, version)
 
 
-async def _look(path: str, container: str) -> list[Called]:
+async def _look(path: str, container: str, version: int) -> list[Called]:
     """Ask about a container; [] where it has gone meanwhile or the engine does not answer about it."""
     try:
         found = await _get(path, f"/containers/{quote(container, safe='')}/json", Container)
@@ -114,16 +119,16 @@ async def _look(path: str, container: str) -> list[Called]:
         log.info("container not named", container=container, error=f"no answer within {ANSWER_S:g} s")
         return []
     plugged = (found.NetworkSettings.Networks or {}).values()
-    return [_called(found.Name.removeprefix("/"), each) for each in plugged if each.EndpointID]
+    return [_called(found.Name.removeprefix("/"), each, version) for each in plugged if each.EndpointID]
 
 
-def _called(name: str, plugged: Plugged) -> Called:
+def _called(name: str, plugged: Plugged, version: int) -> Called:
     """Name an endpoint after its container, unless --driver-opt gave it another name. What cannot be a name is left out."""
     options = plugged.DriverOpts or {}
-    told = [*options.get("alias", "").split(","), *(plugged.Aliases or [])]
+    told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]
     aliases = [alias for alias in dict.fromkeys(told) if NAME.fullmatch(alias) and alias != name]
     own = "name" in options or not NAME.fullmatch(name)
-    return Called(plugged.EndpointID, "" if own else name, tuple(aliases[:ALIASES_MAX]))
+    return Called(plugged.EndpointID, "" if own else name, tuple(aliases[:ALIASES_MAX]), version)
 
 
 async def _get(path: str, what: str, form: type[T]) -> T:
@@ -148,8 +153,8 @@ class _Exchange:
     async def __aexit__(self, *_: object) -> None:
         await trio.aclose_forcefully(self._stream)
 
-    async def ask(self, path: str) -> None:
-        """Send the request and read the head of the answer."""
+    async def ask(self, path: str) -> int:
+        """Send the request and read the head of the answer. Return the engine's major version, 0 if unknown."""
         headers = [("Host", "docker"), ("Connection", "close")]
         request = self._http.send(h11.Request(method="GET", target=path, headers=headers))
         with trio.fail_after(ANSWER_S):
@@ -157,6 +162,8 @@ class _Exchange:
             head = await self._event()
         if not isinstance(head, h11.Response) or head.status_code != 200:
             raise Refused(f"{path} answered {getattr(head, 'status_code', 'nothing')}")
+        version = SERVER.match(dict(head.headers).get(b"server", b""))
+        return int(version[1]) if version else 0
 
     async def body(self) -> bytes:
         """Read the whole answer."""

@@ -12,6 +12,7 @@ from meshd.addresses.singles import who_has
 from meshd.docker import binding
 from meshd.docker import protocol as cnm
 from meshd.docker.driver import own_options
+from meshd.docker.engine import NAME
 from meshd.endpoints import reserved
 from meshd.endpoints.detach import detach, release_vanished
 from meshd.endpoints.gone import gone
@@ -128,11 +129,22 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
         if wanted is not None:
             await _give_up(cluster, item, wanted.packed)
         want = None if wanted is None else wanted.packed
-        found = await reserved.reserve(cluster, item, pool.subnet, want, pool.range)
+        found = await reserved.reserve(
+            cluster, item, pool.subnet, want, pool.range, _container_name(cluster, ask)
+        )
         ip = next(ip for ip in found.allotted.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
         length = Layout.of(item).length_of(ip)  # of another subnet than the pool's, where that one is full
     return {"Address": f"{given}/{length}", "Data": {}}
+
+
+def _container_name(cluster: Cluster, ask: cnm.RequestAddress) -> str:
+    """Return the container's name, or "" if Docker does not pass it or an endpoint cannot have it."""
+    name = (ask.Options or {}).get(cnm.CONTAINER_NAME)
+    if not isinstance(name, str):
+        return ""
+    cluster.container_names.dns_warning.docker_is(29)
+    return name if NAME.fullmatch(name) else ""
 
 
 def _wanted(text: str, subnet: Prefix) -> Ip | None:

@@ -12,7 +12,7 @@ import trio
 from meshd.api.body import decode
 from meshd.api.credentials import Access
 from meshd.api.exchange import Request, Response, audit
-from meshd.docker import driver, ipam
+from meshd.docker import driver, ipam, ports
 from meshd.docker import protocol as cnm
 from meshd.endpoints.gone import make_way
 from meshd.errors import Conflict, Forbidden, MeshdError
@@ -49,8 +49,8 @@ METHODS: dict[str, Method] = {
     "/NetworkDriver.DeleteEndpoint": Method(cnm.OfEndpoint, driver.delete_endpoint, "docker-detach"),
     "/NetworkDriver.Join": Method(cnm.Join, driver.join),
     "/NetworkDriver.Leave": Method(cnm.OfEndpoint, driver.leave),
-    "/NetworkDriver.ProgramExternalConnectivity": Method(cnm.External, driver.program, "docker-publish"),
-    "/NetworkDriver.RevokeExternalConnectivity": Method(cnm.OfEndpoint, driver.revoke, "docker-unpublish"),
+    "/NetworkDriver.ProgramExternalConnectivity": Method(cnm.External, ports.program, "docker-publish"),
+    "/NetworkDriver.RevokeExternalConnectivity": Method(cnm.OfEndpoint, ports.revoke, "docker-unpublish"),
     "/NetworkDriver.DiscoverNew": _always({}),  # gossip knows which hosts there are
     "/NetworkDriver.DiscoverDelete": _always({}),
     "/NetworkDriver.AllocateNetwork": Method(cnm.Nothing, driver.not_in_swarm),

@@ -118,7 +118,7 @@ class RequestAddress(msgspec.Struct, frozen=True):
 
     PoolID: Text
     Address: Text = ""
-    Options: Strings | None = None
+    Options: Labels | None = None
 
 
 class ReleaseAddress(msgspec.Struct, frozen=True):
@@ -129,9 +129,14 @@ class ReleaseAddress(msgspec.Struct, frozen=True):
 
 
 GENERIC = "com.docker.network.generic"
+IPV4 = "com.docker.network.enable_ipv4"  # from Docker 28 on
 IPV6 = "com.docker.network.enable_ipv6"
 INTERNAL = "com.docker.network.internal"
 PORTMAP = "com.docker.network.portmap"
+IPV4_GATEWAY_ONLY = "com.docker.network.driver.private.no_proxy_6to4"  # another network is the IPv6 gateway
+CONTAINER_NAME = "com.docker.network.endpoint.name"  # in RequestAddress, from Docker 29 on
+DNS_SERVERS = "com.docker.network.endpoint.dnsservers"  # only if --dns or daemon.json names any
+IFNAME = "com.docker.network.endpoint.ifname"
 GATEWAY = "com.docker.network.gateway"
 REQUEST_TYPE = "RequestAddressType"
 DOCKERS_OWN = "com.docker."

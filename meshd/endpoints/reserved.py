@@ -25,10 +25,15 @@ RESERVED_S = 60.0
 
 
 async def reserve(
-    cluster: Cluster, network: Item, subnet: Prefix, want: bytes | None, within: Prefix | None = None
+    cluster: Cluster,
+    network: Item,
+    subnet: Prefix,
+    want: bytes | None,
+    within: Prefix | None = None,
+    container: str = "",
 ) -> Reserved:
     """Reserve an address of the subnet's family: ``want``, or any in ``within``, or any of the subnet and, once it is full,
-    of the network's others.
+    of the network's others. ``container``: the name of the container that it is for, if known.
 
     Where an address of the other family was reserved a moment ago, it is for the same endpoint, and both share an index.
     Raises as attach does.
@@ -51,7 +56,9 @@ async def reserve(
         else:
             allotted = await singles.allot(to, wanted, alone=True)
     until, families = cluster.now() + RESERVED_S, frozenset((subnet.version,))
-    made = Reserved(network.id, to.endpoint, allotted, until, families, named=want is not None)
+    made = Reserved(
+        network.id, to.endpoint, allotted, until, families, named=want is not None, container=container
+    )
     cluster.locks.reserved[to.endpoint] = made
     space.fetch_ahead(cluster, network)
     return made

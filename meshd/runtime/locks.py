@@ -30,6 +30,7 @@ class Reserved(msgspec.Struct, frozen=True):
     until: float
     families: frozenset[int]
     named: bool = False
+    container: str = ""  # its name, where the runtime gives it with the request for an address
 
 
 class Locks:

@@ -16,6 +16,7 @@ import trio
 from meshd.addresses.asks import answer_for
 from meshd.config import Settings
 from meshd.dns.server import Resolver
+from meshd.docker.containernames import ContainerNames
 from meshd.endpoints.adopt import Adoption
 from meshd.endpoints.attach import attach as attach_checked
 from meshd.endpoints.request import check
@@ -390,6 +391,7 @@ class FakeCluster:
         self.bridges, self.alarms, self.records = {}, {}, {}
         self.events = EventBus(lambda: 1234.5)
         self.locks = Locks()
+        self.container_names = ContainerNames(self)
         self.adoption, self.kept = Adoption(), frozenset()
         self.reconciler = FakeReconciler(self)
         self.kernel = FakeKernel(self.reconciler.being_made)

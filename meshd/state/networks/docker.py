@@ -2,12 +2,13 @@
 fits. Docker chooses subnets and gateways before it asks. Unknown options are refused, not ignored."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, Network, Subnet
+from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.lan import MODES, mode_of, parent_of
 from meshd.state.networks.request import NAME, OPTIONS, NetworkRequest
 
@@ -121,8 +122,11 @@ def check_fit(facts: Network, wanted: Wanted) -> None:
         )
 
 
-def check_kind(facts: Network, asked: NetworkRequest) -> None:
-    """Refuse a network that has the subnets, but is of another kind. Raises Conflict."""
+def check_kind(facts: Network, asked: NetworkRequest, given: Collection[str] = ()) -> None:
+    """Refuse a network that has the subnets, but is of another kind. Raises Conflict.
+
+    ``given``: the options that the user named. ``asked`` does not tell a switch that is turned off from one left out.
+    """
     there: dict[str, object] = {"driver": facts.driver, "parent": parent_of(facts), **facts.options}
     want: dict[str, object] = {"driver": asked.driver, "parent": asked.parent, **asked.options}
     if facts.driver in MODES:
@@ -130,10 +134,11 @@ def check_kind(facts: Network, asked: NetworkRequest) -> None:
     for key, was, said in (
         ("mtu", facts.mtu, asked.mtu),
         ("vni", facts.vni, asked.vni),
-        ("host-access", facts.host_access, asked.host_access or None),
-        ("broadcast", facts.broadcast, asked.broadcast or None),
+        ("host-access", facts.host_access, asked.host_access),
+        ("broadcast", facts.broadcast, asked.broadcast),
+        ("encrypted", is_encrypted(facts), "encrypted" in asked.options),
     ):
-        if said is not None:
+        if said or key in given:
             there[key], want[key] = was, said
     for key, value in want.items():
         if value != there.get(key):

@@ -9,7 +9,7 @@ from meshd.api.exchange import Request
 from meshd.api.routes import Api
 from meshd.endpoints.request import AttachRequest, Netns
 from tests.unit.cni.cni_calls import Runtime
-from tests.unit.docker.test_docker_driver import Engine, site
+from tests.unit.docker.dockerd import Engine, site
 from tests.unit.fake_cluster import BOOT, attach
 
 

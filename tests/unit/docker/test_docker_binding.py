@@ -20,7 +20,7 @@ from meshd.model import DockerNetwork, Subnet
 from meshd.networks.removal import remove_network
 from meshd.state.addresses.usage import Usage
 from meshd.state.networks.docker import Wanted
-from tests.unit.docker.test_docker_driver import EP, EP2, NET, NET2, Engine, blue, site
+from tests.unit.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
 from tests.unit.fake_cluster import World, free_counts
 
 V4, V6 = Subnet("10.1.0.0/20", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")

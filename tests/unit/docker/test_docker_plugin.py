@@ -11,7 +11,7 @@ from meshd.errors import BadRequest
 from meshd.model import Kind
 from meshd.networks.removal import remove_network
 from meshd.state.addresses.usage import Usage
-from tests.unit.docker.test_docker_driver import EP, EP2, EP3, NET, NET2, Engine, blue, site
+from tests.unit.docker.dockerd import EP, EP2, EP3, NET, NET2, Engine, blue, site
 from tests.unit.fake_cluster import BOOT, World, attach, free_counts
 
 IDS = {"NetworkID": NET, "EndpointID": EP}

@@ -23,7 +23,7 @@ YARD = Network("yard", "macvlan", (V4,), options={"parent": "eth0", "mode": "vep
         (BLUE, {"vni": 1}, "vni is 7, not 1"),
         (BLUE, {"host_access": True}, "host-access is no, not yes"),
         (BLUE, {"broadcast": True}, "broadcast is no, not yes"),
-        (BLUE, {"options": {"encrypted": ""}}, "encrypted is unset, not yes"),
+        (BLUE, {"options": {"encrypted": ""}}, "encrypted is no, not yes"),
         (YARD, {"driver": "macvlan", "mode": "vepa"}, "parent is eth0, not unset"),
         (YARD, {"driver": "macvlan", "parent": "eth0"}, "mode is vepa, not bridge"),
     ],
@@ -33,6 +33,13 @@ def test_a_network_of_another_kind_is_refused_with_both_values(network, asked, w
         check_kind(network, NetworkRequest("n", **asked))
     assert caught.value.what == f"network {network.name} has subnet 10.1.0.0/24 already; its {words}"
     assert ("another LAN" in caught.value.hint) == words.startswith("parent")
+
+
+@pytest.mark.parametrize("option", ["host-access", "broadcast", "encrypted"])
+def test_a_switch_that_is_turned_off_does_not_fit_a_network_that_has_it_on(option):
+    network = replace(BLUE, host_access=True, broadcast=True, options={"encrypted": "yes"})
+    with pytest.raises(Conflict, match=f"its {option} is yes, not no"):
+        check_kind(network, read(Wanted("id", {option: "false"}, (V4,))), [option])
 
 
 V6 = Subnet("fd00:1::/64", "fd00:1::1")

@@ -1,0 +1,55 @@
+"""Warns when Docker 28 or later starts a container that will not find the cluster's names.
+
+From version 28 on, Docker's embedded DNS server asks inherited resolvers from the host's network namespace,
+where meshd cannot tell which container is asking. Only resolvers from `--dns` or daemon.json are still asked
+from the container. A driver cannot set them, but CreateEndpoint shows whether they are set.
+"""
+
+import structlog
+
+from meshd.model import EndpointId
+from meshd.runtime.cluster import Cluster
+
+log = structlog.get_logger("meshd.docker")
+
+FIRST_AFFECTED = 28
+ALARM = "docker-dns"
+REMEDY = (
+    'add "dns": ["RESOLVER"] to /etc/docker/daemon.json and restart Docker, or use docker run --dns RESOLVER; '
+    "RESOLVER is a name server of this host"
+)
+
+
+class DnsWarning:
+    """Logs each affected container once, and keeps an alarm up while one of them runs."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._version = 0  # Docker's major version, 0 until a call or the engine reveals it
+        self._logged: dict[EndpointId, bool] = {}  # the endpoints without resolvers of their own
+
+    def docker_is(self, version: int) -> None:
+        """Note Docker's major version, or the lowest one that can have made a call."""
+        self._version = version
+
+    def inherits_resolvers(self, endpoint: EndpointId) -> None:
+        """Note an endpoint whose container has no resolvers of its own."""
+        self._logged.setdefault(endpoint, False)
+
+    def review(self) -> None:
+        """Log new cases, and raise or end the alarm."""
+        endpoints = self._cluster.endpoints
+        self._logged = {id_: logged for id_, logged in self._logged.items() if id_ in endpoints}
+        if self._version < FIRST_AFFECTED or not self._logged:
+            self._cluster.calm(ALARM)
+            return
+        for id_ in [id_ for id_, logged in self._logged.items() if not logged]:
+            log.warning(
+                "container will not find the cluster's names", container=endpoints[id_].name, hint=REMEDY
+            )
+            self._logged[id_] = True
+        self._cluster.alarm(
+            ALARM,
+            "some Docker containers cannot resolve the names of other hosts' containers, because Docker "
+            f"{FIRST_AFFECTED} and later send their DNS queries from the host: {REMEDY}",
+        )

@@ -1,0 +1,86 @@
+"""Docker's calls that publish a container's ports, and that withdraw them.
+
+Docker makes them for the network that is the container's gateway. From version 28 on, a container can have
+one gateway for IPv4 and another for IPv6. Docker then asks both networks for all ports, and each publishes
+them in its own family.
+"""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from meshd.api.body import convert
+from meshd.docker import binding as docker
+from meshd.docker import protocol as cnm
+from meshd.docker.driver import live_endpoint
+from meshd.endpoints import amend, publish
+from meshd.errors import BadRequest
+from meshd.model import EndpointId
+from meshd.plan.publish import Publication, check_count, readable
+from meshd.runtime.cluster import Cluster
+
+PORTS = (49153, 65535)  # what -P and -p PORT draw a host port from: Docker's own range
+
+
+async def program(cluster: Cluster, ask: cnm.External) -> cnm.Nothing:
+    """Publish a container's ports."""
+    options = ask.Options or {}
+    bindings = convert(options.get(cnm.PORTMAP) or [], list[cnm.Binding], "-p")
+    check_count(len(bindings))
+    if not bindings:
+        return cnm.UNCHANGED
+    id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
+    if cluster.endpoints[id_].published:
+        return cnm.UNCHANGED
+    if (other := _other_gateway(cluster, id_)) is not None:
+        mine, its = (4, 6) if options.get(cnm.IPV4_GATEWAY_ONLY) else (6, 4)
+        ports = _published(cluster, other)
+        await amend.redistribute_ports(cluster, {other: _in_family(ports, its), id_: _in_family(ports, mine)})
+        return cnm.Nothing()
+    fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
+    others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
+    await amend.publish_ports(cluster, id_, await publish.choose(cluster, others, fixed))
+    return cnm.Nothing()
+
+
+async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
+    """Stop publishing on this endpoint. If the container has a second gateway, that one takes the ports over."""
+    id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
+    if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
+        return cnm.UNCHANGED
+    if (other := _other_gateway(cluster, id_)) is not None:
+        ports = [*_published(cluster, other), *_published(cluster, id_)]
+        await amend.redistribute_ports(cluster, {id_: [], other: ports})
+    await amend.publish_ports(cluster, id_, ())
+    return cnm.Nothing()
+
+
+def _other_gateway(cluster: Cluster, id_: EndpointId) -> EndpointId | None:
+    """Return the container's endpoint on another network that publishes ports, if there is one."""
+    network = cluster.endpoints[id_].network
+    for sibling in cluster.attachments.beside(cluster.attachments[id_]):
+        endpoint = cluster.endpoints.get(sibling)
+        if endpoint is not None and endpoint.network != network and endpoint.published:
+            return sibling
+    return None
+
+
+def _published(cluster: Cluster, id_: EndpointId) -> list[Publication]:
+    return [*readable(cluster.endpoints[id_].published)]
+
+
+def _in_family(ports: Iterable[Publication], family: int) -> list[Publication]:
+    return [msgspec.structs.replace(one, family=family) for one in ports if family in one.families()]
+
+
+def _port(said: cnm.Binding) -> publish.Choice:
+    """Read one -p. Raises BadRequest."""
+    protocol = publish.PROTOCOL_NAMES.get(said.Proto)
+    if protocol is None:
+        raise BadRequest(f"-p: protocol {said.Proto} is not one of tcp, udp, sctp")
+    first, last = PORTS
+    if said.HostPort:
+        first, last = said.HostPort, max(said.HostPort, said.HostPortEnd)
+    where = f"[{said.HostIP}]:" if ":" in said.HostIP else f"{said.HostIP}:" if said.HostIP else ""
+    one = Publication.parse(f"{where}{first}:{said.Port}/{protocol}")
+    return publish.Choice(one, last, anywhere=not said.HostPort)
