@@ -27,6 +27,9 @@ discovery, by which it is found over IPv6, tells of the bridge's own addresses a
 else's if not. Encrypted networks' frames are taken from the tunnel alone. Their devices have IPv6 sockets, which no frame
 over IPv4 reaches.
 
+``prerouting``, ``output``: these run just before other programs' DNAT. podman's bridge has a rule for the same
+port of a container on both networks, and at equal priority the table that was created last would win.
+
 ``postrouting``: a neighbour that uses the host's address for a published port is masqueraded: else the answer would go
 to it directly, without translation. With br_netfilter the bridge translates and the neighbour's address stays.
 On a Kubernetes network kube-proxy's translations are routed out through the host's own device. They keep the pod's
@@ -159,12 +162,12 @@ _INET = """\
 	}
 
 	chain m_prerouting {
-		type nat hook prerouting priority dstnat; policy accept;
+		type nat hook prerouting priority dstnat - 1; policy accept;
 		fib daddr type local jump m_published
 	}
 
 	chain m_output {
-		type nat hook output priority -100; policy accept;
+		type nat hook output priority -101; policy accept;
 		fib daddr type local jump m_published
 	}
 

@@ -118,6 +118,39 @@ def test_routes_and_ports_do_not_depend_on_the_order_of_two_networks(
     plugin(host, "teardown", f"/run/netns/{ns}", **both[1])
 
 
+PODMAN_RULES = """table inet podman {
+    chain prerouting {
+        type nat hook prerouting priority dstnat;
+        fib daddr type local meta l4proto { tcp, udp } th dport 8080 dnat ip to 10.88.0.2:80
+    }
+}"""
+
+
+@pytest.mark.parametrize(("ours", "podmans"), [("eth0", "eth1"), ("eth1", "eth0")])
+def test_a_port_answers_when_podmans_own_bridge_is_set_up_afterwards(
+    lab3: Lab, plugin: Plugin, new_network: NewNetwork, ours: str, podmans: str
+) -> None:
+    host, ns = lab3.hosts[0], lab3.container(f"beside-{ours}")
+    route = {"destination": "10.9.0.0/16", "gateway": "10.68.0.9"}
+    blue = network(new_network("--subnet", "10.68.0.0/24", "--ipv6"), routes=[route])
+    request = container("web", blue, interface_name=ours, port_mappings=PORT)
+    assert plugin(host, "setup", f"/run/netns/{ns}", **request)[0] == 0
+    try:
+        wires.ip("-n", host.ns, "link", "add", "podman0", "up", "type", "veth", "peer", podmans, "netns", ns)
+        wires.ip("-n", host.ns, "address", "add", "10.88.0.1/16", "dev", "podman0")
+        wires.ip("-n", ns, "address", "add", "10.88.0.2/16", "dev", podmans)
+        wires.ip("-n", ns, "link", "set", podmans, "up")
+        wires.ip("-n", ns, "route", "add", "default", "via", "10.88.0.1", "metric", "100")
+        host.run("nft", PODMAN_RULES).check_returncode()
+        assert way_out(ns)["dev"] == "eth0"
+        assert way_out(ns, "10.9.0.1")["gateway"] == route["gateway"]
+        assert port_answers(lab3, ns)
+    finally:
+        host.run("nft", "delete table inet podman")
+        host.run("ip", "link", "delete", "podman0")
+        plugin(host, "teardown", f"/run/netns/{ns}", **request)
+
+
 def test_what_cannot_be_done_is_said_as_netavark_reads_it(lab3: Lab, plugin: Plugin) -> None:
     host = lab3.hosts[0]
     assert plugin(host, "info")[1]["api_version"] == "1.0.0"
