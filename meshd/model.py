@@ -343,6 +343,7 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     parent: Annotated[str, msgspec.Meta(max_length=15)] = ""
     parent_index: U32 = 0
     allow: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)] = ()
+    cluster_search: bool = False  # its resolv.conf has the cluster's domain first in the search list
 
 
 class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -138,7 +138,7 @@ class Directory:
         """Tell whether a container may ask for web.corp.example before it asks for web."""
         if attachment.owner.startswith("docker/"):
             return self._resolvers.sets_ndots  # otherwise Docker sets ndots:0
-        return True
+        return not attachment.cluster_search
 
     def may_reach(self, source: str, server: str) -> bool:
         """Tell whether meshd's firewall lets a container send to a server, which may be a container too."""

@@ -54,7 +54,7 @@ class Zone:
         if name == DOMAIN and kind == message.SOA:
             return Answer(NOERROR, [message.pack_record(kind, TTL_S, _SOA)])
         if name == DOMAIN or name.endswith(_SUFFIX):
-            short = name[: -len(_SUFFIX)]
+            short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)  # a search list may append it to a full name
             code = NOERROR if self._exists(short, client) else NXDOMAIN
             return _answer(code, self._addresses(short, kind, client) or [], _APEX)
         if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:

@@ -212,6 +212,7 @@ def _described(cluster: Cluster, network: Item, wanted: Wanted, reserved: _Reser
         parent=where.parent.name if where else "",
         parent_index=where.parent.index if where else 0,
         allow=wanted.allow,
+        cluster_search=request.cluster_search,
     )
     return Attached(id_, endpoint, attachment, network, warnings=reserved.warnings)
 

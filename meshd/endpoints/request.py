@@ -63,6 +63,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mac: Annotated[str, msgspec.Meta(max_length=17)] | None = None
     published: tuple[Text, ...] = ()  # publish.read counts them
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
+    cluster_search: bool = False  # see model.Attachment
 
 
 class Wanted(NamedTuple):

@@ -83,6 +83,8 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
                     with opened(child.namespace) as namespace:
                         loopback_up(namespace)
                 elif network != "host":
+                    if resolver.search_domains():
+                        wanted = {**wanted, "cluster_search": True}
                     with opened(child.namespace) as namespace:
                         made = attach_to(client, namespace, network, wanted)
                     endpoint = made["id"]

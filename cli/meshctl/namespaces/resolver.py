@@ -1,12 +1,14 @@
-"""Which name servers a command in its own network namespace can ask.
+"""Builds the resolv.conf of a command that runs in its own network namespace.
 
-This host's resolver often listens on a loopback address (systemd-resolved on 127.0.0.53), where nobody answers inside.
-The command gets the servers behind it."""
+The host's resolver is often on a loopback address (systemd-resolved uses 127.0.0.53), which the command cannot
+reach. The command then gets the servers behind that resolver.
+"""
 
 import contextlib
 import ctypes
 import ipaddress
 import os
+import socket
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
@@ -16,6 +18,8 @@ from meshctl.namespaces.netns import check, libc
 RESOLV_CONF = Path("/etc/resolv.conf")
 MESHD = "169.254.53.53"
 """The daemon's name server, the same on all hosts."""
+
+DOMAIN = "mesh.internal"
 
 BEHIND = (
     Path("/run/systemd/resolve/resolv.conf"),
@@ -28,27 +32,41 @@ MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000  # linux/mount.h
 
 
 def inside(first: str = "") -> str | None:
-    """Return the resolv.conf for a command in its own namespace; None where this host's will do. ``first``: the server to
-    ask before all others, "" for none."""
+    """Return the command's resolv.conf, or None if the host's will do. ``first`` is a server to ask first."""
     own = _read(RESOLV_CONF)
-    text = chosen(own, map(_read, BEHIND))
-    return f"nameserver {first}\n{own if text is None else text}" if first else text
+    text = chosen(own, map(_read, BEHIND)) or own
+    if first:
+        text = f"nameserver {first}\n{text}"
+    if domains := search_domains():  # otherwise a wildcard record in one of them would hide the containers
+        text = text.rstrip("\n") + f"\nsearch {DOMAIN} {' '.join(domains)}\n"
+    return None if text == own else text
+
+
+def search_domains() -> list[str]:
+    """Return the host's search list as the C library sees it: the last line counts, or else the host name."""
+    found = socket.gethostname().split(".", 1)[1:]
+    for words in map(str.split, _read(RESOLV_CONF).splitlines()):
+        if words[1:] and words[0] in ("search", "domain"):
+            found = words[1:]
+    return [each for each in found if each.strip(".")]
 
 
 def chosen(own: str, behind: Iterable[str]) -> str | None:
-    """Return ``own`` without its loopback servers, or the first of ``behind`` that has others. Where none has any, meshd's own
-    server is named, which knows the cluster's names. None: keep ``own``."""
-    if {_loopback(line) for line in own.splitlines()} - {None} == {False}:
+    """Return the first file that names a reachable server, without its unreachable ones.
+
+    If there is no such file, name meshd's own server. Return None if ``own`` needs no change.
+    """
+    if {_is_local(line) for line in own.splitlines()} - {None} == {False}:
         return None
     for text in (own, *behind):
-        kept = _without_loopback(text)
-        if any(_loopback(line) is False for line in kept):
+        kept = _without_local(text)
+        if any(_is_local(line) is False for line in kept):
             return "\n".join(kept) + "\n"
-    return "\n".join([*_without_loopback(own), f"nameserver {MESHD}"]) + "\n"
+    return "\n".join([*_without_local(own), f"nameserver {MESHD}"]) + "\n"
 
 
-def _without_loopback(text: str) -> list[str]:
-    return [line for line in text.splitlines() if not _loopback(line)]
+def _without_local(text: str) -> list[str]:
+    return [line for line in text.splitlines() if not _is_local(line)]
 
 
 def mount(text: str) -> None:
@@ -66,15 +84,18 @@ def _mount(source: bytes, target: bytes, flags: int) -> None:
     check(libc.mount(source, target, None, ctypes.c_ulong(flags), None))
 
 
-def _loopback(line: str) -> bool | None:
-    """Return whether a line names a server on a loopback address; None where it names no server."""
-    words = line.split()
+def _is_local(line: str) -> bool | None:
+    """Tell whether a line names a server that only the host can reach. Return None if it names no server."""
+    words = line.replace(";", "#").partition("#")[0].split()
     if len(words) < 2 or words[0] != "nameserver":
         return None
     try:
-        return ipaddress.ip_address(words[1].partition("%")[0]).is_loopback
-    except ValueError:
+        found = socket.getaddrinfo(words[1].partition("%")[0].encode(), None, flags=socket.AI_NUMERICHOST)
+    except (OSError, ValueError):
         return None
+    ip = ipaddress.ip_address(found[0][4][0])
+    ip = getattr(ip, "ipv4_mapped", None) or ip
+    return ip.is_loopback or ip.is_unspecified or (ip.version == 6 and ip.is_link_local)
 
 
 def _read(path: Path) -> str:

@@ -28,6 +28,7 @@ RTM_NEWRULE, RTM_DELRULE = 32, 33
 IFLA_NET_NS_FD = 28
 IFLA_INET6_ADDR_GEN_MODE, ADDR_GEN_NONE = 8, 1
 FRA_SRC, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE, FRA_IP_PROTO, FRA_SPORT_RANGE = 2, 6, 14, 15, 22, 23
+FRA_DST, FRA_DPORT_RANGE, FIB_RULE_FIND_SADDR = 1, 24, 0x10000
 FR_ACT_TO_TBL = 1
 RTPROT_STATIC = 4
 SCOPE_GLOBAL, SCOPE_LINK = 0, 253
@@ -217,12 +218,13 @@ def _way(way: Way, ifname: str, there: Seen) -> Iterator[Step]:
     for prefix in way.prefixes:
         yield _route(way.ifname, Route(ipaddress.ip_network(prefix), None, table=way.table), index)
     yield _route(way.ifname, Route(default, via, table=way.table), index)
-    for rule in way.rules:
+    rules = [*way.rules, *way.query_rules]
+    for rule in rules:
         if rule.table == way.table:
             yield Step(
                 True, "", pack_rule(RTM_DELRULE, way.version, Rule(rule.priority, rule.table)), optional=True
             )
-    for rule in way.rules:
+    for rule in rules:
         what = f"{way.ifname} cannot have a routing table of its own"
         yield Step(True, what, pack_rule(RTM_NEWRULE, way.version, rule))
 
@@ -231,11 +233,16 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
     """Pack a request that adds a rule (RTM_NEWRULE) or deletes it (RTM_DELRULE)."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     source = ipaddress.ip_address(rule.source).packed if rule.source else b""
-    body = hostroutes.RTMSG.pack(family, 0, 8 * len(source), 0, 0, 0, 0, FR_ACT_TO_TBL, 0)
+    resolver = ipaddress.ip_address(rule.resolver).packed if rule.resolver else b""
+    flags = FIB_RULE_FIND_SADDR if resolver else 0
+    body = hostroutes.RTMSG.pack(family, 8 * len(resolver), 8 * len(source), 0, 0, 0, 0, FR_ACT_TO_TBL, flags)
     body += frames.attribute(FRA_PRIORITY, _U32.pack(rule.priority))
     body += frames.attribute(FRA_TABLE, _U32.pack(rule.table))
     if source:
         body += frames.attribute(FRA_SRC, source)
+    if resolver:
+        body += frames.attribute(FRA_DST, resolver)
+        body += frames.attribute(FRA_DPORT_RANGE, struct.pack("=HH", 53, 53))
     if rule.protocol:
         body += frames.attribute(FRA_IP_PROTO, bytes((rule.protocol,)))
     if rule.ports is not None:

@@ -11,7 +11,8 @@ from meshd.kernel.devices import inside, linkdump, shaping
 from meshd.kernel.devices.inside import Default, Route, Seen
 from meshd.kernel.netlink import frames
 from meshd.kernel.rows import addresses, hostroutes
-from meshd.plan.ways import Rule, Way
+from meshd.model import Endpoint, Network, Subnet
+from meshd.plan.ways import Rule, Way, ways
 from tests.kernel.inplace import NEWLINK, card, kind_of
 from tests.kernel.layout import ip
 
@@ -218,3 +219,24 @@ def test_a_bucket_holds_a_packet_or_10_ms_and_the_queue_25_ms_more(asked, rate, 
         4: struct.pack("=Q", rate),
         6: struct.pack("=I", burst),
     }
+
+
+@pytest.mark.parametrize(
+    ("version", "nets", "bits", "resolver"),
+    [(4, ("10.1.0.", "10.2.0."), 24, "192.0.2.53"), (6, ("fd01::", "fd02::"), 64, "2001:db8::53")],
+)
+def test_only_new_dns_queries_leave_through_an_endpoint_without_the_default_route(
+    here, version, nets, bits, resolver
+):
+    box, (one, two) = here.another(), nets
+    nodad = " nodad" * (version == 6)
+    box.ip(card("eth0", 5), card("eth1", 6), f"addr add {one}2/{bits} dev eth0{nodad}")
+    box.ip(f"addr add {two}2/{bits} dev eth1{nodad}", f"route add default via {one}1")
+    network = Network(
+        "blue", "overlay", (Subnet(str(ipaddress.ip_network(f"{two}1/{bits}", False)), f"{two}1"),)
+    )
+    endpoint = Endpoint(bytes(16), bytes(16), "web", 1, (ip(f"{two}2"),), bytes(6), "eth1")
+    found = [*ways(network, endpoint, [(version, f"{two}1")], ["192.0.2.53", "2001:db8::53"])]
+    assert carry_out(inside.ways_out("eth1", found, [], there(6, []), always=True), here, box, 6) == []
+    for packet, device in (("dport 53", "eth1"), ("dport 80", "eth0"), (f"dport 53 from {one}2", "eth0")):
+        assert f"dev {device}" in box.ip(f"route get {resolver} ipproto udp {packet}")[0], packet

@@ -52,8 +52,8 @@ class Rig:
         )
         return id_
 
-    def plug(self, last, name, owner=""):
-        attachment = Attachment(BOOT, last, "", "eth0", f"mh{last}", f"mp{last}", owner)
+    def plug(self, last, name, **more):
+        attachment = Attachment(BOOT, last, "", "eth0", f"mh{last}", f"mp{last}", **more)
         self.host.attachments[self.put(last, name, self.host)] = attachment
 
     async def start(self, upstream=(), resolv_conf=""):
@@ -153,18 +153,19 @@ async def test_an_unknown_edns_version_is_an_error(rig):
 
 
 @pytest.mark.parametrize(
-    ("name", "owner", "options", "stripped"),
+    ("name", "more", "options", "stripped"),
     [
-        ("plain", "", "", True),
-        ("db.shop.pod", "cni/blue/1/eth0", "", False),
-        ("docker", "docker/1/2", "", False),
-        ("docker", "docker/1/2", "ndots:2", True),
+        ("plain", {}, "", True),
+        ("run", {"cluster_search": True}, "", False),
+        ("db.shop.pod", {}, "", False),
+        ("docker", {"owner": "docker/1/2"}, "", False),
+        ("docker", {"owner": "docker/1/2"}, "ndots:2", True),
     ],
 )
 async def test_the_search_domain_is_stripped_only_for_containers_that_need_it(
-    rig, name, owner, options, stripped
+    rig, name, more, options, stripped
 ):
-    rig.plug(7, name, owner)
+    rig.plug(7, name, **more)
     await rig.start(resolv_conf=f"search corp.example\noptions {options}\n")
     assert await rig.ask("client1.corp.example", source="127.0.0.7") == ([CLIENT] if stripped else "SERVFAIL")
 

@@ -166,6 +166,7 @@ def test_a_search_domain_is_stripped_from_cluster_names_only():
     for name in ("web", "web.blue", "web.blue.mesh.internal"):
         assert ask(WEB, f"{name}.corp.example", search=search) == {"10.1.0.5"}
         assert ask(WEB, f"{name}.corp.example") is None
+        assert ask(WEB, f"{name}.mesh.internal") == {"10.1.0.5"}
     assert ask(WEB, "db.corp.example", message.AAAA, (RED,), search=search) == message.NOERROR
     for name in ("db.corp.example", "corp.example", "web.other.example"):
         assert ask(WEB, name, search=search) is None

@@ -17,7 +17,9 @@ def test_servers_that_answer_everywhere_are_left_alone():
     assert chosen(SITE, [""]) is None
 
 
-@pytest.mark.parametrize("local", ["127.0.0.53", "127.0.0.1", "::1"])
+@pytest.mark.parametrize(
+    "local", ["127.0.0.53", "127.1", "::1", "::ffff:127.0.0.1", "0.0.0.0", "fe80::1%eth0"]
+)
 def test_behind_a_resolver_of_this_host_are_the_sites_own(local):
     assert chosen(f"nameserver {local}\n", ["", SITE]) == SITE
 
@@ -61,6 +63,7 @@ def test_lines_that_name_no_server_count_for_nothing():
     ids=["site", "stub", "names and site", "names and stub"],
 )
 def test_the_networks_server_comes_before_those_in_the_hosts_files(monkeypatch, tmp_path, own, first, text):
+    monkeypatch.setattr(resolver, "search_domains", list)
     (tmp_path / "own").write_text(own)
     (tmp_path / "latin").write_bytes(b"# K\xf6ln")
     (tmp_path / "behind").write_text("nameserver 192.0.2.1")
@@ -72,4 +75,25 @@ def test_the_networks_server_comes_before_those_in_the_hosts_files(monkeypatch, 
 def test_a_server_counts_on_any_line_and_the_first_file_that_has_one_is_taken():
     assert chosen(f"# ours\n{SITE}nameserver ::1 # local\n", []) == f"# ours\n{SITE}"
     assert chosen(SITE + STUB, []) == SITE + STUB.replace("nameserver 127.0.0.53\n", "")
-    assert chosen(STUB, ["nameserver fe80::1%eth0\n", SITE]) == "nameserver fe80::1%eth0\n"
+    assert chosen(STUB, ["nameserver 192.0.2.9\n", SITE]) == "nameserver 192.0.2.9\n"
+
+
+@pytest.mark.parametrize(
+    ("lines", "hostname", "search"),
+    [
+        ("", "host1", ""),
+        ("search .", "host1.example", ""),
+        ("", "host1.corp.example", "search mesh.internal corp.example"),
+        (
+            "domain lan\nsearch a.example b.example",
+            "host1.example",
+            "search mesh.internal a.example b.example",
+        ),
+    ],
+)
+def test_the_clusters_domain_is_searched_before_the_hosts(monkeypatch, tmp_path, lines, hostname, search):
+    own = f"nameserver 192.0.2.1\n{lines}".strip()
+    (tmp_path / "own").write_text(own)
+    monkeypatch.setattr(resolver, "RESOLV_CONF", tmp_path / "own")
+    monkeypatch.setattr("socket.gethostname", lambda: hostname)
+    assert resolver.inside() == (f"{own}\n{search}\n" if search else None)
