@@ -1,6 +1,7 @@
 """For names that are not the cluster's, a container sees the same DNS with meshd as without it."""
 
 import contextlib
+import functools
 import itertools
 import socket
 import subprocess
@@ -14,10 +15,14 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
+from meshctl.lab.daemon import Manager
 from meshctl.lab.host import wait_for
+from meshd.model import Address
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.runtime.sockets import bind
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, CLOSED6, FIRST, FIRST6, SECOND, ask, connect, look_up
+from tests.lab.labtools import released_package
 
 RESOLV_CONF = f"""\
 search corp.example
@@ -160,6 +165,7 @@ def test_a_query_for_meshds_own_address_goes_to_the_hosts_resolvers(world, serve
         assert ask(ns, "example.com", server=server, tcp=tcp) == [ANSWERS[FIRST]]
 
 
+@pytest.mark.long
 def test_a_kept_socket_follows_the_daemon_and_an_old_resolver_stays_redirected(world):
     host, web = world.host, world.web
     try:
@@ -177,6 +183,35 @@ def test_a_kept_socket_follows_the_daemon_and_an_old_resolver_stays_redirected(w
         wait_for("the first resolver is back", 10, lambda: ask(web.ns, "a", server=MESHD) == [ANSWERS[FIRST]])
 
 
+@pytest.mark.long
+def test_names_work_across_a_rollback_and_an_upgrade_on_systemds_socket(world):
+    host, web = world.host, world.web
+    dnssite.use_resolv_conf(host, f"search corp.example\nnameserver {FIRST}\n", until=FIRST)
+    command = subprocess.Popen(
+        host.typed("meshctl", "run", "blue", "--name", "job", "sleep", "300"), env=host.environment()
+    )
+    try:
+        wait_for("the command runs", 30, lambda: ask(web.ns, "job.mesh.internal") != ["NXDOMAIN"])
+        job = ask(web.ns, "job.mesh.internal")
+        host.stop()
+        listen = functools.partial(bind, Address(MESHD, NAME_PORT), socket.SOCK_DGRAM)
+        with dnssite.within(host.ns, listen) as passed, released_package(world.lab, "a2fc07c") as earlier:
+            for package in (None, earlier, None):
+                host.start(package, Manager(sockets={"dns": passed}))
+                wait_redirected(world)
+                host.wait_in_sync()
+                assert (ask(web.ns, "job"), ask(web.ns, "example.com")) == (job, [ANSWERS[FIRST]])
+                assert ("m_alive" in host.run("nft", "list", "ruleset").stdout) == (package is None)
+                host.stop()
+    finally:
+        host.stop()
+        host.start()
+        dnssite.use_resolv_conf(host, RESOLV_CONF, until=FIRST)
+        command.terminate()
+        command.wait()
+        wait_redirected(world)
+
+
 def link(near, far, device, near_address, far_address):
     """Connect two namespaces, with the default route of ``far`` through ``near``."""
     wires.batch(near, [f"link add {device} type veth peer name eth0 netns {far}", f"link set {device} up"])
@@ -191,7 +226,8 @@ def test_clients_behind_a_forwarding_container_get_the_sites_answers(world):
     link(gateway.ns, client, "tun0", ["10.9.0.1/24"], ["10.9.0.2/24"])
     wires.set_sysctls(gateway.ns, {"ipv4/ip_forward": "1"})
     wires.batch(world.host.ns, [f"route add 10.9.0.0/24 via {gateway.ips[0]}"])
-    for tcp in (False, True):
+    for br_netfilter, tcp in itertools.product("01", (False, True)):
+        world.host.run("sysctl", "-qe", f"net.bridge.bridge-nf-call-iptables={br_netfilter}")
         assert ask(client, "web", tcp=tcp) == [ANSWERS[FIRST]]
         assert ask(gateway.ns, "web", tcp=tcp) == world.web.ips[:1]
 
