@@ -18,6 +18,7 @@ from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.kernel.rows import addresses, rowruns, rows
 from meshd.kernel.rows.messages import MESSAGES, Index, RunPacker
+from meshd.plan import linklocal
 from meshd.plan.changes import kinds
 from meshd.plan.changes.ops import (
     DelElement,
@@ -111,7 +112,15 @@ class Applier:
                 elif isinstance(op, PutLink):
                     there.add(op.key)
         self._rows(together, failures, there)
+        self._refusal(self._release_link_local, ops)
         return failures
+
+    def _release_link_local(self, ops: Sequence[Op]) -> None:
+        """Free the link-local addresses that were claimed by the endpoints and networks that ``ops`` removed."""
+        elements = [op.key for op in ops if type(op) is DelElement]
+        macs = [op.key.mac for op in ops if type(op) is DelFdb]
+        if (elements or macs) and (claimants := self._firewall.learned("claimants")):
+            self._firewall.unlearn(linklocal.ended(claimants, elements, macs))
 
     def _alone(
         self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None

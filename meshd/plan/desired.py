@@ -254,6 +254,7 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
         mac=mac,
         narrow=host,
         localnet=bool(part.publishing),
+        accept_local=bool(part.publishing),
         netfilter=netfilter,
     )
     if is_kubernetes(network):

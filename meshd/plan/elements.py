@@ -4,6 +4,7 @@ published ports is an element, never a rule: so one more costs the same among 10
 Keys and data are the bytes that the kernel holds: fields in network order, each padded to 4 bytes where there are
 several. So a dump is compared without conversion. Must not know which elements there should be."""
 
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
@@ -48,6 +49,7 @@ FIELDS: dict[str, Field] = {
     "ether_addr": Field(6, text_mac),
     "ipv4_addr": Field(4, text_ip),
     "ipv6_addr": Field(16, text_ip),
+    "mark": Field(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
     "inet_proto": Field(1, lambda value: _PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # of a UDP packet of VXLAN: its VNI
@@ -64,6 +66,7 @@ class SetSpec(NamedTuple):
     family: str
     key: tuple[str, ...]
     data: tuple[str, ...] = ()
+    learned: bool = False  # filled by the rules, not by the daemon, and therefore never compared
 
 
 SETS: dict[str, SetSpec] = {
@@ -99,6 +102,9 @@ SETS: dict[str, SetSpec] = {
     "forwarding": SetSpec("bridge", ("ifname", "ether_addr")),
     "advertising": SetSpec("bridge", ("ifname",)),
     "dhcp": SetSpec("bridge", ("ifname",)),
+    "scopes": SetSpec("bridge", ("ifname",), ("mark",)),
+    "claimed": SetSpec("bridge", ("mark", "@nh,64,128"), learned=True),
+    "claimants": SetSpec("bridge", ("mark", "ether_addr", "@nh,64,128"), learned=True),
     "vips4": SetSpec("bridge", ("ipv4_addr",)),
     "vips6": SetSpec("bridge", ("ipv6_addr",)),
 }
@@ -172,7 +178,8 @@ def _text(kinds: tuple[str, ...], packed: bytes) -> str:
 _UNNAMED = ("fib saddr oifname",)
 """nft has no name for these types, nor for raw packet fields, so their sets are declared with ``typeof``."""
 
-_LIKE = {"ifname": "iifname"}
+_LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr"}
+_LEARNED = "\n\t\tsize 65535\n\t\tflags dynamic"
 
 
 def declarations(family: str) -> Iterable[str]:
@@ -185,7 +192,7 @@ def declarations(family: str) -> Iterable[str]:
         like = (_LIKE.get(kind, kind) for kind in spec.key)
         kind = f"typeof {_join(like)}" if unnamed else f"type {_join(spec.key)}"
         leads = f" : {_join(spec.data)}" if spec.data else ""
-        yield f"\t{sort} {PREFIX}{name} {{\n\t\t{kind}{leads}\n\t}}\n"
+        yield f"\t{sort} {PREFIX}{name} {{\n\t\t{kind}{leads}{_LEARNED if spec.learned else ''}\n\t}}\n"
 
 
 def _join(kinds: Iterable[str]) -> str:

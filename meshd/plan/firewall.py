@@ -37,6 +37,15 @@ address if br_netfilter is there to translate the bridged answers (``unmasquerad
 pods always gets its overlay address (``nodes``): after kube-proxy's DNAT it still has a LAN address as its source, and
 the answer would leave through the backend's node.
 
+``uplink``: the kernel routes a published port's reply while it still has the container's address, so a rule such as
+``from HOST_ADDRESS lookup 100`` would not apply. If the reply would leave by another interface than the request came from,
+the connection gets a label, and its replies get the host's address before they are routed. NAT later writes the same
+address again. The chain runs late, after other programs' reverse-path filters. For IPv4 the bridge must accept local
+source addresses (Link.accept_local), so ``containers`` drops those that are addressed to the host itself.
+
+``uplink_errors``: if such a reply exceeds the uplink's MTU, the host's ICMP error has the uplink's address as its source,
+and the same routing rule would send it away from the container. It gets the client's address instead.
+
 ``outward``: containers known outside by their own addresses (``routed4``, ``routed6``) are still masqueraded towards
 members. A member on the same overlay would take their packets for forged.
 
@@ -61,7 +70,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 
 from meshd import config
 from meshd.model import Endpoint, Network, text_ip
-from meshd.plan import names
+from meshd.plan import linklocal, names
 from meshd.plan.elements import FIELD_BYTES, Element, Elements, commands, data, declarations, element, virtual
 from meshd.plan.objects import Link
 from meshd.plan.publish import Publication, readable
@@ -69,6 +78,7 @@ from meshd.plan.tunnel import SITE
 from meshd.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.state.networks.encrypted import is_encrypted
 
+UPLINK_LABEL = 126  # a conntrack label, not a mark: operators copy whole marks into their routing rules
 VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
 
@@ -133,6 +143,7 @@ _INET = """\
 	}
 
 	chain m_containers {
+		meta nfproto ipv4 iifname @m_bridges fib saddr type local drop
 		iifname @m_internal goto m_closed
 		ip daddr NAME_SERVER4 goto m_closed
 		ip6 daddr NAME_SERVER6 goto m_closed
@@ -164,6 +175,27 @@ _INET = """\
 	chain m_prerouting {
 		type nat hook prerouting priority dstnat - 1; policy accept;
 		fib daddr type local jump m_published
+	}
+
+	chain m_uplink {
+		type filter hook prerouting priority 200; policy accept;
+		ct status dnat goto m_translated
+	}
+
+	chain m_translated {
+		ct state new iifname != "BRIDGES*" fib saddr . iif oif missing ct label set UPLINK_LABEL
+		ct direction reply ct label UPLINK_LABEL ip saddr . ip saddr @m_selves4 ip saddr set ct original ip daddr
+		ct direction reply ct label UPLINK_LABEL ip6 saddr . ip6 saddr @m_selves6 ip6 saddr set ct original ip6 daddr
+	}
+
+	chain m_uplink_errors {
+		type filter hook output priority -110; policy accept;
+		ct state related ct direction original ct label UPLINK_LABEL goto m_from_client
+	}
+
+	chain m_from_client {
+		ip saddr set ct original ip saddr
+		ip6 saddr set ct original ip6 saddr
 	}
 
 	chain m_output {
@@ -239,6 +271,7 @@ route, the destination or the port. It needs no set element, and in a table of i
 _BRIDGE = """\
 	chain m_prerouting {
 		type filter hook prerouting priority filter; policy accept;
+		ether type ip6 iifname "VXLANS*" goto m_remote_ip6
 		iifname != "PORTS*" accept
 		iifname . @ll,48,64 . @nh,96,32 @m_ips4 goto m_container_ip
 		iifname . @ll,48,64 . @nh,64,128 @m_ips6 goto m_container_ip6
@@ -268,7 +301,7 @@ _BRIDGE = """\
 
 	chain m_target {
 		iifname . @th,64,128 @m_targets6 accept
-		drop
+		goto m_chosen_target
 	}
 
 	chain m_container_udp6 {
@@ -278,7 +311,13 @@ _BRIDGE = """\
 
 	chain m_unspecified {
 		ip6 saddr :: icmpv6 type nd-neighbor-solicit iifname . ether saddr @m_macs goto m_target
+		ip6 saddr fe80::/64 iifname . ether saddr @m_macs goto m_link_local
 		goto m_other
+	}
+
+	chain m_link_local {
+		jump m_chosen_source
+		goto m_container_ip6
 	}
 
 	chain m_container_arp {
@@ -310,7 +349,7 @@ _BRIDGE = """\
 """One look-up for a container's IPv4 packet, none for frames from the tunnel. Frames that are neither ARP nor IP
 are dropped, tagged ones too: what is inside them would pass unseen. A container that may forward (``foreign``)
 still speaks only for itself in what no router forwards: ARP, neighbour discovery, redirects, and packets without a
-source or with a link-local one. It cannot pose as another container to the name server.
+source or with a link-local one. linklocal.py has the chains for link-local addresses that containers choose. It cannot pose as another container to the name server.
 
 ``target`` checks the target address of neighbour discovery. It has its own chain because nft 1.0.9 and later
 list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then refuse their own
@@ -330,18 +369,20 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "CLOSED_TCP": _ports({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
         "VXLAN_PORT": str(vxlan_port),
         "BRIDGES": names.BRIDGE,
+        "UPLINK_LABEL": str(UPLINK_LABEL),
         "TUNNEL": names.TUNNEL,
         "NAME_SERVER4": names.NAME_SERVERS[0],
         "NAME_SERVER6": names.NAME_SERVERS[1],
         "NAME_PORT": str(names.NAME_PORT),
         "FORWARDED_QUERY": names.FORWARDED_QUERY,
         "PORTS": names.VETH,
+        "VXLANS": names.VXLAN,
         "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",
         "FROM_CONTAINERS": "iifname @m_bridges" if usual else _ANYBODYS,
     }
     inet, bridge, ip6 = (
         functools.reduce(lambda text, word: text.replace(word, says[word]), says, rules)
-        for rules in (_INET, _BRIDGE, _IP6)
+        for rules in (_INET, f"{_BRIDGE}\n{linklocal.RULES}", _IP6)
     )
     table = names.table(vxlan_port)
     return "\n".join(
@@ -372,6 +413,8 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
     if network.driver == "overlay":
         vni = network.vni.to_bytes(VNI_BYTES, "big")
         found[element("vnis", vni)] = b""
+        if any(":" in subnet.cidr for subnet in network.subnets):
+            found |= linklocal.scope_elements(names.VXLAN + bridge.removeprefix(names.BRIDGE), bridge)
         if is_encrypted(network):
             found[element("encrypted", vni)] = b""
     return found
@@ -417,6 +460,7 @@ def port_elements(
             found[element("ips4", name, mac + FRAME_TYPE[4], ip)] = b""
             found[element("targets4", name, ip)] = b""
     if any(len(ip) == 16 for ip in endpoint.ips):
+        found |= linklocal.scope_elements(host_if, names.bridge(endpoint.network))
         for ip in (*endpoint.ips, *also, link_local(mac)):
             if len(ip) == 16:
                 found[element("ips6", name, mac + FRAME_TYPE[16], ip)] = b""

@@ -67,6 +67,7 @@ class Link(msgspec.Struct, frozen=True):
     peer: str | None = None
     narrow: bool = False
     localnet: bool = False
+    accept_local: bool = False  # routes packets with one of the host's addresses as source (chain uplink)
     netfilter: bool = False  # a bridge passes its packets to br_netfilter, whatever the sysctls say
     parent: str | None = None
     mode: str | None = None

@@ -33,6 +33,7 @@ class Rig(Scripted):
         super().__init__()
         self.links, self.firewall, self.accepts = (Mock() for _ in range(3))
         self.links.indices.return_value, self.firewall.elements = INDEX, {}
+        self.firewall.learned = lambda _: {}
         self.echoes, self.sends, self.filled, self.answers = Echoes(), [], [], []
         self.echoes.listens, self.echoes.fill = True, self.filled.append
         self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes)

@@ -23,6 +23,9 @@ NARROW = {8: 2, 18: 2, 19: 1}
 """Link.narrow as IPV4_DEVCONF_* -> value. Answers take the other of two devices, so rp_filter is loose. Linux
 answers ARP on every device for all its addresses, which arp_announce and arp_ignore stop."""
 
+ACCEPT_LOCAL = {8: 2, 23: 1}
+"""Link.accept_local in the same form: accept_local, and the loose rp_filter without which it has no effect."""
+
 NETFILTER_FLAGS = (36, 37)  # Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
 
 OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
@@ -236,6 +239,7 @@ def to_link(seen: Seen, master: str | None, parent: str | None = None) -> Link |
         vxlan=vxlan,
         up=seen.up,
         narrow=all(seen.knob(at) == value for at, value in NARROW.items()),
+        accept_local=all(seen.knob(at) == value for at, value in ACCEPT_LOCAL.items()),
         parent=parent if seen.kind == "macvlan" else None,
         mode=(seen.mode or None) if seen.kind == "macvlan" else None,
         localnet=seen.localnet and (seen.kind == "bridge" or seen.name.startswith(names.HOST)),

@@ -182,6 +182,7 @@ def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
     return [
         change(name + more, index),
         *([_inet(link.name, linkdump.NARROW)] if link.narrow else []),
+        *([_inet(link.name, linkdump.ACCEPT_LOCAL)] if link.accept_local else []),
         change(name, index, up=link.up),
     ]
 

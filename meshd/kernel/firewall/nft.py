@@ -9,7 +9,7 @@ import errno
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshd.config import NETLINK_BATCH_BYTES
@@ -94,7 +94,18 @@ class Firewall:
     def held(self) -> Elements:
         """Return the elements of those of our sets that exist, whatever the rules are. Raises KernelError."""
         families = self._families()
-        return self._read(self._table, [name for name, spec in SETS.items() if spec.family in families])
+        sets = [name for name, spec in SETS.items() if spec.family in families and not spec.learned]
+        return self._read(self._table, sets)
+
+    def learned(self, name: str) -> Elements:
+        """Return the elements that the rules have added to a set. Raises KernelError."""
+        return self._read(self._table, [name])
+
+    def unlearn(self, elements: Iterable[Element]) -> None:
+        """Delete elements that the rules have added. A refusal means that they went with their table."""
+        messages, link = nftelements.delete(self._table, dict.fromkeys(elements, b"")), self._socket()
+        if messages and link is not None:
+            self._commit(link, messages)
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables by ``text`` with ``elements`` in one transaction; "" deletes them. Return False if

@@ -8,9 +8,9 @@ from meshd.plan.objects import Link
 MAC_BYTES = 6
 FIELDS = (
     "kind", "vxlan", "parent", "mode", "alias", "mtu", "mac", "master", "port", "narrow", "localnet", "up",
-    "netfilter",
+    "netfilter", "accept_local",
 )  # fmt: skip
-_OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter")
+_OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter", "accept_local")
 """Not compared where nothing is wanted: None, off or 0."""
 
 

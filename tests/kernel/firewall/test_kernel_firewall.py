@@ -9,8 +9,10 @@ import pytest
 
 from meshd.plan import names
 from meshd.plan.changes.diff import diff
+from meshd.plan.changes.ops import DelFdb
 from meshd.plan.desired import desired
 from meshd.plan.firewall import link_local
+from meshd.plan.objects import FdbKey
 from tests.kernel.onehost import MARK, NETWORK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket
 
 # --- what comes back by the port that it came from -----------------------------------------------------------------
@@ -69,12 +71,15 @@ def tagged(frame):
 
 NOBODY4, NOBODY6 = bytes(4), bytes(16)
 GATEWAY4, GATEWAY6 = ip("10.77.0.1"), ip("fd77::1")
+CHOSEN = ip("fe80::1")
 RA = 134
 
 PASS = {
     "udp": lambda s: v4(s, s.v4(1)),
     "udp v6": lambda s: v6(s, s.v6(1), lambda mark: frames.udp(1, 2, mark)),
     "udp v6 link-local": lambda s: v6(s, link_local(s.mac(1)), lambda mark: frames.udp(1, 2, mark)),
+    "a link-local address of its own choice": lambda s: v6(s, CHOSEN, lambda mark: frames.udp(1, 2, mark)),
+    "advertisement of that address": lambda s: nd(s, CHOSEN, 136, CHOSEN),
     "arp reply": lambda s: arp(s, s.mac(1), s.v4(1)),
     "arp request": lambda s: arp(s, s.mac(1), s.v4(1), 1),
     "arp probe": lambda s: arp(s, s.mac(1), NOBODY4, 1),
@@ -96,6 +101,17 @@ DROP = {
     ),
     "a link-local address outside fe80::/64": lambda s: v6(
         s, ip("fe80:1::1"), lambda mark: frames.udp(1, 2, mark)
+    ),
+    "the gateway's link-local address": lambda s: v6(
+        s, link_local(names.gateway_mac(NETWORK)), lambda mark: frames.udp(1, 2, mark)
+    ),
+    "a remote endpoint's link-local address": lambda s: v6(
+        s, link_local(s.mac(3)), lambda mark: frames.udp(1, 2, mark)
+    ),
+    "advertisement of a neighbour from a chosen address": lambda s: nd(s, CHOSEN, 136, link_local(s.mac(2))),
+    "advertisement of an address that it has not used": lambda s: nd(s, CHOSEN, 136, ip("fe80::2")),
+    "redirect from a chosen address": lambda s: v6(
+        s, CHOSEN, lambda mark: frames.icmp6(137, bytes(36) + mark), 58
     ),
     "no v6 address": lambda s: v6(s, NOBODY6, lambda mark: frames.udp(1, 2, mark)),
     "arp for the gateway": lambda s: arp(s, s.mac(1), GATEWAY4),
@@ -172,6 +188,49 @@ def udp_from(s, who):
 def inner(s, mark, src=None):
     packet = frames.ip4(s.v4(3), s.v4(2), frames.udp(1, 2, mark))
     return frames.ether(s.mac(2), src or s.mac(3), frames.IP, packet)
+
+
+def test_a_chosen_link_local_address_is_kept_from_local_and_remote_neighbours(site):
+    s = site()
+    with (
+        udp_from(s, "friend") as friend,
+        packet_socket(s.boxes[1], "eth0") as out,
+        packet_socket(s.boxes[2], "eth0") as into,
+    ):
+
+        def local(make):
+            return arrives(into, lambda mark: out.send(make(mark)), lambda mark: out.send(honest(s, mark)))
+
+        def remote(make):
+            return arrives(
+                into,
+                lambda mark: tunnelled(s, friend, VNI, s.mac(2) + s.mac(3) + make(mark)[12:]),
+                lambda mark: tunnelled(s, friend, VNI, inner(s, mark)),
+            )
+
+        def datagram(source):
+            return v6(s, source, lambda mark: frames.udp(1, 2, mark))
+
+        theirs = ip("fe80::3")
+        assert local(datagram(CHOSEN))
+        assert remote(nd(s, theirs, 136, theirs))
+        assert remote(nd(s, link_local(s.mac(3)), 136, s.v6(3)))
+        assert not remote(datagram(CHOSEN))
+        assert not remote(nd(s, s.v6(3), 136, CHOSEN))
+        assert not local(datagram(theirs))
+        assert not local(nd(s, CHOSEN, 136, theirs))
+
+        saved = s.host.run("nft", "list", "ruleset").stdout
+        s.host.run("nft", "-f", "-", input=f"flush ruleset\n{saved}")
+        assert local(datagram(CHOSEN))
+
+        row = DelFdb(FdbKey(names.vxlan(NETWORK), s.mac(3), "self"))
+        assert s.host.call(s.kernel.apply, [row]) == []
+        assert local(datagram(theirs)), "its endpoint is gone"
+        taken = [local(datagram(ip(f"fe80::1:{number}"))) for number in range(40)]
+        assert taken[0]
+        assert not taken[-1], "one container cannot fill the sets"
+        assert local(datagram(CHOSEN))
 
 
 @pytest.mark.parametrize("family", [4, 6])

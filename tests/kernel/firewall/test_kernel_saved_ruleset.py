@@ -19,6 +19,7 @@ def example(kinds):
 ELEMENTS = {
     element(name, *example(spec.key)): data(name, *example(spec.data)) if spec.data else b""
     for name, spec in SETS.items()
+    if not spec.learned
 }
 
 

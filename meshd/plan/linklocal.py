@@ -1,0 +1,85 @@
+"""The firewall rules for IPv6 link-local addresses that containers choose themselves.
+
+An interface normally derives its link-local address from its MAC (EUI-64), and the firewall knows that address in
+advance. NetworkManager, systemd-networkd and router software pick other addresses in fe80::/64. The rules here give each
+such address to the first MAC on the network that sends from it, and drop what any other MAC sends from it or advertises
+for it. Addresses of the EUI-64 form can never be claimed, which protects the gateway and all endpoints on every host.
+
+The kernel records the claims by itself, also from frames that arrive through the VXLAN device, so this works while the
+daemon is down. The daemon only deletes the claims of endpoints that are gone.
+
+Claims are per network. Not every kernel can match on a port's bridge, so the map ``scopes`` translates the port into a
+number, which the packet's mark carries from one lookup to the next."""
+
+from collections.abc import Collection, Iterable, Iterator
+
+from meshd.plan import names
+from meshd.plan.elements import Element, Elements, data, device, element, key_fields
+
+RULES = """\
+	set m_claim_rates {
+		type ether_addr
+		size 65535
+		flags dynamic,timeout
+		timeout 3h
+	}
+
+	chain m_chosen_source {
+		@nh,152,16 != 0xfffe meta mark set iifname map @m_scopes goto m_claim
+		drop
+	}
+
+	chain m_claim {
+		meta mark . ether saddr . @nh,64,128 @m_claimants meta mark set 0x00000000 return
+		meta mark . @nh,64,128 @m_claimed drop
+		update @m_claim_rates { ether saddr limit rate over 6/hour burst 16 packets } drop
+		add @m_claimants { meta mark . ether saddr . @nh,64,128 } add @m_claimed { meta mark . @nh,64,128 } meta mark set 0x00000000 return
+		drop
+	}
+
+	chain m_chosen_target {
+		meta mark set iifname map @m_scopes meta mark . ether saddr . @th,64,128 @m_claimants meta mark set 0x00000000 accept
+		drop
+	}
+
+	chain m_remote_ip6 {
+		ip6 saddr fe80::/64 jump m_remote_source
+		icmpv6 type nd-neighbor-advert goto m_remote_target
+	}
+
+	chain m_remote_source {
+		@nh,152,16 != 0xfffe meta mark set iifname map @m_scopes goto m_claim
+	}
+
+	chain m_remote_target {
+		meta mark set iifname map @m_scopes meta mark . @th,64,128 @m_claimed goto m_chosen_target
+		meta mark set 0x00000000
+	}
+"""
+"""Part of the bridge table. ``@nh,152,16`` is where EUI-64 puts ff:fe in the source address. The rate limit keeps one
+container from filling the sets."""
+
+
+def scope_elements(port: str, bridge: str) -> Elements:
+    """Return the element that lets addresses be claimed through a port of a bridge."""
+    return {element("scopes", port.encode()): data("scopes", _scope(bridge))}
+
+
+def _scope(network_device: str) -> bytes:
+    return bytes.fromhex(network_device[-names.NAME_HEX :])
+
+
+def ended(
+    claimants: Iterable[Element], deleted: Collection[Element], macs: Iterable[bytes]
+) -> Iterator[Element]:
+    """Yield the elements of the claims whose endpoint or network has left this host.
+
+    ``deleted``: the elements that were just deleted. ``macs``: the MACs whose FDB entries were just deleted."""
+    gone = {*macs, *(key_fields(each)[1] for each in deleted if each.set == "macs")}
+    ports = (device(each) for each in deleted if each.set == "scopes")
+    networks = {_scope(port) for port in ports if port.startswith(names.VXLAN)}
+    for claimant in claimants:
+        scope, mac, address = key_fields(claimant)
+        if mac in gone or scope in networks:
+            yield claimant
+            yield element("claimed", scope, address)

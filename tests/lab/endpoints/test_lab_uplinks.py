@@ -1,0 +1,100 @@
+"""Published ports on a host with a second uplink that has its own routing table and an `ip rule from` for it."""
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from meshctl.lab import wires
+from meshctl.lab.cluster import Lab
+from tests.lab.endpoints.test_lab_publish import BOTH, V4, V6, asked, explained, served, server_in
+from tests.lab.labtools import Attach, NewNetwork
+
+SECOND = ("198.51.100.1", "2001:db8:2::1")
+CLIENT = ("203.0.113.9", "2001:db8:9::9")
+PUBLISH = ("--publish", "8080:80", "--publish", "8080:80/udp")
+EVERY_WAY = [(kind, address, 8080) for kind in BOTH for address in SECOND]
+LARGE_ANSWERS = """
+import socket
+sock = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+sock.bind(("::", 80))
+print("ready", flush=True)
+while True:
+    sock.sendto(b"x" * 1400, sock.recvfrom(100)[1])
+"""
+
+
+def sh(ns: str, script: str) -> None:
+    subprocess.run(["ip", "netns", "exec", ns, "sh", "-ec", script], check=True)
+
+
+@pytest.fixture
+def client(lab3: Lab, request: pytest.FixtureRequest) -> Iterator[str]:
+    """A client that is reachable only through the first host's second uplink, whose MTU is smaller."""
+    host, ns = lab3.hosts[0], lab3.container(f"far{abs(hash(request.node.name)) % 10000}")
+    wires.ip("-n", host.ns, "link", "add", "eth1", "mtu", "1300", "type", "veth", "peer", "eth0", "netns", ns)
+    sh(ns, f"""
+        ip link set lo up; ip link set eth0 up
+        ip address add 198.51.100.254/24 dev eth0; ip address add 2001:db8:2::fe/64 dev eth0 nodad
+        ip address add {CLIENT[0]} dev lo; ip address add {CLIENT[1]} dev lo
+        ip route add {SECOND[0]} dev eth0 src {CLIENT[0]}; ip route add {SECOND[1]} dev eth0 src {CLIENT[1]}
+    """)  # fmt: skip
+    sh(host.ns, f"""
+        ip link set eth1 up; echo 2 >/proc/sys/net/ipv4/conf/eth1/rp_filter; echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter
+        ip address add {SECOND[0]}/24 dev eth1; ip address add {SECOND[1]}/64 dev eth1 nodad
+        ip route add default via 198.51.100.254 table 100; ip route add default via 2001:db8:2::fe table 100
+        ip rule add from {SECOND[0]} lookup 100; ip -6 rule add from {SECOND[1]} lookup 100
+    """)  # fmt: skip
+    yield ns
+    sh(host.ns, "ip link delete eth1; ip rule delete lookup 100; ip -6 rule delete lookup 100")
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ("-d", "bridge"),
+        pytest.param(("-d", "overlay"), marks=pytest.mark.long),
+        pytest.param(("--host-access",), marks=pytest.mark.long),
+    ],
+)
+def test_replies_leave_by_the_uplink_that_the_request_came_from(
+    lab3: Lab, client: str, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
+) -> None:
+    host = lab3.hosts[0]
+    web, neighbour = attach(host, new_network("--ipv6", *flags), *PUBLISH), attach(host, "bridge")
+    with served(web), explained(host):
+        for bridge_netfilter in (0, 1) if Path("/proc/sys/net/bridge").exists() else (None,):
+            if bridge_netfilter is not None:
+                sh(host.ns, f"echo {bridge_netfilter} | tee /proc/sys/net/bridge/bridge-nf-call-ip*tables")
+            assert asked(client, *EVERY_WAY) == [*CLIENT] * 2
+            assert asked(lab3.lan, ("tcp", V4, 8080), ("udp", V6, 8080)) == [
+                wires.address(wires.GATEWAY_NUMBER, version) for version in (4, 6)
+            ]
+            assert asked(neighbour.ns, ("tcp", SECOND[0], 8080)) == [neighbour.v4]
+    assert asked(client, *EVERY_WAY) == ["ConnectionRefusedError"] * 4, "ICMP errors take the same way"
+
+
+@pytest.mark.long
+def test_the_container_learns_the_smaller_mtu_of_the_second_uplink(
+    lab3: Lab, client: str, attach: Attach, new_network: NewNetwork
+) -> None:
+    web = attach(lab3.hosts[0], new_network("-d", "bridge", "--ipv6"), *PUBLISH)
+    with server_in(web.ns, LARGE_ANSWERS):
+        assert asked(client, *(("udp", address, 8080) for address in SECOND), seconds=2) == ["x" * 100] * 2
+
+
+@pytest.mark.long
+def test_the_documented_rule_serves_a_default_route_over_both_uplinks(
+    lab3: Lab, client: str, attach: Attach, new_network: NewNetwork
+) -> None:
+    host = lab3.hosts[0]
+    manual = (Path(__file__).parents[3] / "docs/networks.md").read_text().splitlines()
+    web = attach(host, new_network("-d", "bridge"), *PUBLISH)
+    first = wires.address(wires.GATEWAY_NUMBER)
+    sh(host.ns, f"echo 1 >/proc/sys/net/ipv4/fib_multipath_hash_policy; ip route add {CLIENT[0]} "
+                f"nexthop via {first} nexthop via 198.51.100.254")  # fmt: skip
+    sh(host.ns, "\n".join(line for line in manual if line.startswith("    nft") and "uplinks" in line))
+    with served(web):
+        assert asked(client, *[("tcp", SECOND[0], 8080)] * 12, seconds=2) == [CLIENT[0]] * 12
+    sh(host.ns, f"nft delete table inet uplinks; ip route delete {CLIENT[0]}")
