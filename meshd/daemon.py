@@ -29,7 +29,7 @@ from meshd.docker import binding
 from meshd.docker.server import DockerServer
 from meshd.endpoints import adopt, detach, lan
 from meshd.errors import MeshdError, Unavailable
-from meshd.hosts import ownaddress, rollback
+from meshd.hosts import invitations, ownaddress, rollback
 from meshd.hosts.health import keep_told, status_line
 from meshd.hosts.reload import reload
 from meshd.kernel.namespace import Namespace
@@ -109,12 +109,13 @@ async def _serve(
     run_dir = Path(cluster.settings.host.run_dir)
     async with trio.open_nursery() as nursery:
         cluster.start(nursery)
-        nursery.start_soon(writer.run, cluster.store.everything)
+        nursery.start_soon(writer.run, cluster.store.snapshot)
         nursery.start_soon(_gossip, cluster)
         nursery.start_soon(cluster.holds.run, cluster)
         nursery.start_soon(cluster.named_seeds.run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.streams.serve)
         await _despite_disk(cluster.publish_facts, facts)
+        await _despite_disk(invitations.bind_earlier, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
         await _despite_disk(adopt.at_start, cluster)
         await housekeeping.ensure_bridge(cluster)

@@ -18,7 +18,7 @@ from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.orphans import Orphans
 from meshd.endpoints.shadowed import shadowed
 from meshd.errors import MeshdError, Unavailable
-from meshd.hosts import leave, reinstalled, ringkeys
+from meshd.hosts import leave, operators, reinstalled, ringkeys, standing
 from meshd.hosts.exposure import exposed, secrets
 from meshd.hosts.peers import Solitude, namesakes
 from meshd.hosts.whereabouts import Whereabouts
@@ -70,6 +70,8 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
         _tell(cluster, NAMESAKES, namesakes(cluster.members.values()))
         _tell(cluster, ALONE, solitude.look(cluster))
         _tell(cluster, SHUT, shut(cluster.reconciler.failures()))
+        standing.look(cluster)
+        operators.look(cluster)
         settled = cluster.node.in_sync(now)
         for kind, said in whereabouts.look(cluster, cluster.node.heard_from, settled=settled).items():
             _tell(cluster, kind, said)
@@ -91,9 +93,11 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
             await cluster.uphold_facts()
             await cluster.ring_file.keep(cluster)
             await ringkeys.change_if_due(cluster)
+            await operators.drop_former(cluster)
             if cluster.node.in_sync(now):
                 await reinstalled.succeed(cluster)
                 await leave.take_over(cluster)
+                await leave.hand_back(cluster)
                 await leave.name_successors(cluster)
                 space.fetch_first(cluster)
             await cluster.collect_tombstones()

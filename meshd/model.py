@@ -34,6 +34,8 @@ Name = Annotated[str, msgspec.Meta(min_length=1, max_length=63)]
 Short = Annotated[str, msgspec.Meta(max_length=255)]
 U64 = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]  # msgspec checks bounds as signed 64 bit
 U32 = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
+PublicKey = Annotated[bytes, msgspec.Meta(max_length=32)]
+Proof = Annotated[bytes, msgspec.Meta(max_length=128)]  # who signed a record (wire/proofs.py)
 
 
 class Rng(Protocol):
@@ -108,6 +110,8 @@ class Kind(enum.IntEnum):
     FORGOTTEN = 6  # id: host id, under which no host comes back; never dead
     RECORD = 7  # id: hash of name and address; a name that an operator gave to an address
     RING_KEY = 8  # id: 16 zero bytes; which ring key is the cluster's; version (expulsions, unix ms, maker); never dead
+    ROLL = 9  # id: hash of its content; the hosts and records that stay after an expulsion; never dead
+    ADMISSION = 10  # id: host id; a member let this host in; never dead
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on one
     ATTACHMENT = 34  # id: endpoint id; which namespace and link a local endpoint has
@@ -115,9 +119,13 @@ class Kind(enum.IntEnum):
     DOCKER_NETWORK = 36  # id: hash of Docker's own id; which network a Docker network of this host is
     CONFIRMED = 37  # id: grant id; all confirmers of a grant of this host's have it
     INVITATION = 38  # id: hash of its secret; lets hosts in that this host invited
+    TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
+
+SIGNED = (Kind.ADMISSION, Kind.FORGOTTEN, Kind.RING_KEY, Kind.NETWORK, Kind.RECORD)
+"""The kinds that carry authority. Their bodies have a ``proof``, and node/authority.py decides whether they count."""
 
 
 class Key(NamedTuple):
@@ -169,6 +177,7 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     session: Id16
     software: Short = ""
     key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    signer: PublicKey = b""  # verifies its proofs; b"" from versions that sign nothing
 
 
 class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
@@ -196,6 +205,8 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     operator: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     tunnel: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     tunnel_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    # operator keys that it trusted before, and whose expulsions it still accepts
+    former_operators: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=16)] = ()
 
 
 class Subnet(msgspec.Struct, frozen=True, array_like=True):
@@ -232,6 +243,7 @@ class Network(Extensible, frozen=True, array_like=True):
     removing: bool = False
     host_access: bool = False
     broadcast: bool = False
+    proof: Proof = b""
 
 
 class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
@@ -262,10 +274,11 @@ class Released(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Removed(Extensible, frozen=True, array_like=True, gc=False):
-    """What a dead NETWORK item still says: the name it had. Several hosts may write it at once, of any version and all
-    the same, so nothing is ever added."""
+    """What a dead NETWORK item still says: the name it had. Several hosts may write it at once under one version,
+    so nothing is added in which they could disagree."""
 
     name: Name
+    proof: Proof = b""
 
 
 class Grant(Extensible, frozen=True, array_like=True, gc=False):
@@ -297,6 +310,30 @@ class Forgotten(Extensible, frozen=True, array_like=True, gc=False):
     at_ms: U64 = 0
     number: U64 = 0
     signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    roll: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # id of the expulsion's roll, if it has one
+    proof: Proof = b""
+
+
+class Roll(Extensible, frozen=True, array_like=True, gc=False):
+    """The hosts and records that stay after an expulsion, as the operator signed them (wire/rolls.py)."""
+
+    expelled: Id16
+    salt: Id16  # keys the hashes in ``hosts`` and ``records``
+    after: bytes  # ids of the rolls that this one replaces, concatenated
+    hosts: bytes  # for each host: its id, and hashes of its host key and signing key
+    records: bytes  # hashes of the records that stay although none of these hosts signed them
+    signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+
+
+class Admission(Extensible, frozen=True, array_like=True, gc=False):
+    """A member's statement that a host had a valid token or the current ring key."""
+
+    key: PublicKey  # as in MemberFacts
+    signer: PublicKey  # as in MemberFacts; b"" until the host has greeted
+    by: Id16  # the member that let it in
+    at_ms: U64  # unix milliseconds
+    token: Short = ""  # id of the token; "" for the shared one
+    proof: Proof = b""
 
 
 class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
@@ -311,6 +348,9 @@ class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
     without: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     expelled: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+    # hash of the rolls that its maker knew; b"" from versions without rolls
+    rolls: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    proof: Proof = b""
 
 
 class Record(Extensible, frozen=True, array_like=True, gc=False):
@@ -318,6 +358,7 @@ class Record(Extensible, frozen=True, array_like=True, gc=False):
 
     name: Short
     ip: PackedIp
+    proof: Proof = b""
 
 
 class Attachment(Extensible, frozen=True, array_like=True, gc=False):
@@ -384,6 +425,16 @@ class Invitation(Extensible, frozen=True, array_like=True, gc=False):
     once: bool = False
     expires_ms: U64 = 0
     admitted: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=1024)] = ()
+    # hash of the ring key under which it was made, and with which it ends; b"" from earlier versions
+    ring: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    created_ms: U64 = 0
+    revoked: bool = False
+
+
+class Takeover(Extensible, frozen=True, array_like=True, gc=False):
+    """Marks a grant by which this host took over a block of the ``forgotten`` host. Never leaves this host."""
+
+    forgotten: Id16
 
 
 class Confirmed(Extensible, frozen=True, array_like=True, gc=False):
@@ -439,7 +490,10 @@ Body = (
     | Forgotten
     | Record
     | RingKeyFacts
+    | Roll
+    | Admission
     | Invitation
+    | Takeover
     | Opaque
     | DockerNetwork
     | None
@@ -454,6 +508,8 @@ LIVE_BODY: dict[int, type] = {
     Kind.FORGOTTEN: Forgotten,
     Kind.RECORD: Record,
     Kind.RING_KEY: RingKeyFacts,
+    Kind.ROLL: Roll,
+    Kind.ADMISSION: Admission,
     Kind.LOCAL_NETWORK: Network,
     Kind.LOCAL_ENDPOINT: Endpoint,
     Kind.ATTACHMENT: Attachment,
@@ -461,6 +517,7 @@ LIVE_BODY: dict[int, type] = {
     Kind.DOCKER_NETWORK: DockerNetwork,
     Kind.CONFIRMED: Confirmed,
     Kind.INVITATION: Invitation,
+    Kind.TAKEOVER: Takeover,
 }
 """Body type of a live item, by kind."""
 

@@ -9,7 +9,7 @@ from meshd.docker.containernames import ContainerNames, is_dockers
 from meshd.endpoints import hostaccess
 from meshd.endpoints.adopt import Adoption
 from meshd.endpoints.reach import Reach
-from meshd.hosts import expel, invitations, leave, twins
+from meshd.hosts import invitations, leave, operators, standing, twins
 from meshd.hosts.checksums import Offload
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.model import Attachment, Endpoint, Forgotten, Key, Kind, Network, NetworkId
@@ -23,8 +23,8 @@ from meshd.node import (
     HoldAsked,
     JoinAsked,
     NodeEvent,
-    NotInvited,
     PathChanged,
+    Refused,
     Renewed,
     RingChanged,
     RowsAsked,
@@ -78,12 +78,16 @@ def react(cluster: Cluster, event: NodeEvent) -> None:
             cluster.mtu.look(cluster)
         case RingChanged():
             cluster.background(cluster.ring_file.keep, cluster)
+            if standing.REFUSED in cluster.alarms:
+                standing.look(cluster)
+            if event.rotated and len(event.ring.keys) == 1:  # an expelled host may hold a stream open
+                cluster.streams.drop()
             if event.rotated:
                 cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
         case JoinAsked():
             cluster.background(invitations.admit, cluster, event)
-        case NotInvited():
-            invitations.tell_refused(cluster, event)
+        case Refused():
+            standing.look(cluster)
         case Renewed():
             cluster.streams.drop()
             cluster.eventlog.renewed(event.why)
@@ -94,6 +98,8 @@ def react(cluster: Cluster, event: NodeEvent) -> None:
             if isinstance(event, swim.MemberAlive | swim.MemberFailed):
                 cluster.age_rows()
                 cluster.dns.forget()
+                if standing.REFUSED in cluster.alarms:
+                    standing.look(cluster)
 
 
 def _changed(cluster: Cluster, event: Changed) -> None:
@@ -115,7 +121,7 @@ def _changed(cluster: Cluster, event: Changed) -> None:
     elif change.key.kind in (Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ATTACHMENT, Kind.RECORD):
         cluster.dns.forget()
     if change.key.kind == Kind.HOST and not cluster.operator:
-        cluster.background(expel.learn_operator, cluster)
+        cluster.background(operators.learn_operator, cluster)
     if isinstance(body, Attachment) and is_dockers(body):
         cluster.container_names.wanted.set()
     if change.key == Key(Kind.HOST, cluster.me) and event.source is not None:

@@ -22,7 +22,7 @@ from meshd.config import Settings, own_name
 from meshd.endpoints.adopt import undecided
 from meshd.endpoints.adoptalarms import cut_off
 from meshd.errors import ConfigError, Expelled, StateError
-from meshd.hosts import leave, ownaddress, queries, twins
+from meshd.hosts import leave, ownaddress, queries, standing, twins
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import FIRST_S, Seeds
@@ -31,6 +31,7 @@ from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink.watch import Watch
 from meshd.model import Address, Forgotten, HostId, Kind, MemberFacts
 from meshd.node import Node, Trust
+from meshd.node.expulsion import FORMER_MAX
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
 from meshd.reactions import equip, react
@@ -47,6 +48,7 @@ from meshd.storage.bootcopy import BootCopy, replay
 from meshd.storage.identity import Identity
 from meshd.storage.journal import Journal
 from meshd.wire import hostkeys, keys
+from meshd.wire.proofs import Signer
 from meshd.wire.stream import Channel
 
 log = structlog.get_logger()
@@ -60,6 +62,7 @@ class Host(NamedTuple):
     journal: Journal
     store: Store
     operator: bytes
+    former_operators: tuple[bytes, ...] = ()
 
 
 class Place(NamedTuple):
@@ -89,8 +92,10 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     store = replay(entries, who.secret)
     _check_not_forgotten(store, who.host, state_dir)
     facts = ownaddress.own_facts(store, who.host)
-    operator = facts.operator if facts is not None else b""
-    return Host(who, ring, journal, store, operator or bytes.fromhex(told.operator))
+    if facts is not None and facts.operator:
+        return Host(who, ring, journal, store, facts.operator, facts.former_operators)
+    former = tuple(map(bytes.fromhex, told.former[-FORMER_MAX:]))
+    return Host(who, ring, journal, store, bytes.fromhex(told.operator), former)
 
 
 async def find_place(
@@ -124,7 +129,7 @@ async def apart_from_twin(settings: Settings, host: Host, place: Place, stack: c
     journal = Journal(state_dir, BootCopy(Path(settings.host.run_dir), who.host))
     journal.load()
     stack.callback(journal.close)
-    return Host(who, host.ring, journal, Store(who.secret), host.operator)
+    return host._replace(who=who, journal=journal, store=Store(who.secret))
 
 
 def connect(
@@ -146,6 +151,7 @@ def connect(
         operator=host.operator, gossip_port=bound.port, kernel=namespace,
         react=react,
     )  # fmt: skip
+    cluster.former_operators = host.former_operators
     equip(cluster)
     tunnel_secret = hostkeys.tunnel_secret(who.key)
     cluster.tunnel_key = hostkeys.public_key(tunnel_secret)
@@ -157,13 +163,17 @@ def connect(
         session=os.urandom(16),
         software=__version__,
         key=hostkeys.public_key(who.key),
+        signer=Signer(who.key).public,
     )
     now = trio.current_time()
+    trust = Trust(who.key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
     node = Node(
         me=who.host, facts=facts, incarnation=time.time_ns() // 1_000_000, store=host.store, keyring=host.ring,
-        trust=Trust(who.key, cluster.cluster_id, lambda: cluster.operator), entropy=os.urandom, rng=Random(os.urandom(16)), now=now, wall_offset_s=time.time() - now,
+        trust=trust, entropy=os.urandom, rng=Random(os.urandom(16)), now=now, wall_offset_s=time.time() - now,
         seeds=place.seeds.addresses,
     )  # fmt: skip
+    if (token := standing.read_token(Path(settings.gossip.keyring))) is not None:
+        node.ring_talk.offer(*token, now)
     cluster.gossip = Gossip(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
     cluster.streams = Streams(
@@ -225,7 +235,8 @@ def _check_not_forgotten(store: Store, me: HostId, state_dir: Path) -> None:
     if item is not None and isinstance(item.body, Forgotten):
         raise Expelled(
             f"{leave.told(item.body)}; nothing was started",
-            f"to come again as a new host: move {state_dir} away, then start meshd",
+            f"to come again as a new host: move {state_dir} away, then start meshd; if the cluster's key has changed since: "
+            "meshctl join TOKEN",
         )
 
 
@@ -249,7 +260,7 @@ def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
 def _channel(node: Node, peer: HostId | None) -> Channel:
     ring, session = node.sealer.keyring, node.sealer.session
     if peer is None:
-        return Channel.responder(node.me, session, ring, os.urandom, node.sealer.expelled)
+        return Channel.responder(node.me, session, ring, os.urandom, node.refuses)
     return Channel.initiator(node.me, session, ring, os.urandom, peer)
 
 

@@ -25,7 +25,7 @@ class Group(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the group's own options. Without any word, show help and end with 0, as docker and kubectl do."""
-        if not args and not ctx.resilient_parsing:
+        if not (args or ctx.resilient_parsing or self.invoke_without_command):
             click.echo(ctx.get_help())
             ctx.exit()
         return super().parse_args(ctx, args)
@@ -89,7 +89,9 @@ def accept_output(command: click.Command) -> click.Command:
     if isinstance(command, click.Group):
         for inner in command.commands.values():
             accept_output(inner)
-    elif not any("-o" in param.opts for param in command.params):
+        if not command.invoke_without_command:
+            return command
+    if not any("-o" in param.opts for param in command.params):
         kind = click.Choice(FORMATS)
         command.params.append(
             click.Option(

@@ -19,7 +19,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "install": ("setup.install", "Install units and settings for a meshd that pip installed."),
     "uninstall": ("setup.uninstall", "Remove what install wrote."),
     "init": ("setup.join", "Make this host the first of a cluster."),
-    "token": ("setup.join", "Print what further hosts join with. It is a secret."),
+    "token": ("commands.token", "Make, list and revoke the tokens that hosts join with."),
     "join": ("setup.join", "Make this host a member of a cluster."),
     "status": ("commands.status", "Whether all is well, or what to do."),
     "members": ("commands.cluster", "The cluster's hosts as this one sees them."),

@@ -26,7 +26,7 @@ from meshd.endpoints.detach import detach, find
 from meshd.endpoints.gone import make_way
 from meshd.endpoints.request import AttachRequest, check
 from meshd.errors import BadRequest, ConfigError, Forbidden, MeshdError, NotFound
-from meshd.hosts import expel, inforce, invitations, leave, paths, ringkeys
+from meshd.hosts import expel, inforce, invitations, leave, operators, paths, ringkeys
 from meshd.hosts.reload import reload
 from meshd.model import HostId, text_id
 from meshd.networks import networks, update
@@ -320,16 +320,26 @@ async def _expel_draft(call: Call) -> Response:
 
 async def _expel(call: Call) -> Response:
     member, blocks = await expel.expel(call.cluster, decode(call.request.body, expel.ExpelRequest))
-    return _json(shapes.ForgottenShape(text_id(member.id), member.facts.name, blocks))
+    staying = expel.staying(call.cluster, member.id)
+    earlier = [each.name for each in staying if not each.upgraded]
+    return _json(shapes.ExpelledShape(text_id(member.id), member.facts.name, blocks, staying, earlier))
 
 
 async def _obey(call: Call) -> Response:
-    return _json(await expel.obey(call.cluster, decode(call.request.body, expel.OperatorRequest)))
+    return _json(await operators.obey(call.cluster, decode(call.request.body, operators.OperatorRequest)))
 
 
 async def _invite(call: Call) -> Response:
     key = await invitations.invite(call.cluster, decode(call.request.body, invitations.InviteRequest))
     return _json(views.invitation(call.cluster, key), 201)
+
+
+async def _tokens(call: Call) -> Response:
+    return _json(await invitations.listed(call.cluster))
+
+
+async def _revoke(call: Call) -> Response:
+    return _json(await invitations.revoke(call.cluster, call.part))
 
 
 async def _add_name(call: Call) -> Response:
@@ -384,11 +394,13 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/report", _report, fields=("all",)),
     Route("GET", "/v1/keys", _shown(ringkeys.listed)),
     Route("POST", "/v1/keys/rotate", _rotate, "key-rotate"),
-    Route("GET", "/v1/operator", _shown(expel.operator)),
+    Route("GET", "/v1/operator", _shown(operators.operator)),
     Route("POST", "/v1/operator", _obey, "operator-trust"),
     Route("GET", "/v1/expel/{}", _expel_draft),
     Route("POST", "/v1/expel", _expel, "expel"),
     Route("POST", "/v1/invitations", _invite, "invite"),
+    Route("GET", "/v1/tokens", _tokens),
+    Route("DELETE", "/v1/tokens/{}", _revoke, "token-revoke"),
 )
 
 

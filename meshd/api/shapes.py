@@ -4,6 +4,7 @@ measured is null.
 
 import msgspec
 
+from meshd.hosts.expel import Staying
 from meshd.hosts.leave import Handed
 from meshd.plan.objects import Finding
 from meshd.plan.ways import Way
@@ -29,6 +30,8 @@ class MemberShape(msgspec.Struct, frozen=True):
     draining: bool = msgspec.field()
     forgotten: bool = msgspec.field()
     gone: bool = msgspec.field()
+    expelled: bool = False  # ``forgotten`` is true as well
+    admitted: bool = True  # false if the latest expulsion left it out, and it has not joined again
 
 
 class NetworkShape(msgspec.Struct, frozen=True):
@@ -246,6 +249,7 @@ class TokenShape(msgspec.Struct, frozen=True):
     v6: list[str]
     operator: str = ""
     secret: str = ""
+    former: list[str] = []
 
 
 class VersionShape(msgspec.Struct, frozen=True):
@@ -287,6 +291,13 @@ class ForgottenShape(msgspec.Struct, frozen=True):
     id: str
     name: str
     blocks: list[Handed]
+
+
+class ExpelledShape(ForgottenShape, frozen=True):
+    """The answer to expel."""
+
+    staying: list[Staying] = []  # the hosts that get the new ring key
+    not_upgraded: list[str] = []  # those of them whose version does not enforce rolls
 
 
 class DrainShape(msgspec.Struct, frozen=True):

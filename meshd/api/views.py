@@ -40,7 +40,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import NETWORKS_KEPT, Layout
 from meshd.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of
 from meshd.swim.members import Member, State
-from meshd.wire.keys import cluster_secret
+from meshd.wire.keys import RingKey, cluster_secret, format_key
 
 LISTED_AT_ONCE = 250  # endpoints shown before the loop gets its turn: 2 ms
 SORTED_AT_ONCE = 2000  # the same for sorting them
@@ -69,6 +69,8 @@ def member(cluster: Cluster, found: Member, away: Set[HostId]) -> shapes.MemberS
         forgotten=found.id in cluster.forgotten,
         gone=found.id in cluster.forgotten
         or (found.id in away and (found.last_seen is None or now - found.last_seen > LEFT_SHOWN_S)),
+        expelled=found.id in cluster.node.authority.expelled,
+        admitted=found.id not in cluster.store.shut_out,
         draining=(facts := cluster.hosts.get(found.id)) is not None and facts.draining,
     )
 
@@ -443,13 +445,15 @@ async def diff(cluster: Cluster) -> shapes.DiffShape:
 def token(cluster: Cluster) -> shapes.TokenShape:
     """Show what a new host joins with: a secret."""
     seeds = [str(address) for address in cluster.seeds()]
-    primary = cluster.node.sealer.keyring.primary
-    secret = "" if cluster_secret(primary) == cluster.secret else cluster.secret.hex()
-    v6 = list(cluster.settings.pools.v6)
-    return shapes.TokenShape(seeds, cluster.primary_key()[1], v6, cluster.operator.hex(), secret)
+    key = cluster.node.ring.key  # the newest: the one that this host still sends with admits nobody
+    secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
+    v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
+    return shapes.TokenShape(seeds, format_key(key), v6, cluster.operator.hex(), secret, former)
 
 
-def invitation(cluster: Cluster, key: str) -> shapes.TokenShape:
+def invitation(cluster: Cluster, key: RingKey) -> shapes.TokenShape:
     """Show what the hosts that this one invited join with: a secret. Only this host knows of it."""
     shown = token(cluster)
-    return msgspec.structs.replace(shown, seeds=shown.seeds[:1], key=key, secret=cluster.secret.hex())
+    return msgspec.structs.replace(
+        shown, seeds=shown.seeds[:1], key=format_key(key), secret=cluster.secret.hex()
+    )

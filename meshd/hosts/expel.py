@@ -1,152 +1,150 @@
-"""Throwing a host out that is not trusted any more: stolen, sold, broken into (`meshctl expel`).
+"""Expels a host that is no longer trusted: stolen, sold or broken into (`meshctl expel`).
 
-Any member could ask for that, the thief's first of all. So the hosts obey only the operator, whose signature it takes. The key
-for it is a code that `meshctl init` shows and that no host keeps. Each host knows the public half: from the token that it came
-with, or from the others, and it believes the first one that it hears of."""
+The daemon drafts the expulsion and its roll, meshctl signs both with the operator's code, and the daemon commits
+them. No host keeps the code, because a stolen member could otherwise expel the others first."""
 
 from typing import Annotated
 
 import msgspec
 
-from meshd.errors import BadRequest, Conflict
+from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.hosts import ringkeys
-from meshd.hosts.leave import Handed, give_up, named, transferred
-from meshd.model import Forgotten, HostId, Item, Kind, text_id
+from meshd.hosts.leave import Handed, give_up, transferred
+from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
+from meshd.node import expulsion as records
 from meshd.runtime.cluster import Cluster
+from meshd.state.lookup import hosts_meant
 from meshd.swim.members import Member
+from meshd.wire import rolls
+from meshd.wire.codec import decode_item, encode_item
+from meshd.wire.errors import WireError
 from meshd.wire.hostkeys import expulsion, signed
 
-MAKE_ONE = "make one: meshctl key operator"
-DISAGREE = "operators"
-
-Key = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 Signature = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{128}$")]
+Hex = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$")]
+
+
+class Staying(msgspec.Struct, frozen=True):
+    """A host that gets the new ring key."""
+
+    name: str
+    id: str
+    address: str
+    state: str
+    joined: float | None  # unix seconds; None for the first host, and where an earlier version admitted it
+    through: str  # the member that admitted it
+    token: str  # id of its token; "" for the shared one
+    upgraded: bool  # whether its version enforces rolls
 
 
 class Draft(msgspec.Struct, frozen=True):
-    """What the operator is to sign (hex) to expel ``host``, as the ``number``-th one. ``operator``: whose signature counts."""
+    """What the operator has to sign to expel ``host``. Keys and texts are in hex."""
 
     host: str
     id: str
-    number: int
+    number: int  # the expulsion's serial number
     text: str
-    operator: str
+    operator: str  # the public key whose signature counts
+    roll: str = ""  # to be sent back as it is; "" if the cluster is too large for one
+    roll_text: str = ""
+    staying: list[Staying] = []
 
 
 class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/expel. ``host``, ``number``: as in Draft. ``leave_out``: also without hosts that cannot take a new key."""
+    """POST /v1/expel. Without a roll, as earlier clients send it, only the host's own identity is shut out."""
 
     host: str
     number: Annotated[int, msgspec.Meta(ge=1, le=2**62)]
     signature: Signature
-    leave_out: bool = False
-
-
-class OperatorRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/operator. ``key``: the public key to obey from now on. ``signatures``: of that operator, for the hosts that a
-    former one has expelled, by host id. ``replace``: also where another one is obeyed."""
-
-    key: Key
-    signatures: dict[str, Signature] = {}
-    replace: bool = False
-
-
-class Operator(msgspec.Struct, frozen=True):
-    """The operator's public key that this host obeys, "" for none, and the expulsions that were signed."""
-
-    key: str
-    expelled: list[Draft]
+    leave_out: bool = False  # go on although some hosts cannot take a new key
+    roll: Hex = ""
+    roll_signature: Hex = ""
 
 
 def draft(cluster: Cluster, host: str) -> Draft:
     """Return what is to be signed. Raises NotFound, Conflict."""
-    member = named(cluster, host)
-    if member.id == cluster.me:
-        raise Conflict("this host does not expel itself", "meshctl leave, or expel it from another host")
+    member = _named(cluster, host)
     if not cluster.operator:
         raise Conflict(
-            "this cluster has no operator's key, which expelling takes; nothing was changed", MAKE_ONE
+            "this cluster has no operator's key, which `expel` needs; nothing was changed",
+            "make one: meshctl key operator",
         )
-    known, before = cluster.node.ring.expelled, cluster.store.get(Kind.FORGOTTEN, member.id)
-    above = [each.number for each in known.values()]
-    above += [before.version.incarnation] if before is not None else []  # a former operator's, maybe
-    number = known[member.id].number if member.id in known else 1 + max(above, default=0)
-    return _draft(cluster, member.id, member.facts.name, number)
+    number = records.number(cluster.node, member.id)
+    text = expulsion(cluster.cluster_id, member.id, number)
+    packed = roll_text = b""
+    if (roll := records.draw_up(cluster.node, member.id, cluster.entropy(ID_BYTES))) is not None:
+        item = rolls.roll_item(roll, cluster.me)
+        packed, roll_text = encode_item(item), rolls.text(cluster.cluster_id, member.id, item.id)
+    return Draft(
+        member.facts.name, text_id(member.id), number, text.hex(), cluster.operator.hex(), packed.hex(),
+        roll_text.hex(), staying(cluster, member.id),
+    )  # fmt: skip
 
 
-def _draft(cluster: Cluster, host: HostId, name: str, number: int) -> Draft:
-    text = expulsion(cluster.cluster_id, host, number)
-    return Draft(name, text_id(host), number, text.hex(), cluster.operator.hex())
+def staying(cluster: Cluster, expelled: HostId) -> list[Staying]:
+    """List the hosts that get the new ring key, the latest to join last."""
+    found = []
+    for member in records.staying(cluster.node, expelled):
+        joined, through, token = None, "", ""
+        item = cluster.store.get(Kind.ADMISSION, member.id)
+        if item is not None and isinstance(item.body, Admission):
+            joined, through, token = item.body.at_ms / 1000, cluster.bare_name(item.body.by), item.body.token
+        where = member.facts.name, text_id(member.id), member.address.host, str(member.state)
+        found.append(Staying(*where, joined, through, token, bool(member.facts.signer)))
+    return sorted(found, key=lambda each: (each.joined or 0, each.name, each.id))
 
 
 async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
-    """Expel a host: nobody reads or writes it any more, and the ring key changes. What it had goes where ``forget`` sends it.
-    Return it, and where its blocks go. Raises NotFound, BadRequest, Conflict, Unavailable (disk)."""
-    member = named(cluster, request.host)
-    signature, text = (
-        bytes.fromhex(request.signature),
-        expulsion(cluster.cluster_id, member.id, request.number),
-    )
-    if not signed(cluster.operator, signature, text):
+    """Expel a host and change the ring key. Return the host, and where its address blocks go. Repeating it changes
+    nothing, unless the earlier expulsion has no roll. Raises NotFound, BadRequest, Conflict, Unavailable."""
+    member, node = _named(cluster, request.host), cluster.node
+    signature = bytes.fromhex(request.signature)
+    if not signed(cluster.operator, signature, expulsion(cluster.cluster_id, member.id, request.number)):
         raise BadRequest("this is not the operator's signature for this host; nothing was changed")
-    if member.id in cluster.node.ring.expelled:
+    roll = _signed_roll(cluster, member.id, request) if request.roll or request.roll_signature else None
+    earlier = node.authority.expelled.get(member.id)
+    if earlier is not None and (roll is None or earlier.roll in node.authority.rolls):
         return member, transferred(cluster, member.id)
+    if earlier is None:
+        ringkeys.check_up_to_date(cluster)
     if not request.leave_out:
         ringkeys.check_all_follow(cluster, without=member.id)
-    handed = await give_up(cluster, member, request.number, signature)
-    await ringkeys.change(cluster)
+    items = records.records(node, member.id, request.number, signature, roll, cluster.wall_ms())
+    handed = await give_up(cluster, member, items)
+    if node.ring.can_make(node.authority):  # otherwise the key falls due once the missing records have come
+        await ringkeys.change(cluster)
     return member, handed
 
 
-def operator(cluster: Cluster) -> Operator:
-    """Show whom this host obeys."""
-    expelled = sorted(cluster.node.ring.expelled.items(), key=lambda each: each[1].number)
-    return Operator(
-        cluster.operator.hex(), [_draft(cluster, host, each.name, each.number) for host, each in expelled]
-    )
+def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
+    """Return the request's roll with its signature. Raises BadRequest."""
+    try:
+        roll, signature = decode_item(bytes.fromhex(request.roll)).body, bytes.fromhex(request.roll_signature)
+    except (WireError, ValueError):
+        roll, signature = None, b""
+    if isinstance(roll, Roll) and roll.expelled == host:
+        text = rolls.text(cluster.cluster_id, host, rolls.roll_id(roll))
+        if signed(cluster.operator, signature, text):
+            return msgspec.structs.replace(roll, signature=signature)
+    raise BadRequest("roll: this is not a roll that the operator signed for this host; nothing was changed")
 
 
-async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
-    """Obey an operator from now on. Raises Conflict where that is another one, BadRequest, Unavailable (disk)."""
-    key = bytes.fromhex(request.key)
-    if cluster.operator not in (b"", key) and not request.replace:
+def _named(cluster: Cluster, host: str) -> Member:
+    """Return the one host that has ever had this name, id or start of an id. Raises NotFound, Conflict."""
+    meant = sorted(hosts_meant(host, {member.id: member.facts.name for member in cluster.members.values()}))
+    if not meant:
+        raise NotFound(f"no host {host[:64]!r}", "meshctl members --all lists them")
+    if len(meant) > 1:
+        listed = ", ".join(_described(cluster, cluster.members[each]) for each in meant)
         raise Conflict(
-            f"this host trusts another operator's key already, {cluster.operator.hex()}; nothing was changed",
-            "if its code is lost: meshctl key operator --replace",
+            f"{host} names {len(meant)} hosts: {listed}; nothing was changed", "give the id: meshctl expel ID"
         )
-    anew = [_signed_anew(cluster, key, host, signature) for host, signature in request.signatures.items()]
-    await cluster.obey(key)
-    cluster.calm(DISAGREE)
-    await cluster.commit(anew)
-    return operator(cluster)
+    if meant[0] == cluster.me:
+        raise Conflict("this host does not expel itself", "meshctl leave, or expel it from another host")
+    return cluster.members[meant[0]]
 
 
-def _signed_anew(cluster: Cluster, key: bytes, host: str, signature: str) -> Item:
-    """Return the record of an expelled host with a new operator's signature. Raises BadRequest."""
-    item = next((item for item in cluster.store.all(Kind.FORGOTTEN) if text_id(item.id) == host), None)
-    if item is None or not isinstance(item.body, Forgotten):
-        raise BadRequest(f"signatures: {host[:64]!r} was not expelled; nothing was changed")
-    made = bytes.fromhex(signature)
-    if not signed(key, made, expulsion(cluster.cluster_id, item.id, item.body.number)):
-        raise BadRequest(f"signatures: that for {host} does not verify; nothing was changed")
-    version = item.version._replace(incarnation=item.body.number, counter=item.version.counter + 1)
-    return msgspec.structs.replace(
-        item, version=version, body=msgspec.structs.replace(item.body, signature=made)
-    )
-
-
-async def learn_operator(cluster: Cluster) -> None:
-    """Obey the operator whom the others obey, where this host obeys none yet. Call when a host's record comes. Raises
-    Unavailable (disk)."""
-    if cluster.operator:
-        return
-    heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
-    if len(heard) == 1:
-        await cluster.obey(heard.pop())
-        cluster.calm(DISAGREE)
-    elif heard:
-        keys = ", ".join(sorted(key.hex() for key in heard))
-        cluster.alarm(
-            DISAGREE,
-            f"hosts trust different operators' keys: {keys}; say which is right: meshctl key trust KEY",
-        )
+def _described(cluster: Cluster, member: Member) -> str:
+    state = "forgotten" if member.id in cluster.forgotten else str(member.state)
+    state = "expelled" if member.id in cluster.node.authority.expelled else state
+    return f"{text_id(member.id)} ({state}, {member.address.host})"

@@ -1,35 +1,38 @@
-"""Tokens for one host, or for some time (`meshctl token --once`, `--expires`).
+"""Makes, lists and revokes tokens (`meshctl token`), and answers the hosts that present one.
 
-Such a token has a key of its own, which opens nothing but the question for the ring key. The host that made it answers, and
-nobody else knows of it: nothing piles up in the cluster, and nothing is left to be found out once it has been used."""
+A token for one host or for some time has a key of its own, which only the host that made it knows. So that host
+answers the newcomer, and `token ls` and `token revoke` ask every host. The rules are in node/gate.py."""
 
-import hashlib
+import contextlib
 from typing import Annotated
 
 import msgspec
 import structlog
 import trio
 
-from meshd.errors import BadRequest
-from meshd.model import ID_BYTES, HostId, Invitation, Item, Kind, Version, text_id
-from meshd.node import JoinAsked, NotInvited
+from meshd.errors import BadRequest, Conflict, MeshdError, NotFound, Unavailable
+from meshd.hosts import queries
+from meshd.model import HostId, Item, Kind, text_first, text_id
+from meshd.node import JoinAsked
+from meshd.node.gate import NotCurrent, amended, invitation, token_id
 from meshd.runtime.cluster import Cluster
-from meshd.wire.errors import WireError
-from meshd.wire.header import PREFIX
-from meshd.wire.keys import SECRET_BYTES, RingKey, format_key
-from meshd.wire.ringask import Answer, asker_of, open_question
+from meshd.swim.members import State
+from meshd.wire.keys import SECRET_BYTES, RingKey
+from meshd.wire.ringask import Answer
 
 log = structlog.get_logger()
 
-REMEMBERED_MS = 24 * 3600 * 1000  # an ended invitation, to say why it is refused
+REMEMBERED_MS = 24 * 3600 * 1000  # an ended token, to say why it is refused
 LONGEST_S = 366 * 24 * 3600
-ADMITTED_MAX = 1024  # the latest hosts are remembered, as many as model.Invitation may hold
-WHY = {
-    Answer.USED_UP: "the token was for one host, and another one has joined by it",
-    Answer.EXPIRED: "the token has expired",
+NAMED_MAX = 5
+STATES = {
+    None: "valid",
+    Answer.USED_UP: "used",
+    Answer.EXPIRED: "expired",
+    Answer.REVOKED: "revoked",
+    Answer.OUTDATED: "outdated",
 }
-REFUSED = "invitation"
-_one_at_a_time = trio.Lock()  # between looking whether a token is used up and writing that down
+_one_at_a_time = trio.Lock()  # between reading a token's record and writing its next version
 
 
 class InviteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -39,68 +42,158 @@ class InviteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     expires_s: Annotated[int, msgspec.Meta(ge=0, le=LONGEST_S)] = 0
 
 
-async def invite(cluster: Cluster, request: InviteRequest) -> str:
-    """Make an invitation. Return its key, ``KEYID:BASE64``. Raises BadRequest, Unavailable (disk)."""
+class ListedToken(msgspec.Struct, frozen=True):
+    """A token, without its key. Times are unix seconds."""
+
+    id: str
+    kind: str  # shared, once or expiring
+    state: str  # a value of STATES
+    host: str  # that made it and answers it; "" for the shared token
+    created: float | None
+    expires: float | None
+    joined: list[str]  # the hosts that it has admitted
+
+
+class Tokens(msgspec.Struct, frozen=True):
+    """GET /v1/tokens."""
+
+    tokens: list[ListedToken]
+    unanswered: list[str]  # hosts whose tokens are missing from the list
+
+
+async def invite(cluster: Cluster, request: InviteRequest) -> RingKey:
+    """Make a token and return its key. Raises BadRequest, Unavailable (disk)."""
     if not (request.once or request.expires_s):
-        raise BadRequest("once or expires_s is missing", "a token for all and for ever: GET /v1/token")
+        raise BadRequest("once or expires_s is missing", "for the shared token: GET /v1/token")
     now_ms = cluster.wall_ms()
     key = RingKey(int.from_bytes(cluster.entropy(2), "big"), cluster.entropy(SECRET_BYTES))
     expires_ms = now_ms + 1000 * request.expires_s if request.expires_s else 0
-    made = Invitation(key.id, key.secret, request.once, expires_ms)
-    ended = [item.key for item in cluster.store.live(Kind.INVITATION) if _long_over(item, now_ms)]
-    id_ = hashlib.sha256(key.secret).digest()[:ID_BYTES]
-    await cluster.commit([Item(Kind.INVITATION, id_, Version(0, now_ms, cluster.me), made)], ended)
-    return format_key(key)
+    made = cluster.node.gate.token(key, once=request.once, expires_ms=expires_ms, now_ms=now_ms)
+    async with _one_at_a_time:
+        ended = [
+            item.key for item in cluster.store.live(Kind.INVITATION) if _long_over(cluster, item, now_ms)
+        ]
+        await cluster.commit([made], ended)
+    return key
 
 
-def _long_over(item: Item, now_ms: int) -> bool:
-    body = item.body
-    if not isinstance(body, Invitation):
-        return False
-    ended_ms = item.version.counter if body.once and body.admitted else body.expires_ms
-    return 0 < ended_ms < now_ms - REMEMBERED_MS
+def _long_over(cluster: Cluster, item: Item, now_ms: int) -> bool:
+    ended = cluster.node.gate.ended(invitation(item), now_ms)
+    ended_ms = invitation(item).expires_ms if ended == Answer.EXPIRED else item.version.counter
+    return ended is not None and ended_ms < now_ms - REMEMBERED_MS
+
+
+async def bind_earlier(cluster: Cluster) -> None:
+    """Tie the tokens that an earlier version made to the ring key. Call at the start. Raises Unavailable (disk)."""
+    async with _one_at_a_time:
+        if bound := cluster.node.gate.bind_earlier_tokens():
+            await cluster.commit(bound)
 
 
 async def admit(cluster: Cluster, event: JoinAsked) -> None:
-    """Answer a host that has come by an invitation of this one. It is written down first, so that a token for one host
-    never lets in two. Raises Unavailable (disk)."""
+    """Answer a host that presents a token, after recording its admission. Raises Unavailable (disk)."""
+    gate = cluster.node.gate
     async with _one_at_a_time:
-        await _admit(cluster, event)
+        if (applicant := gate.applicant(event.datagram, cluster.now())) is None:
+            return
+        with contextlib.suppress(NotCurrent):  # it asks again
+            if records := gate.paperwork(applicant, cluster.wall_ms()):
+                await cluster.commit(records)
+            refusal = gate.judge(applicant, cluster.wall_ms())
+            log.info(
+                "a host came by an invitation", id=text_id(applicant.host), at=str(event.source),
+                token=token_id(applicant.token), refused="" if refusal is None else refusal.name.lower(),
+            )  # fmt: skip
+            cluster.node.admit(applicant, event.source, cluster.now(), cluster.wall_ms())
+            cluster.gossip.pump()
 
 
-async def _admit(cluster: Cluster, event: JoinAsked) -> None:
-    key_id = PREFIX.unpack_from(event.datagram)[2]
-    for item in list(cluster.store.live(Kind.INVITATION)):
-        body = item.body
-        if not isinstance(body, Invitation) or body.key_id != key_id:
-            continue
+async def listed(cluster: Cluster) -> Tokens:
+    """List the shared token, and the tokens of every host that answers."""
+    found, unanswered = await _ask_all(cluster, "tokens", None)
+    shared = ListedToken(_shared_id(cluster), "shared", STATES[None], "", None, None, [])
+    return Tokens([shared, *sorted(found, key=lambda each: (each.created or 0, each.id))], unanswered)
+
+
+async def revoke(cluster: Cluster, id_: str) -> ListedToken:
+    """End a token, whichever host made it. Raises NotFound, Conflict, Unavailable."""
+    if id_ == _shared_id(cluster):
+        raise Conflict(
+            "the shared token contains the ring key, and ends only with it; nothing was changed",
+            "to end this and all other tokens: meshctl key rotate",
+        )
+    found, unanswered = await _revoke(cluster, id_), list[str]()
+    if not found:
+        found, unanswered = await _ask_all(cluster, "revoke-token", id_)
+    if found:
+        return found[0]
+    if unanswered:
+        raise Unavailable(
+            f"no host that answered has a token {id_[:64]!r}; no answer from {text_first(unanswered, NAMED_MAX)}; "
+            "nothing was changed",
+            "try again when they are back, or end all tokens: meshctl key rotate",
+        )
+    raise NotFound(f"no token {id_[:64]!r}", "meshctl token ls lists them")
+
+
+def _shared_id(cluster: Cluster) -> str:
+    return token_id(cluster.node.gate.shared_token(cluster.node.ring.key))
+
+
+async def _ask_all(cluster: Cluster, name: str, question: object) -> tuple[list[ListedToken], list[str]]:
+    """Return the tokens in the answers of all living hosts, and the names of the members that gave none."""
+    found: list[ListedToken] = []
+    gone = cluster.gone()
+    unanswered = [
+        host for host, each in cluster.members.items() if each.state == State.FAILED and host not in gone
+    ]
+
+    async def ask(host: HostId) -> None:
         try:
-            host, question = asker_of(event.datagram), open_question(body.secret, event.datagram)
-        except WireError:
-            continue
-        why_not = refusal(body, host, cluster.wall_ms())
-        if why_not is None and host not in body.admitted:
-            version = Version(0, max(cluster.wall_ms(), item.version.counter + 1), cluster.me)
-            admitted = msgspec.structs.replace(body, admitted=(*body.admitted, host)[-ADMITTED_MAX:])
-            await cluster.commit([msgspec.structs.replace(item, version=version, body=admitted)])
-        refused = "" if why_not is None else WHY[why_not]
-        log.info("a host came by an invitation", id=text_id(host), at=str(event.source), refused=refused)
-        cluster.node.admit(body.secret, host, question, why_not, event.source, cluster.now())
-        cluster.gossip.pump()
-        return
+            found.extend(await queries.ask(cluster, host, name, question, list[ListedToken]))
+        except MeshdError:
+            unanswered.append(host)
+
+    async with trio.open_nursery() as nursery:
+        for host in cluster.alive():
+            nursery.start_soon(ask, host)
+    return found, sorted(map(cluster.host_name, unanswered))
 
 
-def refusal(invitation: Invitation, host: HostId, now_ms: int) -> Answer | None:
-    """Return why a host is not let in, None where it is. One that was let in may ask again: the answer can be lost."""
-    if host in invitation.admitted:
-        return None
-    if invitation.expires_ms and now_ms >= invitation.expires_ms:
-        return Answer.EXPIRED
-    return Answer.USED_UP if invitation.once and invitation.admitted else None
-
-
-def tell_refused(cluster: Cluster, event: NotInvited) -> None:
-    """Tell the operator of a host that has come by an invitation why it is not let in."""
-    cluster.alarm(
-        REFUSED, f"{WHY[event.why]}: make another one, with `meshctl token` on a member, then join anew"
+def _shown(cluster: Cluster, item: Item) -> ListedToken:
+    body = invitation(item)
+    return ListedToken(
+        id=token_id(item),
+        kind="once" if body.once else "expiring",
+        state=STATES[cluster.node.gate.ended(body, cluster.wall_ms())],
+        host=cluster.host_name(cluster.me),
+        created=body.created_ms / 1000 or None,
+        expires=body.expires_ms / 1000 or None,
+        joined=[*map(cluster.host_name, body.admitted)],
     )
+
+
+async def _revoke(cluster: Cluster, id_: str) -> list[ListedToken]:
+    """Revoke this host's tokens with this id, and return them."""
+    async with _one_at_a_time:
+        now_ms = cluster.wall_ms()
+        meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]
+        # It also expires now, which an earlier version of meshd understands.
+        revoked = [amended(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
+        if revoked:
+            await cluster.commit(revoked)
+    return [_shown(cluster, item) for item in revoked]
+
+
+async def _list_asked(cluster: Cluster, _: bytes) -> list[ListedToken]:
+    return [_shown(cluster, item) for item in cluster.store.live(Kind.INVITATION)]
+
+
+async def _revoke_asked(cluster: Cluster, body: bytes) -> list[ListedToken]:
+    try:
+        return await _revoke(cluster, msgspec.json.decode(body, type=str))
+    except msgspec.DecodeError:
+        raise BadRequest("the question is not a token's id") from None
+
+
+queries.ANSWERERS |= {"tokens": _list_asked, "revoke-token": _revoke_asked}

@@ -13,7 +13,7 @@ from meshd.config import BLOCK_ASK_TIMEOUT_S, LEAVE_ASK_S
 from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach_all
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, text_id
+from meshd.model import Forgotten, Grant, HostId, Item, Key, Kind, Rank, Takeover, Version, text_id
 from meshd.networks.networks import relied_on
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.grants import grant_item
@@ -174,19 +174,16 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
     if not request.fenced:
         what = f"host {name}: its addresses go to others, who use them though it may still run; nothing was changed"
         raise BadRequest(what, "make sure that it is off, then say so: --fenced")
-    return member, await give_up(cluster, member)
+    at_ms = cluster.wall_ms()
+    forgotten = Forgotten(member.facts.name, cluster.bare_name(cluster.me), at_ms)
+    record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, cluster.me), forgotten)
+    return member, await give_up(cluster, member, [record, member.item(Rank.LEFT)])
 
 
-async def give_up(cluster: Cluster, member: Member, number: int = 0, signature: bytes = b"") -> list[Handed]:
-    """Tell everybody that a host is forgotten or, with the operator's ``signature``, expelled as the ``number``-th one. Return
-    where its blocks go. Raises Unavailable (disk)."""
+async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> list[Handed]:
+    """Commit the records that forget or expel a host. Return where its blocks go. Raises Unavailable (disk)."""
     givers = [member.id, *waiting_for(cluster, member.id)]
-    by, at_ms = cluster.bare_name(cluster.me), cluster.wall_ms()
-    forgotten = Forgotten(member.facts.name, by, at_ms, number, signature)
-    version = Version(
-        number, at_ms, cluster.me
-    )  # so an expulsion stands above whatever says less, now or later
-    await cluster.commit([Item(Kind.FORGOTTEN, member.id, version, forgotten), member.item(Rank.LEFT)])
+    await cluster.commit(records)
     return [handed for giver in givers for handed in transferred(cluster, giver)]
 
 
@@ -222,8 +219,29 @@ async def take_over(cluster: Cluster) -> None:
     await _write_roots(cluster, cluster.forgotten)
     for host in sorted(cluster.forgotten):
         grants = transfers(cluster.grants, _networks(cluster), host, mine)
-        if grants:
+        if grants and host in cluster.node.authority.expelled:
             await cluster.commit(grants)
+        elif grants:  # the `forget` may yet be withdrawn
+            marks = [Item(Kind.TAKEOVER, grant.id, grant.version, Takeover(host)) for grant in grants]
+            await cluster.commit([*grants, *marks])
+
+
+async def hand_back(cluster: Cluster) -> None:
+    """Return the blocks that this host took over from a host whose `forget` was withdrawn, because an expelled host
+    wrote it. Call periodically. Raises Unavailable (disk)."""
+    if cluster.allocation_stopped:
+        return
+    owners = {
+        item.id: item.body.forgotten
+        for item in cluster.store.live(Kind.TAKEOVER)
+        if isinstance(item.body, Takeover) and item.body.forgotten not in cluster.forgotten
+    }
+    due = {grant: host for grant, host in owners.items() if host in cluster.alive()}
+    if due:
+        grants = transfers(cluster.grants, _networks(cluster), cluster.me, due.get)
+        for grant in grants:
+            cluster.grants.add(grant)  # before anything is awaited, so that no attach uses these blocks
+        await cluster.commit(grants, [Key(Kind.TAKEOVER, grant) for grant in due])
 
 
 async def name_successors(cluster: Cluster) -> None:
@@ -331,5 +349,5 @@ def _grant(item: Item) -> Grant:
 def told(forgotten: Forgotten) -> str:
     """Return what a forgotten host shows."""
     when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(forgotten.at_ms // 1000))
-    how = "expelled" if forgotten.signature else "forgotten"
+    how = "expelled" if forgotten.number else "forgotten"
     return f"this host was {how} on {forgotten.by} at {when}: its addresses are others' now"

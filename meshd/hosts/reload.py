@@ -13,6 +13,7 @@ import trio
 from meshd import config
 from meshd import log as logging
 from meshd.config import Settings
+from meshd.hosts import standing
 from meshd.hosts.seeds import Parsed, parse_all
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files
@@ -83,6 +84,7 @@ async def reload(cluster: Cluster) -> Reloaded:
     """Read the configuration and its keyring and use at once what can be. Raises ConfigError, with nothing changed."""
     source = cluster.source
     wanted, seeds, named = await in_thread(_read, source)
+    token = await in_thread(standing.read_token, Path(wanted.gossip.keyring))
     notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
     found = [*differences(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
@@ -91,6 +93,9 @@ async def reload(cluster: Cluster) -> Reloaded:
     logging.configure(settings.log)
     cluster.named_seeds.use(seeds)
     cluster.node.use_seeds(cluster.named_seeds.addresses)
+    if token is not None:
+        cluster.node.ring_talk.offer(*token, cluster.now())
+        standing.look(cluster)
     cluster.node.measure_paths(cluster.now())  # the network's MTU may have changed too
     cluster.gossip.pump()
     cluster.use(settings)

@@ -74,7 +74,8 @@ def listed(cluster: Cluster) -> list[ListedKey]:
 
 
 async def rotate(cluster: Cluster, request: RotateRequest) -> list[ListedKey]:
-    """Give the cluster a new ring key. Raises Conflict where hosts would be left out, Unavailable (disk)."""
+    """Give the cluster a new ring key. Raises Conflict where hosts would be left out, Unavailable."""
+    check_up_to_date(cluster)
     if not request.leave_out:
         check_all_follow(cluster)
     await change(cluster)
@@ -97,6 +98,15 @@ async def change_if_due(cluster: Cluster) -> None:
         await change(cluster)
 
 
+def check_up_to_date(cluster: Cluster) -> None:
+    """Raise Unavailable if this host has heard of an expulsion but lacks some of its records."""
+    if not cluster.node.ring.can_make(cluster.node.authority):
+        raise Unavailable(
+            "this host has not received all records of the latest expulsion yet; nothing was changed",
+            "try again in some seconds; if the host that ran `meshctl expel` is lost, repeat that command here",
+        )
+
+
 def check_all_follow(cluster: Cluster, without: HostId | None = None) -> None:
     """Raise Conflict where a member, but for ``without``, could not take a new ring key."""
     keyless = sorted(
@@ -112,7 +122,7 @@ def check_all_follow(cluster: Cluster, without: HostId | None = None) -> None:
             "changed",
             "upgrade meshd there, or go on without: --leave-out",
         )
-    expelled = without is not None or cluster.node.ring.expelled
+    expelled = without is not None or cluster.node.authority.expelled
     if expelled and (distrusting := sorted(map(cluster.host_name, _distrusting(cluster) - {without or b""}))):
         raise Conflict(
             f"{text_first(distrusting, NAMED_MAX)}: another operator's key is trusted there than here, so a new ring key would "

@@ -85,7 +85,7 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}  # see ``known``
     subnets = tuple(subnet for subnet in before.body.subnets if subnet not in added)
     kept = msgspec.structs.replace(before.body, subnets=subnets, removing=True)
-    await cluster.commit([msgspec.structs.replace(before, version=version, body=kept)])
+    await _follow_up(cluster, msgspec.structs.replace(before, version=version, body=kept))
     return True
 
 
@@ -94,7 +94,13 @@ async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
     for item in (cluster.store.get(kind, network) for kind in networks.KINDS):
         removing = item is not None and isinstance(item.body, Network) and item.body.removing
         if item is not None and removing and not cluster.endpoints.users(network):
-            await cluster.commit([_tombstone(item)])
+            await _follow_up(cluster, _tombstone(item))
+
+
+async def _follow_up(cluster: Cluster, item: Item) -> None:
+    """Commit a step of a removal that another host began. It is signed second-hand, so that it is withdrawn with the
+    removal if that host turns out to have been expelled."""
+    await cluster.commit([cluster.node.authority.vouch(item)])
 
 
 async def finish_removals(cluster: Cluster) -> None:

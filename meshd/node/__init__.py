@@ -1,7 +1,9 @@
 """One host's core: membership, news, state and sealing, without I/O."""
 
+from meshd.node.authority import Trust
 from meshd.node.core import Node
 from meshd.node.events import (
+    AdmissionChanged,
     Alarm,
     BlockAnswered,
     BlockAsked,
@@ -11,20 +13,21 @@ from meshd.node.events import (
     HoldAsked,
     JoinAsked,
     NodeEvent,
-    NotInvited,
     PathChanged,
+    Refused,
     Renewed,
     RingChanged,
     RowsAsked,
     RowsHeard,
     StreamProbeWanted,
     SyncWanted,
+    Withdrawn,
 )
 from meshd.node.pathmtu import Path
-from meshd.node.ringkeys import Trust
 from meshd.node.sync import SyncSession
 
 __all__ = [
+    "AdmissionChanged",
     "Alarm",
     "BlockAnswered",
     "BlockAsked",
@@ -35,9 +38,9 @@ __all__ = [
     "JoinAsked",
     "Node",
     "NodeEvent",
-    "NotInvited",
     "Path",
     "PathChanged",
+    "Refused",
     "Renewed",
     "RingChanged",
     "RowsAsked",
@@ -46,4 +49,5 @@ __all__ = [
     "SyncSession",
     "SyncWanted",
     "Trust",
+    "Withdrawn",
 ]

@@ -4,6 +4,7 @@ The driver (runtime/gossip.py, or tests/sim/world.py) keeps one invariant: after
 ``take_datagrams`` and ``take_events`` and arms one timer for ``deadline``. Who is alive is swim's decision, which item
 stands the store's, and who may speak the sealer's."""
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -16,6 +17,7 @@ from meshd.config import (
     INCARNATION_MAX,
     MTU_MIN_V4,
     MTU_MIN_V6,
+    PEERS_NAMED_MAX,
     SYNC_TIMEOUT_S,
     TAG_BYTES,
 )
@@ -47,7 +49,9 @@ from meshd.messages import (
 from meshd.model import (
     FIRST_LOCAL_KIND,
     ID_BYTES,
+    SIGNED,
     Address,
+    Admission,
     Forgotten,
     Grant,
     HostFacts,
@@ -60,10 +64,15 @@ from meshd.model import (
     Rank,
     RingKeyFacts,
     Rng,
+    Roll,
     Version,
+    text_first,
 )
 from meshd.node import ringtalk
+from meshd.node.authority import Authority, Trust
+from meshd.node.dismissal import ASKED_AT_ONCE, STALE_S, Dismissal
 from meshd.node.events import (
+    AdmissionChanged,
     Alarm,
     BlockAnswered,
     BlockAsked,
@@ -71,19 +80,23 @@ from meshd.node.events import (
     FetchWanted,
     HeldTold,
     HoldAsked,
+    JoinAsked,
     NodeEvent,
     PathChanged,
+    Refused,
     Renewed,
     RingChanged,
     RowsAsked,
     RowsHeard,
     StreamProbeWanted,
     SyncWanted,
+    Withdrawn,
 )
+from meshd.node.gate import Applicant, Gate
 from meshd.node.greetings import Greetings
 from meshd.node.outbox import Outbox
 from meshd.node.pathmtu import Path, PathMtu
-from meshd.node.ringkeys import RingKeys, Trust
+from meshd.node.ringkeys import FOUNDING, RingKeys
 from meshd.node.ringtalk import RingTalk
 from meshd.node.sync import SyncSession
 from meshd.spread import repair
@@ -93,12 +106,14 @@ from meshd.swim.core import Swim
 from meshd.swim.events import DigestSeen, MemberDegraded, StreamProbe
 from meshd.swim.members import obeyed
 from meshd.swim.outbox import drain
+from meshd.wire import proofs, rolls
 from meshd.wire.codec import decode_messages, encode_item, encode_message, encode_probe, is_probe, join
 from meshd.wire.errors import WireError
 from meshd.wire.items import is_ip
 from meshd.wire.keys import Keyring
 from meshd.wire.opened import Data, Greeted, Greeting, Who
-from meshd.wire.ringask import Answer, Question
+from meshd.wire.ringask import Answer
+from meshd.wire.rolls import Keys
 from meshd.wire.seal import Sealer
 
 ALONE_S = 60.0  # without peers for this long, a host trusts its own state enough to delete
@@ -117,7 +132,10 @@ SYNCS_AT_ONCE = 8  # opened by this host: after a partition everybody differs fr
 IP_UDP_BYTES_V4 = 28  # headers before a datagram in an IP packet
 IP_UDP_BYTES_V6 = 48
 
+NEWCOMERS_MAX = 1024
+
 _GONE = ("failed", "left")
+_JUDGED = frozenset({*SIGNED, Kind.ROLL, Kind.MEMBER})
 _SWIM_MESSAGES = (Ping, Ack, PingReq, Nack, IndirectAck, Suspect, Restarting)
 _ANSWERS = (Ack, Nack, IndirectAck, MtuAck)
 DATAGRAMS_REMEMBERED = 64  # decoded once, though every neighbour sends the same news in the same bytes
@@ -173,7 +191,17 @@ class Node:
         self._fetching: dict[Key, tuple[Version, float]] = {}  # asked for at which version, and when
         self._relearning = False
         self.ring = RingKeys(me, trust, keyring, entropy, now)
-        self._ring_talk = RingTalk(self.ring, facts.key, rng, self._send, lambda: self.swim.addresses)
+        self.authority = Authority(me, trust, store)
+        self.gate = Gate(me, store, self.ring, self.authority)
+        self.ring_talk = RingTalk(
+            self.ring, self.gate, self.authority, facts.key, rng, self._send, lambda: self.swim.addresses, self._brief
+        )  # fmt: skip
+        self._trust = trust
+        self._wall_offset_s = wall_offset_s
+        self._dismissal = Dismissal(item.id for item in store.all(Kind.FORGOTTEN))
+        self._newcomers: dict[HostId, bytes] = {}  # sessions that used the current key and await admission
+        self.heard_at = -math.inf
+        """When a datagram from another host was last read."""
         self._unread_by: set[HostId] = set()
         """Who answers by stream alone, since anybody last answered a datagram."""
         self.swim = Swim(
@@ -184,15 +212,22 @@ class Node:
         self._load(now)
 
     def _load(self, now: float) -> None:
+        for item in [*self.store.all(Kind.ROLL)]:
+            if self.authority.genuine(item):
+                self.authority.note(item)
+            else:  # an earlier version stores it unverified
+                self._withdraw(item, now)
         for item in self.store.all(Kind.FORGOTTEN):
+            self.authority.note(item)
             self._note_expelled(item, now)
+        self._review(now, at_start=True)
         for item in self.store.all(Kind.HOST):
             self._note_underlay(item, now)
         for item in sorted(map(self._seen, self.store.all(Kind.MEMBER)), key=lambda item: item.id):
             self.swim.load(item, now)
             self._place(item, now)
         for item in self.store.all(Kind.RING_KEY):
-            self._ring_talk.told(item, None, now)
+            self.ring_talk.told(item, None, now)
         self._settle(now)
 
     # --- inputs ---------------------------------------------------------------------------------------------
@@ -214,10 +249,12 @@ class Node:
                 self._about_ring(datagram, source, now)
                 return
             opened = self.sealer.open(datagram, source, now)
+            if not isinstance(opened, Who):
+                self._check_sender(opened, int.from_bytes(datagram[2:4], "big"), now)
         except WireError as error:
             self.counters[f"refused {error.reason}"] += 1
             if error.reason == "unknown-key":
-                self._ring_talk.unreadable(source, now)
+                self.ring_talk.unreadable(source, now)
             if error.answer is not None:
                 self._datagrams.append((error.answer, source))
             return
@@ -240,6 +277,7 @@ class Node:
                     self.counters["refused long"] += 1
                     return
                 self.swim.heard(opened.host, now)
+                self.heard_at = now
                 for message in messages:
                     self.counters[type(message).__name__] += 1
                     self._dispatch(opened.host, message, now)
@@ -251,13 +289,15 @@ class Node:
         if now >= self._path_mtu.deadline():
             self._path_mtu.tick(now)
         self.greetings.tick(self.swim.members, now)
-        self._ring_talk.tick(self.swim.alive_ids(), now)
+        self.ring_talk.tick(self.swim.alive_ids(), now)
+        if now >= self._dismissal.deadline:
+            self._ask_witnesses(now)
         self._settle(now)
 
     def put(self, items: Iterable[Item], now: float) -> None:
         """Take this host's own new items, which are on disk, and tell everybody."""
         for item in items:
-            self._take(item, None, now)
+            self._take(self.authority.sign(item), None, now)
         self._settle(now)
 
     def send(self, to: HostId, *messages: Message, now: float) -> None:
@@ -390,8 +430,8 @@ class Node:
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` must be called next; may be inf."""
-        parts = (self.swim, self._outbox, self.greetings, self._path_mtu, self.ring)
-        return min(part.deadline() for part in parts)
+        parts = (self.swim, self._outbox, self.greetings, self._path_mtu, self.ring_talk)
+        return min(self._dismissal.deadline, *(part.deadline() for part in parts))
 
     def address_of(self, host: HostId) -> Address | None:
         """Return where to reach a host: the address in its member item, otherwise where it was last heard from."""
@@ -425,7 +465,7 @@ class Node:
         self._datagrams.append((datagram, to))
 
     def _unanswered(self, address: Address, now: float) -> None:
-        self._ring_talk.ask_at(address, now)
+        self.ring_talk.ask_at(address, now)
 
     def _hello(self, address: Address, now: float) -> None:
         self._datagrams.append((self.sealer.hello(now), address))
@@ -445,63 +485,261 @@ class Node:
     # --- ring keys ------------------------------------------------------------------------------------------
     def rotate(self, now: float, wall_ms: int) -> Item:
         """Make a new ring key and use it. The caller puts the ring of RingChanged on disk, then commits the record."""
-        item = self.ring.make(now, wall_ms)
+        item = self.ring.make(self.authority, now, wall_ms)
         self._settle(now)
         return item
 
     def ring_key_due(self, now: float) -> bool:
         """Return whether this host is to ``rotate`` by itself (RingTalk.due)."""
-        return self._ring_talk.due(self.store, self.me, self.swim.alive_ids(), now)
+        return self._dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
-    def look_at_expelled(self, now: float) -> None:
-        """Look at the expelled hosts again: this host obeys another operator."""
-        for item in self.store.all(Kind.FORGOTTEN):
-            self._note_expelled(item, now)
-        self._settle(now)
+    def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
+        """Answer a host that has a token, once Gate.paperwork is on disk."""
+        self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
 
-    def admit(
-        self,
-        secret: bytes,
-        host: HostId,
-        question: Question,
-        why_not: Answer | None,
-        source: Address,
-        now: float,
-    ) -> None:
-        """Answer a host that has come by the invitation with this ``secret``."""
-        self._datagrams.append((self.ring.admit(secret, host, question, why_not, now), source))
+    def refuses(self, host: HostId, key_id: int) -> str:
+        """Return why a host that uses this ring key is not read, or "". A former key is for hosts that are known
+        already: a stranger has it from a token that the rotation has ended."""
+        if host in self.authority.expelled:
+            return "expelled"
+        former = key_id != self.ring.key.id and self.ring.version != FOUNDING
+        return (
+            "former-key" if former and (host not in self.swim.members or host in self.store.shut_out) else ""
+        )
 
     def _about_ring(self, datagram: bytes, source: Address, now: float) -> None:
         """Take a question for the ring key, or its answer. Raises WireError."""
-        found = self._ring_talk.receive(datagram, source, now)
-        if found is True:
-            self._settle(now)  # first, so that the greeting is sealed with it
+        reply = self.ring_talk.receive(datagram, source, now)
+        if reply is None:
+            return
+        if isinstance(reply, JoinAsked):
+            self._events.append(reply)
+        elif reply.answer in (Answer.GIVEN, Answer.IN_USE):
+            self._reinstate()
+            self._settle(now)  # first, so that the greeting is sealed with the new key
             self._hello(source, now)
-        elif found is not False:
-            self._events.append(found)
+        else:
+            self._events.append(Refused())
+            if reply.answer == Answer.FORGOTTEN and reply.host in self.swim.members:
+                name, by = (self.swim.members[host].facts.name for host in (self.me, reply.host))
+                told = Forgotten(name, by, self._wall_ms(now))
+                self._dismissal.hear(Item(Kind.FORGOTTEN, self.me, FOUNDING, told), now)
+            if reply.answer in (Answer.FORGOTTEN, Answer.EXPELLED):
+                self._dismissal.confirm(reply.host, now)
+
+    def _brief(self, host: HostId, had: Version) -> None:
+        """Send a host that was just given the key the records that it needs to hand the key on."""
+        since = max(had.incarnation, self.ring.version.incarnation - 1)
+        for expelled, body in self.authority.expelled.items():
+            if body.number > since:
+                for item in (self.store.get(Kind.ROLL, body.roll), self.store.get(Kind.FORGOTTEN, expelled)):
+                    if item is not None:
+                        self._news([host], item, own=False)
+        if (record := self.gate.record) is not None and self.authority.expelled:
+            self._news([host], record, own=False)
+
+    def _wall_ms(self, now: float) -> int:
+        return int(1000 * (now + self._wall_offset_s))
+
+    # --- admission ------------------------------------------------------------------------------------------
+    def _check_sender(self, opened: Greeting | Greeted | Data, key_id: int, now: float) -> None:
+        """Refuse a datagram's sender, or note that it has proved to hold the current key. Raises WireError."""
+        host = opened.host
+        if reason := self.refuses(host, key_id):
+            raise WireError(reason)
+        if host == self.me or key_id != self.ring.key.id:
+            return
+        member = self.swim.members.get(host)
+        if self.authority.rolls:
+            new = member is None or not self.authority.knows(host, member.facts)
+        else:  # nobody needs an admission yet, but `expel` will show it. To a host that is joining, all are new.
+            established = len(self.swim.members) > 1 or {*self.greetings.seeds} <= {self.greetings.own}
+            new = member is None and established and isinstance(opened, Greeting) and self._has_joined
+        session = self.sealer.session_of(host) if isinstance(opened, Data) else opened.session
+        if new and session is not None and self.gate.current:
+            self._newcomers[host] = session
+            if len(self._newcomers) > NEWCOMERS_MAX:
+                del self._newcomers[next(iter(self._newcomers))]
+            self._sponsor(host, now)
+
+    @property
+    def _has_joined(self) -> bool:
+        return self._joined or len(self.swim.members) == 1
+
+    def _sponsor(self, host: HostId, now: float) -> None:
+        """Admit a host whose session has used the current key, once its own record of that session is here."""
+        record = self.store.get(Kind.MEMBER, host)
+        facts = None if record is None else record.body
+        if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
+            return
+        del self._newcomers[host]
+        if not self.gate.current or self.authority.has_other_key(host, facts.key):
+            return
+        by, at_ms, token = self.me, self._wall_ms(now), ""
+        earlier = self.store.get(Kind.ADMISSION, host)
+        if earlier is not None and isinstance(earlier.body, Admission):
+            if self.authority.knows(host, facts):
+                return
+            by, at_ms, token = earlier.body.by, earlier.body.at_ms, earlier.body.token
+        self._take(self.authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token), None, now)
+
+    # --- records that carry authority -----------------------------------------------------------------------
+    def _judge(self, item: Item, source: HostId | None, now: float) -> Item | None:
+        """Return a newer item as it may enter the store, or None if it may not."""
+        body, authority = item.body, self.authority
+        if isinstance(body, MemberFacts):
+            return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
+        if isinstance(body, RingKeyFacts) and not self.ring.proved(
+            item.version, body.expelled, body.signature
+        ):
+            return self._refuse("ring key")  # stored by nobody: no later one could take its place
+        if not authority.genuine(item):
+            return self._refuse("expulsion")
+        if item.kind in SIGNED and source is not None and proofs.author(item) is None:
+            if isinstance(body, Admission):  # every version that writes one signs it
+                return self._refuse("record")
+            item = authority.vouch(item, safe=self.gate.current)
+        if not authority.stands(item):
+            return self._refuse("record")
+        if isinstance(body, Forgotten) and item.id == self.me and self.store.lookup(item.key) is None:
+            by_operator = self._trust.signed(
+                body.signature, rolls.text(self._trust.cluster, self.me, body.roll)
+            )
+            if not by_operator and not authority.is_expulsion(item):
+                self._dismissal.hear(item, now)
+                return None
+        return item
+
+    def _refuse(self, what: str) -> Item | None:
+        self.counters[f"refused {what}"] += 1
+        return None
+
+    def _follow(self, item: Item, source: HostId | None, now: float) -> None:
+        """Act on a record about hosts or keys that has entered the store."""
+        known = len(self.authority.rolls)
+        self.authority.note(item)
+        match item.body:
+            case Roll() if len(self.authority.rolls) > known:
+                self._review(now)
+            case Forgotten():
+                self._note_expelled(item, now)
+            case RingKeyFacts():
+                self.ring_talk.told(item, source, now)
+            case Admission() | MemberFacts():
+                self._review_host(item.id, now)
+
+    def _review(self, now: float, *, at_start: bool = False) -> None:
+        """Apply the rolls to all records and hosts. At a start, records without a proof stay: an earlier version
+        has run here meanwhile, and took them from members."""
+        authority = self.authority
+        authority.review()
+        if not authority.rolls:
+            return
+        self._newcomers.clear()
+        self.ring.forget_questions()
+        self._reinstate()
+        for item in [*authority.signed_items()]:
+            if not authority.stands(item) and not (at_start and proofs.author(item) is None):
+                self._withdraw(item, now)
+        for item in self.store.all(Kind.MEMBER):
+            self._review_host(item.id, now)
+
+    def _withdraw(self, item: Item, now: float) -> None:
+        change = self.store.withdraw(item, self.authority.stands)
+        self._fresh.pop(item.key, None)
+        self._events += [Changed(change, None), Withdrawn(item)]
+        if item.kind != Kind.ADMISSION:  # peers have what the record hid, so delete nothing before comparing
+            self._in_sync, self._started = False, now
+            self._equal.clear()
+
+    def _review_host(self, host: HostId, now: float) -> None:
+        """Shut out a known host that is not a member, or let one back in that has been admitted."""
+        record, admitted = self.store.get(Kind.MEMBER, host), self.authority.member(host)
+        if record is None or admitted == (host not in self.store.shut_out):
+            return
+        if admitted:
+            self.store.shut_out.discard(host)
+            self._place(self._seen(record), now)
+            self.swim.readmit(self._seen(record), now)
+        else:
+            self._events += [Changed(change, None) for change in self.store.shut(host)]
+            self._mark_left(host, now)
+        self._events.append(AdmissionChanged(host))
 
     def _note_expelled(self, item: Item, now: float) -> None:
         """Have nothing to do any more with a host that the operator expelled."""
-        if (
-            item.id == self.me
-            or not isinstance(item.body, Forgotten)
-            or not self.ring.expel(item.id, item.body)
-        ):
+        body = self.authority.expelled.get(item.id)
+        if body is None or item.id in self.sealer.expelled:
             return
         if self.sealer.session_of(item.id) is not None:  # if its daemon is honest, it ends
-            self._seal(item.id, join([encode_message(News((item,)))]), now)
+            self._seal(item.id, join([encode_message(News((self._notice(item, body),)))]), now)
         self.sealer.expel(item.id)
-        member = self.swim.members.get(item.id)
-        if member is not None:
+        self.ring.forget_questions()
+        self._mark_left(item.id, now)
+
+    def _notice(self, item: Item, body: Forgotten) -> Item:
+        """Return what an expelled host is told. With the expulsion's own signature it could prove a ring key above
+        all others, so it gets the signature of the roll instead."""
+        if not body.roll:
+            return item
+        roll = self.authority.rolls.get(body.roll)
+        told = msgspec.structs.replace(body, signature=b"" if roll is None else roll.signature, proof=b"")
+        return Item(item.kind, item.id, item.version._replace(incarnation=0), told)
+
+    def _mark_left(self, host: HostId, now: float) -> None:
+        if (member := self.swim.members.get(host)) is not None:
             left = member.item(Rank.LEFT)
             self.swim.observe(left, now)
             self._place(left, now)
 
     def _seen(self, item: Item) -> Item:
-        """Return a MEMBER record as this host takes it: an expelled host has left, whatever others still hear of it."""
-        if item.id not in self.ring.expelled:
+        """Return a MEMBER record as this host takes it: a host that is expelled or not admitted has left, whatever
+        others still hear of it."""
+        if item.id not in self.authority.expelled and item.id not in self.store.shut_out:
             return item
         return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
+
+    # --- being forgotten ------------------------------------------------------------------------------------
+    def _ask_witnesses(self, now: float) -> None:
+        """Ask the members that have not confirmed this host's ``forget``, and accept it once all have."""
+        record, members = self._dismissal.record, self.swim.members
+        if record is None or not isinstance(record.body, Forgotten):
+            return
+        if self.heard_at - self._dismissal.heard_at > STALE_S:
+            self._reinstate()
+            return
+        witnesses = [host for host in members if self._is_witness(host)]
+        missing = self._dismissal.tick({*witnesses}, now)
+        if missing is None or self.store.lookup(record.key) is not None:
+            self._dismissal.cancel()
+            self._in_sync |= record.version == FOUNDING  # refused the key, so it cannot compare with anybody
+            self._merge(record, None, now, flood=False)
+            return
+        again = self._rng.sample(witnesses, min(len(witnesses), 2))  # keeps the report fresh while it stands
+        for host in dict.fromkeys([*self._rng.sample(missing, min(len(missing), ASKED_AT_ONCE)), *again]):
+            self.ring_talk.ask(host, now, members[host].address)
+        names = text_first(sorted(members[host].facts.name for host in missing), PEERS_NAMED_MAX)
+        text = (
+            f"{record.body.by} says that this host was forgotten; it gives out no addresses, and stops once all other "
+            f"hosts confirm that (waiting for: {names or 'none'}); to join as a new host, stop meshd and empty its state_dir"
+        )
+        self._events.append(Alarm("forgotten", text))
+
+    def _is_witness(self, host: HostId) -> bool:
+        member = self.swim.members[host]
+        if host == self.me or not member.facts.signer:  # earlier versions do not answer
+            return False
+        if host in self._dismissal.excused or host in self.authority.expelled or host in self.store.shut_out:
+            return False
+        return member.state != "left" or self.store.get(Kind.FORGOTTEN, host) is not None
+
+    def _reinstate(self) -> None:
+        """Drop an unconfirmed ``forget`` of this host."""
+        if self._dismissal.record is not None:
+            self._dismissal.cancel()
+            self._events.append(
+                Alarm("reinstated", "the report that this host was forgotten is not confirmed")
+            )
 
     def _digest(self) -> bytes:
         return self.store.digest
@@ -608,15 +846,14 @@ class Node:
             self.counters["refused wild claim"] += 1  # stored by nobody, so it burns nothing
             self.swim.observe(item, now)  # which tells of it
             return
-        facts = item.body
-        if isinstance(facts, RingKeyFacts) and not self.ring.proved(
-            item.version, facts.expelled, facts.signature
-        ):
-            self.counters["refused ring key"] += 1  # stored by nobody: no later one could take its place
-            return
-        if isinstance(facts, Forgotten) and not self.ring.may_forget(item.id, item.version, facts):
-            self.counters["refused expulsion"] += 1
-            return
+        if item.kind in _JUDGED and self.store.newer(item):
+            accepted = self._judge(item, source, now)
+            if accepted is None:
+                return
+            item = accepted
+        self._merge(item, source, now, flood=flood)
+
+    def _merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         changes = self.store.merge(item)
         if not changes:
             mine = self.store.lookup(item.key)
@@ -629,15 +866,20 @@ class Node:
             return
         for change in changes:
             self._events.append(Changed(change, source))
+        if item.kind == Kind.MEMBER:
+            self._sponsor(item.id, now)  # first, so that the admission spreads ahead of the host's record
         if flood and item.kind < FIRST_LOCAL_KIND:
             self._fresh[item.key] = item, {source} if source is not None else set()
         self._note_underlay(item, now)
-        self._note_expelled(item, now)
-        self._ring_talk.told(item, source, now)
+        if item.kind in _JUDGED:
+            self._follow(item, source, now)
         if item.kind == Kind.MEMBER:
             item = self._seen(item)
             self._place(item, now)
-            self.swim.observe(item, now)
+            if item.id in self.swim.members or item.id not in self.store.shut_out:
+                self.swim.observe(item, now)
+            else:  # without an event, since its admission may follow
+                self.swim.load(item, now)
         elif source is not None and self._mine(item):
             what = "a peer holds newer records of this host than its own disk"
             self.distrust(f"{what}: the state was lost or rolled back", now)
@@ -645,7 +887,7 @@ class Node:
     def _mine(self, item: Item) -> bool:
         """Return whether this host alone can have written an item, so that its disk had it before any peer. What a
         newer host means by an id is not known here."""
-        if isinstance(item.body, Opaque | Forgotten):
+        if isinstance(item.body, Opaque | Forgotten | Admission):
             return False
         donor = item.body.donor if isinstance(item.body, Grant) else None
         return self.me in (item.id, item.origin, donor)
@@ -728,9 +970,11 @@ class Node:
             self._relearning = False
             text = "this host has learnt what its peers, if it has any, know of its lost or rolled-back state"
             self._events.append(Alarm("relearnt", text))
+        self.ring_talk.settle(now)
         if (ring := self.ring.ring(now)) != self.sealer.keyring:
             rotated = ring.primary != self.sealer.keyring.primary
             self.sealer.keyring = ring
+            self._fetching.clear()  # a fetch under the former key may have been refused
             self._events.append(RingChanged(ring, rotated))
         self._carry(now)
         self._pass_on()

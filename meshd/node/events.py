@@ -3,11 +3,10 @@
 import msgspec
 
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, RowsAsk, RowsTold, SubnetAsk
-from meshd.model import Address, HostId, Key
+from meshd.model import Address, HostId, Item, Key
 from meshd.state.store import Change
 from meshd.swim.events import SwimEvent
 from meshd.wire.keys import Keyring
-from meshd.wire.ringask import Answer
 
 
 class Changed(msgspec.Struct, frozen=True):
@@ -96,16 +95,26 @@ class RingChanged(msgspec.Struct, frozen=True):
 
 
 class JoinAsked(msgspec.Struct, frozen=True):
-    """A host that has come by an invitation asks for the ring key (wire/ringask.py). Answer with Node.admit."""
+    """A host with a token asks for the ring key. Commit what Gate.applicant returns, then call Node.admit."""
 
     datagram: bytes
     source: Address
 
 
-class NotInvited(msgspec.Struct, frozen=True):
-    """The invitation by which this host has come is ``why`` refused."""
+class Refused(msgspec.Struct, frozen=True):
+    """A peer has refused this host the ring key; RingTalk.refusal has the reason."""
 
-    why: Answer
+
+class Withdrawn(msgspec.Struct, frozen=True):
+    """An item has left the store because of an expulsion, and must leave the disk too."""
+
+    item: Item
+
+
+class AdmissionChanged(msgspec.Struct, frozen=True):
+    """``host`` has entered or left Store.shut_out."""
+
+    host: HostId
 
 
 class Renewed(msgspec.Struct, frozen=True):
@@ -135,7 +144,9 @@ NodeEvent = (
     | PathChanged
     | RingChanged
     | JoinAsked
-    | NotInvited
+    | Refused
+    | Withdrawn
+    | AdmissionChanged
     | Renewed
     | Alarm
     | SwimEvent

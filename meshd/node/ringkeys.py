@@ -2,7 +2,7 @@
 
 A record (Kind.RING_KEY) tells everybody *which* key is the cluster's, and goes the way of all news. The key itself goes from
 host to host: who lacks it asks one that has it (wire/ringask.py), and is answered under the key that the two have in common.
-So a host that was off during any number of rotations gets back by itself, and an expelled one gets nothing, whomever it asks.
+So a host that was off during any number of rotations gets back by itself. Who is given the key is decided in gate.py.
 
 A new key is read at once and sent with USE_AFTER_S later, when the others have it; the former one is read for KEEP_S more.
 After an expulsion the former one is dropped at once: who is late is not understood, and asks.
@@ -13,21 +13,21 @@ stands above the one that was made without it."""
 import hashlib
 import math
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import NamedTuple
 
 from meshd.config import INCARNATION_MAX
-from meshd.model import ID_BYTES, Forgotten, HostId, Item, Kind, RingKeyFacts, Version
+from meshd.model import ID_BYTES, HostId, Item, Kind, RingKeyFacts, Version
+from meshd.node.authority import Authority, Trust
 from meshd.wire.errors import WireError
 from meshd.wire.header import NONCE_BYTES, Type
-from meshd.wire.hostkeys import expulsion, pair_key, signed
+from meshd.wire.hostkeys import expulsion, pair_key
 from meshd.wire.keys import RING_KEYS_MAX, SECRET_BYTES, Keyring, RingKey
 from meshd.wire.ringask import (
     QUESTION_BYTES,
     Answer,
     Given,
     Question,
-    asker_of,
     open_answer,
     open_question,
     question_of,
@@ -45,21 +45,19 @@ FOUNDING = Version(0, 0, bytes(ID_BYTES))
 """Version of the key that the cluster began with."""
 
 
-class Trust(NamedTuple):
-    """What a host is known by, and whom it obeys: its ``secret`` key, the id of its ``cluster``, and the ``operator``'s
-    public key, b"" where it knows none."""
+class Reply(NamedTuple):
+    """What an answer came to."""
 
-    secret: bytes
-    cluster: bytes
-    operator: Callable[[], bytes]
+    answer: Answer | None  # None: it brought a key that no trusted operator has proved
+    host: HostId  # who answered; b"" for the answer to a token
 
 
 class _Asked(NamedTuple):
-    """An open question: the key of its answer, when it was asked, and whether by an invitation."""
+    """An open question."""
 
-    key: bytes
+    key: bytes  # of its answer
     at: float
-    joining: bool
+    host: HostId  # b"" where it was asked with a token
 
 
 class RingKeys:
@@ -78,7 +76,6 @@ class RingKeys:
         self._questions: OrderedDict[bytes, _Asked] = OrderedDict()
         self._wanted = FOUNDING
         self._ask_at = math.inf
-        self.expelled: dict[HostId, Forgotten] = {}
 
     # --- which keys -----------------------------------------------------------------------------------------
     @property
@@ -105,9 +102,18 @@ class RingKeys:
         """Monotonic seconds when ``ring`` changes, or ``due_to_ask`` is to be called; may be inf."""
         return min([self._ask_at, self._use_at, *self._others.values()])
 
-    def make(self, now: float, wall_ms: int) -> Item:
+    def keep_only(self, keys: Container[RingKey]) -> None:
+        """Stop reading all former keys but these."""
+        self._others = {key: until for key, until in self._others.items() if key in keys}
+
+    def can_make(self, authority: Authority) -> bool:
+        """Return whether this host knows enough of the expulsions to make a key that replaces the present one."""
+        known = max((body.number for body in authority.expelled.values()), default=0)
+        return authority.complete and known >= self._wanted.incarnation
+
+    def make(self, authority: Authority, now: float, wall_ms: int) -> Item:
         """Make a new ring key. The record is to be committed once the ring is on disk."""
-        latest = max(self.expelled.items(), key=lambda each: (each[1].number, each[0]), default=None)
+        latest = max(authority.expelled.items(), key=lambda each: (each[1].number, each[0]), default=None)
         expelled, signature, number = bytes(ID_BYTES), b"", 0
         if latest is not None:
             expelled, signature, number = latest[0], latest[1].signature, latest[1].number
@@ -117,7 +123,7 @@ class RingKeys:
         key_id = next(each for each in iter(self._random_id, None) if each not in taken)
         key = RingKey(key_id, self._entropy(SECRET_BYTES))
         self._take(Given(version, key, expelled, signature), now, in_use=False)
-        facts = RingKeyFacts(key.id, check(key), self.without(), expelled, signature)
+        facts = RingKeyFacts(key.id, check(key), authority.without, expelled, signature, authority.stamp)
         return Item(Kind.RING_KEY, bytes(ID_BYTES), version, facts)
 
     def _random_id(self) -> int:
@@ -138,7 +144,7 @@ class RingKeys:
         """Return whether a ring key's version can be right: the operator has expelled as many hosts as it counts, and
         later keys can stand above it."""
         text = expulsion(self._trust.cluster, expelled, version.incarnation)
-        expelled_so_many = not version.incarnation or signed(self._trust.operator(), signature, text)
+        expelled_so_many = not version.incarnation or self._trust.signed(signature, text)
         return version.counter <= INCARNATION_MAX and expelled_so_many
 
     def told(self, version: Version, facts: RingKeyFacts, now: float) -> bool:
@@ -152,27 +158,14 @@ class RingKeys:
         self._wanted, self._ask_at = max(version, self._wanted), now + ASK_AGAIN_S
         return True
 
-    def may_forget(self, host: HostId, version: Version, forgotten: Forgotten) -> bool:
-        """Return whether the record of a forgotten host can be right. Expulsions stand above what any member can write, or
-        an expelled host would take its own back by way of one that has not heard of it."""
-        signed_number = version.incarnation in (0, forgotten.number)
-        return signed_number and self.proved(version, host, forgotten.signature)
-
-    def expel(self, host: HostId, forgotten: Forgotten) -> bool:
-        """Note an expelled host. Return whether the operator has signed that."""
-        text = expulsion(self._trust.cluster, host, forgotten.number)
-        if forgotten.number and signed(self._trust.operator(), forgotten.signature, text):
-            self.expelled[host] = forgotten
-        return host in self.expelled
-
-    def without(self) -> bytes:
-        """Return a hash of the expelled hosts, as in RingKeyFacts."""
-        return hashlib.blake2b(b"".join(sorted(self.expelled)), digest_size=8).digest()
-
     def know(self, host: HostId, public: bytes) -> None:
         """Note a host's public key. The first one stands, since a host's key never changes."""
         if public and host != self._me:
             self._publics.setdefault(host, public)
+
+    def public(self, host: HostId) -> bytes:
+        """Return a host's public key, b"" if it is not known."""
+        return self._publics.get(host, b"")
 
     def _pair_key(self, host: HostId, ids: tuple[HostId, HostId]) -> bytes | None:
         """Return the key in common with ``host``; None where its own key is not known, or is no key."""
@@ -191,68 +184,58 @@ class RingKeys:
 
     def ask(self, host: HostId, now: float) -> bytes | None:
         """Make the question whether ``host`` has a newer ring key; None where its own key is not known."""
-        if host in self.expelled or (key := self._pair_key(host, (self._me, host))) is None:
-            return None
-        return self._question(Type.KEY_ASK, 0, key, b"", now)
+        key = self._pair_key(host, (self._me, host))
+        return None if key is None else self._question(Type.KEY_ASK, 0, _Asked(key, now, host), b"")
 
-    def ask_to_join(self, public: bytes, now: float) -> bytes:
-        """Make the question of a host that has come by an invitation, which is all that is on its ring."""
-        key = self._given.key
-        return self._question(Type.JOIN_ASK, key.id, key.secret, public, now)
+    def ask_to_join(self, token: RingKey, public: bytes, now: float) -> bytes:
+        """Make the question of a host that has a token with this key."""
+        return self._question(Type.JOIN_ASK, token.id, _Asked(token.secret, now, b""), public)
 
-    def _question(self, kind: Type, key_id: int, key: bytes, public: bytes, now: float) -> bytes:
+    def _question(self, kind: Type, key_id: int, asked: _Asked, public: bytes) -> bytes:
         text = self._entropy(QUESTION_BYTES)
-        self._questions[text] = _Asked(key, now, joining=kind == Type.JOIN_ASK)
+        self._questions[text] = asked
         if len(self._questions) > QUESTIONS_OPEN:
             self._questions.popitem(last=False)
         question = Question(text, self._given.version, public)
-        return seal_question(kind, key_id, key, self._me, question, self._entropy(NONCE_BYTES))
+        return seal_question(kind, key_id, asked.key, self._me, question, self._entropy(NONCE_BYTES))
 
-    def answered(self, datagram: bytes, now: float) -> Answer | None:
+    def answered(self, datagram: bytes, now: float) -> Reply | None:
         """Take an answer. Return what it said, None where it brought nothing new. Raises WireError."""
         asked = self._questions.get(question_of(datagram))
         if asked is None or now - asked.at > QUESTION_S:
             raise WireError("not-asked")
         answer, given = open_answer(asked.key, datagram)
         del self._questions[question_of(datagram)]
-        if answer in (Answer.USED_UP, Answer.EXPIRED):
-            return Answer(answer)
-        if answer not in (Answer.GIVEN, Answer.IN_USE):  # a later version's
+        if answer > max(Answer):  # a later version's
             return None
-        if not (asked.joining or given.version > self._given.version):
-            return None
+        if answer not in (Answer.GIVEN, Answer.IN_USE):
+            return Reply(Answer(answer), asked.host)
+        joining = not asked.host and self._given.version == FOUNDING
+        if not (joining or given.version > self._given.version):
+            return None if asked.host else Reply(Answer(answer), b"")  # a token is accepted all the same
         if not self.proved(given.version, given.expelled, given.signature):
-            return None
-        self._take(given, now, in_use=answer == Answer.IN_USE, joining=asked.joining)
-        return Answer(answer)
+            return Reply(None, asked.host)
+        self._take(given, now, in_use=answer == Answer.IN_USE, joining=joining)
+        return Reply(Answer(answer), asked.host)
+
+    def forget_questions(self) -> None:
+        """Accept no answer to a question that is open: the host that was asked may have been expelled since."""
+        self._questions.clear()
 
     # --- answering ------------------------------------------------------------------------------------------
-    def asked(self, datagram: bytes, now: float) -> bytes | None:
-        """Take a host's question. Return the answer, or a question where that host has the newer ring key; None where
-        both have the same. Raises WireError."""
-        host = asker_of(datagram)
-        if host in self.expelled:
-            raise WireError("expelled")
+    def read_question(self, host: HostId, datagram: bytes) -> tuple[bytes, Question]:
+        """Verify a host's KEY_ASK. Return the key of its answer, and the question. Raises WireError."""
         if (key := self._pair_key(host, (host, self._me))) is None:
             raise WireError("no-host-key")
-        question = open_question(key, datagram)
-        if question.version > self._given.version:
-            return self.ask(host, now)
-        return self._answer(key, question.question, now) if question.version < self._given.version else None
+        return key, open_question(key, datagram)
 
-    def admit(
-        self, secret: bytes, host: HostId, question: Question, answer: Answer | None, now: float
-    ) -> bytes:
-        """Make the answer to a host that came by an invitation. ``answer``: why not, or None to let it in."""
+    def answer(self, key: bytes, question: Question, refusal: Answer | None, now: float) -> bytes:
+        """Make the answer to a question, under ``key``. ``refusal``: the verdict of Gate.refusal."""
+        given = Given(FOUNDING, RingKey(0, bytes(SECRET_BYTES)), b"", b"")
+        answer = refusal
         if answer is None:
-            self._publics.setdefault(host, question.public)
-            return self._answer(secret, question.question, now)
-        nothing = Given(FOUNDING, RingKey(0, bytes(SECRET_BYTES)), b"", b"")
-        return seal_answer(secret, question.question, answer, nothing, self._entropy(NONCE_BYTES))
-
-    def _answer(self, key: bytes, question: bytes, now: float) -> bytes:
-        answer = Answer.GIVEN if now < self._use_at < math.inf else Answer.IN_USE
-        return seal_answer(key, question, answer, self._given, self._entropy(NONCE_BYTES))
+            given, answer = self._given, Answer.GIVEN if now < self._use_at < math.inf else Answer.IN_USE
+        return seal_answer(key, question.question, answer, given, self._entropy(NONCE_BYTES))
 
 
 def check(key: RingKey) -> bytes:

@@ -1,99 +1,224 @@
-"""How this host gets the cluster's ring key from others, and gives it: whom it asks and when. Which key counts, and who gets it,
-is decided in ringkeys.py."""
+"""The exchange of ring keys with other hosts: whom this host asks and when, and how it answers.
+
+Which key counts is decided in ringkeys.py, and who gets it in gate.py."""
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
-from meshd.model import ID_BYTES, Address, HostId, Item, Kind, RingKeyFacts, Rng
-from meshd.node.events import JoinAsked, NodeEvent, NotInvited
-from meshd.node.ringkeys import RingKeys
-from meshd.state.store import Store
+from meshd.model import Address, HostId, Item, RingKeyFacts, Rng, Version
+from meshd.node.authority import Authority
+from meshd.node.events import JoinAsked
+from meshd.node.gate import Applicant, Gate, NotCurrent, invitation
+from meshd.node.ringkeys import QUESTION_S, Reply, RingKeys
 from meshd.wire.errors import WireError
 from meshd.wire.header import Type
+from meshd.wire.keys import RingKey
 from meshd.wire.rate import TokenBucket
-from meshd.wire.ringask import Answer
+from meshd.wire.ringask import Answer, Question, asker_of
 
 TYPES = frozenset({Type.KEY_ASK, Type.JOIN_ASK, Type.KEY_GIVE})
 QUESTIONS_PER_S = 200.0  # looked at, of all sources together: each costs 0.2 ms
 UNREADABLE_PER_S = 20.0  # datagrams under an unknown ring key that lead to a question
 ASKED_AT_ONCE = 2
+WAITING_MAX = 64  # questions that are answered once this host's key is current
 DUE_AFTER_S = 2.0  # a new ring key follows its expulsion at once; later, nobody has made one
+LOST_AFTER_S = 20.0  # a key that has a record arrives within this time, unless its maker is gone
+NEXT_MAKER_S = 10.0  # between the turns of two hosts to make a key that is due
+OFFER_EVERY_S = 1.0
+OFFER_SLOWLY_AFTER = 60  # tries; from then on, one in that many seconds
+
+
+class Refusal(NamedTuple):
+    """The latest answer that brought no key."""
+
+    reply: Reply
+    at: float
+
+
+class _Waiting(NamedTuple):
+    """A member's question that is verified and not answered yet."""
+
+    key: bytes
+    question: Question
+    source: Address
+    at: float
 
 
 class RingTalk:
-    """``send`` takes a datagram. ``addresses``: where the other members are."""
+    """``send`` takes a datagram. ``addresses`` returns where the other members are. ``brief`` is called with each
+    member that was given the key, and the version that it had."""
 
     def __init__(
         self,
         keys: RingKeys,
+        gate: Gate,
+        authority: Authority,
         public: bytes,
         rng: Rng,
         send: Callable[[bytes, Address], None],
         addresses: Callable[[], Mapping[HostId, Address]],
+        brief: Callable[[HostId, Version], None],
     ) -> None:
-        self.keys = keys
+        self._keys = keys
+        self._gate = gate
+        self._authority = authority
         self._public = public
         self._rng = rng
         self._send = send
         self._addresses = addresses
+        self._brief = brief
         self._questions = TokenBucket(QUESTIONS_PER_S)
         self._unreadable = TokenBucket(UNREADABLE_PER_S)
+        self._waiting: dict[HostId, _Waiting] = {}
         self._due_since = math.inf
+        self._basis: tuple[bytes, bytes] | None = None  # the expulsions and rolls of the last current key
+        self._safe: list[RingKey] = []  # the keys that were current with that basis, the newest last
+        self._offer: tuple[RingKey, Sequence[Address]] | None = None
+        self._offer_at = math.inf
+        self._offers = 0
+        self.refusal: Refusal | None = None
+        self.last_unreadable = Address("", 0), -math.inf
+        """From where and when the latest datagram under an unknown ring key came."""
 
-    def receive(self, datagram: bytes, source: Address, now: float) -> NodeEvent | bool:
-        """Take a question or an answer. Return whether this host has another ring key now, or what the driver has to see to.
-        Raises WireError."""
+    def deadline(self) -> float:
+        """Monotonic seconds when ``tick`` is due."""
+        return min(self._offer_at, self._keys.deadline())
+
+    def receive(self, datagram: bytes, source: Address, now: float) -> JoinAsked | Reply | None:
+        """Take a question or an answer, and return what the caller has to act on. Raises WireError."""
         if datagram[1] == Type.KEY_GIVE:
-            said = self.keys.answered(datagram, now)
-            return NotInvited(said) if said in (Answer.USED_UP, Answer.EXPIRED) else said is not None
+            return self._answered(datagram, now)
         if not self._questions.take(now):
             raise WireError("rate-limited")
+        host = asker_of(datagram)
         if datagram[1] == Type.JOIN_ASK:
             return JoinAsked(datagram, source)
-        if (answer := self.keys.asked(datagram, now)) is not None:
-            self._send(answer, source)
-        return False
+        self._answer(host, _Waiting(*self._keys.read_question(host, datagram), source, now), now)
+        return None
+
+    def settle(self, now: float) -> None:
+        """Do what waited for this host's key to become current. Call after every input."""
+        basis = self._authority.without, self._authority.stamp
+        known = basis == self._basis and self._safe[-1] == self._keys.key
+        if (known and not self._waiting) or not self._gate.current:
+            return
+        if not known:
+            self._drop_unsafe_keys(basis, now)
+        waiting, self._waiting = self._waiting, {}
+        for host, asked in waiting.items():
+            if now - asked.at < QUESTION_S:
+                self._answer(host, asked, now)
+
+    def _drop_unsafe_keys(self, basis: tuple[bytes, bytes], now: float) -> None:
+        """Stop reading the former keys that an expelled host may have."""
+        read = self._keys.ring(now).keys
+        if self._basis is None or not self._authority.expelled:
+            self._safe = [*read]
+        elif basis != self._basis:
+            self._safe = []
+        self._safe = [*(key for key in self._safe if key in read and key != self._keys.key), self._keys.key]
+        self._basis = basis
+        self._keys.keep_only(self._safe)
+
+    # --- answering ------------------------------------------------------------------------------------------
+    def _answer(self, host: HostId, asked: _Waiting, now: float) -> None:
+        """Give a member the key or a refusal, or ask it back if it has the newer key."""
+        theirs, mine = asked.question.version, self._keys.version
+        try:
+            refusal = self._gate.refusal(host, self._keys.public(host))
+        except NotCurrent:
+            refusal = None
+            if theirs < mine:
+                if len(self._waiting) < WAITING_MAX:
+                    self._waiting[host] = asked
+                return
+        # A forgotten host that knows of a later expulsion may have been forgotten by the expelled host.
+        knows_more = refusal == Answer.FORGOTTEN and theirs.incarnation > mine.incarnation
+        if knows_more or (refusal is None and theirs > mine):
+            self.ask(host, now, asked.source)
+        elif refusal is not None or theirs < mine:
+            self._send(self._keys.answer(asked.key, asked.question, refusal, now), asked.source)
+            if refusal is None:
+                self._brief(host, theirs)
+
+    def answer_applicant(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
+        """Give the holder of a token the key or a refusal."""
+        try:
+            refusal = self._gate.judge(applicant, wall_ms)
+        except NotCurrent:
+            return  # it asks again
+        if refusal is None:
+            self._keys.know(applicant.host, applicant.question.public)
+        secret = invitation(applicant.token).secret
+        self._send(self._keys.answer(secret, applicant.question, refusal, now), source)
+
+    # --- asking ---------------------------------------------------------------------------------------------
+    def _answered(self, datagram: bytes, now: float) -> Reply | None:
+        reply = self._keys.answered(datagram, now)
+        if reply is None:
+            return None
+        given = reply.answer in (Answer.GIVEN, Answer.IN_USE)
+        self.refusal = None if given else Refusal(reply, now)
+        if not reply.host and reply.answer is not None:  # the token has had its answer
+            self._offer, self._offer_at = None, math.inf
+        return reply
+
+    def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
+        """Ask for the ring key with a new token until there is an answer, although this host has a keyring."""
+        if token not in self._keys.ring(now).keys:
+            self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
 
     def told(self, item: Item, source: HostId | None, now: float) -> None:
         """Take the record of the cluster's ring key. Whoever sent it has the key, or will have it in a moment."""
-        lacks = isinstance(item.body, RingKeyFacts) and self.keys.told(item.version, item.body, now)
+        lacks = isinstance(item.body, RingKeyFacts) and self._keys.told(item.version, item.body, now)
         if lacks and source is not None:
             self.ask(source, now)
 
     def tick(self, alive: Iterable[HostId], now: float) -> None:
-        """Ask some of those ``alive`` where this host still lacks the cluster's ring key."""
-        if self.keys.due_to_ask(now):
+        """Ask some of those ``alive`` where this host still lacks the cluster's ring key, and present a new token."""
+        if self._keys.due_to_ask(now):
             peers = [host for host in alive if host in self._addresses()]
             for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
                 self.ask(host, now)
+        if self._offer is not None and now >= self._offer_at:
+            self._offers += 1
+            self._offer_at = now + (
+                OFFER_EVERY_S if self._offers < OFFER_SLOWLY_AFTER else OFFER_SLOWLY_AFTER
+            )
+            token, addresses = self._offer
+            for address in addresses:
+                self._send(self._keys.ask_to_join(token, self._public, now), address)
 
     def unreadable(self, source: Address, now: float) -> None:
         """Take note of a datagram under a ring key that is not known here."""
+        self.last_unreadable = source, now
         if self._unreadable.take(now):
             self.ask_at(source, now)
 
     def ask_at(self, address: Address, now: float) -> None:
-        """Ask whoever is at ``address``. A host that knows nobody yet may have come by an invitation."""
+        """Ask whoever is at ``address``. A host that knows nobody yet has a token's key on its ring."""
         addresses = self._addresses()
-        found = next((host for host, at in addresses.items() if at == address), None)
-        if found is not None:
-            self.ask(found, now)
-        elif not addresses:
-            self._send(self.keys.ask_to_join(self._public, now), address)
+        for host in [host for host, at in addresses.items() if at == address][-ASKED_AT_ONCE:]:
+            self.ask(host, now)
+        if not addresses:
+            self._send(self._keys.ask_to_join(self._keys.key, self._public, now), address)
 
-    def ask(self, host: HostId, now: float) -> None:
-        """Ask one host, if its own key and its address are known."""
-        question, address = self.keys.ask(host, now), self._addresses().get(host)
-        if question is not None and address is not None:
+    def ask(self, host: HostId, now: float, address: Address | None = None) -> None:
+        """Ask one member, if its own key and its address are known."""
+        address = address or self._addresses().get(host)
+        trusted = host not in self._authority.expelled and self._authority.has_key(
+            host, self._keys.public(host)
+        )
+        if trusted and address is not None and (question := self._keys.ask(host, now)) is not None:
             self._send(question, address)
 
-    def due(self, store: Store, me: HostId, alive: Iterable[HostId], now: float) -> bool:
-        """Return whether ``me`` is to make a new ring key: the present one was made by a host that did not know of all expelled
-        ones, as in two halves of a cluster. The host of the lowest id does it, once that has lasted."""
-        item = store.get(Kind.RING_KEY, bytes(ID_BYTES))
-        known = item.body.without if item is not None and isinstance(item.body, RingKeyFacts) else b""
-        if not self.keys.expelled or known == self.keys.without():
+    def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
+        """Return whether ``me`` is to make a new ring key because an expelled host may have the present one, as
+        after expulsions in two halves of a cluster. Hosts take turns by id until one has done it."""
+        if not self._authority.expelled or self._gate.current or not self._keys.can_make(self._authority):
             self._due_since = math.inf
             return False
         self._due_since = min(self._due_since, now)
-        return now - self._due_since >= DUE_AFTER_S and me == min(alive)
+        wait_s = LOST_AFTER_S if self._gate.record_is_current else DUE_AFTER_S
+        return now - self._due_since >= wait_s + NEXT_MAKER_S * sum(host < me for host in alive)

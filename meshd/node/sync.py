@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from meshd.config import STREAM_RECORD_BYTES
 from meshd.messages import Buckets, Done, Message, News, Stamps, SyncOpen, Want
-from meshd.model import HostId, Item, Key
+from meshd.model import HostId, Item, Key, Kind
 from meshd.spread import repair
 from meshd.state.store import Store
 from meshd.wire.codec import encode_item
@@ -21,6 +21,7 @@ _STAMPS_PER_MESSAGE = 256
 _KEYS_PER_WANT = 512
 _PAGE_BYTES = 2 * STREAM_RECORD_BYTES
 _ITEMS_PER_PAGE = 256
+_ORDER: dict[int, int] = {Kind.ROLL: 0, Kind.ADMISSION: 1, Kind.FORGOTTEN: 2}
 
 Take = Callable[[Iterable[Item], HostId], None]
 """Takes the received items of one message into the node."""
@@ -96,10 +97,10 @@ class SyncSession:
 
 
 def pages(items: Iterable[Item]) -> Iterator[News]:
-    """Cut items into News of about two stream records each."""
+    """Cut items into News of about two stream records each. Those that decide whether others count go first."""
     page: list[Item] = []
     size = 0
-    for item in items:
+    for item in sorted(items, key=lambda item: _ORDER.get(item.kind, len(_ORDER))):
         length = len(encode_item(item))
         if page and (size + length > _PAGE_BYTES or len(page) >= _ITEMS_PER_PAGE):
             yield News(items=tuple(page))

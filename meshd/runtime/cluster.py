@@ -23,6 +23,7 @@ from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.messages import Message
 from meshd.model import (
     NO_PARENT,
+    SIGNED,
     Address,
     Attachment,
     Bridge,
@@ -41,7 +42,7 @@ from meshd.model import (
     Version,
     text_id,
 )
-from meshd.node import Alarm, Changed, Node, NodeEvent
+from meshd.node import AdmissionChanged, Alarm, Changed, Node, NodeEvent, Withdrawn
 from meshd.node.pathmtu import Path as NetworkPath
 from meshd.plan import tunnel
 from meshd.plan.aged import aged, failed_since
@@ -94,8 +95,10 @@ STOPS_ALLOCATION = ("rolled-back", CLONED, "forgotten")
 CONFLICTS = (CLONED, "rival-networks", "rival-lan-networks", "namesakes", "shared-address")
 """Alarms that are published as an event of kind ``conflict``: two where there may be only one."""
 
-ENDS = {"relearnt": "rolled-back"}
+ENDS = {"relearnt": "rolled-back", "reinstated": "forgotten"}
 """Alarm -> the alarm that it ends."""
+
+OPERATOR_SPREADS_S = 5.0  # until the other hosts know that this one trusts another operator's key
 
 SHORT_ID = 8  # hex digits of an id, as lists show them
 
@@ -164,6 +167,9 @@ class Cluster:
         self.secret = secret
         self.operator = operator
         """The operator's public key, which this host obeys; b"" for none."""
+        self.former_operators: tuple[bytes, ...] = ()
+        """Earlier operator keys whose expulsions it still accepts."""
+        self.started_at = self.operator_since = float("inf")  # until ``adopt``
         self.mark = mark
         self.kernel = kernel
         self._react = react
@@ -215,6 +221,7 @@ class Cluster:
     # --- starting -------------------------------------------------------------------------------------------
     def adopt(self, now: float) -> None:
         """Derive all views from what the store holds; call once, before the first event."""
+        self.started_at = self.operator_since = now
         for item in self.store.everything():
             self._derive(Change(item.key, item, None), now)
 
@@ -379,6 +386,7 @@ class Cluster:
         """Make items durable, then put them in the store and tell everybody. Local keys in ``forget`` are dropped in
         the same record. Raises Unavailable when the disk refuses; nothing has changed then. It runs to its end also
         when the caller is cancelled, since what is on disk must be in the store."""
+        items = [self.node.authority.sign(item) if item.kind in SIGNED else item for item in items]
         for item in items:
             decode_item(encode_item(item), local=True)  # peers refuse a datagram for one field out of bounds
 
@@ -482,6 +490,13 @@ class Cluster:
             self._changed(event)
         elif isinstance(event, Alarm):
             self.alarm(event.kind, event.text)
+        elif isinstance(event, Withdrawn):
+            log.warning(
+                "record withdrawn after an expulsion", kind=event.item.kind, id=text_id(event.item.id)
+            )
+            self._disk.compact_soon()
+        elif isinstance(event, AdmissionChanged):
+            self._follow_host(event.host)
         self._react(self, event)
 
     def alarm(self, kind: str, text: str) -> None:
@@ -552,10 +567,11 @@ class Cluster:
 
     own_facts: HostFacts
 
-    async def obey(self, operator: bytes) -> None:
+    async def obey(self, operator: bytes, former: tuple[bytes, ...] = ()) -> None:
         """Obey the operator with this public key from now on, also after restarts. Raises Unavailable (disk)."""
-        self.operator = operator
-        self.node.look_at_expelled(self.now())
+        if operator != self.operator:
+            self.operator_since = self.now() + OPERATOR_SPREADS_S
+        self.operator, self.former_operators = operator, former
         await self.publish_facts(self.own_facts)
 
     async def drain(self, draining: bool) -> None:
@@ -580,8 +596,9 @@ class Cluster:
         former = self.hosts.get(self.me)
         rest = former.rest if former is not None else ()
         self.own_facts = msgspec.structs.replace(
-            facts, floor=floor, draining=draining, operator=self.operator, rest=rest
-        )
+            facts, floor=floor, draining=draining, operator=self.operator,
+            former_operators=self.former_operators, rest=rest,
+        )  # fmt: skip
         if held is not None and held.body == self.own_facts and held.version.writer == self.me:
             return
         # the wall time, so that a host that lost its disk does not write another record under an old version
@@ -613,14 +630,13 @@ class Cluster:
                 self.grants.confirm(item_id)
             case Kind.MEMBER:
                 self._bearers = None
-            case Kind.FORGOTTEN if isinstance(body, Forgotten):
-                self.forgotten[item_id] = body
+            case Kind.FORGOTTEN:
+                _set(self.forgotten, item_id, body)
                 self._forgotten_at = now
                 self._bearers = None
-                if item_id != self.me:
-                    self._derive_host(item_id, None)
-            case Kind.HOST if item_id not in self.forgotten or item_id == self.me:
-                self._derive_host(item_id, body if isinstance(body, HostFacts) else None)
+                self._follow_host(item_id)
+            case Kind.HOST:
+                self._follow_host(item_id, item)
             case Kind.NETWORK | Kind.LOCAL_NETWORK:
                 recorded = body if isinstance(body, Network) else None
                 known = None if recorded is None else self._known(item_id, recorded)
@@ -629,12 +645,19 @@ class Cluster:
                 self._dirty(item_id)
             case Kind.ATTACHMENT:
                 _set(self.attachments, item_id, body if isinstance(body, Attachment) else None)
-            case Kind.RECORD if item is not None and isinstance(item.body, Record):
-                others = tuple(ip for ip in self.records.get(item.body.name, ()) if ip != item.body.ip)
-                _set(self.records, item.body.name, (*others, *(() if item.dead else (item.body.ip,))) or None)
+            case Kind.RECORD if isinstance(record := getattr(item or change.before, "body", None), Record):
+                others = tuple(ip for ip in self.records.get(record.name, ()) if ip != record.ip)
+                _set(self.records, record.name, (*others, *(() if body is None else (record.ip,))) or None)
             case Kind.LOCAL_BRIDGE:
                 _set(self.bridges, item_id, body if isinstance(body, Bridge) else None)
                 self._dirty(item_id)
+
+    def _follow_host(self, host: HostId, item: Item | None = None) -> None:
+        """Use a host's record, by default the one in the store, unless the host is forgotten or not admitted."""
+        item = item or self.store.get(Kind.HOST, host)
+        out = host != self.me and (host in self.forgotten or host in self.store.shut_out)
+        facts = None if out or item is None else item.body
+        self._derive_host(host, facts if isinstance(facts, HostFacts) else None)
 
     def _derive_host(self, host: HostId, facts: HostFacts | None) -> None:
         before = self.hosts.get(host)

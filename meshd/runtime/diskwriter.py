@@ -66,6 +66,11 @@ class DiskWriter:
         self._notes[key] = entry
         self._wake.set()
 
+    def compact_soon(self) -> None:
+        """Replace the journal by a snapshot: it holds an item that was withdrawn from the store."""
+        self._compact_above = -1
+        self._wake.set()
+
     def keep_reserve(self) -> None:
         """Allocate the reserve at the start; without room for it the disk counts as full. Blocks."""
         try:
@@ -97,9 +102,9 @@ class DiskWriter:
                 waiter.done.set()
 
     async def _compact(self, items: list[Item]) -> None:
+        self._compact_above = JOURNAL_MAX_BYTES  # first, since ``compact_soon`` may be called meanwhile
         try:
             await self._worker.run(self._journal.compact, items)
-            self._compact_above = JOURNAL_MAX_BYTES
         except OSError as refused:  # the journal goes on growing, and nothing is lost
             self._compact_above = self._journal.size + JOURNAL_MAX_BYTES // 8
             log.warning("the journal could not be compacted", error=refused.strerror)

@@ -6,10 +6,13 @@ Tombstones are collected without clocks too. An origin numbers its ENDPOINT item
 item, after writing all its live items anew above it. Items at or below their origin's floor are void: they are dropped
 and refused, so a host that is back after months revives nothing. Void are also all endpoint items of a forgotten host.
 The tombstone of an endpoint that was on several hosts stays above all floors, since an older item of its former host
-may still be alive somewhere. Must not know networks, addresses or the wire."""
+may still be alive somewhere.
+
+An item that an expelled host wrote can be *withdrawn*. For that the store remembers the items that recent changes have
+replaced. Must not know networks, addresses or the wire."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Set
+from collections.abc import Callable, Iterator, Set
 
 import msgspec
 
@@ -17,9 +20,13 @@ from meshd.config import TOMBSTONES_MIN
 from meshd.model import FIRST_LOCAL_KIND, MOVED, HostFacts, HostId, Item, Key, Kind, Version
 from meshd.spread.digest import DigestTable
 
+REVERSIBLE = (Kind.NETWORK, Kind.RECORD, Kind.FORGOTTEN)  # the kinds whose replaced items are remembered
+HISTORY_KEYS = 1024  # the latest changed; for older ones, a withdrawal relies on peers
+HISTORY_DEPTH = 8
+
 
 class Change(msgspec.Struct, frozen=True):
-    """What a merge did: ``item`` stands in place of ``before``. ``item`` None: a raised floor made it void."""
+    """What a merge did: ``item`` stands in place of ``before``. ``item`` None: it became void."""
 
     key: Key
     item: Item | None
@@ -35,7 +42,10 @@ class Store:
         self._by_origin: dict[HostId, dict[bytes, None]] = {}
         self._highest: dict[HostId, int] = {}  # sequence seen of each origin
         self._ended: dict[bytes, None] = {}  # LOCAL_ENDPOINT items that are dead
+        self._history: dict[Key, list[Item]] = {}  # replaced items, oldest first
         self.digests = DigestTable(secret)
+        self.shut_out: set[HostId] = set()
+        """Hosts that are not admitted. Their endpoint items are void."""
 
     @property
     def digest(self) -> bytes:
@@ -55,9 +65,15 @@ class Store:
         return iter(self._kinds[kind].values())
 
     def everything(self) -> Iterator[Item]:
-        """Yield every item of every kind: what a snapshot holds."""
+        """Yield every item of every kind."""
         for items in self._kinds.values():
             yield from items.values()
+
+    def snapshot(self) -> Iterator[Item]:
+        """Yield the items that rebuild this store, with its history, when they are merged in this order."""
+        for replaced in self._history.values():
+            yield from replaced
+        yield from self.everything()
 
     def lookup(self, key: Key) -> Item | None:
         """Return the item under ``key`` or None."""
@@ -69,9 +85,11 @@ class Store:
         return item.body.floor if item is not None and isinstance(item.body, HostFacts) else 0
 
     def void(self, item: Item) -> bool:
-        """Whether the origin's floor has passed this item, or the origin was forgotten."""
+        """Whether the origin's floor has passed this item, or the origin was forgotten or is shut out."""
         return item.kind == Kind.ENDPOINT and (
-            item.seq <= self.floor(item.origin) or item.origin in self._kinds[Kind.FORGOTTEN]
+            item.seq <= self.floor(item.origin)
+            or item.origin in self._kinds[Kind.FORGOTTEN]
+            or item.origin in self.shut_out
         )
 
     def newer(self, item: Item) -> bool:
@@ -98,7 +116,37 @@ class Store:
             self._file_local(item)
         elif item.kind in (Kind.HOST, Kind.FORGOTTEN):
             changes += self._sink(item.id)
+        if before is not None and item.kind in REVERSIBLE:
+            self._remember(before)
         return changes
+
+    def _remember(self, item: Item) -> None:
+        replaced = [*self._history.pop(item.key, ()), item]
+        if (
+            len(replaced) > HISTORY_DEPTH
+        ):  # thin out one author's run, so that it does not push out the others
+            writers = [each.version.writer for each in replaced]
+            del replaced[writers.index(max(writers, key=writers.count))]
+        self._history[item.key] = replaced
+        if len(self._history) > HISTORY_KEYS:
+            del self._history[next(iter(self._history))]
+
+    def withdraw(self, item: Item, stands: Callable[[Item], bool]) -> Change:
+        """Remove an item that is in the store, and put back the latest replaced one that ``stands``, if any."""
+        replaced = [each for each in self._history.pop(item.key, ()) if stands(each)]
+        if not replaced:
+            del self._kinds[item.kind][item.id]
+            self.digests.remove(item.key)
+            return Change(item.key, None, item)
+        restored = self._kinds[item.kind][item.id] = replaced.pop()
+        self._history[item.key] = replaced
+        self.digests.put(item.key, restored.version)
+        return Change(item.key, restored, item)
+
+    def shut(self, origin: HostId) -> list[Change]:
+        """Drop a host's endpoint items, and refuse them for as long as the host is in ``shut_out``."""
+        self.shut_out.add(origin)
+        return self._sink(origin)
 
     def drop(self, key: Key) -> Item | None:
         """Forget a local item (ATTACHMENT) altogether. Gossiped items are never dropped: they die."""

@@ -20,6 +20,8 @@ class Founding(msgspec.Struct, frozen=True):
 
     operator: Hex32 = ""
     secret: Hex32 = ""
+    former: tuple[Hex32, ...] = ()  # earlier operator keys that have signed expulsions
+    seeds: tuple[str, ...] = ()  # written by a repeated `join`: where to present the keyring's token
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:
         """Return the secret of the cluster that a host comes into with ``key``."""

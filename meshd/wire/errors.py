@@ -23,6 +23,7 @@ REASONS: dict[str, str] = {
     "malformed": "its sealed body has the wrong size",
     "not-asked": "it answers no question that this host has open",
     "expelled": "its sender was expelled from the cluster",
+    "former-key": "its sender is unknown and uses a ring key that has been replaced",
     "no-host-key": "its sender's own key is not known",
     "stale": "it is from before an incarnation that this host knows of",
     # streams

@@ -5,7 +5,7 @@
 
 Both challenges go into the keys, so a recorded greeting opens nothing. Knows nothing of records."""
 
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from typing import NamedTuple
 
 from meshd.config import HEADER_BYTES, TAG_BYTES
@@ -18,6 +18,9 @@ from meshd.wire.keys import Keyring, RingKey, stream_keys
 ANYBODY = bytes(ID_BYTES)
 GREETING_BYTES = HEADER_BYTES + 2 * ID_BYTES + 2 * CHALLENGE_BYTES + TAG_BYTES
 
+Refuses = Callable[[HostId, int], str]
+"""Given a host and the id of the ring key that it greets with, returns why it is refused, or ""."""
+
 
 class Agreed(NamedTuple):
     """The other end, and the keys of the two directions. ``reply``: to be sent to it."""
@@ -29,8 +32,7 @@ class Agreed(NamedTuple):
 
 
 class Handshake:
-    """One end of the handshake. ``expect``: the only host that an initiator will talk to, or None.
-    ``expelled``: hosts that neither end will talk to."""
+    """One end of the handshake. ``expect``: the only host that an initiator will talk to, or None."""
 
     def __init__(
         self,
@@ -41,14 +43,14 @@ class Handshake:
         *,
         initiates: bool,
         expect: HostId | None,
-        expelled: Set[HostId] = frozenset(),
+        refuses: Refuses | None = None,
     ) -> None:
         self._host = host
         self._session = session
         self._keyring = keyring
         self._entropy = entropy
         self._expect = expect
-        self._expelled = expelled
+        self._refuses = refuses
         self._initiates = initiates
         self._challenge = entropy(CHALLENGE_BYTES)
 
@@ -70,8 +72,8 @@ class Handshake:
         host, session, challenge, more = (body[at : at + ID_BYTES] for at in range(0, len(body), ID_BYTES))
         if host == self._host:
             raise WireError("own-id")
-        if host in self._expelled:
-            raise WireError("expelled")
+        if self._refuses is not None and (reason := self._refuses(host, key.id)):
+            raise WireError(reason)
         if self._initiates:
             return self._answered(key, host, session, challenge, more)
         return self._asked(key, host, session, challenge, more)

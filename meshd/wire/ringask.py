@@ -5,7 +5,7 @@
 
 A KEY_ASK and its answer are sealed under the key that the two hosts have in common (hostkeys.py). A JOIN_ASK and its answer
 are sealed under an invitation's key, whose id is in the header. A question is as long as its answer, so that nobody can use
-a host to multiply traffic. Decides layout only; node/ringkeys.py decides who gets what."""
+a host to multiply traffic. Decides layout only; node/gate.py decides who gets what."""
 
 import enum
 import struct
@@ -35,6 +35,11 @@ class Answer(enum.IntEnum):
     IN_USE = 1  # others send with it
     USED_UP = 2  # the invitation was for one host, and another has come by it
     EXPIRED = 3
+    REVOKED = 4  # earlier versions ignore this answer and the following ones
+    OUTDATED = 5  # the token was made under an earlier ring key
+    NOT_ADMITTED = 6
+    FORGOTTEN = 7
+    EXPELLED = 8
 
 
 class Question(NamedTuple):

@@ -7,7 +7,7 @@ Record nonces count from 0 under a key of this stream and direction, so a record
 not verify; an end that is not an end record is a truncation. Nothing is buffered beyond a greeting before it
 verifies, nor beyond one record after. Who connects and what is said is not decided here."""
 
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshd.config import STREAM_BLOB_MAX_BYTES, STREAM_RECORD_BYTES, TAG_BYTES
 from meshd.model import HostId, SessionId
 from meshd.wire.errors import WireError
-from meshd.wire.handshake import GREETING_BYTES, Agreed, Handshake
+from meshd.wire.handshake import GREETING_BYTES, Agreed, Handshake, Refuses
 from meshd.wire.header import NONCE_BYTES
 from meshd.wire.keys import Keyring
 
@@ -96,12 +96,10 @@ class Channel:
         session: SessionId,
         keyring: Keyring,
         entropy: Callable[[int], bytes],
-        expelled: Set[HostId] = frozenset(),
+        refuses: Refuses | None = None,
     ) -> "Channel":
-        """Make the end that accepts, from all but ``expelled`` hosts."""
-        handshake = Handshake(
-            host, session, keyring, entropy, initiates=False, expect=None, expelled=expelled
-        )
+        """Make the end that accepts, from all hosts but those that it ``refuses``."""
+        handshake = Handshake(host, session, keyring, entropy, initiates=False, expect=None, refuses=refuses)
         return cls(handshake, b"")
 
     @property

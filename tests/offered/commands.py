@@ -42,6 +42,8 @@ def understood(line: str) -> bool:
     ctx = click.Context(command, info_name="meshctl")
     try:
         while isinstance(command, click.Group):
+            if command.invoke_without_command and (not args or args[0].startswith("-")):
+                break
             name, *args = args
             if (found := command.get_command(ctx, name)) is None:
                 return False
@@ -79,7 +81,7 @@ def _leaves(words: str, group: click.Group) -> Iterator[tuple[str, click.Command
         command = group.get_command(ctx, name)
         if isinstance(command, click.Group):
             yield from _leaves(f"{words} {name}", command)
-        elif command is not None:
+        if command is not None and getattr(command, "invoke_without_command", True):
             yield f"{words} {name}", command
 
 

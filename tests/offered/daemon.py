@@ -76,8 +76,10 @@ DOCUMENTS: dict[str, tuple[str, typing.Any]] = {
     "GET /v1/operator": ("", "Operator"),
     "POST /v1/operator": ("OperatorRequest", "Operator"),
     "GET /v1/expel/{}": ("", "Draft"),
-    "POST /v1/expel": ("ExpelRequest", shapes.ForgottenShape),
+    "POST /v1/expel": ("ExpelRequest", shapes.ExpelledShape),
     "POST /v1/invitations": ("InviteRequest", shapes.TokenShape),
+    "GET /v1/tokens": ("", "Tokens"),
+    "DELETE /v1/tokens/{}": ("", "ListedToken"),
 }
 """Route -> the body it takes and the document it answers with, None where that is no JSON document. A name is that of a
 struct, wherever it is. What real daemons answer: tests/lab/commands/test_lab_contract.py."""

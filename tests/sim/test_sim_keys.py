@@ -68,7 +68,7 @@ def test_an_expelled_host_is_refused_by_all_within_two_seconds(seed, loss):
     world = cluster(seed, 16, loss=loss)
     thief = world.hosts[5]
     others = [host for host in world.hosts if host is not thief]
-    world.expel(world.hosts[0], thief)
+    world.expel(world.hosts[0], thief.id)
     world.run(2)
     assert world.all_see(thief, "left")
     assert all(thief.id in host.node.sealer.expelled for host in others)
@@ -88,7 +88,7 @@ def test_a_half_that_did_not_know_gives_the_expelled_host_nothing_that_lasts(see
     thief = right[3]
     world.split(left, right)
     world.run(30)
-    world.expel(left[0], thief)
+    world.expel(left[0], thief.id)
     world.run(30)
     world.rotate(right[0])
     world.run(30)
@@ -104,8 +104,8 @@ def test_expulsions_in_two_halves_make_another_key_due(seed):
     left, right = world.hosts[:4], world.hosts[4:]
     world.split(left, right)
     world.run(30)
-    world.expel(left[0], right[3])
-    world.expel(right[0], left[3])
+    world.expel(left[0], right[3].id)
+    world.expel(right[0], left[3].id)
     world.run(30)
     assert not any(host.node.ring_key_due(world.now) for host in world.hosts)
     world.heal()
@@ -138,7 +138,7 @@ def test_no_later_record_without_a_signature_takes_an_expulsion_back(seed, incar
     thief = world.hosts[5]
     world.split(left, [*right, thief])
     world.run(10)
-    world.expel(left[0], thief)
+    world.expel(left[0], thief.id)
     world.run(10)
     forgotten = Forgotten("host5", "host3", world.wall_ms())
     version = Version(incarnation, world.wall_ms(), right[0].id)

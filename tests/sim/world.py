@@ -6,28 +6,42 @@ Streams do not lose, but break where datagrams cannot pass either way. What a ho
 a crash, as on a disk; its session does not.
 """
 
+import contextlib
 import heapq
 import itertools
 import math
 from collections import Counter
 from random import Random
 
+import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshd.messages import Want
-from meshd.model import FIRST_LOCAL_KIND, Address, Forgotten, HostFacts, Item, Kind, MemberFacts, Version
-from meshd.node import FetchWanted, Node, RingChanged, StreamProbeWanted, SyncWanted, Trust
+from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Version
+from meshd.node import (
+    FetchWanted,
+    JoinAsked,
+    Node,
+    RingChanged,
+    StreamProbeWanted,
+    SyncWanted,
+    Trust,
+    expulsion,
+)
+from meshd.node.gate import NotCurrent
 from meshd.spread import repair
 from meshd.state.store import Store
 from meshd.swim.events import MemberFailed, MemberSuspect
-from meshd.wire import hostkeys
+from meshd.wire import hostkeys, rolls
 from meshd.wire.keys import Keyring, RingKey
+from meshd.wire.proofs import Signer
 
 WALL_S = 1_800_000_000.0
 STREAM_TIMEOUT_S = 3.0
 RING = Keyring((RingKey(1, b"k" * 32),))
 CLUSTER = b"c" * 16
 OPERATOR = Ed25519PrivateKey.from_private_bytes(b"o" * 32)
+OPERATORS_KEY = OPERATOR.public_key().public_bytes_raw()
 
 
 class Host:
@@ -41,6 +55,8 @@ class Host:
         self.store = Store(b"cluster secret")
         self.secret = identity + identity
         self.ring = RING
+        self.operator = OPERATORS_KEY
+        self.former = ()
         self.node = None
         self.boots = 0
         self.armed = math.inf
@@ -83,9 +99,8 @@ class World:
         newer = ("a field of the next version",) if host.n % 2 else ()
         session = self.random.randbytes(16)
         at = host.address
-        return MemberFacts(
-            f"host{host.n}", at.packed, at.port, session, key=hostkeys.public_key(host.secret), rest=newer
-        )
+        keys = {"key": hostkeys.public_key(host.secret), "signer": Signer(host.secret).public}
+        return MemberFacts(f"host{host.n}", at.packed, at.port, session, **keys, rest=newer)
 
     def boot(self, host, seeds=(0,), facts=None):
         facts = facts or self.facts(host)
@@ -94,7 +109,7 @@ class World:
         host.boots += 1
         host.node = Node(
             me=host.id, facts=facts, incarnation=int(1000 * (wall_s + self.now)), store=host.store, keyring=host.ring,
-            trust=Trust(host.secret, CLUSTER, lambda: OPERATOR.public_key().public_bytes_raw()),
+            trust=Trust(host.secret, CLUSTER, lambda: (host.operator, *host.former)),
             entropy=own.randbytes, rng=own, now=self.now, wall_offset_s=wall_s,
             seeds=[self.hosts[n].address for n in seeds if n != host.n],
         )  # fmt: skip
@@ -112,7 +127,7 @@ class World:
         """Let a host change its own HOST item: the smallest piece of news there is."""
         before = host.store.get(Kind.HOST, host.id)
         counter = before.version.counter + 1 if before is not None else 1
-        body = HostFacts(f"host{host.n}{text}", host.address.packed, 4789, 1500)
+        body = HostFacts(f"host{host.n}{text}", host.address.packed, 4789, 1500, operator=host.operator)
         return self.put(host, Item(Kind.HOST, host.id, Version(incarnation, counter, host.id), body))
 
     def put(self, host, item):
@@ -124,11 +139,18 @@ class World:
         """Give the cluster a new ring key."""
         return self.put(host, host.node.rotate(self.now, self.wall_ms()))
 
-    def expel(self, by, host, number=1):
-        """Expel ``host`` with the operator's signature, and make a ring key without it."""
-        signature = OPERATOR.sign(hostkeys.expulsion(CLUSTER, host.id, number))
-        body = Forgotten(f"host{host.n}", f"host{by.n}", self.wall_ms(), number, signature)
-        self.put(by, Item(Kind.FORGOTTEN, host.id, Version(number, body.at_ms, by.id), body))
+    def expel(self, by, expelled, operator=OPERATOR):
+        """Expel the host with this id as `meshctl expel` does. Return the record of the new ring key."""
+        node = by.node
+        number, roll = (
+            expulsion.number(node, expelled),
+            expulsion.draw_up(node, expelled, self.random.randbytes(16)),
+        )
+        signed = operator.sign(rolls.text(CLUSTER, expelled, rolls.roll_id(roll)))
+        roll = msgspec.structs.replace(roll, signature=signed)
+        signature = operator.sign(hostkeys.expulsion(CLUSTER, expelled, number))
+        node.put(expulsion.records(node, expelled, number, signature, roll, self.wall_ms()), self.now)
+        self._drain(by)
         return self.rotate(by)
 
     def wall_ms(self):
@@ -137,7 +159,12 @@ class World:
     # --- the network ----------------------------------------------------------------------------------------
     def split(self, *sides):
         """Let only hosts of one side reach each other; who is on no side is alone."""
-        self._sides = {host.id: number for number, side in enumerate(sides) for host in side}
+        self._sides = {host.n: number for number, side in enumerate(sides) for host in side}
+
+    def join_side(self, host, other):
+        """Put a host on the same side of a partition as ``other``."""
+        if self._sides is not None and other.n in self._sides:
+            self._sides[host.n] = self._sides[other.n]
 
     def block(self, source, destination):
         self._blocked.add((source.id, destination.id))
@@ -155,7 +182,7 @@ class World:
         if (source.id, destination.id) in self._blocked:
             return False
         sides = self._sides
-        return sides is None or sides.get(source.id, -1) == sides.get(destination.id, -2)
+        return sides is None or sides.get(source.n, -1) == sides.get(destination.n, -2)
 
     def _send(self, source, datagram, to):
         destination = self._by_address.get(to)
@@ -198,7 +225,7 @@ class World:
         if host.node is None:
             return False
         primary = host.node.sealer.keyring.primary
-        return primary in other.node.sealer.keyring.keys and host.id not in other.node.sealer.expelled
+        return primary in other.node.sealer.keyring.keys and not other.node.refuses(host.id, primary.id)
 
     def _sync(self, host, wanted):
         node, other = host.node, self._by_address.get(wanted.address)
@@ -293,6 +320,13 @@ class World:
         node.tick(max(self.now, due))
         self._drain(host)
 
+    def _admit(self, host, node, asked):
+        if host.node is node and (applicant := node.gate.applicant(asked.datagram, self.now)) is not None:
+            with contextlib.suppress(NotCurrent):
+                node.put(node.gate.paperwork(applicant, self.wall_ms()), self.now)
+            node.admit(applicant, asked.source, self.now, self.wall_ms())
+            self._drain(host)
+
     def _drain(self, host):
         node = host.node
         for datagram, to in node.take_datagrams():
@@ -305,6 +339,8 @@ class World:
                     self._fetch(host, event)
                 case RingChanged():
                     host.ring = event.ring
+                case JoinAsked():
+                    self.at(0, lambda event=event: self._admit(host, node, event))
                 case StreamProbeWanted():
                     self._stream_probe(host, event)
                 case _:

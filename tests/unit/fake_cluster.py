@@ -39,7 +39,9 @@ from meshd.model import (
     Rank,
     Version,
 )
-from meshd.node.ringkeys import RingKeys, Trust
+from meshd.node.authority import Authority, Trust
+from meshd.node.gate import Gate
+from meshd.node.ringkeys import RingKeys
 from meshd.plan.changes.ops import PutLink
 from meshd.plan.host.bridges import Card, DeviceConfiguration
 from meshd.plan.objects import Link
@@ -410,14 +412,17 @@ class FakeCluster:
         self.reach = FakeReach()
         self.dns = Resolver(self)
         self.mtu, self.forwarding = MtuWatch(), None
-        ring = RingKeys(self.me, Trust(b"k" * 32, self.cluster_id, bytes), RING, self.entropy, 0.0)
+        trust = Trust(b"k" * 32, self.cluster_id, list)
+        ring = RingKeys(self.me, trust, RING, self.entropy, 0.0)
         sealer = SimpleNamespace(keyring=RING, ring_key_of=lambda host: RING.primary.id)
         self.gossip = FakeGossip()
         self.node = SimpleNamespace(
             seen_at={}, ring=ring, sealer=sealer, agreed_at=0.0, address_of=lambda host: None
         )
+        self.node.authority, self.node.store = Authority(self.me, trust, self.store), self.store
+        self.node.gate = Gate(self.me, self.store, ring, self.node.authority)
         self.failed_since = {}
-        self.operator = b""
+        self.operator, self.former_operators = b"", ()
         self.drop_answers = False
         self.emptied = []
         self._sequence = 0

@@ -34,16 +34,17 @@ async def react(cluster, monkeypatch):
     for owner, names in (
         (cluster.streams, "sync fetch probe drop"), (cluster.asks, "answer answered held"), (cluster.reach, "told"),
         (cluster.mtu, "look"), (cluster.dns, "forget changed"), (cluster, "age_rows"), (reactions.twins, "found"),
-        (reactions.invitations, "tell_refused"), (reactions, "on_endpoint_gone"),
+        (reactions, "on_endpoint_gone"),
     ):  # fmt: skip
         for name in names.split():
             steps.skip(name, owner, name)
     for owner, name in (
         (cluster.asks, "vouch"), (cluster.reach, "asked"), (cluster.ring_file, "keep"), (cluster, "uphold_facts"),
         (reactions.invitations, "admit"), (reactions.leave, "end_forgotten"), (reactions, "keep_if_in_use"),
-        (reactions.expel, "learn_operator"),
+        (reactions.operators, "learn_operator"),
     ):  # fmt: skip
         steps.watch(name, owner, name, raising(Unavailable("full")))
+    steps.skip("standing", reactions.standing, "look")
     steps.skip("host access", reactions.hostaccess, "keep")
     steps.skip("ask Docker", cluster.container_names.wanted, "set")
 
@@ -64,7 +65,7 @@ def changed(before, after, source=PEER):
 
 
 async def test_each_event_of_the_core_reaches_its_feature(cluster, react):
-    join, refused, twin = node.JoinAsked(b"", "at"), node.NotInvited("why"), swim.Cloned(ID, ABOUT)
+    join, refused, twin = node.JoinAsked(b"", "at"), node.Refused(), swim.Cloned(ID, ABOUT)
     for event, acted in (
         (node.SyncWanted(PEER, "at"), {"sync": [PEER, "at"]}),
         (node.FetchWanted(PEER, "at", "keys"), {"fetch": [PEER, "at", "keys"]}),
@@ -77,9 +78,9 @@ async def test_each_event_of_the_core_reaches_its_feature(cluster, react):
         (node.RowsHeard(PEER, "said"), {"told": [PEER, "said"]}),
         (node.PathChanged(PEER), {"look": []}),
         (node.RingChanged(RING, rotated=False), {"keep": []}),
-        (node.RingChanged(RING, rotated=True), {"keep": []}),
+        (node.RingChanged(RING, rotated=True), {"keep": [], "drop": []}),
         (join, {"admit": [join]}),
-        (refused, {"tell_refused": [refused]}),
+        (refused, {"standing": []}),
         (node.Renewed("clock"), {"drop": []}),
         (twin, {"found": [twin]}),
     ):

@@ -32,6 +32,7 @@ from meshd.runtime.streams import FAILURES
 from meshd.runtime.watchdog import Watchdog
 from meshd.storage import identity
 from meshd.wire import hostkeys, keys
+from meshd.wire.proofs import Signer
 from tests.unit.endpoints.test_endpoints_killed import Machine, blue_with_web
 from tests.unit.runtime.test_runtime_tunnels import WANT, FakeWireguard
 from tests.unit.steps import Steps
@@ -71,7 +72,7 @@ class Server(Machine):
         return ["offloading"]
 
     def wireguard(self, secret):
-        return SimpleNamespace(secret=secret, remove=lambda name, prefix: None, kind=lambda name: "")
+        return SimpleNamespace(secret=secret, remove=lambda *_: None, kind=lambda name: "")
 
     def load(self, *records):
         """Load the state and end. ``records`` are written first: kind, body, and the id if it is not this host's."""
@@ -154,7 +155,7 @@ def test_a_host_that_was_forgotten_does_not_start(server):
     server.load((Kind.FORGOTTEN, Forgotten("h", "p")))
     with pytest.raises(Expelled, match="nothing was started") as caught:
         server.load()
-    assert caught.value.hint == f"to come again as a new host: move {server.state_dir} away, then start meshd"
+    assert caught.value.hint.startswith(f"to come again as a new host: move {server.state_dir} away")
 
 
 def test_a_journal_that_cannot_be_opened_is_an_error_with_its_name(server):
@@ -203,7 +204,13 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
     async with server.started() as cluster:
         said, tunnel = cluster.members[who.host].facts, hostkeys.tunnel_secret(who.key)
         assert said == MemberFacts(
-            "h", facts.vtep, PORT, said.session, __version__, hostkeys.public_key(who.key)
+            "h",
+            facts.vtep,
+            PORT,
+            said.session,
+            __version__,
+            hostkeys.public_key(who.key),
+            Signer(who.key).public,
         )
         assert int(before) <= cluster.node.swim.incarnation / 1000 <= time.time()
         assert (cluster.wireguard.secret, cluster.tunnel_key) == (tunnel, hostkeys.public_key(tunnel))
@@ -395,7 +402,7 @@ async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_anothe
         assert "no question about 'weather'" in reply.error
         with pytest.raises(FAILURES):
             await here.streams.query(PEER, *question)
-        there.node.sealer.expel(here.me)
+        there.node.authority.expelled[here.me] = Forgotten("h", "p")
         with pytest.raises(FAILURES):
             await here.streams.query(there.me, *question)
         nursery.cancel_scope.cancel()
@@ -455,7 +462,7 @@ async def test_the_node_knows_the_wall_clock_and_the_operator_of_the_day_and_its
         assert (key, cluster_id, operator(), given["wall_offset_s"]) == (
             server.host.who.key,
             cluster.cluster_id,
-            b"new",
+            (b"new",),
             4900,
         )
         cluster.node.sealer = SimpleNamespace(keyring=keys.Keyring((keys.RingKey(2, b"n" * 32),)))

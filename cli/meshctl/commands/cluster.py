@@ -12,12 +12,21 @@ from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.table import measure, pairs, table
 
-NOTES = ("self", "degraded", "restarting", "draining", "forgotten")
+NOTES = ("self", "degraded", "restarting", "draining")
 DRIFT = ("missing", "stale")  # findings that make ``diff`` fail; foreign objects are only listed
 
 
 def _address(member: Record) -> str | None:
     return socket_address(member.get("address"), member.get("port"))
+
+
+def _notes(member: Record) -> list[str]:
+    notes = [note for note in NOTES if member.get(note)]
+    if member.get("expelled"):
+        return [*notes, "expelled"]
+    if member.get("forgotten"):
+        return [*notes, "forgotten"]
+    return notes if member.get("admitted", True) else [*notes, "not-admitted"]
 
 
 MEMBERS = Listing(
@@ -28,13 +37,15 @@ MEMBERS = Listing(
     Column("RTT", lambda member: measure(member.get("rtt_ms"), "ms"), wide=True),
     Column("SEEN", lambda member: measure(member.get("last_seen_s"), "s"), wide=True),
     Column("VERSION", "version", wide=True),
-    Column("NOTES", lambda member: [note for note in NOTES if member.get(note)]),
+    Column("NOTES", _notes),
 )
 
 
 @click.command()
 @MEMBERS.command
-@click.option("--all", "-a", "all_", is_flag=True, help="Also those that have left or were forgotten.")
+@click.option(
+    "--all", "-a", "all_", is_flag=True, help="Also those that have left, or were forgotten or expelled."
+)
 def members(invocation: Invocation, all_: bool) -> list[Record]:
     """List the cluster's hosts as this one sees them.
 

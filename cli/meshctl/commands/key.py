@@ -11,11 +11,13 @@ from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import WORD
-from meshctl.report import note
+from meshctl.report import note, warn
 from meshctl.setup import operator as operators
-from meshctl.table import printable
+from meshctl.table import moment, printable, table
 
 KEYS = Listing(Column("KEY", "id"), Column("STATE", "state"), Column("HOSTS", "hosts"), quiet="KEY")
+
+WEAKER = "only the expelled identity is refused, and the machine can return under another one"
 
 leave_out = click.option(
     "--leave-out", is_flag=True, help="Also where hosts cannot take a new key: these must join anew."
@@ -41,7 +43,7 @@ def list_keys(invocation: Invocation) -> list[Record]:
 def rotate(invocation: Invocation, leave_out: bool) -> None:
     """Give the cluster a new key, without a pause. Hosts that are off get it when they are back.
 
-    Tokens that were made before let nobody in any more.
+    All earlier tokens end. The hosts that joined with them stay members.
     """
     _, found = Client(invocation.socket).post("keys", "rotate", body={"leave_out": leave_out})
     invocation.emit(found, lambda: KEYS.lines(invocation, found))
@@ -64,7 +66,8 @@ def operator(invocation: Invocation, replace: bool) -> None:
         )
     code = operators.new_code(os.urandom(operators.CODE_BYTES))
     public = operators.public_key(code)
-    signatures = {each["id"]: operators.sign(code, each["text"]) for each in present["expelled"]}
+    signed_before = [*present["expelled"], *present.get("rolls", ())]
+    signatures = {each["id"]: operators.sign(code, each["text"]) for each in signed_before}
     client.post("operator", body={"key": public, "signatures": signatures, "replace": replace})
     lines = operators.code_lines(code)
     if present["key"]:
@@ -92,13 +95,41 @@ def trust(invocation: Invocation, key: str) -> None:
 def expel(invocation: Invocation, host: str, leave_out: bool) -> None:
     """Throw HOST (a name, an id or the start of one) out of the cluster: stolen, sold, or not trusted any more.
 
-    Within seconds every other host refuses it, and the key changes. Its endpoints go, and its addresses go to others. It
-    asks for the operator's code, which `meshctl init` printed.
+    It lists the hosts that will get the new key, then asks for the operator's code, which `meshctl init` printed. Within
+    seconds every other host refuses HOST. Its endpoints are removed, its addresses go to other hosts, and all earlier
+    tokens end.
     """
     client = Client(invocation.socket)
     draft = client.get("expel", host)
-    signature = operators.sign(operators.asked_for(draft["operator"]), draft["text"])
-    body = {"host": draft["id"], "number": draft["number"], "signature": signature, "leave_out": leave_out}
+    if "staying" in draft:  # earlier daemons list none
+        click.echo("\n".join(_staying_lines(draft)), err=True)
+    code = operators.asked_for(draft["operator"])
+    body = {
+        "host": draft["id"], "number": draft["number"], "signature": operators.sign(code, draft["text"]),
+        "leave_out": leave_out,
+    }  # fmt: skip
+    if draft.get("roll"):
+        body |= {"roll": draft["roll"], "roll_signature": operators.sign(code, draft["roll_text"])}
     _, found = client.post("expel", body=body)
-    note("a host that you do not know in `meshctl members` may be the thief's too: expel it as well")
+    note("expel every listed host that you do not know too: the thief may have added it")
+    if not draft.get("roll"):
+        warn(f"this daemon is not upgraded, or the cluster is too large: {WEAKER}")
+    elif found["not_upgraded"]:
+        warn(
+            f"not upgraded: {printable(found['not_upgraded'])}; on these hosts {WEAKER}; upgrade meshd there, and check "
+            "`meshctl members` for new hosts"
+        )
     invocation.emit(found, lambda: [f"host {printable(found.get('name'))} is expelled", *handed_lines(found)])
+
+
+def _staying_lines(draft: Record) -> list[str]:
+    rows = [
+        (
+            each["name"], each["id"][:8], each["address"], each["state"], moment(each["joined"], local=True),
+            each["through"] or None, each["token"] or None, [] if each["upgraded"] else ["not-upgraded"],
+        )
+        for each in draft["staying"]
+    ]  # fmt: skip
+    head = ("NAME", "ID", "ADDRESS", "STATE", "JOINED", "THROUGH", "TOKEN", "NOTES")
+    what = f"expelling {printable(draft['host'])} ({printable(draft['id'][:8])}); only these hosts will get the new key:"
+    return [what, *table(head, rows)]

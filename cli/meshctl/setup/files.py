@@ -52,12 +52,37 @@ def configuration(directory: Path, token: "Token", port: int | None, /, **own: s
         },
         "pools": {"v6": list(token.v6) or None},
     }
-    told = "".join(_lines({"operator": token.operator or None, "secret": token.secret or None}))
+    told = _cluster_toml(token)
     return [
         NewFile("keyring", 0o600, token.key + "\n"),
         *([NewFile("cluster.toml", 0o600, told)] if told else []),  # earlier versions tell nothing
         NewFile("meshd.toml", 0o640, toml(tables)),
     ]
+
+
+def _cluster_toml(token: "Token", seeds: list[str] | None = None) -> str:
+    told = {"operator": token.operator, "secret": token.secret, "former": list(token.former), "seeds": seeds}
+    return "".join(_lines({key: value or None for key, value in told.items()}))
+
+
+def write_token(keyring: Path, token: "Token") -> None:
+    """Replace the token of a host that is set up. The seeds in cluster.toml make the daemon present it although it
+    has a keyring of its own. Raises Failed."""
+    token = token._replace(
+        secret=token.cluster_secret
+    )  # valid with either keyring, if only one file is written
+    texts = {
+        keyring.with_name("cluster.toml"): _cluster_toml(token, list(token.seeds)),
+        keyring: token.key + "\n",
+    }
+    try:
+        for path, text in texts.items():
+            with _draft(path, text.encode(), 0o600) as draft:
+                _give_to_daemon(draft)
+                draft.rename(path)
+        _sync(keyring.parent)
+    except OSError as error:
+        raise not_written(keyring.parent, error, "--config-dir") from None
 
 
 def toml(tables: dict[str, dict[str, Any]]) -> str:

@@ -2,7 +2,6 @@
 
 import contextlib
 import ipaddress
-import math
 import os
 import shlex
 import sys
@@ -16,15 +15,15 @@ import click
 from meshctl.client import Client
 from meshctl.errors import Failed, Unreachable, WrongUsage
 from meshctl.output import Invocation
-from meshctl.params import DURATION, FOLDER, HOST, IP, PORT
+from meshctl.params import FOLDER, HOST, IP, PORT
 from meshctl.progress import progress
 from meshctl.report import note, warn
 from meshctl.setup import systemd
-from meshctl.setup.files import GOSSIP_PORT, configuration, write_new
+from meshctl.setup.files import GOSSIP_PORT, configuration, write_new, write_token
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
 from meshctl.setup.ownaddress import BIND, Chosen, check_join, is_interface, of_first_host
 from meshctl.setup.present import Present, read_existing
-from meshctl.setup.token import Token, address_and_port, decode, encode, new_key, read
+from meshctl.setup.token import Token, address_and_port, decode, encode, from_daemon, new_key, read
 
 CONFIG_DIR = "/etc/meshd"
 STATE_DIR = "/var/lib/meshd"  # the daemon's default, which init and join keep
@@ -33,6 +32,7 @@ VXLAN_PORT = 4789  # the daemon's default, which init keeps
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
 STARTING_STATUS = 503  # the daemon answers and is not ready yet
+OTHER_OPERATOR = "the cluster's key is signed by an operator's key"  # begins a line of the daemon's health
 
 ADVERTISE_HELP = "Behind NAT: the address that leads to this host from the others.  [default: that of --bind]"
 BIND_HELP = "This host's address for the other hosts, or its interface.  [default: the one that reaches them]"
@@ -98,39 +98,25 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
 
 
 @click.command()
-@click.option("--once", is_flag=True, help="For one host.")
-@click.option("--expires", type=DURATION, metavar="TIME", help="For this time: 30m, 1h, 24h.")
-@click.pass_obj
-def token(invocation: Invocation, once: bool, expires: float | None) -> None:
-    """Print what further hosts join with: this cluster's seeds and key. It is a secret.
-
-    With --once or --expires it has a key of its own, and this host must run when others join by it.
-    """
-    client = Client(invocation.socket)
-    if once or expires is not None:
-        _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
-    else:
-        answer = client.get("token")
-    text = encode(_token_of(answer))
-    document = {"token": text, "join": f"meshctl join {text}", "seeds": answer["seeds"]}
-    invocation.emit(document, lambda: [text])
-
-
-@click.command()
 @click.argument("token", nargs=-1, required=True, metavar="TOKEN")
 @host_options
 @click.pass_obj
 def join(invocation: Invocation, /, token: tuple[str, ...], config_dir: Path, **own: str | None) -> None:
     """Make this host a member of TOKEN's cluster; "-" reads TOKEN from standard input, up to an empty line.
 
-    Writes meshd.toml and the keyring, starts the daemon where systemd runs, and waits until another member is seen. In a
-    host that is in that cluster already it only does what is left to do.
+    Writes meshd.toml and the keyring, starts the daemon where systemd runs, and waits until another member is seen. On a
+    host that is set up for that cluster already, it replaces the token and keeps the configuration and the state.
     """
     given = read(sys.stdin) if token == ("-",) else decode(" ".join(token))
     existing = read_existing(config_dir, STATE_DIR)
     if existing is not None and given.key in existing.keys:
         existing.check(**own)
         note("this host is in that cluster already")
+    elif existing is not None and existing.same_cluster(given):
+        existing.check(**own)
+        write_token(existing.keyring, given)
+        _present_token(Client(invocation.socket))
+        note("this host is set up for that cluster already; its token is replaced")
     else:
         existing = None
         check_join(given.seeds, own["bind"], GOSSIP_PORT)
@@ -145,7 +131,7 @@ def join(invocation: Invocation, /, token: tuple[str, ...], config_dir: Path, **
     lines = [f"joined: this host sees {', '.join(seen)}"] if seen else []
     invocation.emit(
         {**_described(config_dir, started), "members": seen},
-        lambda: [*_lines(config_dir, started, new=existing is None), *lines],
+        lambda: [*_lines(config_dir, started or bool(existing and seen), new=existing is None), *lines],
     )
 
 
@@ -162,18 +148,13 @@ def ula(entropy: bytes) -> str:
 def _token_again(client: Client, existing: Present) -> Token:
     """Return what further hosts join with: the daemon's answer, and where none runs, what the files say. Raises Failed."""
     with contextlib.suppress(Unreachable):
-        answer = _token_of(client.get("token"))
+        answer = from_daemon(client.get("token"))
         if answer.key in existing.keys:  # otherwise another daemon has that socket
             return answer
     bind = existing.gossip.get("bind")
     address = existing.gossip.get("advertise") or of_first_host(None if bind is None else str(bind)).address
     seeds = (seed(str(address), existing.gossip.get("port")),)
     return Token(seeds, existing.keys[0], existing.v6, existing.operator, existing.secret)
-
-
-def _token_of(answer: dict[str, Any]) -> Token:
-    further = (answer.get(name, "") for name in ("operator", "secret"))  # earlier daemons say neither
-    return Token(tuple(answer["seeds"]), answer["key"], tuple(answer.get("v6") or ()), *further)
 
 
 def _check_advertise(advertise: str | None, *others: str) -> None:
@@ -259,12 +240,30 @@ def _lines(directory: Path, started: bool, *, new: bool) -> list[str]:
     return [*lines, "start the daemon:", f"  {_start_command(directory)}"]
 
 
-def _check_invited(client: Client) -> None:
-    """Raise Failed where the token's host does not let this one in."""
+def _check_invited(client: Client, given: Token) -> None:
+    """Raise Failed if the token is refused. If it brought a key that only the token's operator proves, make the
+    daemon trust that operator."""
     for line in client.get("status").get("health") or ():
         if line.startswith("the token "):
-            again = f"systemctl stop meshd; rm -r {STATE_DIR} {BOOT_COPY} {CONFIG_DIR}/{{keyring,cluster.toml,meshd.toml}}"
-            raise Failed(line, f"before you join by another one: {again}")
+            what, _, hint = line.partition("; ")
+            raise Failed(what, hint)
+        if line.startswith(OTHER_OPERATOR) and given.operator:
+            client.post("operator", body={"key": given.operator, "former": given.former, "replace": True})
+
+
+def _present_token(client: Client) -> None:
+    """Make a running daemon read the new token. One that is off or starting reads it by itself."""
+    try:
+        client.post("reload")
+    except Unreachable:
+        pass
+    except Failed as error:
+        if error.status != STARTING_STATUS:
+            raise
+
+
+def _heard_since(member: dict[str, Any], since: float) -> bool:
+    return member.get("last_seen_s") is not None and member["last_seen_s"] < time.monotonic() - since
 
 
 def _wait_for_others(client: Client, given: Token, started: bool, existing: Present | None) -> list[str]:
@@ -277,7 +276,7 @@ def _wait_for_others(client: Client, given: Token, started: bool, existing: Pres
         try:
             found = client.get("members")
             if given.secret:
-                _check_invited(client)
+                _check_invited(client, given)
         except Unreachable:
             if not started:
                 return []
@@ -285,8 +284,10 @@ def _wait_for_others(client: Client, given: Token, started: bool, existing: Pres
             if error.status != STARTING_STATUS:
                 raise
         others = [member for member in found if not member.get("self")]
-        alive = [str(member["name"]) for member in others if member.get("state") == "alive"]
-        if alive or (existing is not None and (others or (found and existing.first))):
+        again = existing is not None and given.key not in existing.keys
+        heard = [member for member in others if not again or _heard_since(member, until - SEEN_WITHIN_S)]
+        alive = [str(member["name"]) for member in heard if member.get("state") == "alive"]
+        if alive or (existing is not None and not again and (others or (found and existing.first))):
             return alive
         if time.monotonic() >= until:
             raise Failed(

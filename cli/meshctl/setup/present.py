@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from meshctl.errors import Failed
 from meshctl.setup.files import GOSSIP_PORT
+from meshctl.setup.token import Token
 
 KEY = re.compile(r"^[^#]*?\b([0-9a-fA-F]{4}):\s*([A-Za-z0-9+/]{43}=)", re.M)
 
@@ -29,6 +30,16 @@ class Present(NamedTuple):
     def first(self) -> bool:
         """Whether this host was set up as the first of its cluster."""
         return not self.gossip.get("seeds")
+
+    @property
+    def keyring(self) -> Path:
+        """The keyring that init or join wrote."""
+        return Path(self.gossip.get("keyring", self.path.with_name("keyring")))
+
+    def same_cluster(self, token: Token) -> bool:
+        """Return whether a token is for this host's cluster, whatever key it has."""
+        secrets = {Token((), key, secret=self.secret).cluster_secret for key in self.keys}
+        return token.cluster_secret in secrets
 
     def check(self, **asked: object) -> None:
         """Raise Failed where a given option differs: ``name``, ``bind``, ``advertise``, ``port``."""

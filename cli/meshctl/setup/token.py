@@ -8,6 +8,7 @@ import binascii
 import codecs
 import contextlib
 import hashlib
+import hmac
 import ipaddress
 import json
 import re
@@ -19,7 +20,7 @@ from meshctl.errors import WrongUsage
 PREFIX = "meshd1."
 CHECK_BYTES = 4
 KEY_BYTES = 32
-FURTHER = ("v6", "operator", "secret")  # earlier versions write and read none, or v6 alone
+FURTHER = ("v6", "operator", "secret", "former")  # earlier versions ignore those that they do not know
 HEX = re.compile(r"([0-9a-f]{64})?")
 KEY_ID = re.compile(r"[0-9a-f]{4}")
 SEEDS_MAX = 16
@@ -39,6 +40,26 @@ class Token(NamedTuple):
     v6: tuple[str, ...] = ()
     operator: str = ""
     secret: str = ""
+    former: tuple[str, ...] = ()  # earlier operator keys that have signed expulsions
+
+    @property
+    def cluster_secret(self) -> str:
+        """The cluster's secret, in hex. Without ``secret`` it follows from the key, as in meshd/wire/keys.py."""
+        extracted = hmac.digest(bytes(KEY_BYTES), base64.b64decode(self.key.partition(":")[2]), "sha256")
+        return self.secret or hmac.digest(extracted, b"meshd/1 cluster\1", "sha256").hex()
+
+
+def from_daemon(fields: dict[str, Any]) -> Token:
+    """Return the token with these fields, as the daemon or a token's JSON gives them. Earlier versions give fewer."""
+    v6, former = (tuple(fields.get(name) or ()) for name in ("v6", "former"))
+    return Token(
+        tuple(fields["seeds"]),
+        fields["key"],
+        v6,
+        fields.get("operator", ""),
+        fields.get("secret", ""),
+        former,
+    )
 
 
 def encode(token: Token) -> str:
@@ -74,9 +95,7 @@ def decode(text: str) -> Token:
     if rest.startswith("--"):
         raise WrongUsage(f"what follows the token is not read: {rest}", "give flags to this command itself")
     try:
-        document = json.loads(body)
-        further = (document.get(name, "") for name in ("operator", "secret"))
-        token = Token(tuple(document["seeds"]), document["key"], tuple(document.get("v6", ())), *further)
+        token = from_daemon(json.loads(body))
         _check(token)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         what = str(error) if type(error) is ValueError else "seeds or key are not what they should be"
@@ -142,7 +161,7 @@ def _check(token: Token) -> None:
         raise ValueError("its key is not KEYID:BASE64")
     if len(base64.b64decode(encoded, validate=True)) != KEY_BYTES:
         raise ValueError(f"its key is not {KEY_BYTES} bytes long")
-    if not (HEX.fullmatch(token.operator) and HEX.fullmatch(token.secret)):
+    if not all(map(HEX.fullmatch, (token.operator, token.secret, *token.former))):
         raise ValueError("its operator or secret is no key")
     for prefix in token.v6:
         ipaddress.IPv6Network(prefix)

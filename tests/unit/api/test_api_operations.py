@@ -5,6 +5,7 @@ import threading
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 
 from meshd.api import report, routes
@@ -14,6 +15,7 @@ from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import ConfigError, Conflict
 from meshd.model import Bridge, BridgePort, Kind, Rank
 from meshd.plan.objects import Finding
+from meshd.wire.keys import RingKey
 from tests.unit.api.test_api_routes import BLUE, WEB, Site
 from tests.unit.diagnose.asking import Streams, ranked
 from tests.unit.fake_cluster import BOOT, attach
@@ -176,13 +178,17 @@ async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkey
     member = site.cluster.members[site.world.hosts[1].me]
     monkeypatch.setattr(module, verb, AsyncMock(return_value=(member, ["a block"])))
     answer = {"id": member.id.hex(), "name": "host2", "blocks": ["a block"]}
+    if verb == "expel":
+        old = module.Staying("host3", "", "", "alive", None, "", "", upgraded=False)
+        monkeypatch.setattr(module, "staying", lambda *_: [old])
+        answer |= {"staying": [msgspec.to_builtins(old)], "not_upgraded": ["host3"]}
     assert await site.ask("POST", f"/v1/{verb}", {"host": "host2", **more}) == (200, answer)
 
 
 async def test_an_invitation_has_its_own_key_and_names_this_host_alone(monkeypatch):
-    monkeypatch.setattr(routes.invitations, "invite", AsyncMock(return_value="0002:a2V5"))
+    monkeypatch.setattr(routes.invitations, "invite", AsyncMock(return_value=RingKey(2, b"key")))
     token = {"seeds": ["192.0.2.1:7947"], "key": "0002:a2V5", "v6": [], "operator": "", "secret": "73" * 32}
-    assert await Site().ask("POST", "/v1/invitations", {}) == (201, token)
+    assert await Site().ask("POST", "/v1/invitations", {}) == (201, token | {"former": []})
 
 
 async def test_a_reload_that_fails_says_that_nothing_was_changed(monkeypatch):

@@ -289,7 +289,7 @@ def test_a_token_has_the_clusters_secret_only_where_its_key_does_not_give_it():
     (host,) = World().hosts
     host.secret, host.operator = cluster_secret(RING.primary), b"o" * 32
     host.settings = replace(host.settings, pools=replace(host.settings.pools, v6=("fd00::/48",)))
-    for token, secret in ((views.token(host), ""), (views.invitation(host, "key"), host.secret.hex())):
+    for token, secret in ((views.token(host), ""), (views.invitation(host, RING.primary), host.secret.hex())):
         assert (token.secret, token.operator, token.v6) == (secret, "6f" * 32, ["fd00::/48"])
 
 

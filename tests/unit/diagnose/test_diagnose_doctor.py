@@ -56,7 +56,7 @@ def alarm_kinds():
 def test_each_alarm_belongs_to_one_check():
     sorted_in = [kind for kinds in doctor.WATCHED.values() for kind in kinds]
     assert len(sorted_in) == len({*sorted_in})
-    ends = {"relearnt"}
+    ends = {"relearnt", "reinstated"}
     assert alarm_kinds() - {*sorted_in} - ends == set()
     assert {*sorted_in} >= doctor.FATAL
 

@@ -15,7 +15,7 @@ from meshd.state.addresses import singles
 from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.state.store import Store
 from meshd.storage.journal import Journal
-from meshd.wire import hostkeys, keys, ringask
+from meshd.wire import hostkeys, keys, proofs, ringask, rolls
 from meshd.wire.codec import encode_item, encode_message
 from meshd.wire.header import Type
 from meshd.wire.ringask import Answer
@@ -62,6 +62,17 @@ def derived() -> dict[str, bytes]:
         ),
         "tunnel-key": hostkeys.public_key(hostkeys.tunnel_secret(material.A * 2)),
         "expulsion": hostkeys.expulsion(material.A, material.B, 1),
+        "proof": proofs.Signer(material.A * 2).sign(material.ITEMS["network"], b"stamp 01").body.proof,
+        "roll-text": rolls.text(material.A, material.END, rolls.roll_id(material.ROLL)),
+        "roll-hashes": rolls.roll_id(
+            rolls.make(
+                material.END,
+                material.SESSION,
+                [material.A],
+                {material.B: rolls.Keys(b"k", b"s")},
+                [material.ITEMS["network"]],
+            )
+        ),
         "hello-key": keys.hello_key(material.KEY, material.A[:8]),
         "stream-keys": b"".join(streams),
         "digest": store.digest,

@@ -42,6 +42,7 @@ from meshd.messages import (
 )
 from meshd.model import (
     NO_PARENT,
+    Admission,
     Attachment,
     Bridge,
     BridgePort,
@@ -62,7 +63,9 @@ from meshd.model import (
     Released,
     Removed,
     RingKeyFacts,
+    Roll,
     Subnet,
+    Takeover,
     Version,
 )
 from meshd.wire.keys import Keyring, RingKey
@@ -82,6 +85,7 @@ ENDPOINT = Endpoint(
     NET, A, "web", 5, (V4, V6), MAC, "eth0", ("www",), ("192.0.2.1:8080:80/tcp",), 1_790_000_000_001
 )
 GRANT = Grant(NET, 2048, 1024, B, A, b"\xf0" * 16)
+ROLL = Roll(END, SESSION, A, B + b"\xaa" * 24, b"\xab" * 12, b"\xa4" * 64)
 
 ITEMS: dict[str, Item] = {
     "member": Item(Kind.MEMBER, A, Version(1_790_000_000_000, Rank.ALIVE, SESSION), FACTS),
@@ -137,6 +141,17 @@ ITEMS: dict[str, Item] = {
         Kind.RING_KEY, bytes(16), Version(1, 1_790_000_000_003, B),
         RingKeyFacts(0x3F2A, b"\xa5" * 8, b"\xa6" * 8, A, b"\xa4" * 64),
     ),
+    "roll": Item(Kind.ROLL, NET, Version(0, 0, B), ROLL),
+    "admission": Item(
+        Kind.ADMISSION, A, Version(3, 5, B), Admission(b"\xa1" * 32, b"\xa8" * 32, B, 1_790_000_000_005, "1a2b3c4d", b"\xa9" * 104)
+    ),
+    "member-signer": Item(
+        Kind.MEMBER, END, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
+        MemberFacts("host5", bytes((192, 0, 2, 5)), 7947, SESSION, "0.2.0", b"\xa1" * 32, b"\xa8" * 32),
+    ),
+    "expelled-with-roll": Item(
+        Kind.FORGOTTEN, END, Version(2, 1, B), Forgotten("host5", "host2", 1, 2, b"\xa4" * 64, NET, b"\xa9" * 96)
+    ),
     "deed-opening": Item(
         Kind.GRANT, b"\xf2" * 16, Version(0, 0, bytes(16)),
         Grant(NET, 1 << 40, 256, A, A, b"\xf0" * 16, (), (Subnet("10.200.0.0/24", "10.200.0.1", 1 << 40),)),
@@ -155,6 +170,10 @@ LOCAL_ITEMS: dict[str, Item] = {
     "invitation": Item(
         Kind.INVITATION, NET, Version(0, 1, A), Invitation(0x3F2B, b"\xa7" * 32, True, 1_790_000_000_004, (B,))
     ),
+    "invitation-revoked": Item(
+        Kind.INVITATION, B, Version(0, 2, A), Invitation(0x3F2B, b"\xa7" * 32, False, 2, (), b"\xa5" * 8, 1, True)
+    ),
+    "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),
     "local-network-removed": Item(Kind.LOCAL_NETWORK, B, Version(0, 2, A), Removed("red"), dead=True),
     "local-endpoint": Item(Kind.LOCAL_ENDPOINT, END, Version(1, 1, A), ENDPOINT),

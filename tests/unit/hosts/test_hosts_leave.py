@@ -361,6 +361,8 @@ async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoi
     await cluster.commit([written, Item(Kind.ATTACHMENT, written.id, version, plugged)])
     gone = Item(Kind.FORGOTTEN, ME, Version(0, 1, PEER), Forgotten("h", "p", 0))
     cluster.node._take(gone, PEER, cluster.now())
+    for later in (0, 1):
+        cluster.node.tick(cluster.now() + later)
     cluster.gossip.pump()
     assert (dict(cluster.endpoints), cluster.voided) == ({}, {})
 
@@ -415,7 +417,7 @@ async def test_a_forgotten_host_clears_its_kernel_only_in_sync_and_ends_either_w
 
 @pytest.mark.parametrize(("signature", "how"), [(b"", "forgotten"), (b"s", "expelled")])
 def test_a_host_is_told_how_where_and_when_it_was_given_up(signature, how):
-    said = told(Forgotten("host2", "host1", 1_700_000_000_999, 1, signature))
+    said = told(Forgotten("host2", "host1", 1_700_000_000_999, len(signature), signature))
     assert said.startswith(f"this host was {how} on host1 at 2023-11-14 22:13:20 UTC:")
 
 

@@ -63,7 +63,7 @@ def rotating(folder, hosts=3):
         with_key(host, each)
 
     def rotate(now, wall_ms):
-        record = host.node.ring.make(now, wall_ms)
+        record = host.node.ring.make(host.node.authority, now, wall_ms)
         host.node.sealer.keyring = Keyring((RING.primary, host.node.ring.key))
         return record
 
@@ -152,7 +152,7 @@ def test_after_an_expulsion_each_new_key_needs_one_operator_on_all_living_hosts(
         host.hosts[each.me] = replace(host.hosts[each.me], operator=b"x" * 32)
     host.world.down.add(dead.me)
     del host.hosts[unknown.me]
-    host.node.ring.expelled[b"t" * 16] = Forgotten("thief", "host1")
+    host.node.authority.expelled[b"t" * 16] = Forgotten("thief", "host1")
     with pytest.raises(Conflict, match=r"^host2: another operator"):
         ringkeys.check_all_follow(host)
     ringkeys.check_all_follow(host, without=other.me)

@@ -6,17 +6,18 @@ from random import Random
 from meshd.messages import Ack, News, Ping, View
 from meshd.model import Address, Forgotten, HostFacts, Item, Kind, MemberFacts, Rank, Version
 from meshd.node import Node, Trust
+from meshd.node.authority import Authority
 from meshd.node.ringkeys import RingKeys
 from meshd.state.store import Store
 from meshd.wire import hostkeys
 from meshd.wire.codec import decode_messages, encode_message, join
 from meshd.wire.header import Type
+from meshd.wire.ringask import asker_of
 from meshd.wire.seal import Sealer
-from tests.sim.world import CLUSTER, OPERATOR, RING
+from tests.sim.world import CLUSTER, OPERATOR, OPERATORS_KEY, RING
 
 BOOT = 1000  # every host's incarnation
 V6 = 66  # the one host with an IPv6 address
-OPERATORS_KEY = OPERATOR.public_key().public_bytes_raw()
 
 
 def host(n):
@@ -54,6 +55,23 @@ def expulsion(n, number=1):
     return Item(Kind.FORGOTTEN, host(n), Version(number, 1, b"w"), Forgotten("h", "by", 1, number, signature))
 
 
+class Keys(RingKeys):
+    """The ring keys of a host that gives its key to whoever has an older one."""
+
+    def __init__(self, me, trust, ring, entropy):
+        super().__init__(me, trust, ring, entropy, 0.0)
+        self.authority = Authority(me, trust, Store(b"secret"))
+
+    def rotate(self, now, wall_ms):
+        return self.make(self.authority, now, wall_ms)
+
+    def asked(self, datagram, now, refusal=None):
+        key, question = self.read_question(asker_of(datagram), datagram)
+        return (
+            self.answer(key, question, refusal, now) if refusal or question.version < self.version else None
+        )
+
+
 class Peer:
     """``knows``: the incarnation at which it knows the Node. ``last``: the last datagram of each type that it got."""
 
@@ -62,7 +80,7 @@ class Peer:
         self.knows, self.last = BOOT, {}
         self.sealer = Sealer(host(n), facts(n).session, RING, entropy, lambda: BOOT, lambda _: self.knows)
         self.sealer.learn(host(0), facts(0).session)
-        self.keys = RingKeys(host(n), Trust(host(n) * 2, CLUSTER, lambda: OPERATORS_KEY), RING, entropy, 0.0)
+        self.keys = Keys(host(n), Trust(host(n) * 2, CLUSTER, lambda: [OPERATORS_KEY]), RING, entropy)
         self.keys.know(host(0), facts(0).key)
 
 
@@ -76,7 +94,7 @@ class Among:
         rng = Random(0)
         self.node = Node(
             me=host(0), facts=facts(0), incarnation=BOOT, store=self.store, keyring=ring, entropy=rng.randbytes,
-            trust=Trust(host(0) * 2, CLUSTER, operator), rng=rng, now=self.now, wall_offset_s=0.0,
+            trust=Trust(host(0) * 2, CLUSTER, lambda: [operator()]), rng=rng, now=self.now, wall_offset_s=0.0,
         )  # fmt: skip
         self.at_start = self.node.take_events()
         self.node.tick(self.now)

@@ -496,18 +496,18 @@ def newer(kind, number, counter, *more):
 
 def test_hosts_of_two_versions_agree_on_what_only_the_newer_one_understands(net):
     facts = [*body_fields(HostFacts("x", bytes(4), 1, 1500)), "a field of the next version", {"b": [1]}]
-    odd = [newer(9, 1, 1, {"a": "body"}), newer(9, 2, 1, None), newer(Kind.HOST, 3, 1, facts)]
+    odd = [newer(31, 1, 1, {"a": "body"}), newer(31, 2, 1, None), newer(Kind.HOST, 3, 1, facts)]
     net.lost = lambda source, destination: destination == "d"
     net.nodes["a"].put(odd, net.now)
-    net.nodes["a"].put([newer(9, 1, 2, {"a": "later"}), newer(9, ord("b"), 1, "about b, by a")], net.now)
+    net.nodes["a"].put([newer(31, 1, 2, {"a": "later"}), newer(31, ord("b"), 1, "about b, by a")], net.now)
     net.run(1)
     net.lost = lambda source, destination: False
     net.run(4)
     assert len(net.digests()) == 1
     for name, node in net.nodes.items():
-        held = [encode_item(item) for item in node.store.everything() if item.kind == 9 or item.body.rest]
+        held = [encode_item(item) for item in node.store.everything() if item.kind == 31 or item.body.rest]
         assert len(held) == 4, name
-        assert encode_item(newer(9, 1, 2, {"a": "later"})) in held
+        assert encode_item(newer(31, 1, 2, {"a": "later"})) in held
         assert encode_item(odd[2]) in held
         assert node.in_sync(net.now)
     assert all(alarms(net, name) == [] for name in net.nodes)

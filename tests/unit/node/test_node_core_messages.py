@@ -114,6 +114,7 @@ def test_a_probe_alone_may_be_longer():
 @pytest.mark.parametrize("kind", [Kind.LOCAL_NETWORK, Kind.NETWORK])
 def test_a_local_record_is_told_to_the_driver_alone(kind):
     here, item = Among(1), Item(kind, ID, Version(0, 1, b""), Network("n", "bridge", ()))
+    item = here.node.authority.sign(item)
     here.node.put([item], here.now)
     assert here.events() == [Changed(Change(item.key, item, None), None)]
     assert here.sent() == ([(1, News((item,)))] if kind == Kind.NETWORK else [])

@@ -6,11 +6,12 @@ from node_peers import BOOT, OPERATORS_KEY, Among, address, expulsion, facts, ho
 
 from meshd.messages import News
 from meshd.model import Forgotten, Item, Kind, Rank, Version
-from meshd.node import JoinAsked, NotInvited, RingChanged
+from meshd.node import JoinAsked, Refused, RingChanged
+from meshd.node.gate import amended
 from meshd.swim.events import MemberLeft
 from meshd.wire.header import Type
 from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.ringask import Answer, open_question
+from meshd.wire.ringask import Answer
 from tests.sim.world import RING
 
 FIRST, INVITATION = RING.primary, RingKey(9, b"i" * 32)
@@ -52,7 +53,7 @@ def test_a_start_sends_with_the_key_that_the_record_on_disk_names():
 def test_a_new_key_is_asked_of_who_told_of_it_then_of_two_living_hosts_four_times_a_second(peers, at_once):
     here = Among(*peers, disk=[member(4, Rank.LEFT)])
     maker = here.peer(1).keys
-    assert here.news(1, maker.make(here.now, 77))[0] == (1, Type.KEY_ASK)
+    assert here.news(1, maker.rotate(here.now, 77))[0] == (1, Type.KEY_ASK)
     for _ in range(6):
         assert [kind for _, kind in here.run(0.25)] == [Type.KEY_ASK] * at_once
     assert answer(here, 1) == [(1, Type.HELLO)]
@@ -64,7 +65,7 @@ def test_a_new_key_is_asked_of_who_told_of_it_then_of_two_living_hosts_four_time
 def test_who_sends_under_an_unknown_key_is_asked_for_it_20_times_a_second_and_greeted_under_it():
     here = Among(1, 2)
     peer = here.peer(2)
-    peer.keys.make(0.0, 77)
+    peer.keys.rotate(0.0, 77)
     peer.sealer.keyring = Keyring((peer.keys.key,))
     assert here.receive(2, b"junk") == []
     assert here.receive(9, here.sealed(2)) == [], "no member is there"
@@ -77,7 +78,7 @@ def test_a_member_that_answers_no_hello_is_asked_for_a_newer_key_and_a_second_an
     here = Among(1, 2)
     here.run(0.25)
     for n in (1, 2):
-        here.peer(n).keys.make(here.now, 77 - n)
+        here.peer(n).keys.rotate(here.now, 77 - n)
         here.node.greetings.greet(address(n), here.now)
     here.sent()
     assert here.run(0.25) == [(1, Type.HELLO), (1, Type.KEY_ASK), (2, Type.HELLO), (2, Type.KEY_ASK)]
@@ -89,14 +90,16 @@ def test_a_member_that_answers_no_hello_is_asked_for_a_newer_key_and_a_second_an
 def test_a_host_that_has_left_is_not_asked():
     here = Among(1)
     here.news(1, member(1, Rank.LEFT))
-    assert here.news(1, here.peer(1).keys.make(here.now, 77)) == []
+    assert here.news(1, here.peer(1).keys.rotate(here.now, 77)) == []
 
 
 def test_a_question_is_answered_where_it_came_from_if_this_host_has_a_newer_key():
     here = Among(1)
     assert (here.receive(1, question(here, 1)), here.events()) == ([], [])
-    here.node.rotate(here.now, 77)
-    assert here.receive(9, question(here, 1)) == [(9, Type.KEY_GIVE)]
+    record = here.node.rotate(here.now, 77)
+    assert here.receive(9, question(here, 1)) == [], "the key is not handed out before its record is stored"
+    here.node.put([record], here.now)
+    assert (9, Type.KEY_GIVE) in here.sent()
     here.peer(1).keys.answered(here.peer(9).last[Type.KEY_GIVE], here.now)
     assert here.peer(1).keys.key == here.node.ring.key
 
@@ -115,43 +118,41 @@ def test_an_invited_host_asks_its_seed_and_gets_the_ring_key_or_the_reason(why_n
     assert joining.run(1.25) == [(1, Type.HELLO), (1, Type.HELLO), (1, Type.JOIN_ASK)]
     datagram = joining.peer(1).last[Type.JOIN_ASK]
     assert (seed.receive(5, datagram), seed.events()) == ([], [JoinAsked(datagram, address(5))])
-    asked = open_question(INVITATION.secret, datagram)
-    assert (datagram[2:4], asked.public) == (b"\0\x09", facts(0).key)
-    seed.node.admit(INVITATION.secret, host(5), asked, why_not, address(5), seed.now)
+    token = seed.node.gate.token(INVITATION, once=True, expires_ms=2000, now_ms=0)
+    seed.node.put([amended(token, 1, admitted=(host(6),) * (why_not is Answer.USED_UP))], seed.now)
+    applicant = seed.node.gate.applicant(datagram, seed.now)
+    assert (applicant.host, applicant.question.public) == (host(0), facts(0).key)
+    seed.node.admit(applicant, address(5), seed.now, 2000 if why_not is Answer.EXPIRED else 1999)
     assert seed.sent() == [(5, Type.KEY_GIVE)]
     sent = joining.receive(1, seed.peer(5).last[Type.KEY_GIVE])
     admitted = [(1, Type.HELLO)], [RingChanged(RING, True)]
-    assert (sent, joining.events()) == (admitted if why_not is None else ([], [NotInvited(why_not)]))
+    assert (sent, joining.events()) == (admitted if why_not is None else ([], [Refused()]))
+    assert why_not is None or joining.node.ring_talk.refusal.reply.answer is why_not
 
 
 # --- expulsions ---------------------------------------------------------------------------------------------
 def test_an_expelled_host_is_told_so_once_and_has_left_whatever_is_heard_of_it():
     here = Among(1, 2)
-    assert here.news(1, expulsion(2)) == [(2, News((expulsion(2),)))]
+    signed = here.peer(1).keys.authority.sign(expulsion(2))
+    assert here.news(1, signed) == [(2, News((signed,)))]
     assert here.events(MemberLeft) == [MemberLeft(host(2), facts(2), BOOT, "alive")]
     here.now += 0.25
     assert here.news(1, record(1)) == here.news(1, member(2, incarnation=BOOT + 1)) == []
     assert here.node.swim.members[host(2)].state == "left"
-    for datagram in (here.sealed(2), here.peer(2).sealer.hello(here.now), question(here, 2)):
+    for datagram in (here.sealed(2), here.peer(2).sealer.hello(here.now)):
         assert here.receive(2, datagram) == []
-    assert here.refused() == {"retired-session": 1, "expelled": 2}
+    assert here.refused() == {"retired-session": 1, "expelled": 1}
+    assert here.receive(2, question(here, 2)) == [(2, Type.KEY_GIVE)]
+    assert here.peer(2).keys.answered(here.peer(2).last[Type.KEY_GIVE], here.now).answer is Answer.EXPELLED
 
 
-def test_an_expulsion_holds_after_a_restart():
-    here = Among(1, 2, disk=[expulsion(2), expulsion(3, 2)])
+@pytest.mark.parametrize("operator", [OPERATORS_KEY, b"x" * 32], ids=["the same operator", "another"])
+def test_an_expulsion_holds_after_a_restart(operator):
+    here = Among(1, 2, disk=[expulsion(2), expulsion(3, 2)], operator=lambda: operator)
     assert here.node.sealer.expelled == {host(2), host(3)}
     assert (here.node.swim.members[host(2)].state, here.node.sealer.session_of(host(2))) == ("left", None)
     assert here.run(0.5) == here.news(1, record(1)) == []
     assert not {"no address", "no session"} & {*here.node.counters}
-
-
-def test_an_expulsion_on_record_takes_effect_once_its_operator_is_obeyed():
-    obeyed = [b""]
-    here = Among(1, 2, disk=[expulsion(1), expulsion(2, 2)], operator=lambda: obeyed[-1])
-    assert not here.node.sealer.expelled
-    obeyed.append(OPERATORS_KEY)
-    here.node.look_at_expelled(here.now)
-    assert {*here.events()} == {MemberLeft(host(n), facts(n), BOOT, "alive") for n in (1, 2)}
 
 
 @pytest.mark.parametrize(
@@ -159,26 +160,25 @@ def test_an_expulsion_on_record_takes_effect_once_its_operator_is_obeyed():
 )
 def test_a_host_shuts_out_neither_itself_nor_one_that_is_only_forgotten(item):
     here = Among(1, 2)
-    assert here.news(1, item) == [(2, News((item,)))]
+    here.news(1, item)
+    assert here.store.lookup(item.key).version == item.version
     assert not here.node.sealer.expelled
 
 
 def test_records_that_count_expulsions_without_the_operators_signature_are_neither_stored_nor_passed_on():
     here = Among(1, 2)
-    key = replace(here.peer(1).keys.make(here.now, 77), version=Version(1, 77, host(1)))
+    key = replace(here.peer(1).keys.rotate(here.now, 77), version=Version(1, 77, host(1)))
     miscounted = replace(expulsion(2), body=replace(expulsion(2).body, number=0))
     assert here.news(1, key, key, replace(expulsion(3), id=host(2)), miscounted) == []
     assert (here.events(), here.refused()) == ([], {"ring key": 2, "expulsion": 2})
 
 
-@pytest.mark.parametrize("lowest", [True, False])
-def test_the_host_of_the_lowest_id_makes_the_key_that_has_not_followed_an_expulsion_within_two_seconds(
-    lowest,
-):
-    node = Among(disk=[member(1) if lowest else replace(member(1), id=b"\1" * 16)]).node
+@pytest.mark.parametrize(("other", "wait_s"), [(host(1), 2), (b"\1" * 16, 12)], ids=["lowest id", "second"])
+def test_hosts_take_turns_to_make_the_key_that_has_not_followed_an_expulsion(other, wait_s):
+    node = Among(disk=[replace(member(1), id=other)]).node
     assert not any(node.ring_key_due(now) for now in (100.0, 105.0))
-    for number, now in ((1, 110.0), (2, 120.0)):
+    for number, now in ((1, 110.0), (2, 130.0)):
         node.put([expulsion(4 + number, number)], now)
-        assert [node.ring_key_due(now + later) for later in (0, 1.9, 2)] == [False, False, lowest]
-        node.put([node.rotate(now + 2, 77)], now + 2)
-        assert not node.ring_key_due(now + 5)
+        assert [node.ring_key_due(now + later) for later in (0, wait_s - 0.1, wait_s)] == [False, False, True]
+        node.put([node.rotate(now + wait_s, 77)], now + wait_s)
+        assert not node.ring_key_due(now + 15)

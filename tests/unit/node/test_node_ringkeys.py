@@ -4,10 +4,11 @@ from random import Random
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from node_peers import Keys
 
 from meshd.config import INCARNATION_MAX
-from meshd.model import Forgotten, Kind, RingKeyFacts, Version
-from meshd.node.ringkeys import KEEP_S, USE_AFTER_S, RingKeys, Trust, check
+from meshd.model import Forgotten, Item, Kind, RingKeyFacts, Version
+from meshd.node.ringkeys import KEEP_S, USE_AFTER_S, Trust, check
 from meshd.wire.errors import WireError
 from meshd.wire.hostkeys import expulsion, public_key
 from meshd.wire.keys import Keyring, RingKey
@@ -22,8 +23,8 @@ NAMES = "abc"
 def host(name, *keys, operator=OPERATOR):
     """A host that knows the public keys of all others."""
     public = operator.public_key().public_bytes_raw()
-    trust = Trust(name.encode() * 32, CLUSTER, lambda: public)
-    made = RingKeys(name.encode() * 16, trust, Keyring(keys or (FIRST,)), Random(name).randbytes, 0.0)
+    trust = Trust(name.encode() * 32, CLUSTER, lambda: [public])
+    made = Keys(name.encode() * 16, trust, Keyring(keys or (FIRST,)), Random(name).randbytes)
     for other in NAMES:
         made.know(other.encode() * 16, public_key(other.encode() * 32))
     return made
@@ -33,15 +34,25 @@ def expelled(name, number=1, operator=OPERATOR):
     return Forgotten(name, "a", 1, number, operator.sign(expulsion(CLUSTER, name.encode() * 16, number)))
 
 
+def expel(keys, name, number=1):
+    keys.authority.note(
+        Item(Kind.FORGOTTEN, name.encode() * 16, Version(number, 1, b""), expelled(name, number))
+    )
+
+
+def said(reply):
+    return reply and reply.answer
+
+
 def ask(asker, asked, now=0.0, name="a"):
     """Have one host ask another, and take the answer."""
     answer = asked.asked(asker.ask(name.encode() * 16, now), now)
-    return None if answer is None else asker.answered(answer, now)
+    return None if answer is None else said(asker.answered(answer, now))
 
 
 def test_a_new_key_is_read_at_once_then_sent_with_and_the_former_one_goes():
     a = host("a")
-    new = a.make(10.0, 1000)
+    new = a.rotate(10.0, 1000)
     assert [key.id for key in a.ring(10.0).keys] == [1, new.body.key_id]
     assert a.deadline() == 10.0 + USE_AFTER_S
     assert [key.id for key in a.ring(a.deadline()).keys] == [new.body.key_id, 1]
@@ -51,8 +62,8 @@ def test_a_new_key_is_read_at_once_then_sent_with_and_the_former_one_goes():
 
 def test_after_an_expulsion_the_former_key_is_gone_at_once():
     a = host("a")
-    assert a.expel(b"c" * 16, expelled("c"))
-    new = a.make(10.0, 1000)
+    expel(a, "c")
+    new = a.rotate(10.0, 1000)
     assert new.version == Version(1, 1000, b"a" * 16)
     assert [key.id for key in a.ring(10.0).keys] == [new.body.key_id]
 
@@ -60,8 +71,8 @@ def test_after_an_expulsion_the_former_key_is_gone_at_once():
 def test_who_hears_of_an_expulsion_and_is_given_the_new_key_reads_the_former_one_no_more():
     a, b = host("a"), host("b")
     for each in (a, b):
-        assert each.expel(b"c" * 16, expelled("c"))
-    record = a.make(10.0, 1000)
+        expel(each, "c")
+    record = a.rotate(10.0, 1000)
     assert b.told(record.version, record.body, 10.0)
     assert ask(b, a, 10.0) is Answer.IN_USE
     assert b.ring(10.0).keys == a.ring(10.0).keys == (a.key,)
@@ -69,53 +80,18 @@ def test_who_hears_of_an_expulsion_and_is_given_the_new_key_reads_the_former_one
 
 def test_a_new_key_takes_the_place_of_the_former_one_also_from_a_host_whose_clock_is_behind():
     a, b = host("a"), host("b")
-    a.make(0.0, 5000)
+    a.rotate(0.0, 5000)
     ask(b, a)
-    record = b.make(10.0, 1000)
+    record = b.rotate(10.0, 1000)
     assert a.told(record.version, record.body, 10.0)
     assert ask(a, b, 10.0, name="b") is Answer.GIVEN
     assert a.key == b.key
 
 
-def test_the_one_with_the_older_key_is_given_the_newer_whoever_asks():
-    a, b = host("a"), host("b")
-    a.make(0.0, 1000)
-    assert ask(b, a) is Answer.GIVEN
-    assert b.version == a.version
-    assert ask(b, a) is None
-    b.make(5.0, 2000)
-    back = b.asked(a.ask(b"b" * 16, 5.0), 5.0)
-    assert a.answered(back, 5.0) is Answer.GIVEN
-    newer = b.make(9.0, 3000)
-    question = b.ask(b"a" * 16, 9.0)
-    asked_back = a.asked(question, 9.0)
-    assert a.answered(b.asked(asked_back, 9.0), 9.0) is Answer.GIVEN
-    assert a.version == newer.version
-
-
-def test_an_expelled_host_and_a_stranger_get_nothing():
-    a, b, c = map(host, NAMES)
-    a.expel(b"c" * 16, expelled("c"))
-    a.make(0.0, 1000)
-    with pytest.raises(WireError, match="expelled"):
-        a.asked(c.ask(b"a" * 16, 0.0), 0.0)
-    assert [a.ask(name * 16, 0.0) is None for name in (b"b", b"c")] == [False, True]
-    stranger = host("d")
-    with pytest.raises(WireError, match="own key is not known"):
-        a.asked(stranger.ask(b"a" * 16, 0.0), 0.0)
-    in_b_s_name = RingKeys(
-        b"b" * 16, Trust(b"c" * 32, CLUSTER, bytes), Keyring((FIRST,)), lambda n: b"x" * n, 0.0
-    )
-    in_b_s_name.know(b"a" * 16, public_key(b"a" * 32))
-    with pytest.raises(WireError, match="does not verify"):
-        a.asked(in_b_s_name.ask(b"a" * 16, 0.0), 0.0)
-    assert ask(b, a) is Answer.IN_USE
-
-
 def test_a_host_s_own_key_never_changes():
     a, c = host("a"), host("c")
     a.know(b"b" * 16, public_key(b"c" * 32))
-    a.make(0.0, 1000)
+    a.rotate(0.0, 1000)
     c._me = b"b" * 16
     with pytest.raises(WireError, match="does not verify"):
         a.asked(c.ask(b"a" * 16, 0.0), 0.0)
@@ -137,7 +113,7 @@ def test_a_version_counts_no_expulsions_that_the_operator_has_not_signed(version
 
 def test_an_answer_counts_once_and_soon():
     a, b = host("a"), host("b")
-    a.make(0.0, 1000)
+    a.rotate(0.0, 1000)
     late = a.asked(b.ask(b"a" * 16, 0.0), 0.0)
     with pytest.raises(WireError, match="answers no question"):
         b.answered(late, 5.1)
@@ -149,7 +125,7 @@ def test_an_answer_counts_once_and_soon():
 
 def test_a_key_from_disk_is_recognised_by_its_record():
     a = host("a")
-    record = a.make(0.0, 1000)
+    record = a.rotate(0.0, 1000)
     restarted = host("a", *a.ring(0.0).keys)
     assert restarted.told(record.version, record.body, 0.0) is False
     assert restarted.ring(0.0).primary.id == record.body.key_id
@@ -163,14 +139,25 @@ def test_a_key_from_disk_is_recognised_by_its_record():
 
 def test_an_invitation_s_key_is_replaced_by_the_ring_key_and_says_why_not():
     a, joining = host("a"), host("d", RingKey(9, b"i" * 32))
-    for why_not, said in ((Answer.EXPIRED, Answer.EXPIRED), (None, Answer.IN_USE)):
-        datagram = joining.ask_to_join(public_key(b"d" * 32), 0.0)
+    for why_not, answer in ((Answer.EXPIRED, Answer.EXPIRED), (None, Answer.IN_USE)):
+        datagram = joining.ask_to_join(joining.key, public_key(b"d" * 32), 0.0)
         question = open_question(b"i" * 32, datagram)
-        assert joining.answered(a.admit(b"i" * 32, b"d" * 16, question, why_not, 0.0), 0.0) is said
+        assert said(joining.answered(a.answer(b"i" * 32, question, why_not, 0.0), 0.0)) is answer
     assert joining.ring(0.0).keys == (FIRST,)
-    a.make(1.0, 1000)
-    joining.know(b"a" * 16, public_key(b"a" * 32))
-    assert ask(joining, a, 1.0) is Answer.GIVEN
+
+
+def test_a_refusal_carries_no_key():
+    question = Question(bytes(16), Version(0, 0, b""), b"")
+    answer, given = open_answer(b"i" * 32, host("a").answer(b"i" * 32, question, Answer.USED_UP, 0.0))
+    assert (answer, given.key.secret) == (2, bytes(32))
+
+
+def test_a_token_does_not_take_a_member_back_to_an_older_key():
+    a, b, token = host("a"), host("b"), RingKey(9, b"i" * 32)
+    a.rotate(0.0, 1000)
+    newest, question = a.key, open_question(token.secret, a.ask_to_join(token, b"", 0.0))
+    a.answered(b.answer(token.secret, question, None, 0.0), 0.0)
+    assert a.key == newest
 
 
 def test_the_hash_of_a_ring_key_is_not_the_key():
@@ -183,43 +170,37 @@ def test_all_versions_hash_a_key_and_the_expelled_alike_in_whatever_order_they_h
     for order in ("bcd", "dcb"):
         a = host("a")
         for name in order:
-            a.expel(name.encode() * 16, expelled(name, 1 if name == "d" else 2))
-        made = a.make(0.0, 1000)
+            expel(a, name, 1 if name == "d" else 2)
+        made = a.rotate(0.0, 1000)
         without = bytes.fromhex("1a48757a8ee024b0")
         assert made.body == RingKeyFacts(
-            a.key.id, check(a.key), without, b"c" * 16, expelled("c", 2).signature
+            a.key.id, check(a.key), without, b"c" * 16, expelled("c", 2).signature, a.authority.stamp
         )
         assert made.key == (Kind.RING_KEY, bytes(16))
 
 
-@pytest.mark.parametrize("forgotten", [expelled("b"), expelled("c", 0)], ids=["another host", "number 0"])
-def test_a_signature_of_something_else_expels_nobody(forgotten):
-    a = host("a")
-    assert (a.expel(b"c" * 16, forgotten), a.expelled) == (False, {})
-
-
 def test_a_new_key_stands_above_one_that_was_only_heard_of_and_counts_anew_after_an_expulsion():
     a, b = host("a"), host("b")
-    for record in reversed([a.make(0.0, 4000), a.make(0.0, 5000)]):
+    for record in reversed([a.rotate(0.0, 4000), a.rotate(0.0, 5000)]):
         b.told(record.version, record.body, 0.0)
-    assert b.make(0.0, 1000).version == Version(0, 5001, b"b" * 16)
-    b.expel(b"c" * 16, expelled("c"))
-    assert b.make(0.0, 1000).version == Version(1, 1000, b"b" * 16)
+    assert b.rotate(0.0, 1000).version == Version(0, 5001, b"b" * 16)
+    expel(b, "c")
+    assert b.rotate(0.0, 1000).version == Version(1, 1000, b"b" * 16)
 
 
 def test_a_new_key_gets_no_id_that_is_on_the_ring():
     drawn = iter([b"\0\1", b"\0\2", b"\0\3", b"n" * 32])
     ring = Keyring((FIRST, RingKey(2, b"l" * 32)))
-    a = RingKeys(b"a" * 16, Trust(b"a" * 32, CLUSTER, bytes), ring, lambda _: next(drawn), 0.0)
+    a = Keys(b"a" * 16, Trust(b"a" * 32, CLUSTER, list), ring, lambda _: next(drawn))
     assert a.ring(1e9) == ring, "keys from disk stay until there is a newer one"
-    a.make(1e9, 1000)
+    a.rotate(1e9, 1000)
     assert a.key == RingKey(3, b"n" * 32)
 
 
 def test_the_16_newest_keys_are_read_each_for_a_minute_after_the_next_was_made():
     a, made = host("a"), []
     for now in range(20):
-        a.make(now, 1000)
+        a.rotate(now, 1000)
         made.insert(0, a.key)
     assert a.ring(30.0).keys == tuple(made[:16])
     assert a.ring(78.0).keys == tuple(made[:2])
@@ -227,20 +208,20 @@ def test_the_16_newest_keys_are_read_each_for_a_minute_after_the_next_was_made()
 
 def test_the_record_of_its_own_key_or_an_older_one_changes_nothing():
     a = host("a")
-    for record in (host("b").make(0.0, 999), a.make(0.0, 1000)):
+    for record in (host("b").rotate(0.0, 999), a.rotate(0.0, 1000)):
         assert a.told(record.version, record.body, 0.0) is False
     assert (a.ring(0.0).primary, a.deadline()) == (FIRST, 2.0)
 
 
 def test_a_key_is_not_recognised_by_its_id_alone():
-    record = host("a").make(0.0, 1000)
+    record = host("a").rotate(0.0, 1000)
     assert host("b", RingKey(record.body.key_id, b"x" * 32)).told(record.version, record.body, 0.0)
 
 
 def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_obeys_that_operator():
     a = host("a")
-    a.expel(b"d" * 16, expelled("d"))
-    record = a.make(0.0, 1000)
+    expel(a, "d")
+    record = a.rotate(0.0, 1000)
     restarted = host("a", a.key)
     restarted.told(record.version, record.body, 0.0)
     b, c = host("b"), host("c", operator=Ed25519PrivateKey.from_private_bytes(b"x" * 32))
@@ -250,8 +231,8 @@ def test_a_key_from_disk_is_handed_on_with_the_signature_of_its_record_to_who_ob
 
 def test_a_host_asks_on_until_it_has_the_key_on_record():
     a, b, c = map(host, NAMES)
-    a.make(0.0, 1000)
-    record = c.make(0.0, 2000)
+    a.rotate(0.0, 1000)
+    record = c.rotate(0.0, 2000)
     b.told(record.version, record.body, 0.0)
     ask(b, a)
     assert [b.due_to_ask(now) for now in (0.24, 0.25, 0.49, 0.5)] == [False, True, False, True]
@@ -261,11 +242,11 @@ def test_a_host_asks_on_until_it_has_the_key_on_record():
 
 def test_the_same_key_given_twice_is_taken_once():
     a, b = host("a"), host("b")
-    a.make(0.0, 1000)
+    a.rotate(0.0, 1000)
     answers = [a.asked(b.ask(b"a" * 16, 0.0), 0.0) for _ in range(2)]
     with pytest.raises(WireError, match="does not verify"):
         b.answered(answers[0][:-1], 0.0)
-    assert [b.answered(answer, 0.0) for answer in answers] == [Answer.GIVEN, None]
+    assert [said(b.answered(answer, 0.0)) for answer in answers] == [Answer.GIVEN, None]
 
 
 def test_a_host_is_asked_once_its_key_is_known_and_never_by_itself():
@@ -278,34 +259,19 @@ def test_a_host_is_asked_once_its_key_is_known_and_never_by_itself():
 
 def test_the_last_256_questions_are_open():
     a, joining = host("a"), host("d")
-    asked = [joining.ask_to_join(b"", 0.0) for _ in range(257)]
+    asked = [joining.ask_to_join(FIRST, b"", 0.0) for _ in range(257)]
     assert len({datagram[12:24] for datagram in asked}) == 257, "each has its own nonce"
     first, second = (
-        a.admit(FIRST.secret, b"d" * 16, open_question(FIRST.secret, each), None, 0.0) for each in asked[:2]
+        a.answer(FIRST.secret, open_question(FIRST.secret, each), None, 0.0) for each in asked[:2]
     )
     with pytest.raises(WireError, match="answers no question"):
         joining.answered(first, 0.0)
-    assert joining.answered(second, 0.0) is Answer.IN_USE
-
-
-def test_a_host_that_is_not_let_in_gets_no_key_then_or_later():
-    a, question = host("a"), Question(bytes(16), Version(0, 0, b""), public_key(b"d" * 32))
-    said, given = open_answer(b"i" * 32, a.admit(b"i" * 32, b"d" * 16, question, Answer.USED_UP, 0.0))
-    assert (said, given.key.secret) == (2, bytes(32))
-    with pytest.raises(WireError, match="own key is not known"):
-        a.asked(host("d").ask(b"a" * 16, 0.0), 0.0)
-
-
-def test_an_invitation_does_not_replace_the_key_of_a_member():
-    a, question = host("a"), Question(bytes(16), Version(0, 0, b""), public_key(b"d" * 32))
-    a.admit(b"i" * 32, b"b" * 16, question, None, 0.0)
-    a.make(0.0, 1000)
-    assert ask(host("b"), a) is Answer.GIVEN
+    assert said(joining.answered(second, 0.0)) is Answer.IN_USE
 
 
 def test_a_key_that_its_giver_sends_with_already_is_sent_with_at_once():
     a, b = host("a"), host("b")
-    a.make(0.0, 1000)
+    a.rotate(0.0, 1000)
     assert a.ring(100.0).keys == (a.key,)
     assert ask(b, a, 100.0) is Answer.IN_USE
     assert b.ring(100.0).primary == a.key
@@ -322,11 +288,6 @@ def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
 
 def test_an_answer_that_this_version_does_not_know_brings_no_key():
     joining, given = host("d"), Given(Version(0, 0, b""), RingKey(0, bytes(32)))
-    question = open_question(FIRST.secret, joining.ask_to_join(b"", 0.0)).question
-    assert joining.answered(seal_answer(FIRST.secret, question, 4, given, bytes(12)), 0.0) is None
+    question = open_question(FIRST.secret, joining.ask_to_join(FIRST, b"", 0.0)).question
+    assert joining.answered(seal_answer(FIRST.secret, question, 200, given, bytes(12)), 0.0) is None
     assert joining.key == FIRST
-
-
-def test_the_record_of_an_expelled_host_counts_no_expulsion_or_just_its_own():
-    taken = [host("a").may_forget(b"c" * 16, Version(n, 1, b""), expelled("c", 2)) for n in range(4)]
-    assert taken == [True, False, True, False]

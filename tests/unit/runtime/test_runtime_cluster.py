@@ -50,6 +50,7 @@ from meshd.swim.own import CLONE_QUIET_S
 from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.errors import WireError
 from meshd.wire.keys import Keyring, RingKey
+from meshd.wire.proofs import content
 
 ME, PEER, OTHER = b"m" * 16, b"p" * 16, b"o" * 16
 FACTS = HostFacts("h", bytes(4), 4789, 1500)
@@ -79,6 +80,9 @@ class Silent:
 
     def tunnel_trouble(self):
         return None
+
+    def tunnel_barrier_fault(self):
+        return ""
 
     def tunnel_unanswered(self):
         return frozenset()
@@ -185,7 +189,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     for each in (item, root, *twice):
         cluster.node._take(decode_item(encode_item(each)), PEER, cluster.now())
         cluster.gossip.pump()
-    assert cluster.store.get(Kind.NETWORK, id_) == item
+    assert content(cluster.store.get(Kind.NETWORK, id_)) == content(item)
     assert id_ not in cluster.networks
     assert networks.live(cluster) == []
     with pytest.raises(Conflict) as caught:

@@ -105,7 +105,8 @@ async def test_a_subnet_is_added_once_all_its_grants_have_come(cluster, told, ro
         network,
         *sorted(creator.store.all(Kind.GRANT), key=lambda item: item.body.start, reverse=root_last),
     )
-    assert cluster.networks[network.id] == cluster.claims[network.id] == creator.networks[network.id]
+    assert cluster.networks[network.id] == cluster.claims[network.id]
+    assert replace(cluster.networks[network.id], proof=b"") == creator.networks[network.id]
     assert told == [(network.id, None)] * 2
     assert [event["subnets"] for event in events(cluster, "network-created")] == [
         ["10.1.0.0/24", "10.2.0.0/24"]
@@ -197,7 +198,7 @@ async def test_a_commit_is_written_once_before_the_store_has_it_also_when_its_ca
         await cluster.commit([item])
     assert NET in cluster.networks
     await cluster.on_disk()
-    assert written == [([item], False)]
+    assert written == [([cluster.node.authority.sign(item)], False)]
 
 
 async def test_features_hear_of_a_key_that_is_dropped_and_the_endpoint_keeps_its_address(
@@ -240,11 +241,11 @@ async def test_a_hosts_record_overrules_an_equal_one_that_another_wrote(cluster,
 
 
 async def test_an_operator_is_obeyed_at_once_and_named_in_the_hosts_record(cluster):
-    looked = []
-    cluster.node.look_at_expelled = lambda now: looked.append(cluster.operator)
     await cluster.drain(True)
-    await cluster.obey(b"o" * 32)
-    assert (looked, cluster.hosts[ME]) == ([b"o" * 32], replace(FACTS, operator=b"o" * 32, draining=True))
+    await cluster.obey(b"o" * 32, (b"f" * 32,))
+    assert cluster.hosts[ME] == replace(
+        FACTS, operator=b"o" * 32, former_operators=(b"f" * 32,), draining=True
+    )
 
 
 async def test_messages_leave_at_once(cluster, monkeypatch):

@@ -373,7 +373,9 @@ def test_two_streams_of_the_same_hosts_share_no_key():
 
 def test_an_expelled_host_gets_no_answer():
     p = pair()
-    right = Channel.responder(p.b.id, p.b.session, RING, p.b.rng.randbytes, {p.a.id})
+    right = Channel.responder(
+        p.b.id, p.b.session, RING, p.b.rng.randbytes, lambda host, _: "expelled" * (host == p.a.id)
+    )
     assert reason(right, p.left.outgoing()) == "expelled"
 
 

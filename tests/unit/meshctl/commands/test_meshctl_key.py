@@ -83,7 +83,7 @@ def test_expel_signs_the_daemons_draft_with_the_right_code_alone(daemon, meshctl
     )
     result = meshctl("expel", "host3", *flags, input=CODE)
     assert result.stdout == "host host3 is expelled\nhanded on: blue: 10.1.0.7 -> host1\n"
-    assert result.stderr.startswith("note: a host that you do not know")
+    assert "warning: this daemon is not upgraded" in result.stderr
     body = daemon.requests[-1].body
     assert body == {"host": "c3", "number": 7, "signature": ANY, "leave_out": bool(flags)}
     verify(public_key(CODE), body["signature"], b"\1\2")

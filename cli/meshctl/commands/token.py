@@ -1,0 +1,90 @@
+"""``meshctl token``: makes, lists and revokes the tokens with which hosts join."""
+
+import base64
+import hashlib
+import math
+
+import click
+
+from meshctl.client import Client
+from meshctl.errors import WrongUsage
+from meshctl.group import Group
+from meshctl.listing import Column, Listing, Record
+from meshctl.output import Invocation
+from meshctl.params import DURATION
+from meshctl.report import note, warn
+from meshctl.setup.token import PREFIX, Token, decode, encode, from_daemon
+from meshctl.table import moment, printable
+
+ID_DIGITS = 8
+
+TOKENS = Listing(
+    Column("ID", "id"),
+    Column("KIND", "kind"),
+    Column("STATE", "state"),
+    Column("HOST", lambda token: token.get("host") or None, cut=True),
+    Column("CREATED", lambda token: moment(token.get("created"), local=True), wide=True),
+    Column("EXPIRES", lambda token: moment(token.get("expires"), local=True)),
+    Column("JOINED", "joined", cut=True),
+    quiet="ID",
+)
+
+
+@click.group(cls=Group, invoke_without_command=True)
+@click.option("--once", is_flag=True, help="Make a token that admits one host.")
+@click.option("--expires", type=DURATION, metavar="TIME", help="Make a token for this time: 30m, 1h, 24h.")
+@click.pass_context
+def token(ctx: click.Context, once: bool, expires: float | None) -> None:
+    """Print a token with which further hosts join. It is a secret.
+
+    Without options this is the shared token, which contains the cluster's key. With --once or --expires the token has a
+    key of its own, and this host must be running when others join with it. Every token ends at the next key rotation or
+    expulsion.
+    """
+    own_key = once or expires is not None
+    if ctx.invoked_subcommand is not None:
+        if own_key:
+            raise WrongUsage("--once and --expires are for making a token", "meshctl token --help")
+        return
+    invocation: Invocation = ctx.obj
+    client = Client(invocation.socket)
+    if own_key:
+        _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
+    else:
+        answer = client.get("token")
+    made = from_daemon(answer)
+    text = encode(made)
+    document = {"token": text, "join": f"meshctl join {text}", "seeds": answer["seeds"], "id": _id_of(made)}
+    invocation.emit(document, lambda: [text])
+
+
+@token.command("ls")
+@TOKENS.command
+@click.option("--all", "-a", "all_", is_flag=True, help="Also tokens that have ended recently.")
+def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
+    """List the tokens that admit hosts, whichever member made them. Their keys are not shown."""
+    found = Client(invocation.socket).get("tokens")
+    if found["unanswered"]:
+        warn(f"tokens made on {printable(found['unanswered'])} are not listed: unreachable, or not upgraded")
+    return [each for each in found["tokens"] if all_ or each["state"] == "valid"]
+
+
+@token.command()
+@click.argument("id_", metavar="ID")
+@click.pass_obj
+def revoke(invocation: Invocation, id_: str) -> None:
+    """End a token that was made with --once or --expires. ID is from `meshctl token ls`, or the token itself.
+
+    Hosts that have joined with it stay members. To end the shared token, run `meshctl key rotate`.
+    """
+    wanted = _id_of(decode(id_)) if PREFIX in id_.lower() else id_.lower()
+    if len(wanted) != ID_DIGITS or not wanted.isalnum():
+        raise WrongUsage("that is neither a token nor a token's id", "meshctl token ls lists the ids")
+    found = Client(invocation.socket).delete("tokens", wanted)
+    if found["joined"]:
+        note(f"hosts that joined with it stay members: {printable(found['joined'])}")
+    invocation.emit(found, lambda: [f"token {printable(found['id'])} is revoked"])
+
+
+def _id_of(made: Token) -> str:
+    return hashlib.sha256(base64.b64decode(made.key.partition(":")[2])).hexdigest()[:ID_DIGITS]

@@ -1,0 +1,125 @@
+"""Which operator's key this host trusts (`meshctl key operator`, `key trust`), and whether the others agree."""
+
+from collections.abc import Iterator
+from typing import Annotated
+
+import msgspec
+
+from meshd.config import PEERS_NAMED_MAX
+from meshd.errors import BadRequest, Conflict
+from meshd.hosts.expel import Draft, Signature
+from meshd.model import Forgotten, Item, text_first, text_id
+from meshd.node import expulsion
+from meshd.runtime.cluster import Cluster
+from meshd.wire.hostkeys import signed
+
+DISAGREE = "operators"
+
+Key = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
+
+
+class OperatorRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """POST /v1/operator."""
+
+    key: Key  # the public key to trust from now on
+    signatures: dict[str, Signature] = {}  # made with it for expulsions and rolls, by their ids
+    replace: bool = False  # also if another key is trusted
+    former: list[Key] = []  # earlier keys, from a token, whose expulsions are to be accepted too
+
+
+class RollText(msgspec.Struct, frozen=True):
+    """What a new operator's key has to sign for a roll, in hex."""
+
+    id: str
+    text: str
+
+
+class Operator(msgspec.Struct, frozen=True):
+    """The operator's public key that this host trusts, "" for none, and what a new key would have to sign."""
+
+    key: str
+    expelled: list[Draft]
+    rolls: list[RollText] = []
+    former: list[str] = []  # earlier keys whose expulsions this host still accepts
+
+
+def operator(cluster: Cluster) -> Operator:
+    """Show which operator's key this host trusts."""
+    key, expelled, rolls = cluster.operator.hex(), [], []
+    for item, text in expulsion.signed_by_operator(cluster.node, cluster.cluster_id):
+        if isinstance(item.body, Forgotten):
+            expelled.append(Draft(item.body.name, text_id(item.id), item.body.number, text.hex(), key))
+        else:
+            rolls.append(RollText(text_id(item.id), text.hex()))
+    expelled.sort(key=lambda each: each.number)
+    return Operator(key, expelled, rolls, [each.hex() for each in cluster.former_operators])
+
+
+async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
+    """Trust an operator's key from now on. Raises Conflict if another is trusted, BadRequest, Unavailable (disk)."""
+    key = bytes.fromhex(request.key)
+    if cluster.operator not in (b"", key) and not request.replace:
+        raise Conflict(
+            f"this host trusts another operator's key already, {cluster.operator.hex()}; nothing was changed",
+            "if its code is lost: meshctl key operator --replace",
+        )
+    again = [*_signed_again(cluster, key, request.signatures)]
+    await trust(cluster, key, *map(bytes.fromhex, request.former))
+    await cluster.commit(again)
+    look(cluster)
+    return operator(cluster)
+
+
+async def trust(cluster: Cluster, key: bytes, *also_former: bytes) -> None:
+    """Trust ``key``, and remember the present key as a former one. Raises Unavailable (disk)."""
+    former = [*cluster.former_operators, *also_former, cluster.operator]
+    await cluster.obey(key, expulsion.former_operators(cluster.node, cluster.cluster_id, former, key))
+
+
+def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> Iterator[Item]:
+    """Yield expulsions and rolls with the signatures of a new key. Raises BadRequest."""
+    known = expulsion.signed_by_operator(cluster.node, cluster.cluster_id)
+    by_id = {text_id(item.id): (item, text) for item, text in known}
+    for id_, signature in signatures.items():
+        if id_ not in by_id:
+            raise BadRequest(f"signatures: {id_[:64]!r} was not expelled; nothing was changed")
+        item, text = by_id[id_]
+        if not signed(key, bytes.fromhex(signature), text):
+            raise BadRequest(f"signatures: that for {id_} does not verify; nothing was changed")
+        yield expulsion.signed_again(item, bytes.fromhex(signature), cluster.wall_ms())
+
+
+async def learn_operator(cluster: Cluster) -> None:
+    """Trust the key that the others trust, if this host has none yet. Call when a host's record comes. Raises
+    Unavailable (disk)."""
+    heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
+    if not cluster.operator and len(heard) == 1:
+        await trust(cluster, heard.pop())
+    look(cluster)
+
+
+async def drop_former(cluster: Cluster) -> None:
+    """Stop accepting the former keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
+    former, since = cluster.former_operators, cluster.operator_since
+    needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
+    if needed != former:
+        await cluster.obey(cluster.operator, needed)
+
+
+def look(cluster: Cluster) -> None:
+    """Raise the alarm that living hosts trust different keys, or end it."""
+    others: dict[bytes, list[str]] = {}
+    for host in cluster.alive():
+        facts = cluster.hosts.get(host)
+        if host != cluster.me and facts is not None and facts.operator not in (b"", cluster.operator):
+            others.setdefault(facts.operator, []).append(cluster.host_name(host))
+    if len(others) + bool(cluster.operator) < 2:
+        cluster.calm(DISAGREE)
+        return
+    theirs = [f"{key.hex()} on {text_first(sorted(others[key]), PEERS_NAMED_MAX)}" for key in sorted(others)]
+    cluster.alarm(
+        DISAGREE,
+        f"hosts trust different operators' keys, so `expel` is refused: {cluster.operator.hex() or 'none'} here, "
+        f"{text_first(theirs, PEERS_NAMED_MAX)}; on each host whose key does not belong to your code: "
+        "meshctl key trust KEY",
+    )

@@ -1,0 +1,120 @@
+"""The records of an expulsion, and the operator keys that verify them (docs/keys.md)."""
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from meshd.model import Forgotten, HostFacts, HostId, Item, Kind, Rank, RingKeyFacts, Roll, Version
+from meshd.node.core import Node
+from meshd.swim.members import Member, State
+from meshd.wire import rolls
+from meshd.wire.hostkeys import expulsion, signed
+from meshd.wire.rolls import Keys
+
+FORMER_MAX = 16  # as many as HostFacts.former_operators holds
+
+
+def remaining(node: Node) -> list[Member]:
+    """Return the hosts that have not left, and were not forgotten or expelled."""
+    present = (member for member in node.swim.members.values() if member.state != State.LEFT)
+    return [member for member in present if node.store.get(Kind.FORGOTTEN, member.id) is None]
+
+
+def staying(node: Node, expelled: HostId) -> list[Member]:
+    """Return the hosts that get the new ring key. A failed host at the expelled one's address does not: it may be
+    an earlier installation of the same machine."""
+    address = node.swim.members[expelled].address
+    return [
+        member
+        for member in remaining(node)
+        if member.id != expelled and not (member.state == State.FAILED and member.address == address)
+    ]
+
+
+def draw_up(node: Node, expelled: HostId, salt: bytes) -> Roll | None:
+    """Make the unsigned roll for an expulsion. Return None if the cluster is too large for one."""
+    keys = {member.id: Keys(member.facts.key, member.facts.signer) for member in staying(node, expelled)}
+    return node.authority.draw_up(expelled, keys, salt)
+
+
+def number(node: Node, host: HostId) -> int:
+    """Return the serial number of a host's expulsion: the one that it has, or else the next."""
+    expelled = node.authority.expelled
+    if host in expelled:
+        return expelled[host].number
+    return 1 + max((body.number for body in expelled.values()), default=0)
+
+
+def records(
+    node: Node, host: HostId, serial: int, signature: bytes, roll: Roll | None, at_ms: int
+) -> list[Item]:
+    """Return the records that expel a host. A new ring key has to follow."""
+    member, by = node.swim.members[host], node.swim.members[node.me].facts.name
+    listing = [] if roll is None else [rolls.roll_item(roll, node.me)]
+    body = Forgotten(member.facts.name, by, at_ms, serial, signature, b"".join(item.id for item in listing))
+    before = node.store.get(Kind.FORGOTTEN, host)
+    again = before is not None and before.version.incarnation == serial
+    counter = max(at_ms, before.version.counter + 1) if before is not None and again else at_ms
+    expelled = Item(Kind.FORGOTTEN, host, Version(serial, counter, node.me), body)
+    return [*listing, expelled, member.item(Rank.LEFT)]
+
+
+def signed_by_operator(node: Node, cluster: bytes) -> Iterator[tuple[Item, bytes]]:
+    """Yield each expulsion and roll in force, with the text that the operator signs for it."""
+    for item in node.store.all(Kind.FORGOTTEN):
+        if item.id in node.authority.expelled and isinstance(item.body, Forgotten):
+            yield item, expulsion(cluster, item.id, item.body.number)
+    for item in node.store.all(Kind.ROLL):
+        if isinstance(item.body, Roll):
+            yield item, rolls.text(cluster, item.body.expelled, item.id)
+
+
+def signed_again(item: Item, signature: bytes, now_ms: int) -> Item:
+    """Return the next version of an expulsion or a roll, with another operator key's signature."""
+    body = item.body
+    if not isinstance(body, Forgotten | Roll):
+        raise TypeError("the operator does not sign this record")
+    incarnation = body.number if isinstance(body, Forgotten) else 0
+    version = Version(incarnation, max(now_ms, item.version.counter + 1), item.version.writer)
+    return Item(item.kind, item.id, version, msgspec.structs.replace(body, signature=signature))
+
+
+def former_operators(
+    node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes
+) -> tuple[bytes, ...]:
+    """Return the former keys to remember beside ``operator``. If there are too many, those in use go first."""
+    keys = [key for key in dict.fromkeys(reversed(former)) if key not in (b"", operator)]
+    if len(keys) > FORMER_MAX:
+        keys.sort(key=lambda key: not _in_use(node, cluster, key))
+    return tuple(reversed(keys[:FORMER_MAX]))
+
+
+def still_needed(
+    node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes, since: float
+) -> tuple[bytes, ...]:
+    """Return the former operator keys that this host cannot drop yet. It keeps them all until every member has been
+    heard, after ``since``, trusting ``operator``: until then one may know of an expulsion that this host missed."""
+
+    def agrees(member: Member) -> bool:
+        record = node.store.get(Kind.HOST, member.id)
+        trusts = (
+            record is not None and isinstance(record.body, HostFacts) and record.body.operator == operator
+        )
+        return trusts and member.last_seen is not None and member.last_seen > since
+
+    if not former or not node.gate.current:
+        return tuple(former)
+    others = [member for member in remaining(node) if member.id != node.me]
+    if not all(map(agrees, others)) or (others and node.agreed_at <= since):
+        return tuple(former)
+    return tuple(key for key in former if _in_use(node, cluster, key))
+
+
+def _in_use(node: Node, cluster: bytes, key: bytes) -> bool:
+    """Return whether an operator key has signed an expulsion, a roll or the ring key's proof."""
+    texts = [(getattr(item.body, "signature", b""), text) for item, text in signed_by_operator(node, cluster)]
+    record = node.gate.record
+    if record is not None and isinstance(record.body, RingKeyFacts):
+        text = expulsion(cluster, record.body.expelled, record.version.incarnation)
+        texts.append((record.body.signature, text))
+    return any(signed(key, signature, text) for signature, text in texts)

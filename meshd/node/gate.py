@@ -1,0 +1,175 @@
+"""Decides who gets the ring key (``Gate.refusal``), and whom this host admits (docs/keys.md)."""
+
+import hashlib
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.model import ID_BYTES, HostId, Invitation, Item, Kind, RingKeyFacts, Version, text_id
+from meshd.node.authority import Authority
+from meshd.node.ringkeys import FOUNDING, RingKeys, check
+from meshd.state.store import Store
+from meshd.wire.errors import WireError
+from meshd.wire.header import PREFIX
+from meshd.wire.keys import RingKey
+from meshd.wire.ringask import Answer, Question, asker_of, open_question
+from meshd.wire.rolls import Keys
+
+ADMITTED_MAX = 1024  # as many as model.Invitation holds; the latest are kept
+TOKEN_ID_DIGITS = 8
+
+
+class NotCurrent(Exception):
+    """This host's own ring key is not current, so it can neither give nor refuse it."""
+
+
+class Applicant(NamedTuple):
+    """A host that asks for the ring key with a token."""
+
+    host: HostId
+    question: Question
+    token: Item  # an INVITATION item; for the shared token, one that is not in the store
+
+
+class Gate:
+    """Applies the rules to the store, the ring keys and the verdicts of ``authority``."""
+
+    def __init__(self, me: HostId, store: Store, keys: RingKeys, authority: Authority) -> None:
+        self._me = me
+        self._store = store
+        self._keys = keys
+        self._authority = authority
+
+    def refusal(
+        self, host: HostId, key: bytes, token: Invitation | None = None, now_ms: int = 0
+    ) -> Answer | None:
+        """Return why the host with this public key does not get the ring key, or None if it does. Every answer
+        that carries a ring key is decided here. Raises NotCurrent."""
+        authority = self._authority
+        if host in authority.expelled:
+            return Answer.EXPELLED
+        if token is None and not authority.has_key(host, key):
+            return Answer.NOT_ADMITTED
+        if token is not None and (ended := self.ended(token, now_ms, host)) is not None:
+            return ended
+        if token is not None and (
+            authority.has_other_key(host, key) or self._keys.public(host) not in (b"", key)
+        ):
+            return Answer.NOT_ADMITTED
+        if not self.current:
+            raise NotCurrent
+        return None if self._store.get(Kind.FORGOTTEN, host) is None else Answer.FORGOTTEN
+
+    # --- this host's key ------------------------------------------------------------------------------------
+    @property
+    def record(self) -> Item | None:
+        """The record of the cluster's ring key; None while the cluster has its first key."""
+        return self._store.get(Kind.RING_KEY, bytes(ID_BYTES))
+
+    @property
+    def record_is_current(self) -> bool:
+        """Whether the cluster's ring key was made with just the expulsions and rolls that this host knows."""
+        authority, record = self._authority, self.record
+        if record is None or not isinstance(record.body, RingKeyFacts):
+            return not authority.expelled and not authority.rolls
+        return record.body.without == authority.without and record.body.rolls in (b"", authority.stamp)
+
+    @property
+    def current(self) -> bool:
+        """Whether this host has the cluster's ring key, and no host that it knows as expelled can have it too."""
+        record = self.record
+        version = FOUNDING if record is None else record.version
+        if version != self._keys.version or not self.record_is_current:
+            return False
+        recorded = record is None or getattr(record.body, "check", b"") == check(self._keys.key)
+        return recorded and self._authority.complete
+
+    # --- tokens ---------------------------------------------------------------------------------------------
+    def token(self, key: RingKey, *, once: bool, expires_ms: int, now_ms: int) -> Item:
+        """Make the record of a token with a key of its own. It ends with the present ring key."""
+        body = Invitation(key.id, key.secret, once, expires_ms, (), check(self._keys.key), now_ms)
+        return Item(Kind.INVITATION, token_key(key), Version(0, now_ms, self._me), body)
+
+    def shared_token(self, key: RingKey) -> Item:
+        """Describe the token that contains this ring key like any other."""
+        return Item(
+            Kind.INVITATION, token_key(key), FOUNDING, Invitation(key.id, key.secret, ring=check(key))
+        )
+
+    def ended(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
+        """Return why a token admits nobody any more, or None. A ``host`` that it has admitted may ask again after
+        the token has expired or is used up, since an answer can be lost."""
+        if token.revoked:
+            return Answer.REVOKED
+        if token.ring != check(self._keys.key):
+            return Answer.OUTDATED
+        if host in token.admitted:
+            return None
+        if token.expires_ms and now_ms >= token.expires_ms:
+            return Answer.EXPIRED
+        return Answer.USED_UP if token.once and token.admitted else None
+
+    def bind_earlier_tokens(self) -> list[Item]:
+        """Return the tokens that an earlier version made, each tied to a ring key: to the present one, unless
+        the token is older than that key."""
+        bound = []
+        for item in self._store.live(Kind.INVITATION):
+            if isinstance(item.body, Invitation) and not item.body.ring:
+                valid = item.version.counter >= self._keys.version.counter
+                bound.append(amended(item, 0, ring=check(self._keys.key) if valid else b"ended"))
+        return bound
+
+    def applicant(self, datagram: bytes, now: float) -> Applicant | None:
+        """Find the token under which a JOIN_ASK verifies, or return None."""
+        key_id = PREFIX.unpack_from(datagram)[2]
+        shared = map(self.shared_token, self._keys.ring(now).keys)
+        for token in (*self._store.live(Kind.INVITATION), *shared):
+            if isinstance(token.body, Invitation) and token.body.key_id == key_id:
+                try:
+                    return Applicant(asker_of(datagram), open_question(token.body.secret, datagram), token)
+                except WireError:
+                    continue
+        return None
+
+    def judge(self, applicant: Applicant, now_ms: int) -> Answer | None:
+        """Apply ``refusal`` to an applicant, with its token as it is now. Raises NotCurrent."""
+        token = self._store.lookup(applicant.token.key) or applicant.token
+        return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
+
+    def paperwork(self, applicant: Applicant, now_ms: int) -> list[Item]:
+        """Return the records that must be on disk before an applicant is answered, so that a token for one host
+        never admits two. Raises NotCurrent."""
+        if self.judge(applicant, now_ms) is not None:
+            return []
+        host, key = applicant.host, applicant.question.public
+        records, token = [], self._store.lookup(applicant.token.key)
+        if token is not None and host not in (admitted := invitation(token).admitted):
+            records.append(amended(token, now_ms, admitted=(*admitted, host)[-ADMITTED_MAX:]))
+        if self._store.get(Kind.ADMISSION, host) is None or not self._authority.has_key(host, key):
+            name = "" if token is None else token_id(token)
+            records.append(self._authority.admission(host, Keys(key, b""), self._me, now_ms, name))
+        return records
+
+
+def token_key(key: RingKey) -> bytes:
+    """Return the id under which a token's record is stored."""
+    return hashlib.sha256(key.secret).digest()[:ID_BYTES]
+
+
+def token_id(token: Item) -> str:
+    """Return the id by which operators know a token. It reveals nothing of the token's key."""
+    return text_id(token.id)[:TOKEN_ID_DIGITS]
+
+
+def invitation(token: Item) -> Invitation:
+    """Return the body of a token's record."""
+    if not isinstance(token.body, Invitation):
+        raise TypeError("not a token")
+    return token.body
+
+
+def amended(token: Item, now_ms: int, **changes: object) -> Item:
+    """Return the next version of a token's record."""
+    version = token.version._replace(counter=max(now_ms, token.version.counter + 1))
+    body = msgspec.structs.replace(invitation(token), **changes)
+    return msgspec.structs.replace(token, version=version, body=body)

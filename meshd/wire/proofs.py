@@ -1,0 +1,70 @@
+"""Signs and verifies the records that carry authority (model.SIGNED).
+
+    proof = signer's public key 32 | stamp 0 or 8 | Ed25519 signature 64
+
+A proof without a stamp is *first-hand*: the signer made the decision. A proof with one is *second-hand*: the
+signer acted on another host's word, and the stamp says which rolls it knew. A proof verifies without any other
+record. Whether its signer counts is decided in node/authority.py."""
+
+from typing import Any, NamedTuple
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from meshd.model import Item
+from meshd.wire.hostkeys import signed
+from meshd.wire.items import item_fields
+from meshd.wire.keys import derive
+from meshd.wire.pack import pack
+
+KEY_BYTES = 32
+STAMP_BYTES = 8
+SIGNATURE_BYTES = 64
+
+
+class Author(NamedTuple):
+    """What a valid proof says."""
+
+    signer: bytes
+    stamp: bytes  # b"" for first-hand
+
+
+class Signer:
+    """A host's signing key, which is derived from its host key."""
+
+    def __init__(self, secret: bytes) -> None:
+        self._key = Ed25519PrivateKey.from_private_bytes(derive(secret, None, b"meshd/1 signing", ()))
+        self.public = self._key.public_key().public_bytes_raw()
+
+    def sign(self, item: Item, stamp: bytes = b"") -> Item:
+        """Return ``item`` with this host's proof in place of any other."""
+        return _with_proof(item, self.public + stamp + self._key.sign(_text(item, stamp)))
+
+
+def author(item: Item) -> Author | None:
+    """Verify an item's proof. Return None if it has none, or if the item was changed after it was signed: an
+    earlier version of meshd keeps the proof of a record that it updates."""
+    proof: bytes = getattr(item.body, "proof", b"")
+    signer, stamp = proof[:KEY_BYTES], proof[KEY_BYTES:-SIGNATURE_BYTES]
+    if len(stamp) not in (0, STAMP_BYTES) or not signed(signer, proof[-SIGNATURE_BYTES:], _text(item, stamp)):
+        return None
+    return Author(signer, stamp)
+
+
+def content(item: Item) -> bytes:
+    """Encode an item without its proof, alike in all versions. Empty fields at the end of the body are left out,
+    since a later version adds them when it reads the record. Their defaults must therefore be empty too."""
+    fields = item_fields(_with_proof(item, b""))
+    body = fields[-1]
+    while body and not body[-1]:
+        body.pop()
+    return pack(fields)
+
+
+def _text(item: Item, stamp: bytes) -> bytes:
+    return b"meshd/1 record" + bytes([len(stamp)]) + stamp + content(item)
+
+
+def _with_proof(item: Item, proof: bytes) -> Item:
+    body: Any = item.body
+    return msgspec.structs.replace(item, body=msgspec.structs.replace(body, proof=proof))

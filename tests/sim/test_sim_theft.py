@@ -1,0 +1,61 @@
+"""An expelled host gets no later key, has no later effect, and stays expelled, in random histories (theft.py)."""
+
+import os
+
+import pytest
+from theft import Theft
+
+from meshd.model import Forgotten
+from meshd.node.authority import Authority
+from meshd.node.core import Node
+from meshd.node.gate import Gate
+from meshd.wire.hostkeys import expulsion, signed
+from meshd.wire.ringask import Answer
+
+SOAK = os.environ.get("MESHD_SOAK") == "1"
+STEPS = 40
+
+
+def test_the_guarantees_hold_in_a_random_history(seed):
+    Theft(seed).run(2 * STEPS if SOAK and seed % 4 < 2 else STEPS)
+
+
+def verified_under_the_present_key(self, item):
+    if not isinstance(item.body, Forgotten):
+        return False
+    operator, *_ = self._trust.operators()
+    return signed(operator, item.body.signature, expulsion(self._trust.cluster, item.id, item.body.number))
+
+
+def outlives_the_key(self, token, now_ms, host=b"", ended=Gate.ended):
+    why = ended(self, token, now_ms, host)
+    return None if why == Answer.OUTDATED else why
+
+
+WITHOUT = {
+    "the roll of hosts": (Authority, "has_key", lambda self, host, key: True, "1:"),
+    "tokens that end with their key": (Gate, "ended", outlives_the_key, "1:"),
+    "withdrawal of records": (Authority, "stands", lambda self, item: True, "2:"),
+    "witnesses of a forget": (Node, "_is_witness", lambda self, host: False, "2:"),
+    "expulsions that outlive the operator's key": (
+        Authority,
+        "is_expulsion",
+        verified_under_the_present_key,
+        "3:",
+    ),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rule", WITHOUT)
+def test_the_histories_find_a_rule_that_is_missing(rule, monkeypatch):
+    *patch, guarantee = WITHOUT[rule]
+    monkeypatch.setattr(*patch)
+    for seed in range(60):
+        try:
+            Theft(seed).run(STEPS)
+        except AssertionError as failure:
+            if str(failure).startswith(f"seed {seed}: {guarantee}"):
+                print(f"\nwithout {rule}: {str(failure).partition(';')[0]}")
+                return
+    pytest.fail(f"no history breaks guarantee {guarantee} without {rule}")
