@@ -137,6 +137,7 @@ class Wish(msgspec.Struct, frozen=True):
     dns: Dns
     bandwidth: Bandwidth
     netavark: Netavark | None = None  # None for other runtimes
+    is_podman_4: bool = False
     needs_ipv6: bool = False
     warnings: tuple[str, ...] = ()  # about the parts of the request that have no effect
 
@@ -274,6 +275,7 @@ def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, con
         dns=_dns(config.raw.get("dns"), runtime.get("dns")),
         bandwidth=convert(lower(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
         netavark=None if podman is None else convert(podman, Netavark, NETAVARK),
+        is_podman_4=isinstance(runtime.get("aliases"), dict),  # no other runtime files them by network
         needs_ipv6=task.needs_ipv6,
         warnings=tuple(_without_effect(config, runtime, aliases)),
     )

@@ -315,7 +315,10 @@ def _plumbing(
     )  # fmt: skip
     steps += routes.delete_stale_rules(former, plumb.ways)
     # Unless this interface is the way out, another network's default route may still be added in front of it.
-    steps += inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
+    ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
+    if not ways and asked.is_podman_4:  # its bridge plugin goes in front of any metric
+        ways = inside.ways_out(plumb.ifname, routes.below_own_routes(plumb.ways), ranked, seen, always=True)
+    steps += ways
     limits = asked.bandwidth
     into, out = (limits.ingressrate, limits.ingressburst), (limits.egressrate, limits.egressburst)
     steps += inside.shape(host_if, plumb.ifname, into, out)

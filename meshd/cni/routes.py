@@ -10,9 +10,11 @@ import socket
 import zlib
 from collections.abc import Sequence
 
+import msgspec
+
 from meshd.errors import BadRequest
 from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, Route, Seen, Step, pack_rule
-from meshd.plan.ways import Way
+from meshd.plan.ways import SERVERS, Way
 
 PRIMARY = "eth0"
 PODMAN_PRIMARY_METRIC = 1  # ahead of podman's own networks, which use 100 in both families
@@ -39,6 +41,14 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
         for way in before
         for rule in way.rules
         if (way.version, rule) not in kept
+    ]
+
+
+def below_own_routes(ways: Sequence[Way]) -> list[Way]:
+    """Return ways that override only default routes, for a container that may never get a second network."""
+    return [
+        msgspec.structs.replace(way, rules=[rule for rule in way.rules if rule.priority != SERVERS])
+        for way in ways
     ]
 
 

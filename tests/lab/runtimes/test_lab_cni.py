@@ -275,6 +275,25 @@ def test_status_follows_the_daemon(lab3: Lab, runtime: Runtime) -> None:
     assert runtime.host.status()["ready"]
 
 
+@pytest.mark.skipif(not (REFERENCE / "bridge").exists(), reason="needs containernetworking-plugins")
+def test_a_port_of_podman_4_answers_when_the_bridge_plugin_takes_the_default_route_afterwards(
+    lab3: Lab, runtime: Runtime
+) -> None:
+    ipam = {"type": "host-local", "subnet": "10.88.0.0/16", "routes": [{"dst": "0.0.0.0/0"}]}
+    podman = Runtime(runtime.host, "podman", [{"type": "bridge", "isGateway": True, "ipam": ipam}])
+    runtime.plugins = [{"type": "meshd", "capabilities": {"portMappings": True, "aliases": True}}]
+    ns = lab3.container("beside")
+    port = {"hostPort": 8080, "containerPort": 80}
+    result = runtime.add("c1", f"/run/netns/{ns}", portMappings=[port], aliases={runtime.name: ["c1"]})
+    podman.add("c1", f"/run/netns/{ns}", ifname="eth1")
+    try:
+        with served(container(runtime, result, ns)):
+            assert asked(lab3.lan, ("tcp", V4, 8080)) == [LAN_V4]
+    finally:
+        podman.delete("c1", "eth1")
+        runtime.host.run("ip", "link", "delete", "cni0")
+
+
 # --- chains -----------------------------------------------------------------------------------------------------
 @pytest.mark.skipif(not (REFERENCE / "portmap").exists(), reason="needs containernetworking-plugins")
 def test_the_reference_plugins_work_behind_ours(lab3: Lab, new_network: NewNetwork) -> None:
