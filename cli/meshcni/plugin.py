@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     Record = tuple[bytes, bytes]
 
 SOCKET = "/run/meshd/cni.sock"
-RELEASE = "0.1.0"  # meshctl.__version__, which cannot be imported here
+__version__ = "0.1.0"  # the same as meshctl's, which cannot be imported here
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 PROTOCOL = b"1"  # of the records; meshd/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # a GC that lists 10,000 containers twice is 2 MB
@@ -65,7 +65,9 @@ def main() -> int:
     """Do what CNI_COMMAND says; return the exit status."""
     if not any(name in posix.environ for name in (b"CNI_COMMAND", b"CNI_CONTAINERID")):
         # Like the reference plugins. Nomad takes the first version number in this text.
-        tell(f"CNI meshd plugin v{RELEASE}\nCNI protocol versions supported: {', '.join(VERSIONS)}".encode())
+        tell(
+            f"CNI meshd plugin v{__version__}\nCNI protocol versions supported: {', '.join(VERSIONS)}".encode()
+        )
         return 0
     config, output, status = {}, b"", 0
     try:
