@@ -29,7 +29,7 @@ demo: setup  ## three hosts on this machine, told step by step
 test: setup  ## every test, with one line of summary
 	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile --no-loadscope-reorder $(ARGS)
 
-test-real: setup  ## Docker, containerd, podman and booted systemd, at length
+test-real: setup  ## real container runtimes, orchestrators and booted systemd, at length
 	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/real $(ARGS)
 	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider -m long tests/lab
 

@@ -15,7 +15,7 @@ from tests.offered.commands import understood
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 MANUAL = [README, ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/*.md"))]
-PLACEHOLDERS = {"ADDRESS": "10.1.0.7", "CIDR": "10.1.0.0/24", "DIR": "/", "PID": "1"}
+PLACEHOLDERS = {"ADDRESS": "10.1.0.7", "CIDR": "10.1.0.0/24", "DIR": "/", "PID": "1", "$LXC_PID": "1"}
 """What stands for a value that a command checks; other words in capitals are names to it."""
 
 pages = pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
