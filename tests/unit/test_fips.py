@@ -1,10 +1,15 @@
-"""The daemon stops with one line where FIPS mode withholds an algorithm."""
+"""meshd stops with one line where FIPS mode withholds an algorithm."""
 
 import os
 import subprocess
 import sys
 
 import pytest
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from meshctl.errors import Failed
+from meshctl.setup.operator import public_key
 
 START = "from meshd.__main__ import main; raise SystemExit(main())"
 NO_BLAKE2 = "import hashlib; hashlib.blake2b = lambda data=b'', *, usedforsecurity=True: 0; "
@@ -33,3 +38,12 @@ def test_the_daemon_names_the_algorithm_that_is_missing(tmp_path, prelude, opens
     (line,) = done.stderr.splitlines()
     assert line.startswith(f"error: meshd needs {missing}")
     assert (done.returncode, "FIPS mode" in line) == (1, True)
+
+
+def test_meshctl_names_the_algorithm_too(monkeypatch):
+    def refuse(_):
+        raise UnsupportedAlgorithm("ed25519 is not supported by this version of OpenSSL")
+
+    monkeypatch.setattr(Ed25519PrivateKey, "from_private_bytes", refuse)
+    with pytest.raises(Failed, match=r"needs Ed25519.*FIPS mode"):
+        public_key("A" * 24)

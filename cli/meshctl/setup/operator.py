@@ -60,6 +60,7 @@ def code_lines(code: str) -> list[str]:
 
 
 def _key(code: str) -> Any:
+    from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # few commands need it
 
     letters = re.sub(r"[^A-Z2-7]", "", code.upper().translate(MISREAD))
@@ -71,4 +72,9 @@ def _key(code: str) -> Any:
         raise WrongUsage(
             "that is no operator's code: it has 24 letters and digits", f"in scripts: {VARIABLE}=CODE"
         )
-    return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(b"meshd/1 operator" + secret).digest())
+    try:
+        return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(b"meshd/1 operator" + secret).digest())
+    except (UnsupportedAlgorithm, ValueError):
+        raise Failed(
+            "meshd needs Ed25519, which this host's crypto library refuses: FIPS mode is not supported"
+        ) from None
