@@ -1,33 +1,28 @@
-"""Which request does what (``ROUTES``), who may use each, and the audit line of every change and refusal."""
+"""The routes of the HTTP API. Handlers' signatures and docstrings become its OpenAPI description (route.py)."""
 
-from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from functools import partial
-from typing import Any, NamedTuple
-from urllib.parse import unquote
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
-import structlog
 import trio
 
 from meshd import __version__
-from meshd.api import metrics, report, shapes, views
-from meshd.api.body import decode
-from meshd.api.credentials import Access
-from meshd.api.errors import WrongMethod
-from meshd.api.exchange import NDJSON, Request, Response, audit
+from meshd.api import metrics, openapi, report, shapes, views
+from meshd.api.exchange import NDJSON, Request, Response
+from meshd.api.route import SWITCH, Content, Made, Query, Route, json_response
 from meshd.bridges import bridges
 from meshd.bridges import ports as bridgeports
 from meshd.diagnose import doctor, trace
+from meshd.diagnose.path import Verdict
 from meshd.dns import records
 from meshd.endpoints import hostaccess, reach
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, find
 from meshd.endpoints.gone import make_way
 from meshd.endpoints.request import AttachRequest, check
-from meshd.errors import BadRequest, ConfigError, Forbidden, MeshdError, NotFound
+from meshd.errors import BadRequest, ConfigError, NotFound
 from meshd.hosts import expel, inforce, invitations, leave, operators, paths, ringkeys
-from meshd.hosts.reload import reload
+from meshd.hosts.reload import Reloaded, reload
 from meshd.model import HostId, text_id
 from meshd.networks import networks, update
 from meshd.networks.ensure import ensure_network
@@ -38,186 +33,93 @@ from meshd.runtime.shared import SharedBy
 from meshd.state.lookup import hosts_meant
 from meshd.state.networks.request import NetworkRequest
 
+QUOTED_MAX_CHARS = 200  # of a caller's text that an error or the audit log repeats
+U64_DIGITS = 20
+NOTHING = shapes.EmptyShape()
+REMOVED = shapes.RemovedShape(removed=True)
+ROTATE_EVERYWHERE = ringkeys.RotateRequest()
+
 
 class Call(NamedTuple):
-    """A request on its way to its handler. ``part``: the path's variable segment, unquoted, or "". ``lists``: of endpoints,
-    shared with all who ask for the same."""
+    """What a handler is given."""
 
     cluster: Cluster
     request: Request
-    part: str
-    lists: SharedBy[views.EndpointFilter, bytes]
+    part: str  # the path's variable segment, unquoted, or ""
+    lists: SharedBy[views.EndpointFilter, bytes]  # lets concurrent callers share one list of endpoints
+
+    def switch(self, name: str, *, default: bool = False) -> bool:
+        """Read a query parameter that is 0 or 1."""
+        return self.request.query.get(name, str(int(default))) == "1"
 
 
-Handler = Callable[[Call], Awaitable[Response]]
-
-
-class Route(NamedTuple):
-    """``pattern``: a path in which ``{}`` stands for a segment that varies. ``verb``: what the audit line calls a change, or
-    a look at a secret; "" for what everybody who may read sees. ``fields``: the query fields that it knows."""
-
-    method: str
-    pattern: str
-    handler: Handler
-    verb: str = ""
-    fields: tuple[str, ...] = ()
-
-    @property
-    def needs_root(self) -> bool:
-        """Whether it is for root, and logged also where it succeeds."""
-        return bool(self.verb)
-
-
-def _json(value: object, status: int = 200) -> Response:
-    return Response(status, msgspec.json.encode(value) + b"\n")
-
-
-def _shown(view: Callable[[Cluster], object]) -> Handler:
-    async def answer(call: Call) -> Response:
-        return _json(view(call.cluster))
-
-    return answer
-
-
-def _expect_nothing(call: Call) -> None:
-    """Raise BadRequest where a request has a body that says anything."""
-    decode(call.request.body or b"{}", shapes.EmptyShape)
-
-
-async def _healthz(call: Call) -> Response:
+# --- this host ------------------------------------------------------------------------------------------------
+async def _get_health(call: Call) -> Annotated[Response, Content(shapes.ReadyShape, statuses=(200, 503))]:
+    """Check whether the daemon has finished starting."""
     ready = call.cluster.ready
-    return _json(shapes.ReadyShape(ready), 200 if ready else 503)
+    return json_response(shapes.ReadyShape(ready), 200 if ready else 503)
 
 
-async def _members(call: Call) -> Response:
-    return _json(views.members(call.cluster, gone=_switch(call, "all", "1")))
+async def _get_metrics(call: Call) -> Annotated[Response, Content(str, "text/plain")]:
+    """Get this host's metrics in Prometheus' text format."""
+    await trio.to_thread.run_sync(metrics.load)  # the first time it takes tens of milliseconds
+    return Response(body=metrics.render(call.cluster), content_type=metrics.CONTENT_TYPE)
 
 
-async def _paths(call: Call) -> Response:
-    return _json(await paths.between(call.cluster, call.cluster.alive()))
+async def _get_openapi(call: Call) -> dict[str, Any]:
+    """Get the OpenAPI description of this API."""
+    return await trio.to_thread.run_sync(openapi.describe, ROUTES)
 
 
-def _switch(call: Call, field: str, default: str) -> bool:
-    """Read a query field that is 0 or 1. Raises BadRequest."""
-    value = call.request.query.get(field, default)
-    if value not in ("0", "1"):
-        raise BadRequest(f"{field}: not 0 or 1")
-    return value == "1"
+async def _get_version(call: Call) -> shapes.VersionShape:
+    """Get the daemon's version."""
+    return shapes.VersionShape(__version__)
 
 
-async def _create_network(call: Call) -> Response:
-    item, new = await ensure_network(call.cluster, decode(call.request.body, NetworkRequest))
-    return _json(views.network(call.cluster, item), 201 if new else 200)
+async def _get_status(call: Call) -> shapes.StatusShape:
+    """Get a summary of this host, the cluster and current problems."""
+    return views.status(call.cluster)
 
 
-async def _network(call: Call) -> Response:
-    return _json(views.named_network(call.cluster, call.part))
+async def _list_settings(call: Call) -> list[inforce.Setting]:
+    """List the settings in effect, and those that wait for a reload or restart."""
+    return await inforce.settings(call.cluster)
 
 
-async def _update_network(call: Call) -> Response:
-    wanted = decode(call.request.body, update.NetworkUpdate)
-    return _json(views.network(call.cluster, await update.update_network(call.cluster, call.part, wanted)))
-
-
-async def _remove_network(call: Call) -> Response:
-    await make_way(call.cluster, lambda: remove_network(call.cluster, call.part))
-    return _json(shapes.RemovedShape(removed=True))
-
-
-async def _endpoints(call: Call) -> Response:
-    query = call.request.query
-    cookie = query.get("netns_cookie")
-    if cookie is not None and not (cookie.isascii() and cookie.isdigit() and len(cookie) <= U64_DIGITS):
-        raise BadRequest("netns_cookie: not a decimal number")
-    name, host = query.get("network"), query.get("host")
-    wanted = views.EndpointFilter(
-        network=None if name is None else networks.of_endpoints(call.cluster, name),
-        hosts=None if host is None else frozenset(_known_hosts(call.cluster, host)),
-        netns_cookie=None if cookie is None else int(cookie),
-        boot_id=query.get("boot_id"),
-    )
-    return Response(body=await call.lists.get(wanted))
-
-
-def _known_hosts(cluster: Cluster, name_or_id: str) -> set[HostId]:
-    """Return the hosts that are meant. Raises NotFound: an empty answer would say that the host has no endpoints."""
-    hosts = {*cluster.members, *cluster.endpoints.hosts()}
-    if meant := hosts_meant(name_or_id, {host: cluster.bare_name(host) for host in hosts}):
-        return meant
-    raise NotFound(f"no host {name_or_id[:OBJECT_MAX_CHARS]!r}", "meshctl members lists them")
-
-
-U64_DIGITS = 20
-
-
-async def _attach(call: Call) -> Response:
-    wanted = await check(decode(call.request.body, AttachRequest))
-    if wanted.request.netns.pid:  # a caller that waits there; others may leave the device to another process
-        wanted = wanted._replace(caller=call.request.peer.pid)
-    found = await make_way(call.cluster, lambda: attach(call.cluster, wanted))
-    return _json(views.EndpointView(call.cluster).attached(found), 201 if found.created else 200)
-
-
-async def _endpoint(call: Call) -> Response:
-    endpoint_id = find(call.cluster, call.part)
-    return _json(views.EndpointView(call.cluster).show(endpoint_id, call.cluster.endpoints[endpoint_id]))
-
-
-async def _reached(call: Call) -> Response:
-    endpoint = find(call.cluster, call.part)
-    names = call.cluster.host_name
-    away = [*map(names, reach.away(call.cluster, endpoint))]  # first: it may be detached meanwhile
-    return _json(shapes.ReachedShape([*map(names, await call.cluster.reach.wait(endpoint))], away))
-
-
-async def _detach(call: Call) -> Response:
+async def _reload(call: Call, body: shapes.EmptyShape = NOTHING) -> Reloaded:
+    """Reload the configuration file."""
     try:
-        endpoint_id = find(call.cluster, call.part)
-    except NotFound:
-        return _json(shapes.RemovedShape(removed=False))
-    return _json(shapes.RemovedShape(await detach(call.cluster, endpoint_id)))
+        return await reload(call.cluster)
+    except ConfigError as error:
+        raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
 
 
-async def _bridges(call: Call) -> Response:
-    return _json([views.bridge(call.cluster, found) for found in await bridges.every(call.cluster)])
+async def _drain(call: Call, body: shapes.EmptyShape = NOTHING) -> shapes.DrainShape:
+    """Stop accepting new endpoints on this host."""
+    return await _set_draining(call.cluster, draining=True)
 
 
-async def _create_bridge(call: Call) -> Response:
-    found, new = await bridges.create(call.cluster, decode(call.request.body, bridges.BridgeRequest))
-    return _json(views.bridge(call.cluster, found), 201 if new else 200)
+async def _undrain(call: Call, body: shapes.EmptyShape = NOTHING) -> shapes.DrainShape:
+    """Accept new endpoints on this host again."""
+    return await _set_draining(call.cluster, draining=False)
 
 
-async def _remove_bridge(call: Call) -> Response:
-    await bridges.remove(call.cluster, call.part)
-    return _json(shapes.RemovedShape(removed=True))
+async def _set_draining(cluster: Cluster, *, draining: bool) -> shapes.DrainShape:
+    await cluster.drain(draining)
+    return shapes.DrainShape(draining, hostaccess.left_to_drain(cluster))
 
 
-async def _add_port(call: Call) -> Response:
-    added = await bridgeports.add(call.cluster, decode(call.request.body, bridgeports.PortRequest))
-    return _json(views.port_added(call.cluster, added), 201 if added.new else 200)
+async def _leave(call: Call, body: shapes.EmptyShape = NOTHING) -> leave.Farewell:
+    """Take this host out of the cluster.
+
+    Its endpoints are detached, its address blocks go to other hosts, and the daemon stops."""
+    return await leave.leave(call.cluster)
 
 
-async def _remove_port(call: Call) -> Response:
-    bridge = call.request.query.get("bridge")
-    if not bridge:
-        raise BadRequest("bridge: missing", "DELETE /v1/bridges/ports/INTERFACE?bridge=NAME")
-    await bridgeports.remove(call.cluster, bridge, call.part)
-    return _json(shapes.RemovedShape(removed=True))
-
-
-async def _confirm_port(call: Call) -> Response:
-    _expect_nothing(call)
-    return _json(views.bridge(call.cluster, await bridgeports.confirm(call.cluster)))
-
-
-async def _diff(call: Call) -> Response:
-    return _json(await views.diff(call.cluster))
-
-
-async def _events(call: Call) -> Response:
-    follow = _switch(call, "follow", "0")
+async def _list_events(call: Call) -> Annotated[Response, Content(shapes.EventShape, NDJSON)]:
+    """List recent events, one JSON object per line."""
     bus = call.cluster.events
-    if not follow:
+    if not call.switch("follow"):
         return Response(body=b"".join(map(_line, bus.kept())), content_type=NDJSON)
     stack = ExitStack()
     watched = stack.enter_context(bus.subscribe(history=True))
@@ -241,269 +143,327 @@ class _Lines:
         return _line(await anext(self._events))
 
 
-async def _metrics(call: Call) -> Response:
-    await trio.to_thread.run_sync(metrics.load)  # the first time it takes tens of milliseconds
-    return Response(body=metrics.render(call.cluster), content_type=metrics.CONTENT_TYPE)
+# --- members and keys -----------------------------------------------------------------------------------------
+async def _list_members(call: Call) -> list[shapes.MemberShape]:
+    """List the cluster's hosts as this host sees them."""
+    return views.members(call.cluster, gone=call.switch("all", default=True))
 
 
-async def _settings(call: Call) -> Response:
-    return _json(await inforce.settings(call.cluster))
+def _known_hosts(cluster: Cluster, name_or_id: str) -> set[HostId]:
+    """Resolve a host's name or id. Raises NotFound, since an empty list would claim that it has no endpoints."""
+    hosts = {*cluster.members, *cluster.endpoints.hosts()}
+    if meant := hosts_meant(name_or_id, {host: cluster.bare_name(host) for host in hosts}):
+        return meant
+    raise NotFound(f"no host {name_or_id[:QUOTED_MAX_CHARS]!r}", "meshctl members lists them")
 
 
-async def _reload(call: Call) -> Response:
-    _expect_nothing(call)
-    try:
-        return _json(await reload(call.cluster))
-    except ConfigError as error:
-        raise ConfigError(f"{error.what}; nothing was changed", error.hint) from None
+async def _forget_host(call: Call, body: leave.ForgetRequest) -> shapes.ForgottenShape:
+    """Remove a host that is permanently off, and hand its address blocks to other hosts."""
+    member, blocks = await leave.forget(call.cluster, body)
+    return shapes.ForgottenShape(text_id(member.id), member.facts.name, blocks)
 
 
-def _draining(draining: bool) -> Handler:
-    async def answer(call: Call) -> Response:
-        _expect_nothing(call)
-        await call.cluster.drain(draining)
-        return _json(shapes.DrainShape(draining, hostaccess.left_to_drain(call.cluster)))
-
-    return answer
+async def _draft_expulsion(call: Call) -> expel.Draft:
+    """Get the text that the operator must sign to expel a host."""
+    return expel.draft(call.cluster, call.part)
 
 
-async def _leave(call: Call) -> Response:
-    _expect_nothing(call)
-    return _json(await leave.leave(call.cluster))
-
-
-async def _forget(call: Call) -> Response:
-    member, blocks = await leave.forget(call.cluster, decode(call.request.body, leave.ForgetRequest))
-    return _json(shapes.ForgottenShape(text_id(member.id), member.facts.name, blocks))
-
-
-async def _doctor(call: Call) -> Response:
-    host, everywhere = call.request.query.get("host"), _switch(call, "all", "0")
-    if host is None and not everywhere:
-        return _json(await doctor.examine(call.cluster))
-    alive = call.cluster.alive()
-    wanted = alive if host is None else sorted(_known_hosts(call.cluster, host))
-    return _json(await doctor.examine_all(call.cluster, wanted))
-
-
-async def _report(call: Call) -> Response:
-    everywhere = _switch(call, "all", "0")
-    return _json(
-        await report.collect(call.cluster, call.cluster.alive() if everywhere else [call.cluster.me])
-    )
-
-
-async def _path_ends(call: Call) -> Response:
-    query = call.request.query
-    for field in ("from", "to"):
-        if not query.get(field):
-            raise BadRequest(f"{field}: missing", "GET /v1/trace?from=ENDPOINT&to=ENDPOINT")
-    return _json(await trace.ends(call.cluster, query["from"], query["to"]))
-
-
-async def _trace(call: Call) -> Response:
-    return _json(await trace.trace(call.cluster, decode(call.request.body, trace.TraceRequest)))
-
-
-async def _ping(call: Call) -> Response:
-    return _json(await trace.ping(call.cluster, decode(call.request.body, trace.PingRequest)))
-
-
-async def _rotate(call: Call) -> Response:
-    wanted = decode(call.request.body or b"{}", ringkeys.RotateRequest)
-    return _json(await ringkeys.rotate(call.cluster, wanted))
-
-
-async def _expel_draft(call: Call) -> Response:
-    return _json(expel.draft(call.cluster, call.part))
-
-
-async def _expel(call: Call) -> Response:
-    member, blocks = await expel.expel(call.cluster, decode(call.request.body, expel.ExpelRequest))
+async def _expel_host(call: Call, body: expel.ExpelRequest) -> shapes.ExpelledShape:
+    """Expel a host that is no longer trusted, and give the others a new key."""
+    member, blocks = await expel.expel(call.cluster, body)
     staying = expel.staying(call.cluster, member.id)
     earlier = [each.name for each in staying if not each.upgraded]
-    return _json(shapes.ExpelledShape(text_id(member.id), member.facts.name, blocks, staying, earlier))
+    return shapes.ExpelledShape(text_id(member.id), member.facts.name, blocks, staying, earlier)
 
 
-async def _obey(call: Call) -> Response:
-    return _json(await operators.obey(call.cluster, decode(call.request.body, operators.OperatorRequest)))
+async def _get_operator(call: Call) -> operators.Operator:
+    """Get the operator's public key that this host trusts, and the signed expulsions."""
+    return operators.operator(call.cluster)
 
 
-async def _invite(call: Call) -> Response:
-    key = await invitations.invite(call.cluster, decode(call.request.body, invitations.InviteRequest))
-    return _json(views.invitation(call.cluster, key), 201)
+async def _trust_operator(call: Call, body: operators.OperatorRequest) -> operators.Operator:
+    """Set the operator's public key that this host trusts."""
+    return await operators.obey(call.cluster, body)
 
 
-async def _tokens(call: Call) -> Response:
-    return _json(await invitations.listed(call.cluster))
+async def _list_keys(call: Call) -> list[ringkeys.ListedKey]:
+    """List the ids and states of the gossip keys that this host holds."""
+    return ringkeys.listed(call.cluster)
 
 
-async def _revoke(call: Call) -> Response:
-    return _json(await invitations.revoke(call.cluster, call.part))
+async def _rotate_key(
+    call: Call, body: ringkeys.RotateRequest = ROTATE_EVERYWHERE
+) -> list[ringkeys.ListedKey]:
+    """Give the cluster a new gossip key, which invalidates existing tokens."""
+    return await ringkeys.rotate(call.cluster, body)
 
 
-async def _add_name(call: Call) -> Response:
-    name, new = await records.add(call.cluster, decode(call.request.body, records.RecordRequest))
-    return _json(views.record(call.cluster, name), 201 if new else 200)
+async def _get_token(call: Call) -> shapes.TokenShape:
+    """Get the contents of the shared join token, which is a secret."""
+    return views.token(call.cluster)
 
 
-async def _remove_name(call: Call) -> Response:
+async def _create_token(
+    call: Call, body: invitations.InviteRequest
+) -> Annotated[Response, Content(shapes.TokenShape, statuses=(201,))]:
+    """Create a join token that works once or for a limited time."""
+    return json_response(views.invitation(call.cluster, await invitations.invite(call.cluster, body)), 201)
+
+
+async def _list_tokens(call: Call) -> invitations.Tokens:
+    """List the join tokens, without their secrets."""
+    return await invitations.listed(call.cluster)
+
+
+async def _revoke_token(call: Call) -> invitations.ListedToken:
+    """Revoke a join token."""
+    return await invitations.revoke(call.cluster, call.part)
+
+
+# --- networks and endpoints -----------------------------------------------------------------------------------
+async def _list_networks(call: Call) -> list[shapes.NetworkShape]:
+    """List the networks."""
+    return views.all_networks(call.cluster)
+
+
+async def _create_network(call: Call, body: NetworkRequest) -> Made[shapes.NetworkDetail]:
+    """Create a network.
+
+    If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
+    item, new = await ensure_network(call.cluster, body)
+    return Made(views.network(call.cluster, item), new)
+
+
+async def _get_network(call: Call) -> shapes.NetworkDetail:
+    """Get a network by name or id."""
+    return views.named_network(call.cluster, call.part)
+
+
+async def _update_network(call: Call, body: update.NetworkUpdate) -> shapes.NetworkDetail:
+    """Add subnets to a network, or change its labels."""
+    return views.network(call.cluster, await update.update_network(call.cluster, call.part, body))
+
+
+async def _remove_network(call: Call) -> shapes.RemovedShape:
+    """Remove a network that has no endpoints."""
+    await make_way(call.cluster, lambda: remove_network(call.cluster, call.part))
+    return REMOVED
+
+
+async def _list_endpoints(call: Call) -> Annotated[Response, Content(list[shapes.EndpointShape])]:
+    """List the endpoints of all hosts."""
+    query = call.request.query
+    cookie = query.get("netns_cookie")
+    if cookie is not None and not (cookie.isascii() and cookie.isdigit() and len(cookie) <= U64_DIGITS):
+        raise BadRequest("netns_cookie: not a decimal number")
+    name, host = query.get("network"), query.get("host")
+    wanted = views.EndpointFilter(
+        network=None if name is None else networks.of_endpoints(call.cluster, name),
+        hosts=None if host is None else frozenset(_known_hosts(call.cluster, host)),
+        netns_cookie=None if cookie is None else int(cookie),
+        boot_id=query.get("boot_id"),
+    )
+    return Response(body=await call.lists.get(wanted))
+
+
+async def _attach(call: Call, body: AttachRequest) -> Made[shapes.AttachedShape]:
+    """Create an endpoint for a network namespace on this host.
+
+    The daemon creates the interface but never enters the namespace. The caller must configure the interface
+    there as `plumb` describes. `meshctl attach` does both."""
+    wanted = await check(body)
+    if wanted.request.netns.pid:  # a caller that waits there; others may leave the device to another process
+        wanted = wanted._replace(caller=call.request.peer.pid)
+    found = await make_way(call.cluster, lambda: attach(call.cluster, wanted))
+    return Made(views.EndpointView(call.cluster).attached(found), found.created)
+
+
+async def _get_endpoint(call: Call) -> shapes.EndpointShape:
+    """Get an endpoint."""
+    endpoint_id = find(call.cluster, call.part)
+    return views.EndpointView(call.cluster).show(endpoint_id, call.cluster.endpoints[endpoint_id])
+
+
+async def _wait_for_endpoint(call: Call) -> shapes.ReachedShape:
+    """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
+    endpoint = find(call.cluster, call.part)
+    names = call.cluster.host_name
+    away = [*map(names, reach.away(call.cluster, endpoint))]  # first: it may be detached meanwhile
+    return shapes.ReachedShape([*map(names, await call.cluster.reach.wait(endpoint))], away)
+
+
+async def _detach(call: Call) -> shapes.RemovedShape:
+    """Remove an endpoint of this host.
+
+    If it does not exist, the request succeeds with `removed` false."""
+    try:
+        endpoint_id = find(call.cluster, call.part)
+    except NotFound:
+        return shapes.RemovedShape(removed=False)
+    return shapes.RemovedShape(await detach(call.cluster, endpoint_id))
+
+
+async def _list_dns_records(call: Call) -> list[shapes.RecordShape]:
+    """List the static DNS records."""
+    return views.records(call.cluster)
+
+
+async def _add_dns_record(call: Call, body: records.RecordRequest) -> Made[shapes.RecordShape]:
+    """Add an address to a static DNS record."""
+    name, new = await records.add(call.cluster, body)
+    return Made(views.record(call.cluster, name), new)
+
+
+async def _remove_dns_record(call: Call) -> shapes.RemovedShape:
+    """Remove a static DNS record, or one of its addresses."""
     await records.remove(call.cluster, call.part, call.request.query.get("address"))
-    return _json(shapes.RemovedShape(removed=True))
+    return REMOVED
 
 
-ROUTES: tuple[Route, ...] = (
-    Route("GET", "/healthz", _healthz),
-    Route("GET", "/metrics", _metrics),
-    Route("GET", "/v1/version", _shown(lambda _: shapes.VersionShape(__version__))),
-    Route("GET", "/v1/status", _shown(views.status)),
-    Route("GET", "/v1/members", _members, fields=("all",)),
-    Route("GET", "/v1/paths", _paths),
-    Route("GET", "/v1/networks", _shown(views.all_networks)),
-    Route("POST", "/v1/networks", _create_network, "network-create"),
-    Route("GET", "/v1/networks/{}", _network),
-    Route("PATCH", "/v1/networks/{}", _update_network, "network-update"),
-    Route("DELETE", "/v1/networks/{}", _remove_network, "network-remove"),
-    Route("GET", "/v1/endpoints", _endpoints, fields=("network", "host", "netns_cookie", "boot_id")),
-    Route("POST", "/v1/endpoints", _attach, "attach"),
-    Route("GET", "/v1/endpoints/{}", _endpoint),
-    Route("GET", "/v1/endpoints/reached/{}", _reached),
-    Route("DELETE", "/v1/endpoints/{}", _detach, "detach"),
-    Route("GET", "/v1/bridges", _bridges),
-    Route("POST", "/v1/bridges", _create_bridge, "bridge-create"),
-    Route("DELETE", "/v1/bridges/{}", _remove_bridge, "bridge-remove"),
-    Route("POST", "/v1/bridges/ports", _add_port, "bridge-port-add"),
-    Route("POST", "/v1/bridges/confirm", _confirm_port, "bridge-confirm"),
-    Route("DELETE", "/v1/bridges/ports/{}", _remove_port, "bridge-port-remove", fields=("bridge",)),
-    Route("GET", "/v1/dns", _shown(views.records)),
-    Route("POST", "/v1/dns", _add_name, "name-add"),
-    Route("DELETE", "/v1/dns/{}", _remove_name, "name-remove", fields=("address",)),
-    Route("GET", "/v1/diff", _diff),
-    Route("GET", "/v1/trace", _path_ends, fields=("from", "to")),
-    Route("POST", "/v1/trace", _trace),
-    Route("POST", "/v1/ping", _ping),
-    Route("GET", "/v1/events", _events, fields=("follow",)),
-    Route("GET", "/v1/token", _shown(views.token), "token-read"),
-    Route("GET", "/v1/settings", _settings),
-    Route("POST", "/v1/reload", _reload, "reload"),
-    Route("POST", "/v1/drain", _draining(True), "drain"),
-    Route("POST", "/v1/undrain", _draining(False), "undrain"),
-    Route("POST", "/v1/forget", _forget, "forget"),
-    Route("POST", "/v1/leave", _leave, "leave"),
-    Route("GET", "/v1/doctor", _doctor, fields=("host", "all")),
-    Route("GET", "/v1/report", _report, fields=("all",)),
-    Route("GET", "/v1/keys", _shown(ringkeys.listed)),
-    Route("POST", "/v1/keys/rotate", _rotate, "key-rotate"),
-    Route("GET", "/v1/operator", _shown(operators.operator)),
-    Route("POST", "/v1/operator", _obey, "operator-trust"),
-    Route("GET", "/v1/expel/{}", _expel_draft),
-    Route("POST", "/v1/expel", _expel, "expel"),
-    Route("POST", "/v1/invitations", _invite, "invite"),
-    Route("GET", "/v1/tokens", _tokens),
-    Route("DELETE", "/v1/tokens/{}", _revoke, "token-revoke"),
+# --- LAN bridges ----------------------------------------------------------------------------------------------
+async def _list_bridges(call: Call) -> list[shapes.BridgeShape]:
+    """List this host's LAN bridges."""
+    return [views.bridge(call.cluster, found) for found in await bridges.every(call.cluster)]
+
+
+async def _create_bridge(call: Call, body: bridges.BridgeRequest) -> Made[shapes.BridgeShape]:
+    """Create a LAN bridge on this host."""
+    found, new = await bridges.create(call.cluster, body)
+    return Made(views.bridge(call.cluster, found), new)
+
+
+async def _remove_bridge(call: Call) -> shapes.RemovedShape:
+    """Remove a LAN bridge that has no ports."""
+    await bridges.remove(call.cluster, call.part)
+    return REMOVED
+
+
+async def _add_bridge_port(call: Call, body: bridgeports.PortRequest) -> Made[shapes.BridgePortAdded]:
+    """Move an interface, with its addresses and routes, into a LAN bridge.
+
+    The change is rolled back unless it is confirmed in time."""
+    added = await bridgeports.add(call.cluster, body)
+    return Made(views.port_added(call.cluster, added), added.new)
+
+
+async def _confirm_bridge_port(call: Call, body: shapes.EmptyShape = NOTHING) -> shapes.BridgeShape:
+    """Confirm the port that was added last."""
+    return views.bridge(call.cluster, await bridgeports.confirm(call.cluster))
+
+
+async def _remove_bridge_port(call: Call) -> shapes.RemovedShape:
+    """Take an interface out of a LAN bridge, and give it back its addresses and routes."""
+    await bridgeports.remove(call.cluster, call.request.query["bridge"], call.part)
+    return REMOVED
+
+
+# --- diagnosis ------------------------------------------------------------------------------------------------
+async def _get_diff(call: Call) -> shapes.DiffShape:
+    """Compare this host's kernel with the cluster's state."""
+    return await views.diff(call.cluster)
+
+
+async def _run_doctor(call: Call) -> list[doctor.Finding]:
+    """Run the health checks of this host, or of others."""
+    host = call.request.query.get("host")
+    if host is None and not call.switch("all"):
+        return await doctor.examine(call.cluster)
+    wanted = call.cluster.alive() if host is None else sorted(_known_hosts(call.cluster, host))
+    return await doctor.examine_all(call.cluster, wanted)
+
+
+async def _get_report(call: Call) -> dict[str, dict[str, str]]:
+    """Collect diagnostic files, by host name and file name. They contain no keys."""
+    return await report.collect(
+        call.cluster, call.cluster.alive() if call.switch("all") else [call.cluster.me]
+    )
+
+
+async def _list_paths(call: Call) -> paths.Paths:
+    """Get the round-trip times and problems between all live hosts."""
+    return await paths.between(call.cluster, call.cluster.alive())
+
+
+async def _resolve_trace_ends(call: Call) -> trace.Ends:
+    """Resolve the two ends of a trace."""
+    return await trace.ends(call.cluster, call.request.query["from"], call.request.query["to"])
+
+
+async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
+    """Diagnose the path from an endpoint to another endpoint or an address."""
+    return await trace.trace(call.cluster, body)
+
+
+async def _ping(call: Call, body: trace.PingRequest) -> Verdict:
+    """Diagnose the path from this host to another."""
+    return await trace.ping(call.cluster, body)
+
+
+ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
+GONE_TOO = Query("all", "0 omits hosts that left or were forgotten. The default is 1.", SWITCH)
+FOLLOW = Query("follow", "1 keeps the response open and streams new events.", SWITCH)
+ENDPOINT_FILTERS = (
+    Query("network", "Only endpoints on the network with this name or id."),
+    Query("host", "Only endpoints on the host with this name or id."),
+    Query("netns_cookie", "Only this host's endpoints in the namespace with this SO_NETNS_COOKIE."),
+    Query("boot_id", "The boot that the cookie belongs to. The default is the current one."),
+)
+ADDRESS = Query("address", "Remove only this address.")
+BRIDGE = Query("bridge", "The bridge that the interface is a port of.", required=True)
+HOST = Query("host", "Check the host with this name or id.")
+TRACE_ENDS = (
+    Query("from", "An endpoint's name, id or address.", required=True),
+    Query("to", "An endpoint's name or id, or any address.", required=True),
 )
 
-
-class Api:
-    """Answers requests about one cluster; ``handle`` is what http.Server wants."""
-
-    def __init__(self, cluster: Cluster, access: Access, *, log: Any = None) -> None:
-        self.cluster = cluster
-        self.access = access
-        self.log = log if log is not None else structlog.get_logger("meshd.api")
-        self._lists = SharedBy(partial(views.endpoints, cluster))
-
-    async def handle(self, request: Request) -> Response:
-        """Answer one request. Raises MeshdError, which the audit log has then."""
-        started = trio.current_time()
-        route: Route | None = None
-        try:
-            route, part = find_route(request.method, request.path)
-            self._authorise(route, request)
-            unknown = sorted(set(request.query) - set(route.fields))
-            if unknown:
-                known = ", ".join(route.fields)
-                raise BadRequest(f"{unknown[0]}: unknown query field", f"known: {known}" if known else "")
-            response = await route.handler(Call(self.cluster, request, part, self._lists))
-        except MeshdError as error:
-            if (route is not None and route.verb) or isinstance(error, Forbidden):
-                self._audit(request, route, started, error.code, error.what)
-            raise
-        except Exception:
-            if route is not None and route.verb:
-                self._audit(request, route, started, "failed", "")
-            raise
-        if route.verb:
-            self._audit(request, route, started, "ok", "")
-        return response
-
-    def _authorise(self, route: Route, request: Request) -> None:
-        """Refuse who may not. Raises Forbidden."""
-        peer = request.peer
-        if not self.access.may_read(peer):
-            raise Forbidden(
-                f"uid {peer.uid} may not use this socket", "become root, or a member of group meshd"
-            )
-        if route.needs_root and not self.access.may_change(peer):
-            what = "see this: it is a secret" if route.method == "GET" else "change anything"
-            raise Forbidden(f"uid {peer.uid} may look, but not {what}", "become root")
-
-    def _audit(self, request: Request, route: Route | None, started: float, result: str, error: str) -> None:
-        if route is not None and route.verb:
-            verb, what = route.verb, object_of(request, route)
-        else:
-            verb, what = request.method.lower(), request.path
-        audit(self.log, request.peer, verb, what, started, result, error)
-
-
-class _Named(msgspec.Struct):
-    """What an audit line takes from a body."""
-
-    name: Any = None
-    network: Any = None
-    bridge: Any = None
-    interface: Any = None
-    netns: Any = None
-    host: Any = None
-
-
-def object_of(request: Request, route: Route) -> str:
-    """Say what a change is about: the path's last segment, or from the body network, name and namespace."""
-    if route.pattern.endswith("{}"):
-        return request.path.rpartition("/")[2][:OBJECT_MAX_CHARS]
-    try:
-        said = decode(request.body, _Named)
-    except MeshdError:
-        return ""
-    path = said.netns.get("path") if isinstance(said.netns, dict) else None
-    said_of = (said.network, said.bridge, said.name, said.interface, path, said.host)
-    words = [word for word in said_of if isinstance(word, str)]
-    return " ".join(words)[:OBJECT_MAX_CHARS]
-
-
-OBJECT_MAX_CHARS = 200
-
-
-_BY_LENGTH: dict[int, list[tuple[list[str], Route]]] = {}
-"""The routes with their patterns' segments, by how many these are."""
-for _route in ROUTES:
-    _segments = _route.pattern.split("/")
-    _BY_LENGTH.setdefault(len(_segments), []).append((_segments, _route))
-
-
-def find_route(method: str, path: str) -> tuple[Route, str]:
-    """Find the route of a request. HEAD has GET's: the connection leaves the body out (RFC 9110, 9.3.2). Raises NotFound, or
-    WrongMethod where the path has other methods."""
-    wanted = "GET" if method == "HEAD" else method
-    segments = path.split("/")
-    allowed: list[str] = []
-    for pattern, route in _BY_LENGTH.get(len(segments), ()):
-        if all(want == got or (want == "{}" and got) for want, got in zip(pattern, segments, strict=True)):
-            if route.method == wanted:
-                return route, unquote(segments[-1]) if pattern[-1] == "{}" else ""
-            allowed += ["GET", "HEAD"] if route.method == "GET" else [route.method]
-    if allowed:
-        raise WrongMethod(f"{method} is not possible here", tuple(allowed))
-    raise NotFound(
-        f"no such path: {path[:OBJECT_MAX_CHARS]}", "the paths are /healthz, /metrics and those under /v1"
-    )
+ROUTES: tuple[Route, ...] = (
+    Route("GET", "/healthz", _get_health),
+    Route("GET", "/metrics", _get_metrics),
+    Route("GET", "/v1/openapi.json", _get_openapi),
+    Route("GET", "/v1/version", _get_version),
+    Route("GET", "/v1/status", _get_status),
+    Route("GET", "/v1/events", _list_events, query=(FOLLOW,)),
+    Route("GET", "/v1/settings", _list_settings),
+    Route("POST", "/v1/reload", _reload, "reload"),
+    Route("POST", "/v1/drain", _drain, "drain"),
+    Route("POST", "/v1/undrain", _undrain, "undrain"),
+    Route("POST", "/v1/leave", _leave, "leave"),
+    Route("GET", "/v1/members", _list_members, query=(GONE_TOO,)),
+    Route("POST", "/v1/forget", _forget_host, "forget"),
+    Route("GET", "/v1/expel/{host}", _draft_expulsion),
+    Route("POST", "/v1/expel", _expel_host, "expel"),
+    Route("GET", "/v1/operator", _get_operator),
+    Route("POST", "/v1/operator", _trust_operator, "operator-trust"),
+    Route("GET", "/v1/keys", _list_keys),
+    Route("POST", "/v1/keys/rotate", _rotate_key, "key-rotate"),
+    Route("GET", "/v1/token", _get_token, "token-read"),
+    Route("POST", "/v1/invitations", _create_token, "invite"),
+    Route("GET", "/v1/tokens", _list_tokens),
+    Route("DELETE", "/v1/tokens/{token}", _revoke_token, "token-revoke"),
+    Route("GET", "/v1/networks", _list_networks),
+    Route("POST", "/v1/networks", _create_network, "network-create"),
+    Route("GET", "/v1/networks/{network}", _get_network),
+    Route("PATCH", "/v1/networks/{network}", _update_network, "network-update"),
+    Route("DELETE", "/v1/networks/{network}", _remove_network, "network-remove"),
+    Route("GET", "/v1/endpoints", _list_endpoints, query=ENDPOINT_FILTERS),
+    Route("POST", "/v1/endpoints", _attach, "attach"),
+    Route("GET", "/v1/endpoints/{endpoint}", _get_endpoint),
+    Route("GET", "/v1/endpoints/reached/{endpoint}", _wait_for_endpoint),
+    Route("DELETE", "/v1/endpoints/{endpoint}", _detach, "detach"),
+    Route("GET", "/v1/dns", _list_dns_records),
+    Route("POST", "/v1/dns", _add_dns_record, "name-add"),
+    Route("DELETE", "/v1/dns/{name}", _remove_dns_record, "name-remove", (ADDRESS,)),
+    Route("GET", "/v1/bridges", _list_bridges),
+    Route("POST", "/v1/bridges", _create_bridge, "bridge-create"),
+    Route("DELETE", "/v1/bridges/{bridge}", _remove_bridge, "bridge-remove"),
+    Route("POST", "/v1/bridges/ports", _add_bridge_port, "bridge-port-add"),
+    Route("POST", "/v1/bridges/confirm", _confirm_bridge_port, "bridge-confirm"),
+    Route("DELETE", "/v1/bridges/ports/{interface}", _remove_bridge_port, "bridge-port-remove", (BRIDGE,)),
+    Route("GET", "/v1/diff", _get_diff),
+    Route("GET", "/v1/doctor", _run_doctor, query=(HOST, ALL_HOSTS)),
+    Route("GET", "/v1/report", _get_report, query=(ALL_HOSTS,)),
+    Route("GET", "/v1/paths", _list_paths),
+    Route("GET", "/v1/trace", _resolve_trace_ends, query=TRACE_ENDS),
+    Route("POST", "/v1/trace", _trace),
+    Route("POST", "/v1/ping", _ping),
+)

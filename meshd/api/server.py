@@ -10,9 +10,9 @@ import structlog
 import trio
 
 from meshd.api.credentials import Access
+from meshd.api.dispatch import Api
 from meshd.api.http import Server
 from meshd.api.listen import Standing, stand
-from meshd.api.routes import Api
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 

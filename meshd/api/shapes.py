@@ -307,5 +307,12 @@ class DrainShape(msgspec.Struct, frozen=True):
     endpoints: int
 
 
+class EventShape(msgspec.Struct, frozen=True):
+    """An event. ``time`` is in Unix seconds. Each ``kind`` has further fields, which docs/events.md lists."""
+
+    time: float
+    kind: str
+
+
 class EmptyShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Nothing to say, and nothing to ask."""

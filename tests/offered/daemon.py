@@ -14,15 +14,12 @@ from msgspec import inspect
 
 from meshctl.setup import install
 from meshd import config
-from meshd.api import errors, metrics, routes, shapes
+from meshd.api import errors, metrics, routes
 from meshd.cni import config as cniconfig
 from meshd.cni import result as cniresult
-from meshd.diagnose import doctor
 from meshd.docker import driver as cnmdriver
 from meshd.docker import plugin
 from meshd.endpoints.request import Netns
-from meshd.hosts import inforce, ringkeys
-from meshd.hosts.paths import Paths
 from meshd.state.networks import docker, request
 from tests.offered import lists
 
@@ -31,90 +28,18 @@ ROOT = Path(__file__).parents[2]
 
 # --- HTTP -----------------------------------------------------------------------------------------------------
 
-DOCUMENTS: dict[str, tuple[str, typing.Any]] = {
-    "GET /metrics": ("", None),
-    "GET /v1/events": ("", None),
-    "GET /healthz": ("", shapes.ReadyShape),
-    "GET /v1/version": ("", shapes.VersionShape),
-    "GET /v1/status": ("", shapes.StatusShape),
-    "GET /v1/members": ("", list[shapes.MemberShape]),
-    "GET /v1/paths": ("", Paths),
-    "GET /v1/networks": ("", list[shapes.NetworkShape]),
-    "POST /v1/networks": ("NetworkRequest", shapes.NetworkDetail),
-    "GET /v1/networks/{}": ("", shapes.NetworkDetail),
-    "PATCH /v1/networks/{}": ("NetworkUpdate", shapes.NetworkDetail),
-    "DELETE /v1/networks/{}": ("", shapes.RemovedShape),
-    "GET /v1/endpoints": ("", list[shapes.EndpointShape]),
-    "POST /v1/endpoints": ("AttachRequest", shapes.AttachedShape),
-    "GET /v1/endpoints/{}": ("", shapes.EndpointShape),
-    "GET /v1/endpoints/reached/{}": ("", shapes.ReachedShape),
-    "DELETE /v1/endpoints/{}": ("", shapes.RemovedShape),
-    "GET /v1/bridges": ("", list[shapes.BridgeShape]),
-    "POST /v1/bridges": ("BridgeRequest", shapes.BridgeShape),
-    "DELETE /v1/bridges/{}": ("", shapes.RemovedShape),
-    "POST /v1/bridges/ports": ("PortRequest", shapes.BridgePortAdded),
-    "POST /v1/bridges/confirm": ("EmptyShape", shapes.BridgeShape),
-    "DELETE /v1/bridges/ports/{}": ("", shapes.RemovedShape),
-    "GET /v1/dns": ("", list[shapes.RecordShape]),
-    "POST /v1/dns": ("RecordRequest", shapes.RecordShape),
-    "DELETE /v1/dns/{}": ("", shapes.RemovedShape),
-    "GET /v1/diff": ("", shapes.DiffShape),
-    "GET /v1/trace": ("", "Ends"),
-    "POST /v1/trace": ("TraceRequest", "Verdict"),
-    "POST /v1/ping": ("PingRequest", "Verdict"),
-    "GET /v1/token": ("", shapes.TokenShape),
-    "GET /v1/settings": ("", list[inforce.Setting]),
-    "POST /v1/reload": ("EmptyShape", "Reloaded"),
-    "POST /v1/drain": ("EmptyShape", shapes.DrainShape),
-    "POST /v1/undrain": ("EmptyShape", shapes.DrainShape),
-    "POST /v1/forget": ("ForgetRequest", shapes.ForgottenShape),
-    "POST /v1/leave": ("EmptyShape", "Farewell"),
-    "GET /v1/doctor": ("", list[doctor.Finding]),
-    "GET /v1/report": ("", dict[str, dict[str, str]]),
-    "GET /v1/keys": ("", list[ringkeys.ListedKey]),
-    "POST /v1/keys/rotate": ("RotateRequest", list[ringkeys.ListedKey]),
-    "GET /v1/operator": ("", "Operator"),
-    "POST /v1/operator": ("OperatorRequest", "Operator"),
-    "GET /v1/expel/{}": ("", "Draft"),
-    "POST /v1/expel": ("ExpelRequest", shapes.ExpelledShape),
-    "POST /v1/invitations": ("InviteRequest", shapes.TokenShape),
-    "GET /v1/tokens": ("", "Tokens"),
-    "DELETE /v1/tokens/{}": ("", "ListedToken"),
-}
-"""Route -> the body it takes and the document it answers with, None where that is no JSON document. A name is that of a
-struct, wherever it is. What real daemons answer: tests/lab/commands/test_lab_contract.py."""
-
 
 def http() -> Iterator[str]:
     """Tell of the API's routes, who may use them, what they take and answer; of errors, their code and status."""
     for route in routes.ROUTES:
-        at = f"{route.method} {route.pattern}"
+        at = f"{route.method} {route.path.replace(f'{{{route.variable}}}', '{}')}"
         yield f"{at}: for root" if route.needs_root else f"{at}: for group meshd"
-        yield from (f"{at}?{field}=" for field in route.fields)
-        if at not in DOCUMENTS:
-            raise LookupError(
-                f"{at}: DOCUMENTS in tests/offered/daemon.py does not say what it takes and answers"
-            )
-        takes, answers = DOCUMENTS[at]
-        if takes:
-            yield from _taken(f"{at} takes ", _struct(takes))
-        if answers is not None:
-            yield from _answered(f"{at} answers", _struct(answers))
+        yield from (f"{at}?{parameter.name}=" for parameter in route.query)
+        if route.contract.body:
+            yield from _taken(f"{at} takes ", route.contract.body)
+        yield from _answered(f"{at} answers", route.contract.answer.form)
     yield from _answered("error", errors.ErrorBody)
     yield from (f"error.code {code}: status {status}" for code, status in errors.STATUS.items())
-
-
-def _struct(form: typing.Any) -> typing.Any:
-    """Return the struct of that name; what is none is a form itself."""
-    if not isinstance(form, str):
-        return form
-    below = [msgspec.Struct]
-    while below:
-        found = below.pop()
-        if found.__name__ == form and found.__module__.startswith("meshd."):
-            return found
-        below += found.__subclasses__()
-    raise LookupError(f"there is no struct {form}: DOCUMENTS in tests/offered/daemon.py names it")
 
 
 def _answered(at: str, form: typing.Any) -> Iterator[str]:

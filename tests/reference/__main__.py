@@ -7,10 +7,12 @@ python -m tests.reference --write    # rewrites them
 import sys
 from pathlib import Path
 
-from tests.reference import commands, events, metrics, settings
+from tests.reference import api, commands, events, metrics, settings
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = {
+    "api.md": api.page,
+    "openapi.json": api.description,
     "commands.md": commands.page,
     "events.md": events.page,
     "metrics.md": metrics.page,

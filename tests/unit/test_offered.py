@@ -30,7 +30,7 @@ def test_a_flag_that_takes_more_than_before_breaks_nothing(monkeypatch):
 
 
 def test_a_route_that_is_gone_is_named(monkeypatch):
-    monkeypatch.setattr(routes, "ROUTES", [each for each in routes.ROUTES if each.pattern != "/v1/version"])
+    monkeypatch.setattr(routes, "ROUTES", [each for each in routes.ROUTES if each.path != "/v1/version"])
     assert lists.gone("http", daemon.http()) == [
         "GET /v1/version answers version: string",
         "GET /v1/version: for group meshd",
@@ -38,7 +38,12 @@ def test_a_route_that_is_gone_is_named(monkeypatch):
 
 
 def test_a_key_of_an_answer_that_is_gone_is_named(monkeypatch):
-    monkeypatch.setitem(daemon.DOCUMENTS, "GET /v1/version", ("", Silent))
+    async def silent(call) -> Silent: ...
+
+    changed = [
+        each._replace(handler=silent) if each.path == "/v1/version" else each for each in routes.ROUTES
+    ]
+    monkeypatch.setattr(routes, "ROUTES", changed)
     assert lists.gone("http", daemon.http()) == ["GET /v1/version answers version: string"]
 
 

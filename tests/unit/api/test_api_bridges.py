@@ -3,8 +3,8 @@
 import json
 
 from meshd.api.credentials import Access, Peer
+from meshd.api.dispatch import Api
 from meshd.api.exchange import Request
-from meshd.api.routes import Api
 from tests.unit.bridges.test_bridges_bridges import boottime, no_managers, site
 
 __all__ = ["boottime", "no_managers", "site"]

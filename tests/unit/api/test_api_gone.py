@@ -5,8 +5,8 @@ import json
 import pytest
 
 from meshd.api.credentials import Access, Peer
+from meshd.api.dispatch import Api
 from meshd.api.exchange import Request
-from meshd.api.routes import Api
 from meshd.endpoints.request import AttachRequest, Netns
 from tests.unit.cni.cni_calls import Runtime
 from tests.unit.docker.dockerd import Engine, site

@@ -9,9 +9,10 @@ from meshd import errors
 from meshd.api import errors as api_errors
 from meshd.api import routes
 from meshd.api.credentials import Access, Peer
+from meshd.api.dispatch import Api, find_route
 from meshd.api.errors import error_response
 from meshd.api.exchange import Request
-from meshd.api.routes import ROUTES, Api, find_route
+from meshd.api.routes import ROUTES
 from meshd.endpoints.detach import detach
 from meshd.errors import Forbidden, MeshdError
 from meshd.hosts.leave import Farewell
@@ -101,25 +102,27 @@ LOOKS = ("/v1/trace", "/v1/ping")
 
 # --- authorisation --------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("who", PEERS)
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.pattern}")
+@pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_who_may_call_what(who, route):
     peer, reads, changes = PEERS[who]
     site = Site()
-    status, document = await site.ask(route.method, route.pattern.replace("{}", "nosuch"), peer=peer)
+    status, document = await site.ask(
+        route.method, route.path.format(**{route.variable: "nosuch"}), peer=peer
+    )
     allowed = changes or (
-        reads and (route.method == "GET" or route.pattern in LOOKS) and route.pattern != "/v1/token"
+        reads and (route.method == "GET" or route.path in LOOKS) and route.path != "/v1/token"
     )
     assert (status == 403) is not allowed
     if not allowed:
         assert document["code"] == "forbidden"
-        assert ("it is a secret" in document["error"]) == (reads and route.pattern == "/v1/token")
+        assert ("it is a secret" in document["error"]) == (reads and route.path == "/v1/token")
         (line,) = site.log.lines
         assert (line["uid"], line["pid"], line["result"]) == (peer.uid, peer.pid, "forbidden")
 
 
 def test_every_route_that_changes_or_shows_a_secret_needs_root_and_is_logged():
     for route in ROUTES:
-        sensitive = (route.method != "GET" and route.pattern not in LOOKS) or route.pattern == "/v1/token"
+        sensitive = (route.method != "GET" and route.path not in LOOKS) or route.path == "/v1/token"
         assert route.needs_root == sensitive
         assert bool(route.verb) == sensitive
 
@@ -164,7 +167,7 @@ async def test_unknown_paths_and_methods(method, path, status, allow):
 
 def test_a_quoted_slash_in_a_name_reaches_no_other_route():
     route, part = find_route("GET", "/v1/networks/a%2Fb")
-    assert (route.pattern, part) == ("/v1/networks/{}", "a/b")
+    assert (route.path, part) == ("/v1/networks/{network}", "a/b")
 
 
 async def test_an_unknown_query_field_is_refused_naming_what_is_known():

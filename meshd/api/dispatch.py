@@ -1,0 +1,118 @@
+"""Finds a request's route, checks that the caller may use it, and writes the audit log."""
+
+from functools import partial
+from typing import Any
+from urllib.parse import unquote
+
+import msgspec
+import structlog
+import trio
+
+from meshd.api import views
+from meshd.api.body import decode
+from meshd.api.credentials import Access
+from meshd.api.errors import WrongMethod
+from meshd.api.exchange import Request, Response, audit
+from meshd.api.route import Route
+from meshd.api.routes import QUOTED_MAX_CHARS, ROUTES, Call
+from meshd.errors import Forbidden, MeshdError, NotFound
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.shared import SharedBy
+
+
+class Api:
+    """Answers requests about one cluster; ``handle`` is what http.Server wants."""
+
+    def __init__(self, cluster: Cluster, access: Access, *, log: Any = None) -> None:
+        self.cluster = cluster
+        self.access = access
+        self.log = log if log is not None else structlog.get_logger("meshd.api")
+        self._lists = SharedBy(partial(views.endpoints, cluster))
+
+    async def handle(self, request: Request) -> Response:
+        """Answer one request. Raises MeshdError, which the audit log has then."""
+        started = trio.current_time()
+        route: Route | None = None
+        try:
+            route, part = find_route(request.method, request.path)
+            self._authorise(route, request)
+            response = await route.answer(Call(self.cluster, request, part, self._lists), request)
+        except MeshdError as error:
+            if (route is not None and route.verb) or isinstance(error, Forbidden):
+                self._audit(request, route, started, error.code, error.what)
+            raise
+        except Exception:
+            if route is not None and route.verb:
+                self._audit(request, route, started, "failed", "")
+            raise
+        if route.verb:
+            self._audit(request, route, started, "ok", "")
+        return response
+
+    def _authorise(self, route: Route, request: Request) -> None:
+        """Refuse who may not. Raises Forbidden."""
+        peer = request.peer
+        if not self.access.may_read(peer):
+            raise Forbidden(
+                f"uid {peer.uid} may not use this socket", "become root, or a member of group meshd"
+            )
+        if route.needs_root and not self.access.may_change(peer):
+            what = "see this: it is a secret" if route.method == "GET" else "change anything"
+            raise Forbidden(f"uid {peer.uid} may look, but not {what}", "become root")
+
+    def _audit(self, request: Request, route: Route | None, started: float, result: str, error: str) -> None:
+        if route is not None and route.verb:
+            verb, what = route.verb, object_of(request, route)
+        else:
+            verb, what = request.method.lower(), request.path
+        audit(self.log, request.peer, verb, what, started, result, error)
+
+
+class _Named(msgspec.Struct):
+    """What an audit line takes from a body."""
+
+    name: Any = None
+    network: Any = None
+    bridge: Any = None
+    interface: Any = None
+    netns: Any = None
+    host: Any = None
+
+
+def object_of(request: Request, route: Route) -> str:
+    """Say what a change is about: the path's last segment, or from the body network, name and namespace."""
+    if route.variable:
+        return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]
+    try:
+        said = decode(request.body, _Named)
+    except MeshdError:
+        return ""
+    path = said.netns.get("path") if isinstance(said.netns, dict) else None
+    said_of = (said.network, said.bridge, said.name, said.interface, path, said.host)
+    words = [word for word in said_of if isinstance(word, str)]
+    return " ".join(words)[:QUOTED_MAX_CHARS]
+
+
+_BY_LENGTH: dict[int, list[tuple[list[str], Route]]] = {}
+"""The routes with their patterns' segments, by how many these are."""
+for _route in ROUTES:
+    _segments = _route.path.split("/")
+    _BY_LENGTH.setdefault(len(_segments), []).append((_segments, _route))
+
+
+def find_route(method: str, path: str) -> tuple[Route, str]:
+    """Find the route of a request. HEAD has GET's: the connection leaves the body out (RFC 9110, 9.3.2). Raises NotFound, or
+    WrongMethod where the path has other methods."""
+    wanted = "GET" if method == "HEAD" else method
+    segments = path.split("/")
+    allowed: list[str] = []
+    for pattern, route in _BY_LENGTH.get(len(segments), ()):
+        if all(want == got or (want[:1] == "{" and got) for want, got in zip(pattern, segments, strict=True)):
+            if route.method == wanted:
+                return route, unquote(segments[-1]) if route.variable else ""
+            allowed += ["GET", "HEAD"] if route.method == "GET" else [route.method]
+    if allowed:
+        raise WrongMethod(f"{method} is not possible here", tuple(allowed))
+    raise NotFound(
+        f"no such path: {path[:QUOTED_MAX_CHARS]}", "the paths are /healthz, /metrics and those under /v1"
+    )

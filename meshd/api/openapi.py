@@ -1,0 +1,94 @@
+"""Generates the OpenAPI 3.1 description of the HTTP API from its routes and their msgspec types."""
+
+import inspect
+import re
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+
+from meshd import __version__
+from meshd.api.errors import ErrorBody
+from meshd.api.exchange import JSON
+from meshd.api.route import Route
+
+Document = dict[str, Any]
+
+DESCRIPTION = """\
+Each host serves this API on the Unix socket `/run/meshd/api.sock`. The caller is identified by the socket's peer \
+credentials: root may call everything, and members of the group `meshd` may call the operations that are not marked \
+`x-needs-root`. Later versions may add fields to responses."""
+
+
+def describe(routes: Sequence[Route]) -> Document:
+    """Return the description of ``routes``."""
+    forms = [
+        ErrorBody,
+        *(form for each in routes for form in (each.contract.body, each.contract.answer.form)),
+    ]
+    schemas, components = msgspec.json.schema_components(forms, ref_template="#/components/schemas/{name}")
+    by_form = dict(zip(forms, schemas, strict=True))
+    paths: dict[str, Document] = {}
+    for route in routes:
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, by_form)
+    error = {
+        "description": "The request was refused or failed.",
+        "content": _content(JSON, by_form[ErrorBody]),
+    }
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "meshd", "version": __version__, "description": DESCRIPTION},
+        "paths": paths,
+        "components": {"schemas": _portable(components), "responses": {"Error": error}},
+    }
+
+
+def _operation(route: Route, schemas: dict[Any, Document]) -> Document:
+    summary, _, details = (inspect.getdoc(route.handler) or "").partition("\n\n")
+    body, optional, answer = route.contract
+    content = _content(answer.media_type, schemas[answer.form])
+    responses = {
+        str(each): {"description": HTTPStatus(each).phrase, "content": content} for each in answer.statuses
+    }
+    operation = {
+        "operationId": route.handler.__name__.lstrip("_"),
+        "summary": summary,
+        "description": " ".join(details.split()),
+        "x-needs-root": route.needs_root,
+        "parameters": _parameters(route),
+        "requestBody": body and {"required": not optional, "content": _content(JSON, schemas[body])},
+        "responses": {**responses, "default": {"$ref": "#/components/responses/Error"}},
+    }
+    return {key: value for key, value in operation.items() if value}
+
+
+def _parameters(route: Route) -> list[Document]:
+    parameters: list[Document] = []
+    if route.variable:
+        schema = {"type": "string", "minLength": 1}
+        parameters.append({"name": route.variable, "in": "path", "required": True, "schema": schema})
+    for name, description, values, required in route.query:
+        schema = {"type": "string", "enum": list(values)} if values else {"type": "string"}
+        parameters.append(
+            {"name": name, "in": "query", "description": description, "required": required, "schema": schema}
+        )
+    return parameters
+
+
+def _content(media_type: str, schema: Document) -> Document:
+    return {media_type: {"schema": schema}}
+
+
+def _portable(schema: Any) -> Any:
+    r"""Rewrite Python's ``\A`` and ``\Z`` in patterns, which JSON Schema does not know, and unwrap docstrings."""
+    if isinstance(schema, list):
+        return [_portable(each) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    result = {key: _portable(value) for key, value in schema.items()}
+    if isinstance(result.get("pattern"), str):
+        result["pattern"] = result["pattern"].replace(r"\A", "^").replace(r"\Z", "$")
+    if isinstance(result.get("description"), str):
+        result["description"] = re.sub(r"\s+", " ", result["description"]).replace("``", "`")
+    return result

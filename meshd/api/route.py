@@ -1,0 +1,128 @@
+"""How a route of the HTTP API is declared.
+
+A handler's signature is the route's contract, from which the OpenAPI description is generated:
+
+    async def create(call: Call, body: Wanted) -> Made[Shown]:
+        '''The first line is the summary. The rest is the description.'''
+
+``body``, if present, is decoded from the request's JSON, and is optional if it has a default. The result is
+encoded as JSON. A handler that encodes its own answer returns ``Annotated[Response, Content(...)]``.
+"""
+
+import functools
+import inspect
+import typing
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import msgspec
+
+from meshd.api.body import decode
+from meshd.api.exchange import JSON, Request, Response
+from meshd.errors import BadRequest
+
+T = TypeVar("T")
+
+
+class Made(NamedTuple, Generic[T]):
+    """The result of a request that creates something unless it already exists."""
+
+    value: T
+    new: bool  # the status is 201 if true, else 200
+
+
+class Content(NamedTuple):
+    """What a handler that builds its own Response puts into it."""
+
+    form: Any  # the type of the document, or of each line of a stream
+    media_type: str = JSON
+    statuses: tuple[int, ...] = (200,)
+
+
+class Query(NamedTuple):
+    """A parameter in the query string."""
+
+    name: str
+    description: str
+    values: tuple[str, ...] = ()  # empty: any text
+    required: bool = False
+
+
+SWITCH = ("0", "1")
+
+
+class Route(NamedTuple):
+    """One method on one path."""
+
+    method: str
+    path: str  # its last segment may be a variable, such as {network}
+    handler: Callable[..., Awaitable[Any]]
+    verb: str = ""  # names the request in the audit log; set for changes and for reading secrets
+    query: tuple[Query, ...] = ()
+
+    @property
+    def needs_root(self) -> bool:
+        """Whether only root may call the route. Such calls are logged even if they succeed."""
+        return bool(self.verb)
+
+    @property
+    def variable(self) -> str:
+        """The name of the path's variable segment, or ""."""
+        return self.path.partition("{")[2].removesuffix("}")
+
+    @property
+    def contract(self) -> "Contract":
+        """What the handler takes and returns."""
+        return _contract(self.handler)
+
+    async def answer(self, call: object, request: Request) -> Response:
+        """Validate a request, run the handler with ``call``, and encode its result. Raises MeshdError."""
+        self._check_query(request.query)
+        body, optional, _ = self.contract
+        if body is None or (optional and not request.body):
+            result = await self.handler(call)
+        else:
+            result = await self.handler(call, decode(request.body, body))
+        if isinstance(result, Made):
+            return json_response(result.value, 201 if result.new else 200)
+        return result if isinstance(result, Response) else json_response(result)
+
+    def _check_query(self, given: dict[str, str]) -> None:
+        known = [each.name for each in self.query]
+        if unknown := sorted(given.keys() - known):
+            raise BadRequest(
+                f"{unknown[0]}: unknown query field", f"known: {', '.join(known)}" if known else ""
+            )
+        for each in self.query:
+            if each.required and not given.get(each.name):
+                usage = "&".join(f"{one.name}={one.name.upper()}" for one in self.query if one.required)
+                raise BadRequest(f"{each.name}: missing", f"{self.method} {self.path}?{usage}")
+            if each.values and given.get(each.name, each.values[0]) not in each.values:
+                raise BadRequest(f"{each.name}: not {' or '.join(each.values)}")
+
+
+class Contract(NamedTuple):
+    """A handler's signature."""
+
+    body: Any  # the type of the request's body; None if it has none
+    optional: bool  # whether the body may be left out
+    answer: Content
+
+
+@functools.cache
+def _contract(handler: Callable[..., Any]) -> Contract:
+    hints = typing.get_type_hints(handler, include_extras=True)
+    body = inspect.signature(handler).parameters.get("body")
+    result = hints["return"]
+    if typing.get_origin(result) is typing.Annotated:
+        answer = result.__metadata__[0]
+    elif typing.get_origin(result) is Made:
+        answer = Content(typing.get_args(result)[0], statuses=(200, 201))
+    else:
+        answer = Content(result)
+    return Contract(hints.get("body"), body is not None and body.default is not body.empty, answer)
+
+
+def json_response(value: object, status: int = 200) -> Response:
+    """Encode a value as the answer."""
+    return Response(status, msgspec.json.encode(value) + b"\n")
