@@ -32,6 +32,7 @@ from meshd.node import (
     StreamProbeWanted,
     SyncWanted,
 )
+from meshd.plan.ways import leads_out
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.swim import events as swim
@@ -114,6 +115,8 @@ def _changed(cluster: Cluster, event: Changed) -> None:
         cluster.background(keep_if_in_use, cluster, before)
     if any(isinstance(each, Network) and is_kubernetes(each) for each in (body, former)):
         cluster.background(hostaccess.follow, cluster, change.key.id)
+    if isinstance(body, Network) and not leads_out(body):
+        cluster.dns.check_redirect()
     if isinstance(former, Endpoint) and item is None:
         cluster.background(_endpoint_gone, cluster, former.network)
     if change.key.kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):

@@ -23,6 +23,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall.redirected import Flows
 from meshd.model import Address
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
+from meshd.plan.ways import leads_out
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.sockets import bind
@@ -49,6 +50,7 @@ class Resolver:
         self._directory = Directory(cluster, self._resolvers)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
+        self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.queries = Counter(answered=0, relayed=0)
         self.waits = False  # whether queries wait in systemd's sockets while the daemon restarts
@@ -58,6 +60,10 @@ class Resolver:
     def redirected(self) -> Sequence[str]:
         """The resolvers whose queries are redirected to this server."""
         return self._resolvers.redirected
+
+    def check_redirect(self) -> None:
+        """Check the redirect at once, because a network without a default route has appeared."""
+        self._check_now.set()
 
     def refused(self) -> dict[str, int]:
         """Return how many queries and connections were refused or dropped, by reason."""
@@ -121,10 +127,14 @@ class Resolver:
     async def _keep_redirect(self) -> None:
         cluster, check_at, reported = self._cluster, 0.0, self.refused()
         while True:
-            if self._refresh() or trio.current_time() >= check_at:
+            if self._refresh() or self._check_now.is_set() or trio.current_time() >= check_at:
+                self._check_now = trio.Event()
                 check_at = trio.current_time() + CHECK_S - BEAT_S / 2
                 opens = cluster.settings.firewall.open_forward
-                lead = functools.partial(cluster.kernel.names.lead, self.redirected, opens=opens)
+                reply_rule = not all(map(leads_out, cluster.networks.values()))
+                lead = functools.partial(
+                    cluster.kernel.names.lead, self.redirected, opens=opens, reply_rule=reply_rule
+                )
                 try:
                     await cluster.reconciler.in_kernel_thread(lead)
                     cluster.calm(ALARM)
@@ -133,7 +143,8 @@ class Resolver:
                 before, reported = reported, self.refused()
                 for reason in (each for each in REFUSALS if reported[each] > before[each]):
                     log.warning("DNS queries were refused; see docs/names.md", reason=reason, seldom=True)
-            await trio.sleep_until(wakeups.after(BEAT_S))
+            with trio.move_on_at(wakeups.after(BEAT_S)):
+                await self._check_now.wait()
 
     def _alarm(self, why: str) -> None:
         self._cluster.alarm(ALARM, f"containers do not find each other by name: {why}")

@@ -105,18 +105,21 @@ class NameRedirect:
         self._resolvers: set[str] = set()
         self._opens = False
 
-    def lead(self, resolvers: Collection[str], *, opens: bool = True) -> None:
+    def lead(self, resolvers: Collection[str], *, opens: bool = True, reply_rule: bool = True) -> None:
         """Redirect queries for these resolvers, and repair the redirect if somebody has removed it.
 
         ``opens``: whether accept rules may be added to other firewalls. Raises KernelError, also if another
         firewall would drop the queries. The redirect is then removed, so that the resolvers answer.
+
+        ``reply_rule``: whether to add the routing rule for replies into networks without a default route. The
+        first such rule slows every route lookup of the host down until the next boot, so it is added on demand.
         """
         wanted = {*resolvers, *NAME_SERVERS}
         seen = (self._resolvers, self._opens, self._seen_at)
         if seen != (wanted, opens, self._firewall.generation()):
             self._check(wanted, opens=opens)
-        # Replies into internal networks need the rule, and systemd-networkd deletes rules of others.
-        self._link.transact(_rules(inside.RTM_NEWRULE))
+        if reply_rule:  # each time, because systemd-networkd deletes other programs' rules
+            self._link.transact(_rules(inside.RTM_NEWRULE))
 
     def _check(self, wanted: set[str], *, opens: bool) -> None:
         try:
