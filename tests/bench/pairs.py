@@ -97,7 +97,14 @@ def compare(
     _print(what, unit, got, less_is_better, to_reach)
 
 
-def processor(kind: str, pairs: Mapping[str, Pair], folder: Path, rounds: int = 31, note: str = "") -> None:
+def processor(
+    kind: str,
+    pairs: Mapping[str, Pair],
+    folder: Path,
+    rounds: int = 31,
+    note: str = "",
+    to_reach: float = TO_REACH,
+) -> None:
     """Print what trips.c says of the pairs: ``kind`` "udp" or "tcp"."""
     if shutil.which("cc") is None:
         print("processor time: needs cc")
@@ -111,7 +118,7 @@ def processor(kind: str, pairs: Mapping[str, Pair], folder: Path, rounds: int = 
     lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
     got = {name: [int(ns) / 1000 for ns in line.split()] for name, line in zip(pairs, lines, strict=True)}
     head = f"{note}: " if note else ""
-    _print(f"{head}processor, {kind.upper()}, {of}", "us", got, less_is_better=True)
+    _print(f"{head}processor, {kind.upper()}, {of}", "us", got, less_is_better=True, to_reach=to_reach)
 
 
 def _print(
