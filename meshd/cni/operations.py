@@ -44,6 +44,8 @@ from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_
 from meshd.networks import networks
 from meshd.plan.ways import Way
 from meshd.runtime.cluster import Cluster
+from meshd.state import pods
+from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import LAN_DRIVERS
 
 _log = structlog.get_logger("meshd.cni")
@@ -238,6 +240,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         if call.looks:
             return records.whose(taken.inodes)
         raise
+    if pods.is_primary(found.endpoint) and not is_kubernetes(network):
+        warnings.append(f"network {network.name} was created without --kubernetes: Services can fail on it")
     for warning in warnings:
         _log.warning(warning, container=owner.container)
     try:

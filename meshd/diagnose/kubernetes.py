@@ -46,9 +46,7 @@ def checks(cluster: Cluster) -> Iterator[Check]:
 def _ordinary_networks_with_pods(cluster: Cluster) -> list[str]:
     """Name the networks without the option that are the primary network of a pod on this host."""
     local = (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me))
-    used = {
-        each.network for each in local if each.ifname == pods.PRIMARY_IFNAME and pods.namespace_of(each.name)
-    }
+    used = {endpoint.network for endpoint in local if pods.is_primary(endpoint)}
     networks = (cluster.networks[id_] for id_ in used & cluster.networks.keys())
     return sorted(network.name for network in networks if not is_kubernetes(network))
 

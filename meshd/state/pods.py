@@ -7,6 +7,8 @@ about namespaces answer the full name and never the bare one. The suffix is no t
 
 import hashlib
 
+from meshd.model import Endpoint
+
 SUFFIX = ".pod"
 PRIMARY_IFNAME = "eth0"  # of every pod; Multus gives further interfaces other names
 NAME_MAX_CHARS = 63  # of any endpoint; Kubernetes allows 253 for a pod and 63 for a namespace
@@ -25,6 +27,11 @@ def full_name(pod: str, namespace: str) -> str:
 def namespace_of(name: str) -> str:
     """Return the namespace in an endpoint's name, or "" if it is not the name of a pod."""
     return _split(name)[1]
+
+
+def is_primary(endpoint: Endpoint) -> bool:
+    """Tell whether an endpoint is the interface that Kubernetes knows a pod by."""
+    return endpoint.ifname == PRIMARY_IFNAME and bool(namespace_of(endpoint.name))
 
 
 def candidates(name: str, namespace: str) -> tuple[str, ...]:

@@ -11,6 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import conda
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from realtools import NAME as IMAGE
 from realtools import Image
 
@@ -135,7 +137,8 @@ class Kubernetes:
         host, token = self.control, secrets.token_hex(16)
         tokens, key = self.folder / "tokens.csv", self.folder / "service-account.key"
         tokens.write_text(f"{token},admin,admin,system:masters\n")
-        check(["openssl", "genrsa", "-out", str(key)])
+        private = ec.generate_private_key(ec.SECP256R1())
+        key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
         server = {"server": f"https://{host.address}:6443", "insecure-skip-tls-verify": True}
         self._write(
             self.kubeconfig.name,

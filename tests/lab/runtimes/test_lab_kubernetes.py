@@ -16,6 +16,8 @@ from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshctl.namespaces import netns
 from meshd.kernel.host import brnetfilter
+from meshd.plan.names import NAME_SERVERS, NAME_TABLE
+from tests.lab import dnssite
 from tests.lab.cnitools import Runtime
 from tests.lab.labtools import lose_state, released_package
 
@@ -33,11 +35,11 @@ class Pod:
     service_ips: list[str]
 
 
-def add_pod(lab, host, name, number, network="pods"):
+def add_pod(lab, host, name, number, namespace="shop"):
     """Attach a namespace with the arguments that containerd passes for kubelet."""
     ns = lab.container(f"pod{number}")
-    args = f"IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};K8S_POD_UID={uuid.uuid4()}"
-    result = Runtime(host, network).add(name, f"/run/netns/{ns}", args=args)
+    args = f"IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name};K8S_POD_UID={uuid.uuid4()}"
+    result = Runtime(host, "pods").add(f"pod{number}", f"/run/netns/{ns}", args=args)
     ips = [each["address"].partition("/")[0] for each in result["ips"]]
     return Pod(ns, ips, [f"10.96.0.{number}", f"fd00:96::{number}"])
 
@@ -160,6 +162,35 @@ def test_every_node_reaches_a_pod_directly_through_a_service_and_for_a_node_port
         assert source_seen(lab3.lan, lan_address, far, NODE_PORT) == node
 
 
+def test_a_bare_name_is_answered_only_inside_its_namespace(lab3, pods):
+    two, client, far = lab3.hosts[1], pods["client"], pods["far"]
+    namesake = add_pod(lab3, two, "far", 4, namespace="bank")
+    settle(lab3)
+
+    def look_up(pod, name):
+        return dnssite.ask(pod.ns, name, server=NAME_SERVERS[0])
+
+    assert look_up(client, "far") == look_up(namesake, "far.shop.pod") == far.ips[:1]
+    assert look_up(namesake, "far") == look_up(client, "far.bank.pod.pods.mesh.internal") == namesake.ips[:1]
+    assert look_up(client, "near.mesh.internal") == pods["near"].ips[:1]
+    assert look_up(namesake, "near.mesh.internal") == ["NXDOMAIN"]
+    Runtime(two, "pods").delete("pod4")
+
+
+def test_a_pod_on_an_ordinary_network_is_reported(lab3):
+    one = lab3.hosts[0]
+    runtime, args = Runtime(one, "bridge"), "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=1"
+    runtime.add("stray", f"/run/netns/{lab3.container('stray')}", args=args)
+    warning = "created without --kubernetes"
+    assert warning in one.log.read_text()
+    assert warning in one.meshctl("doctor").stdout
+    runtime.delete("stray")
+
+
+def test_a_node_has_no_routing_rule_that_would_slow_its_route_lookups_down(lab3, pods):
+    assert str(NAME_TABLE) not in lab3.hosts[0].run("ip", "rule").stdout
+
+
 def test_services_work_while_meshd_is_down_and_a_node_that_lost_its_state_keeps_its_address(lab3, pods):
     third, far = lab3.hosts[2], pods["far"]
     before = own_ips(third)
@@ -225,7 +256,7 @@ def test_a_host_of_the_released_version_refuses_the_network_and_joins_it_after_a
 def test_removal_waits_for_pods_but_not_for_a_node_that_is_down(lab3, pods):
     one, two, third = lab3.hosts
     assert "has 3 endpoints" in one.meshctl("network", "rm", "pods").stderr
-    for host, name in ((one, "client"), (one, "near"), (two, "far")):
+    for host, name in ((one, "pod1"), (one, "pod2"), (two, "pod3")):
         Runtime(host, "pods").delete(name)
     wait_for("the pods are gone", SETTLE_S, lambda: len(one.get("endpoints")) == len(lab3.hosts))
     devices = one.get("networks", "pods")["id"][:8]
