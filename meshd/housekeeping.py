@@ -12,7 +12,7 @@ import trio
 
 from meshd.addresses import space
 from meshd.config import UNDERLAY_CHECK_S, VANISHED_GRACE_S
-from meshd.endpoints import hostaccess, limits, reserved
+from meshd.endpoints import hostaccess, inherited, limits, reserved
 from meshd.endpoints.adopt import adopt
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.orphans import Orphans
@@ -84,6 +84,7 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
             await release_vanished(cluster, cluster.reconciler.vanished(now))
             await release_vanished(cluster, await never_moved(cluster, moved, since))
             _tell(cluster, PARENT_GONE, await orphans.look(cluster))
+            await inherited.refresh_all(cluster)
             reserved.expire(cluster, cluster.now())
             await finish_removals(cluster)
             await ensure_bridge(cluster)

@@ -263,6 +263,8 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     created_ms: U64 = 0
     apart: Annotated[tuple[U64, ...], msgspec.Meta(max_length=8)] = ()
+    # ipvlan l3 and l3s: the parent's addresses with prefix length, which other hosts use as gateways
+    next_hops: Annotated[tuple[Short, ...], msgspec.Meta(max_length=8)] = ()
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):

@@ -7,11 +7,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from meshd.endpoints import lan
-from meshd.endpoints.records import following
+from meshd.endpoints import inherited, lan
+from meshd.endpoints.records import following, own_item
 from meshd.endpoints.request import Attached, Wanted
 from meshd.errors import Conflict, InUse
-from meshd.model import EndpointId, Item, Kind, text_id, text_ip, text_mac
+from meshd.model import Body, EndpointId, Item, Kind, text_id, text_ip, text_mac
+from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import endpoint_fields
 from meshd.state.addresses.layout import Layout
@@ -53,24 +54,24 @@ def _sorted(words: Iterable[str]) -> str:
 
 
 async def renew_device(cluster: Cluster, found: Attached) -> Attached:
-    """Create the device anew of an endpoint that lost it with its parent (plan/host/orphans.py). Its addresses and its MAC
+    """Create the device anew of an endpoint that lost it with its parent (plan/host/orphans.py). Its addresses
     stay. Raises as ``attach`` does, and the endpoint stays as it was then."""
     id_, network, endpoint = found.id, found.network, found.endpoint
     async with cluster.locks.plugging(id_), lan.place(cluster, network, None) as where:
-        if where.mac not in (None, endpoint.mac):
-            what = (
-                f"endpoint {endpoint.name} had the MAC of its parent, and {where.parent.name} has another now"
-            )
-            raise Conflict(what, "detach it, then attach it")
         attachment = msgspec.structs.replace(
             found.attachment, parent=where.parent.name, parent_index=where.parent.index
         )
-        before = cluster.store.get(Kind.ATTACHMENT, id_)
-        if before is None:
+        before, item = cluster.store.get(Kind.ATTACHMENT, id_), own_item(cluster, id_)
+        if before is None or item is None:
             raise Conflict(f"endpoint {endpoint.name} was detached meanwhile")
-        record = following(cluster, before, attachment)
-        found = found._replace(attachment=attachment, warnings=where.warnings)
-        await lan.create(cluster, found, where, lambda: [record])
+        current = cluster.endpoints[id_]
+        endpoint = inherited.applied(current, networks.facts(network), where.parent)
+        changes: list[tuple[Item, Body]] = [
+            (before, attachment),
+            *([(item, endpoint)] if endpoint != current else []),
+        ]
+        found = found._replace(endpoint=endpoint, attachment=attachment, warnings=where.warnings)
+        await lan.create(cluster, found, where, lambda: [following(cluster, *change) for change in changes])
     await cluster.reconciler.settled()
     cluster.events.publish("endpoint-up", **endpoint_fields(cluster, id_, endpoint))
     return found

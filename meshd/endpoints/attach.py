@@ -16,7 +16,7 @@ import trio
 
 from meshd.addresses import singles, space
 from meshd.addresses.obtain import Recipient
-from meshd.endpoints import hostaccess, lan, publish
+from meshd.endpoints import hostaccess, inherited, lan, publish
 from meshd.endpoints.again import renew_device, same
 from meshd.endpoints.detach import release
 from meshd.endpoints.limits import check_ports
@@ -37,12 +37,12 @@ from meshd.model import (
 )
 from meshd.networks import encryption, networks
 from meshd.networks.removal import keep_if_in_use
-from meshd.plan import names
+from meshd.plan import lanroutes, names
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allotted, filed, known_by
 from meshd.state.networks import allowed
-from meshd.state.networks.lan import LAN_DRIVERS, article
+from meshd.state.networks.lan import LAN_DRIVERS, article, is_routed
 from meshd.state.plugged import place_of
 
 log = structlog.get_logger("meshd.attach")
@@ -63,6 +63,7 @@ async def attach(cluster: Cluster, wanted: Wanted) -> Attached:
     place = place_of(request.netns.cookie, request.ifname, wanted.owner)
     async with cluster.locks.place(place):
         network = networks.resolve(cluster, request.network)
+        await inherited.refresh(cluster, [*cluster.attachments.at(cluster.boot_id, place)])
         for there in cluster.attachments.at(cluster.boot_id, place):
             if there in cluster.endpoints:
                 found = same(cluster, there, network, wanted)
@@ -137,7 +138,7 @@ async def _reserve(
     to = Recipient(cluster, network, layout, id_)
     if facts.driver in LAN_DRIVERS:
         where = await until_recorded.enter_async_context(lan.place(cluster, network, mac))
-        mac, warnings = where.mac or mac, warnings + where.warnings
+        warnings += where.warnings
     if earlier is not None:
         allotted = earlier.allotted
     elif where is not None:
@@ -214,7 +215,12 @@ def _described(cluster: Cluster, network: Item, wanted: Wanted, reserved: _Reser
         allow=wanted.allow,
         cluster_search=request.cluster_search,
     )
-    return Attached(id_, endpoint, attachment, network, warnings=reserved.warnings)
+    facts, warnings = networks.facts(network), reserved.warnings
+    if where is not None:
+        endpoint = inherited.applied(endpoint, facts, where.parent)
+        if is_routed(facts):
+            warnings += tuple(lanroutes.advice(where.parent.name, endpoint.next_hops, endpoint.ips))
+    return Attached(id_, endpoint, attachment, network, warnings=warnings)
 
 
 async def _program(cluster: Cluster, new: Attached, pid: int) -> None:

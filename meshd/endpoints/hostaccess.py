@@ -1,7 +1,7 @@
 """The host's own endpoint on a network that was made with --host-access or --kubernetes.
 
-It has an address and a MAC like any other, and a device of its own (plan/desired.py): on an overlay a veth pair, on a macvlan
-network a macvlan, since the kernel does not let the parent reach those on it. The host has it as long as it has another endpoint
+It has an address and a MAC like any other, and a device of its own (plan/desired.py): on an overlay a veth pair, on a LAN
+a macvlan or ipvlan, since the kernel does not let the parent reach those on it. The host has it as long as it has another endpoint
 on the network. Whoever attaches or detaches sees to that, and housekeeping in case one of them was cut short.
 
 On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
@@ -14,13 +14,14 @@ import msgspec
 
 from meshd.addresses import singles
 from meshd.addresses.obtain import Recipient
-from meshd.endpoints import lan
+from meshd.endpoints import inherited, lan
 from meshd.endpoints.detach import release
 from meshd.endpoints.records import following, fresh_endpoint_id, item_of
 from meshd.errors import MeshdError
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId, Version
 from meshd.networks import encryption, networks
 from meshd.plan import names
+from meshd.plan.host.parents import Parent
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allotted
@@ -139,19 +140,32 @@ async def _create(cluster: Cluster, network: Item) -> None:
         return
     async with lan.place(cluster, network, None) as where:
         allotted = await lan.claim(to, (), where.parent)
-        await _write(cluster, network, id_, allotted, names.shim(network.id), where.parent.name)
+        await _write(cluster, network, id_, allotted, names.shim(network.id), where.parent)
 
 
 async def _write(
-    cluster: Cluster, network: Item, id_: EndpointId, allotted: Allotted, host_if: str, parent: str = ""
+    cluster: Cluster,
+    network: Item,
+    id_: EndpointId,
+    allotted: Allotted,
+    host_if: str,
+    parent: Parent | None = None,
 ) -> None:
     name, now, mac = _device(network), cluster.wall_ms(), names.endpoint_mac(id_)
     host = own_name(cluster)
     endpoint = Endpoint(
         network.id, cluster.me, host, allotted.index, allotted.ips, mac, ifname=name, created_ms=now
     )
+    if parent is not None:
+        endpoint = inherited.applied(endpoint, networks.facts(network), parent)
     attachment = Attachment(
-        cluster.boot_id, HOST_NETNS, "", ifname=name, host_if=host_if, peer_if=name, parent=parent
+        cluster.boot_id,
+        HOST_NETNS,
+        "",
+        ifname=name,
+        host_if=host_if,
+        peer_if=name,
+        parent=parent.name if parent else "",
     )
     version = Version(now, 0, cluster.me)
     told = Item(Kind.ENDPOINT, id_, version, endpoint, origin=cluster.me, seq=cluster.next_seq())

@@ -29,7 +29,7 @@ from meshd.plan.host import parents
 from meshd.plan.host.parents import Asked, Other, Parent
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.singles import Allotted
-from meshd.state.networks.lan import LAN_DRIVERS, OWN_MAC_MODES, mode_of, parent_of, vlan_of
+from meshd.state.networks.lan import LAN_DRIVERS, article, mode_of, parent_of, shares_parents_mac, vlan_of
 
 log = structlog.get_logger("meshd.lan")
 
@@ -47,10 +47,9 @@ T = TypeVar("T")
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where an endpoint's device is created. ``mac``: the parent's, where the endpoint has no MAC of its own."""
+    """Where an endpoint's device is created."""
 
     parent: Parent
-    mac: bytes | None
     warnings: tuple[str, ...] = ()
 
 
@@ -59,9 +58,10 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
     """Find and check the parent, and keep it while an endpoint is created there. Raises BadRequest, Conflict, Unavailable or
     KernelError."""
     facts = networks.facts(network)
-    own = mode_of(facts) in OWN_MAC_MODES
-    if wanted_mac is not None and not own:
-        what = f"mac: endpoints of a {facts.driver} network in mode {mode_of(facts)} have their parent's"
+    if wanted_mac is not None and shares_parents_mac(facts):
+        what = (
+            f"mac: endpoints of {article(facts.driver)} network in mode {mode_of(facts)} have their parent's"
+        )
         raise BadRequest(what, "leave --mac out")
     async with cluster.locks.lan:
         parent = await _parent(cluster, network)
@@ -74,7 +74,7 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
                 log.warning("parent", network=facts.name, warning=line)
             if not facts.host_access:
                 warnings.append(f"{facts.name}: this host and the endpoint do not reach each other")
-            yield Place(ready, None if own else ready.mac, tuple(warnings))
+            yield Place(ready, tuple(warnings))
     except BaseException:
         cluster.locks.parents[parent.name] -= 1
         if vlan_of(parent.name) is not None:
@@ -292,7 +292,7 @@ async def create(
         alias=names.container_device_alias(cluster.mark, endpoint.network.id, endpoint.id),
         parent=where.parent.index,
         mtu=facts.mtu,
-        mac=endpoint.endpoint.mac if where.mac is None else None,
+        mac=None if shares_parents_mac(facts) else endpoint.endpoint.mac,
     )
     with cluster.reconciler.making(host_if):
         async with cluster.locks.lan:

@@ -51,6 +51,7 @@ def dump(
     _in_containers(container_devices, mark, found)
     _addresses(link, devices, found)
     _routes(link, devices, found)
+    _gateway_routes(link, vxlan_port, found)
     found.ours.nexthops = dict.fromkeys(nexthops.read(link, vxlan_port))
     expected_on = {name: kernel for kernel in expected for name in kernel.links}
     _neighbours(link, devices, expected_on, found)
@@ -151,6 +152,15 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: 
             elif route.protocol != _PROTOCOL_KERNEL:
                 what = f"{text_ip(route.ip)}/{route.prefix} dev {name}"
                 _foreign(found, "route", what, "was not put there by meshd")
+
+
+def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
+    """Read the routes to other hosts' ipvlan endpoints (plan/lanroutes.py). The kernel filters by protocol."""
+    for family in _FAMILIES:
+        for route in hostroutes.read(link, family, protocol=ROUTE_PROTOCOL):
+            device = found.devices.get(route.devices[0]) if route.devices else None
+            if device and route.via and (route.protocol, route.metric) == (ROUTE_PROTOCOL, metric):
+                found.ours.routes[Route(device, route.ip, b"", via=route.via, metric=metric)] = None
 
 
 def _fdb(

@@ -27,7 +27,7 @@ from meshd.state.addresses.blocks import deal, genesis
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import NETWORKS_KEPT, Layout
 from meshd.state.networks.encrypted import OPTION
-from meshd.state.networks.lan import LAN_DRIVERS
+from meshd.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
 from meshd.state.networks.request import (
     ID,
     KIND_OF_DRIVER,
@@ -202,6 +202,12 @@ async def create_network(cluster: Cluster, request: NetworkRequest, *, builtin: 
             kernel = cluster.reconciler.in_kernel_thread
             if not await kernel(cluster.kernel.lan.supports, request.driver):
                 raise missing_feature(request.driver)
+            name = request.parent or ""
+            if len(name) > NAME_MAX_BYTES and (await kernel(cluster.kernel.lan.parent, name)).missing:
+                raise BadRequest(
+                    f"parent {name[:80]!r} cannot be an interface's name",
+                    "1 to 15 characters, or an alternative name that `ip link` shows on this host",
+                )
         network = plan_network(
             request, network_id, creator=cluster.me, created_ms=cluster.wall_ms(), networks=cluster.claims,
             hosts=cluster.hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin, vnis=vnis,

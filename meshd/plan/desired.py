@@ -13,7 +13,7 @@ import msgspec
 
 from meshd import config
 from meshd.model import HOST_NETNS, Endpoint, EndpointId, Network, NetworkId
-from meshd.plan import firewall, names, objects, tunnel
+from meshd.plan import firewall, lanroutes, names, objects, tunnel
 from meshd.plan.changes import kernels
 from meshd.plan.elements import Elements
 from meshd.plan.host.bridges import lan_link
@@ -24,7 +24,7 @@ from meshd.state.networks import routed, vips
 from meshd.state.networks.allowed import allowed
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.kubernetes import is_kubernetes
-from meshd.state.networks.lan import mode_of
+from meshd.state.networks.lan import is_routed, mode_of, shares_parents_mac
 
 Members = dict[EndpointId, Endpoint]
 """A network's endpoints, all hosts'."""
@@ -155,6 +155,8 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
     overlay = network.driver == "overlay"
     if network.driver in objects.CONTAINER_DEVICE_KINDS:
         _container_devices(part, view, local, network)
+        if is_routed(network):
+            part.kernel.routes |= dict.fromkeys(lanroutes.routes(view, members))
         return part
     if network.driver not in BRIDGED_DRIVERS or (overlay and not local):
         return part
@@ -193,7 +195,7 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
         attachment = view.attachments.get(id_)
         if attachment is not None and attachment.netns_cookie == HOST_NETNS:
             here = [view.endpoints[other] for other in local if other != id_]
-            _shim(part, view, network, view.endpoints[id_], attachment.parent, here)
+            _shim(part, view, network, id_, attachment.parent, here)
         elif attachment is not None:
             mark = names.container_device_alias(view.cluster, part.id, id_)
             name = attachment.host_if
@@ -203,23 +205,24 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
 
 
 def _shim(
-    part: Part, view: View, network: Network, mine: Endpoint, parent: str, others: Iterable[Endpoint]
+    part: Part, view: View, network: Network, id_: EndpointId, parent: str, others: Iterable[Endpoint]
 ) -> None:
-    """Add the host's own device on a macvlan network. The host reaches the LAN by the parent, but not the
+    """Add the host's own macvlan or ipvlan. The host reaches the LAN by the parent, but not the
     endpoints on that parent: each of these gets a route by this device."""
-    name, kernel = names.shim(part.id), part.kernel
+    name, kernel, mine = names.shim(part.id), part.kernel, view.endpoints[id_]
     kernel.links[name] = objects.Link(
         name,
         cast("objects.LinkKind", network.driver),
         names.alias(view.cluster, part.id),
         network_mtu(view, network),
-        mac=mine.mac,
+        mac=None if shares_parents_mac(network) else mine.mac,
         narrow=True,
         parent=parent,
         mode=mode_of(network),
     )
     source = {len(ip): ip for ip in mine.ips}
-    kernel.addrs |= _addresses(name, mine.mac, {ip: 8 * len(ip) for ip in mine.ips})
+    unique_mac = names.endpoint_mac(id_)  # for the link-local address: an ipvlan's own MAC is its parent's
+    kernel.addrs |= _addresses(name, unique_mac, {ip: 8 * len(ip) for ip in mine.ips})
     kernel.routes |= {
         objects.Route(name, ip, source[len(ip)]): None
         for other in others

@@ -111,6 +111,8 @@ class Route(msgspec.Struct, frozen=True, order=True, gc=False):
     source: bytes
     prefix: int = 0
     table: int = 0
+    via: bytes = b""  # a packed gateway; such a route is on an ipvlan's parent and has no ``source``
+    metric: int = 0  # with ``via``: the cluster's VXLAN port, which tells it from another cluster's routes
 
 
 class FdbKey(msgspec.Struct, frozen=True, order=True, gc=False):

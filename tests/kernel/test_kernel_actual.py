@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.devices import linkdump
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.rows import bymac
@@ -310,15 +311,19 @@ def test_rows_and_neighbours_are_foreign_unless_the_kernel_may_have_made_them(ma
     }
 
 
-def test_what_is_on_an_operators_bridge_is_the_hosts_own_and_no_route_is_read_for_it(netns, monkeypatch):
+def test_what_is_on_an_operators_bridge_is_the_hosts_own_and_its_routes_are_not_read(netns, monkeypatch):
     batch(
         netns, f"link add br0 type bridge\nlink set br0 alias {ALIAS}:lan\naddress add 10.0.0.1/24 dev br0\n"
     )
-    monkeypatch.delattr("meshd.kernel.rows.hostroutes.read")
+    protocols = set()
+    monkeypatch.setattr(
+        "meshd.kernel.rows.hostroutes.read", lambda *_, protocol=0: protocols.add(protocol) or []
+    )
     netns.run("nft", "table ip t { chain c { type filter hook forward priority 0; policy drop; }; }")
     with netns.call(Namespace) as netns.kernel:
         found = dump(netns)
     assert ([*found.ours.links], found.ours.addrs, found.foreign) == (["br0"], {}, [])
+    assert protocols == {ROUTE_PROTOCOL}
     assert [*map(str, found.ours.forward_chains)] == ["ip t c"]
 
 

@@ -85,7 +85,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
         note(f"network {wanted['name']} exists already, as asked")
     if wanted["driver"] in ON_THE_LAN and not wanted["host_access"]:
         what = f"a host and its own endpoints on {wanted['name']} do not reach each other: the kernel keeps them apart"
-        can_have_access = wanted["driver"] == "macvlan"
+        can_have_access = wanted.get("mode") not in ("private", "passthru")
         warn(f"{what}; --host-access gives each host a device of its own there" if can_have_access else what)
     invocation.emit(made, lambda: NETWORKS.lines(invocation, [made]))
 

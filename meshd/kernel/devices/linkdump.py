@@ -240,8 +240,8 @@ def to_link(seen: Seen, master: str | None, parent: str | None = None) -> Link |
         up=seen.up,
         narrow=all(seen.knob(at) == value for at, value in NARROW.items()),
         accept_local=all(seen.knob(at) == value for at, value in ACCEPT_LOCAL.items()),
-        parent=parent if seen.kind == "macvlan" else None,
-        mode=(seen.mode or None) if seen.kind == "macvlan" else None,
+        parent=parent if seen.kind in CONTAINER_DEVICE_KINDS else None,
+        mode=seen.mode or None,
         localnet=seen.localnet and (seen.kind == "bridge" or seen.name.startswith(names.HOST)),
         netfilter=seen.kind == "bridge" and all(number(seen.data.get(flag)) for flag in NETFILTER_FLAGS),
     )

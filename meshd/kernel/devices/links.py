@@ -8,13 +8,14 @@ from typing import NamedTuple
 
 from meshd.config import NETLINK_BATCH, NETLINK_BATCH_BYTES
 from meshd.errors import KernelError
-from meshd.kernel.devices import linkdump, linkwrite
+from meshd.kernel.devices import linkdump, linkwrite, uppers
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.linkdump import Seen
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.echoes import Echoes
 from meshd.plan import names
 from meshd.plan.changes.devices import differing, why_remake
+from meshd.plan.host.parents import mode_conflict
 from meshd.plan.objects import Link
 
 # devices in one deletion: each takes 1.2 ms so and 17 ms alone, and holds up all other changes of devices
@@ -160,6 +161,10 @@ class Links:
                 error = KernelError(
                     f"its parent {link.parent} is not on this host; made again once it is back"
                 )
+            if link.kind == "ipvlan" and parent is not None and seen is None:
+                other = uppers.ipvlan_on(self._netlink, parent.ifindex)
+                if conflict := mode_conflict(parent.name, link.mode or "", other):
+                    error = KernelError(*conflict)
             if error is not None:
                 outcome[place] = error
                 continue

@@ -208,6 +208,8 @@ def _data(link: Link, df: bool) -> _Attrs:
         # With a default VLAN the kernel stores every FDB entry twice. An operator's own bridge may need one.
         no_vlan = [] if names.is_lan_bridge(link.alias) else [("IFLA_BR_VLAN_DEFAULT_PVID", 0)]
         return [("IFLA_BR_STP_STATE", 0), ("IFLA_BR_MCAST_SNOOPING", 0), *no_vlan]
+    if link.mode is not None and link.kind == "ipvlan":
+        return [("IFLA_IPVLAN_MODE", linkdump.IPVLAN_MODES[link.mode])]
     if link.mode is not None:
         return [("IFLA_MACVLAN_MODE", link.mode)]
     return [] if link.vxlan is None else _vxlan(link.vxlan, df)

@@ -37,9 +37,20 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
     return Parent(
         **described(seen, devices.get(seen.master)),
         promiscuous=bool(seen.flags & IFF_PROMISC),
-        addresses=tuple(f"{ipaddress.ip_address(one.ip)}/{one.prefix}" for one in held if one.ip),
+        addresses=tuple(_text(one) for one in held if one.ip),
+        stable=tuple(_text(one) for one in held if _is_stable(one)),
         solicits=_solicits(held),
     )
+
+
+def _text(address: addresses.Seen) -> str:
+    return f"{ipaddress.ip_address(address.ip)}/{address.prefix}"
+
+
+def _is_stable(address: addresses.Seen) -> bool:
+    passing = addresses.IFA_F_TEMPORARY | addresses.IFA_F_DEPRECATED | addresses.IFA_F_TENTATIVE
+    lasts = len(address.ip) == 4 or not address.flags & passing  # in IPv4 the first flag means "secondary"
+    return bool(address.ip) and address.scope == addresses.SCOPE_GLOBAL and lasts
 
 
 def _find(devices: Collection[linkdump.Seen], name: str) -> linkdump.Seen | None:

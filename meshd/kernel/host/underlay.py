@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from meshd.config import MTU_DEFAULT
+from meshd.config import MTU_DEFAULT, ROUTE_PROTOCOL
 from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump
 from meshd.kernel.host import offload
@@ -129,6 +129,7 @@ def _own_prefixes(routes: Iterable[hostroutes.Seen], excluded: set[int]) -> tupl
         ipaddress.ip_network((route.ip, route.prefix), strict=False)
         for route in routes
         if route.prefix and not (route.devices and set(route.devices) <= excluded)
+        if not (route.via and route.protocol == ROUTE_PROTOCOL)  # to another host's ipvlan endpoint
     }
     kept = [n for n in networks if not (n.is_link_local or n.is_multicast or n.is_loopback)]
     return tuple(

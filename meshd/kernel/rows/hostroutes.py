@@ -17,7 +17,7 @@ ROUTE_METRIC = 7947  # of our routes to single addresses: nobody else uses it, s
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
-RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_LINK = 254, 1, 253
+RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
 
 RTMSG = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
 _NEXTHOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, hops, ifindex
@@ -33,15 +33,18 @@ def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> b
         0,
         RT_TABLE_MAIN,
         ROUTE_PROTOCOL,
-        RT_SCOPE_LINK,
+        RT_SCOPE_UNIVERSE if route.via else RT_SCOPE_LINK,
         RTN_UNICAST,
         0,
     )
     body += frames.attribute(RTA_DST, route.ip) + frames.attribute(RTA_OIF, _U32.pack(index[route.dev]))
-    body += frames.attribute(RTA_PRIORITY, _U32.pack(ROUTE_METRIC))
+    body += frames.attribute(RTA_PRIORITY, _U32.pack(route.metric or ROUTE_METRIC))
     if route.table:
         body += frames.attribute(RTA_TABLE, _U32.pack(route.table))
-    return frames.request(kind, flags, body + frames.attribute(RTA_PREFSRC, route.source))
+    body += (
+        frames.attribute(RTA_GATEWAY, route.via) if route.via else frames.attribute(RTA_PREFSRC, route.source)
+    )
+    return frames.request(kind, flags, body)
 
 
 def put(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
@@ -54,9 +57,9 @@ def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
     return [_message(RTM_DELROUTE, 0, route, index) for route in routes]
 
 
-def dump_request(family: int, table: int) -> bytes:
-    """Pack the dump request."""
-    body = RTMSG.pack(family, 0, 0, 0, 0, 0, 0, 0, 0)
+def dump_request(family: int, table: int, protocol: int = 0) -> bytes:
+    """Pack the dump request. ``protocol`` 0: routes of any protocol."""
+    body = RTMSG.pack(family, 0, 0, 0, 0, protocol, 0, 0, 0)
     return frames.request(RTM_GETROUTE, 0, body + frames.attribute(RTA_TABLE, _U32.pack(table)))
 
 
@@ -81,10 +84,10 @@ class Seen(NamedTuple):
     protocol: int
 
 
-def read(link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN) -> list[Seen]:
-    """Read the routes of an address family; ``table`` 0: of all tables. Raises KernelError."""
+def read(link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protocol: int = 0) -> list[Seen]:
+    """Read the routes of an address family. ``table``, ``protocol``: 0 for all. Raises KernelError."""
     try:
-        return parse(link.dump(dump_request(family, table)), table)
+        return parse(link.dump(dump_request(family, table, protocol)), table)
     except KernelError as error:
         if error.errno != errno.ENOENT:  # nobody has put a route into that table
             raise

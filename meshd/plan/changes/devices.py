@@ -21,6 +21,7 @@ def differing(want: Link, have: Link) -> list[str]:
         for field in FIELDS
         if (desired := getattr(want, field)) != getattr(have, field)
         and not (field in _OPTIONAL and not desired)
+        and (field, want.kind) != ("mode", "ipvlan")  # restoring it would also switch others' ipvlans
     ]
 
 
@@ -33,7 +34,7 @@ def why_remake(want: Link, have: Link) -> str:
     """Say what the kernel cannot change on an existing device, "" where it can adjust it. That is its kind; of a
     vxlan device the VNI, port and address family; of the host's own macvlan the parent and mode."""
     fixed = ["kind", "parent", "mode"] if want.parent else ["kind"]
-    told = _told(want, have, [field for field in fixed if getattr(want, field) != getattr(have, field)])
+    told = _told(want, have, [field for field in differing(want, have) if field in fixed])
     if told or want.vxlan is None or have.vxlan is None:
         return told
     fixed = [field for field in ("vni", "port") if getattr(want.vxlan, field) != getattr(have.vxlan, field)]

@@ -25,6 +25,7 @@ from meshd.plan.elements import Elements
 from meshd.plan.host.orphans import orphans
 from meshd.plan.part import Part, add_local, add_remote, has_rival, remote_rows, remove_local, remove_remote
 from meshd.plan.view import View
+from meshd.state.networks.lan import is_routed
 
 LARGE_ENDPOINTS = 20_000  # the kernel lists the rows of fewer in a fifth of a second
 
@@ -354,6 +355,8 @@ class KernelCache:
             return False
         if network_id not in view.networks or view.me not in view.hosts:
             return False
+        if is_routed(view.networks[network_id]):
+            return False  # each remote endpoint has routes
         if (
             view.networks[network_id].driver in objects.CONTAINER_DEVICE_KINDS
         ):  # remote endpoints are on the LAN: no row leads there

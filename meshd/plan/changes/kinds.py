@@ -42,6 +42,8 @@ class Kind(NamedTuple):
 def _route(route: Route) -> str:
     to = f"/{route.prefix}" if route.prefix else ""
     table = f" table {route.table}" if route.table else ""
+    if route.via:
+        return f"{text_ip(route.ip)} via {text_ip(route.via)} dev {route.dev}"
     return f"{text_ip(route.ip)}{to} dev {route.dev}{table} src {text_ip(route.source)}"
 
 

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network
 from meshd.plan.host.bridges import Card
-from meshd.state.networks.lan import mode_of
+from meshd.state.networks.lan import is_routed, mode_of
 
 MODULES = {"macvlan": "CONFIG_MACVLAN", "ipvlan": "CONFIG_IPVLAN", "vlan": "CONFIG_VLAN_8021Q"}
 FEATURES = {"macvlan": "macvlan", "ipvlan": "ipvlan", "vlan": "802.1Q VLAN devices"}
@@ -22,6 +22,7 @@ class Parent(Card, frozen=True):
     up: bool = True
     promiscuous: bool = False
     addresses: tuple[str, ...] = ()
+    stable: tuple[str, ...] = ()  # those addresses that are neither link-local nor about to expire
     solicits: Literal["yes", "soon", "no"] = "yes"
 
 
@@ -66,7 +67,7 @@ def _other_mode(asked: Asked) -> str:
 
 def _elsewhere(asked: Asked) -> str:
     """A device without addresses of a family says nothing about which subnets are on its LAN."""
-    if asked.network.options.get("check-subnet") == "no":
+    if asked.network.options.get("check-subnet") == "no" or is_routed(asked.network):
         return ""
     held = [ipaddress.ip_interface(text) for text in asked.parent.addresses]
     for subnet in asked.network.subnets:

@@ -16,14 +16,19 @@ LAN_DRIVERS = tuple(MODES)
 OWN_MAC_MODES = ("bridge", "private", "vepa")
 """Modes in which an endpoint has a MAC of its own; in the others its device has its parent's."""
 
-SHIM_MODES = ("bridge", "vepa")
-"""Modes of macvlan in which the host's own device reaches the endpoints on the same parent: by the kernel, or by a
+IPVLAN_HOST_ACCESS = "ipvlan-host-access"
+"""An option that the daemon sets. Versions that cannot give a host an ipvlan do not know it, so they leave the
+network alone."""
+
+SHIM_MODES = ("bridge", "vepa", *MODES["ipvlan"])
+"""Modes in which the host's own device reaches the endpoints on the same parent: by the kernel, or by a
 switch that sends frames back."""
 
 ROUTED_MODES = ("l3", "l3s")
 """Modes without ARP: the default route names the device alone."""
 
-PARENT = re.compile(r"[^\s/:%]{1,15}")  # dev_valid_name
+NAME_MAX_BYTES = 15  # of an interface; its alternative names may have 127
+PARENT = re.compile(r"[^\s/:%]{1,127}")
 VLAN = re.compile(r"(?P<base>.+)\.(?P<number>[0-9]{1,4})")
 VLAN_MAX = 4094
 
@@ -36,6 +41,16 @@ def article(driver: str) -> str:
 def mode_of(network: Network) -> str:
     """Return the mode that a macvlan or ipvlan network's devices have."""
     return network.options.get("mode") or MODES[network.driver][0]
+
+
+def shares_parents_mac(network: Network) -> bool:
+    """Return whether a network's endpoints have their parent's MAC instead of their own."""
+    return network.driver in LAN_DRIVERS and mode_of(network) not in OWN_MAC_MODES
+
+
+def is_routed(network: Network) -> bool:
+    """Return whether a network is an ipvlan network in mode l3 or l3s."""
+    return network.driver in LAN_DRIVERS and mode_of(network) in ROUTED_MODES
 
 
 def parent_of(network: Network) -> str | None:
@@ -79,7 +94,8 @@ def plan_options(
         raise BadRequest(f"{driver} has no mode {mode[:80]!r}", f"one of {', '.join(MODES[driver])}")
     if parent is not None and (not PARENT.fullmatch(parent) or parent in (".", "..")):
         raise BadRequest(
-            f"parent {parent[:80]!r} cannot be an interface's name", "1 to 15 characters, no /, : or space"
+            f"parent {parent[:80]!r} cannot be an interface's name",
+            "see `ip link` for its names: no /, : or space",
         )
     if parent == "lo":
         raise BadRequest("parent lo is the loopback device, which is on no LAN", "name the network card")
@@ -101,9 +117,8 @@ def asked_options(network: Network) -> dict[str, str]:
         return {key: value for key, value in network.options.items() if key != RANGE_FIRST}
     if mode_of(network) not in MODES[network.driver]:
         raise BadRequest(f"{network.driver} has no mode {mode_of(network)[:80]!r}")
-    return {
-        key: value for key, value in network.options.items() if key not in ("mode", "parent", RANGE_FIRST)
-    }
+    derived = ("mode", "parent", RANGE_FIRST, IPVLAN_HOST_ACCESS)
+    return {key: value for key, value in network.options.items() if key not in derived}
 
 
 def _check_parent(driver: str, parent: str, mode: str, others: Iterable[tuple[NetworkId, Network]]) -> None:

@@ -14,6 +14,7 @@ from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.encap import plan_mtu, plan_vni
 from meshd.state.networks.lan import (
+    IPVLAN_HOST_ACCESS,
     LAN_DRIVERS,
     MODES,
     SHIM_MODES,
@@ -137,6 +138,8 @@ def plan_network(
     options = plan_options(
         request.driver, request.parent, request.mode, request.subnets, request.options, networks.on_parent
     )
+    if request.driver == "ipvlan" and request.host_access:
+        options[IPVLAN_HOST_ACCESS] = "yes"
     check_labels(request.labels)
     _check_flags(request)
     routed.check(request.options, request.subnets, internal=request.internal)
@@ -284,7 +287,7 @@ def _check_kubernetes(request: NetworkRequest) -> None:
 def _check_flags(request: NetworkRequest) -> None:
     if request.driver != "overlay" and request.vni is not None:
         raise BadRequest(f"a {request.driver} network has no vni", "leave --vni out, or use -d overlay")
-    shim = request.driver == "macvlan" and (request.mode or MODES["macvlan"][0]) in SHIM_MODES
+    shim = request.driver in LAN_DRIVERS and (request.mode or MODES[request.driver][0]) in SHIM_MODES
     if request.driver != "overlay" and ((request.host_access and not shim) or request.broadcast):
         asked = "host access" if request.host_access and not shim else "broadcast"
         why = WHY_NOT_ASKED[asked][request.driver in LAN_DRIVERS]

@@ -395,6 +395,40 @@ def test_the_hosts_own_device_its_addresses_and_routes_are_made_seen_and_put_rig
     assert (todo, left) == ([DelLink(SHIM)], [])
 
 
+def test_routes_to_other_hosts_endpoints_are_kept_apart_from_everybody_elses(host):
+    def routed(v4, v6):
+        pairs = (packed("10.41.0.2", v4), packed("fd00:41::2", v6))
+        return Kernel(routes={Route("eth0", ip, b"", via=via, metric=4789): None for ip, via in pairs})
+
+    def gateways():
+        found = (host.ns.json("ip", "-j", "route", "get", ip) for ip in ("10.41.0.2", "fd00:41::2"))
+        return [route["gateway"] for (route,) in found]
+
+    for hops in (["192.0.2.9", "2001:db8::9"], ["192.0.2.8", "2001:db8::8"]):
+        assert brought_to(host, routed(*hops))[1] == []
+        assert gateways() == hops
+    host.ns.run("ip", "route", "add", "10.41.0.3", "via", "192.0.2.9", "metric", "4789")
+    host.ns.run("ip", "route", "add", "10.41.0.4", "via", "192.0.2.9", "proto", "109", "metric", "8472")
+    assert [type(op) for op in brought_to(host, Kernel())[0]] == [DelRoute, DelRoute]
+    assert [each["dst"] for each in host.ns.json("ip", "-j", "route", "show", "root", "10.0.0.0/8")] == [
+        "10.41.0.3",
+        "10.41.0.4",
+    ]
+
+
+@pytest.mark.guest("ipvlan")
+def test_the_hosts_own_ipvlan_never_changes_the_mode_of_another(host):
+    want = Kernel(
+        links={SHIM: Link(SHIM, "ipvlan", names.alias(MARK, NETWORK), 1500, parent="eth0", mode="l2")}
+    )
+    assert brought_to(host, want)[1] == []
+    host.ns.run("ip", "link", "add", "link", "eth0", "name", "theirs", "type", "ipvlan", "mode", "l3")
+    assert brought_to(host, want) == ([], [])
+    host.ns.run("ip", "link", "del", SHIM)
+    ((_, error),) = host.kernel.apply(diff(want, held(host), deletions=True))
+    assert "carries ipvlan theirs in mode l3" in error.what
+
+
 def test_a_shim_goes_with_its_parent_and_is_made_again_when_that_is_back(host):
     want = with_shim("192.0.2.60")
     brought_to(host, want)

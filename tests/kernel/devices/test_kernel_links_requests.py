@@ -279,7 +279,7 @@ def test_only_a_macvlan_or_ipvlan_with_an_endpoints_mark_is_its_device(here):
     marked = seen(here)["lo"]._replace(alias=alias)
     found = [linkdump.to_container_device(marked._replace(kind=kind), MARK) for kind in ("ipvlan", "veth")]
     assert found == [Link("mue0e0e0e0", "ipvlan", alias, 0), None]
-    assert linkdump.to_link(marked._replace(kind="ipvlan", data={1: b"\2\0"}), None).mode is None
+    assert linkdump.to_link(marked._replace(kind="ipvlan", data={1: b"\2\0"}), None).mode == "l3s"
 
 
 def test_a_strangers_vxlan_device_is_told_once_and_has_its_port_in_its_families(here, links):

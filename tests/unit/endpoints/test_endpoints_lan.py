@@ -10,7 +10,7 @@ import pytest
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.endpoints import hostaccess, lan
+from meshd.endpoints import hostaccess, inherited, lan
 from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach, detach_all
 from meshd.endpoints.gone import make_way
@@ -406,7 +406,7 @@ async def test_one_that_cannot_be_made_again_stays_as_it_is(autojump_clock):
     assert cluster.attachments[made.id] == made.attachment
 
 
-async def test_a_passthru_endpoint_can_be_made_again_on_its_parent_of_the_same_mac(autojump_clock):
+async def test_a_passthru_endpoint_can_be_made_again_on_a_parent_with_another_mac(autojump_clock):
     cluster = lab()
     await make(cluster, mode="passthru")
     made = await attach(cluster, ask())
@@ -414,8 +414,37 @@ async def test_a_passthru_endpoint_can_be_made_again_on_its_parent_of_the_same_m
     cluster.reconciler.lost = {made.id: WHY}
     await attach(cluster, ask())
     cluster.kernel.lan.devices["eth0"] = msgspec.structs.replace(ETH, mac=b"\x02other")
-    with pytest.raises(Conflict, match="eth0 has another now"):
-        await attach(cluster, ask())
+    assert (await attach(cluster, ask())).endpoint.mac == cluster.endpoints[made.id].mac == b"\x02other"
+
+
+async def test_records_follow_the_mac_and_addresses_of_an_ipvlans_parent(autojump_clock):
+    cluster = lab()
+    devices = cluster.kernel.lan.devices
+    devices["eth0"] = replace(ETH, stable=ETH.addresses)
+    await make(cluster, "ipvlan", mode="l3", subnets=("10.45.0.0/24",), gateways=(), host_access=True)
+    made = await attach(cluster, ask())
+    assert made.warnings[-1].endswith(f"ip route add {text_ip(made.endpoint.ips[0])} via 10.44.0.1")
+
+    def recorded():
+        return [(each.mac, each.next_hops) for each in cluster.endpoints.values()]
+
+    assert recorded() == [(ETH.mac, ETH.addresses)] * 2
+    devices["eth0"] = replace(ETH, mac=b"\x02other", stable=("10.44.0.2/24",))
+    assert (await attach(cluster, ask())).endpoint.mac == b"\x02other"
+    await inherited.refresh_all(cluster)
+    assert recorded() == [(b"\x02other", ("10.44.0.2/24",))] * 2
+    devices["eth0"] = replace(ETH, index=12)  # another device of that name
+    await inherited.refresh_all(cluster)
+    assert cluster.endpoints[made.id].mac == b"\x02other"
+
+
+async def test_a_parent_with_a_long_name_must_exist_where_the_network_is_created(autojump_clock):
+    cluster, altname = lab(), "enP65p1s0f0np0v12"
+    with pytest.raises(BadRequest, match="cannot be an interface's name"):
+        await make(cluster, parent=altname)
+    cluster.kernel.lan.devices[altname] = ETH
+    await make(cluster, parent=altname)
+    assert (await attach(cluster, ask())).attachment.parent == "eth0"
 
 
 async def test_a_passthru_endpoint_whose_container_is_gone_leaves_the_parent_to_the_next(autojump_clock):

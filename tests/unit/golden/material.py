@@ -124,6 +124,10 @@ ITEMS: dict[str, Item] = {
         Kind.ENDPOINT, SESSION, Version(1_790_000_000_001, 1, A),
         Endpoint(NET, A, "db", 5, (V4, V6), MAC, "eth0", (), (), 1_790_000_000_001, (5, 1 << 62 | 7)), origin=A, seq=20,
     ),
+    "endpoint-next-hops": Item(
+        Kind.ENDPOINT, SESSION, Version(1_790_000_000_001, 1, A),
+        Endpoint(NET, A, "db", 5, (V4, V6), MAC, "eth0", next_hops=("192.0.2.1/24", "2001:db8::1/64")), origin=A, seq=20,
+    ),
     "endpoint-apart-released": Item(
         Kind.ENDPOINT, NET, Version(1_790_000_000_001, 2, A), Released(NET, 1 << 62 | 7), dead=True, origin=A, seq=21
     ),

@@ -75,7 +75,7 @@ def test_whoever_makes_a_network_on_the_lan_is_told_what_the_kernel_keeps_apart(
     line = (
         "warning: a host and its own endpoints on blue do not reach each other: the kernel keeps them apart\n"
     )
-    assert meshctl("network", "create", "blue", "-d", "ipvlan").stderr == line
+    assert meshctl("network", "create", "blue", "-d", "macvlan", "--mode", "private").stderr == line
     assert meshctl("network", "create", "blue").stderr == ""
     macvlan = ("network", "create", "blue", "-d", "macvlan")
     assert (

@@ -176,7 +176,7 @@ REFUSED = [
     (LAN | {"mode": "l2"}, BadRequest, "macvlan has no mode 'l2'"),
     (LAN | {"driver": "ipvlan", "mode": "bridge"}, BadRequest, "ipvlan has no mode 'bridge'"),
     (LAN | {"parent": "lo"}, BadRequest, "parent lo is the loopback device, which is on no LAN"),
-    (LAN | {"parent": "a-very-long-name"}, BadRequest, "parent 'a-very-long-name' cannot be an interface's name"),
+    (LAN | {"parent": "e" * 128}, BadRequest, f"parent '{'e' * 80}' cannot be an interface's name"),
     (LAN | {"parent": "et/h0"}, BadRequest, "parent 'et/h0' cannot be an interface's name"),
     (LAN | {"parent": "eth7", "mode": "vepa"}, Conflict,
      "parent eth7 is used in macvlan mode bridge by network yard"),
@@ -283,12 +283,17 @@ def test_a_network_that_is_the_lan_may_have_the_subnet_that_hosts_route_and_says
 @pytest.mark.parametrize(
     ("driver", "flag", "words"),
     [("bridge", "host_access", "of a bridge network: its host reaches its endpoints anyway"),
-     ("ipvlan", "host_access", "of an ipvlan network: the kernel keeps a host and its own endpoints apart"),
      ("ipvlan", "broadcast", "of an ipvlan network: the LAN carries what it carries")],
 )  # fmt: skip
 def test_what_only_an_overlay_can_have_is_refused_elsewhere_with_the_reason(driver, flag, words):
     with pytest.raises(BadRequest, match=words):
         plan(driver=driver, subnets=("192.168.0.0/24",), **{flag: True})
+
+
+def test_host_access_on_ipvlan_sets_an_option_that_keeps_earlier_versions_off_the_network():
+    network = plan(driver="ipvlan", subnets=("192.168.0.0/24",), host_access=True)
+    assert network.options == {"mode": "l2", "ipvlan-host-access": "yes"}
+    assert unreadable(ID, network) == ""
 
 
 @pytest.mark.parametrize(

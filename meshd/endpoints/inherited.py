@@ -1,0 +1,59 @@
+"""Keeps the records of ipvlan and passthru endpoints in step with their parent.
+
+Such an endpoint has its parent's MAC, which an operator or a bond's failover may change. In ipvlan modes l3 and
+l3s its record also names the parent's addresses, through which other hosts route to it."""
+
+from collections.abc import Iterable
+
+import msgspec
+
+from meshd.endpoints.records import following, own_item
+from meshd.model import Endpoint, EndpointId, Network
+from meshd.plan.host.parents import Parent
+from meshd.runtime.cluster import Cluster
+from meshd.state.networks.lan import is_routed, shares_parents_mac
+
+NEXT_HOPS_PER_FAMILY = 4
+
+
+def applied(endpoint: Endpoint, network: Network, parent: Parent) -> Endpoint:
+    """Return the endpoint with the values that it inherits from its parent."""
+    if not shares_parents_mac(network):
+        return endpoint
+    return msgspec.structs.replace(endpoint, mac=parent.mac, next_hops=next_hops(network, parent))
+
+
+def next_hops(network: Network, parent: Parent) -> tuple[str, ...]:
+    """Return the parent's addresses that other hosts may use as gateways to its endpoints."""
+    usable = parent.stable if is_routed(network) else ()
+    v4, v6 = ([text for text in usable if (":" in text) == is_v6] for is_v6 in (False, True))
+    return (*v4[:NEXT_HOPS_PER_FAMILY], *v6[:NEXT_HOPS_PER_FAMILY])
+
+
+async def refresh_all(cluster: Cluster) -> None:
+    """Refresh every endpoint of this host that inherits from a parent. Raises as ``refresh`` does."""
+    for network_id in [*cluster.endpoints.networks_of(cluster.me)]:
+        network = cluster.networks.get(network_id)
+        if network is not None and shares_parents_mac(network):
+            await refresh(cluster, [*cluster.endpoints.at(network_id, cluster.me)])
+
+
+async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
+    """Rewrite the records of local endpoints whose parent has changed. Raises KernelError, Unavailable (disk)."""
+    parents: dict[str, Parent] = {}
+    for id_ in endpoint_ids:
+        attachment, endpoint = cluster.attachments.get(id_), cluster.endpoints.get(id_)
+        network = cluster.networks.get(endpoint.network) if endpoint else None
+        if attachment is None or not attachment.parent or network is None or not shares_parents_mac(network):
+            continue
+        name = attachment.parent
+        if name not in parents:
+            parents[name] = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.parent, name)
+        if parents[name].missing or attachment.parent_index not in (0, parents[name].index):
+            continue  # the device was deleted with its parent
+        async with cluster.locks.plugging(id_):
+            item = own_item(cluster, id_)
+            if item is not None and isinstance(item.body, Endpoint):
+                current = applied(item.body, network, parents[name])
+                if current != item.body:
+                    await cluster.commit([following(cluster, item, current)])
