@@ -122,6 +122,7 @@ class PlumbShape(msgspec.Struct, frozen=True):
     warnings: list[str] = []
     ways: list[Way] = []
     name_server: str = ""
+    link_local: str = ""  # added like ``addresses``, so that it need not wait for duplicate address detection
 
 
 class AttachedShape(EndpointShape, frozen=True):

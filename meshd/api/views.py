@@ -34,6 +34,7 @@ from meshd.model import (
 )
 from meshd.networks import networks
 from meshd.plan import publish
+from meshd.plan.firewall import link_local
 from meshd.plan.names import NAME_SERVERS
 from meshd.plan.ways import Way, leads_out, ways
 from meshd.runtime.cluster import Cluster
@@ -270,17 +271,20 @@ class EndpointView:
             warnings=list(found.warnings),
             ways=list(self._ways(found)),
             name_server=name_server(body, found.endpoint),
+            link_local=_link_local(body, found.endpoint),
         )
 
     def _ways(self, found: Attached) -> Iterator[Way]:
         """Give the ways out of every address in the endpoint's namespace, its own first."""
         attachments, attachment = self._cluster.attachments, found.attachment
         there = attachments.within(attachment.boot_id, attachment.netns_cookie)
-        for id_ in (found.id, *(other for other in there if other != found.id)):
-            endpoint = self._cluster.endpoints.get(id_)
-            network = self._cluster.networks.get(endpoint.network) if endpoint is not None else None
-            if endpoint is not None and network is not None:
-                yield from ways(network, endpoint, _gateways(network, endpoint), self._cluster.dns.redirected)
+        ids = (found.id, *(other for other in there if other != found.id))
+        endpoints = [each for id_ in ids if (each := self._cluster.endpoints.get(id_)) is not None]
+        for endpoint in endpoints:
+            if (network := self._cluster.networks.get(endpoint.network)) is not None:
+                shared = sum(other.network == endpoint.network for other in endpoints) > 1
+                gateways = _gateways(network, endpoint)
+                yield from ways(network, endpoint, gateways, self._cluster.dns.redirected, shared=shared)
 
 
 def _runtime(attachment: Attachment) -> tuple[str, str]:
@@ -319,6 +323,13 @@ def name_server(network: Network, endpoint: Endpoint) -> str:
     if network.driver in LAN_DRIVERS or (has_v4 and leads_out(network)):
         return ""
     return v4 if has_v4 else v6
+
+
+def _link_local(network: Network, endpoint: Endpoint) -> str:
+    """Return the link-local address to configure, or "". Devices on a LAN may share a MAC, so the kernel picks theirs."""
+    if network.driver in LAN_DRIVERS or all(len(ip) == 4 for ip in endpoint.ips):
+        return ""
+    return f"{text_ip(link_local(endpoint.mac))}/64"
 
 
 def _outward(network: Network, endpoint: Endpoint) -> list[shapes.RouteShape]:

@@ -312,8 +312,9 @@ def _plumbing(
     tables = {way.table for way in plumb.ways if way.ifname == plumb.ifname}
     copies = [route._replace(table=table) for table in tables for route in static]
     created_there = found.created and call.pid and host_if != plumb.link
+    configured = [*addresses, *([ipaddress.ip_interface(plumb.link_local)] if plumb.link_local else [])]
     steps = inside.plumb(
-        plumb.link, plumb.ifname, plumb.mtu, [(a.ip.packed, a.network.prefixlen) for a in addresses],
+        plumb.link, plumb.ifname, plumb.mtu, [(a.ip.packed, a.network.prefixlen) for a in configured],
         [*ranked, *copies],
         moved=bool(seen.ifindex or created_there),
     )  # fmt: skip

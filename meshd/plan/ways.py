@@ -6,7 +6,8 @@ not, and only who sees its namespace can tell (cli/meshctl/namespaces/plumb.py, 
 In this order, right before the main table and behind whatever rules the container has itself:
 
 1. Who answers as a server by this address answers the way the question came, also somebody on a network that the
-   container is on by another interface.
+   container is on by another interface. With two interfaces on one network, each address reaches that network's subnets
+   through its own interface; the main table would always choose the first.
 2. Everything else takes the main table's routes first, but for default routes.
 3. What has this address leaves by its network. A UDP server that names no source, as most do, is known by its port.
 
@@ -74,10 +75,13 @@ def ways(
     endpoint: Endpoint,
     gateways: Iterable[tuple[int, str | None]],
     resolvers: Sequence[str] = (),
+    *,
+    shared: bool = False,
 ) -> Iterator[Way]:
     """Yield a way for each family that the network leads out of: ``gateways``, each with its family.
 
     ``resolvers``: the addresses whose DNS queries this host redirects to its name server.
+    ``shared``: the container has another interface on the same network. Then there is a way even without a gateway.
     """
     table = TABLES + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
     udp = sorted(
@@ -88,18 +92,22 @@ def ways(
         }
     )
     mine = {4 if len(ip) == 4 else 6: text_ip(ip) for ip in endpoint.ips}
-    for version, gateway in gateways:
-        source = mine.get(version)
-        if source is None:
+    outward = dict(gateways)
+    for version, source in sorted(mine.items()):
+        prefixes = [
+            subnet.cidr for subnet in network.subnets if ipaddress.ip_network(subnet.cidr).version == version
+        ]
+        to_neighbours = [Rule(SERVERS, table, source, specific=True)] if shared else []
+        if version not in outward:
+            if shared:  # the only rule ignores the table's default route
+                yield Way(version, endpoint.ifname, table, prefixes, None, to_neighbours)
             continue
         rules = [
             Rule(SERVERS, table, source, ports=SERVER_PORTS),
+            *to_neighbours,
             Rule(SPECIFIC, MAIN, specific=True),
             Rule(OWN, table, source),
             *(Rule(OWN, table, protocol=PROTOCOLS["udp"], ports=ports) for ports in udp),
-        ]
-        prefixes = [
-            subnet.cidr for subnet in network.subnets if ipaddress.ip_network(subnet.cidr).version == version
         ]
         # A socket without a source address yet matches 0.0.0.0; for IPv6 a flag of the rule does that.
         query_rules = [
@@ -108,4 +116,4 @@ def ways(
             if (":" in resolver) == (version == 6)
             for sender in ((source, "0.0.0.0") if version == 4 else (source,))
         ]
-        yield Way(version, endpoint.ifname, table, prefixes, gateway, rules, query_rules)
+        yield Way(version, endpoint.ifname, table, prefixes, outward[version], rules, query_rules)

@@ -75,7 +75,7 @@ def _configure(wanted: dict[str, Any], index: int, inside: Netlink) -> None:
         with _ignored(errno.EAFNOSUPPORT, errno.EOPNOTSUPP):  # without IPv6 there is no link-local address
             inside.no_link_local(f"{name} cannot be kept without a link-local address", index)
     inside.set_mtu(f"{name} cannot have an MTU of {wanted['mtu']}", index, int(wanted["mtu"]))
-    for cidr in wanted["addresses"]:
+    for cidr in filter(None, [*wanted["addresses"], wanted.get("link_local")]):
         inside.add_address(f"{name} cannot have the address {cidr}", index, cidr)
     inside.up(f"{name} cannot be set up", index)
     for route in wanted["routes"]:

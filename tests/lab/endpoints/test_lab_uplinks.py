@@ -1,5 +1,6 @@
 """Published ports on a host with a second uplink that has its own routing table and an `ip rule from` for it."""
 
+import secrets
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,9 +31,9 @@ def sh(ns: str, script: str) -> None:
 
 
 @pytest.fixture
-def client(lab3: Lab, request: pytest.FixtureRequest) -> Iterator[str]:
+def client(lab3: Lab) -> Iterator[str]:
     """A client that is reachable only through the first host's second uplink, whose MTU is smaller."""
-    host, ns = lab3.hosts[0], lab3.container(f"far{abs(hash(request.node.name)) % 10000}")
+    host, ns = lab3.hosts[0], lab3.container(f"far{secrets.token_hex(2)}")
     wires.ip("-n", host.ns, "link", "add", "eth1", "mtu", "1300", "type", "veth", "peer", "eth0", "netns", ns)
     sh(ns, f"""
         ip link set lo up; ip link set eth0 up

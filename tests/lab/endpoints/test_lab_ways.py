@@ -7,6 +7,7 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
+from meshctl.lab.ping import Ping
 from tests.lab.cnitools import Runtime
 from tests.lab.endpoints.test_lab_publish import (
     BOTH,
@@ -21,7 +22,7 @@ from tests.lab.endpoints.test_lab_publish import (
     served,
     server_in,
 )
-from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork, no_ping_is_lost
 
 FAMILIES = (4, 6)
 EVERYWHERE = [(kind, where, 8080) for kind in BOTH for where in (V4, V6)]
@@ -149,3 +150,31 @@ def test_cni_gives_a_second_interface_a_way_of_its_own(lab3: Lab, new_network: N
     for runtime, ifname in ((first, "eth0"), (second, "eth1")):
         runtime.delete("c1", ifname)
     wires.ip("netns", "del", ns)
+
+
+@pytest.mark.parametrize("flags", [(), pytest.param(("--internal",), marks=pytest.mark.long)])
+def test_two_interfaces_on_one_network_both_answer(
+    lab3: Lab, attach: Attach, new_network: NewNetwork, flags: tuple[str, ...]
+) -> None:
+    here, there = lab3.hosts[:2]
+    network = new_network("--ipv6", *flags)
+    first, near, far = attach(here, network), attach(here, network), attach(there, network)
+    wires.ip("netns", "exec", first.ns, "sh", "-c", "echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter")
+    second = also_on(first, network, "--ifname", "eth1")
+    for host in (here, there):
+        host.wait_rows(first.mac, second.mac, far.mac)
+    no_ping_is_lost([(asker, target) for asker in (near, far) for target in (second, first)] + [(first, far)])
+    for address in (f"::ffff:{second.v4}", second.v6):
+        with server_in(first.ns, SERVER.replace('"::"', f'"{address}"')):
+            questions = [(kind, address.removeprefix("::ffff:"), 80) for kind in BOTH]
+            assert asked(far.ns, *questions) == [far.v6 if address == second.v6 else far.v4] * 2
+
+
+def test_two_interfaces_from_cni_on_one_network_both_answer(lab3: Lab, attach: Attach, overlay: str) -> None:
+    host, ns = lab3.hosts[0], lab3.container("cni-twice")
+    runtime, near = Runtime(host, overlay, [{"type": "meshd"}]), attach(host, overlay)
+    results = [runtime.add("c2", f"/run/netns/{ns}", ifname=name) for name in ("eth0", "eth1")]
+    addresses = [each["address"].partition("/")[0] for result in results for each in result["ips"]]
+    assert [Ping(near.ns, each, count=2, within_s=LATE_S).result().lost for each in addresses] == [0] * 4
+    for name in ("eth0", "eth1"):
+        runtime.delete("c2", name)

@@ -21,6 +21,7 @@ from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Kind
 from meshd.networks import networks
+from meshd.plan.firewall import link_local
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.cni.cni_calls import NETNS, ROOT, Runtime, address_dump, default_dump, link_answer
 from tests.unit.endpoints.test_endpoints_lan import FakeLan, make
@@ -565,6 +566,7 @@ async def test_the_interface_gets_name_mtu_and_address_and_route_of_both_familie
     told = await runtime.raw("ADD", configured())
     (attachment,) = host.attachments.values()
     addresses = [(ip_address("10.1.0.2").packed, 24), (ip_address("fd00:1::2").packed, 64)]
+    addresses += [(link_local(endpoint.mac), 64) for endpoint in host.endpoints.values()]
     routes = [
         inside.Route(ip_network(dst), ip_address(via).packed)
         for dst, via in (("0.0.0.0/0", "10.1.0.1"), ("::/0", "fd00:1::1"))
