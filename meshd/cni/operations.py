@@ -32,7 +32,7 @@ from meshd.cni.config import (
 )
 from meshd.cni.records import CniCall
 from meshd.cni.result import Given, Interface, previous, result, says
-from meshd.endpoints import publish
+from meshd.endpoints import inherited, publish
 from meshd.endpoints.attach import attach, clear_strays
 from meshd.endpoints.detach import detach, detach_ahead, detach_all_ahead
 from meshd.endpoints.gone import make_way
@@ -46,7 +46,7 @@ from meshd.plan.ways import Way
 from meshd.runtime.cluster import Cluster
 from meshd.state import pods
 from meshd.state.networks.kubernetes import is_kubernetes
-from meshd.state.networks.lan import LAN_DRIVERS
+from meshd.state.networks.lan import LAN_DRIVERS, shares_parents_mac
 
 _log = structlog.get_logger("meshd.cni")
 
@@ -207,6 +207,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     asked = wish(config, arguments(call.environment), owner.ifname, netns, owner.container)
     previous(config)
     seen = inside.seen(call.link, call.addresses, call.routes)
+    await inherited.refresh(cluster, [*cluster.attachments.owned(str(owner))])
     there = find(cluster, owner)
     if there is not None and not await _is_here(cluster, there, seen, call.cookie):
         # The container has another namespace by now, or an ADD was cut off before its link got there.
@@ -407,17 +408,19 @@ def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointI
     seen = inside.seen(call.link, call.addresses, call.routes)
     ifname = call.environment["CNI_IFNAME"]
     mac, ips, defaults = says(previous(config), call.environment.get("CNI_NETNS", ""), ifname)
+    network = cluster.networks.get(endpoint.network)
+    own_mac = network is None or not shares_parents_mac(network)  # the parent's may change at any time
     wrong: list[str] = []
     if cluster.attachments[id_].netns_cookie != call.cookie:
         wrong.append("it is attached in another namespace")
     if not seen.ifindex:
         wrong.append(f"there is no interface {ifname}")
-    elif seen.mac != endpoint.mac:
+    elif own_mac and seen.mac != endpoint.mac:
         has = f"{ifname} has MAC {text_mac(seen.mac)}, not {shown.mac}"
         wrong.append(f"{has}, and the firewall drops what it sends")
     elif not seen.up:
         wrong.append(f"{ifname} is down")
-    if mac and mac != shown.mac:
+    if own_mac and mac and mac != shown.mac:
         wrong.append(f"prevResult says MAC {mac}, not {shown.mac}")
     for text in shown.ips:
         address = ipaddress.ip_interface(text)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 from structlog.testing import CapturingLogger
 
 from meshcni import plugin
@@ -620,6 +621,20 @@ async def test_an_endpoint_on_the_lan_has_no_end_on_the_host_and_is_moved_by_its
     host.kernel.links.clear()  # the device is in the container by now
     runtime.link, runtime.addresses = link_answer(endpoint.mac), address_dump((endpoint.ips[0], 24))
     assert await runtime.code("CHECK", {"name": "yard", "prevResult": told | {"routes": []}}) == (0, "")
+
+
+async def test_an_ipvlan_endpoint_passes_check_and_a_repeated_add_after_its_parents_mac_changed(
+    autojump_clock, host, runtime
+):
+    host.kernel.lan = lan = FakeLan(host)
+    await make(host, "ipvlan")
+    told, mac = await runtime.call("ADD", {"name": "yard"}), b"\x02other"
+    (endpoint,), attachments = mine(host), dict(host.attachments)
+    lan.devices["eth0"] = replace(lan.devices["eth0"], mac=mac)
+    runtime.link, runtime.addresses = link_answer(mac), address_dump((endpoint.ips[0], 24))
+    assert await runtime.code("CHECK", {"name": "yard", "prevResult": told | {"routes": []}}) == (0, "")
+    assert (await runtime.call("ADD", {"name": "yard"}))["interfaces"][0]["mac"] == mac.hex(":")
+    assert host.attachments == attachments
 
 
 async def test_on_an_internal_network_meshd_is_the_name_server_unless_another_is_named(host, runtime):
