@@ -1,15 +1,16 @@
 """The firewall rules for IPv6 link-local addresses that containers choose themselves.
 
-An interface normally derives its link-local address from its MAC (EUI-64), and the firewall knows that address in
-advance. NetworkManager, systemd-networkd and router software pick other addresses in fe80::/64. The rules here give each
-such address to the first MAC on the network that sends from it, and drop what any other MAC sends from it or advertises
-for it. Addresses of the EUI-64 form can never be claimed, which protects the gateway and all endpoints on every host.
+An interface normally derives its link-local address from its MAC (EUI-64), and the firewall knows that
+address in advance. NetworkManager, systemd-networkd and router software pick other addresses in fe80::/64.
+The rules here give each such address to the first MAC on the network that sends from it, and drop what any
+other MAC sends from it or advertises for it. Addresses of the EUI-64 form can never be claimed, which
+protects the gateway and all endpoints on every host.
 
-The kernel records the claims by itself, also from frames that arrive through the VXLAN device, so this works while the
-daemon is down. The daemon only deletes the claims of endpoints that are gone.
+The kernel records the claims by itself, also from frames that arrive through the VXLAN device, so this
+works while the daemon is down. The daemon only deletes the claims of endpoints that are gone.
 
-Claims are per network. Not every kernel can match on a port's bridge, so the map ``scopes`` translates the port into a
-number, which the packet's mark carries from one lookup to the next."""
+Claims are per network. Not every kernel can match on a port's bridge, so the map ``scopes`` translates the
+port into a number, which the packet's mark carries from one lookup to the next."""
 
 from collections.abc import Collection, Iterable, Iterator
 
@@ -56,8 +57,8 @@ RULES = """\
 		meta mark set 0x00000000
 	}
 """
-"""Part of the bridge table. ``@nh,152,16`` is where EUI-64 puts ff:fe in the source address. The rate limit keeps one
-container from filling the sets."""
+"""Part of the bridge table. ``@nh,152,16`` is where EUI-64 puts ff:fe in the source address. The rate limit
+keeps one container from filling the sets."""
 
 
 def scope_elements(port: str, bridge: str) -> Elements:
@@ -74,7 +75,7 @@ def ended(
 ) -> Iterator[Element]:
     """Yield the elements of the claims whose endpoint or network has left this host.
 
-    ``deleted``: the elements that were just deleted. ``macs``: the MACs whose FDB entries were just deleted."""
+    ``deleted``: the elements just deleted. ``macs``: the MACs whose FDB entries were just deleted."""
     gone = {*macs, *(key_fields(each)[1] for each in deleted if each.set == "macs")}
     ports = (device(each) for each in deleted if each.set == "scopes")
     networks = {_scope(port) for port in ports if port.startswith(names.VXLAN)}

@@ -1,7 +1,7 @@
 """Checks that the systemd unit, with its own user and its sandbox, can run a Python installation.
 
-`make install` runs this file with the chosen interpreter before it creates the virtual environment, so it imports only
-the standard library and its sibling closed.py."""
+`make install` runs this file with the chosen interpreter before it creates the virtual environment, so it
+imports only the standard library and its sibling closed.py."""
 
 import os
 import sys

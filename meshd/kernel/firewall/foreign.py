@@ -1,4 +1,4 @@
-"""Reads other programs' nftables tables, and the devices between which containers' packets pass them. Blocking."""
+"""Reads other programs' nftables tables, and the devices that containers' packets use. Blocking."""
 
 import contextlib
 import errno
@@ -86,7 +86,7 @@ class Sender(NamedTuple):
 def topology() -> tuple[list[Sender], list[str]]:
     """Return the senders on this host, and the names of the devices by which their packets may leave.
 
-    A host without bridges yields one sender per family that stands for any future bridge. Raises KernelError."""
+    A host without bridges has one sender per family, for any future bridge. Raises KernelError."""
     with _socket(netlink.NETLINK_ROUTE) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
         devices = dict(socket.if_nameindex())

@@ -1,13 +1,13 @@
 """Finds forward chains of other programs that would drop our bridges' packets, and puts our accepts there.
 
-A chain is shut if it is a base chain of the forward hook (ip, ip6 or inet) whose policy is drop, or whose last rule
-drops or rejects the rest, as firewalld's does. An accept in our own tables cannot help: a drop in any chain of the hook
-is final. Docker's FORWARD asks DOCKER-USER first and leaves that to others, so the accepts go there if it exists. They
-are written as iptables-nft writes them: it shows a rule that it cannot read as one that accepts everything, and would
-restore it so. All other rules are only read.
+A chain is shut if it is a base chain of the forward hook (ip, ip6 or inet) whose policy is drop, or whose
+last rule drops or rejects the rest, as firewalld's does. An accept in our own tables cannot help: a drop
+in any chain of the hook is final. Docker's FORWARD asks DOCKER-USER first and leaves that to others, so
+the accepts go there if it exists. They are written as iptables-nft writes them: it shows a rule that it
+cannot read as one that accepts everything, and would restore it so. All other rules are only read.
 
-A table that its program owns (firewalld since 2.2) accepts no rule from meshd. There the operator has to let containers
-out, so such a chain counts as shut only while its rules really drop their outbound packets."""
+A table that its program owns (firewalld since 2.2) accepts no rule from meshd. There the operator has to
+let containers out, so such a chain counts as shut only while its rules really drop their outbound packets."""
 
 import errno
 import re
@@ -30,7 +30,7 @@ PLACES = tuple((way, f"{names.BRIDGE}*") for way in ("iifname", "oifname"))
 """One accept each: packets from and to our bridges and the host's own devices on overlays."""
 _FORMER = tuple((way, "mx*") for way in ("iifname", "oifname"))
 """Also ours, and to go: what named the host's own devices before they were called like the bridges."""
-OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can change it"
+OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can edit it"
 
 
 class ForwardAccepts:
@@ -117,7 +117,7 @@ class ForwardAccepts:
         return {chain: state for chain, state in found.items() if state.shut or state.accepts}
 
     def _outbound_drop(self, chain: dict[str, Any]) -> verdicts.Verdict | None:
-        """Return the verdict by which a chain keeps some bridge's packets from leaving by every uplink, if it does."""
+        """Return the verdict if a chain drops some bridge's packets towards every uplink."""
         table = foreign.Table(self._echoes, chain["family"], chain["table"])
         senders, uplinks = foreign.topology()
         for sender in senders:

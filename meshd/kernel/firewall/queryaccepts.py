@@ -1,10 +1,9 @@
 """Makes other firewalls accept the DNS queries that containers send to this host's name server.
 
-If another program's input chain would drop the queries, an accept rule is inserted at its head, in the form that
-iptables-nft writes. The rule names the server's address and no port, because meshd's own table lets nothing else through
-to that address (plan/firewall.py). Blocking."""
+If another program's input chain would drop the queries, an accept rule is inserted at its head, in the
+form that iptables-nft writes. The rule names the server's address and no port, because meshd's own table
+lets nothing else through to that address (plan/firewall.py). Blocking."""
 
-import errno
 from collections.abc import Iterator
 from typing import Any
 
@@ -23,7 +22,7 @@ DROPS = "drops what containers ask this host"
 def allow(echoes: Echoes, *, write: bool) -> None:
     """Insert the accept rules where they are needed, or with ``write`` false remove them.
 
-    Raises KernelError if a firewall still drops the queries. Its hint has the commands for all such firewalls."""
+    Raises KernelError if a firewall still drops the queries. Its hint has the commands to run."""
     problems = [
         (f"{program} {DROPS}", remedies.iptables_accept_queries(program)) for program in legacy.closed_input()
     ]
@@ -45,52 +44,62 @@ def allow(echoes: Echoes, *, write: bool) -> None:
 def _open(
     echoes: Echoes, chain: dict[str, Any], neighbours: list[str], *, write: bool
 ) -> list[tuple[str, str]]:
-    """Bring one input chain up to date. Return a description and a command for each family that it still drops."""
+    """Update one input chain. Return a description and a command for each family that it still drops."""
     place = ForwardChain(chain["family"], chain["table"], chain["name"])
     table = foreign.Table(echoes, place.family, place.table)
     own = table.rules(place.chain)
     ours = [rule for rule in own if rule.get("comment") == COMMENT]
-    if ours and not write:
+    if not write:
         _change(echoes, place, [f"delete rule {place} handle {rule['handle']}" for rule in ours])
     kept = str(ours) if write else ""
     for rules in table.chains.values():
         rules[:] = [rule for rule in rules if rule.get("comment") != COMMENT]
 
+    # An operator's rule that names the server counts even if its other conditions cannot be decided.
+    families = [
+        family
+        for family, server in SERVERS.items()
+        if place.family in ("inet", family) and server not in kept + str(table.chains)
+    ]
     senders, _ = foreign.topology()
-    missing = []
-    for family in SERVERS if place.family == "inet" else (place.family,):
-        asking = [each for each in senders if each.family == family] or [
-            foreign.Sender(foreign.ANY_BRIDGE, family)
-        ]
-        passes = all(
-            verdicts.judge(table.rules, chain, query).accepted
-            for sender in asking
-            for query in _queries(sender)
-        )
-        # An operator's rule that names the server counts even if its other conditions cannot be decided.
-        if not passes and SERVERS[family] not in kept + str(table.chains):
-            missing.append(family)
-
-    what, owned = f"chain {place} {DROPS}", False
-    if write and missing:
-        rule = f'insert rule {place} iifname "{BRIDGE}*" {{}} daddr {{}} counter accept comment "{COMMENT}"'
+    dropped = [family for family in families if not _passes(table, chain, family, senders)]
+    what, owned = f"chain {place} {DROPS}", foreign.is_owned(place.family, place.table)
+    if owned:
+        what += ", and only the program that owns its table can change it"
+    elif write:
+        # The prediction skips rules that it cannot decide, so a default-deny chain gets the rules anyway.
+        denies = chain.get("policy") == "drop" or any(map(verdicts.ends_all, own[-1:]))
         try:
-            _change(echoes, place, [rule.format(family, SERVERS[family]) for family in missing])
+            _change(echoes, place, [_accept(place, each) for each in (families if denies else dropped)])
         except KernelError as error:
-            owned = error.errno == errno.EPERM
-            what = f"{what}, and only the program that owns its table can change it" if owned else error.what
+            what = error.what
         else:
             return []
     unknown_owner = owned and place.table != remedies.FIREWALLD
     return [
         (what, "" if unknown_owner else remedies.accept_queries(place, family, neighbours))
-        for family in missing
+        for family in dropped
         if any(sender.family == family for sender in senders)
     ]
 
 
+def _passes(table: foreign.Table, chain: dict[str, Any], family: str, senders: list[foreign.Sender]) -> bool:
+    """Predict whether a chain accepts the queries of one family from every bridge."""
+    asking = [each for each in senders if each.family == family]
+    return all(
+        verdicts.judge(table.rules, chain, query).accepted
+        for sender in asking or [foreign.Sender(foreign.ANY_BRIDGE, family)]
+        for query in _queries(sender)
+    )
+
+
+def _accept(place: ForwardChain, family: str) -> str:
+    match = f'iifname "{BRIDGE}*" {family} daddr {SERVERS[family]}'
+    return f'insert rule {place} {match} counter accept comment "{COMMENT}"'
+
+
 def _queries(sender: foreign.Sender) -> Iterator[verdicts.Packet]:
-    """Describe a query over each transport as an input chain sees it, after the redirect to the server's port."""
+    """Describe a UDP and a TCP query as an input chain sees them, after the redirect to the server."""
     for protocol in ("udp", "tcp"):
         yield {
             **sender.packet(l4proto=protocol),
@@ -103,4 +112,5 @@ def _queries(sender: foreign.Sender) -> Iterator[verdicts.Packet]:
 
 
 def _change(echoes: Echoes, place: ForwardChain, lines: list[str]) -> None:
-    nfttool.run(echoes, ["-f", "-"], "\n".join(lines) + "\n", about=f"chain {place} {DROPS}")
+    if lines:
+        nfttool.run(echoes, ["-f", "-"], "\n".join(lines) + "\n", about=f"chain {place} {DROPS}")

@@ -1,4 +1,4 @@
-"""The commands with which an operator lets containers through a firewall that meshd cannot or may not change."""
+"""The commands that let containers through a firewall that meshd cannot or may not change."""
 
 from collections.abc import Collection
 
@@ -13,7 +13,7 @@ SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 def trust_bridges(*, outranked: bool = False) -> str:
     """Return the commands that put meshd's bridges into firewalld's trusted zone, now and permanently.
 
-    ``outranked``: another zone claims the containers by source address, which takes precedence over an interface."""
+    ``outranked``: another zone matches the containers by source address, which beats an interface."""
     add = f"--zone=trusted --add-interface={BRIDGE}+"
     if not outranked:
         return f"firewall-cmd --permanent {add} && firewall-cmd {add}"

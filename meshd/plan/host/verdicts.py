@@ -1,7 +1,7 @@
-"""Predicts what another program's nftables chain does with a packet, from the rules as ``nft -j list`` prints them.
+"""Predicts what another program's nftables chain does with a packet, from its rules in nft's JSON form.
 
-Jumps, gotos and verdict maps are followed. A rule with a condition that cannot be decided (a named set, a rate limit, an
-iptables extension, a field that the packet leaves open) is taken not to match."""
+Jumps, gotos and verdict maps are followed. A rule with a condition that cannot be decided (a named set, a
+rate limit, an iptables extension, a field that the packet leaves open) is taken not to match."""
 
 import functools
 import ipaddress

@@ -1,12 +1,13 @@
 """Which input chains of other firewalls get an accept for DNS queries."""
 
+import contextlib
 import errno
 import re
 
 import pytest
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import legacy, nfttool, queryaccepts
+from meshd.kernel.firewall import foreign, legacy, nfttool, queryaccepts
 from meshd.kernel.netlink.echoes import Echoes
 from tests.kernel.scripted import refusal
 
@@ -63,21 +64,21 @@ def test_a_legacy_table_that_drops_queries_is_named_though_nftables_takes_them(n
 
 def test_a_chain_that_refuses_the_accept_is_named_with_the_reason(netns, monkeypatch):
     netns.run("nft", f"table ip t {{ chain one {{ {SHUT} }}; }}")
-    run, errors = nfttool.run, [errno.EPERM, errno.EINVAL]
+    run = nfttool.run
 
     def read_only(echoes, arguments, script="", **more):
         if script:
-            raise refusal(errors.pop(0))
+            raise refusal(errno.EINVAL)
         return run(echoes, arguments, **more)
 
     monkeypatch.setattr(nfttool, "run", read_only)
-    for words, hint in (
-        ("chain ip t one drops .* owns its table", "let that program"),
-        ("EINVAL", "nft "),
-    ):
-        with pytest.raises(KernelError, match=words) as refused:
-            allow(netns)
-        assert refused.value.hint.startswith(hint)
+    with pytest.raises(KernelError, match="EINVAL") as refused:
+        allow(netns)
+    assert refused.value.hint.startswith("nft ")
+    monkeypatch.setattr(foreign, "is_owned", lambda *_: True)
+    with pytest.raises(KernelError, match=r"chain ip t one drops .* owns its table") as refused:
+        allow(netns)
+    assert refused.value.hint.startswith("let that program")
     netns.run("nft", f"add rule ip t one {V4} accept")
     allow(netns)  # nothing is left to write
 
@@ -128,8 +129,16 @@ def test_jumps_are_followed_with_the_name_and_address_of_each_bridge(netns):
                 chain one {{ {INPUT} jump zones; reject; }}
             }}
         """)  # fmt: skip
+        with contextlib.nullcontext() if passes else pytest.raises(KernelError):
+            allow(netns, write=False)
         allow(netns)
-        assert accepts(netns) == ({} if passes else {"one": [V4]}), rules
+        assert accepts(netns) == {"one": [V4]}, rules
+
+
+def test_a_drop_behind_a_jump_gets_an_accept_too(netns):
+    netns.run("nft", f"table ip t {{ chain site {{ drop; }}; chain one {{ {INPUT} jump site; }}; }}")
+    allow(netns)
+    assert accepts(netns) == {"one": [V4]}
 
 
 def test_both_accepts_go_from_behind_the_operators_own(netns):

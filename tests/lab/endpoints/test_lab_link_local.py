@@ -1,4 +1,4 @@
-"""IPv6 link-local addresses of containers: usable from the start, and free to choose unless a neighbour has them."""
+"""Containers' link-local addresses: usable at once, and free to choose unless a neighbour has them."""
 
 import json
 

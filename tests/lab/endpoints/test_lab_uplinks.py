@@ -1,4 +1,4 @@
-"""Published ports on a host with a second uplink that has its own routing table and an `ip rule from` for it."""
+"""Published ports on a host with a second uplink that has its own routing table and rule."""
 
 import secrets
 import subprocess
@@ -42,7 +42,8 @@ def client(lab3: Lab) -> Iterator[str]:
         ip route add {SECOND[0]} dev eth0 src {CLIENT[0]}; ip route add {SECOND[1]} dev eth0 src {CLIENT[1]}
     """)  # fmt: skip
     sh(host.ns, f"""
-        ip link set eth1 up; echo 2 >/proc/sys/net/ipv4/conf/eth1/rp_filter; echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter
+        ip link set eth1 up
+        echo 2 >/proc/sys/net/ipv4/conf/eth1/rp_filter; echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter
         ip address add {SECOND[0]}/24 dev eth1; ip address add {SECOND[1]}/64 dev eth1 nodad
         ip route add default via 198.51.100.254 table 100; ip route add default via 2001:db8:2::fe table 100
         ip rule add from {SECOND[0]} lookup 100; ip -6 rule add from {SECOND[1]} lookup 100
