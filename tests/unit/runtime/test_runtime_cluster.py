@@ -75,6 +75,8 @@ class Quiet:
 
 
 class Silent:
+    trouble = None
+
     def changed(self, *_):
         pass
 
@@ -83,6 +85,9 @@ class Silent:
 
     def tunnel_barrier_fault(self):
         return ""
+
+    def failures(self):
+        return {}
 
     def tunnel_unanswered(self):
         return frozenset()
@@ -154,11 +159,11 @@ async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_lea
 
 
 async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
-    odd = Item(9, ME, Version(0, 1, PEER), Opaque(b"\xa3new"))
+    odd = Item(31, ME, Version(0, 1, PEER), Opaque(b"\xa3new"))
     views = [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)]
     cluster.node._take(odd, PEER, cluster.now())
     cluster.gossip.pump()
-    assert cluster.store.get(9, ME) == odd
+    assert cluster.store.get(31, ME) == odd
     assert [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)] == views
     assert health(cluster) == []
     await cluster._disk.flush()
