@@ -15,6 +15,9 @@ COMMAND_S = 180
 RESOLVER = wires.address(wires.GATEWAY_NUMBER)  # nothing answers there: meshd does, for the cluster's names
 
 INIT = """
+# Nomad would find the machine's cgroups in the mount table, even though other mounts cover them.
+for _ in $(grep ' /sys ' /proc/self/mounts | cut -d' ' -f2); do umount --lazy /sys; done
+mount -t sysfs sysfs /sys
 for folder in /run/netns /dev/shm /var/lib/containers /var/tmp; do
   mkdir -p $folder; mount -t tmpfs own $folder
 done
@@ -62,7 +65,7 @@ def runtime_host(host: Host, programs: Path | None = None, **variables: str) -> 
     use_resolv_conf(host, f"nameserver {RESOLVER}\n", until=RESOLVER)
     path = host.environment()["PATH"]
     environment = {"PATH": f"{programs}:{path}" if programs else path, "HOME": "/run/home", **variables}
-    unshare = ("unshare", "--mount", "--pid", "--mount-proc", "--kill-child")
+    unshare = ("unshare", "--mount", "--propagation=private", "--pid", "--mount-proc", "--kill-child")
     with subprocess.Popen(host.argv(*unshare, "sh", "-ec", INIT), stdout=subprocess.PIPE, text=True) as outer:
         try:
             assert outer.stdout.readline() == "ready\n"

@@ -1,0 +1,155 @@
+"""podman 5 with netavark, used as docs/podman.md says."""
+
+import re
+from contextlib import ExitStack
+
+import conda
+import pytest
+from realtools import NAME as IMAGE
+from runtimehost import runtime_host, wait_for_port
+
+from meshctl.lab.host import wait_for
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(conda.INSTALL_TIMEOUT_S + 300)]
+
+CONTAINERS_CONF = """
+[containers]
+cgroups = "disabled"
+default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
+log_driver = "k8s-file"
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+runtime = "crun"
+runtimes.crun = ["{prefix}/bin/crun"]
+conmon_path = ["{prefix}/bin/conmon"]
+helper_binaries_dir = ["{prefix}/lib/podman", "{prefix}/bin"]
+infra_image = "{image}"
+[network]
+firewall_driver = "nftables"
+network_config_dir = "/etc/containers/networks"
+"""
+STORAGE_CONF = """
+[storage]
+driver = "vfs"
+graphroot = "/var/lib/containers/storage"
+runroot = "/run/containers/storage"
+"""
+ENVIRONMENT = {  # conda-forge's build looks for these files in its own prefix
+    "CONTAINERS_CONF": "/etc/containers/containers.conf",
+    "CONTAINERS_STORAGE_CONF": "/etc/containers/storage.conf",
+    "CONTAINERS_REGISTRIES_CONF": "/dev/null",
+}
+
+
+def serve(on, name, flags):
+    """Start a container whose web page is its name."""
+    on(
+        f"podman run -d --name {name} {flags} {IMAGE} sh -c 'echo {name} >/tmp/index.html; exec httpd -f -h /tmp'"
+    )
+
+
+def wait_for_page(on, container, url, page):
+    line = f"podman exec {container} busybox timeout 4 wget -qO- {url}"
+    wait_for(f"{container} gets {page} from {url}", 60, lambda: on.attempt(line) == (0, page))
+
+
+def addresses(on, container):
+    return re.findall(r"inet6? (\S+)/\d+ scope global", on(f"podman exec {container} ip -o address"))
+
+
+@pytest.fixture(scope="module")
+def hosts(lab, image):
+    """Two hosts with the network blue. The container `peer` runs on the second."""
+    prefix = conda.install("podman", "podman=5.8", "netavark=1.17", "crun")
+    with ExitStack() as stack:
+        both = [stack.enter_context(runtime_host(host, prefix / "bin", **ENVIRONMENT)) for host in lab.hosts]
+        for on in both:
+            on("rm -rf /etc/containers; mount -t cgroup2 -o ro none /sys/fs/cgroup")
+            on.write(ENVIRONMENT["CONTAINERS_CONF"], CONTAINERS_CONF.format(prefix=prefix, image=IMAGE))
+            on.write(ENVIRONMENT["CONTAINERS_STORAGE_CONF"], STORAGE_CONF)
+            on.write("/etc/containers/policy.json", '{"default": [{"type": "insecureAcceptAnything"}]}')
+            on(f"podman load -q -i {image.archive}; meshctl netavark install")
+            on("podman network create -d meshd --subnet 10.60.0.0/24 blue")
+            lab.hosts[1].wait_network("blue")
+        both[0]("podman network create -d meshd --subnet 10.66.0.0/24 --subnet fd66::/64 six")
+        serve(both[1], "peer", "--network blue")
+        yield both
+
+
+@pytest.fixture
+def on(hosts):
+    """The first host. Removing its containers after the test must leave no endpoint."""
+    yield hosts[0]
+    hosts[0]("podman pod rm -fa -t0; podman rm -fa -t0")
+    wait_for("all endpoints are gone", 30, lambda: not hosts[0].endpoints())
+
+
+@pytest.mark.conforms("podman 5", "run", "end", "names", "address, MAC, alias, port")
+def test_a_container_has_its_names_and_port_also_after_a_restart(lab, hosts, on):
+    serve(on, "web", f"--network blue -p 8080:80 --network-alias www --network-alias {'x' * 64}")
+    wait_for_port(lab, on.host, 8080, "web")
+    wait_for_page(on, "web", "peer", "peer")
+    on("podman restart -t0 web")
+    wait_for_port(lab, on.host, 8080, "web")
+    wait_for_page(hosts[1], "peer", "www", "web")
+
+
+def test_a_pod_has_its_name_and_port(lab, hosts, on):
+    on("podman pod create --name shop --share-parent=false --network blue -p 8080:80")
+    serve(on, "till", "--pod shop")
+    wait_for_port(lab, on.host, 8080, "till")
+    wait_for_page(hosts[1], "peer", "shop", "till")
+
+
+def test_network_reload_keeps_a_fixed_address_and_the_port(lab, on):
+    serve(on, "db", "--network six --ip 10.66.0.9 -p 8080:80")
+    on("podman network reload db")
+    assert addresses(on, "db") == ["10.66.0.9", "fd66::9"]
+    wait_for_port(lab, on.host, 8080, "db")
+
+
+@pytest.mark.parametrize("other", ["podman", "six"])
+@pytest.mark.parametrize(("ours", "its"), [("eth0", "eth1"), ("eth1", "eth0")])
+def test_beside_another_network_route_port_and_names_are_the_same_at_each_start(lab, on, other, ours, its):
+    serve(
+        on, "web", f"--network blue:interface_name={ours} --network {other}:interface_name={its} -p 8080:80"
+    )
+    for _ in range(4):  # netavark's order is random
+        assert " dev eth0 " in on("podman exec web ip route get 192.0.2.99")
+        wait_for_port(lab, on.host, 8080, "web")
+        wait_for_page(on, "web", "peer", "peer")
+        on("podman restart -t0 web")
+
+
+def test_the_port_outlasts_the_network_that_published_it(lab, on):
+    serve(on, "web", "--network blue -p 8080:80")
+    on("podman network connect six web; podman network disconnect blue web")
+    wait_for_port(lab, on.host, 8080, "web")
+
+
+def test_options_are_honoured(on):
+    on(
+        "podman network create -d meshd --subnet 10.68.0.0/24 -o mtu=1300 -o metric=7 --route 10.9.0.0/16,10.68.0.9 own"
+    )
+    serve(on, "vpn", "--network own:allow=forwarding --dns 192.0.2.53")
+    inside = on("podman exec vpn sh -c 'ip link; ip route; cat /etc/resolv.conf'")
+    for expected in ("mtu 1300", "metric 7", "10.9.0.0/16 via 10.68.0.9", "nameserver 192.0.2.53"):
+        assert expected in inside
+    assert [each["allow"] for each in on.endpoints()] == [["forwarding"]]
+
+
+@pytest.mark.parametrize(
+    ("flag", "error"),
+    [
+        ("-o encrypted=true", "its option encrypted is not set, not true"),
+        ("--internal", "it is not internal"),
+        ("--dns 192.0.2.53", "does not support --dns"),
+        ("--interface-name br7", "does not support --interface-name"),
+        ("--ipam-driver dhcp", "does not support --ipam-driver dhcp"),
+    ],
+)
+def test_an_option_that_the_network_does_not_meet_is_refused(on, flag, error):
+    status, output = on.attempt(f"podman network create -d meshd -o network=blue {flag} other")
+    assert status
+    assert error in output
