@@ -6,12 +6,17 @@ only, so it goes to the endpoint with the lowest interface number, whichever was
 
 from collections.abc import Sequence
 
+import structlog
+
 from meshd.cni.routes import rank
 from meshd.endpoints import amend, publish
-from meshd.model import EndpointId
+from meshd.errors import MeshdError
+from meshd.model import EndpointId, text_id
 from meshd.networks import networks
 from meshd.plan.publish import Publication, readable
 from meshd.runtime.cluster import Cluster
+
+log = structlog.get_logger("meshd.cni")
 
 
 def not_published_by(
@@ -32,9 +37,15 @@ async def take_over(
 
 
 async def hand_on(cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId]) -> None:
-    """Move the ports of an endpoint that is about to be detached to the best sibling that can have them."""
-    for sibling in sorted(_live(cluster, siblings), key=lambda each: _order(cluster, each)):
-        await _move(cluster, id_, sibling, _published(cluster, id_))
+    """Move the ports of an endpoint that is about to be detached to the best sibling that can have them.
+
+    A failure is only logged, because a DEL must succeed even on a full disk.
+    """
+    try:
+        for sibling in sorted(_live(cluster, siblings), key=lambda each: _order(cluster, each)):
+            await _move(cluster, id_, sibling, _published(cluster, id_))
+    except MeshdError as error:
+        log.warning("published ports end with their network", endpoint=text_id(id_), error=error.what)
 
 
 async def _move(

@@ -6,6 +6,7 @@ import json
 import pytest
 
 from meshd.cni.config import NETAVARK
+from meshd.errors import Unavailable
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.cni.cni_calls import Runtime, default_dump, link_answer
@@ -63,6 +64,17 @@ async def test_podmans_ports_outlast_a_disconnect_if_another_network_has_their_f
     await runtime.call("ADD", podman("six", *ports), ifname="eth2")
     await runtime.call("DEL", podman("blue", *ports))
     assert published(host) == {"eth2": ("8080:80/tcp",)}
+
+
+async def test_a_disconnect_succeeds_even_if_the_ports_cannot_be_moved(host, runtime, monkeypatch):
+    async def disk_full(*_):
+        raise Unavailable("the disk is full")
+
+    for number, network in enumerate(("blue", "four")):
+        await runtime.call("ADD", podman(network, PORT), ifname=f"eth{number}")
+    monkeypatch.setattr("meshd.endpoints.amend.redistribute_ports", disk_full)
+    await runtime.call("DEL", podman("blue", PORT))
+    assert [each.ifname for each in host.endpoints.values()] == ["eth1"]
 
 
 async def test_the_ports_of_other_runtimes_end_with_their_network(host, runtime):
