@@ -14,6 +14,7 @@ from meshctl.errors import Failed
 TEXT_OPTIONS = ("driver", "parent", "mode")
 NUMBER_OPTIONS = ("mtu", "vni")
 SWITCH_OPTIONS = ("host-access", "broadcast")
+DOCKER_MTU = "com.docker.network.driver.mtu"  # as Compose files have it
 LOCAL_OPTIONS = ("network", "metric")  # stored in podman's record, not in the cluster's network
 
 SWITCHES = {"": True, "yes": True, "true": True, "no": False, "false": False}
@@ -95,7 +96,9 @@ def _request(wanted: dict[str, Any], name: str) -> dict[str, Any]:
         "options": {},
     }
     for key, value in (wanted.get("options") or {}).items():
-        if key in TEXT_OPTIONS:
+        if key == DOCKER_MTU:
+            request["mtu"] = _number(key, value)
+        elif key in TEXT_OPTIONS:
             request[key] = value
         elif key in NUMBER_OPTIONS:
             request[key] = _number(key, value)

@@ -164,6 +164,7 @@ def test_info_needs_no_input_and_no_daemon(ask):
     [
         ({"internal": True}, {"internal": True}),
         ({"ipv6_enabled": True}, {"ipv6": True}),
+        ({"options": {"com.docker.network.driver.mtu": "1300"}}, {"mtu": 1300}),
         ({"options": {"mtu": "1300", "host-access": "true"}}, {"mtu": 1300, "host_access": True}),
         ({"subnets": [{"subnet": "10.1.0.0/24"}]}, {"subnets": ["10.1.0.0/24"]}),
         (
