@@ -117,7 +117,7 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
 
 def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: Dump) -> None:
     everything = addresses.read(link)
-    told = any(address.protocol is not None for address in everything)
+    told = addresses.reports_protocols(everything)
     for address in everything:
         device = devices.get(address.ifindex)
         if device is None or (address.scope == addresses.SCOPE_LINK and address.protocol != ROUTE_PROTOCOL):

@@ -3,6 +3,7 @@
 Consecutive ops on rows, addresses and routes travel together, many in a send. Deleting what is gone is a success. A
 failed op does not stop the others."""
 
+import contextlib
 import errno
 import itertools
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -21,12 +22,14 @@ from meshd.kernel.rows.messages import MESSAGES, Index, RunPacker
 from meshd.plan import linklocal
 from meshd.plan.changes import kinds
 from meshd.plan.changes.ops import (
+    DelAddr,
     DelElement,
     Delete,
     DelFdb,
     DelLink,
     DelNexthop,
     Op,
+    PutAddr,
     PutElement,
     PutFdb,
     PutForwardAccepts,
@@ -37,7 +40,7 @@ from meshd.plan.changes.ops import (
     SetFirewall,
 )
 from meshd.plan.changes.tracked import doubt, made_anew
-from meshd.plan.objects import FdbKey, FdbTarget
+from meshd.plan.objects import Addr, FdbKey, FdbTarget
 
 RUN_ROWS = 200
 """Alike rows in a send. Each row of a VXLAN device takes per-CPU memory, of which the kernel has enough ready for a few
@@ -180,6 +183,8 @@ class Applier:
         for (kind, group), on in zip(groups, devices, strict=True):
             known: list[Any] = group if index.keys() >= set(on) else _on_devices(group, on, index, failures)
             sent += known
+            if kind is PutAddr:
+                self._delete_unmarked([op.key for op in known], index)
             if MESSAGES[kind].run is not None and len(known) >= RUN_ROWS:
                 answers += self._netlink.transact(messages)
                 messages = []
@@ -199,6 +204,12 @@ class Applier:
                 failures.append((op, _about(op, error)))
         if taken:
             self._replace(taken, index, failures)
+
+    def _delete_unmarked(self, addrs: Sequence[Addr], index: Index) -> None:
+        """Delete other programs' copies of addresses that are about to be added with our protocol."""
+        with contextlib.suppress(KernelError):  # the next comparison finds the address still missing
+            ops = [DelAddr(addr) for addr in addresses.unmarked(self._netlink, addrs, index)]
+            self._netlink.transact(self._noted(DelAddr, ops, index))
 
     def _in_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
         """Carry out PutRows. What the kernel does not take at once is tried again as single ops, which find out why."""

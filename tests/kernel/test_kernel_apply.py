@@ -108,7 +108,14 @@ DAMAGE = {
     "a local row moved": ["bridge fdb replace {local} dev {vxlan} master static"],
     "a local row as the bridge's own": ["bridge fdb replace {local} dev {veth} master permanent"],
     "a neighbour changed": ["ip neigh replace 10.77.0.3 lladdr 02:00:00:00:00:66 dev {bridge} nud permanent"],
-    "all rows": ["bridge fdb flush dev {vxlan} self", "ip neigh flush dev {bridge} nud all"],
+    "an address added again by hand": [
+        "ip addr del 10.77.0.1/24 dev {bridge}",
+        "ip addr add 10.77.0.1/24 dev {bridge}",
+    ],
+    "a self row and all neighbours": [
+        "bridge fdb del {remote} dev {vxlan} self",
+        "ip neigh flush dev {bridge} nud all",
+    ],
 }
 
 

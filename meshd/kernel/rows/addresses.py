@@ -73,6 +73,26 @@ def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[Seen]:
     return [*dict.fromkeys(parse(link.dump(dump_request(family), settled=False)))]
 
 
+def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]) -> list[Addr]:
+    """Return those IPv4 ``addrs`` that another program has already added. Raises KernelError.
+
+    Before Linux 6.4, replacing an IPv4 address keeps its protocol, so such an address must be deleted first."""
+    found = []
+    for addr in addrs:
+        if len(addr.ip) == 4:
+            on_device = _IFADDRMSG.pack(socket.AF_INET, 0, 0, 0, index[addr.dev])
+            there = parse(link.dump(frames.request(RTM_GETADDR, 0, on_device), settled=False))
+            wanted = (index[addr.dev], addr.ip, addr.prefix)
+            if any(seen[:3] == wanted and seen.protocol != ROUTE_PROTOCOL for seen in there):
+                found.append(addr)
+    return found if found and reports_protocols(read(link)) else []
+
+
+def reports_protocols(everything: Iterable[Seen]) -> bool:
+    """Return whether the kernel reports who added an address, judging by all addresses of the namespace."""
+    return any(seen.protocol is not None for seen in everything)
+
+
 def parse(chunks: Iterable[bytes]) -> list[Seen]:
     """Read a dump."""
     return [
