@@ -14,7 +14,7 @@ from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
 from meshd.plan.host.parents import Upper
 
 ARPHRD_ETHER = 1
-IFF_LOOPBACK, IFF_LOWER_UP = 0x8, 0x10000
+IFF_LOOPBACK = 0x8
 SYSFS = Path("/sys/class/net")
 IFLA_TXQLEN = 13
 
@@ -23,7 +23,7 @@ def described(seen: linkdump.Seen, master: linkdump.Seen | None) -> dict[str, An
     """Return what a Card says of a device without looking at others but its master."""
     return {
         "name": seen.name, "index": seen.ifindex, "kind": seen.kind, "alias": seen.alias, "mtu": seen.mtu, "mac": seen.mac,
-        "up": seen.up, "carrier": bool(seen.flags & IFF_LOWER_UP), "loopback": bool(seen.flags & IFF_LOOPBACK),
+        "up": seen.up, "carrier": bool(seen.flags & linkdump.IFF_LOWER_UP), "loopback": bool(seen.flags & IFF_LOOPBACK),
         "ethernet": seen.hardware == ARPHRD_ETHER, "wireless": (SYSFS / seen.name / "phy80211").exists(),
         "master": master.name if master else "", "master_kind": master.kind if master else "",
     }  # fmt: skip

@@ -60,6 +60,8 @@ class Links:
         as_port = found[port].port if port in found else None
         if as_port is None:
             return True
+        if not found[port].flags & linkdump.IFF_LOWER_UP:
+            return False  # until that work is done, a new port counts as forwarding even without a carrier
         state = linkdump.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
 

@@ -49,7 +49,6 @@ RTPROT_KERNEL = 2
 FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes precedence
 RULE_PRIORITY = 53  # that of the name server's rule, so the default priority of later rules stays as it is
 SINK_MTU = 65535  # a smaller one would make VXLAN tell containers to lower their path MTU
-IFF_LOWER_UP = 0x10000
 
 _U32 = struct.Struct("=I")
 _PUT = frames.CREATE | frames.REPLACE
@@ -69,7 +68,7 @@ class Barrier:
             (RT_TABLE_MAIN, RTN_UNICAST, device): MAIN_ROUTE,
             (LOCAL_TABLE, RTN_UNICAST, device): LOCAL_ROUTE,
         }
-        if sink is not None and _is_sink(sink) and sink.flags & IFF_LOWER_UP:
+        if sink is not None and _is_sink(sink) and sink.flags & linkdump.IFF_LOWER_UP:
             parts[LOCAL_TABLE, RTN_UNICAST, sink.ifindex] = SINK
         found = {parts[route] for route in self._routes(want.prefix) if route in parts}
         ours, priority = self._rules(want.prefix)

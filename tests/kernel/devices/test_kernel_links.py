@@ -394,11 +394,18 @@ def test_pyroute2_is_not_imported_whole_and_is_there_for_others():
     assert done.returncode == 0, done.stderr
 
 
+def rename_by_hand(host, old, new):
+    """Rename a device and leave it up. Before Linux 6.2 it has to be down meanwhile."""
+    host.run(
+        "ip", "-batch", "-", input=f"link set {old} down\nlink set {old} name {new}\nlink set {new} up\n"
+    )
+
+
 def test_a_renamed_device_gets_its_name_back_with_its_ports_and_stays_up(host):
     bring_up(host)
     before = devices(host)
     for name in (BRIDGE, VXLAN):
-        host.run("ip", "link", "set", name, "name", "mine0")
+        rename_by_hand(host, name, "mine0")
         assert host.kernel.apply([RenameLink("mine0", name)]) == []
     after = devices(host)
     for name in (BRIDGE, VXLAN):
@@ -409,7 +416,7 @@ def test_a_renamed_device_gets_its_name_back_with_its_ports_and_stays_up(host):
 
 def test_a_name_that_somebody_else_uses_is_not_taken_from_him(host):
     bring_up(host)
-    host.run("ip", "link", "set", VXLAN, "name", "mine0")
+    rename_by_hand(host, VXLAN, "mine0")
     host.run("ip", "link", "add", VXLAN, "type", "bridge")
     ((_, error),) = host.kernel.apply([RenameLink("mine0", VXLAN)])
     assert (error.errno, error.words) == (errno.EEXIST, "it exists without meshd's mark")
