@@ -105,7 +105,9 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
                 if path.is_dir():
                     warn(f"{path} was a link: what is in {path.readlink()} is left")
                 path.unlink()
-            elif path.is_mount():
+            elif (
+                path.is_dir() and path.is_mount()
+            ):  # since Python 3.12 a file on overlayfs passes for a mount
                 for inside in path.iterdir():
                     shutil.rmtree(inside) if inside.is_dir() and not inside.is_symlink() else inside.unlink()
             elif path.is_dir():
