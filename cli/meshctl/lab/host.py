@@ -23,7 +23,7 @@ START_S = 60.0  # until a daemon is ready; one that ends is told of at once
 MEET_S = 60.0  # until all hosts see each other
 SETTLE_S = 25.0  # until news has arrived and the kernel follows; less than RECONCILE_S, which mends all
 STOP_S = 30.0
-POLL_S = 0.02
+POLL_S, POLL_MAX_S = 0.02, 0.5  # the pause between two checks is a tenth of the time waited, within these
 OPERATOR_CODE = "operator-code"  # in the lab's folder
 
 
@@ -38,14 +38,15 @@ class Surroundings(Protocol):
 
 def wait_for(what: str, seconds: float, holds: Callable[[], bool]) -> None:
     """Return once ``holds()`` is true; a daemon that does not answer may do so later. Raises Failed after ``seconds``."""
-    deadline = time.monotonic() + seconds
+    began = time.monotonic()
     while True:
         with suppress(Unreachable):
             if holds():
                 return
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - began
+        if waited > seconds:
             raise Failed(f"{what}: not within {seconds:.0f} s")
-        time.sleep(POLL_S)
+        time.sleep(min(max(waited / 10, POLL_S), POLL_MAX_S))
 
 
 class Host:

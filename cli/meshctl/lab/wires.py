@@ -9,11 +9,13 @@ import signal
 import subprocess
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 
 from meshctl.errors import Failed
 
 UNDERLAY_MTU = 1500
 IPV6_MTU_MIN = 1280  # RFC 8200; the kernel has no IPv6 on a device with less
+IPV6_SETTINGS = Path("/proc/sys/net/ipv6")  # missing after a boot with ipv6.disable=1
 LAN_BRIDGE = "br0"
 GATEWAY_NUMBER = 254  # the LAN bridge's address: the hosts' default route, and an "outside" to reach
 
@@ -77,22 +79,24 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
     """Make the LAN and ``hosts`` namespaces on it, each with eth0, addresses, a default route and forwarding."""
     lan = lan_namespace(lab)
     ip("netns", "add", lan)
-    set_sysctls(lan, {"ipv6/conf/default/accept_dad": "0"})
+    ipv6 = IPV6_SETTINGS.exists()
+    if ipv6:
+        set_sysctls(lan, {"ipv6/conf/default/accept_dad": "0"})
     batch(lan, [
         "link set lo up",
         f"link add {LAN_BRIDGE} type bridge mcast_snooping 0",
         f"addr add {address(GATEWAY_NUMBER)}/24 dev {LAN_BRIDGE}",
-        f"addr add {address(GATEWAY_NUMBER, 6)}/64 dev {LAN_BRIDGE} nodad",
+        *([f"addr add {address(GATEWAY_NUMBER, 6)}/64 dev {LAN_BRIDGE} nodad"] if ipv6 else []),
         f"link set {LAN_BRIDGE} up",
     ])  # fmt: skip
     for number in range(1, hosts + 1):
         host = host_namespace(lab, number)
         ip("netns", "add", host)
         # what systemd/90-meshd.conf sets on a real host
-        set_sysctls(host, {
-            "ipv4/ip_forward": "1", "ipv6/conf/all/forwarding": "1",
-            "ipv4/conf/all/arp_notify": "1", "ipv6/conf/all/ndisc_notify": "1",
-        })  # fmt: skip
+        settings = {"ipv4/ip_forward": "1", "ipv4/conf/all/arp_notify": "1"}
+        if ipv6:
+            settings |= {"ipv6/conf/all/forwarding": "1", "ipv6/conf/all/ndisc_notify": "1"}
+        set_sysctls(host, settings)
         batch(lan, [
             f"link add p{number} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {host}",
             f"link set p{number} master {LAN_BRIDGE} up",
@@ -103,7 +107,7 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
             f"addr add {address(number)}/24 dev eth0",
             f"route add default via {address(GATEWAY_NUMBER)}",
         ])  # fmt: skip
-        if mtu >= IPV6_MTU_MIN:
+        if ipv6 and mtu >= IPV6_MTU_MIN:
             batch(host, [
                 f"addr add {address(number, 6)}/64 dev eth0 nodad",
                 f"route add default via {address(GATEWAY_NUMBER, 6)}",
