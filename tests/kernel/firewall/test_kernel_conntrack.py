@@ -28,11 +28,6 @@ table inet t {
 }
 """
 
-needs_proc = pytest.mark.skipif(
-    not Path("/proc/net/nf_conntrack").exists(), reason="/proc/net/nf_conntrack (CONFIG_NF_CONNTRACK_PROCFS)"
-)
-pytestmark = needs_proc
-
 
 def ip(text):
     return ipaddress.ip_address(text).packed
@@ -57,6 +52,8 @@ class Site:
             ns.run("ip", "-6", "route", "add", "default", "via", f"fd00:{n}::1")
         self.router.run("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
         self.router.run("nft", "-f", "-", input=TRACKING)
+        if not Path("/proc/net/nf_conntrack").exists():  # only now has the kernel loaded the module
+            pytest.skip("needs /proc/net/nf_conntrack (CONFIG_NF_CONNTRACK_PROCFS)")
         self.conntrack = self.router.call(Conntrack)
 
     def publish(self, to):

@@ -170,6 +170,8 @@ def test_what_somebody_else_does_is_told(host, line):
     host.run("nft", "add", "table", "ip", "other")
     for there in ("203.0.113.4/32", "2001:db8:4::4/128"):
         host.run("ip", "route", "add", there, "dev", BRIDGE, "proto", str(ROUTE_PROTOCOL))
+    if line.endswith(" name mine0"):  # before Linux 6.2 only a device that is down can be renamed
+        host.run(*filled.removesuffix(" name mine0").split(), "down")
     found = observe(host, lambda: host.run(*filled.split()))
     told = [(event.what, event.name, event.gone) for event in found]
     for expected in OTHERS[line]:

@@ -216,7 +216,8 @@ def test_iproute2_shows_the_rows_with_our_marks(link, vxlan_bridge):
     messages = [*rows.put_fdb(fdb, index), *rows.put_neigh(neigh, index)]
     assert link.transact(messages) == [None] * len(messages)
 
-    shown = vxlan_bridge.json("bridge", "-d", "-j", "fdb", "show")
+    # With CONFIG_BRIDGE_VLAN_FILTERING the bridge lists each entry again for its default VLAN.
+    shown = [entry for entry in vxlan_bridge.json("bridge", "-d", "-j", "fdb", "show") if "vlan" not in entry]
 
     def row(mac, device, *, bridge):
         (found,) = [

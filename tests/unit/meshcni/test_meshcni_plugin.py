@@ -149,7 +149,7 @@ def test_a_configuration_that_windows_saved_is_the_same(run, encoding):
     ("text", "place"),
     [
         ('{\n  \u201cname\u201d: "blue"}', "line 2, column 3: Expecting property name"),
-        ('{"name": "blue",\n}', "line 2, column 1: Expecting property name"),
+        ('{"name": "blue"\n"type": "meshd"}', "line 2, column 1: Expecting ',' delimiter"),
         ('{"name": "blue",\n "x": "gr\u00f6\u00dfer"}', "line 2: byte 0xF6 is not UTF-8 text"),
         ("[]", "it is []"),
     ],

@@ -117,7 +117,7 @@ WRONG = [
     (["run", "blue", "--"], "missing command", "meshctl run NETWORK [OPTIONS] COMMAND..."),
     (["init", "--name", "a b"], "--name: 'a b' is not a host name: letters, digits, - and ., at most 63", "meshctl init --help"),
     (["init", "--bind", "192.0.2"], "--bind: '192.0.2' is not an IPv4 or IPv6 address", "meshctl init --help"),
-    (["init", "--bind", "eth0/24"], "--bind: 'eth0/24' cannot be an interface's name: 1 to 15 bytes, no /, : or space", "meshctl init --help"),
+    (["init", "--bind", "eth0/24"], "--bind: 'eth0/24' cannot be an interface's name: 1 to 127 bytes, no /, : or space", "meshctl init --help"),
     (["init", "--port", "65536"], "--port: 65536 is not in the range 1<=x<=65535", "meshctl init --help"),
     (["init", "--port", "4789"], "--port: 4789 is the port of the overlay's own traffic", "meshctl init --help"),
     (["join"], "missing argument: TOKEN", "meshctl join --help"),
