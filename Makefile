@@ -14,10 +14,10 @@ unexport PYTHONDONTWRITEBYTECODE  # as images of Python set it: compiling took a
 PREFIX ?= /opt/meshd
 export PREFIX
 
-.PHONY: help setup demo test test-real check reference offered format bench soak mutants deb install clean
+.PHONY: help setup demo test test-platforms test-real check reference offered format bench soak mutants deb install clean
 
 help:  ## show this
-	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 18
+	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 23
 
 setup:  ## install what is missing: Debian packages, .venv with meshd and meshctl
 	@.ci/setup
@@ -29,9 +29,13 @@ demo: setup  ## three hosts on this machine, told step by step
 test: setup  ## every test, with one line of summary
 	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile --no-loadscope-reorder $(ARGS)
 
-test-real: setup  ## real container runtimes, orchestrators and booted systemd, at length
+test-platforms: setup  ## the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
+	@$(BIN)/python -m tests.platforms.suites quick
+
+test-real: setup  ## real container runtimes, orchestrators, booted systemd and Debian's kernels, at length
 	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/real $(ARGS)
 	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider -m long tests/lab
+	@$(BIN)/python -m tests.platforms.suites full
 
 check: setup  ## format, lint, types, import rules, promises to users
 	@$(BIN)/ruff format --check --quiet .

@@ -76,8 +76,8 @@ def apt_source(release: str, suffix: str = "") -> str:
 
 
 def snapshot(folder: Path) -> None:
-    """Copy the checkout, without its hidden folders, so that editing it does not disturb a run."""
-    ignore = shutil.ignore_patterns(".git", ".venv", ".*cache", ".hypothesis", "dist", "build")
+    """Copy the checkout without Git, .venv and caches, so that editing it does not disturb a run."""
+    ignore = shutil.ignore_patterns(".git", ".venv", ".*cache", ".hypothesis", "dist")
     shutil.copytree(CHECKOUT, folder, symlinks=True, ignore=ignore)
     call("chmod", "-R", "a+rX", folder)  # the lab's daemons run as another user
 

@@ -115,8 +115,9 @@ def _compile(command: Sequence[str]) -> None:
     """Byte-compile the code here, which would take minutes in the guest."""
     writing = {key: value for key, value in os.environ.items() if key != "PYTHONDONTWRITEBYTECODE"}
     call(sys.executable, "-m", "compileall", "-q", "meshd", "cli", cwd=CHECKOUT, env=writing)
-    if command[0] == "pytest":  # it caches test modules with rewritten asserts; the guest reports any error
-        collect = [sys.executable, "-m", *command, "--collect-only", "-p", "no:cacheprovider"]
+    if "pytest" in command:  # it caches test modules with rewritten asserts; the guest reports any error
+        pytest = command[command.index("pytest") :]
+        collect = [sys.executable, "-m", *pytest, "--collect-only", "-p", "no:cacheprovider"]
         subprocess.run(collect, cwd=CHECKOUT, env=writing, capture_output=True, check=False)
 
 
@@ -138,7 +139,7 @@ def _qemu(kernel: Path, scratch: Path) -> list[str]:
         # The guest's clock advances 1 ns per instruction, so load on this machine trips no timeout in the guest.
         "-icount", "shift=0",
         "-kernel", str(kernel / "vmlinuz"), "-initrd", str(scratch / "initramfs.cpio"),
-        "-append", " ".join(KERNEL_ARGUMENTS), "-serial", f"file:{scratch / 'console'}",
+        "-append", " ".join([*KERNEL_ARGUMENTS, os.environ.get("MESHD_BOOT_ARGS", "")]), "-serial", f"file:{scratch / 'console'}",
         "-device", "virtio-rng-pci",
         *share("machine", Path("/")), *share("kernel", kernel / "layer"), *share("checkout", scratch / "checkout"),
         *share("job", scratch / "job", "readonly=off"),

@@ -90,6 +90,7 @@ def documented() -> list[tuple[str, str]]:
     return [(found["host"], found["command"]) for found in TYPED.finditer(section[: section.index("\n## ")])]
 
 
+@pytest.mark.guest
 def test_the_readmes_two_hosts_are_had_in_a_lab_and_this_machine_stays_as_it_was(bare: Bare) -> None:
     before, mounted = machine(), overlays()
     lines = [(host, line) for host, line in documented() if not line.startswith("apt ")]
