@@ -1,8 +1,9 @@
 """Relays UDP queries unchanged, and passes the replies back unchanged.
 
-There is no cache and no retry: the container's own resolver does both. Each query leaves from a new random
-port, so a reply is as hard to forge as without meshd. The sockets are in an epoll set of their own, because a
-trio task for each query would cost several times as much as the query itself.
+There is no cache and no retry: the container's own resolver does both. A query leaves from a new random port,
+unless an earlier query from the same port of the container is still open. A reply is therefore as hard to
+forge as behind NAT. The sockets are in an epoll set of their own, because a trio task for each query would
+cost several times as much as the query itself.
 """
 
 import select
@@ -19,8 +20,9 @@ from meshd.kernel.firewall.redirected import Flow, send_unreachable
 
 PORT = 53
 FAILOVER_S = 2.5  # until the next of several upstream servers is asked too; glibc waits 5 s in all
-EXPIRY_S = 30.0  # the longest timeout that resolv.conf can set
+EXPIRY_S = 25.0  # less than conntrack's 30 s, after which the client's port may mean another flow
 SWEEP_S = 0.25
+SHARING_MAX = 32  # open queries on one socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
 
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
@@ -39,10 +41,11 @@ Router = Callable[[int, Any, Any], Route]
 
 
 class _Query:
-    __slots__ = ("due", "failure", "flow", "packet", "respond", "servers", "sockets", "source")
+    __slots__ = ("due", "failure", "flow", "ids", "packet", "peer", "respond", "servers", "sockets")
 
-    def __init__(self, source: str, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
-        self.source, self.packet, self.respond, self.flow = source, packet, respond, route.flow
+    def __init__(self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
+        self.peer, self.packet, self.respond, self.flow = peer, packet, respond, route.flow
+        self.ids = [packet[:2]]  # of this query and of those that joined it, until each has its reply
         self.servers = route.servers[::-1]  # not asked yet; the next one is last
         self.sockets: list[socket.socket] = []
         self.failure = b""  # an error reply, held back while another server may still answer
@@ -57,12 +60,28 @@ class Relay:
         self._shares = Shares(slots, self._evict)
         self._epoll = select.epoll()
         self._waiting: dict[int, tuple[socket.socket, _Query]] = {}  # by file descriptor
+        self._joinable: dict[Any, _Query] = {}  # by the client's socket address
         self._busy = trio.Event()  # an idle relay does not wake the daemon
 
-    def start(self, source: str, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
-        """Relay a query. ``respond`` sends a datagram to its client."""
-        query, now = _Query(source, packet, route, respond), trio.current_time()
-        if self._shares.admit(source, query, now):
+    def join(self, peer: Any, packet: bytes) -> bool:
+        """Relay a query on the socket of an open query of the same flow. Return False if there is none."""
+        query = self._joinable.get(peer)
+        if query is None or len(query.ids) >= SHARING_MAX:
+            return False
+        try:
+            query.sockets[0].send(packet)
+        except OSError:
+            return False
+        query.ids.append(packet[:2])
+        query.due = trio.current_time() + EXPIRY_S
+        return True
+
+    def start(self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
+        """Relay a query from a new socket. ``respond`` sends a datagram to its client."""
+        query, now = _Query(peer, packet, route, respond), trio.current_time()
+        if self._shares.admit(peer[0], query, now):
+            if route.flow is not None:
+                self._joinable[peer] = query
             self._ask_next(query, now)
         else:
             self._refused["open-queries"] += 1
@@ -75,9 +94,11 @@ class Relay:
                 nursery.start_soon(self._sweep)
                 while True:
                     await trio.lowlevel.wait_readable(self._epoll)
-                    for fd, _ in self._epoll.poll(0, BATCH):
-                        if fd in self._waiting:
-                            self._receive(*self._waiting[fd])
+                    ready = self._epoll.poll(0, BATCH)
+                    for fd, _ in ready:
+                        for _ in range(BATCH // len(ready)):
+                            if fd not in self._waiting or not self._receive(*self._waiting[fd]):
+                                break
         finally:
             for sock, _ in self._waiting.values():
                 sock.close()
@@ -114,32 +135,39 @@ class Relay:
                 query, b"" if told else query.failure or message.error(query.packet, message.SERVFAIL)
             )
 
-    def _receive(self, sock: socket.socket, query: _Query) -> None:
+    def _receive(self, sock: socket.socket, query: _Query) -> bool:
+        """Handle one reply or error. Return whether the socket may have more."""
         try:
             reply = sock.recv(message.MESSAGE_MAX_BYTES)
         except BlockingIOError:
-            return
+            return False
         except OSError:  # an ICMP error
             pass
         else:
-            if len(reply) < 4 or reply[:2] != query.packet[:2]:
-                return
+            if len(reply) < 4 or reply[:2] not in query.ids:
+                return True
             if query.flow or reply[3] & message.RCODE not in (message.SERVFAIL, message.REFUSED):
-                self._finish(query, reply)
-                return
+                query.respond(reply)
+                query.ids.remove(reply[:2])
+                if not query.ids:
+                    self._finish(query, b"")
+                return bool(query.ids)
             query.failure = reply if len(reply) <= message.EDNS_MAX_BYTES else query.failure
         query.sockets.remove(sock)
         self._close(sock)
         self._ask_next(query, trio.current_time())
+        return False
 
     def _evict(self, query: _Query) -> None:
-        self._refused["open-queries"] += 1
+        self._refused["open-queries"] += len(query.ids)
         self._finish(query, b"")
 
     def _finish(self, query: _Query, reply: bytes) -> None:
         if reply:
             query.respond(reply)
-        self._shares.release(query.source, query)
+        self._shares.release(query.peer[0], query)
+        if self._joinable.get(query.peer) is query:
+            del self._joinable[query.peer]
         for sock in query.sockets:
             self._close(sock)
 

@@ -35,7 +35,7 @@ ALARM = "names"
 BEAT_S = 2.0  # between heartbeats, and between looks at resolv.conf; the redirect survives two missed beats
 CHECK_S = 10.0  # between checks that the redirect is still in the kernel
 
-OPEN_QUERIES_MAX = 4096  # relayed over UDP; each holds a socket and at most 4 KiB
+OPEN_QUERIES_MAX = 4096  # sockets for queries relayed over UDP; each holds at most 6 KiB of meshd's memory
 CONNECTIONS_MAX = 512  # each holds two sockets and at most one message in each direction
 
 REFUSALS = ("connections", "isolated", "open-queries", "queue-full", "too-large", "unknown-client")
@@ -88,12 +88,11 @@ class Resolver:
         self._refresh()
         await self._directory.load()
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]  # half of them stay free for other work
-        shared, counters = (
-            (self._directory, functools.partial(self._route, flows)),
-            (self.queries, self._refused),
-        )
-        self._udp = UdpServer(*shared, min(OPEN_QUERIES_MAX, descriptors // 4), *counters)
-        streams = TcpServer(*shared, min(CONNECTIONS_MAX, descriptors // 8), *counters)
+        open_queries = min(OPEN_QUERIES_MAX, descriptors // 4)
+        connections = min(CONNECTIONS_MAX, descriptors // 8)
+        router = functools.partial(self._route, flows)
+        self._udp = UdpServer(self._directory, router, open_queries, self.queries, self._refused)
+        streams = TcpServer(self._directory, router, connections, self.queries, self._refused)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._directory.follow)
             nursery.start_soon(self._keep_redirect)

@@ -100,8 +100,9 @@ class UdpServer:
             sock.sendto(reply, peer)
         else:
             self._queries["relayed"] += 1
-            route = self._router(socket.IPPROTO_UDP, local, peer)
-            self._relay.start(peer[0], packet, route, functools.partial(self._respond, local, peer))
+            if not self._relay.join(peer, packet):
+                route = self._router(socket.IPPROTO_UDP, local, peer)
+                self._relay.start(peer, packet, route, functools.partial(self._respond, local, peer))
 
     def _respond(self, local: Any, peer: Any, reply: bytes) -> None:
         """Send a relayed reply. The socket on which the query arrived may be closed by now."""

@@ -1,9 +1,9 @@
-"""The name server beside Debian's dnsmasq on the same host, asked by one container; and how soon a new name is known.
+"""Measures the name server beside dnsmasq on the same host. Prints figures and asserts nothing.
 
     python tests/bench/bench_dns.py
 
-Both answer 1,000 names from memory. A rate is answers by second of the server's own processor time, since whoever asks runs on
-the same cores. Prints; asserts nothing.
+Both servers answer 1,000 names from memory, and relay other names with their cache off. Rates are answers per
+CPU second of the server, because the client runs on the same cores.
 """
 
 import re
@@ -12,20 +12,33 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from bench_scale import give_endpoints, wait_ready
 from benchlib import Unix, cpu_s, show
 
+from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
-from meshctl.lab.host import Host
+from meshctl.lab.host import Host, wait_for
 from meshctl.namespaces.process import signals_raised
 from meshd.plan.names import NAME_SERVERS
 
 NAMES, ROUNDS, SECONDS, TRIALS = 1000, 5, 3, 20
 DNSMASQ_PORT = 5353
+SITE = wires.address(wires.GATEWAY_NUMBER)
+
+FLOOD = """
+import socket, sys
+server, domain = sys.argv[1:]
+tail = b"".join(bytes([len(label)]) + label.encode() for label in domain.split(".")) + b"\\0\\0\\1\\0\\1"
+sock = socket.socket(type=socket.SOCK_DGRAM)
+for number in range(20_000_000):
+    sock.sendto(b"id\\1\\0\\0\\1\\0\\0\\0\\0\\0\\0\\10%08d" % number + tail, (server, 53))
+"""
+"""Sends queries for new names without waiting for replies."""
 
 WAIT = """
 import sys, time, dns.message, dns.query
@@ -51,59 +64,92 @@ def attach(lab: Lab, host: Host, name: str) -> tuple[str, str]:
     return ns, host.json("network", "inspect", "big")["gateways"][0]
 
 
-def perf(ns: str, server: str, port: int, questions: Path, rate: int = 0) -> tuple[int, float]:
-    """Ask for SECONDS; return how many answers came, and the milliseconds within which 99 of 100 did."""
+class Run(NamedTuple):
+    """The outcome of one run of dnsperf."""
+
+    answered: int
+    lost: int
+    p99_ms: float
+
+
+def perf(ns: str, server: str, port: int, questions: Path, rate: int = 0, sockets: int = 1) -> Run:
+    """Send queries for SECONDS, as fast as they are answered or ``rate`` per second."""
     limit = ["-Q", str(rate)] if rate else []
+    limit += ["-c", str(sockets)]
     argv = inside(
         ns, "dnsperf", "-s", server, "-p", str(port), "-d", str(questions), "-l", str(SECONDS), "-v", *limit
     )
     said = subprocess.run(argv, capture_output=True, text=True, check=True).stdout
-    took = sorted(float(line.split()[-1]) for line in said.splitlines() if line.startswith("> "))
-    completed = re.search(r"Queries completed: +(\d+)", said)
-    return int(completed[1]) if completed else 0, 1000 * took[int(0.99 * len(took))] if took else 0.0
+    took = sorted(float(line.split()[-1]) for line in said.splitlines() if line.startswith("> NOERROR"))
+    sent = int(re.findall(r"Queries sent: +(\d+)", said)[0])
+    return Run(len(took), sent - len(took), 1000 * took[int(0.99 * len(took))] if took else 0.0)
 
 
 @contextmanager
-def dnsmasq(host: Host, folder: Path, listen: str, names: Sequence[str]) -> Iterator[int]:
-    """Have dnsmasq serve the same names; return its process id."""
-    hosts = folder / "hosts"
-    hosts.write_text("".join(f"10.9.{n >> 8}.{n & 255} {name}\n" for n, name in enumerate(names)))
-    argv = host.argv(
-        "dnsmasq", "-k", "-p", str(DNSMASQ_PORT), f"--listen-address={listen}", "--bind-interfaces", "--no-hosts",
-        f"--addn-hosts={hosts}", "--no-resolv", "-u", "root", "--pid-file=", "--conf-file=/dev/null",
-    )  # fmt: skip
+def running(argv: Sequence[str]) -> Iterator[int]:
+    """Run a program in the background and yield its process id."""
     with subprocess.Popen(argv) as process:
-        time.sleep(1)
         try:
             yield process.pid
         finally:
             process.terminate()
 
 
+def dnsmasq(address: str, port: int, *options: str) -> list[str]:
+    """Return the command line of a dnsmasq that reads none of this machine's files."""
+    return [
+        "dnsmasq", "-k", "-p", str(port), f"--listen-address={address}", "--bind-interfaces", "--no-hosts",
+        "--no-resolv", "-u", "root", "--pid-file=", "--conf-file=/dev/null", *options,
+    ]  # fmt: skip
+
+
 def rates(lab: Lab, folder: Path) -> None:
-    """Compare answers by second of processor time, and how long they take at half the load that was reached."""
+    """Compare throughput and latency, then measure a container whose neighbour floods."""
     host = lab.hosts[0]
     ns, gateway = attach(lab, host, "asker")
-    questions = folder / "questions"
     names = [f"{each['name']}.big.mesh.internal" for each in host.get("endpoints")]
-    questions.write_text("".join(f"{name} A\n" for name in names))
-    with dnsmasq(host, folder, gateway, names) as other:
-        servers = {"meshd": (host.pid, NAME_SERVERS[0], 53), "dnsmasq": (other, gateway, DNSMASQ_PORT)}
-        found: dict[str, list[float]] = {each: [] for each in servers}
-        reached: dict[str, int] = {}
-        for _ in range(ROUNDS):
-            for each, (pid, server, port) in servers.items():
-                used = cpu_s(pid)
-                answers, _ = perf(ns, server, port, questions)
-                found[each].append(answers / max(cpu_s(pid) - used, 0.01))
-                reached[each] = answers // SECONDS
-        for each, values in found.items():
-            show(f"answers by CPU second, {each}", values, "/s")
-        medians = [statistics.median(values) for values in found.values()]
-        print(f"  meshd / dnsmasq: {medians[0] / medians[1]:.2f}", flush=True)
-        for each, (_, server, port) in servers.items():
-            late = [perf(ns, server, port, questions, reached[each] // 2)[1] for _ in range(ROUNDS)]
-            show(f"99 of 100 answers at half load, {each}", late, "ms")
+    (folder / "hosts").write_text(
+        "".join(f"10.9.{n >> 8}.{n & 255} {name}\n" for n, name in enumerate(names))
+    )
+    (folder / "cluster").write_text("".join(f"{name} A\n" for name in names))
+    (folder / "relayed").write_text("".join(f"host{n}.example.org A\n" for n in range(100_000)))
+    site = inside(wires.lan_namespace(lab.id), *dnsmasq(SITE, 53, "--address=/example.org/203.0.113.1"))
+    options = f"--addn-hosts={folder}/hosts", f"--server={SITE}", "--cache-size=0"
+    with running(site), running(host.argv(*dnsmasq(gateway, DNSMASQ_PORT, *options))) as peer:
+        host.run("sh", "-c", f"echo nameserver {SITE} >/etc/resolv.conf")  # the lab host's own file
+        wait_for("queries are redirected", 30, lambda: SITE in host.run("nft", "list", "ruleset").stdout)
+        time.sleep(1)
+        servers = {"meshd": (host.pid, SITE, 53), "dnsmasq": (peer, gateway, DNSMASQ_PORT)}
+        compare("cluster", ns, servers, folder / "cluster")
+        compare("relayed", ns, servers, folder / "relayed")
+        compare("relayed, 200 ports", ns, servers, folder / "relayed", 200)
+        flooder, _ = attach(lab, host, "flooder")
+        for flooded, kind in (("mesh.internal", "cluster"), ("example.org", "relayed")):
+            with running(inside(flooder, sys.executable, "-c", FLOOD, SITE, flooded)):
+                runs = [perf(ns, SITE, 53, folder / kind, 200) for _ in range(ROUNDS)]
+            lost = f"lost {sum(run.lost for run in runs)} of {sum(run.lost + run.answered for run in runs)}"
+            show(f"{kind}: p99 while a neighbour floods", [run.p99_ms for run in runs], "ms", lost)
+
+
+def compare(
+    what: str, ns: str, servers: Mapping[str, tuple[int, str, int]], questions: Path, sockets: int = 1
+) -> None:
+    """Print answers per CPU second, and the p99 at half load. ``servers``: process id, address and port."""
+    found: dict[str, list[float]] = {each: [] for each in servers}
+    reached: dict[str, int] = {}
+    for _ in range(ROUNDS):
+        for each, (pid, server, port) in servers.items():
+            used = cpu_s(pid)
+            answers = perf(ns, server, port, questions, 0, sockets).answered
+            found[each].append(answers / max(cpu_s(pid) - used, 0.01))
+            reached[each] = answers // SECONDS
+    for each, values in found.items():
+        show(f"{what}: answers per CPU second, {each}", values, "/s")
+    medians = [statistics.median(values) for values in found.values()]
+    print(f"  meshd / dnsmasq: {medians[0] / medians[1]:.2f}", flush=True)
+    for each, (_, server, port) in servers.items():
+        late = [perf(ns, server, port, questions, reached[each] // 2, sockets).p99_ms for _ in range(3)]
+        show(f"{what}: p99 at half load, {each}", late, "ms")
 
 
 def news(lab: Lab) -> None:

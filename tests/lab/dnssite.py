@@ -127,7 +127,7 @@ def site_on(lab) -> Iterator[Site]:
 
 
 def use_resolv_conf(host, text, *, until):
-    """Give a lab host its own resolv.conf, and wait until queries for the resolver ``until`` are redirected."""
+    """Give a lab host its own resolv.conf, and wait until the resolver ``until`` is redirected."""
     assert host.run("sh", "-c", 'printf %s "$0" >/etc/resolv.conf', text).returncode == 0
     listing = ("nft", "list", "table", "inet", "meshd_names")
     wanted = str(ipaddress.ip_address(until))

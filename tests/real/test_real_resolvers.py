@@ -26,7 +26,7 @@ int main(int count, char **names) {
         char text[64];
         if (getaddrinfo(names[i], NULL, &hints, &found) == 0)
             for (; found; found = found->ai_next)
-                if (!getnameinfo(found->ai_addr, found->ai_addrlen, text, sizeof text, NULL, 0, NI_NUMERICHOST))
+                if (!getnameinfo(found->ai_addr, found->ai_addrlen, text, 64, NULL, 0, NI_NUMERICHOST))
                     printf("%s ", text);
         puts("");
     }

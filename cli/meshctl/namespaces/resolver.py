@@ -1,7 +1,7 @@
 """Builds the resolv.conf of a command that runs in its own network namespace.
 
-The host's resolver is often on a loopback address (systemd-resolved uses 127.0.0.53), which the command cannot
-reach. The command then gets the servers behind that resolver.
+The host's resolver is often on a loopback address (systemd-resolved uses 127.0.0.53), which the command
+cannot reach. The command then gets the servers behind that resolver.
 """
 
 import contextlib

@@ -111,8 +111,8 @@ class NameRedirect:
         ``opens``: whether accept rules may be added to other firewalls. Raises KernelError, also if another
         firewall would drop the queries. The redirect is then removed, so that the resolvers answer.
 
-        ``reply_rule``: whether to add the routing rule for replies into networks without a default route. The
-        first such rule slows every route lookup of the host down until the next boot, so it is added on demand.
+        ``reply_rule``: whether to add the routing rule for replies into networks without a default route.
+        It is added on demand, because the first such rule slows every route lookup until the next boot.
         """
         wanted = {*resolvers, *NAME_SERVERS}
         seen = (self._resolvers, self._opens, self._seen_at)
@@ -140,7 +140,8 @@ class NameRedirect:
             self._no_table()
             + _TABLE.format(
                 table=self._table, bridges=BRIDGE, alive=ALIVE_S, v4=v4, v6=v6, port=NAME_PORT, zone=ZONE,
-                forwarded=FORWARDED_QUERY, unreachable="{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16)),
+                forwarded=FORWARDED_QUERY,
+                unreachable="{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16)),
                 resolvers4=", ".join(sorted(each for each in wanted if ":" not in each)),
                 resolvers6=", ".join(sorted(each for each in wanted if ":" in each)),
             )

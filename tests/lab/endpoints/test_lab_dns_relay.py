@@ -140,6 +140,15 @@ def test_container_and_resolvers_receive_the_same_bytes_with_meshd_on_and_off(wo
     assert heard_on == heard_off
 
 
+def test_every_query_of_a_burst_from_one_socket_is_answered_beside_silent_ones(world):
+    with connect(world.web.ns, FIRST) as sock:
+        for id_ in range(150):
+            name = "silent.example" if id_ % 3 == 0 else "example.com"
+            sock.send(dns.message.make_query(name, "A", id=id_ // 2).to_wire())
+        ids = sorted(dns.message.from_wire(sock.recv(512)).id for _ in range(100))
+    assert ids == [id_ // 2 for id_ in range(150) if id_ % 3]
+
+
 def test_one_socket_can_ask_several_resolvers_at_once_as_musl_does(world):
     with dnssite.within(world.web.ns, lambda: socket.socket(type=socket.SOCK_DGRAM)) as sock:
         sock.settimeout(5)
@@ -283,7 +292,8 @@ FLOOD = f"""
 import socket
 sock = socket.socket(type=socket.SOCK_DGRAM)
 for number in range(300_000):
-    sock.sendto(b"id\\1\\0\\0\\1" + bytes(6) + b"\\6%06d\\4mesh\\10internal\\0\\0\\1\\0\\1" % number, ("{FIRST}", 53))
+    question = b"\\6%06d\\4mesh\\10internal\\0\\0\\1\\0\\1" % number
+    sock.sendto(b"id\\1\\0\\0\\1" + bytes(6) + question, ("{FIRST}", 53))
 """
 
 
