@@ -47,7 +47,7 @@ RTN_UNREACHABLE = 7
 RTPROT_KERNEL = 2
 
 FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes precedence
-RULE_PRIORITY = 53  # that of the name server's rule, so the default priority of later rules stays as it is
+RULE_PRIORITY = 53  # ahead of VPNs; later rules without a priority count down from it, so leave them room
 SINK_MTU = 65535  # a smaller one would make VXLAN tell containers to lower their path MTU
 
 _U32 = struct.Struct("=I")
