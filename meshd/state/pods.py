@@ -1,7 +1,7 @@
 """The endpoint names of Kubernetes pods, which keep namespaces apart.
 
-A pod's endpoint is called POD.NAMESPACE.pod. The namespace is recorded nowhere else, so hosts that know nothing
-about namespaces answer the full name and never the bare one. The suffix is no top-level domain: a pod
+A pod's endpoint is called POD.NAMESPACE.pod. The namespace is recorded nowhere else, so hosts that know
+nothing about namespaces answer the full name and never the bare one. The suffix is no top-level domain: a pod
 `wiki.example` in the namespace `org` cannot take over a public name.
 """
 
@@ -37,8 +37,8 @@ def is_primary(endpoint: Endpoint) -> bool:
 def candidates(name: str, namespace: str) -> tuple[str, ...]:
     """Return the endpoint names that a queried name can mean, best first.
 
-    `name` is in lower case. `namespace` is that of the pod that asks, or "" for any other client. A name with a
-    dot is never taken for a bare pod name, because it may be a name of the site.
+    `name` is in lower case. `namespace` is that of the pod that asks, or "" for any other client. A name with
+    a dot is never taken for a bare pod name, because it may be a name of the site.
     """
     pod, its_namespace = _split(name)
     if its_namespace:

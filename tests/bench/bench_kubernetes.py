@@ -77,7 +77,10 @@ def routed_by_hand(lab: Lab, hosts: list[Site]) -> Pair:
         own_mac, other_mac = f"02:98:00:00:00:0{number}", f"02:98:00:00:00:0{other}"
         wires.set_sysctls(host.ns, {"ipv4/ip_forward": "1"})
         commands = [
-            f"link add vx0 address {own_mac} mtu 1450 type vxlan id 1 local {host.address} dstport 4789 nolearning",
+            (
+                f"link add vx0 address {own_mac} mtu 1450 type vxlan id 1 local {host.address} "
+                "dstport 4789 nolearning"
+            ),
             "link add cni0 mtu 1450 type bridge",
             f"link add pod0 mtu 1450 master cni0 type veth peer name eth0 mtu 1450 netns {pod}",
             *(f"link set {device} up" for device in ("vx0", "cni0", "pod0")),

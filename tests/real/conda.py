@@ -13,7 +13,7 @@ INSTALL_TIMEOUT_S = 1500
 
 
 def install(name: str, *packages: str) -> Path:
-    """Return the prefix of an environment with these packages, such as "nomad=1.11". Programs are in its bin/.
+    """Return the prefix of an environment with these packages, such as "nomad=1.11". Programs are in bin/.
 
     The environment is created on first use and kept in the user's cache folder, or in MESHD_TEST_CACHE. Skips
     the calling test where micromamba is missing. The first call can take minutes, so callers need a

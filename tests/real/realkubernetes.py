@@ -1,6 +1,6 @@
-"""A real Kubernetes cluster on a lab: the control plane on the first host, kubelet and containerd on the others.
+"""Real Kubernetes on a lab: the control plane on the first host, kubelet and containerd on the others.
 
-The control plane runs as plain processes, so no image has to be pulled. There is no scheduler: pods name their node.
+The control plane runs as plain processes, so no image is pulled. There is no scheduler: pods name their node.
 """
 
 import json
@@ -33,7 +33,7 @@ KUBELET_SYSCTLS = {
     "kernel/keys/root_maxkeys": 1_000_000,
     "kernel/keys/root_maxbytes": 25_000_000,
 }
-"""kubelet insists on these values, which apply to the whole machine. It is shown files that hold them instead."""
+"""kubelet insists on these machine-wide values, so it is shown ordinary files that hold them."""
 
 CONTAINERD = f"""
 version = 2
@@ -221,7 +221,10 @@ class Kubernetes:
             "mount --make-rshared /",
             f"containerd --config={containerd} &",
             f"ctr --connect-timeout={START_S}s --namespace=k8s.io images import {image.archive}",
-            f"{self.bin}/kubelet --config={kubelet} --kubeconfig={self.kubeconfig} --node-ip={','.join(addresses(node))}",
+            (
+                f"{self.bin}/kubelet --config={kubelet} --kubeconfig={self.kubeconfig} "
+                f"--node-ip={','.join(addresses(node))}"
+            ),
         ]
         unshare = ("unshare", "--mount", "--pid", "--ipc", "--mount-proc", "--kill-child")
         self._stack.enter_context(

@@ -62,7 +62,7 @@ def proxy_rules(pods, node_port_backend):
         chain prerouting {{ type nat hook prerouting priority -100; jump services; }}
         chain output {{ type nat hook output priority -100; jump services; }}
         chain forward {{ type filter hook forward priority 0; ct state invalid drop; }}
-        chain postrouting {{ type nat hook postrouting priority 100; meta mark 1 meta mark set 0 masquerade; }}
+        chain snat_marked {{ type nat hook postrouting priority 100; mark 1 mark set 0 masquerade; }}
     }}"""
 
 
