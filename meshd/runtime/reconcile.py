@@ -332,12 +332,13 @@ class Reconciler:
 
     def _matters(self, event: KernelEvent) -> bool:
         """Return whether the event is about an operator's bridge that we made, or about a device that ours are on:
-        these go with it, and can be made again once it is back."""
-        if event.what != "link":
-            return False
+        these go with it, and can be made again once it is back. A parent's addresses matter too, because the
+        kernel silently drops its IPv4 routes with the last one."""
         view = self._view()
-        bridges = (bridge.name for bridge in view.bridges.values())
-        return event.name in bridges or event.name in (each.parent for each in view.attachments.values())
+        if event.what == "link" and any(event.name == bridge.name for bridge in view.bridges.values()):
+            return True
+        affects = event.what == "link" or (event.gone and bool(event.name))
+        return affects and any(event.name == each.parent for each in view.attachments.values())
 
     def _ask_compare(self, when: float) -> None:
         """Ask for a full comparison, with a rest after the last one for the kernel and this process: at 100,000 rows
