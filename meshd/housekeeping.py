@@ -99,6 +99,7 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
                 await reinstalled.succeed(cluster)
                 await leave.take_over(cluster)
                 await leave.hand_back(cluster)
+                standing.look_for_stranded(cluster)
                 await leave.name_successors(cluster)
                 space.fetch_first(cluster)
             await cluster.collect_tombstones()

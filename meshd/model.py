@@ -120,6 +120,7 @@ class Kind(enum.IntEnum):
     CONFIRMED = 37  # id: grant id; all confirmers of a grant of this host's have it
     INVITATION = 38  # id: hash of its secret; lets hosts in that this host invited
     TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
+    NOTICED = 40  # id: host id; when this host learnt that that one was forgotten
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -300,6 +301,7 @@ class Grant(Extensible, frozen=True, array_like=True, gc=False):
     parent: Id16
     successors: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=2)] = ()
     opens: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=2)] = ()
+    proof: Proof = b""  # only with ``opens``
 
 
 class Forgotten(Extensible, frozen=True, array_like=True, gc=False):
@@ -433,6 +435,12 @@ class Invitation(Extensible, frozen=True, array_like=True, gc=False):
     revoked: bool = False
 
 
+class Noticed(Extensible, frozen=True, array_like=True, gc=False):
+    """When this host learnt from a peer that another one was forgotten (node/dismissal.py). Never leaves this host."""
+
+    at_ms: U64  # unix milliseconds
+
+
 class Takeover(Extensible, frozen=True, array_like=True, gc=False):
     """Marks a grant by which this host took over a block of the ``forgotten`` host. Never leaves this host."""
 
@@ -496,6 +504,7 @@ Body = (
     | Admission
     | Invitation
     | Takeover
+    | Noticed
     | Opaque
     | DockerNetwork
     | None
@@ -520,6 +529,7 @@ LIVE_BODY: dict[int, type] = {
     Kind.CONFIRMED: Confirmed,
     Kind.INVITATION: Invitation,
     Kind.TAKEOVER: Takeover,
+    Kind.NOTICED: Noticed,
 }
 """Body type of a live item, by kind."""
 
@@ -556,6 +566,11 @@ class Item(msgspec.Struct, frozen=True, gc=False):
 
 
 NO_PARENT = bytes(ID_BYTES)
+
+
+def carries_authority(item: Item) -> bool:
+    """Return whether an item is signed: those of the SIGNED kinds, and grants that add a subnet."""
+    return item.kind in SIGNED or (isinstance(item.body, Grant) and bool(item.body.opens))
 
 
 def text_id(value: bytes) -> str:

@@ -165,15 +165,17 @@ async def _forget_host(call: Call, body: leave.ForgetRequest) -> shapes.Forgotte
 
 async def _draft_expulsion(call: Call) -> expel.Draft:
     """Get the text that the operator must sign to expel a host."""
-    return expel.draft(call.cluster, call.part)
+    return expel.draft(call.cluster, call.part, call.request.query.get("without", "").split())
 
 
 async def _expel_host(call: Call, body: expel.ExpelRequest) -> shapes.ExpelledShape:
     """Expel a host that is no longer trusted, and give the others a new key."""
+    before = call.cluster.members.keys() - call.cluster.gone()
     member, blocks = await expel.expel(call.cluster, body)
     staying = expel.staying(call.cluster, member.id)
+    left_out = sorted(map(call.cluster.host_name, (before & call.cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    return shapes.ExpelledShape(text_id(member.id), member.facts.name, blocks, staying, earlier)
+    return shapes.ExpelledShape(text_id(member.id), member.facts.name, blocks, staying, earlier, left_out)
 
 
 async def _get_operator(call: Call) -> operators.Operator:
@@ -401,6 +403,7 @@ async def _ping(call: Call, body: trace.PingRequest) -> Verdict:
 
 ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
 GONE_TOO = Query("all", "0 omits hosts that left or were forgotten. The default is 1.", SWITCH)
+WITHOUT = Query("without", "Further hosts that do not get the new key: names or ids, separated by spaces.")
 FOLLOW = Query("follow", "1 keeps the response open and streams new events.", SWITCH)
 ENDPOINT_FILTERS = (
     Query("network", "Only endpoints on the network with this name or id."),
@@ -430,7 +433,7 @@ ROUTES: tuple[Route, ...] = (
     Route("POST", "/v1/leave", _leave, "leave"),
     Route("GET", "/v1/members", _list_members, query=(GONE_TOO,)),
     Route("POST", "/v1/forget", _forget_host, "forget"),
-    Route("GET", "/v1/expel/{host}", _draft_expulsion),
+    Route("GET", "/v1/expel/{host}", _draft_expulsion, query=(WITHOUT,)),
     Route("POST", "/v1/expel", _expel_host, "expel"),
     Route("GET", "/v1/operator", _get_operator),
     Route("POST", "/v1/operator", _trust_operator, "operator-trust"),

@@ -299,6 +299,7 @@ class ExpelledShape(ForgottenShape, frozen=True):
 
     staying: list[Staying] = []  # the hosts that get the new ring key
     not_upgraded: list[str] = []  # those of them whose version does not enforce rolls
+    left_out: list[str] = []  # the other members that need a new token to return
 
 
 class DrainShape(msgspec.Struct, frozen=True):

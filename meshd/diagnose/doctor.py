@@ -55,7 +55,7 @@ WATCHED: dict[str, tuple[str, ...]] = {
     "identity": ("cloned", "cloned-image", "namesakes", "replaced-hosts", "forgotten"),
     "state": ("rolled-back", "state-restored", "adopting", "adopted", "unknown-networks", "cut-off", "disk"),
     "keys": ("exposed-secrets", "operators"),
-    "networks": ("rival-networks", "rival-lan-networks", "no-bridge", "parent-gone"),
+    "networks": ("rival-networks", "rival-lan-networks", "withdrawn-networks", "no-bridge", "parent-gone"),
     "bridges": ("bridge-revert", "bridge-unconfirmed"),
     "other firewalls": ("forward-chain",),
     "other programs": ("kernel-fight", "shadowed-sockets"),

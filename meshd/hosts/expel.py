@@ -3,6 +3,7 @@
 The daemon drafts the expulsion and its roll, meshctl signs both with the operator's code, and the daemon commits
 them. No host keeps the code, because a stolen member could otherwise expel the others first."""
 
+from collections.abc import Collection, Sequence
 from typing import Annotated
 
 import msgspec
@@ -48,6 +49,7 @@ class Draft(msgspec.Struct, frozen=True):
     roll: str = ""  # to be sent back as it is; "" if the cluster is too large for one
     roll_text: str = ""
     staying: list[Staying] = []
+    left_out: list[str] = []  # names of the other hosts that will need a new token to return
 
 
 class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -61,9 +63,9 @@ class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     roll_signature: Hex = ""
 
 
-def draft(cluster: Cluster, host: str) -> Draft:
-    """Return what is to be signed. Raises NotFound, Conflict."""
-    member = _named(cluster, host)
+def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
+    """Return what is to be signed. ``without``: further hosts to leave off the roll. Raises NotFound, Conflict."""
+    member, others = _named(cluster, host), {_named(cluster, other).id for other in without}
     if not cluster.operator:
         raise Conflict(
             "this cluster has no operator's key, which `expel` needs; nothing was changed",
@@ -72,19 +74,31 @@ def draft(cluster: Cluster, host: str) -> Draft:
     number = records.number(cluster.node, member.id)
     text = expulsion(cluster.cluster_id, member.id, number)
     packed = roll_text = b""
-    if (roll := records.draw_up(cluster.node, member.id, cluster.entropy(ID_BYTES))) is not None:
+    if (roll := records.draw_up(cluster.node, member.id, cluster.entropy(ID_BYTES), others)) is not None:
         item = rolls.roll_item(roll, cluster.me)
         packed, roll_text = encode_item(item), rolls.text(cluster.cluster_id, member.id, item.id)
+    elif others:
+        raise Conflict(
+            "the cluster is too large to leave hosts out; nothing was changed", "expel them one by one"
+        )
+    listed = staying(cluster, member.id, others)
+    accounted = {
+        member.id,
+        *cluster.forgotten,
+        *cluster.store.shut_out,
+        *(bytes.fromhex(each.id) for each in listed),
+    }
+    left_out = sorted(map(cluster.host_name, cluster.members.keys() - accounted))
     return Draft(
         member.facts.name, text_id(member.id), number, text.hex(), cluster.operator.hex(), packed.hex(),
-        roll_text.hex(), staying(cluster, member.id),
+        roll_text.hex(), listed, left_out,
     )  # fmt: skip
 
 
-def staying(cluster: Cluster, expelled: HostId) -> list[Staying]:
+def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()) -> list[Staying]:
     """List the hosts that get the new ring key, the latest to join last."""
     found = []
-    for member in records.staying(cluster.node, expelled):
+    for member in records.staying(cluster.node, expelled, without):
         joined, through, token = None, "", ""
         item = cluster.store.get(Kind.ADMISSION, member.id)
         if item is not None and isinstance(item.body, Admission):
@@ -96,24 +110,33 @@ def staying(cluster: Cluster, expelled: HostId) -> list[Staying]:
 
 async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
     """Expel a host and change the ring key. Return the host, and where its address blocks go. Repeating it changes
-    nothing, unless the earlier expulsion has no roll. Raises NotFound, BadRequest, Conflict, Unavailable."""
+    nothing, unless the new roll adds something. Raises NotFound, BadRequest, Conflict, Unavailable."""
     member, node = _named(cluster, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
     if not signed(cluster.operator, signature, expulsion(cluster.cluster_id, member.id, request.number)):
         raise BadRequest("this is not the operator's signature for this host; nothing was changed")
     roll = _signed_roll(cluster, member.id, request) if request.roll or request.roll_signature else None
     earlier = node.authority.expelled.get(member.id)
-    if earlier is not None and (roll is None or earlier.roll in node.authority.rolls):
+    if earlier is not None and (roll is None or _covered(cluster, earlier.roll, roll)):
         return member, transferred(cluster, member.id)
     if earlier is None:
         ringkeys.check_up_to_date(cluster)
     if not request.leave_out:
-        ringkeys.check_all_follow(cluster, without=member.id)
+        off_the_roll = () if roll is None else cluster.members.keys() - rolls.Listed(roll).hosts.keys()
+        ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
     items = records.records(node, member.id, request.number, signature, roll, cluster.wall_ms())
     handed = await give_up(cluster, member, items)
     if node.ring.can_make(node.authority):  # otherwise the key falls due once the missing records have come
         await ringkeys.change(cluster)
     return member, handed
+
+
+def _covered(cluster: Cluster, earlier: bytes, roll: Roll) -> bool:
+    """Return whether an earlier expulsion has its roll, and the new roll leaves out no further member."""
+    listed = rolls.Listed(roll).hosts
+    return earlier in cluster.node.authority.rolls and all(
+        each.id in listed for each in records.remaining(cluster.node)
+    )
 
 
 def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:

@@ -236,8 +236,8 @@ async def hand_back(cluster: Cluster) -> None:
         for item in cluster.store.live(Kind.TAKEOVER)
         if isinstance(item.body, Takeover) and item.body.forgotten not in cluster.forgotten
     }
-    due = {grant: host for grant, host in owners.items() if host in cluster.alive()}
-    if due:
+    gone = cluster.gone() if owners else ()
+    if due := {grant: host for grant, host in owners.items() if host not in gone}:
         grants = transfers(cluster.grants, _networks(cluster), cluster.me, due.get)
         for grant in grants:
             cluster.grants.add(grant)  # before anything is awaited, so that no attach uses these blocks

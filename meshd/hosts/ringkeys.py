@@ -2,6 +2,7 @@
 (`meshctl key`). How hosts get it: node/ringkeys.py."""
 
 from collections import Counter
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
@@ -107,14 +108,14 @@ def check_up_to_date(cluster: Cluster) -> None:
         )
 
 
-def check_all_follow(cluster: Cluster, without: HostId | None = None) -> None:
+def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None:
     """Raise Conflict where a member, but for ``without``, could not take a new ring key."""
     keyless = sorted(
         cluster.host_name(member.id)
         for member in cluster.members.values()
         if not member.facts.key
         and member.state != State.LEFT
-        and member.id not in (without, *cluster.forgotten)
+        and member.id not in (*without, *cluster.forgotten)
     )
     if keyless:
         raise Conflict(
@@ -122,8 +123,8 @@ def check_all_follow(cluster: Cluster, without: HostId | None = None) -> None:
             "changed",
             "upgrade meshd there, or go on without: --leave-out",
         )
-    expelled = without is not None or cluster.node.authority.expelled
-    if expelled and (distrusting := sorted(map(cluster.host_name, _distrusting(cluster) - {without or b""}))):
+    expelled = without or cluster.node.authority.expelled
+    if expelled and (distrusting := sorted(map(cluster.host_name, _distrusting(cluster) - {*without}))):
         raise Conflict(
             f"{text_first(distrusting, NAMED_MAX)}: another operator's key is trusted there than here, so a new ring key would "
             "not be; nothing was changed",

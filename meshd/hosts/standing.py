@@ -1,4 +1,5 @@
-"""Tells the operator of a host that is not let in why, and takes the new token that fixes it."""
+"""Explains to the operator why this host is not let in, or has lost a network to an expulsion, and reads the new
+token of a repeated `meshctl join`."""
 
 import os
 from ipaddress import ip_address
@@ -6,15 +7,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshd import seed
+from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import ConfigError
 from meshd.hosts.twins import how_to_begin_anew
-from meshd.model import Address
+from meshd.model import Address, text_first, text_id
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files, founding
 from meshd.wire import keys
 from meshd.wire.ringask import Answer
 
 REFUSED = "invitation"
+STRANDED = "withdrawn-networks"
 UNANSWERED_S = 10.0  # a host that has heard nobody for this long since its start says so
 UNREADABLE_S = 60.0  # for this long, a datagram under an unknown key explains why a host is alone
 
@@ -83,6 +86,23 @@ def _unanswered(cluster: Cluster) -> str:
             f"UDP and TCP are open both ways, this host's token is outdated; {REJOIN}"
         )
     return ""
+
+
+def look_for_stranded(cluster: Cluster) -> None:
+    """Raise the alarm about endpoints of this host whose network was withdrawn, or end it. Call when in sync."""
+    networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
+    gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
+    endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
+    if not endpoints:
+        cluster.calm(STRANDED)
+        return
+    names = text_first([cluster.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
+    network, first = map(text_id, endpoints[0])
+    cluster.alarm(
+        STRANDED,
+        f"{names}: the network was withdrawn, because the host that made it was expelled or is not admitted; detach "
+        f"each endpoint, starting with: meshctl detach {network} --endpoint {first}",
+    )
 
 
 def read_token(keyring: Path) -> NewToken | None:

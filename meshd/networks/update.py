@@ -159,10 +159,17 @@ def _planned(
 
 
 async def _open(
-    cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...], *, alone: bool = False
+    cluster: Cluster,
+    item: Item,
+    prefixes: list[Prefix],
+    gateways: tuple[str, ...],
+    *,
+    alone: bool = False,
+    asked: bool = False,
 ) -> Item:
     """Add subnets to a network that this host created: a root grant, which is returned, and shares of the space for the live
-    hosts. A successor does so in the creator's name, and takes the space over at once."""
+    hosts. A successor does so in the creator's name, and takes the space over at once. ``asked``: another host
+    wants it, so the grant is signed second-hand."""
     async with cluster.locks.planning:
         if cluster.allocation_stopped and not alone:
             what = f"no subnet can be added: {cluster.allocation_stopped}"
@@ -184,7 +191,7 @@ async def _open(
         made = grant_item(root)
         taken_over = [grant_item(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
         shares = deal([made, *taken_over][-1], space, networks.relied_on(cluster))
-        await cluster.commit([made, *taken_over, *shares])
+        await cluster.commit([cluster.node.authority.vouch(made) if asked else made, *taken_over, *shares])
     return made
 
 
@@ -198,7 +205,7 @@ async def add_for(cluster: Cluster, ask: SubnetAsk) -> Item:
     for grant in cluster.grants.opened(ask.network):
         if _is(grant, prefixes, ask):
             return grant_item(grant)
-    return await _open(cluster, item, prefixes, ask.gateways)
+    return await _open(cluster, item, prefixes, ask.gateways, asked=True)
 
 
 def _is(grant: Grant, prefixes: list[Prefix], ask: SubnetAsk) -> bool:

@@ -7,7 +7,18 @@ import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from meshd.model import SIGNED, Admission, Forgotten, HostId, Item, Kind, MemberFacts, Roll, Version
+from meshd.model import (
+    SIGNED,
+    Admission,
+    Forgotten,
+    HostId,
+    Item,
+    Kind,
+    MemberFacts,
+    Roll,
+    Version,
+    carries_authority,
+)
 from meshd.state.store import Store
 from meshd.wire import proofs, rolls
 from meshd.wire.hostkeys import expulsion, signed
@@ -144,34 +155,38 @@ class Authority:
     # --- records --------------------------------------------------------------------------------------------
     def sign(self, item: Item) -> Item:
         """Sign this host's own decision, unless the record carries no authority or has a valid proof."""
-        if item.kind not in SIGNED or proofs.author(item) is not None:
+        if not carries_authority(item) or proofs.author(item) is not None:
             return item
         return self._signer.sign(item)
 
     def vouch(self, item: Item, *, safe: bool = True) -> Item:
         """Sign a record that follows from another host's word. ``safe``: no expelled host can be that other."""
-        if item.kind not in SIGNED:
+        if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
 
     def stands(self, item: Item) -> bool:
         """Return whether a record counts."""
-        if not self._heads or item.kind not in SIGNED or self.is_expulsion(item):
+        if not self._heads or not carries_authority(item) or self.is_expulsion(item):
             return True
-        if isinstance(item.body, Admission):  # an earlier one admits nobody, but tells how a member came
-            earlier = not self._recent(item) and self.has_key(item.id, item.body.key)
-            return earlier or self._admits(item)
+        if isinstance(item.body, Admission):  # an earlier one admits nobody, but tells how a host came
+            return not self._recent(item) or self._admits(item)
         author = proofs.author(item)
         if author is None or author.stamp not in (b"", self.stamp):
-            return all(roll.has_record(item) for roll in self._heads)
+            return self.listed(item)
         return author.signer in self._signers or all(
             roll.has_signer(author.signer) or roll.has_record(item) for roll in self._heads
         )
+
+    def listed(self, item: Item) -> bool:
+        """Return whether every roll in force lists this version of a record."""
+        return all(roll.has_record(item) for roll in self._heads)
 
     def signed_items(self) -> Iterator[Item]:
         """Yield the records in the store that carry authority."""
         for kind in SIGNED:
             yield from self._store.all(kind)
+        yield from filter(carries_authority, self._store.all(Kind.GRANT))
 
     def draw_up(self, expelled: HostId, staying: dict[HostId, Keys], salt: bytes) -> Roll | None:
         """Make the roll for an expulsion, to be signed by the operator. Return None if it would be too large."""
@@ -180,6 +195,8 @@ class Authority:
         def needs_listing(item: Item) -> bool:
             if item.kind == Kind.ADMISSION or self.is_expulsion(item):
                 return False
+            if item.kind == Kind.NETWORK and not item.dead and item.version.counter:
+                return True  # tells the other hosts which of its updates came later
             author = proofs.author(item)
             return author is None or bool(author.stamp) or author.signer not in signers
 

@@ -9,15 +9,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 
-import msgspec
-
 from meshd.config import (
     DATAGRAM_MAX_BYTES,
     HEADER_BYTES,
     INCARNATION_MAX,
     MTU_MIN_V4,
     MTU_MIN_V6,
-    PEERS_NAMED_MAX,
     SYNC_TIMEOUT_S,
     TAG_BYTES,
 )
@@ -49,7 +46,6 @@ from meshd.messages import (
 from meshd.model import (
     FIRST_LOCAL_KIND,
     ID_BYTES,
-    SIGNED,
     Address,
     Admission,
     Forgotten,
@@ -62,17 +58,13 @@ from meshd.model import (
     MemberFacts,
     Opaque,
     Rank,
-    RingKeyFacts,
     Rng,
-    Roll,
     Version,
-    text_first,
 )
 from meshd.node import ringtalk
 from meshd.node.authority import Authority, Trust
-from meshd.node.dismissal import ASKED_AT_ONCE, STALE_S, Dismissal
+from meshd.node.dismissal import Dismissal
 from meshd.node.events import (
-    AdmissionChanged,
     Alarm,
     BlockAnswered,
     BlockAsked,
@@ -90,7 +82,6 @@ from meshd.node.events import (
     RowsHeard,
     StreamProbeWanted,
     SyncWanted,
-    Withdrawn,
 )
 from meshd.node.gate import Applicant, Gate
 from meshd.node.greetings import Greetings
@@ -99,6 +90,7 @@ from meshd.node.pathmtu import Path, PathMtu
 from meshd.node.ringkeys import FOUNDING, RingKeys
 from meshd.node.ringtalk import RingTalk
 from meshd.node.sync import SyncSession
+from meshd.node.warden import Warden
 from meshd.spread import repair
 from meshd.spread.rings import Rings
 from meshd.state.store import Store
@@ -106,14 +98,12 @@ from meshd.swim.core import Swim
 from meshd.swim.events import DigestSeen, MemberDegraded, StreamProbe
 from meshd.swim.members import obeyed
 from meshd.swim.outbox import drain
-from meshd.wire import proofs, rolls
 from meshd.wire.codec import decode_messages, encode_item, encode_message, encode_probe, is_probe, join
 from meshd.wire.errors import WireError
 from meshd.wire.items import is_ip
 from meshd.wire.keys import Keyring
 from meshd.wire.opened import Data, Greeted, Greeting, Who
 from meshd.wire.ringask import Answer
-from meshd.wire.rolls import Keys
 from meshd.wire.seal import Sealer
 
 ALONE_S = 60.0  # without peers for this long, a host trusts its own state enough to delete
@@ -132,10 +122,7 @@ SYNCS_AT_ONCE = 8  # opened by this host: after a partition everybody differs fr
 IP_UDP_BYTES_V4 = 28  # headers before a datagram in an IP packet
 IP_UDP_BYTES_V6 = 48
 
-NEWCOMERS_MAX = 1024
-
 _GONE = ("failed", "left")
-_JUDGED = frozenset({*SIGNED, Kind.ROLL, Kind.MEMBER})
 _SWIM_MESSAGES = (Ping, Ack, PingReq, Nack, IndirectAck, Suspect, Restarting)
 _ANSWERS = (Ack, Nack, IndirectAck, MtuAck)
 DATAGRAMS_REMEMBERED = 64  # decoded once, though every neighbour sends the same news in the same bytes
@@ -193,13 +180,13 @@ class Node:
         self.ring = RingKeys(me, trust, keyring, entropy, now)
         self.authority = Authority(me, trust, store)
         self.gate = Gate(me, store, self.ring, self.authority)
+        self._warden = Warden(self, trust)
         self.ring_talk = RingTalk(
-            self.ring, self.gate, self.authority, facts.key, rng, self._send, lambda: self.swim.addresses, self._brief
+            self.ring, self.gate, self.authority, facts.key, rng, self._send, lambda: self.swim.addresses,
+            self._warden.brief,
         )  # fmt: skip
-        self._trust = trust
+        self.dismissal = Dismissal(self, rng)
         self._wall_offset_s = wall_offset_s
-        self._dismissal = Dismissal(item.id for item in store.all(Kind.FORGOTTEN))
-        self._newcomers: dict[HostId, bytes] = {}  # sessions that used the current key and await admission
         self.heard_at = -math.inf
         """When a datagram from another host was last read."""
         self._unread_by: set[HostId] = set()
@@ -212,20 +199,12 @@ class Node:
         self._load(now)
 
     def _load(self, now: float) -> None:
-        for item in [*self.store.all(Kind.ROLL)]:
-            if self.authority.genuine(item):
-                self.authority.note(item)
-            else:  # an earlier version stores it unverified
-                self._withdraw(item, now)
-        for item in self.store.all(Kind.FORGOTTEN):
-            self.authority.note(item)
-            self._note_expelled(item, now)
-        self._review(now, at_start=True)
+        self._warden.load(now)
         for item in self.store.all(Kind.HOST):
             self._note_underlay(item, now)
-        for item in sorted(map(self._seen, self.store.all(Kind.MEMBER)), key=lambda item: item.id):
+        for item in sorted(map(self._warden.seen, self.store.all(Kind.MEMBER)), key=lambda item: item.id):
             self.swim.load(item, now)
-            self._place(item, now)
+            self.place(item, now)
         for item in self.store.all(Kind.RING_KEY):
             self.ring_talk.told(item, None, now)
         self._settle(now)
@@ -290,8 +269,7 @@ class Node:
             self._path_mtu.tick(now)
         self.greetings.tick(self.swim.members, now)
         self.ring_talk.tick(self.swim.alive_ids(), now)
-        if now >= self._dismissal.deadline:
-            self._ask_witnesses(now)
+        self.dismissal.tick(now)
         self._settle(now)
 
     def put(self, items: Iterable[Item], now: float) -> None:
@@ -431,7 +409,7 @@ class Node:
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` must be called next; may be inf."""
         parts = (self.swim, self._outbox, self.greetings, self._path_mtu, self.ring_talk)
-        return min(self._dismissal.deadline, *(part.deadline() for part in parts))
+        return min(self.dismissal.deadline, *(part.deadline() for part in parts))
 
     def address_of(self, host: HostId) -> Address | None:
         """Return where to reach a host: the address in its member item, otherwise where it was last heard from."""
@@ -491,7 +469,7 @@ class Node:
 
     def ring_key_due(self, now: float) -> bool:
         """Return whether this host is to ``rotate`` by itself (RingTalk.due)."""
-        return self._dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
+        return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
         """Answer a host that has a token, once Gate.paperwork is on disk."""
@@ -502,10 +480,16 @@ class Node:
         already: a stranger has it from a token that the rotation has ended."""
         if host in self.authority.expelled:
             return "expelled"
-        former = key_id != self.ring.key.id and self.ring.version != FOUNDING
-        return (
-            "former-key" if former and (host not in self.swim.members or host in self.store.shut_out) else ""
-        )
+        if key_id == self.ring.key.id or self.ring.version == FOUNDING:
+            return ""
+        return "former-key" if host not in self.swim.members or host in self.store.shut_out else ""
+
+    def _check_sender(self, opened: Greeting | Greeted | Data, key_id: int, now: float) -> None:
+        """Raise WireError if a datagram's sender is refused."""
+        if reason := self.refuses(opened.host, key_id):
+            raise WireError(reason)
+        if key_id == self.ring.key.id:
+            self._warden.used_newest_key(opened, now)
 
     def _about_ring(self, datagram: bytes, source: Address, now: float) -> None:
         """Take a question for the ring key, or its answer. Raises WireError."""
@@ -515,231 +499,42 @@ class Node:
         if isinstance(reply, JoinAsked):
             self._events.append(reply)
         elif reply.answer in (Answer.GIVEN, Answer.IN_USE):
-            self._reinstate()
+            self.dismissal.cancel()
             self._settle(now)  # first, so that the greeting is sealed with the new key
             self._hello(source, now)
         else:
             self._events.append(Refused())
-            if reply.answer == Answer.FORGOTTEN and reply.host in self.swim.members:
-                name, by = (self.swim.members[host].facts.name for host in (self.me, reply.host))
-                told = Forgotten(name, by, self._wall_ms(now))
-                self._dismissal.hear(Item(Kind.FORGOTTEN, self.me, FOUNDING, told), now)
-            if reply.answer in (Answer.FORGOTTEN, Answer.EXPELLED):
-                self._dismissal.confirm(reply.host, now)
+            self.dismissal.refused(reply.answer, reply.host, now)
 
-    def _brief(self, host: HostId, had: Version) -> None:
-        """Send a host that was just given the key the records that it needs to hand the key on."""
-        since = max(had.incarnation, self.ring.version.incarnation - 1)
-        for expelled, body in self.authority.expelled.items():
-            if body.number > since:
-                for item in (self.store.get(Kind.ROLL, body.roll), self.store.get(Kind.FORGOTTEN, expelled)):
-                    if item is not None:
-                        self._news([host], item, own=False)
-        if (record := self.gate.record) is not None and self.authority.expelled:
-            self._news([host], record, own=False)
+    # --- for Warden and Dismissal, as are ``merge`` and ``place`` -------------------------------------------
+    def emit(self, *events: NodeEvent) -> None:
+        """Report events to the driver."""
+        self._events += events
 
-    def _wall_ms(self, now: float) -> int:
-        return int(1000 * (now + self._wall_offset_s))
+    def tell(self, host: HostId, item: Item) -> None:
+        """Queue one item for one host."""
+        self._news([host], item, own=False)
 
-    # --- admission ------------------------------------------------------------------------------------------
-    def _check_sender(self, opened: Greeting | Greeted | Data, key_id: int, now: float) -> None:
-        """Refuse a datagram's sender, or note that it has proved to hold the current key. Raises WireError."""
-        host = opened.host
-        if reason := self.refuses(host, key_id):
-            raise WireError(reason)
-        if host == self.me or key_id != self.ring.key.id:
-            return
-        member = self.swim.members.get(host)
-        if self.authority.rolls:
-            new = member is None or not self.authority.knows(host, member.facts)
-        else:  # nobody needs an admission yet, but `expel` will show it. To a host that is joining, all are new.
-            established = len(self.swim.members) > 1 or {*self.greetings.seeds} <= {self.greetings.own}
-            new = member is None and established and isinstance(opened, Greeting) and self._has_joined
-        session = self.sealer.session_of(host) if isinstance(opened, Data) else opened.session
-        if new and session is not None and self.gate.current:
-            self._newcomers[host] = session
-            if len(self._newcomers) > NEWCOMERS_MAX:
-                del self._newcomers[next(iter(self._newcomers))]
-            self._sponsor(host, now)
+    def tell_at_once(self, host: HostId, item: Item, now: float) -> None:
+        """Seal one item for a host before its session is dropped, if it has one."""
+        if self.sealer.session_of(host) is not None:
+            self._seal(host, join([encode_message(News((item,)))]), now)
+
+    def set_in_sync(self, in_sync: bool, now: float) -> None:
+        """Make ``in_sync`` true, or false until this host has compared with its peers again."""
+        self._in_sync, self._started = in_sync, now
+        self._equal.clear()
 
     @property
-    def _has_joined(self) -> bool:
-        return self._joined or len(self.swim.members) == 1
+    def established(self) -> bool:
+        """Whether this host has joined its cluster, or is the first of it."""
+        if len(self.swim.members) > 1:
+            return self._joined
+        return {*self.greetings.seeds} <= {self.greetings.own}
 
-    def _sponsor(self, host: HostId, now: float) -> None:
-        """Admit a host whose session has used the current key, once its own record of that session is here."""
-        record = self.store.get(Kind.MEMBER, host)
-        facts = None if record is None else record.body
-        if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
-            return
-        del self._newcomers[host]
-        if not self.gate.current or self.authority.has_other_key(host, facts.key):
-            return
-        by, at_ms, token = self.me, self._wall_ms(now), ""
-        earlier = self.store.get(Kind.ADMISSION, host)
-        if earlier is not None and isinstance(earlier.body, Admission):
-            if self.authority.knows(host, facts):
-                return
-            by, at_ms, token = earlier.body.by, earlier.body.at_ms, earlier.body.token
-        self._take(self.authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token), None, now)
-
-    # --- records that carry authority -----------------------------------------------------------------------
-    def _judge(self, item: Item, source: HostId | None, now: float) -> Item | None:
-        """Return a newer item as it may enter the store, or None if it may not."""
-        body, authority = item.body, self.authority
-        if isinstance(body, MemberFacts):
-            return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
-        if isinstance(body, RingKeyFacts) and not self.ring.proved(
-            item.version, body.expelled, body.signature
-        ):
-            return self._refuse("ring key")  # stored by nobody: no later one could take its place
-        if not authority.genuine(item):
-            return self._refuse("expulsion")
-        if item.kind in SIGNED and source is not None and proofs.author(item) is None:
-            if isinstance(body, Admission):  # every version that writes one signs it
-                return self._refuse("record")
-            item = authority.vouch(item, safe=self.gate.current)
-        if not authority.stands(item):
-            return self._refuse("record")
-        if isinstance(body, Forgotten) and item.id == self.me and self.store.lookup(item.key) is None:
-            by_operator = self._trust.signed(
-                body.signature, rolls.text(self._trust.cluster, self.me, body.roll)
-            )
-            if not by_operator and not authority.is_expulsion(item):
-                self._dismissal.hear(item, now)
-                return None
-        return item
-
-    def _refuse(self, what: str) -> Item | None:
-        self.counters[f"refused {what}"] += 1
-        return None
-
-    def _follow(self, item: Item, source: HostId | None, now: float) -> None:
-        """Act on a record about hosts or keys that has entered the store."""
-        known = len(self.authority.rolls)
-        self.authority.note(item)
-        match item.body:
-            case Roll() if len(self.authority.rolls) > known:
-                self._review(now)
-            case Forgotten():
-                self._note_expelled(item, now)
-            case RingKeyFacts():
-                self.ring_talk.told(item, source, now)
-            case Admission() | MemberFacts():
-                self._review_host(item.id, now)
-
-    def _review(self, now: float, *, at_start: bool = False) -> None:
-        """Apply the rolls to all records and hosts. At a start, records without a proof stay: an earlier version
-        has run here meanwhile, and took them from members."""
-        authority = self.authority
-        authority.review()
-        if not authority.rolls:
-            return
-        self._newcomers.clear()
-        self.ring.forget_questions()
-        self._reinstate()
-        for item in [*authority.signed_items()]:
-            if not authority.stands(item) and not (at_start and proofs.author(item) is None):
-                self._withdraw(item, now)
-        for item in self.store.all(Kind.MEMBER):
-            self._review_host(item.id, now)
-
-    def _withdraw(self, item: Item, now: float) -> None:
-        change = self.store.withdraw(item, self.authority.stands)
-        self._fresh.pop(item.key, None)
-        self._events += [Changed(change, None), Withdrawn(item)]
-        if item.kind != Kind.ADMISSION:  # peers have what the record hid, so delete nothing before comparing
-            self._in_sync, self._started = False, now
-            self._equal.clear()
-
-    def _review_host(self, host: HostId, now: float) -> None:
-        """Shut out a known host that is not a member, or let one back in that has been admitted."""
-        record, admitted = self.store.get(Kind.MEMBER, host), self.authority.member(host)
-        if record is None or admitted == (host not in self.store.shut_out):
-            return
-        if admitted:
-            self.store.shut_out.discard(host)
-            self._place(self._seen(record), now)
-            self.swim.readmit(self._seen(record), now)
-        else:
-            self._events += [Changed(change, None) for change in self.store.shut(host)]
-            self._mark_left(host, now)
-        self._events.append(AdmissionChanged(host))
-
-    def _note_expelled(self, item: Item, now: float) -> None:
-        """Have nothing to do any more with a host that the operator expelled."""
-        body = self.authority.expelled.get(item.id)
-        if body is None or item.id in self.sealer.expelled:
-            return
-        if self.sealer.session_of(item.id) is not None:  # if its daemon is honest, it ends
-            self._seal(item.id, join([encode_message(News((self._notice(item, body),)))]), now)
-        self.sealer.expel(item.id)
-        self.ring.forget_questions()
-        self._mark_left(item.id, now)
-
-    def _notice(self, item: Item, body: Forgotten) -> Item:
-        """Return what an expelled host is told. With the expulsion's own signature it could prove a ring key above
-        all others, so it gets the signature of the roll instead."""
-        if not body.roll:
-            return item
-        roll = self.authority.rolls.get(body.roll)
-        told = msgspec.structs.replace(body, signature=b"" if roll is None else roll.signature, proof=b"")
-        return Item(item.kind, item.id, item.version._replace(incarnation=0), told)
-
-    def _mark_left(self, host: HostId, now: float) -> None:
-        if (member := self.swim.members.get(host)) is not None:
-            left = member.item(Rank.LEFT)
-            self.swim.observe(left, now)
-            self._place(left, now)
-
-    def _seen(self, item: Item) -> Item:
-        """Return a MEMBER record as this host takes it: a host that is expelled or not admitted has left, whatever
-        others still hear of it."""
-        if item.id not in self.authority.expelled and item.id not in self.store.shut_out:
-            return item
-        return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
-
-    # --- being forgotten ------------------------------------------------------------------------------------
-    def _ask_witnesses(self, now: float) -> None:
-        """Ask the members that have not confirmed this host's ``forget``, and accept it once all have."""
-        record, members = self._dismissal.record, self.swim.members
-        if record is None or not isinstance(record.body, Forgotten):
-            return
-        if self.heard_at - self._dismissal.heard_at > STALE_S:
-            self._reinstate()
-            return
-        witnesses = [host for host in members if self._is_witness(host)]
-        missing = self._dismissal.tick({*witnesses}, now)
-        if missing is None or self.store.lookup(record.key) is not None:
-            self._dismissal.cancel()
-            self._in_sync |= record.version == FOUNDING  # refused the key, so it cannot compare with anybody
-            self._merge(record, None, now, flood=False)
-            return
-        again = self._rng.sample(witnesses, min(len(witnesses), 2))  # keeps the report fresh while it stands
-        for host in dict.fromkeys([*self._rng.sample(missing, min(len(missing), ASKED_AT_ONCE)), *again]):
-            self.ring_talk.ask(host, now, members[host].address)
-        names = text_first(sorted(members[host].facts.name for host in missing), PEERS_NAMED_MAX)
-        text = (
-            f"{record.body.by} says that this host was forgotten; it gives out no addresses, and stops once all other "
-            f"hosts confirm that (waiting for: {names or 'none'}); to join as a new host, stop meshd and empty its state_dir"
-        )
-        self._events.append(Alarm("forgotten", text))
-
-    def _is_witness(self, host: HostId) -> bool:
-        member = self.swim.members[host]
-        if host == self.me or not member.facts.signer:  # earlier versions do not answer
-            return False
-        if host in self._dismissal.excused or host in self.authority.expelled or host in self.store.shut_out:
-            return False
-        return member.state != "left" or self.store.get(Kind.FORGOTTEN, host) is not None
-
-    def _reinstate(self) -> None:
-        """Drop an unconfirmed ``forget`` of this host."""
-        if self._dismissal.record is not None:
-            self._dismissal.cancel()
-            self._events.append(
-                Alarm("reinstated", "the report that this host was forgotten is not confirmed")
-            )
+    def wall_ms(self, now: float) -> int:
+        """Estimate the wall clock, in unix milliseconds."""
+        return int(1000 * (now + self._wall_offset_s))
 
     def _digest(self) -> bytes:
         return self.store.digest
@@ -846,14 +641,15 @@ class Node:
             self.counters["refused wild claim"] += 1  # stored by nobody, so it burns nothing
             self.swim.observe(item, now)  # which tells of it
             return
-        if item.kind in _JUDGED and self.store.newer(item):
-            accepted = self._judge(item, source, now)
+        if self._warden.watches(item) and self.store.newer(item):
+            accepted = self._warden.judge(item, source, now)
             if accepted is None:
                 return
             item = accepted
-        self._merge(item, source, now, flood=flood)
+        self.merge(item, source, now, flood=flood)
 
-    def _merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
+    def merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
+        """Merge an item that may enter the store, and act on it if it is newer."""
         changes = self.store.merge(item)
         if not changes:
             mine = self.store.lookup(item.key)
@@ -867,15 +663,15 @@ class Node:
         for change in changes:
             self._events.append(Changed(change, source))
         if item.kind == Kind.MEMBER:
-            self._sponsor(item.id, now)  # first, so that the admission spreads ahead of the host's record
+            self._warden.sponsor(item.id, now)  # first, so that the admission spreads ahead of this record
         if flood and item.kind < FIRST_LOCAL_KIND:
             self._fresh[item.key] = item, {source} if source is not None else set()
         self._note_underlay(item, now)
-        if item.kind in _JUDGED:
-            self._follow(item, source, now)
+        if self._warden.watches(item):
+            self._warden.follow(item, source, now)
         if item.kind == Kind.MEMBER:
-            item = self._seen(item)
-            self._place(item, now)
+            item = self._warden.seen(item)
+            self.place(item, now)
             if item.id in self.swim.members or item.id not in self.store.shut_out:
                 self.swim.observe(item, now)
             else:  # without an event, since its admission may follow
@@ -892,7 +688,7 @@ class Node:
         donor = item.body.donor if isinstance(item.body, Grant) else None
         return self.me in (item.id, item.origin, donor)
 
-    def _place(self, item: Item, now: float) -> None:
+    def place(self, item: Item, now: float) -> None:
         """Update who gets news, whose session is current and whose path is measured, from a member item."""
         facts = item.body
         if not isinstance(facts, MemberFacts) or item.id == self.me:

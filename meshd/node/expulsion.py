@@ -1,6 +1,6 @@
 """The records of an expulsion, and the operator keys that verify them (docs/keys.md)."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
@@ -20,20 +20,23 @@ def remaining(node: Node) -> list[Member]:
     return [member for member in present if node.store.get(Kind.FORGOTTEN, member.id) is None]
 
 
-def staying(node: Node, expelled: HostId) -> list[Member]:
+def staying(node: Node, expelled: HostId, without: Collection[HostId] = ()) -> list[Member]:
     """Return the hosts that get the new ring key. A failed host at the expelled one's address does not: it may be
     an earlier installation of the same machine."""
     address = node.swim.members[expelled].address
     return [
         member
         for member in remaining(node)
-        if member.id != expelled and not (member.state == State.FAILED and member.address == address)
+        if member.id not in (expelled, *without)
+        and not (member.state == State.FAILED and member.address == address)
     ]
 
 
-def draw_up(node: Node, expelled: HostId, salt: bytes) -> Roll | None:
+def draw_up(node: Node, expelled: HostId, salt: bytes, without: Collection[HostId] = ()) -> Roll | None:
     """Make the unsigned roll for an expulsion. Return None if the cluster is too large for one."""
-    keys = {member.id: Keys(member.facts.key, member.facts.signer) for member in staying(node, expelled)}
+    keys = {
+        member.id: Keys(member.facts.key, member.facts.signer) for member in staying(node, expelled, without)
+    }
     return node.authority.draw_up(expelled, keys, salt)
 
 

@@ -106,6 +106,10 @@ class RingKeys:
         """Stop reading all former keys but these."""
         self._others = {key: until for key, until in self._others.items() if key in keys}
 
+    def give_way(self) -> None:
+        """Let any key with as many expulsions replace this host's."""
+        self._given = self._given._replace(version=FOUNDING._replace(incarnation=self.version.incarnation))
+
     def can_make(self, authority: Authority) -> bool:
         """Return whether this host knows enough of the expulsions to make a key that replaces the present one."""
         known = max((body.number for body in authority.expelled.values()), default=0)

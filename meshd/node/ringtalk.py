@@ -215,10 +215,16 @@ class RingTalk:
 
     def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
         """Return whether ``me`` is to make a new ring key because an expelled host may have the present one, as
-        after expulsions in two halves of a cluster. Hosts take turns by id until one has done it."""
-        if not self._authority.expelled or self._gate.current or not self._keys.can_make(self._authority):
+        after expulsions in two halves of a cluster. Hosts take turns by id until one has done it. Call periodically."""
+        if self._gate.current or not (self._authority.expelled or self._keys.version.incarnation):
             self._due_since = math.inf
             return False
         self._due_since = min(self._due_since, now)
+        waited_s = now - self._due_since
+        if not self._keys.can_make(self._authority):
+            # The records of the expulsion behind this key do not come, so the expelled host may have made the key.
+            if waited_s >= LOST_AFTER_S:
+                self._keys.give_way()
+            return False
         wait_s = LOST_AFTER_S if self._gate.record_is_current else DUE_AFTER_S
-        return now - self._due_since >= wait_s + NEXT_MAKER_S * sum(host < me for host in alive)
+        return waited_s >= wait_s + NEXT_MAKER_S * sum(host < me for host in alive)

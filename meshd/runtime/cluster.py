@@ -23,7 +23,6 @@ from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.messages import Message
 from meshd.model import (
     NO_PARENT,
-    SIGNED,
     Address,
     Attachment,
     Bridge,
@@ -40,6 +39,7 @@ from meshd.model import (
     NetworkId,
     Record,
     Version,
+    carries_authority,
     text_id,
 )
 from meshd.node import AdmissionChanged, Alarm, Changed, Node, NodeEvent, Withdrawn
@@ -386,7 +386,7 @@ class Cluster:
         """Make items durable, then put them in the store and tell everybody. Local keys in ``forget`` are dropped in
         the same record. Raises Unavailable when the disk refuses; nothing has changed then. It runs to its end also
         when the caller is cancelled, since what is on disk must be in the store."""
-        items = [self.node.authority.sign(item) if item.kind in SIGNED else item for item in items]
+        items = [self.node.authority.sign(item) if carries_authority(item) else item for item in items]
         for item in items:
             decode_item(encode_item(item), local=True)  # peers refuse a datagram for one field out of bounds
 
@@ -626,6 +626,9 @@ class Cluster:
                     self.eventlog.contradictions(item.body.network)
                 if isinstance(item.body, Grant) and (item.body.opens or item.body.parent == NO_PARENT):
                     self._relaid(item.body.network)
+            case Kind.GRANT if change.before is not None and isinstance(change.before.body, Grant):
+                self.grants.remove(item_id)
+                self._relaid(change.before.body.network)
             case Kind.CONFIRMED if item is not None:
                 self.grants.confirm(item_id)
             case Kind.MEMBER:

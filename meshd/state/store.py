@@ -12,7 +12,7 @@ An item that an expelled host wrote can be *withdrawn*. For that the store remem
 replaced. Must not know networks, addresses or the wire."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 
 import msgspec
 
@@ -130,6 +130,14 @@ class Store:
         self._history[item.key] = replaced
         if len(self._history) > HISTORY_KEYS:
             del self._history[next(iter(self._history))]
+
+    def history(self, key: Key) -> Sequence[Item]:
+        """Return the remembered items that the present one has replaced, oldest first."""
+        return self._history.get(key, ())
+
+    def forget_history(self, key: Key) -> None:
+        """Remember none of the items that the present one has replaced."""
+        self._history.pop(key, None)
 
     def withdraw(self, item: Item, stands: Callable[[Item], bool]) -> Change:
         """Remove an item that is in the store, and put back the latest replaced one that ``stands``, if any."""

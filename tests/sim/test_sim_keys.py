@@ -38,6 +38,16 @@ def test_many_hosts_have_a_new_key_within_seconds(count):
     print(f"\nrotation of {count} hosts: all send with the new key after {took:.2f} s")
 
 
+def test_a_roll_too_large_for_a_datagram_spreads_with_the_new_key():
+    world = preloaded(1, 40)
+    world.run(1.1)
+    first, thief, *others = world.hosts
+    world.expel(first, thief.id)
+    world.run_until(lambda: all(host.node.gate.current and host.node.authority.rolls for host in others), 5)
+    assert keys(world, others) == {first.ring.primary}
+    assert world.carried["fetches"]
+
+
 def test_a_host_that_was_off_during_many_rotations_comes_back(seed):
     world = cluster(seed, 5)
     absent = world.hosts[3]

@@ -7,7 +7,7 @@ from theft import Theft
 
 from meshd.model import Forgotten
 from meshd.node.authority import Authority
-from meshd.node.core import Node
+from meshd.node.dismissal import Dismissal
 from meshd.node.gate import Gate
 from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.ringask import Answer
@@ -36,7 +36,7 @@ WITHOUT = {
     "the roll of hosts": (Authority, "has_key", lambda self, host, key: True, "1:"),
     "tokens that end with their key": (Gate, "ended", outlives_the_key, "1:"),
     "withdrawal of records": (Authority, "stands", lambda self, item: True, "2:"),
-    "witnesses of a forget": (Node, "_is_witness", lambda self, host: False, "2:"),
+    "witnesses of a forget": (Dismissal, "_is_witness", lambda self, host: False, "2:"),
     "expulsions that outlive the operator's key": (
         Authority,
         "is_expulsion",

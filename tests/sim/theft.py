@@ -61,7 +61,6 @@ class Theft:
         self.later_keys = []  # (thief, a key made by a host that knew of its expulsion)
         self.networks = {}  # id -> creator, of those that must exist in the end
         self.known = {}  # machine number -> the expulsions that it has known since its last restore
-        self.forgotten_at_boot = {}
         self.trusted_since = {}
         self.done = []
         for host in world.hosts:
@@ -126,7 +125,6 @@ class Theft:
         host.store = Store(b"cluster secret")
         for item in journal:
             host.store.merge(item)
-        self.forgotten_at_boot[host.n] = {item.id for item in host.store.all(Kind.FORGOTTEN)}
         self.trusted_since[host.n] = self.world.now
         self.world.boot(host, seeds)
 
@@ -344,14 +342,13 @@ class Theft:
                 self.world.crash(host)
 
     def could_not_know(self, host):
-        """The documented limit: the expelling host was unknown to this one, or forgotten before it started."""
+        """The documented limit: the expelling host was unknown to this one."""
         record = host.store.get(Kind.FORGOTTEN, host.id)
         authors = [
             each for each in self.thieves if (record.key, record.version) in each.written
         ] or self.thieves
         expellers = [each.expeller.id for each in authors if each.expelled]
-        gone = self.forgotten_at_boot.get(host.n, ())
-        return any(each in gone or each not in host.node.swim.members for each in expellers)
+        return any(each not in host.node.swim.members for each in expellers)
 
     def recover(self):
         """End the faults, and do what `meshctl status` advises until the honest hosts agree."""

@@ -90,9 +90,16 @@ def trust(invocation: Invocation, key: str) -> None:
 
 @click.command()
 @click.argument("host", type=WORD)
+@click.option(
+    "--without",
+    type=WORD,
+    metavar="HOST",
+    multiple=True,
+    help="Withhold the new key from this host too. Repeatable.",
+)
 @leave_out
 @click.pass_obj
-def expel(invocation: Invocation, host: str, leave_out: bool) -> None:
+def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
     """Throw HOST (a name, an id or the start of one) out of the cluster: stolen, sold, or not trusted any more.
 
     It lists the hosts that will get the new key, then asks for the operator's code, which `meshctl init` printed. Within
@@ -100,9 +107,9 @@ def expel(invocation: Invocation, host: str, leave_out: bool) -> None:
     tokens end.
     """
     client = Client(invocation.socket)
-    draft = client.get("expel", host)
+    draft = client.get("expel", host, without=" ".join(without) or None)
     if "staying" in draft:  # earlier daemons list none
-        click.echo("\n".join(_staying_lines(draft)), err=True)
+        _show_roll(draft)
     code = operators.asked_for(draft["operator"])
     body = {
         "host": draft["id"], "number": draft["number"], "signature": operators.sign(code, draft["text"]),
@@ -111,7 +118,8 @@ def expel(invocation: Invocation, host: str, leave_out: bool) -> None:
     if draft.get("roll"):
         body |= {"roll": draft["roll"], "roll_signature": operators.sign(code, draft["roll_text"])}
     _, found = client.post("expel", body=body)
-    note("expel every listed host that you do not know too: the thief may have added it")
+    if found.get("left_out"):
+        note(f"left out, until they join with a new token: {printable(found['left_out'])}")
     if not draft.get("roll"):
         warn(f"this daemon is not upgraded, or the cluster is too large: {WEAKER}")
     elif found["not_upgraded"]:
@@ -122,7 +130,8 @@ def expel(invocation: Invocation, host: str, leave_out: bool) -> None:
     invocation.emit(found, lambda: [f"host {printable(found.get('name'))} is expelled", *handed_lines(found)])
 
 
-def _staying_lines(draft: Record) -> list[str]:
+def _show_roll(draft: Record) -> None:
+    """Show who gets the new key, while the operator can still stop."""
     rows = [
         (
             each["name"], each["id"][:8], each["address"], each["state"], moment(each["joined"], local=True),
@@ -132,4 +141,11 @@ def _staying_lines(draft: Record) -> list[str]:
     ]  # fmt: skip
     head = ("NAME", "ID", "ADDRESS", "STATE", "JOINED", "THROUGH", "TOKEN", "NOTES")
     what = f"expelling {printable(draft['host'])} ({printable(draft['id'][:8])}); only these hosts will get the new key:"
-    return [what, *table(head, rows)]
+    click.echo("\n".join([what, *table(head, rows)]), err=True)
+    note("a listed host that you do not know may be the thief's: leave it out with --without ID")
+    if draft.get("left_out"):
+        note(f"these will need a new token to return: {printable(draft['left_out'])}")
+    if away := [each["name"] for each in draft["staying"] if each["state"] != "alive"]:
+        warn(
+            f"{printable(away)}: not reachable; a host that joined there and is not listed will need a new token"
+        )

@@ -150,7 +150,7 @@ class GrantBook:
         if item.kind != Kind.GRANT or item.dead or not isinstance(grant, Grant) or not _well_formed(grant):
             return False
         if item.id in self._grants:
-            return self._grants[item.id] == grant
+            return self._grants[item.id] == grant or grant_id(grant) == item.id  # its proof may differ
         if grant_id(grant) != item.id:
             return False
         self._grants[item.id] = grant
@@ -158,6 +158,16 @@ class GrantBook:
         self._children.setdefault(grant.parent, []).append(item.id)
         self._settle(item.id)
         return True
+
+    def remove(self, key: GrantId) -> None:
+        """Take out a grant that was withdrawn after an expulsion. The grants below it count for nobody then. This
+        decides all grants anew."""
+        grants, self._grants = self._grants, {}
+        for decided in (self._children, self._standing, self._grounds, self.invalid):
+            decided.clear()
+        for other, grant in grants.items():
+            if other != key:
+                self.add(grant_item(grant))
 
     def _settle(self, first: GrantId) -> None:
         """Decide a grant, then all that waited for it, parents before children."""

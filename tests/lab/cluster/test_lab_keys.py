@@ -11,7 +11,7 @@ from meshctl.errors import Failed
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from meshctl.setup import operator
-from tests.lab.labtools import reinstall
+from tests.lab.keytools import all_use, primary, says, set_up_anew
 
 
 @pytest.fixture(scope="module")
@@ -19,14 +19,6 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     lab = Lab.up(5, tmp_path_factory.mktemp("keys") / "lab")
     yield lab
     lab.down()
-
-
-def primary(host: Host) -> str:
-    return str(host.status()["keys"]["primary"])
-
-
-def all_use(hosts: list[Host], key: str) -> None:
-    wait_for(f"all send with key {key}", SETTLE_S, lambda: {primary(host) for host in hosts} == {key})
 
 
 def test_a_rotation_reaches_all_and_outlives_a_kill_without_a_suspicion(lab: Lab) -> None:
@@ -54,10 +46,7 @@ def test_a_rotation_reaches_all_and_outlives_a_kill_without_a_suspicion(lab: Lab
 
 def joins(lab: Lab, host: Host, token: str) -> Any:
     """Begin the daemon of a host without state with this token."""
-    reinstall(host)
-    for path in (host.dir / "etc").iterdir():
-        path.unlink()
-    lab._write_config(host, "join", token)
+    set_up_anew(host, token)
     host.start()
 
 
@@ -87,8 +76,16 @@ def test_a_token_for_one_host_lets_in_one_and_says_so_to_the_next(lab: Lab) -> N
     wait_for("it is refused", SETTLE_S, lambda: refusal(fourth) != "")
     assert "has expired" in refusal(fourth)
     fourth.stop()
-    joins(lab, fourth, inviting.json("token")["token"])
+
+    leaked = inviting.json("token", "--expires", "1h")
+    listed = [(each["id"], each["host"]) for each in fifth.json("token", "ls") if each["kind"] != "shared"]
+    assert listed == [(leaked["id"], "host1")]
+    assert fifth.json("token", "revoke", leaked["token"])["state"] == "revoked"
+    joins(lab, fourth, leaked["token"])
+    assert says(fourth, "the token was revoked").endswith("meshctl join TOKEN")
+    assert fourth.json("join", inviting.json("token", "--once")["token"])["members"]
     fourth.wait_alive(len(lab.hosts))
+    assert refusal(fourth) == ""
 
 
 def names(host: Host) -> set[str]:
@@ -117,7 +114,10 @@ def test_an_expelled_host_is_refused_by_all_and_its_endpoints_go(
         thief.json("expel", "host1")
     (lab.dir / "operator-code").write_text(code)
     before = primary(first)
-    assert second.json("expel", "host3")["name"] == "host3"
+    expelled = second.json("expel", "host3")
+    assert (expelled["name"], expelled["not_upgraded"]) == ("host3", [])
+    through = {each["name"]: each["through"] for each in expelled["staying"]}
+    assert through == {"host1": "", "host2": "host1", "host4": "host1", "host5": "host1"}
     honest = [first, second, *others]
     for host in honest:
         wait_for(

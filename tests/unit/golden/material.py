@@ -58,6 +58,7 @@ from meshd.model import (
     Kind,
     MemberFacts,
     Network,
+    Noticed,
     Rank,
     Record,
     Released,
@@ -177,6 +178,7 @@ LOCAL_ITEMS: dict[str, Item] = {
     "invitation-revoked": Item(
         Kind.INVITATION, B, Version(0, 2, A), Invitation(0x3F2B, b"\xa7" * 32, False, 2, (), b"\xa5" * 8, 1, True)
     ),
+    "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),
     "local-network-removed": Item(Kind.LOCAL_NETWORK, B, Version(0, 2, A), Removed("red"), dead=True),

@@ -128,3 +128,17 @@ def test_a_malformed_expulsion_does_not_decode(wrong):
     msgspec.convert(right, expel.ExpelRequest)
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(right | wrong, expel.ExpelRequest)
+
+
+async def test_further_hosts_are_left_off_the_roll_on_request_also_afterwards(tmp_path):
+    host, second, third, _ = keyed(tmp_path, 4)
+    know(host, "sold", OTHER, Rank.LEFT)
+    host.hosts[second.me] = msgspec.structs.replace(host.hosts[second.me], operator=b"")
+    draft = expel.draft(host, "host4", ["host2"])
+    assert ([each.name for each in draft.staying], draft.left_out) == (["host1", "host3"], ["host2", "sold"])
+    await expel.expel(host, signed(draft))
+    assert [host.node.authority.member(each.me) for each in (second, third)] == [False, True]
+    key = host.node.ring.key
+    await expel.expel(host, signed(expel.draft(host, "host4", ["host3"])))
+    assert not host.node.authority.member(third.me)
+    assert key not in host.node.sealer.keyring.keys

@@ -32,7 +32,7 @@ def test_hosts_of_earlier_versions_are_named_and_one_that_is_expelled_does_not_c
         Conflict, match="host2 ran a version that cannot take a new key, and would be left out; nothing"
     ):
         ringkeys.check_all_follow(first)
-    ringkeys.check_all_follow(first, without=second.me)
+    ringkeys.check_all_follow(first, without=[second.me])
     with_key(first, second)
     ringkeys.check_all_follow(first)
 
@@ -49,7 +49,7 @@ def test_hosts_that_obey_another_operator_are_named_where_one_is_expelled():
     with pytest.raises(
         Conflict, match=r"host2: another operator's key is trusted there .*; nothing was changed"
     ) as refused:
-        ringkeys.check_all_follow(first, without=third.me)
+        ringkeys.check_all_follow(first, without=[third.me])
     assert first.operator.hex() in refused.value.hint
 
 
@@ -155,7 +155,7 @@ def test_after_an_expulsion_each_new_key_needs_one_operator_on_all_living_hosts(
     host.node.authority.expelled[b"t" * 16] = Forgotten("thief", "host1")
     with pytest.raises(Conflict, match=r"^host2: another operator"):
         ringkeys.check_all_follow(host)
-    ringkeys.check_all_follow(host, without=other.me)
+    ringkeys.check_all_follow(host, without=[other.me])
 
 
 def test_five_hosts_that_would_be_left_out_are_named_in_order(tmp_path):
@@ -163,7 +163,7 @@ def test_five_hosts_that_would_be_left_out_are_named_in_order(tmp_path):
     named = "^host2, host3, host4, host5, host6 and 1 more"
     host.operator = b"o" * 32
     with pytest.raises(Conflict, match=f"{named}: another operator"):
-        ringkeys.check_all_follow(host, without=host.me)
+        ringkeys.check_all_follow(host, without=[host.me])
     for other in reversed(others):
         del host.members[other.me]
         host.learn(other)

@@ -356,7 +356,7 @@ async def test_a_network_that_is_removed_over_an_attach_is_kept_as_its_record_wa
     monkeypatch.setattr(two, "commit", and_then_the_removal_comes)
     await attach(two, ask())
     kept = two.store.get(network.kind, network.id)
-    assert kept.body == msgspec.structs.replace(network.body, removing=True)
+    assert kept.body == msgspec.structs.replace(network.body, removing=True, proof=kept.body.proof)
     assert subnets(two) == ["10.1.0.0/24", "10.2.0.0/24"]
 
 

@@ -87,3 +87,27 @@ def test_expel_signs_the_daemons_draft_with_the_right_code_alone(daemon, meshctl
     body = daemon.requests[-1].body
     assert body == {"host": "c3", "number": 7, "signature": ANY, "leave_out": bool(flags)}
     verify(public_key(CODE), body["signature"], b"\1\2")
+
+
+def test_expel_lists_the_hosts_before_it_asks_for_the_code_and_signs_the_roll(daemon, meshctl, monkeypatch):
+    monkeypatch.delenv("MESHD_OPERATOR_CODE", raising=False)
+    old = {
+        "name": "host2", "id": "b2" * 16, "address": "192.0.2.2", "state": "failed", "joined": 0.0,
+        "through": "host1", "token": "1a2b3c4d", "upgraded": False,
+    }  # fmt: skip
+    draft = {
+        "host": "host3", "id": "c3", "number": 1, "text": "01", "operator": public_key(CODE), "roll": "aa",
+        "roll_text": "02", "staying": [old], "left_out": ["host4"],
+    }  # fmt: skip
+    daemon.answers |= {
+        "GET /v1/expel/host3?without=host4": (200, draft),
+        "POST /v1/expel": (200, {"name": "host3", "not_upgraded": ["host2"], "left_out": ["host4"]}),
+    }
+    shown = meshctl("expel", "host3", "--without", "host4", input="A" * 24).stderr
+    assert shown.splitlines()[2].split()[-3:] == ["host1", "1a2b3c4d", "not-upgraded"]
+    assert "need a new token to return: host4" in shown
+    assert "warning: host2: not reachable" in shown
+    assert (
+        "warning: not upgraded: host2" in meshctl("expel", "host3", "--without", "host4", input=CODE).stderr
+    )
+    verify(public_key(CODE), daemon.requests[-1].body["roll_signature"], b"\2")

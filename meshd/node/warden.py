@@ -1,0 +1,238 @@
+"""Enforces the verdicts of authority.py on one host: admits newcomers, keeps records that do not count out of the
+store, withdraws them when a roll arrives, and shuts out the hosts that are not members."""
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from meshd.model import (
+    Admission,
+    Forgotten,
+    HostId,
+    Item,
+    Kind,
+    MemberFacts,
+    Rank,
+    RingKeyFacts,
+    Roll,
+    Version,
+    carries_authority,
+)
+from meshd.node.authority import Trust
+from meshd.node.events import AdmissionChanged, Changed, Withdrawn
+from meshd.state.networks.revert import reverted
+from meshd.wire import proofs, rolls
+from meshd.wire.opened import Data, Greeted, Greeting
+from meshd.wire.rolls import Keys
+
+if TYPE_CHECKING:
+    from meshd.node.core import Node
+
+NEWCOMERS_MAX = 1024
+
+
+class Warden:
+    """The part of a Node that decides what may enter its store, and what has to leave it."""
+
+    def __init__(self, node: "Node", trust: Trust) -> None:
+        self._node = node
+        self._trust = trust
+        self._store = node.store
+        self._authority = node.authority
+        self._newcomers: dict[HostId, bytes] = {}  # sessions that used the current key and await admission
+
+    def load(self, now: float) -> None:
+        """Apply the expulsions and rolls that are on disk. Call before swim is loaded."""
+        for item in [*self._store.all(Kind.ROLL)]:
+            if self._authority.genuine(item):
+                self._authority.note(item)
+            else:  # an earlier version stores it unverified
+                self._withdraw(item, now)
+        for item in self._store.all(Kind.FORGOTTEN):
+            self._authority.note(item)
+            self._note_expelled(item, now)
+        self._review(now, at_start=True)
+
+    # --- admission ------------------------------------------------------------------------------------------
+    def used_newest_key(self, opened: Greeting | Greeted | Data, now: float) -> None:
+        """Take note of a host that has proved to hold this host's newest ring key."""
+        node, host = self._node, opened.host
+        member = node.swim.members.get(host)
+        if self._authority.rolls:
+            new = member is None or not self._authority.knows(host, member.facts)
+        else:  # nobody needs an admission yet, but `expel` will show it. To a host that is joining, all are new.
+            new = member is None and isinstance(opened, Greeting) and node.established
+        if not new or host == node.me or not node.gate.current:
+            return
+        session = node.sealer.session_of(host) if isinstance(opened, Data) else opened.session
+        self._newcomers[host] = session or b""
+        if len(self._newcomers) > NEWCOMERS_MAX:
+            del self._newcomers[next(iter(self._newcomers))]
+        self.sponsor(host, now)
+
+    def sponsor(self, host: HostId, now: float) -> None:
+        """Admit a host whose session has used the current key, once its own record of that session is here."""
+        node, record = self._node, self._store.get(Kind.MEMBER, host)
+        facts = None if record is None else record.body
+        if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
+            return
+        del self._newcomers[host]
+        if not node.gate.current or self._authority.has_other_key(host, facts.key):
+            return
+        by, at_ms, token = node.me, node.wall_ms(now), ""
+        earlier = self._store.get(Kind.ADMISSION, host)
+        if earlier is not None and isinstance(earlier.body, Admission):
+            if self._authority.knows(host, facts):
+                return
+            by, at_ms, token = earlier.body.by, earlier.body.at_ms, earlier.body.token
+        node.merge(
+            self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token), None, now
+        )
+
+    def brief(self, host: HostId, had: Version) -> None:
+        """Send a host that was just given the ring key the records that it needs to hand the key on."""
+        since = max(had.incarnation, self._node.ring.version.incarnation - 1)
+        records: list[Item | None] = []
+        for expelled, body in self._authority.expelled.items():
+            if body.number > since:
+                records += self._store.get(Kind.ROLL, body.roll), self._store.get(Kind.FORGOTTEN, expelled)
+        if self._authority.expelled:
+            records.append(self._node.gate.record)
+        for item in filter(None, records):
+            self._node.tell(host, item)
+
+    def seen(self, item: Item) -> Item:
+        """Return a MEMBER record as this host takes it: a host that is expelled or not admitted has left, whatever
+        others still hear of it."""
+        if item.id not in self._authority.expelled and item.id not in self._store.shut_out:
+            return item
+        return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
+
+    def _review_host(self, host: HostId, now: float) -> None:
+        """Shut out a known host that is not a member, or let one back in that has been admitted."""
+        record, admitted = self._store.get(Kind.MEMBER, host), self._authority.member(host)
+        if record is None or admitted == (host not in self._store.shut_out):
+            return
+        if admitted:
+            self._store.shut_out.discard(host)
+            self._node.place(self.seen(record), now)
+            self._node.swim.readmit(self.seen(record), now)
+        else:
+            self._node.emit(*(Changed(change, None) for change in self._store.shut(host)))
+            self._mark_left(host, now)
+        self._node.emit(AdmissionChanged(host))
+
+    def _mark_left(self, host: HostId, now: float) -> None:
+        if (member := self._node.swim.members.get(host)) is not None:
+            left = member.item(Rank.LEFT)
+            self._node.swim.observe(left, now)
+            self._node.place(left, now)
+
+    def _note_expelled(self, item: Item, now: float) -> None:
+        """Have nothing to do any more with a host that the operator expelled."""
+        node, body = self._node, self._authority.expelled.get(item.id)
+        if body is None or item.id in node.sealer.expelled:
+            return
+        node.tell_at_once(item.id, self._notice(item, body), now)  # if its daemon is honest, it ends
+        node.sealer.expel(item.id)
+        node.ring.forget_questions()
+        self._mark_left(item.id, now)
+
+    def _notice(self, item: Item, body: Forgotten) -> Item:
+        """Return what an expelled host is told. With the expulsion's own signature it could make a ring key that
+        outranks the new one, so it gets the signature of the roll instead."""
+        if not body.roll:
+            return item
+        roll = self._authority.rolls.get(body.roll)
+        told = msgspec.structs.replace(body, signature=b"" if roll is None else roll.signature, proof=b"")
+        return Item(item.kind, item.id, item.version._replace(incarnation=0), told)
+
+    # --- records --------------------------------------------------------------------------------------------
+    @staticmethod
+    def watches(item: Item) -> bool:
+        """Return whether an item has to pass ``judge`` and ``follow``."""
+        return item.kind in (Kind.MEMBER, Kind.ROLL) or carries_authority(item)
+
+    def judge(self, item: Item, source: HostId | None, now: float) -> Item | None:
+        """Return a newer item as it may enter the store, or None if it may not."""
+        node, body, authority = self._node, item.body, self._authority
+        if isinstance(body, MemberFacts):
+            return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
+        if isinstance(body, RingKeyFacts) and not node.ring.proved(
+            item.version, body.expelled, body.signature
+        ):
+            return self._refuse("ring key")  # stored by nobody: no later one could take its place
+        if not authority.genuine(item):
+            return self._refuse("expulsion")
+        if carries_authority(item) and source is not None and proofs.author(item) is None:
+            if isinstance(body, Admission):  # every version that writes one signs it
+                return self._refuse("record")
+            item = authority.vouch(item, safe=node.gate.current)
+        if not authority.stands(item):
+            return self._refuse("record")
+        if isinstance(body, Forgotten) and item.id == node.me and self._store.lookup(item.key) is None:
+            notice = self._trust.signed(body.signature, rolls.text(self._trust.cluster, node.me, body.roll))
+            if not notice and not authority.is_expulsion(item):
+                node.dismissal.hear(item, now)
+                return None
+        return item
+
+    def _refuse(self, what: str) -> Item | None:
+        self._node.counters[f"refused {what}"] += 1
+        return None
+
+    def follow(self, item: Item, source: HostId | None, now: float) -> None:
+        """Act on a record that has entered the store."""
+        known = len(self._authority.rolls)
+        self._authority.note(item)
+        match item.body:
+            case Roll() if len(self._authority.rolls) > known:
+                self._review(now)
+            case Forgotten() if item.id in self._authority.expelled:
+                self._note_expelled(item, now)
+            case Forgotten() if source is not None:
+                self._node.dismissal.note_other(item.id, now)
+            case RingKeyFacts():
+                self._node.ring_talk.told(item, source, now)
+            case Admission() | MemberFacts():
+                self._review_host(item.id, now)
+
+    def _review(self, now: float, *, at_start: bool = False) -> None:
+        """Apply the rolls to all records and hosts. At a start, records without a proof stay: an earlier version
+        has run here meanwhile, and took them from members."""
+        authority = self._authority
+        authority.review()
+        if not authority.rolls:
+            return
+        self._newcomers.clear()
+        self._node.ring.forget_questions()
+        self._node.dismissal.cancel()
+        for item in [*authority.signed_items()]:
+            if not authority.stands(item):
+                if not (at_start and proofs.author(item) is None):
+                    self._withdraw(item, now)
+            elif item.kind == Kind.NETWORK and not at_start:
+                self._revert_updates(item, now)
+        for item in [*self._store.all(Kind.MEMBER)]:
+            self._review_host(item.id, now)
+
+    def _withdraw(self, item: Item, now: float) -> None:
+        node = self._node
+        change = self._store.withdraw(item, self._authority.stands)
+        node.emit(Changed(change, None), Withdrawn(item))
+        if item.kind != Kind.ADMISSION:  # peers have what the record hid, so delete nothing before comparing
+            node.set_in_sync(False, now)
+        left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
+        if change.item is None and left is not None and left.version.counter == Rank.LEFT:
+            # `forget` has also said that the host left. It had failed, and refutes that if it runs.
+            failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
+            node.merge(msgspec.structs.replace(left, version=failed), None, now)
+
+    def _revert_updates(self, item: Item, now: float) -> None:
+        """Take the updates that do not count out of a network's record that a member has updated since."""
+        versions = [*self._store.history(item.key), item]
+        known = [at for at, each in enumerate(versions) if self._authority.listed(each)]
+        since = versions[known[-1] :] if known else versions
+        if (corrected := reverted(since, self._authority.stands, self._node.me)) is not None:
+            self._node.merge(self._authority.sign(corrected), None, now)
+            self._store.forget_history(item.key)

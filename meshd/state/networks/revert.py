@@ -1,0 +1,43 @@
+"""Takes some updates out of a network's record and keeps the later ones.
+
+An update writes the whole record. So an expelled host's change survives in any update that a member made on top
+of it before hearing of the expulsion."""
+
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from typing import Any
+
+import msgspec
+
+from meshd.model import HostId, Item, Network
+
+
+def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: HostId) -> Item | None:
+    """Return the next record of a network, without the changes of those ``versions`` that do not count, or None if
+    none of their changes is left. ``versions``: oldest first, up to the present one."""
+    present = versions[-1]
+    if not isinstance(present.body, Network) or present.body.removing:
+        return None
+    fields = msgspec.structs.asdict(present.body)
+    for before, after in reversed([*pairwise(versions[:-1])]):
+        if isinstance(before.body, Network) and isinstance(after.body, Network) and not counts(after):
+            fields = _undo(fields, msgspec.structs.asdict(before.body), msgspec.structs.asdict(after.body))
+    body = Network(**fields)
+    if body == present.body:
+        return None
+    version = present.version._replace(counter=present.version.counter + 1, writer=writer)
+    return msgspec.structs.replace(present, version=version, body=body)
+
+
+def _undo(present: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
+    """Undo the change from ``before`` to ``after`` in each entry of ``present`` that has not changed again."""
+    result = {}
+    for key in {**present, **before}:
+        value = present.get(key)
+        if isinstance(value, dict):
+            value = _undo(value, before[key], after[key])
+        elif value == after.get(key):
+            value = before.get(key)
+        if value is not None:
+            result[key] = value
+    return result

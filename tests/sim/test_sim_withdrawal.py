@@ -1,0 +1,145 @@
+"""What becomes of particular records and hosts when a half of the cluster learns of an expulsion. Virtual time."""
+
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+from world import CLUSTER, OPERATOR, OPERATORS_KEY, cluster
+
+from meshd.model import Forgotten, Grant, Item, Kind, Network, Rank, RingKeyFacts, Subnet, Version
+from meshd.node.dismissal import SETTLED_MS
+from meshd.state.addresses.grants import grant_item
+from meshd.wire.hostkeys import expulsion, signed
+
+BLUE = b"b" * 16
+
+
+@pytest.fixture
+def world():
+    """Hosts 0 to 3; 0 expels 1 while it is cut off from the others."""
+    made = cluster(1, 4)
+    made.put(made.hosts[1], Item(Kind.NETWORK, BLUE, Version(0, 0, b""), Network("blue", "overlay", ())))
+    update(made, made.hosts[1], labels={"before": "1"})
+    update(made, made.hosts[2], labels={"before": "1", "team": "a"})
+    made.split(made.hosts[:1], made.hosts[1:])
+    made.expel(made.hosts[0], made.hosts[1].id)
+    return made
+
+
+def update(world, host, **fields):
+    item = host.store.get(Kind.NETWORK, BLUE)
+    version = Version(0, item.version.counter + 1, host.id)
+    world.put(host, replace(item, version=version, body=replace(item.body, **fields)))
+    world.run(0.1)
+
+
+def forget(world, by, host):
+    body = Forgotten(f"host{host.n}", f"host{by.n}", world.wall_ms())
+    world.put(by, Item(Kind.FORGOTTEN, host.id, Version(0, body.at_ms, by.id), body))
+    world.put(by, by.node.swim.members[host.id].item(Rank.LEFT))
+    world.run(0.1)
+
+
+def heal(world):
+    """Return the honest hosts that run, once they agree."""
+    world.heal()
+    honest = [host for host in world.running() if host.n != 1]
+    world.run_until(lambda: len({host.store.digest for host in honest}) == 1, 60)
+    return honest
+
+
+def test_a_members_update_survives_without_the_thiefs_update_below_it(world):
+    _, thief, unaware, _ = world.hosts
+    update(world, thief, labels={"before": "1", "thief": "yes"}, host_access=True)
+    update(world, unaware, labels={"before": "1", "thief": "yes", "tier": "web"}, broadcast=True)
+    for host in heal(world):
+        body = host.store.get(Kind.NETWORK, BLUE).body
+        assert body.labels == {"before": "1", "team": "a", "tier": "web"}
+        assert (body.host_access, body.broadcast) == (False, True)
+
+
+def test_only_a_members_own_decision_to_add_a_subnet_survives(world):
+    _, thief, unaware, _ = world.hosts
+    grants = [grant_item(Grant(BLUE, n, 1, BLUE, BLUE, BLUE, opens=(Subnet("", ""),))) for n in range(3)]
+    world.put(thief, grants[0])
+    world.put(unaware, unaware.node.authority.vouch(grants[1]))
+    world.put(unaware, grants[2])
+    world.run(1)
+    for host in heal(world):
+        assert [item.id for item in host.store.all(Kind.GRANT)] == [grants[2].id]
+
+
+def test_a_host_that_was_off_while_the_thief_forgot_it_is_failed_again_and_not_left(world):
+    _, thief, _, off = world.hosts
+    world.crash(off)
+    forget(world, thief, off)
+    honest = heal(world)
+    world.run(5)
+    assert {str(host.node.swim.members[off.id].state) for host in honest} == {"failed"}
+
+
+def test_a_host_does_not_stop_though_the_thief_has_forgotten_the_only_witness_before_a_restart(world):
+    first, thief, *victims = world.hosts
+    forget(world, thief, first)
+    for victim in victims:
+        world.crash(victim)
+        forget(world, thief, victim)
+        world.boot(victim, seeds=[1])
+    world.run(60)
+    assert all(victim.node.dismissal.record is not None for victim in victims)
+    for host in heal(world):
+        assert [item.id for item in host.store.all(Kind.FORGOTTEN)] == [thief.id]
+    world.run(20)
+    assert all(victim.node.dismissal.record is None for victim in victims)
+
+
+@pytest.mark.parametrize(("earlier_ms", "stops"), [(SETTLED_MS - 60_000, False), (SETTLED_MS, True)])
+def test_a_forgotten_host_waits_for_one_that_was_forgotten_less_than_a_day_before(earlier_ms, stops):
+    world = cluster(1, 3)
+    first, gone, later = world.hosts
+    world.crash(gone)
+    forget(world, first, gone)
+    world.crash(later)
+    forget(world, first, later)
+    later.clock_s += earlier_ms / 1000
+    world.boot(later)
+    world.run(10)
+    assert (later.store.get(Kind.FORGOTTEN, later.id) is not None) == stops
+
+
+def test_an_expelled_host_is_told_so_without_the_signature_that_would_prove_a_ring_key():
+    world = cluster(1, 3)
+    first, thief, _ = world.hosts
+    world.expel(first, thief.id)
+    world.run(1)
+    assert thief.store.get(Kind.FORGOTTEN, thief.id).body.number == 1
+    bodies = [
+        item.body for item in thief.store.everything() if isinstance(item.body, Forgotten | RingKeyFacts)
+    ]
+    assert not any(signed(OPERATORS_KEY, body.signature, expulsion(CLUSTER, thief.id, 1)) for body in bodies)
+
+
+def test_a_key_that_a_thief_makes_with_a_leaked_signature_is_replaced(world):
+    first, thief, unaware, _ = world.hosts
+    body = Forgotten("", "", 1, 1, OPERATOR.sign(expulsion(CLUSTER, thief.id, 1)))
+    forged = SimpleNamespace(expelled={thief.id: body}, without=b"", stamp=b"")
+    world.run(1)
+    world.put(thief, thief.node.ring.make(forged, world.now, world.wall_ms()))
+    thief.node.gate.refusal = lambda *_: None
+    world.run(1)
+    assert unaware.ring.primary == thief.ring.primary
+    world.heal()
+    honest = [host for host in world.hosts if host is not thief]
+    for _ in range(60):
+        world.run(1)
+        for host in [host for host in honest if host.node.ring_key_due(world.now)]:
+            world.rotate(host)
+    assert {host.ring.primary for host in honest} == {first.ring.primary}
+    assert {key for host in honest for key in host.ring.keys}.isdisjoint(thief.ring.keys)
+
+
+def test_a_host_that_has_changed_its_operator_meanwhile_accepts_the_expulsion_that_it_missed(world):
+    unaware = world.hosts[2]
+    unaware.operator, unaware.former = b"n" * 32, (OPERATORS_KEY,)
+    heal(world)
+    assert world.hosts[1].id in unaware.node.sealer.expelled
