@@ -310,8 +310,8 @@ def _plumbing(
     ]
     ranked += static
     # Replies of a container with several ways out use the interface's own table, which needs them too.
-    tables = {way.table for way in plumb.ways if way.ifname == plumb.ifname}
-    copies = [route._replace(table=table) for table in tables for route in static]
+    own_ways = [way for way in plumb.ways if way.ifname == plumb.ifname]
+    copies = [route._replace(table=way.table) for way in own_ways[:1] for route in static]
     created_there = found.created and call.pid and host_if != plumb.link
     configured = [*addresses, *([ipaddress.ip_interface(plumb.link_local)] if plumb.link_local else [])]
     steps = inside.plumb(
@@ -323,7 +323,7 @@ def _plumbing(
     # Unless this interface is the way out, another network's default route may still be added in front of it.
     ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
     if not ways and asked.is_podman_4:  # its bridge plugin goes in front of any metric
-        ways = inside.ways_out(plumb.ifname, routes.below_own_routes(plumb.ways), ranked, seen, always=True)
+        ways = inside.ways_out(plumb.ifname, routes.below_own_routes(own_ways), ranked, seen, always=True)
     steps += ways
     limits = asked.bandwidth
     into, out = (limits.ingressrate, limits.ingressburst), (limits.egressrate, limits.egressburst)
