@@ -33,7 +33,11 @@ def main(argv: list[str] | None = None) -> int:
     """Parse the command line, read the configuration, run the daemon."""
     parser = Parser(prog="meshd", description="container network daemon; see meshctl for the rest")
     parser.add_argument("--config", default=DEFAULT_CONFIG, metavar="FILE", help=f"default: {DEFAULT_CONFIG}")
-    parser.add_argument("--check", action="store_true", help="check the configuration and stop")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="check the configuration, the keyring and cluster.toml, then exit",
+    )
     parser.add_argument("--version", action="version", version=f"meshd {__version__}")
     parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)  # docker/namesender.py
     options = parser.parse_args(argv)
@@ -42,6 +46,7 @@ def main(argv: list[str] | None = None) -> int:
     try:
         settings = config.parse(files.read_operators(Path(options.config)), options.config)
         if options.check:
+            _check_keys(Path(settings.gossip.keyring))
             _write(f"{escaped(options.config)}: ok\n", sys.stdout)
             return 0
         if options.docker_names:
@@ -63,6 +68,16 @@ def main(argv: list[str] | None = None) -> int:
     except MeshdError as error:
         return _say(error, 1)
     return 0
+
+
+def _check_keys(keyring: Path) -> None:
+    """Read the keyring and cluster.toml, if they exist: a configuration may be checked before they are written."""
+    from meshd.storage import founding
+    from meshd.wire.keys import parse_keyring
+
+    if os.path.lexists(keyring):
+        parse_keyring(files.read_operators(keyring), str(keyring))
+    founding.read(keyring)
 
 
 def _say(error: MeshdError, code: int) -> int:

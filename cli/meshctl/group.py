@@ -10,6 +10,7 @@ from meshctl.errors import WrongUsage
 from meshctl.output import FORMATS, Invocation
 from meshctl.report import near, report
 
+JSON_HELP = "Same as -o json."
 SAME = {"list": "ls", "ls": "list", "delete": "rm", "remove": "rm"}
 """Words that people type -> the word that a command of this meaning has here. Help shows the latter alone."""
 
@@ -85,7 +86,7 @@ class LazyGroup(Group):
 
 
 def accept_output(command: click.Command) -> click.Command:
-    """Give ``command``, or every command of a group, the ``-o`` option, once. Returns ``command``."""
+    """Give ``command``, or every command of a group, the ``-o`` and ``--json`` options, once. Returns ``command``."""
     if isinstance(command, click.Group):
         for inner in command.commands.values():
             accept_output(inner)
@@ -98,7 +99,14 @@ def accept_output(command: click.Command) -> click.Command:
                 ["-o", "--output"], type=kind, expose_value=False, callback=_set_output, help="Format."
             )
         )
+        command.params.append(
+            click.Option(["--json"], is_flag=True, expose_value=False, callback=_set_json, help=JSON_HELP)
+        )
     return command
+
+
+def _set_json(ctx: click.Context, param: click.Parameter, value: bool) -> None:
+    _set_output(ctx, param, "json" if value else None)
 
 
 def _set_output(ctx: click.Context, _param: click.Parameter, value: Any) -> None:

@@ -9,7 +9,7 @@ import click
 
 from meshctl import __version__
 from meshctl.errors import WrongUsage
-from meshctl.group import LazyGroup
+from meshctl.group import JSON_HELP, LazyGroup
 from meshctl.output import FORMATS, Format, Invocation
 
 DEFAULT_SOCKET = "/run/meshd/api.sock"
@@ -53,6 +53,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "cni": ("commands.cni", "The plugin for container runtimes that speak CNI."),
     "netavark": ("commands.netavark", "The plugin for podman 5 and later."),
     "lab": ("lab.commands", "Hosts in namespaces on this machine."),
+    "help": ("commands.help", "Show the help of a command."),
     "version": ("commands.cluster", "Versions of meshctl and of the daemon."),
 }
 """Command -> the module that defines it under the same name, and its line in ``--help``."""
@@ -73,9 +74,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
 @click.option(
     "-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help="Format."
 )
+@click.option("--json", "as_json", is_flag=True, help=JSON_HELP)
 @click.version_option(__version__, message="meshctl %(version)s")
 @click.pass_context
-def cli(ctx: click.Context, socket: str, output: Format) -> None:
+def cli(ctx: click.Context, socket: str, output: Format, as_json: bool) -> None:
     """Networks for containers and processes across hosts, without a central store.
 
     Exit status: 0 done, 1 refused or failed, 2 wrong usage, 3 daemon not reachable. Errors are lines "error: ..." and
@@ -83,7 +85,7 @@ def cli(ctx: click.Context, socket: str, output: Format) -> None:
     """
     if not socket:
         raise WrongUsage("--socket: must not be empty", "meshctl --help")
-    ctx.obj = Invocation(socket, output)
+    ctx.obj = Invocation(socket, "json" if as_json else output)
 
 
 def main() -> None:

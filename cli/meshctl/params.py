@@ -17,6 +17,7 @@ PUBLISH = re.compile(
     r"((\[[0-9a-fA-F:.]+\]|[0-9.]+):)?[0-9]{1,5}(-[0-9]{1,5})?:[0-9]{1,5}(-[0-9]{1,5})?(/(?i:tcp|udp|sctp))?"
 )
 LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)")
+NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # a shell inserts a completion as it is
 UNITS_S = {"s": 1, "m": 60, "h": 3600}
 ON_THE_LAN = ("macvlan", "ipvlan")
 DRIVERS = ("overlay", "bridge", *ON_THE_LAN)
@@ -40,6 +41,31 @@ class Value(_ParamType):
             return self.parse(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
+
+
+class Name(Value):
+    """The name of something in the cluster. The shell completes it from the daemon's lists at ``routes``."""
+
+    def __init__(self, *routes: str) -> None:
+        super().__init__("name", _word)
+        self.routes = routes
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[Any]:
+        """Offer the names that start with ``incomplete``, or none if the daemon cannot be asked."""
+        from click.shell_completion import CompletionItem
+
+        from meshctl.client import Client
+        from meshctl.errors import CommandError
+
+        client = Client(ctx.find_root().params["socket"])
+        try:
+            names = {str(each["name"]) for route in self.routes for each in client.get_keys(["name"], route)}
+        except CommandError:
+            return []
+        offered = sorted(
+            name for name in names if name.startswith(incomplete) and NEEDS_NO_QUOTES.fullmatch(name)
+        )
+        return [CompletionItem(name) for name in offered]
 
 
 class Folder(click.Path):
@@ -161,6 +187,7 @@ def _key_value(value: str) -> tuple[str, str]:
 
 
 WORD = Value("name", _word)
+NETWORK, MEMBER, ENDPOINT = Name("networks"), Name("members"), Name("endpoints")
 HOST = Value("name", _host_name)
 IP = Value("ip", _ip)
 CIDR = Value("cidr", _cidr)

@@ -6,15 +6,17 @@ from typing import Any
 import click
 
 from meshctl.errors import Failed
-from meshctl.params import WORD
+from meshctl.params import WORD, Value
 from meshctl.report import report
 
 Answer = Any
 
 
-def names(word: str, metavar: str = "NAME...") -> Callable[[Callable[..., None]], Callable[..., None]]:
+def names(
+    word: str, kind: Value = WORD, metavar: str = "NAME..."
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add the argument ``word``: one name or more."""
-    return click.argument(word, type=WORD, nargs=-1, required=True, metavar=metavar)
+    return click.argument(word, type=kind, nargs=-1, required=True, metavar=metavar)
 
 
 def for_each(

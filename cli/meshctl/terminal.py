@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 from typing import TextIO
 
 USUAL_WIDTH = 80
@@ -28,3 +29,32 @@ def width() -> int:
 def colours() -> bool:
     """Return whether standard output takes colours, and whoever reads it wants them (no-color.org)."""
     return shows(sys.stdout) and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+
+
+def pressed(key: str, *, within_s: float) -> bool:
+    """Wait for a key on the terminal, and return False if the time ran out. Without a terminal, just sleep."""
+    import select
+    import termios
+    import tty
+
+    deadline = time.monotonic() + within_s
+    if shows(sys.stdin) and _in_foreground(fd := sys.stdin.fileno()):
+        before = termios.tcgetattr(fd)
+        tty.setcbreak(fd, termios.TCSANOW)
+        try:
+            while select.select([fd], [], [], max(0, deadline - time.monotonic()))[0]:
+                typed = os.read(fd, 64)
+                if not typed or key.encode() in typed:  # nothing: the terminal was closed
+                    return True
+        finally:
+            termios.tcsetattr(fd, termios.TCSANOW, before)
+    time.sleep(max(0, deadline - time.monotonic()))
+    return False
+
+
+def _in_foreground(fd: int) -> bool:
+    """Tell whether this process may read a terminal. A background job would be stopped by SIGTTOU."""
+    try:
+        return os.tcgetpgrp(fd) == os.getpgrp()
+    except OSError:  # not this process's controlling terminal, so there is no job control
+        return True

@@ -148,7 +148,7 @@ def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path
 
 
 async def _find(cluster: Cluster, source: str, target: str) -> _Found:
-    """Find both ends; of several of one name, those that share a network."""
+    """Find both ends; of several with one name, prefer those that share a network, then this host's."""
     sources, targets = await _meant(cluster, source), await _meant(cluster, target)
     sources = [id_ for id_ in sources if id_ in cluster.endpoints]  # the second search took time too
     if not sources:
@@ -157,10 +157,11 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
     pairs = [(one, other) for one in sources for other in targets if on[one].network == on[other].network]
     if pairs:
         sources, targets = ([*dict.fromkeys(some)] for some in zip(*pairs, strict=True))
-    from_id, ip = _only(cluster, source, sources), _ip(target)
+    from_id, ip = _only(cluster, source, _local_first(cluster, sources)), _ip(target)
     item = networks.by_id(cluster, on[from_id].network)
     if targets:
-        to_id = _only(cluster, target, targets)
+        beside = [id_ for id_ in targets if on[id_].network == on[from_id].network and id_ != from_id]
+        to_id = _only(cluster, target, _local_first(cluster, beside or targets))
         return _Found(*_pair(cluster, from_id, to_id, ip), item, _barred(cluster, from_id, to_id))
     if ip is None:
         raise NotFound(f"no endpoint {target[:80]!r}", "meshctl endpoint ls lists them; or give an address")
@@ -183,6 +184,11 @@ async def _meant(cluster: Cluster, text: str) -> list[EndpointId]:
             await trio.lowlevel.checkpoint()
     found = whole or named or (begun if len(start) >= ID_PREFIX_MIN_CHARS else [])
     return [id_ for id_ in found if id_ in cluster.endpoints]  # some may have gone meanwhile
+
+
+def _local_first(cluster: Cluster, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:
+    """Return the replicas on this host, or all if there are none here."""
+    return [id_ for id_ in replicas if cluster.endpoints[id_].host == cluster.me] or replicas
 
 
 def _only(cluster: Cluster, text: str, found: Sequence[EndpointId]) -> EndpointId:

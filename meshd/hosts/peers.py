@@ -1,6 +1,7 @@
 """What is wrong with the peers that this host sees: living hosts of one name, or nobody where there were others."""
 
-from collections.abc import Iterable
+import shlex
+from collections.abc import Iterable, Sequence
 
 from meshd.config import PEERS_NAMED_MAX, SOLITUDE_TOLD_S
 from meshd.model import text_first, text_id, text_ip
@@ -50,10 +51,15 @@ class Solitude:
         text = (
             f"none of the other hosts is heard: {names}; where they run, "
             "look whether UDP and TCP to them are open; where all got other addresses or another port, name one as it is "
-            "now in [gossip] seeds, then meshctl reload; where they are off for good: meshctl forget HOST --fenced"
+            f"now in [gossip] seeds, then meshctl reload; where they are off for good: {forget_command(others)}"
         )
         twins = [cluster.host_name(each.id) for each in others if each.facts.address == mine.facts.address]
         if twins:
             own = f"this host's own address, {mine.address.host}"
             text += f"; {min(twins)} has {own}: give one of them another"
         return text
+
+
+def forget_command(members: Sequence[Member]) -> str:
+    """Return the command that forgets one of ``members``. It names the host if there is only one."""
+    return f"meshctl forget {shlex.quote(members[0].facts.name) if len(members) == 1 else 'HOST'} --fenced"

@@ -7,6 +7,7 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Generic, TypeVar
 
 from meshd.config import PEERS_NAMED_MAX
+from meshd.hosts.peers import forget_command
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import Member
@@ -28,7 +29,7 @@ def families(me: Member, others: Iterable[Member]) -> str:
     here, there = ("IPv4", "IPv6") if len(me.facts.address) == 4 else ("IPv6", "IPv4")
     return (
         f"this host has an {here} address and these an {there} one, so that they never meet: {_listed(apart)}; set [gossip] "
-        "bind to addresses of one family; where one is off for good: meshctl forget HOST --fenced"
+        f"bind to addresses of one family; where one is off for good: {forget_command(apart)}"
     )
 
 

@@ -19,3 +19,11 @@ def test_dashboard_and_alerts_name_metrics_that_exist():
     assert named - known == set()
     places = [(panel["gridPos"]["x"], panel["gridPos"]["y"]) for panel in dashboard["panels"]]
     assert len({*places}) == len(places)
+
+
+def test_tables_and_stat_panels_show_the_present_and_not_the_dashboards_time_range():
+    panels = json.loads((CONFIGS / "grafana.json").read_text())["panels"]
+    for panel in panels:
+        for target in panel["targets"]:
+            assert target.get("instant", False) == (panel["type"] in ("stat", "table")), panel["title"]
+            assert (target.get("format") == "table") == (panel["type"] == "table"), panel["title"]

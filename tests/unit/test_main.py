@@ -100,3 +100,13 @@ def test_the_help_names_the_default_file_and_no_option_that_only_a_unit_uses(cap
         main(["--help"])
     shown = "".join(capsys.readouterr().out.split())
     assert ("/etc/meshd/meshd.toml" in shown, "--docker-names" in shown) == (True, False)
+
+
+@pytest.mark.parametrize("name", ["keyring", "cluster.toml"])
+def test_check_names_a_damaged_file_of_keys(monkeypatch, tmp_path, capsys, name):
+    monkeypatch.undo()
+    (tmp_path / "meshd.toml").write_text(f'[gossip]\nkeyring = "{tmp_path}/keyring"')
+    check = ["--config", str(tmp_path / "meshd.toml"), "--check"]
+    assert main(check) == 0
+    (tmp_path / name).write_text("{{ from_the_vault }}\n")
+    assert (main(check), f"{tmp_path}/{name}" in capsys.readouterr().err) == (2, True)

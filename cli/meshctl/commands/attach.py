@@ -1,7 +1,9 @@
 """attach and detach: one endpoint of one network for one namespace. Nothing is left of an attach that failed."""
 
 import contextlib
+import itertools
 import re
+import socket
 import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -15,7 +17,7 @@ from meshctl.namespaces.netns import Namespace, inside, opened, path_of
 from meshctl.namespaces.plumb import plumb
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
-from meshctl.params import IFNAME, IP, MAC, PUBLICATION, WORD
+from meshctl.params import ENDPOINT, IFNAME, IP, MAC, NETWORK, PUBLICATION, WORD
 from meshctl.report import warn
 from meshctl.table import printable
 
@@ -24,6 +26,10 @@ CREATED = 201
 NETWORK_ID_MIN_CHARS = 4  # the shortest start of an id that the daemon takes for a network
 ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # or the start of one
 F = TypeVar("F", bound=Callable[..., Any])
+
+
+def _unless_default(ctx: click.Context, param: click.Parameter, value: str) -> str | None:
+    return None if ctx.get_parameter_source(str(param.name)) is click.core.ParameterSource.DEFAULT else value
 
 
 def endpoint_options(command: F) -> F:
@@ -46,7 +52,13 @@ def endpoint_options(command: F) -> F:
             metavar="[IP:]HOSTPORT:PORT[/PROTO]",
             help="Forward a port or range of this host.",
         ),
-        click.option("--ifname", type=IFNAME, default="eth0", show_default=True, help="Interface name."),
+        click.option(
+            "--ifname",
+            type=IFNAME,
+            default="eth0",
+            callback=_unless_default,
+            help="Interface name. If the default is taken, the next free ethN is used.  [default: eth0]",
+        ),
         click.option("--mac", type=MAC, help="MAC address."),
         click.option("--ip", "ips", type=IP, multiple=True, help="Address in a subnet; one of each family."),
         click.option("--alias", "aliases", type=WORD, multiple=True, help="Further name; repeatable."),
@@ -65,7 +77,7 @@ def namespace_options(command: F) -> F:
 
 
 @click.command()
-@click.argument("network", type=WORD, default=DEFAULT_NETWORK)
+@click.argument("network", type=NETWORK, default=DEFAULT_NETWORK)
 @namespace_options
 @endpoint_options
 @click.pass_obj
@@ -84,10 +96,10 @@ def attach(
 
 
 @click.command()
-@click.argument("network", type=WORD)
+@click.argument("network", type=NETWORK)
 @namespace_options
 @click.option(
-    "--endpoint", type=WORD, metavar="ID|NAME", help="An endpoint's id, the start of it, or its name."
+    "--endpoint", type=ENDPOINT, metavar="ID|NAME", help="An endpoint's id, the start of it, or its name."
 )
 @click.pass_obj
 def detach(
@@ -109,6 +121,8 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
     """Attach a namespace and configure its interface; return the daemon's answer. On failure, and on a signal that ends this
     process, a new endpoint is removed again."""
     body = {"network": network, **{key: value for key, value in wanted.items() if value is not None}}
+    if "ifname" not in body:
+        body["ifname"] = _default_ifname(client, namespace, network)
     made: dict[str, Any] | None = None
     status = 0
     with signals_raised() as interrupts:
@@ -126,6 +140,17 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
                 _undo(client, network, made["id"], error)
             raise
     return made
+
+
+def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
+    """Return eth0 if it is free. Otherwise reuse the ethN that is on ``network`` already, so that repeating an
+    attach changes nothing, or take the next free one."""
+    taken = {name for _, name in inside(namespace.fd, namespace.path, socket.if_nameindex)}
+    if "eth0" in taken:
+        attached = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
+        if names := [str(each["ifname"]) for each in attached if re.fullmatch(r"eth\d+", each["ifname"])]:
+            return min(names)
+    return next(name for number in itertools.count() if (name := f"eth{number}") not in taken)
 
 
 def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:

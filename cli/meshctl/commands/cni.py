@@ -10,7 +10,7 @@ import click
 from meshctl.errors import Failed
 from meshctl.group import Group
 from meshctl.output import Invocation
-from meshctl.params import FOLDER, WORD
+from meshctl.params import FOLDER, NETWORK
 from meshctl.report import note
 from meshctl.setup import files
 
@@ -45,7 +45,7 @@ def directory_option(default: str, text: str) -> Callable[[Callable[..., Any]], 
 
 @cni.command()
 @directory_option("/opt/cni/bin", "Where the runtime looks for plugins.")
-@click.option("--network", type=WORD, help="Also write a configuration file for this network.")
+@click.option("--network", type=NETWORK, help="Also write a configuration file for this network.")
 @click.option("--conf-dir", type=FOLDER, help=f"Where to write that file.  [default: {CONF_DIR}]")
 @click.pass_obj
 def install(invocation: Invocation, directory: Path, network: str | None, conf_dir: Path | None) -> None:

@@ -11,7 +11,7 @@ from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.group import Group
 from meshctl.output import Invocation
-from meshctl.params import WORD
+from meshctl.params import NETWORK, WORD
 from meshctl.report import note
 from meshctl.table import printable
 
@@ -25,7 +25,7 @@ def docker() -> None:
 
 
 @docker.command()
-@click.argument("network", type=WORD)
+@click.argument("network", type=NETWORK)
 @click.option("--host", type=WORD, metavar="URL", help="The engine, as for docker --host.")
 @click.option("--name", type=WORD, help="What Docker is to call it.  [default: NETWORK]")
 @click.pass_obj

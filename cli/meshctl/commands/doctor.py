@@ -13,7 +13,7 @@ from meshctl import terminal
 from meshctl.client import Client
 from meshctl.errors import EXIT_FAILED, Failed, reason
 from meshctl.output import Invocation
-from meshctl.params import WORD
+from meshctl.params import MEMBER
 from meshctl.table import printable, table
 
 COMMANDS: dict[str, tuple[str, ...]] = {
@@ -29,19 +29,40 @@ COMMAND_S = 10.0
 
 
 @click.command()
-@click.option("--host", type=WORD, help="Ask this host's daemon: a name or an id.")
+@click.option("--host", type=MEMBER, help="Ask this host's daemon: a name or an id.")
 @click.option("--all", "everywhere", is_flag=True, help="Ask all hosts' daemons.")
 @click.pass_context
 def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
     """Check this host, line by line: what is wrong comes first, with a command that helps.
 
-    Exit status 1 where something fails.
+    With --all, the checks that passed are only counted; -o wide lists them too. The exit status is 1 if a check fails.
     """
     invocation: Invocation = context.obj
     found = Client(invocation.socket).get("doctor", host=host, all=int(everywhere))
-    invocation.emit(found, lambda: _lines(found, with_hosts=everywhere))
+    invocation.emit(
+        found,
+        lambda: (
+            _summary(found)
+            if everywhere and invocation.output != "wide"
+            else _lines(found, with_hosts=everywhere)
+        ),
+    )
     if any(each["state"] == "fail" for each in found):
         context.exit(EXIT_FAILED)
+
+
+def _summary(found: list[dict[str, Any]]) -> list[str]:
+    """List the problems of all hosts, failures first, and sum up the other checks."""
+    problems = [each for state in ("fail", "warn") for each in found if each["state"] == state]
+    passed = sum(each["state"] == "ok" for each in found)
+    absent = sorted({each["check"] for each in found if each["state"] == "absent"})
+    hosts = len({each.get("host") for each in found})
+    summary = f"{passed} of {len(found)} checks passed on {hosts} host{'' if hosts == 1 else 's'}"
+    return [
+        *(_lines(problems, with_hosts=True) if problems else ["no problems found"]),
+        f"{summary}; meshctl doctor --all -o wide lists them",
+        *([f"absent on some hosts: {printable(absent)}"] if absent else []),
+    ]
 
 
 def _lines(found: list[dict[str, Any]], *, with_hosts: bool) -> list[str]:

@@ -10,7 +10,7 @@ from meshctl.errors import Failed
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.params import WORD
+from meshctl.params import ENDPOINT, MEMBER, NETWORK
 from meshctl.table import pairs
 
 RUNTIME_ID = 12  # characters of a container's id, as runtimes show it
@@ -49,8 +49,8 @@ def endpoint() -> None:
 
 @endpoint.command("ls")
 @ENDPOINTS.command
-@click.option("--network", type=WORD, help="Only those on this network.")
-@click.option("--host", type=WORD, help="Only those on this host.")
+@click.option("--network", type=NETWORK, help="Only those on this network.")
+@click.option("--host", type=MEMBER, help="Only those on this host.")
 def list_endpoints(invocation: Invocation, network: str | None, host: str | None) -> list[Record]:
     """List the endpoints of all hosts."""
     options = click.get_current_context().params
@@ -61,7 +61,7 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
 
 
 @endpoint.command()
-@several.names("ids", metavar="ID|NAME...")
+@several.names("ids", ENDPOINT, metavar="ID|NAME...")
 @click.pass_context
 def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Show endpoints, each by its id, the start of it, or its name."""

@@ -10,7 +10,7 @@ from meshctl.errors import Failed
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.params import WORD
+from meshctl.params import MEMBER, WORD
 from meshctl.report import note, warn
 from meshctl.setup import operator as operators
 from meshctl.table import moment, printable, table
@@ -89,10 +89,10 @@ def trust(invocation: Invocation, key: str) -> None:
 
 
 @click.command()
-@click.argument("host", type=WORD)
+@click.argument("host", type=MEMBER)
 @click.option(
     "--without",
-    type=WORD,
+    type=MEMBER,
     metavar="HOST",
     multiple=True,
     help="Withhold the new key from this host too. Repeatable.",

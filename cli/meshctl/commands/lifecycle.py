@@ -7,7 +7,7 @@ import click
 from meshctl.client import Client
 from meshctl.errors import Unreachable
 from meshctl.output import Invocation
-from meshctl.params import WORD
+from meshctl.params import MEMBER
 from meshctl.progress import progress
 from meshctl.report import note
 from meshctl.setup import systemd
@@ -104,7 +104,7 @@ def _handed(each: dict[str, Any]) -> str:
 
 
 @click.command()
-@click.argument("host", type=WORD)
+@click.argument("host", type=MEMBER)
 @click.option("--fenced", is_flag=True, help="Confirm that the host is off and stays so.")
 @click.pass_obj
 def forget(invocation: Invocation, host: str, fenced: bool) -> None:

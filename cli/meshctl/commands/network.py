@@ -10,7 +10,7 @@ from meshctl.client import Client
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, ON_THE_LAN, WORD
+from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
 from meshctl.report import note, removed, warn
 from meshctl.table import moment, pairs, table
 
@@ -99,7 +99,7 @@ def list_networks(invocation: Invocation) -> list[Record]:
 
 
 @network.command()
-@several.names("names")
+@several.names("names", NETWORK)
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show networks, and who owns their blocks of addresses."""
@@ -108,7 +108,7 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 
 
 @network.command()
-@click.argument("name", type=WORD)
+@click.argument("name", type=NETWORK)
 @click.option("--add-subnet", "add_subnets", type=CIDR, multiple=True, help=ADD_SUBNET)
 @click.option("--gateway", "gateways", type=IP, multiple=True, help="The gateway's address in a new subnet.")
 @click.option("--label", "labels", type=KEY_VALUE, multiple=True, help="Set a label.")
@@ -124,7 +124,7 @@ def update(invocation: Invocation, /, name: str, **wanted: Any) -> None:
 
 
 @network.command()
-@several.names("names")
+@several.names("names", NETWORK)
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove networks that have no endpoints. One that is gone already is no error."""

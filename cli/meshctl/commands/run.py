@@ -16,7 +16,7 @@ from meshctl.namespaces.netns import opened
 from meshctl.namespaces.plumb import loopback_up
 from meshctl.namespaces.process import Child, signals_held, signals_raised
 from meshctl.output import Invocation
-from meshctl.params import WORD
+from meshctl.params import NETWORK
 from meshctl.report import say
 
 COMMAND_LINE = "meshctl.commands.run:argv"
@@ -57,7 +57,7 @@ class RunCommand(click.Command):
 
 
 @click.command(cls=RunCommand)
-@click.argument("network", type=WORD, default=DEFAULT_NETWORK)
+@click.argument("network", type=NETWORK, default=DEFAULT_NETWORK)
 @endpoint_options
 @click.pass_context
 def run(ctx: click.Context, /, network: str, **wanted: Any) -> None:

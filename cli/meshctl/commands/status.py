@@ -1,5 +1,6 @@
 """status: whether all is well with this host and its cluster, and otherwise what is wrong and what to do."""
 
+import shlex
 from typing import Any
 
 import click
@@ -52,7 +53,8 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
         if failed := _names(members, "failed"):
-            remedy = "start meshd there, or open UDP and TCP 7947 both ways; off for good: meshctl forget HOST --fenced"
+            forget = f"meshctl forget {_failed_host(members)} --fenced"
+            remedy = f"start meshd there, or open UDP and TCP 7947 both ways; off for good: {forget}"
             lines.append(f"failed: {failed}: {remedy}")
         if suspect := _names(members, "suspect"):
             lines.append(f"suspect: {suspect}: no answer just now; look again in some seconds")
@@ -60,6 +62,13 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
         drift = ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
         lines.append(f"kernel: {drift}: meshd mends that within a minute; if it stays: meshctl diff")
     return lines + [f"health: {printable(line)}" for line in found.get("health") or []]
+
+
+def _failed_host(members: list[dict[str, Any]]) -> str:
+    """Return the failed host's name for a command, its id if a namesake exists, or HOST if several have failed."""
+    first, *others = [each for each in members if each.get("state") == "failed"]
+    namesakes = sum(each.get("name") == first.get("name") for each in members)
+    return "HOST" if others else shlex.quote(printable(first.get("name" if namesakes == 1 else "id")))
 
 
 def _names(members: list[dict[str, Any]], state: str) -> str:

@@ -11,7 +11,7 @@ from meshctl.client import Client
 from meshctl.errors import EXIT_FAILED
 from meshctl.namespaces import probe
 from meshctl.output import Invocation
-from meshctl.params import WORD
+from meshctl.params import ENDPOINT, Name
 from meshctl.progress import progress
 from meshctl.table import table
 
@@ -19,8 +19,8 @@ STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?"}
 
 
 @click.command()
-@click.argument("source", type=WORD, metavar="FROM")
-@click.argument("target", type=WORD, metavar="TO")
+@click.argument("source", type=ENDPOINT, metavar="FROM")
+@click.argument("target", type=ENDPOINT, metavar="TO")
 @click.option("--port", type=click.IntRange(1, 65535), help="TCP port that must answer.")
 @click.pass_context
 def trace(ctx: click.Context, source: str, target: str, port: int | None) -> None:
@@ -47,7 +47,7 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None) -> Non
 
 
 @click.command()
-@click.argument("to", type=WORD, metavar="HOST|ENDPOINT")
+@click.argument("to", type=Name("members", "endpoints"), metavar="HOST|ENDPOINT")
 @click.pass_context
 def ping(ctx: click.Context, to: str) -> None:
     """Say what is between this host and another, or an endpoint's: round trip, MTU, and UDP in both directions.

@@ -14,7 +14,7 @@ from meshctl.client import Client
 from meshctl.commands.endpoint import named
 from meshctl.errors import Failed
 from meshctl.output import Invocation, write
-from meshctl.params import DURATION, WORD
+from meshctl.params import DURATION, Name
 from meshctl.table import escaped, printable, table
 
 NET = Path("/sys/class/net")
@@ -29,7 +29,7 @@ RATES = ("rx_bytes", "tx_bytes", "rx_packets", "tx_packets")
 
 
 @click.command()
-@click.argument("what", type=WORD, metavar="NETWORK|ENDPOINT")
+@click.argument("what", type=Name("networks", "endpoints"), metavar="NETWORK|ENDPOINT")
 @click.option(
     "-w",
     "file",
@@ -63,7 +63,10 @@ def _device(client: Client, what: str) -> str:
                     f"network {what} has no device on this host", "it has one while an endpoint is here"
                 )
             return here
-    endpoint = named(client.get("endpoints"), what)
+    endpoints = client.get("endpoints")
+    local = [each for each in endpoints if (NET / f"{ENDS}{each['id'][:8]}").exists()]
+    replicas = [each for each in local if what in (each["name"], *each.get("aliases", ()))]
+    endpoint = named(replicas or endpoints, what)
     device = f"{ENDS}{endpoint['id'][:8]}"
     if not (NET / device).exists():
         raise Failed(
@@ -77,7 +80,7 @@ def _device(client: Client, what: str) -> str:
 @click.option(
     "--every", type=DURATION, default="2s", show_default=True, metavar="TIME", help="Between two looks."
 )
-@click.option("--times", type=click.IntRange(1), help="Looks before it ends.  [default: until Ctrl-C]")
+@click.option("--times", type=click.IntRange(1), help="Looks before it ends.  [default: until q or Ctrl-C]")
 @click.pass_obj
 def top(invocation: Invocation, every: float, times: int | None) -> None:
     """Show what this host's endpoints send and receive, and how the daemon keeps up.
@@ -87,7 +90,8 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
     client = Client(invocation.socket)
     before, at = _counters(), time.monotonic()
     while times is None or times > 0:
-        time.sleep(every)
+        if terminal.pressed("q", within_s=every):
+            return
         now, since = _counters(), time.monotonic() - at
         at += since
         status = client.get("status")
@@ -148,7 +152,7 @@ def _rows(rates: list[dict[str, Any]], most: int) -> list[str]:
          f"{each['in_packets_s']:.0f}", f"{each['out_packets_s']:.0f}"]
         for each in rates[: max(most, 5)]
     ]  # fmt: skip
-    return table(("ENDPOINT", "NETWORK", "IN", "OUT", "IN/S", "OUT/S"), rows)
+    return table(("ENDPOINT", "NETWORK", "IN", "OUT", "PACKETS/S IN", "PACKETS/S OUT"), rows)
 
 
 def _bits(bytes_s: float) -> str:

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import click
 
@@ -98,16 +98,32 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
 
 
 @click.command()
-@click.argument("token", nargs=-1, required=True, metavar="TOKEN")
+@click.argument("token", nargs=-1, metavar="[TOKEN]")
+@click.option(
+    "--token-file",
+    type=click.File(),
+    metavar="FILE",
+    help="Read the token from FILE, or from standard input if FILE is -. That keeps it out of the process list.",
+)
 @host_options
 @click.pass_obj
-def join(invocation: Invocation, /, token: tuple[str, ...], config_dir: Path, **own: str | None) -> None:
+def join(
+    invocation: Invocation,
+    /,
+    token: tuple[str, ...],
+    token_file: TextIO | None,
+    config_dir: Path,
+    **own: str | None,
+) -> None:
     """Make this host a member of TOKEN's cluster; "-" reads TOKEN from standard input, up to an empty line.
 
     Writes meshd.toml and the keyring, starts the daemon where systemd runs, and waits until another member is seen. On a
     host that is set up for that cluster already, it replaces the token and keeps the configuration and the state.
     """
-    given = read(sys.stdin) if token == ("-",) else decode(" ".join(token))
+    if bool(token) == (token_file is not None):
+        what = "TOKEN and --token-file exclude each other" if token else "missing argument: TOKEN"
+        raise WrongUsage(what, "meshctl join --help")
+    given = decode(" ".join(token)) if token and token != ("-",) else read(token_file or sys.stdin)
     existing = read_existing(config_dir, STATE_DIR)
     if existing is not None and given.key in existing.keys:
         existing.check(**own)

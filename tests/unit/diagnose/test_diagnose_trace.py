@@ -38,7 +38,9 @@ async def test_of_several_endpoints_of_one_name_the_one_on_the_same_network_is_m
     assert (found.target.host_name, found.target.ip.startswith("10.2.")) == ("host2", True)
     assert (await ends(host, "b", "c")).source == found.target
     assert (await ends(host, found.source.id[:8], found.target.ip)).target == found.target
-    with pytest.raises(Conflict, match=r"b means 2 endpoints: .* on blue, host1"):
+    assert (await ends(host, "b", "192.0.2.9")).source.host_name == "host1", "this host's replica"
+    await attach(host, AttachRequest("green", Netns(99, BOOT, "/p"), name="b"))
+    with pytest.raises(Conflict, match=r"b means 2 endpoints: .*on blue, host1"):
         await ends(host, "b", "192.0.2.9")
     with pytest.raises(NotFound, match="no endpoint 'd'"):
         await ends(host, "a", "d")

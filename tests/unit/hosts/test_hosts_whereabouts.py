@@ -179,7 +179,7 @@ def test_each_trouble_has_its_own_alarm_and_a_host_that_is_gone_causes_none():
     assert {kind: re.findall(r"host\d", text) for kind, text in said.items()} == {
         "shared-address": ["host2", "host3"],
         "translated-address": ["host4"],
-        "address-families": ["host5"],
+        "address-families": ["host5", "host5"],  # also in the remedy
     }
 
 

@@ -42,3 +42,14 @@ def test_a_dumb_terminal_has_the_usual_width_and_no_colours(monkeypatch, on_term
 def test_no_color_counts_unless_it_is_empty(monkeypatch, on_terminal, said, coloured):
     monkeypatch.setenv("NO_COLOR", said)
     assert terminal.colours() is coloured
+
+
+@pytest.mark.parametrize(("typed", "within_s", "pressed"), [(b"xq", 60, True), (b"x", 0.01, False)])
+def test_a_key_needs_no_enter_and_the_terminal_is_restored(monkeypatch, typed, within_s, pressed):
+    keyboard, device = os.openpty()
+    with open(keyboard, "wb", 0) as keys, open(device) as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        before = termios.tcgetattr(device)
+        keys.write(typed)
+        assert terminal.pressed("q", within_s=within_s) is pressed
+        assert termios.tcgetattr(device) == before

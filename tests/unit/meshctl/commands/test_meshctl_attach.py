@@ -251,6 +251,7 @@ def test_attaching_again_changes_nothing(daemon, meshctl, pair):
     before = pair.configured()
     assert len(before[1]) == 1
     daemon.answers["POST /v1/endpoints"] = (200, pair.endpoint(existing=True))
+    daemon.answers["GET /v1/endpoints"] = (200, [{"ifname": "eth0"}])
     again = meshctl("-o", "json", "attach", "blue", "--netns", pair.netns)
     assert (again.exit_code, again.stdout) == (0, first.stdout)
     assert pair.configured() == before
@@ -264,6 +265,7 @@ def test_an_attach_that_was_cut_off_is_completed_by_the_next(daemon, meshctl, pa
         pair.inner("link", "set", pair.link, "name", "eth0")
     if reached == "addressed":
         pair.inner("address", "add", "10.1.0.2/20", "dev", "eth0")
+    daemon.answers["GET /v1/endpoints"] = (200, [{"ifname": "eth0"}])
     daemon.answers["POST /v1/endpoints"] = (200, pair.endpoint(existing=True))
     result = meshctl("attach", "blue", "--netns", pair.netns)
     assert (result.exit_code, result.stderr) == (0, "")
@@ -276,7 +278,7 @@ def test_a_name_taken_in_the_namespace_is_refused_and_the_new_endpoint_removed(d
     before = pair.inner("link")
     daemon.answers["POST /v1/endpoints"] = (201, pair.endpoint())
     daemon.answers[f"DELETE /v1/endpoints/{ENDPOINT}"] = (200, {"removed": True})
-    result = meshctl("attach", "blue", "--netns", pair.netns)
+    result = meshctl("attach", "blue", "--netns", pair.netns, "--ifname", "eth0")
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr.splitlines() == [
         f"error: /run/netns/{pair.netns} has an interface eth0 already",
@@ -599,3 +601,22 @@ def test_the_start_of_several_ids_detaches_none(daemon, meshctl, network, count)
     assert meshctl("detach", network, "--endpoint", "abab").stderr.startswith(
         f"error: abab means {count} endpoints"
     )
+
+
+@pytest.mark.parametrize(
+    ("present", "on_the_network", "chosen"),
+    [
+        (["eth0", "eth1", "eth3"], [], "eth2"),
+        (["eth0", "eth1"], ["eth1"], "eth1"),
+        (["eth0", "data"], ["data"], "eth1"),
+        (["eth1"], ["eth1"], "eth0"),
+    ],
+)
+def test_without_ifname_a_repeated_attach_keeps_its_name_and_a_new_one_takes_a_free_one(
+    daemon, meshctl, site, present, on_the_network, chosen
+):
+    for name in present:
+        site.inner("link", "add", name, "type", "bridge")
+    daemon.answers["GET /v1/endpoints"] = (200, [{"ifname": name} for name in on_the_network])
+    meshctl("attach", "blue", "--netns", site.netns)
+    assert daemon.requests[-1].body["ifname"] == chosen

@@ -55,3 +55,37 @@ def test_an_unfinished_line_is_completed_without_help_or_error(meshctl, words, o
     )
     assert (result.exit_code, result.stderr) == (0, "")
     assert f"plain,{offered}" in result.stdout.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("words", "offered"),
+    [
+        ("attach b", ["blue", "bridge"]),
+        ("network rm blue r", ["red"]),
+        ("forget h", ["host1"]),
+        ("endpoint ls --host h", ["host1"]),
+        ("trace web w", ["web"]),
+        ("capture r", ["red", "redis"]),
+    ],
+)
+def test_names_come_from_the_daemon_and_none_without_it(daemon, meshctl, words, offered):
+    def complete():
+        asked = {
+            "_MESHCTL_COMPLETE": "bash_complete",
+            "COMP_WORDS": f"meshctl {words}",
+            "MESHD_SOCKET": str(daemon.path),
+        }
+        result = meshctl(env={**asked, "COMP_CWORD": str(len(words.split()))})
+        assert (result.exit_code, result.stderr) == (0, "")
+        return [line.removeprefix("plain,") for line in result.stdout.split()]
+
+    assert complete() == []
+    lists = {
+        "networks": ["red", "bridge", "blue"],
+        "members": ["host1"],
+        "endpoints": ["web", "web", "redis", "w;x"],
+    }
+    daemon.answers |= {
+        f"GET /v1/{route}": (200, [{"name": n} for n in names]) for route, names in lists.items()
+    }
+    assert complete() == offered

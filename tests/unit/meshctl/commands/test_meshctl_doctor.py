@@ -15,7 +15,7 @@ WARN = {"host": "host1", "state": "warn", "check": "mtu", "detail": "small", "re
     [
         ([], "all=0", [FAIL, WARN], 1, ["STATE  CHECK  DETAIL", "fail   disk   full", "    run: df -h", "warn   mtu    small"]),
         (["--host", "host1"], "host=host1&all=0", [WARN], 0, ["STATE  CHECK  DETAIL", "warn   mtu    small"]),
-        (["--all"], "all=1", [WARN, FAIL], 1,
+        (["--all", "-o", "wide"], "all=1", [WARN, FAIL], 1,
          ["HOST   STATE  CHECK  DETAIL", "host1  warn   mtu    small", "host2  fail   disk   full", "    run: df -h"]),
     ],
 )  # fmt: skip
@@ -25,7 +25,7 @@ def test_each_finding_has_its_remedy_and_only_a_failure_is_status_1(
     daemon.answers[f"GET /v1/doctor?{query}"] = (200, found)
     result = meshctl("doctor", *flags)
     assert (result.exit_code, result.stdout.splitlines()) == (status, lines)
-    assert json.loads(meshctl("-o", "json", "doctor", *flags).stdout) == found
+    assert json.loads(meshctl("doctor", *flags, "--json").stdout) == found
 
 
 def test_on_a_terminal_findings_have_colours(daemon, meshctl, on_terminal):
@@ -79,3 +79,11 @@ def test_a_report_says_where_it_is_or_why_it_is_not(daemon, meshctl, programs, t
         meshctl("report", f"{tmp_path}/a/b").stderr
         == f"error: {tmp_path}/a/b cannot be written: not a directory\n"
     )
+
+
+def test_of_all_hosts_failures_come_first_and_passed_checks_are_counted(daemon, meshctl):
+    passed = [{**WARN, "state": "ok", "host": f"host{number}"} for number in (1, 2, 3)]
+    daemon.answers["GET /v1/doctor"] = (200, [*passed, WARN, FAIL])
+    lines = meshctl("doctor", "--all").stdout.splitlines()
+    assert [line.split()[1] for line in lines[:-1]] == ["STATE", "fail", "df", "warn"]
+    assert lines[-1].startswith("3 of 5 checks passed on 3 hosts")

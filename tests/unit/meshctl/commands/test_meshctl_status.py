@@ -106,3 +106,13 @@ def test_either_state_of_hosts_is_a_problem_with_its_colour(daemon, meshctl, on_
 def test_each_line_of_health_is_shown(daemon, meshctl, flags):
     daemon.answers["GET /v1/status"] = (200, STATUS | {"health": ["one", "two"]})
     assert meshctl("status", *flags).stdout.split()[-4:] == ["health:", "one", "health:", "two"]
+
+
+@pytest.mark.parametrize(("other", "named"), [("host1", "host2"), ("host2", "b2b2")])
+def test_the_remedy_names_a_single_failed_host_unambiguously(daemon, meshctl, other, named):
+    members = [
+        {"name": other, "id": "a1a1", "state": "alive"},
+        {"name": "host2", "id": "b2b2", "state": "failed"},
+    ]
+    daemon.answers |= {"GET /v1/status": (200, ILL), "GET /v1/members": (200, members)}
+    assert f"meshctl forget {named} --fenced" in meshctl("status").stdout

@@ -86,7 +86,7 @@ def top(daemon, meshctl, net, clock, monkeypatch):
                 ):
                     (folder / name).write_text(f"{value}\n")
 
-        clock.sleep = sleep
+        monkeypatch.setattr(watch.terminal, "pressed", lambda key, within_s: sleep(within_s))
         sleep(0)
         return meshctl("top", *flags)
 
@@ -124,7 +124,7 @@ def test_people_see_bits_a_second_until_ctrl_c(top, bits, shown):
     assert (result.exit_code, [" ".join(line.split()) for line in result.stdout.splitlines()]) == (130, [
         "host1: 2 hosts alive, 0 failed; kernel in sync; daemon 0 ms late, at worst 32",
         "",
-        "ENDPOINT NETWORK IN OUT IN/S OUT/S",
+        "ENDPOINT NETWORK IN OUT PACKETS/S IN PACKETS/S OUT",
         f"web0 blue {shown} 5 bit/s 3 2",
     ])  # fmt: skip
 
@@ -155,3 +155,15 @@ def test_the_callers_own_tcpdump_goes_before_the_systems(meshctl, net, executed)
     (net / "bin/tcpdump").touch(0o755)
     meshctl("capture", "web1")
     assert executed[0] == f"{net}/bin/tcpdump"
+
+
+def test_q_ends_top(daemon, meshctl, monkeypatch):
+    monkeypatch.setattr(watch.terminal, "pressed", lambda key, within_s: key == "q")
+    assert meshctl("top").exit_code == 0
+
+
+def test_capture_takes_the_replica_on_this_host(daemon, meshctl, net, executed):
+    daemon.answers["GET /v1/endpoints"] = (200, [{**each, "name": "web"} for each in ENDPOINTS])
+    (net / "mh33333333").mkdir()
+    meshctl("capture", "web")
+    assert "mh33333333" in executed

@@ -630,3 +630,12 @@ def test_a_relative_folder_is_told_absolute(meshctl, monkeypatch, tmp_path):
 def test_a_token_may_name_this_host_before_one_that_its_cards_second_address_reaches(kernel):
     kernel.held += ["10.0.0.2/24 eth1", "fd00::2/64 eth1"]
     ownaddress.check_join(["[2001:db8::8]:7947", "[2001:db8::1]:7947"], "eth1", 7947)
+
+
+def test_join_reads_the_token_from_a_file_but_not_from_two_places(meshctl, tmp_path):
+    file = tmp_path / "token"
+    file.write_text(encode(CARRIED) + "\r\n", encoding="utf-16")
+    line = ["join", "--config-dir", str(tmp_path / "etc"), "--token-file"]
+    for wrong in ([str(file), encode(CARRIED)], [str(tmp_path / "missing")], [str(tmp_path)]):
+        assert (meshctl(*line, *wrong).exit_code, (tmp_path / "etc").exists()) == (2, False)
+    assert (meshctl(*line, str(file)).exit_code, names(tmp_path / "etc")) == (0, ["keyring", "meshd.toml"])
