@@ -16,6 +16,7 @@ from meshd.hosts.leave import (
     Handed,
     end_forgotten,
     forget,
+    hand_back,
     hand_on,
     leave,
     name_successors,
@@ -137,6 +138,22 @@ async def test_a_forgotten_hosts_blocks_go_to_the_nearest_ancestor_whoever_asks(
     assert (await forget(one, ForgetRequest(two.me.hex())))[
         0
     ].id == two.me  # a second time, by id, is no error
+
+
+async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn():
+    world = World(2)
+    network = await blue(world)
+    one, two = world.hosts
+    before = free_at(one, network), free_at(two, network)
+    one.forgotten[two.me] = Forgotten("host2", "thief")
+    await take_over(one)
+    await hand_back(one)
+    assert free_at(one, network) == sum(before)
+    del one.forgotten[two.me]
+    for _ in range(2):
+        await hand_back(one)
+    assert (free_at(one, network), free_at(two, network)) == before
+    assert [*one.store.all(Kind.TAKEOVER)] == []
 
 
 async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_the_next_in_line_gets_it():

@@ -7,6 +7,10 @@ import pytest
 
 from meshctl.setup.present import read_existing
 from meshctl.setup.token import Token, decode, encode, new_key
+from meshd.hosts.standing import read_token
+from meshd.storage import founding
+from meshd.storage.founding import Founding
+from meshd.wire.keys import cluster_secret, parse_keyring
 
 KEY = new_key(bytes(34))
 TOKEN = encode(Token(("192.0.2.1:7947",), KEY, ("fd00:1:2::/48",)))
@@ -165,3 +169,15 @@ def test_a_file_by_hand_may_have_no_seeds_several_pools_and_its_keyring_beside_i
     assert decode(meshctl("init", "--config-dir", str(tmp_path)).stdout) == Token(
         ("192.0.2.7:7947",), KEY, ("fd01::/48", "fd02::/48")
     )
+
+
+def test_a_later_token_of_the_same_cluster_replaces_the_token_and_keeps_the_configuration(meshctl, etc):
+    meshctl("join", TOKEN, "--config-dir", str(etc))
+    before, secret = written(etc), cluster_secret(parse_keyring(KEY, "").primary).hex()
+    later = Token(("192.0.2.9:7947",), new_key(b"l" * 34), (), "6f" * 32, secret, ("66" * 32,))
+    assert meshctl("join", encode(later._replace(secret="00" * 32)), "--config-dir", str(etc)).exit_code == 1
+    assert written(etc) == before, "a token of another cluster changes nothing"
+    assert meshctl("join", encode(later), "--config-dir", str(etc)).exit_code == 0
+    assert written(etc)["meshd.toml"] == before["meshd.toml"]
+    assert founding.read(etc / "keyring") == Founding(later.operator, secret, later.former, later.seeds)
+    assert read_token(etc / "keyring") == (parse_keyring(later.key, "").primary, [("192.0.2.9", 7947)])

@@ -1,0 +1,130 @@
+"""Keys, tokens and expulsions while a cluster is upgraded host by host from the release before rolls, and one step
+back. The earlier daemon and meshctl are that release's own code."""
+
+import json
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import Host, wait_for
+from tests.lab.keytools import MEET_S, alive, primary, says, set_up_anew, together
+from tests.lab.labtools import reinstall, released_package
+
+pytestmark = pytest.mark.long
+
+BEFORE_ROLLS = "a2fc07c"
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    lab = Lab.up(5, tmp_path / "lab", bare=True)
+    yield lab
+    lab.down()
+
+
+@pytest.fixture
+def old(lab: Lab) -> Iterator[Path]:
+    with released_package(lab, BEFORE_ROLLS) as package:
+        yield package
+
+
+def old_meshctl(old: Path, host: Host, *args: str) -> Any:
+    done = host.run(
+        "env", f"PYTHONPATH={old.with_name('cli')}", sys.executable, "-m", "meshctl", "-o", "json", *args
+    )
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def old_setup(old: Path, host: Host, *command: str) -> Any:
+    """Set a host up and start it, all with the earlier release."""
+    reinstall(host)
+    for path in (host.dir / "etc").iterdir():
+        path.unlink()
+    options = "--name", host.name, "--bind", host.address, "--config-dir", str(host.dir / "etc")
+    answer = old_meshctl(old, host, *command, *options)
+    host.configure(gossip={"keyring": "/etc/meshd/keyring"})
+    host.start(old)
+    return answer
+
+
+def switch(host: Host, package: Path | None = None) -> None:
+    host.stop()
+    host.start(package)
+
+
+def overlays(host: Host) -> list[str]:
+    return [each["name"] for each in host.get("networks") if each["driver"] == "overlay"]
+
+
+def test_a_cluster_is_upgraded_host_by_host_and_steps_back(lab: Lab, old: Path) -> None:
+    one, two, three, four, five = lab.hosts
+    made = old_setup(old, one, "init")
+    (lab.dir / "operator-code").write_text(made["operator_code"])
+    for host in (two, three, four):
+        old_setup(old, host, "join", made["token"])
+    together(one, two, three, four)
+    outdated = old_meshctl(old, one, "token", "--expires", "1h")["token"]
+    old_meshctl(old, four, "network", "create", "before")
+    old_meshctl(old, one, "expel", "host4")
+    together(one, two, three)
+    four.stop()
+    valid = old_meshctl(old, one, "token", "--expires", "1h")["token"]
+
+    # The first upgraded host keeps its keyring, the expulsion and the token that was made after it.
+    key = primary(one)
+    switch(one)
+    together(one, two, three)
+    assert primary(one) == key
+    assert [each["name"] for each in one.get("members") if each["expelled"]] == ["host4"]
+    set_up_anew(four, outdated)
+    four.start()
+    says(four, "the token is older than")
+    four.stop()
+    old_setup(old, five, "join", valid)
+    together(one, two, three, five)
+
+    # It expels with a roll, and names the hosts that do not enforce it. They follow the new key and go on working.
+    done = one.meshctl("expel", "host5")
+    assert re.search("warning: not upgraded: host2, ?host3;", done.stderr), done.stderr
+    together(one, two, three)
+    five.stop()
+    old_meshctl(old, two, "network", "create", "unsigned")
+    one.json("network", "create", "signed")
+    two.wait_network("signed")
+    old_meshctl(old, two, "network", "update", "signed", "--label", "by=old")
+    old_meshctl(old, three, "key", "rotate")
+    old_setup(old, five, "join", old_meshctl(old, one, "token", "--once")["token"])
+    together(one, two, three, five)
+
+    # Hosts that were old when the roll was made have their records accepted once they are upgraded.
+    for host in (two, three, five):
+        switch(host)
+        together(one, two, three, five)
+        host.json("network", "create", f"by-{host.name}")
+    expected = ["before", "by-host2", "by-host3", "by-host5", "signed", "unsigned"]
+    together(one, two, three, five)
+    assert [overlays(host) for host in (one, two, three, five)] == [expected] * 4
+    assert three.get("networks", "signed")["labels"] == {"by": "old"}
+    expelled = two.json("expel", next(each["id"] for each in two.get("members") if each["name"] == "host3"))
+    assert expelled["not_upgraded"] == []
+    together(one, two, five)
+    three.stop()
+
+    # One step back, with this version's state, keyring and token.
+    token, key = one.json("token", "--once")["token"], primary(one)
+    switch(one, old)
+    old_setup(old, four, "join", token)
+    together(one, two, four, five)
+    assert (primary(one), overlays(one)) == (key, expected)
+    assert len(old_meshctl(old, one, "members", "--all")) > len(alive(one))
+    old_meshctl(old, one, "network", "rm", "before")
+    wait_for("the upgraded hosts follow", MEET_S, lambda: overlays(two) == expected[1:])
+    switch(one)
+    together(one, two, four, five)
+    assert overlays(one) == expected[1:]
