@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from meshctl.errors import Failed
-from meshctl.lab import daemon, wires
+from meshctl.lab import daemon, docker, wires
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import OPERATOR_CODE, Host
 
@@ -144,6 +144,7 @@ class Lab:
             host.close()
         wires.remove(self.id)
         for host in self.hosts:
+            docker.remove_cgroups(host)
             shutil.rmtree(host.dir, ignore_errors=True)
         for name in ("lab.json", "lab.json.new", OPERATOR_CODE):
             (self.dir / name).unlink(missing_ok=True)

@@ -9,6 +9,7 @@ import click
 
 from meshctl.errors import Failed, WrongUsage
 from meshctl.group import Group
+from meshctl.lab import docker
 from meshctl.lab.cluster import DEFAULT_DIR, HOST_VARIABLE, HOSTS_MAX, Lab
 from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
@@ -34,14 +35,19 @@ def lab() -> None:
     "--hosts", type=click.IntRange(1, HOSTS_MAX), metavar="N", default=3, show_default=True, help="Number."
 )
 @click.option("--bare", is_flag=True, help="In no cluster yet: for `meshctl init` and `join` by hand.")
+@click.option(
+    "--docker", "with_docker", is_flag=True, help="Run a Docker engine on each host, with the image busybox."
+)
 @directory_option
 @click.pass_obj
-def up(invocation: Invocation, hosts: int, bare: bool, directory: Path) -> None:
+def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, directory: Path) -> None:
     """Bring up a cluster of hosts on one LAN.
 
     Each host has /etc, /opt, /usr and /var as this machine has them now, and keeps its changes to itself. If the lab is up
     already, daemons that do not run are started.
     """
+    if with_docker:
+        docker.check()
     if (directory / "lab.json").exists() and len(there := Lab.load(directory).hosts) == hosts:
         note(f"a lab is up in {directory} already")
         for host in there:
@@ -52,6 +58,9 @@ def up(invocation: Invocation, hosts: int, bare: bool, directory: Path) -> None:
         # signals_raised, so that Lab.up removes what it has made
         with signals_raised(), progress(f"bringing up {hosts} hosts"):
             Lab.up(hosts, directory, bare=bare)
+    if with_docker:
+        with progress("starting Docker"):
+            docker.start(Lab.load(directory).hosts)
     where = "" if directory == DEFAULT_DIR else f"--dir {shlex.quote(str(directory))} "
     command = "init; on the others meshctl join, as that prints it" if bare else "status"
     _print(invocation, directory, f"next: meshctl lab exec {where}host1 -- meshctl {command}")

@@ -1,0 +1,134 @@
+"""Runs a Docker engine on each host of a lab (``meshctl lab up --docker``).
+
+Each engine is the first process of its own PID namespace, so its containers end with it. Its data is in the host's
+/run. A lab has no route to a registry, so the engine is given an image ``busybox`` made from this machine's own."""
+
+import io
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from meshctl.errors import Failed
+from meshctl.lab import files
+from meshctl.lab.host import Host, wait_for
+
+START_S = 120.0
+END_S = 30.0
+CGROUPS = Path("/sys/fs/cgroup")
+PACKAGES = {"dockerd": "docker.io", "busybox": "busybox-static", "systemd-socket-activate": "systemd"}
+
+ENGINE = """
+mount --bind /proc/sys/net /proc/sys/net
+mount --rbind /proc/sys /proc/sys
+mount -o remount,bind,ro /proc/sys
+systemd-socket-activate --inetd --accept --listen /run/meshd/docker-names.sock \
+  "$1" -m meshd --config /dev/null --docker-names &
+echo '{}' >/run/docker.json
+export DOCKER_RAMDISK=1  # pivot_root fails if this machine runs from a ramdisk
+exec dockerd --config-file /run/docker.json --data-root /run/docker-data --storage-driver vfs \
+  --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$2" --dns 169.254.53.53
+"""
+"""Arguments: meshd's Python, and the name of the host's control group. As on the rest of the host, only network
+sysctls are writable. systemd-socket-activate stands in for meshd-docker-names.socket."""
+
+
+def check() -> None:
+    """Raise Failed unless the programs that ``start`` needs are installed."""
+    if missing := [program for program in PACKAGES if _find(program) is None]:
+        packages = " ".join(PACKAGES[program] for program in missing)
+        raise Failed(f"--docker needs {', '.join(missing)}; nothing was made", f"apt install {packages}")
+    if b"ld-linux" in Path(_find("busybox") or "").read_bytes()[:4096]:  # where an ELF file names its loader
+        raise Failed(
+            "--docker needs a statically linked busybox; nothing was made", "apt install busybox-static"
+        )
+
+
+def start(hosts: Sequence[Host]) -> None:
+    """Start an engine on each host that has none. Raises Failed."""
+    starting = [host for host in hosts if not _answers(host)]
+    for host in starting:
+        script = _cgroup_mounts() + ENGINE
+        alone = ("unshare", "--pid", "--fork", "--mount-proc", "--propagation", "slave")
+        with (host.dir / "docker.log").open("ab") as log:
+            subprocess.run(
+                ["setsid", "--fork", *host.argv(*alone, "sh", "-euc", script, "sh", sys.executable, host.ns)],
+                env=host.environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=True,
+            )  # fmt: skip
+    for host in starting:
+        _wait_for_engine(host)
+        os.chown(host.dir / "run" / "docker-names.sock", files.LAB_UID, files.LAB_UID)
+        (host.dir / "busybox.tar").write_bytes(_image())
+        done = _docker(host, "import", "--change", 'CMD ["sh"]', str(host.dir / "busybox.tar"), "busybox")
+        if done.returncode:
+            raise Failed(f"Docker on {host.name} did not import the image: {done.stderr.strip()}")
+
+
+def remove_cgroups(host: Host) -> None:
+    """Remove the control groups of a host's containers, once the host's processes have been killed."""
+    trees = [*CGROUPS.glob(host.ns), *CGROUPS.glob(f"*/{host.ns}")]
+
+    def removed() -> bool:
+        for folder, _, _ in (each for tree in trees for each in os.walk(tree, topdown=False)):
+            with suppress(OSError):  # its processes are still ending
+                os.rmdir(folder)
+        return not any(tree.exists() for tree in trees)
+
+    with suppress(Failed):  # an empty control group does no harm
+        wait_for(f"the containers of {host.name} have ended", END_S, removed)
+
+
+def _wait_for_engine(host: Host) -> None:
+    try:
+        wait_for(f"Docker answers on {host.name}", START_S, lambda: _answers(host))
+    except Failed as error:
+        raise Failed(error.what, f"see {host.dir / 'docker.log'}; meshctl lab down removes the lab") from None
+
+
+def _docker(host: Host, *words: str) -> subprocess.CompletedProcess[str]:
+    return host.run("docker", "--host", "unix:///run/docker.sock", *words)
+
+
+def _answers(host: Host) -> bool:
+    return (
+        host.run("test", "-S", "/run/docker.sock").returncode == 0
+        and _docker(host, "version").returncode == 0
+    )
+
+
+def _find(program: str) -> str | None:
+    return shutil.which(program, path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
+
+
+def _cgroup_mounts() -> str:
+    """Return commands that mount this machine's control groups, which the host's own /sys hides."""
+    commands = []
+    for line in Path("/proc/self/mounts").read_text().splitlines():
+        _, place, kind, options, *_ = line.split()
+        if Path(place).is_relative_to(CGROUPS):
+            writable = ",".join(option for option in options.split(",") if option != "ro")
+            commands += [["mkdir", "-p", place], ["mount", "-t", kind, "-o", writable, kind, place]]
+    return "".join(f"{shlex.join(command)}\n" for command in commands)
+
+
+def _image() -> bytes:
+    """Return a root file system that holds only this machine's busybox, as a tar archive."""
+    busybox = Path(_find("busybox") or "busybox").resolve()
+    applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.add(busybox, "bin/busybox")
+        for name in ("etc", "tmp"):
+            folder = tarfile.TarInfo(name)
+            folder.type, folder.mode = tarfile.DIRTYPE, 0o755
+            tar.addfile(folder)
+        for name in set(applets) - {"busybox"}:
+            link = tarfile.TarInfo(f"bin/{name}")
+            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            tar.addfile(link)
+    return archive.getvalue()
