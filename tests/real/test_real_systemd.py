@@ -68,13 +68,17 @@ def test_a_fresh_installation_has_its_user_its_settings_and_one_cluster(lan: Boo
         assert host.run("meshd", "--config", "/nowhere", "--check", check=False).returncode == 2
 
 
-def test_the_package_brings_whole_man_pages_and_the_pages_that_its_readme_names(lan: BootedLan) -> None:
-    place = "/usr/share/doc/meshd"
-    pages = re.findall(r"\((docs/\w+\.md)\)", lan.hosts[0].sh(f"cat {place}/README.md"))
-    assert pages
-    lan.hosts[0].run("ls", f"{place}/examples/10-meshd.conflist", *(f"{place}/{page}" for page in pages))
+def test_the_package_brings_whole_man_pages_and_every_file_that_its_manual_links_to(lan: BootedLan) -> None:
+    place = lan.hosts[0].root / "usr/share/doc/meshd"
+    links = [
+        page.parent / link
+        for page in place.rglob("*.md")
+        for link in re.findall(r"\]\(([^)#:]+)[)#]", page.read_text())
+    ]
+    assert {place / "ARCHITECTURE.md", place / "docs/../configs/ansible.yml"} <= {*links}
+    assert [link for link in links if not link.exists()] == []
     named = lan.hosts[0].sh("zgrep -h -A1 'SH NAME' /usr/share/man/man1/meshctl*")
-    assert "member of the cluster that TOKEN is of" in named  # not cut
+    assert "Give a network namespace an endpoint on NETWORK" in named  # not cut
 
 
 def test_lintian_finds_no_error_in_the_package(packages: dict[str, Path]) -> None:

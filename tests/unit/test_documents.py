@@ -15,7 +15,14 @@ from tests.offered.commands import understood
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 MANUAL = [README, ROOT / "CHANGELOG.md", *sorted(ROOT.glob("docs/*.md"))]
-PLACEHOLDERS = {"ADDRESS": "10.1.0.7", "CIDR": "10.1.0.0/24", "DIR": "/", "PID": "1", "$LXC_PID": "1"}
+PLACEHOLDERS = {
+    "ADDRESS": "10.1.0.7",
+    "CIDR": "10.1.0.0/24",
+    "DIR": "/",
+    "FILE": "-",
+    "PID": "1",
+    "$LXC_PID": "1",
+}
 """What stands for a value that a command checks; other words in capitals are names to it."""
 
 pages = pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
@@ -62,5 +69,14 @@ def test_the_readme_links_every_page() -> None:
 
 
 def test_every_driver_option_is_explained() -> None:
-    text = (ROOT / "docs/networks.md").read_text()
+    text = (ROOT / "docs/networks.md").read_text() + (ROOT / "docs/lan.md").read_text()
     assert [key for key in OPTIONS if f"{key}=" not in text] == []
+
+
+@pages
+def test_every_table_is_whole(page: Path) -> None:
+    """A blank line in a table leaves rows without a header, and a stray bar adds a column."""
+    for table in re.findall(r"(?m)(?:^\|.*\n)+", page.read_text()):
+        rows = [re.split(r"(?<!\\)\|", row) for row in table.splitlines()]
+        assert {cell.strip() for cell in rows[min(1, len(rows) - 1)]} == {"", "---"}, table
+        assert len({*map(len, rows)}) == 1, table

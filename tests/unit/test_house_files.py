@@ -237,7 +237,7 @@ def test_every_command_that_a_document_names_exists(document: str) -> None:
     text = (ROOT / document).read_text()
     named = set(re.findall(r"meshctl(?: -o json)? ([a-z]+)", text))
     assert named <= set(COMMANDS)
-    targets = set(re.findall(r"`?make ([a-z-]+)", text))
+    targets = set(re.findall(r"(?m)(?:`|^    )make ([a-z-]+)", text))
     assert targets <= set(re.findall(r"(?m)^([a-z-]+):", (ROOT / "Makefile").read_text()))
 
 
