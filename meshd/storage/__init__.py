@@ -1,1 +1,1 @@
-"""What this host keeps on disk: its identity, the journal and its copy."""
+"""The files that this host keeps: its identity, the journal, and the boot copy of both."""

@@ -1,10 +1,14 @@
-"""A second copy of the state, the identity and the live keyring, in run_dir/state/HOST_ID. It lives as long as the boot, and
-so as long as the containers that the state is about. So nothing is lost where the disk's copy is damaged, gone or replaced
-by an older one under them.
+"""The boot copy: a second copy of the state, the identity and the live keyring, in run_dir/state/HOST_ID.
 
-Each record is written to the disk first, so the disk may be one record ahead, and is behind only where it has lost
-something. An older version of meshd writes no copy; then the disk knows of a later start, and is right. A copy that
-cannot be written is removed, since an old one would be worse than none."""
+The copy lasts until the next reboot, and therefore as long as the containers that the state describes.
+Nothing is lost if the files on disk are damaged, deleted or replaced by older ones while those containers
+run.
+
+Each record is written to disk first. The disk may therefore be one record ahead of the copy, and is behind
+only if it has lost data. Older versions of meshd write no copy. After one of them has run, the disk records a
+later start than the copy and takes precedence. A copy that cannot be written is removed, because a stale copy
+would be worse than none.
+"""
 
 import contextlib
 import operator
@@ -28,7 +32,7 @@ CHUNK_BYTES = 1 << 20
 
 
 class BootCopy:
-    """The copy of one host's state. All methods block, and raise no error of the file system."""
+    """The boot copy of one host's state. All methods block, and none raises file system errors."""
 
     def __init__(self, run_dir: Path, me: HostId) -> None:
         self.me = me
@@ -38,40 +42,49 @@ class BootCopy:
 
     @classmethod
     def left_in(cls, run_dir: Path) -> "BootCopy | None":
-        """Return the copy that an earlier daemon has left, whichever host it was."""
+        """Return the copy that an earlier daemon left in ``run_dir``, whatever its host id."""
         with contextlib.suppress(OSError, ValueError):
             (folder,) = (run_dir / "state").iterdir()
             return cls(run_dir, bytes.fromhex(folder.name))
         return None
 
     def read(self, name: str) -> bytes:
-        """Return one file; b"" where there is none. Earlier versions keep neither identity nor keyring."""
+        """Return a file's contents, or b"" if it is missing.
+
+        Copies written by earlier versions contain neither the identity nor the keyring.
+        """
         with contextlib.suppress(OSError):
             return (self.folder / name).read_bytes()
         return b""
 
     def entries(self) -> list[Entry] | None:
-        """Return all that the copy holds, oldest first; None where it is not whole."""
+        """Return all entries, oldest first, or None if the copy is missing or damaged."""
         with contextlib.suppress(OSError, ValueError):
             if (self.folder / "journal").exists():
                 return _whole(self.folder)
         return None
 
     def nearly_equals(self, state_dir: Path) -> bool:
-        """Return whether journal and snapshot are the copy's, but for one byte each at most. Then no later version has run
-        there, whatever a format number says: it would have recorded its start."""
+        """Return whether the journal and the snapshot each differ from the copy by at most one byte.
+
+        If so, no later version of meshd has used ``state_dir``, whatever its format number says: that version
+        would have recorded its start.
+        """
         with contextlib.suppress(StateError):
             return all(nearly_equal(files.read(state_dir / name) or b"", self.read(name)) for name in FILES)
         return False
 
     def is_of(self, state_dir: Path) -> bool:
-        """Return whether ``state_dir`` surely holds the same host's state. An empty copy says nothing."""
+        """Return whether ``state_dir`` certainly holds this host's state. An empty copy proves nothing."""
         with contextlib.suppress(OSError, ValueError):
             return self._leads_to(state_dir) and bool(_whole(self.folder))
         return False
 
     def missed_by(self, state_dir: Path) -> str:
-        """Return how ``state_dir`` has lost what the copy holds, "" where it has not. Raises LaterFormatError."""
+        """Describe how ``state_dir`` has lost data that the copy holds, or return "" if it has not.
+
+        Raises LaterFormatError.
+        """
         if self._leads_to(state_dir) or (kept := self.entries()) is None:
             return ""
         if not any((state_dir / name).exists() for name in FILES):
@@ -88,17 +101,20 @@ class BootCopy:
         return "" if later or _contents(held) == _contents(kept) else "it is older than what was written last"
 
     def begin(self, state_dir: Path) -> None:
-        """Make the copy equal to ``state_dir``, and go on from there."""
+        """Synchronise the copy with ``state_dir``, and open it for appending."""
         with self._or_none():
             if not self._leads_to(state_dir):
-                shutil.rmtree(self._all, ignore_errors=True)  # of an identity that this host had before, too
+                shutil.rmtree(self._all, ignore_errors=True)  # also removes the copy of an earlier identity
                 self.folder.mkdir(mode=0o700, parents=True)
                 self._take("snapshot", state_dir)
             for name in ("identity", "keyring", "journal"):
                 self._take(name, state_dir)
 
     def keep_ring(self, text: str) -> None:
-        """Take a new keyring, or keep none. This may run beside the other methods."""
+        """Store a new keyring, or delete the old one if that fails.
+
+        This method may run concurrently with the others.
+        """
         try:
             files.write(self.folder / "keyring", text)
         except StateError:
@@ -106,27 +122,27 @@ class BootCopy:
                 (self.folder / "keyring").unlink()
 
     def append(self, record: bytes) -> None:
-        """Add a record that is on disk."""
+        """Append a record that has already been written to disk."""
         if self._fd >= 0:
             with self._or_none():
                 if os.write(self._fd, record) != len(record):
                     raise OSError("no room for a record")
 
     def compacted(self, state_dir: Path) -> None:
-        """Copy the files anew after a compaction."""
+        """Copy the files again after a compaction."""
         if self._fd >= 0:
             with self._or_none():
                 for name in FILES:
                     self._take(name, state_dir)
 
     def close(self) -> None:
-        """Close the file; the copy stays."""
+        """Close the journal file, leaving the copy in place."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
     def _take(self, name: str, state_dir: Path) -> None:
-        """Copy one file as a whole or not at all. The journal is then open for appending."""
+        """Copy one file atomically. If it is the journal, also open it for appending."""
         source, target = state_dir / name, self.folder / name
         if not source.exists():
             target.unlink(missing_ok=True)
@@ -140,13 +156,15 @@ class BootCopy:
             self._fd = os.open(target, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
 
     def _leads_to(self, state_dir: Path) -> bool:
-        """Return whether ``state_dir`` has the copy's snapshot, and a journal that begins with the copy's. That is so
-        at nearly every start, and needs no decoding."""
+        """Return whether ``state_dir`` has the copy's snapshot, and a journal that starts with the copy's.
+
+        This is true at nearly every start, and can be checked without decoding any record.
+        """
         same_snapshot = _begins(state_dir / "snapshot", self.folder / "snapshot", whole=True)
         return same_snapshot and _begins(state_dir / "journal", self.folder / "journal")
 
     def _last_start(self, entries: Iterable[Entry]) -> int:
-        """Return the incarnation of the last start among ``entries``, -1 for none."""
+        """Return the incarnation of this host's latest start in ``entries``, or -1 if there is none."""
         own = [each for each in entries if isinstance(each, Item) and each.key == Key(Kind.MEMBER, self.me)]
         return max((item.version.incarnation for item in own), default=-1)
 
@@ -167,7 +185,10 @@ def nearly_equal(one: bytes, other: bytes) -> bool:
 
 
 def _begins(file: Path, beginning: Path, *, whole: bool = False) -> bool:
-    """Return whether a file begins with another, or where ``whole`` equals it. Two missing files are equal."""
+    """Return whether ``file`` starts with the contents of ``beginning``.
+
+    With ``whole``, the files must be equal. Two missing files count as equal.
+    """
     if not file.exists() or not beginning.exists():
         return whole and file.exists() == beginning.exists()
     if whole and file.stat().st_size != beginning.stat().st_size:
@@ -180,7 +201,7 @@ def _begins(file: Path, beginning: Path, *, whole: bool = False) -> bool:
 
 
 def _whole(folder: Path) -> list[Entry]:
-    """Read both files. Raises ValueError where anything is damaged, LaterFormatError."""
+    """Read the snapshot and the journal. Raises ValueError if either is damaged, or LaterFormatError."""
     journal = read_journal(folder / "journal")
     if journal.damaged:
         raise ValueError(f"journal: {journal.damaged}")
@@ -188,13 +209,13 @@ def _whole(folder: Path) -> list[Entry]:
 
 
 def _contents(entries: Iterable[Entry]) -> tuple[bytes, dict[tuple[int, bytes], Item]]:
-    """Return the digest of what the cluster knows, and the items that are this host's alone."""
+    """Return the digest of the shared records, and the records that are local to this host."""
     store = replay(entries, b"")
     return store.digest, {item.key: item for item in store.everything() if item.kind >= FIRST_LOCAL_KIND}
 
 
 def replay(entries: Iterable[Entry], secret: bytes) -> Store:
-    """Return the store that these entries make, oldest first."""
+    """Build a store by applying ``entries``, which must be ordered oldest first."""
     store = Store(secret)
     for entry in entries:
         if isinstance(entry, Item):

@@ -1,5 +1,7 @@
-"""Reads and writes whole files, the operator's and those of state_dir, with hints where that fails. journal.py appends
-to its file itself."""
+"""Reads and writes whole files: the operator's configuration files and the files in state_dir.
+
+Errors carry a hint for the operator. Appending to the journal is done in journal.py.
+"""
 
 import contextlib
 import errno
@@ -10,8 +12,9 @@ from pathlib import Path
 from meshd.errors import ConfigError, StateError
 from meshd.text import decode
 
-OPERATORS_MAX_BYTES = 256 * 1024  # the seeds of 10,000 hosts; a longer file is another one, and slow to parse
-REPLACED = ".replaced"  # suffix of a damaged or outdated file, kept for whoever wants to look
+# Enough for 10,000 seeds. A longer file is probably the wrong one, and would be slow to parse.
+OPERATORS_MAX_BYTES = 256 * 1024
+REPLACED = ".replaced"  # suffix of a damaged or outdated file that is kept for inspection
 FULL = "free space on its file system, then start meshd again"
 NOT_OURS = "give state_dir and all in it to the daemon's user, as the unit does"
 NO_FOLDER = "a file stands where state_dir should be: move it away, or set [host] state_dir"
@@ -30,7 +33,10 @@ HINTS: dict[int, str] = {
 
 @contextlib.contextmanager
 def refusals(path: Path) -> Iterator[None]:
-    """Turn an OSError into a StateError with its file, or else ``path``, the system's words and a hint."""
+    """Convert an OSError into a StateError with the file name, the system's message and a hint.
+
+    ``path`` is reported if the OSError names no file.
+    """
     try:
         yield
     except OSError as error:
@@ -39,7 +45,7 @@ def refusals(path: Path) -> Iterator[None]:
 
 
 def read(path: Path) -> bytes | None:
-    """Return a file's content; None where there is none. Raises StateError."""
+    """Return a file's contents, or None if it does not exist. Raises StateError."""
     with refusals(path):
         try:
             return path.read_bytes()
@@ -48,7 +54,7 @@ def read(path: Path) -> bytes | None:
 
 
 def read_operators(path: Path) -> str:
-    """Return the text of an operator's file, in any Unicode encoding. Raises ConfigError."""
+    """Return the text of a file that the operator edits, in any Unicode encoding. Raises ConfigError."""
     try:
         with path.open("rb") as file:
             raw = file.read(OPERATORS_MAX_BYTES + 1)
@@ -67,7 +73,7 @@ def read_operators(path: Path) -> str:
 
 
 def write(path: Path, text: str) -> None:
-    """Replace the file at ``path``, mode 0600, by ``text`` as a whole or not at all. Raises StateError."""
+    """Atomically replace the file at ``path`` with ``text``, using mode 0600. Raises StateError."""
     temporary = path.with_name(f"{path.name}.tmp")
     with refusals(path):
         os.close(write_new(temporary, text.encode()))
@@ -76,14 +82,14 @@ def write(path: Path, text: str) -> None:
 
 
 def put_back(path: Path, kept: bytes) -> None:
-    """Replace a text file by its copy. What was there is kept beside it. Raises StateError."""
+    """Replace a text file with ``kept``, and save the replaced file beside it. Raises StateError."""
     if (text := read(path)) is not None:
         write(path.with_suffix(REPLACED), text.decode(errors="replace"))
     write(path, kept.decode(errors="replace"))
 
 
 def write_new(path: Path, data: bytes) -> int:
-    """Write a file durably and return its descriptor, at its end. Raises OSError."""
+    """Write and fsync a file, and return its descriptor, positioned at the end. Raises OSError."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         view = memoryview(data)
@@ -92,13 +98,13 @@ def write_new(path: Path, data: bytes) -> int:
         os.fsync(fd)
     except BaseException:
         os.close(fd)
-        path.unlink(missing_ok=True)  # a full disk needs the space
+        path.unlink(missing_ok=True)  # free the space, in case the disk is full
         raise
     return fd
 
 
 def sync_dir(path: Path) -> None:
-    """Make the names in a directory durable. Raises OSError."""
+    """Flush a directory's entries to disk. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

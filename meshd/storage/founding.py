@@ -1,5 +1,8 @@
-"""What a host was told of its cluster when it came, in a file beside the operator's keyring: ``cluster.toml``. `meshctl init`
-and `join` write it. Hosts of versions that wrote none do without."""
+"""Reads ``cluster.toml``, which holds the facts that a host was given about its cluster when it joined.
+
+`meshctl init` and `meshctl join` write the file beside the operator's keyring. It is optional, because
+earlier versions did not write it.
+"""
 
 from pathlib import Path
 from typing import Annotated
@@ -15,16 +18,18 @@ Hex32 = Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{64})?$")]
 
 
 class Founding(msgspec.Struct, frozen=True):
-    """``operator``: the operator's public key. ``secret``: the cluster's (wire/keys.py, cluster_secret), where the ring key
-    that came with it is not the first one. Both are "" where they were not told."""
+    """The contents of ``cluster.toml``."""
 
+    # The operator's public key, or "" if this host was not given it.
     operator: Hex32 = ""
+    # The cluster secret (wire/keys.py, cluster_secret). It is needed if this host joined with a ring key
+    # other than the cluster's first. "" if this host was not given it.
     secret: Hex32 = ""
     former: tuple[Hex32, ...] = ()  # earlier operator keys that have signed expulsions
     seeds: tuple[str, ...] = ()  # written by a repeated `join`: where to present the keyring's token
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:
-        """Return the secret of the cluster that a host comes into with ``key``."""
+        """Return the cluster secret: the stored one, or else the one derived from the ring key ``key``."""
         return bytes.fromhex(self.secret) or keys.cluster_secret(key)
 
 

@@ -1,8 +1,10 @@
-"""Who this host is: 128 random bits in state_dir/identity, bound to the machine on which they were made.
+"""This host's identity: 128 random bits in state_dir/identity, bound to the machine that generated them.
 
-The id is not derived from machine-id or DMI, which are often equal on copies of an image (weave #2427, kubeadm #31). A hash
-of machine-id stands beside it, so that a copied disk is noticed and gets an identity of its own. Its state is set aside,
-since what the original owns must not be given away twice. Copies with the same machine-id are noticed by hosts/twins.py."""
+The id is not derived from machine-id or DMI, because copies of an image often share those (weave #2427,
+kubeadm #31). A hash of machine-id is stored beside the id, so that a cloned disk is detected and gets a new
+identity. The clone's state is moved aside, because the addresses that the original owns must not be allocated
+twice. Clones that keep the same machine-id are detected by hosts/twins.py.
+"""
 
 import contextlib
 import fcntl
@@ -24,27 +26,34 @@ _STATE = ("journal", "journal.prev", "snapshot", "snapshot.prev")
 _SECRET_BYTES = 32  # wire/keys.py, cluster_secret
 KEY_BYTES = 32
 WITHOUT_STATE = (
-    "Containers that run here keep their network. What only this host knew loses its name. A network that only this host "
-    "knew is lost if it has no container here, unless it is a bridge network"
+    "Containers that run here keep their network. What only this host knew loses its name. "
+    "A network that only this host knew is lost if it has no container here, unless it is a bridge network"
 )
-RESTORE = f"restore it from a backup; without it, move the whole state_dir aside: the host joins as a new one. {WITHOUT_STATE}"
+RESTORE = (
+    "restore it from a backup; without it, move the whole state_dir aside: the host joins as a new one. "
+    f"{WITHOUT_STATE}"
+)
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """This host's id, the secret that keys the digest of the cluster's state, the same on all hosts, and the private half
-    of the host's own ``key`` (wire/hostkeys.py). ``cloned``: the state was another machine's and was set aside. ``new``:
-    made just now, so nothing was given away under it yet."""
+    """This host's id and secrets."""
 
     host: HostId
+    # The key for the digest of the cluster's state. It is the same on all hosts.
     secret: bytes
+    # This host's private key (wire/hostkeys.py).
     key: bytes
+    # True if the state on disk belonged to another machine and was moved aside.
     cloned: bool = False
+    # True if the identity was just created, so no address has been allocated under it yet.
     new: bool = False
 
 
 def lock(state_dir: Path) -> int:
-    """Make state_dir if need be and lock it. Return the descriptor that holds the lock. Raises StateError where it
-    cannot be written or another daemon has it."""
+    """Create state_dir if necessary, lock it, and return the descriptor that holds the lock.
+
+    Raises StateError if state_dir is not writable or another daemon has locked it.
+    """
     with files.refusals(state_dir):
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = os.open(state_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -62,9 +71,14 @@ def lock(state_dir: Path) -> int:
 def load(
     state_dir: Path, secret: bytes, entropy: Callable[[int], bytes], machine_id: str, *, copied: bool = False
 ) -> Identity:
-    """Read the identity, or make one. ``secret`` is kept at the first start and never changes afterwards. ``copied``:
-    what is there is another host's, whatever it is bound to. Raises StateError for a damaged file, and for a journal
-    without identity: under another id this host would be two hosts to its peers, the old one at its own address."""
+    """Read this host's identity, or create one.
+
+    ``secret`` is stored at the first start and never changes afterwards. With ``copied``, the existing state
+    is treated as another host's, even if it is bound to this machine.
+
+    Raises StateError if the identity is damaged, or if there is a journal but no identity. With a new id,
+    peers would see two hosts at this address: the old one and the new one.
+    """
     path = state_dir / "identity"
     machine = hashlib.sha256(b"meshd/1 machine" + machine_id.encode()).hexdigest()[:32]
     cloned = False
@@ -72,11 +86,11 @@ def load(
     if text is not None:
         found, bound = _parse(path, text)
         if bound == machine and not copied:
-            if not found.key:  # written by a version whose hosts had none
+            if not found.key:  # written by a version without host keys
                 found = msgspec.structs.replace(found, key=entropy(KEY_BYTES))
                 _write(path, found, machine)
             return found
-        cloned, secret = True, found.secret  # a clone's cluster is the original's
+        cloned, secret = True, found.secret  # a clone stays in the original's cluster
         _set_aside(state_dir)
     elif left := [name for name in _STATE if (state_dir / name).exists()]:
         raise StateError(f"{path}: missing, but {left[0]} is there; nothing was changed", RESTORE)
@@ -92,15 +106,17 @@ def is_empty(state_dir: Path) -> bool:
 
 
 def kept_in(copy: BootCopy) -> Identity | None:
-    """Return the identity of the boot's copy; None where it has none that this version reads."""
+    """Return the identity in the boot copy, or None if it is missing or this version cannot read it."""
     with contextlib.suppress(StateError):
         return _parse(copy.folder, copy.read("identity"))[0]
     return None
 
 
 def restore(state_dir: Path, copy: BootCopy) -> str:
-    """Put back an identity that is damaged or gone, from the boot's copy. Return what was wrong, "" where nothing was.
-    Raises StateError."""
+    """Restore a damaged or missing identity from the boot copy.
+
+    Return a description of the problem, or "" if there was none. Raises StateError.
+    """
     path, kept = state_dir / "identity", copy.read("identity")
     text = files.read(path)
     if not kept or text == kept or (text is not None and not _is_damaged(path, text, copy)):
@@ -110,8 +126,11 @@ def restore(state_dir: Path, copy: BootCopy) -> str:
 
 
 def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
-    """Judge an identity that is not the copy's. One with a wrong digit reads well, and only the journal beside it tells that
-    it is not another host's. Raises StateError for a later format."""
+    """Return whether an identity that differs from the boot copy's is damaged.
+
+    A file with one wrong digit still parses. Only the journal beside it shows that it is not another host's
+    identity. Raises StateError if the file has a later format.
+    """
     try:
         _, machine = _parse(path, text)
     except StateError as error:
@@ -119,11 +138,14 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
         if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
             raise
         return True
-    return bool(machine) and copy.is_of(path.parent)  # without a machine it was disowned
+    return bool(machine) and copy.is_of(path.parent)  # an empty machine means that ``disown`` was called
 
 
 def disown(state_dir: Path) -> None:
-    """Bind the identity to no machine, so that the next start takes it for another host's. Raises StateError."""
+    """Unbind the identity from this machine, so that the next start treats it as a clone's.
+
+    Raises StateError.
+    """
     path = state_dir / "identity"
     text = files.read(path)
     if text is not None:
@@ -132,12 +154,12 @@ def disown(state_dir: Path) -> None:
 
 def _write(path: Path, who: Identity, machine: str) -> None:
     document = {"format": _FORMAT, "host": who.host.hex(), "secret": who.secret.hex(), "machine": machine}
-    document["key"] = who.key.hex()  # last: earlier versions ignore what they do not know
+    document["key"] = who.key.hex()  # added last; earlier versions ignore unknown fields
     files.write(path, json.dumps(document, indent=1) + "\n")
 
 
 def _parse(path: Path, text: bytes) -> tuple[Identity, str]:
-    """Return an identity and the hash of its machine. Raises StateError."""
+    """Parse an identity file into the identity and the hash of its machine-id. Raises StateError."""
     try:
         data = json.loads(text)
         version = data["format"]
@@ -156,8 +178,10 @@ def _parse(path: Path, text: bytes) -> tuple[Identity, str]:
 
 
 def _set_aside(state_dir: Path) -> None:
-    """Move another machine's state into a folder of its own. The identity goes last, so that after a crash half way it
-    is still found to be another machine's."""
+    """Move another machine's state into a new subdirectory.
+
+    The identity is moved last, so that after a crash halfway the next start still detects the clone.
+    """
     number = 1
     while (aside := state_dir / f"cloned-{number}").exists():
         number += 1

@@ -1,5 +1,8 @@
-"""An append-only journal and a snapshot in state_dir, in the format of journalfiles.py. The file ``reserve`` keeps disk
-space for releases on a full disk; ``journal.replaced`` is the last journal that was found damaged."""
+"""An append-only journal and a snapshot in state_dir, in the format that journalfiles.py describes.
+
+The file ``reserve`` holds disk space, so that releases can still be recorded when the disk is full.
+``journal.replaced`` is the most recent journal that was found damaged.
+"""
 
 import contextlib
 import os
@@ -27,11 +30,14 @@ from meshd.storage.journalfiles import (
 
 log = structlog.get_logger()
 
-RESERVE_BYTES = 1024 * 1024  # allocated for when the disk is full: 8,000 releases of 130 bytes each
+RESERVE_BYTES = 1024 * 1024  # for use when the disk is full: 8,000 releases of 130 bytes each
 
 
 class Journal:
-    """The files of one state_dir. All methods block; ``DiskWriter`` calls them in a worker thread."""
+    """The journal and snapshot of one state_dir.
+
+    All methods block; ``DiskWriter`` calls them in a worker thread.
+    """
 
     def __init__(self, state_dir: Path, copy: BootCopy | None = None) -> None:
         self._copy = copy
@@ -44,17 +50,20 @@ class Journal:
         self.cut_short = 0
         self.notes: list[str] = []
         self.found = False
-        """Whether ``load`` found anything at all, empty or not."""
+        """Whether ``load`` found a journal or a snapshot, even an empty one."""
         self.had_copy = False
-        """Whether ``load`` found the boot's copy. Without it, nothing tells that the state is the latest."""
+        """Whether ``load`` found the boot copy. Without it, the state on disk may be outdated."""
         self.restored = ""
-        """Why ``load`` has replaced what was on disk by the boot's copy."""
+        """Why ``load`` replaced the files on disk with the boot copy, or "" if it did not."""
         self.lost = ""
-        """Where ``load`` found records that it could not read."""
+        """Where ``load`` found unreadable records, or "" if there were none."""
 
     def load(self) -> list[Entry]:
-        """Read everything, oldest first, and open the journal for appending. Damaged records are left out, see
-        ``lost``. Raises StateError where a file cannot be read at all; then nothing on disk is changed."""
+        """Return all entries, oldest first, and open the journal for appending.
+
+        Damaged records are skipped and reported in ``lost``. Raises StateError if a file cannot be read at
+        all, in which case nothing on disk is changed.
+        """
         self._restore()
         self.found = self._path.exists() or self._snapshot.exists()
         entries = self._load_snapshot()
@@ -67,7 +76,7 @@ class Journal:
         return entries + found.entries
 
     def _restore(self) -> None:
-        """Replace a state that has lost something by the boot's copy."""
+        """Replace the files on disk with the boot copy if they have lost data."""
         if self._copy is None:
             return
         self.had_copy = (self._copy.folder / "journal").exists()
@@ -82,17 +91,17 @@ class Journal:
                     self._put(path, kept.read_bytes())
                 else:
                     path.unlink(missing_ok=True)
-                path.with_suffix(".prev").unlink(missing_ok=True)  # it belongs to what was replaced
+                path.with_suffix(".prev").unlink(missing_ok=True)  # it predates the replaced file
 
     def _put(self, path: Path, data: bytes) -> None:
-        """Replace a file, and keep it under another name."""
+        """Replace a file with ``data``, keeping the old file under the suffix REPLACED."""
         os.close(write_new(path.with_suffix(".tmp"), data))
         _keep_as(path, REPLACED)
         path.with_suffix(".tmp").replace(path)
         sync_dir(self.directory)
 
     def _load_snapshot(self) -> list[Entry]:
-        """Read the snapshot. Where it is damaged or missing, read the previous snapshot and the journal since."""
+        """Read the snapshot or, if it is damaged or missing, the previous snapshot and journal."""
         previous, since = self._snapshot.with_suffix(".prev"), self._path.with_suffix(".prev")
         try:
             if since.exists() and not self._snapshot.exists():
@@ -133,8 +142,11 @@ class Journal:
         self.size = good
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Write one record and make it durable (fdatasync). Raises OSError; the file is then as before, or will be
-        before anything else is written, since a full disk may refuse the truncation too."""
+        """Append the entries as one record, and flush it to disk with fdatasync.
+
+        Raises OSError. The partial record is then truncated, either at once or before the next write, because
+        a full disk may refuse the truncation too.
+        """
         body = pack_entries(entries)
         record = pack_record(body)
         self._cut_off()
@@ -152,15 +164,18 @@ class Journal:
             self._copy.append(record)
 
     def _cut_off(self) -> None:
-        """Truncate what a failed write left behind the last record. Raises OSError."""
+        """Truncate any bytes that a failed write left after the last record. Raises OSError."""
         if os.lseek(self._fd, 0, os.SEEK_END) != self.size:
             os.ftruncate(self._fd, self.size)
             os.lseek(self._fd, self.size, os.SEEK_SET)
 
     def compact(self, items: Iterable[Item]) -> None:
-        """Write a snapshot of ``items`` and start the journal anew. The former files are kept as ``.prev``. After a
-        crash between any two steps ``load`` finds everything: no name is ever without its file, and the old journal
-        stands until the snapshot that replaces it is durable. Raises OSError; then the old journal goes on."""
+        """Write a snapshot of ``items`` and start a new journal. The old files are kept as ``.prev``.
+
+        A crash between any two steps loses nothing: files are replaced atomically, and the old journal stays
+        until the snapshot that replaces it is durable. Raises OSError, in which case the old journal remains
+        in use.
+        """
         os.close(write_new(self._snapshot.with_suffix(".tmp"), pack_snapshot(items)))
         fd = write_new(self._path.with_suffix(".tmp"), JOURNAL_MAGIC)
         try:
@@ -179,7 +194,7 @@ class Journal:
             self._copy.compacted(self.directory)
 
     def keep_reserve(self) -> None:
-        """Allocate RESERVE_BYTES for releases. Raises OSError where there is no room, or the disk cannot be written."""
+        """Reserve RESERVE_BYTES for recording releases. Raises OSError if the disk is full or unwritable."""
         fd = os.open(self._reserve, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.posix_fallocate(fd, 0, RESERVE_BYTES)
@@ -191,11 +206,11 @@ class Journal:
             os.close(fd)
 
     def spend_reserve(self) -> None:
-        """Free the reserve for what is to be written now."""
+        """Free the reserved space, so that the next write can use it."""
         self._reserve.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Close the file; what was appended is already durable."""
+        """Close the journal. All appended records are already durable."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -204,7 +219,7 @@ class Journal:
 
 
 def _keep_as(path: Path, suffix: str) -> None:
-    """Keep the file under another suffix too, in place of an older one."""
+    """Hard-link a file under another suffix, replacing any existing file of that name."""
     if path.exists():
         second = path.with_suffix(".link")
         second.unlink(missing_ok=True)
@@ -214,6 +229,9 @@ def _keep_as(path: Path, suffix: str) -> None:
 
 def _refused(path: Path, error: ValueError) -> StateError:
     later = "run the version of meshd that wrote it, or a later one"
-    damaged = f"restore the file from a backup, or move it aside: the host then learns from its peers what they know. {WITHOUT_STATE}"
+    damaged = (
+        "restore the file from a backup, or move it aside: "
+        f"the host then learns from its peers what they know. {WITHOUT_STATE}"
+    )
     hint = later if isinstance(error, LaterFormatError) else damaged
     return StateError(f"{path}: {error}; nothing was changed", hint)

@@ -1,13 +1,16 @@
-"""The format of journal and snapshot, and how they are read.
+"""Encodes and decodes the journal and snapshot files.
 
 journal   magic, then records: length (4, big endian), crc32 of the body (4), crc32 of these 8 bytes (4), body
 snapshot  magic, format (2), length of the body (8), sha256 of the body (32), body
-A body is a row of entries: length (4), then one byte saying what: an item that now stands, or a key forgotten.
-One record is one commit: after a crash all of it is there or none.
 
-A record that stops at the end of the file, or a tail of zeros, is a write that a crash cut short. It was never answered,
-and is dropped. A damaged record before the end was answered. Its header has a checksum of its own, so that a damaged
-length is not taken for such a cut, which would drop all that follows."""
+A body is a sequence of entries. Each entry has a length (4), a type (1) and a payload: either an item to
+store or a key to forget. One journal record is one commit, so a crash keeps all of it or none.
+
+An incomplete record at the end of the file, or a tail of zeros, is a write that a crash interrupted. That
+commit was never acknowledged, so it is dropped. A damaged record earlier in the file was acknowledged. The
+record header has its own checksum so that a damaged length is not mistaken for an interrupted write, which
+would drop all later records.
+"""
 
 import hashlib
 import struct
@@ -23,7 +26,7 @@ from meshd.wire.errors import WireError
 JOURNAL_MAGIC = b"meshdjn1"
 SNAPSHOT_MAGIC = b"meshdsn1"
 _RECORD = struct.Struct(">III")
-"""Checksums are zlib's crc32, which the standard library has; crc32c would find no more torn writes."""
+"""A record's header. zlib's crc32 is in the standard library, and finds torn writes as well as crc32c."""
 
 _SNAPSHOT = struct.Struct(">8sHQ32s")
 _FORMAT = 1
@@ -32,21 +35,24 @@ _KEY = struct.Struct(">B16s")
 _ITEM, _FORGOTTEN = 1, 2
 
 Entry = Item | Key
-"""An item that now stands, or the key of one that is forgotten."""
+"""An item to store, or the key of an item to forget."""
 
 
 class LaterFormatError(ValueError):
-    """A file is whole, but in a format that this version does not know."""
+    """A file is intact, but has a format that this version does not know."""
 
 
 class JournalRead(NamedTuple):
-    """What a journal holds. ``good``: its size without what a crash cut short, which is ``cut``. ``damaged``: where
-    answered records were left out, "" where none were; ``mended``: the file without them."""
+    """The result of reading a journal."""
 
     entries: list[Entry]
+    # The file's size in bytes, without a last record that a crash interrupted.
     good: int = 0
+    # The size of that interrupted record in bytes.
     cut: int = 0
+    # Where acknowledged records were damaged and skipped, or "" if none were.
     damaged: str = ""
+    # The file's contents without the damaged records. Empty unless ``damaged`` is set.
     mended: bytes = b""
 
 
@@ -98,7 +104,7 @@ def pack_snapshot(items: Iterable[Item]) -> bytes:
 
 
 def read_snapshot(path: Path) -> list[Entry]:
-    """Read a snapshot; a missing one is empty. Raises ValueError where it is damaged, LaterFormatError."""
+    """Read a snapshot; a missing one is empty. Raises ValueError if it is damaged, or LaterFormatError."""
     if not path.exists():
         return []
     data = path.read_bytes()
@@ -115,7 +121,10 @@ def read_snapshot(path: Path) -> list[Entry]:
 
 
 def read_journal(path: Path) -> JournalRead:
-    """Read all whole records of a journal; a missing one is empty. Raises ValueError or LaterFormatError where it is none."""
+    """Read all intact records of a journal; a missing journal is empty.
+
+    Raises ValueError if the file is not a journal, or LaterFormatError.
+    """
     data = path.read_bytes() if path.exists() else b""
     if len(data) < len(JOURNAL_MAGIC) and JOURNAL_MAGIC.startswith(data):
         return JournalRead([])
@@ -140,7 +149,7 @@ def read_journal(path: Path) -> JournalRead:
 
 
 def _record_end(data: bytes, offset: int) -> int | None:
-    """Return the end of the record at ``offset``; None where a crash cut it short, 0 where it is damaged."""
+    """Return the end of the record at ``offset``, None if a crash truncated it, or 0 if it is damaged."""
     start = offset + _RECORD.size
     if start > len(data) or (not any(data[offset:start]) and not any(data[start:])):
         return None
@@ -154,10 +163,10 @@ def _record_end(data: bytes, offset: int) -> int | None:
 
 
 def _next_record(data: bytes, offset: int) -> int:
-    """Return the start of the next whole record at or after ``offset``, or the end of ``data``."""
+    """Return the start of the next intact record at or after ``offset``, or else the end of ``data``."""
     for at in range(offset, len(data) - _RECORD.size):
         if data[at]:
-            continue  # no record is as long as 16 MB, so its length begins with 0
+            continue  # records are shorter than 16 MB, so the length's first byte is 0
         length, _, head_crc = _RECORD.unpack_from(data, at)
         if length and zlib.crc32(data[at : at + 8]) == head_crc and _record_end(data, at):
             return at
@@ -165,7 +174,10 @@ def _next_record(data: bytes, offset: int) -> int:
 
 
 def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None:
-    """Raise for a file that does not begin as ours. The last byte of the magic counts the formats."""
+    """Raise if a file does not start with our magic, whose last byte is the format version.
+
+    With ``any_record``, the file contains a valid record, so an unrecognised magic is only damage.
+    """
     if magic[:-1] == ours[:-1] and magic != ours and magic[-1:].isdigit():
         raise LaterFormatError("written in another format than this version reads")
     if magic != ours and not any_record:
@@ -173,7 +185,7 @@ def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None
 
 
 def _entries(body: bytes) -> list[Entry]:
-    """Decode a body whose checksum is right."""
+    """Decode a body whose checksum is valid. Raises LaterFormatError if it cannot be decoded."""
     try:
         return list(unpack_entries(body))
     except ValueError as error:

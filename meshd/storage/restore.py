@@ -1,5 +1,8 @@
-"""Decides at a start whether the boot's copy replaces the identity and the live keyring, and whether it fills an empty
-state_dir. Journal and snapshot follow the identity (journal.py)."""
+"""Restores the identity and the live keyring from the boot copy at start-up, if necessary.
+
+This module also decides whether an empty state_dir is filled from the copy. Once the identity is back,
+journal.py restores the journal and the snapshot.
+"""
 
 from pathlib import Path
 
@@ -14,21 +17,23 @@ EMPTY = "it was empty"
 
 
 def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> str:
-    """Put back what is damaged or gone. Return what was wrong, "" where nothing was. ``seed``: the operator's keyring.
-    Raises StateError, ConfigError."""
+    """Restore a damaged or missing identity or keyring. ``seed`` is the operator's keyring file.
+
+    Return a description of the problem, or "" if there was none. Raises StateError, ConfigError.
+    """
     if not identity.is_empty(state_dir):
         of_identity = identity.restore(state_dir, copy)
         return _restore_ring(state_dir, copy, seed) or of_identity
     if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
         return ""
-    for name in ("keyring", "identity"):  # with its identity, state_dir no longer counts as empty
+    for name in ("keyring", "identity"):  # identity last: it makes state_dir count as non-empty
         if kept := copy.read(name):
             files.put_back(state_dir / name, kept)
     return EMPTY
 
 
 def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
-    """Return whether the copy is of a host that is still a member, and has containers attached in this boot."""
+    """Return whether the copy's host is still a member and has containers attached in this boot."""
     store = replay(copy.entries() or (), b"")
     member = store.get(Kind.MEMBER, copy.me)
     if store.get(Kind.FORGOTTEN, copy.me) or (member and member.version.counter == Rank.LEFT):
@@ -42,8 +47,11 @@ def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
 
 
 def _same_cluster(copy: BootCopy, seed: Path) -> bool:
-    """Return whether the operator's keyring is of the copy's cluster: it leads to the same secret, or has a key in use.
-    Raises ConfigError."""
+    """Return whether the operator's keyring belongs to the same cluster as the copy.
+
+    It does if it yields the same cluster secret, or if its primary key is in the copy's live keyring. Raises
+    ConfigError.
+    """
     who, live = identity.kept_in(copy), _ring(copy.read("keyring"))
     if who is None:
         return False
@@ -52,8 +60,12 @@ def _same_cluster(copy: BootCopy, seed: Path) -> bool:
 
 
 def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
-    """Put back the live keyring of the copy's host. One with other keys stays unless the journal beside it is old: an
-    operator or another version of meshd may have written it. So may an operator remove it, to seed another key."""
+    """Restore the live keyring from the copy, provided that the identities match.
+
+    A valid keyring with different keys is kept unless the journal beside it is outdated, because an operator
+    or another version of meshd may have written it. An operator may also delete the keyring on purpose, to
+    seed another cluster's key.
+    """
     path, kept = state_dir / "keyring", copy.read("keyring")
     text = files.read(path)
     if text == kept or _ring(kept) is None or files.read(state_dir / "identity") != copy.read("identity"):
