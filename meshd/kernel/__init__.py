@@ -1,1 +1,1 @@
-"""Desired -> actual: netlink and nftables; the only code that touches the kernel."""
+"""Applies the desired state through netlink and nftables. No other package touches the kernel."""

@@ -1,8 +1,15 @@
-"""Reads what is ours in the kernel, and what is on our devices without being ours.
+"""Reads meshd's objects from the kernel, and reports foreign objects on meshd's devices.
 
-Ours are: devices with our mark; on them the rows that rows.py describes, and addresses and routes with our protocol
-number; earlier versions' nexthops; our tables, and our accepts in others' chains. What the kernel adds by itself (a
-device's own MAC, multicast, learned neighbours) is left out."""
+meshd owns:
+
+* devices that carry its mark,
+* on those devices, the FDB and neighbour entries that rows.py describes, and the addresses and routes that
+  have meshd's protocol number,
+* nexthops that earlier versions created,
+* its nftables tables, and its accept rules in other programs' chains.
+
+Entries that the kernel adds by itself (a device's own MAC, multicast, learned neighbours) are ignored.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
@@ -25,7 +32,7 @@ V = TypeVar("V")
 
 _FAMILIES = (2, 10)  # AF_INET, AF_INET6
 _OF_TUNNEL = (names.TUNNEL, names.SINK)
-_PROTOCOL_KERNEL = 2  # linux/rtnetlink.h, RTPROT_KERNEL: the way to a device's own prefix
+_PROTOCOL_KERNEL = 2  # linux/rtnetlink.h, RTPROT_KERNEL: the route to a device's own prefix
 
 
 def dump(
@@ -39,14 +46,17 @@ def dump(
     fdb: Iterable[bytes],
     expected: Iterable[Kernel],
 ) -> Dump:
-    """Read everything. ``mark``: names.cluster_mark. ``text``: the firewall that should be there, by which a
-    restarted daemon recognises its own (nft.py). ``fdb``: the buffers of the FDB's dump, which come
-    from another thread (ahead.py): they are looked at last. ``expected``: see Namespace.dump. Raises KernelError."""
+    """Read all of meshd's objects from the kernel. Raises KernelError.
+
+    ``mark`` is names.cluster_mark. ``text`` is the desired ruleset, by which a restarted daemon recognises
+    its own tables (nft.py). ``fdb`` yields the buffers of the FDB dump; another thread is still receiving
+    them (ahead.py), so they are consumed last. For ``expected``, see Namespace.dump.
+    """
     found = Dump(ours=Kernel())
     devices = {
         index: seen
         for index, seen in _links(link, mark, found).items()
-        if not names.is_lan_bridge(seen.alias)  # what is on it is the host's own
+        if not names.is_lan_bridge(seen.alias)  # its addresses and routes belong to the host
     }
     _in_containers(container_devices, mark, found)
     _addresses(link, devices, found)
@@ -62,7 +72,7 @@ def dump(
 
 
 def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices) -> dict[str, Link]:
-    """Read our devices, and nothing that is on them. Raises KernelError."""
+    """Read only our devices, without their addresses, routes and entries. Raises KernelError."""
     found = Dump(ours=Kernel())
     _links(link, mark, found)
     _in_containers(container_devices, mark, found)
@@ -70,7 +80,10 @@ def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices)
 
 
 def _in_containers(container_devices: ContainerDevices, mark: str, found: Dump) -> None:
-    """Call after ``_links``, so that a device on its way into a container is seen at least once."""
+    """Add our macvlan and ipvlan devices that are inside containers.
+
+    Call this after ``_links``, so that a device that is being moved into a container is seen at least once.
+    """
     for seen in container_devices.look():
         value = linkdump.to_container_device(seen, mark)
         if value is not None:
@@ -82,7 +95,7 @@ def _foreign(found: Dump, kind: str, what: str, why: str) -> None:
 
 
 def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.Seen]:
-    """Read the devices; return those that are ours by ifindex."""
+    """Add our devices to ``found``, report foreign ones, and return ours by ifindex."""
     everything = linkdump.read(link)
     by_index = found.devices = {seen.ifindex: seen.name for seen in everything}
     ours: dict[int, linkdump.Seen] = {}
@@ -92,10 +105,12 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
         value = linkdump.to_container_device(seen, mark) or linkdump.to_link(
             seen, by_index.get(seen.master), by_index.get(seen.peer)
         )
-        if value is not None and value.name != seen.name:  # one not moved yet is to be found and deleted here
+        # Not in its container yet, so it must be found and deleted by its name on the host.
+        if value is not None and value.name != seen.name:
             value = msgspec.structs.replace(value, name=seen.name)
         if seen.kind == "vlan":
-            ours[seen.ifindex] = seen  # made by attach and deleted with its last user: endpoints/lan.py
+            # Attach creates it; it is deleted with its last user (endpoints/lan.py).
+            ours[seen.ifindex] = seen
         elif value is not None:
             ours[seen.ifindex] = seen
             found.ours.links[seen.name] = value
@@ -103,9 +118,9 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
         if seen.ifindex in ours or not (names.is_ours(seen.name) or linkdump.marked(seen)):
             continue
         if seen.peer in ours and not seen.elsewhere and not seen.alias:
-            continue  # the other end of a pair of ours, on its way into a namespace
+            continue  # the peer of one of our veths, about to be moved into a namespace
         if seen.name.startswith(_OF_TUNNEL) and names.alias_network(seen.alias, mark) is not None:
-            continue  # kernel/wireguard looks after it
+            continue  # managed by kernel/wireguard
         why = (
             f"carries the mark {seen.alias}"
             if linkdump.marked(seen)
@@ -131,8 +146,11 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], foun
 
 
 def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: Dump) -> None:
-    """Read the routes by the host's own devices on networks, and the name server's. Without a device that may have some none
-    are read: a routing daemon may have a million."""
+    """Read the routes through our host-side devices, and the routes for the name server's replies.
+
+    A table is dumped only if a device exists that could have such routes, because a routing daemon may have
+    installed a million others.
+    """
     own = (names.SHIM, names.HOST)
     shims = {index: seen.name for index, seen in devices.items() if seen.name.startswith(own)}
     bridges = {index: seen.name for index, seen in devices.items() if seen.kind == "bridge"}
@@ -155,7 +173,7 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: 
 
 
 def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
-    """Read the routes to other hosts' ipvlan endpoints (plan/lanroutes.py). The kernel filters by protocol."""
+    """Read the routes to other hosts' ipvlan endpoints (plan/lanroutes.py), filtered by protocol."""
     for family in _FAMILIES:
         for route in hostroutes.read(link, family, protocol=ROUTE_PROTOCOL):
             device = found.devices.get(route.devices[0]) if route.devices else None
@@ -169,13 +187,13 @@ def _fdb(
     expected_on: Mapping[str, Kernel],
     found: Dump,
 ) -> None:
-    """Sort the rows; which mark makes one ours depends on the device (rows.py)."""
+    """Classify FDB entries as ours or foreign. The flags that mark ours depend on the device (rows.py)."""
     fdb = found.ours.fdb
     own_macs = {device.mac for device in devices.values()}
     on = {index: (device.name, device.kind) for index, device in devices.items()}
     for key, target, row in fdbdump.read(chunks, on):
         if target is not None and key not in fdb:
-            expected = None if key.to else expected_on.get(key.dev)  # only a row for all can be there twice
+            expected = None if key.to else expected_on.get(key.dev)  # only flood entries can repeat a key
             if expected is None or not _cross_off(expected.fdb, key, target):
                 fdb[key] = target
         elif target is not None:
@@ -185,7 +203,7 @@ def _fdb(
 
 
 def _cross_off(expected: dict[K, V], key: K, value: V) -> bool:
-    """Take a row out of those expected, if it is as expected. Tell whether it is."""
+    """Remove ``key`` from ``expected`` if it has the expected value, and return whether it did."""
     if expected.get(key) != value:
         return False
     del expected[key]
@@ -193,7 +211,7 @@ def _cross_off(expected: dict[K, V], key: K, value: V) -> bool:
 
 
 def _fdb_is_the_kernels(row: rows.Row, own_macs: set[bytes]) -> bool:
-    """Tell a device's own MAC and its multicast filter from rows that somebody added."""
+    """Return whether the kernel added an FDB entry itself, for a device's own MAC or multicast filter."""
     if row.master:
         return bool(row.state & rows.NUD_PERMANENT) and row.mac in own_macs
     return row.dst is None and row.nhid is None and bool(row.mac[:1] and row.mac[0] & 1)

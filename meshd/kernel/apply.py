@@ -1,7 +1,8 @@
-"""Carries out ops in their order. Decides how they are batched and what counts as success.
+"""Applies ops to the kernel in order, and decides how they are batched and what counts as success.
 
-Consecutive ops on rows, addresses and routes travel together, many in a send. Deleting what is gone is a success. A
-failed op does not stop the others."""
+Consecutive ops on FDB entries, neighbour entries, addresses and routes are sent in batches. Deleting an
+object that no longer exists is a success. A failed op does not stop the others.
+"""
 
 import contextlib
 import errno
@@ -43,10 +44,15 @@ from meshd.plan.changes.tracked import doubt, made_anew
 from meshd.plan.objects import Addr, FdbKey, FdbTarget
 
 RUN_ROWS = 200
-"""Alike rows in a send. Each row of a VXLAN device takes per-CPU memory, of which the kernel has enough ready for a few
-hundred, and gets more between sends: of 1,000 in one, a row takes four times as long."""
-PACKED_ROWS = 10 * RUN_ROWS  # in one system call; their refusals, 1 KiB each, fit the socket's buffer
-FILLED_ROWS = 10_000  # written at once to one device: their events, 5 us each of the loop, are not read
+"""The number of similar entries in one send.
+
+Each FDB entry of a VXLAN device needs per-CPU memory. The kernel keeps enough ready for a few hundred entries
+and refills it between sends. With 1,000 in one send, each entry takes four times as long.
+"""
+PACKED_ROWS = 10 * RUN_ROWS  # entries per system call; their errors, 1 KiB each, fit the socket's buffer
+# When this many entries are written to one device at once, their events are filtered out. Reading one costs
+# the event loop 5 us.
+FILLED_ROWS = 10_000
 
 Failures = list[tuple[Op, KernelError]]
 Groups = list[tuple[type, list[Op]]]
@@ -55,7 +61,7 @@ _GONE = {errno.ENOENT, errno.ENODEV, errno.ESRCH, errno.EADDRNOTAVAIL}
 
 
 class Applier:
-    """Applies ops in one namespace. Blocking; one thread at a time."""
+    """Applies ops in one namespace. Its methods block, and only one thread may use it at a time."""
 
     def __init__(
         self,
@@ -73,11 +79,11 @@ class Applier:
         self._conntrack = Conntrack()
 
     def close(self) -> None:
-        """Close what was opened here."""
+        """Close the conntrack socket."""
         self._conntrack.close()
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
-        """Carry out ops in order; return those that failed, with the reason. ``peers``: see Links.ensure."""
+        """Apply ops in order, and return the failed ones with errors. For ``peers``, see Links.ensure."""
         self._echoes.at_work = True
         try:
             return self._apply(ops, peers)
@@ -88,7 +94,7 @@ class Applier:
         failures: Failures = []
         together: Groups = []
         there: set[str] = set()
-        # Devices that the kernel did not delete. The elements that guard them stay.
+        # Devices that could not be deleted. The firewall elements that restrict them must stay.
         kept: set[str] = set()
         for kind, group in itertools.groupby(ops, type):
             same = list(group)
@@ -119,7 +125,7 @@ class Applier:
         return failures
 
     def _release_link_local(self, ops: Sequence[Op]) -> None:
-        """Free the link-local addresses that were claimed by the endpoints and networks that ``ops`` removed."""
+        """Free the link-local addresses claimed by the endpoints and networks that ``ops`` removed."""
         elements = [op.key for op in ops if type(op) is DelElement]
         macs = [op.key.mac for op in ops if type(op) is DelFdb]
         if (elements or macs) and (claimants := self._firewall.learned("claimants")):
@@ -128,7 +134,7 @@ class Applier:
     def _alone(
         self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None
     ) -> list[KernelError | None]:
-        """Carry out ops of a class that has no Messages."""
+        """Apply ops of a type that has no entry in MESSAGES."""
         if kind is PutLink:
             return self._links.ensure([op.link for op in ops], peers)
         if kind is DelLink:
@@ -157,7 +163,7 @@ class Applier:
         return None
 
     def _change_elements(self, kind: type, ops: Sequence[Any]) -> None:
-        """Put or delete elements in one transaction. The kernel then forgets connections that the rules no longer allow."""
+        """Add or delete set elements in one transaction, then delete conntrack entries they invalidate."""
         puts = {op.key: op.value for op in ops} if kind is PutElement else {}
         gone = {} if puts else {op.key: b"" for op in ops}
         self._firewall.change(puts, gone)
@@ -172,7 +178,7 @@ class Applier:
         return {seen.ip for seen in addresses.read(self._netlink)}
 
     def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
-        """Carry out groups of ops that have Messages. ``there``: devices that certainly exist."""
+        """Apply groups of ops whose types are in MESSAGES. ``there`` names devices known to exist."""
         if not groups:
             return
         devices = [[] if kind is DelNexthop else [op.key.dev for op in group] for kind, group in groups]
@@ -212,7 +218,7 @@ class Applier:
             self._netlink.transact(self._noted(DelAddr, ops, index))
 
     def _in_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
-        """Carry out PutRows. What the kernel does not take at once is tried again as single ops, which find out why."""
+        """Apply PutRows ops. Entries that the kernel refuses are retried as single ops, to report why."""
         for kind, keys, values in (columns for op in ops for columns in op.columns()):
             devices = {key.dev for key in keys}
             index = self._links.indices([*devices], there)
@@ -224,8 +230,10 @@ class Applier:
     def _runs(
         self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
     ) -> list[KernelError | None]:
-        """Write many rows by ops of one class, in one buffer where they are alike. Another thread packs the next ones
-        while the kernel writes."""
+        """Write many entries of one op type, packing similar ones into a single buffer.
+
+        A second thread packs the next buffer while the kernel processes the current one.
+        """
         answers: list[KernelError | None] = []
         pack, is_fdb = cast("RunPacker", MESSAGES[kind].run), issubclass(kind, PutFdb)
         filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
@@ -247,7 +255,7 @@ class Applier:
         return answers
 
     def _noted(self, kind: type, ops: Sequence[Any], index: Index) -> list[bytes]:
-        """Return the messages for ops, and note their events."""
+        """Pack the messages for ops, and register the events that they will cause as our own."""
         messages = MESSAGES[kind]
         if messages.events:
             self._echoes.rows(messages.events(ops, index))
@@ -263,8 +271,10 @@ class Applier:
             self._echoes.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
 
     def _replace(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
-        """Write ``self`` rows over existing ones. Rows that name a nexthop or lack our mark are deleted first
-        (rows.put_fdb says why)."""
+        """Overwrite existing ``self`` FDB entries.
+
+        An entry that uses a nexthop or lacks our mark is deleted first; rows.put_fdb explains why.
+        """
         messages: list[bytes] = []
         owner: list[int] = []
         asked = [message for op in ops for message in rows.get_fdb(index[op.key.dev], [op.key.mac])]
@@ -283,7 +293,7 @@ class Applier:
 
 
 def _on_devices(ops: list[Op], on: Sequence[str], index: Index, failures: Failures) -> list[Op]:
-    """Leave out ops on devices that do not exist: nothing to delete, nowhere to put."""
+    """Return the ops whose device exists. On a missing device, a delete succeeds and any other op fails."""
     known: list[Op] = []
     for op, device in zip(ops, on, strict=True):
         if device in index:
@@ -295,15 +305,18 @@ def _on_devices(ops: list[Op], on: Sequence[str], index: Index, failures: Failur
 
 
 def _guards(op: Op, devices: Set[str]) -> bool:
-    """Tell whether an op deletes the rules that guard one of these devices."""
+    """Return whether an op deletes firewall rules or elements that restrict one of these devices."""
     if isinstance(op, DelElement):
         return op.device in devices
     return isinstance(op, SetFirewall) and not op.text
 
 
 def _is_gone(op: Op, error: KernelError) -> bool:
-    """Tell whether a failed delete found nothing to delete. A device that left its bridge took the bridge's rows
-    along and answers EOPNOTSUPP."""
+    """Return whether a delete failed only because the object no longer exists.
+
+    When a device leaves its bridge, the bridge's FDB entries for it are removed, and deleting one fails with
+    EOPNOTSUPP.
+    """
     if not isinstance(op, Delete):
         return False
     left = isinstance(op, DelFdb) and op.key.where == "master"

@@ -1,7 +1,8 @@
-"""The kernel of one network namespace, as the daemon sees it.
+"""The daemon's interface to the kernel state of one network namespace.
 
-All methods block (deleting a device takes 20-40 ms), so one worker thread calls them. The sockets stay in the namespace
-in which the object was made."""
+All methods block (deleting a device takes 20-40 ms), so a single worker thread calls them. The sockets stay
+in the namespace in which the object was created.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Self
@@ -38,9 +39,11 @@ from meshd.plan.objects import Dump, FarEnd, Kernel, Link
 
 
 class Namespace:
-    """``vxlan_port``: the cluster's, which tells its objects from another cluster's on this host. ``port_id``: the
-    netlink port that notifications of our own changes carry. ``lan``: macvlan and ipvlan networks' devices;
-    ``bridging``: operators' bridges."""
+    """Reads and changes the kernel objects of one cluster in the current network namespace.
+
+    ``vxlan_port`` is the cluster's VXLAN port, which distinguishes its objects from those of another cluster
+    on this host.
+    """
 
     def __init__(self, vxlan_port: int = VXLAN_PORT) -> None:
         self._vxlan_port = vxlan_port
@@ -50,12 +53,15 @@ class Namespace:
             raise KernelError(
                 "opening a netlink socket", errno=error.errno or 0, words=error.strerror or str(error)
             ) from None
+        # The netlink port id that the events of our own changes carry.
         self.port_id = self._netlink.port_id
         self._echoes = Echoes()
         self._echoes.port(self.port_id)
         self._container_devices = ContainerDevices(self._netlink)
         self._links = Links(self._netlink, self._echoes, self._container_devices)
+        # Manages the devices of macvlan and ipvlan networks.
         self.lan = Lan(self._netlink, self._container_devices)
+        # Manages the ports of operators' bridges.
         self.bridging = Bridging(self._netlink)
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._echoes, self._table)
@@ -69,7 +75,7 @@ class Namespace:
         self._ahead: Ahead | None = None
 
     def close(self) -> None:
-        """Close the sockets; the kernel keeps what was programmed."""
+        """Close the sockets. Kernel objects are left in place."""
         self._netlink.close()
         self._firewall.close()
         self._applier.close()
@@ -83,44 +89,56 @@ class Namespace:
         self.close()
 
     def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
-        """Read what is ours and what is foreign. ``cluster_mark``: names.cluster_mark; ``firewall``: the text that
-        our tables should have been made from. Raises KernelError.
+        """Read our kernel objects, and report foreign ones. Raises KernelError.
 
-        A row that is as ``expected`` is taken out of there and left out of the dump. So rows are compared while the
-        kernel still lists others, and only differences take memory."""
+        ``cluster_mark`` is names.cluster_mark. ``firewall`` is the ruleset text that our tables should have
+        been created from.
+
+        An FDB or neighbour entry that matches ``expected`` is removed from ``expected`` and omitted from the
+        result. Entries are thus compared while the kernel is still dumping, and only the differences take
+        memory.
+        """
         ahead, self._ahead = self._ahead or Ahead(), None
         return actual.dump(
-            self._netlink, self._firewall, self._forward_accepts, cluster_mark, firewall, self._container_devices, self._vxlan_port,
-            ahead.chunks(), expected,
+            self._netlink, self._firewall, self._forward_accepts, cluster_mark, firewall,
+            self._container_devices, self._vxlan_port, ahead.chunks(), expected,
         )  # fmt: skip
 
     def own_links(self, cluster_mark: str) -> dict[str, Link]:
-        """Read our devices alone, which takes no longer for all the rows on them. Raises KernelError."""
+        """Read only our devices, which is fast however many entries they have. Raises KernelError."""
         return actual.links(self._netlink, cluster_mark, self._container_devices)
 
     def held_elements(self) -> Elements:
-        """Read what our sets hold, also in tables that another version made. Raises KernelError."""
+        """Read the elements of our sets, even if another version created the tables. Raises KernelError."""
         return self._firewall.held()
 
     def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
-        """Begin to read what takes longest of the next dump, on another thread. Call after ``watch``. ``by_mac``: VXLAN
-        devices of which only those rows are read whose MACs the bridge leads there."""
+        """Prefetch the FDB for the next ``dump`` on another thread. Call this after ``watch``.
+
+        ``by_mac`` names VXLAN devices that are not dumped, but queried for each MAC that the bridge forwards
+        to them (rows/bymac.py).
+        """
         self._ahead = Ahead(by_mac)
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
-        """Carry out ops in order; return those that failed. ``peers``: the other ends of veth pairs that may be
-        made, by the host end's name. Raises KernelError if nothing can be asked."""
+        """Apply ops in order, and return those that failed.
+
+        ``peers`` describes the container ends of veth pairs that may be created, keyed by the host end's
+        name. Raises KernelError if the kernel cannot be queried at all.
+        """
         return self._applier.apply(ops, peers)
 
     def delete_link(self, name: str) -> None:
-        """Delete a device of ours; one that is gone is a success. Raises KernelError."""
+        """Delete one of our devices, if it still exists. Raises KernelError."""
         (error,) = self._links.delete([name])
         if error is not None:
             raise error
 
     def ends_at(self, pid: int, ifname: str, cluster_mark: str) -> list[str]:
-        """Return the host's ends of this cluster's veth pairs whose other end is ``ifname`` in a process's
-        namespace. Raises KernelError."""
+        """Return the host ends of this cluster's veths whose peer is ``ifname`` in the namespace of ``pid``.
+
+        Raises KernelError.
+        """
         return self._container_devices.ends_at(pid, ifname, names.alias_head(cluster_mark))
 
     def links_exist(self, names: Iterable[str]) -> set[str]:
@@ -128,19 +146,25 @@ class Namespace:
         return set(self._links.indices([*names]))
 
     def ended(self, ends: Mapping[str, int]) -> set[str]:
-        """Return those of endpoints' devices whose container is gone: see ContainerDevices.ended. Raises KernelError."""
+        """Return the endpoint devices whose container is gone. Raises KernelError.
+
+        For ``ends``, see ContainerDevices.ended.
+        """
         return self._container_devices.ended(ends)
 
     def far_end(self, device: str) -> FarEnd | None:
-        """Return an endpoint's interface in its container, by the host's end of its veth pair or by the name of its container
-        device. None where it is not found. Raises KernelError."""
+        """Read an endpoint's interface inside its container, or return None if it is not found.
+
+        ``device`` is the host end of the endpoint's veth pair, or the name of its macvlan or ipvlan device.
+        Raises KernelError.
+        """
         if not device.startswith(names.CONTAINER_DEVICE):
             return farend.read(self._netlink, device)
         where = self._container_devices.where(device)
         return None if where is None else farend.read_at(self._netlink, *where)
 
     def passes(self, port: str, bridge: str) -> bool:
-        """Tell whether a bridge's port takes frames by now, and the bridge sends them. Raises KernelError."""
+        """Return whether a bridge and its port are ready to forward frames. Raises KernelError."""
         return self._links.passes(port, bridge)
 
     def foreign_vxlans(self, cluster_mark: str) -> list[ForeignVxlan]:
@@ -152,44 +176,48 @@ class Namespace:
         return {seen.ip for seen in addresses.read(self._netlink)}
 
     def published_elsewhere(self) -> list[Elsewhere]:
-        """Return which ports other clusters' daemons publish on this host. Raises KernelError."""
+        """Return the ports that other clusters' daemons publish on this host. Raises KernelError."""
         return self._firewall.elsewhere()
 
     def listeners(self) -> list[sockets.Listener]:
-        """Return which ports sockets of this namespace have. Raises KernelError."""
+        """Return the listening sockets of this namespace. Raises KernelError."""
         return sockets.listeners()
 
     def underlay(self, wanted: Wanted, cluster_mark: str) -> Underlay:
-        """Find what carries the overlay, without what ``cluster_mark``'s devices route. Raises KernelError, and
-        ConfigError where this host has no usable address."""
+        """Find the underlay address and interface, ignoring the routes of this cluster's devices.
+
+        Raises KernelError, or ConfigError if this host has no usable address.
+        """
         return underlay.read_underlay(self._netlink, wanted, cluster_mark)
 
     def lacking(self) -> dict[str, str]:
-        """Return the kinds of devices that this kernel cannot make, and what needs each. Raises KernelError."""
+        """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""
         return supported.lacking(self._netlink)
 
     def ruleset(self) -> str:
-        """Return all tables of nftables in this namespace, others' too. Raises KernelError."""
+        """Return the whole nftables ruleset, including other programs' tables. Raises KernelError."""
         return nfttool.run(self._echoes, ["list", "ruleset"], about="the firewall cannot be listed")
 
     def forwarding(self) -> Forwarding:
-        """Read what is forwarded, and which devices learn routes by advertisement. Raises KernelError."""
+        """Read the IP forwarding and router advertisement settings. Raises KernelError."""
         return forwarding.read_forwarding(self._netlink)
 
     def offload(self, names: Iterable[str]) -> list[offload.Device]:
-        """Read which checksums these devices are left to compute; what ethtool knows nothing of is left out."""
+        """Read the checksum offload features of these devices, omitting any without ethtool support."""
         return offload.read(self._netlink.fileno(), names)
 
     def neighbour_limits(self) -> dict[int, neighlimits.NeighLimit]:
-        """Return how many neighbours the kernel learns, by address family. Raises KernelError."""
+        """Return the neighbour table's size limit for each address family. Raises KernelError."""
         return neighlimits.read()
 
     def wireguard(self, secret: bytes) -> Wireguard:
-        """Return what keeps the tunnel of encrypted networks. ``secret``: this host's private WireGuard key."""
+        """Create the manager of the WireGuard tunnel. ``secret`` is this host's private WireGuard key."""
         self._wireguard = Wireguard(self._netlink, secret)
         return self._wireguard
 
     def watch(self, *, own: bool = False) -> Watch:
-        """Start to collect events of what others change, with ``own`` of everything. To be used on the loop's
-        thread, one at a time. Raises KernelError."""
+        """Subscribe to kernel events caused by other programs or, with ``own``, to our own as well.
+
+        Use the result on the event loop's thread, and only one at a time. Raises KernelError.
+        """
         return Watch(self._echoes, own=own, port_id=self.port_id, table=self._table)

@@ -1,1 +1,1 @@
-"""Devices: made, read, moved and deleted."""
+"""Creates, reads, moves and deletes network devices."""

@@ -1,5 +1,7 @@
-"""Operators' bridges and their ports: reads devices and moves cards in and out. What is allowed,
-plan/host/bridges.py decides; portmove.py makes the move."""
+"""Reads operators' bridges and their ports, and moves NICs into and out of them.
+
+plan/host/bridges.py decides which moves are allowed, and portmove.py carries them out.
+"""
 
 import errno
 from pathlib import Path
@@ -20,17 +22,18 @@ IFLA_TXQLEN = 13
 
 
 def described(seen: linkdump.Seen, master: linkdump.Seen | None) -> dict[str, Any]:
-    """Return what a Card says of a device without looking at others but its master."""
+    """Return the ``Card`` fields that can be derived from a device and its master alone."""
     return {
-        "name": seen.name, "index": seen.ifindex, "kind": seen.kind, "alias": seen.alias, "mtu": seen.mtu, "mac": seen.mac,
-        "up": seen.up, "carrier": bool(seen.flags & linkdump.IFF_LOWER_UP), "loopback": bool(seen.flags & IFF_LOOPBACK),
+        "name": seen.name, "index": seen.ifindex, "kind": seen.kind, "alias": seen.alias,
+        "mtu": seen.mtu, "mac": seen.mac, "up": seen.up, "carrier": bool(seen.flags & linkdump.IFF_LOWER_UP),
+        "loopback": bool(seen.flags & IFF_LOOPBACK),
         "ethernet": seen.hardware == ARPHRD_ETHER, "wireless": (SYSFS / seen.name / "phy80211").exists(),
         "master": master.name if master else "", "master_kind": master.kind if master else "",
     }  # fmt: skip
 
 
 class Bridging:
-    """The operator's bridges of one namespace, through one request socket."""
+    """Manages the operator's bridges in one namespace, through one request socket."""
 
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
@@ -48,7 +51,7 @@ class Bridging:
         )
 
     def sharing(self, index: int) -> list[Upper]:
-        """Return the macvlans and ipvlans on an ifindex, which keep it out of a bridge. Raises KernelError."""
+        """Return the macvlans and ipvlans on an ifindex, which prevent bridging it. Raises KernelError."""
         kinds = (*uppers.MACVLANS, *uppers.IPVLANS)
         return [upper for upper in uppers.visible(self._netlink, index) if upper.kind in kinds]
 
@@ -61,7 +64,7 @@ class Bridging:
         return accept_ra == 2 or (accept_ra == 1 and not forwards)
 
     def brief(self, name: str) -> Card:
-        """Read a device without reading all others; some fields stay empty. Raises KernelError."""
+        """Like ``card``, but without a dump of all devices, so some fields stay empty. Raises KernelError."""
         seen = self._seen(linkdump.get_request(name))
         if seen is None:
             return Card(name, missing=True)
@@ -69,7 +72,7 @@ class Bridging:
         return Card(**described(seen, master))
 
     def device_configuration(self, index: int) -> DeviceConfiguration:
-        """Read what the host has on a device. Raises KernelError."""
+        """Read a device's addresses, routes, nexthops and permanent neighbours. Raises KernelError."""
         things = configuration.read(self._netlink, index)
         own = [thing for thing in things if not configuration.is_link_local(thing)]
         return DeviceConfiguration(
@@ -81,8 +84,10 @@ class Bridging:
         )
 
     def join(self, move: Move) -> None:
-        """Make a card a port and move its configuration to the bridge. Raises KernelError, which says what is not
-        as it was, if anything."""
+        """Add a NIC to a bridge, and move the NIC's configuration to the bridge.
+
+        Raises KernelError, whose message says whether anything could not be rolled back.
+        """
         card, bridge = self._device(move.card), self._device(move.bridge)
         if card is None or bridge is None:
             missing = move.bridge if bridge is None else move.card
@@ -97,11 +102,14 @@ class Bridging:
         portmove.join(self._netlink, card, bridge, move.mac, lost, queue=self._queue(move.bridge))
 
     def leave(self, move: Move) -> list[KernelError]:
-        """Take a card out of a bridge with its own configuration; with ``move.restore`` also with what it had when
-        it joined and lost since. Returns what the kernel refused; all else is done. Raises KernelError."""
+        """Remove a NIC from a bridge, and move its share of the bridge's configuration back to it.
+
+        With ``move.restore``, also restore any configuration that the NIC had when it joined and that has
+        been lost since. Return the errors of the refused steps; all other steps are done. Raises KernelError.
+        """
         card, bridge = self._device(move.card), self._device(move.bridge)
         if card is None:
-            return []  # unplugged: what was on it went with it
+            return []  # the NIC was unplugged, so there is nothing to configure
         theirs = {configuration.key(thing) for thing in configuration.unpack(move.others)}
         stays = {configuration.key(thing) for thing in configuration.unpack(move.before)} | theirs
         had = configuration.aged(configuration.unpack(move.configuration), move.elapsed_s)

@@ -1,8 +1,11 @@
-"""What the host has configured on a device: addresses, routes of all tables, nexthop objects and permanent neighbours,
-as values that can be put on another device and kept on disk.
+"""Captures a device's configuration as values that can be applied to another device or stored on disk.
 
-Left out is what the kernel adds for an address by itself: local routes and IPv6 multicast. Prefix routes stay: somebody
-may have given them another metric. Layouts: linux/rtnetlink.h, if_addr.h, nexthop.h, neighbour.h."""
+The configuration consists of addresses, routes in all tables, nexthop objects and permanent neighbours. Local
+routes and IPv6 multicast are omitted, because the kernel adds them for each address. Prefix routes are
+included, because their metric may have been changed.
+
+Layouts: linux/rtnetlink.h, if_addr.h, nexthop.h, neighbour.h.
+"""
 
 import ipaddress
 import socket
@@ -22,7 +25,7 @@ IFA_ADDRESS, IFA_LOCAL, IFA_LABEL, IFA_BROADCAST, IFA_CACHEINFO, IFA_FLAGS = 1, 
 IFA_RT_PRIORITY, IFA_PROTO = 9, 11
 IFA_F_NODAD, IFA_F_OPTIMISTIC, IFA_F_TENTATIVE, IFA_F_PERMANENT = 0x02, 0x04, 0x40, 0x80
 IFA_F_MANAGETEMPADDR = 0x100
-# HOMEADDRESS, that, NOPREFIXROUTE, MCAUTOJOIN: what a user may ask
+# The flags that user space may set: HOMEADDRESS, MANAGETEMPADDR, NOPREFIXROUTE, MCAUTOJOIN.
 IFA_F_KEPT = 0x10 | IFA_F_MANAGETEMPADDR | 0x200 | 0x400
 FOREVER = 0xFFFFFFFF
 
@@ -39,19 +42,22 @@ NHA_ID, NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP, NHA_FDB = 1, 5, 6, 7, 8
 
 _ADDR = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
 _ROUTE = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
-_HOP = struct.Struct("=HBBi")  # length, flags, weight less one, ifindex
+_HOP = struct.Struct("=HBBi")  # length, flags, weight minus one, ifindex
 _NEIGH = struct.Struct("=BxxxiHBB")  # family, ifindex, state, flags, type
 _NEXTHOP = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
 _U32 = struct.Struct("=I")
-_LIFETIMES = struct.Struct("=IIII")  # preferred, valid, and two stamps
+_LIFETIMES = struct.Struct("=IIII")  # preferred, valid, and two timestamps
 _ROUTE_CACHE = struct.Struct("=IIi")  # references, last use, expires
 
 _HEADS = {NEWADDR: _ADDR, NEWROUTE: _ROUTE, NEWNEIGH: _NEIGH, NEWNEXTHOP: _NEXTHOP}
 _KEPT = {
-    NEWADDR: (IFA_ADDRESS, IFA_LOCAL, IFA_LABEL, IFA_BROADCAST, IFA_CACHEINFO, IFA_FLAGS, IFA_RT_PRIORITY, IFA_PROTO),
+    NEWADDR: (
+        IFA_ADDRESS, IFA_LOCAL, IFA_LABEL, IFA_BROADCAST, IFA_CACHEINFO, IFA_FLAGS, IFA_RT_PRIORITY,
+        IFA_PROTO,
+    ),
     NEWROUTE: (
-        RTA_DST, RTA_SRC, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_METRICS, RTA_MULTIPATH, RTA_FLOW,
-        RTA_TABLE, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP, RTA_EXPIRES, RTA_TTL_PROPAGATE,
+        RTA_DST, RTA_SRC, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_METRICS, RTA_MULTIPATH,
+        RTA_FLOW, RTA_TABLE, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP, RTA_EXPIRES, RTA_TTL_PROPAGATE,
     ),
     NEWNEIGH: (NDA_DST, NDA_LLADDR, NDA_PROTOCOL),
     NEWNEXTHOP: (NHA_ID, NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP),
@@ -59,21 +65,24 @@ _KEPT = {
 
 
 class Device(NamedTuple):
-    """A device as messages need it. ``number``: its ifindex."""
+    """A device's ifindex (``number``) and name."""
 
     number: int
     name: str
 
 
 class Thing(NamedTuple):
-    """One of them. ``head``: its message's fixed part; ``attrs``: the attributes that say what it is."""
+    """One configuration item: an address, route, nexthop object or neighbour."""
 
+    # The type of the netlink message that creates it.
     kind: int
+    # The fields of that message's fixed header.
     head: tuple[int, ...]
+    # The attributes that define the item.
     attrs: tuple[tuple[int, bytes], ...]
 
     def get(self, attribute: int) -> bytes:
-        """Return an attribute, b"" where there is none."""
+        """Return an attribute's value, or b"" if it is absent."""
         return dict(self.attrs).get(attribute, b"")
 
 
@@ -82,7 +91,7 @@ _Said = tuple[int, tuple[int, ...], dict[int, bytes]]
 
 
 def _dump(link: netlink.Netlink, request: bytes) -> Iterator[_Said]:
-    """Send a dump request; yield each answer's kind, fixed part and attributes. Raises KernelError."""
+    """Send a dump request, and yield each message's type, header and attributes. Raises KernelError."""
     for chunk in link.dump(request):
         yield from _messages(chunk)
 
@@ -95,7 +104,7 @@ def _messages(chunk: bytes) -> Iterator[_Said]:
 
 
 def read(link: netlink.Netlink, index: int) -> list[Thing]:
-    """Read what is on a device, addresses first. Raises KernelError."""
+    """Read a device's configuration, addresses first. Raises KernelError."""
     u32 = _U32.pack(index)
     requests = [frames.request(GETADDR, 0, _ADDR.pack(0, 0, 0, 0, index))]
     requests += [_routes_request(family, index) for family in (socket.AF_INET, socket.AF_INET6)]
@@ -110,7 +119,7 @@ def read(link: netlink.Netlink, index: int) -> list[Thing]:
                 for thing in _READERS[kind](head, said, index)
             ]
         except KernelError:
-            if frames.HEADER.unpack_from(request)[1] != GETNEXTHOP:  # a kernel before 5.3 has none
+            if frames.HEADER.unpack_from(request)[1] != GETNEXTHOP:  # nexthop objects need Linux 5.3
                 raise
     return found
 
@@ -146,7 +155,7 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
     protocol = head[5]
     table = _U32.unpack(said[RTA_TABLE])[0] if RTA_TABLE in said else head[4]
     if flags & RTM_F_CLONED or RTA_NH_ID in said or (table == RT_TABLE_LOCAL and protocol == RTPROT_KERNEL):
-        return  # what goes by a nexthop object follows that
+        return  # a route that uses a nexthop object moves with that object
     head = (*head[:8], flags & RTNH_F_ONLINK)
     if RTA_CACHEINFO in said and len(said[RTA_CACHEINFO]) >= _ROUTE_CACHE.size:
         _, _, expires = _ROUTE_CACHE.unpack_from(said[RTA_CACHEINFO])
@@ -160,7 +169,7 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
     ours = [hop for hop in hops if hop[2] == index]
     if not ours:
         return
-    if family == socket.AF_INET:  # one route with all its ways; for v6 each way is one of its own
+    if family == socket.AF_INET:  # IPv4 has one route with all hops; IPv6 has one route per hop
         yield _thing(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops(hops)})
         return
     for hop in ours:
@@ -180,7 +189,7 @@ def _thing(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> Thing:
 
 
 def _hops(paths: bytes) -> Iterator[tuple[int, int, int, bytes]]:
-    """Walk a multipath attribute: flags that a user may set, weight less one, ifindex, the hop's attributes."""
+    """Yield each hop of a multipath attribute as (user-settable flags, weight - 1, ifindex, attributes)."""
     while len(paths) >= _HOP.size:
         length, flags, weight, index = _HOP.unpack_from(paths)
         yield flags & RTNH_F_ONLINK, weight, index, paths[_HOP.size : length]
@@ -202,7 +211,7 @@ def _moved_hops(paths: bytes, source: Device, target: Device) -> bytes:
 
 
 def key(thing: Thing) -> Key:
-    """Tell things apart, whatever device they are on and whatever of them may change in time."""
+    """Return a key that identifies an item regardless of its device and of fields that change over time."""
     if thing.kind == NEWADDR:
         return NEWADDR, thing.head[1], thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
     if thing.kind == NEWNEIGH:
@@ -215,7 +224,7 @@ def key(thing: Thing) -> Key:
 
 
 def is_link_local(thing: Thing) -> bool:
-    """Tell an address, or a route to one, that each IPv6 device has of its own."""
+    """Return whether an item is an IPv6 link-local address or route, of which each device has its own."""
     if thing.kind not in (NEWADDR, NEWROUTE) or thing.head[0] != socket.AF_INET6:
         return False
     ip = thing.get(IFA_ADDRESS) if thing.kind == NEWADDR else thing.get(RTA_DST)
@@ -223,12 +232,12 @@ def is_link_local(thing: Thing) -> bool:
 
 
 def ordered(things: Iterable[Thing]) -> list[Thing]:
-    """Put each after what it needs."""
+    """Sort items so that each comes after those that it depends on."""
     return sorted(things, key=_rank)
 
 
 def is_v6_address(thing: Thing) -> bool:
-    """Tell an IPv6 address from all else."""
+    """Return whether an item is an IPv6 address."""
     return thing.kind == NEWADDR and thing.head[0] == socket.AF_INET6
 
 
@@ -238,7 +247,7 @@ def address_of(thing: Thing) -> bytes:
 
 
 def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
-    """Return the IPv6 addresses, packed, that packets are taken for on a device: those with a local route."""
+    """Return the packed IPv6 addresses of a device that have a local route, and so can receive packets."""
     return {
         said.get(RTA_DST, b"")
         for kind, head, said in _dump(link, _routes_request(socket.AF_INET6, index))
@@ -250,8 +259,10 @@ RTN_LOCAL = 2
 
 
 def neighbours(link: netlink.Netlink, index: int) -> list[Thing]:
-    """Read the neighbours that the kernel has learnt on a device. On another device they are used until they are
-    asked again. Raises KernelError."""
+    """Read the neighbours that the kernel has learned on a device. Raises KernelError.
+
+    They are returned as stale entries, which another device uses at once and then confirms.
+    """
     found = []
     request = frames.request(
         GETNEIGH, 0, _NEIGH.pack(*[0] * 5) + frames.attribute(NDA_IFINDEX, _U32.pack(index))
@@ -268,17 +279,20 @@ NTF_ROUTER = 0x80
 
 
 def put(things: Iterable[Thing], source: Device, target: Device) -> list[bytes]:
-    """Encode what puts things of ``source`` on ``target``: each after what it needs."""
+    """Pack requests that add the items of ``source`` to ``target``, in dependency order."""
     return [_put(thing, source, target) for thing in ordered(things)]
 
 
 def drop(things: Iterable[Thing], device: Device) -> list[bytes]:
-    """Encode what takes things off a device, in reverse. A nexthop object is not taken off: it was moved."""
+    """Pack requests that remove items from a device, in reverse dependency order.
+
+    Nexthop objects are skipped, because ``put`` moves them instead of copying them.
+    """
     return [_drop(thing, device) for thing in reversed(ordered(things)) if thing.kind != NEWNEXTHOP]
 
 
 def _rank(thing: Thing) -> int:
-    """Order: addresses, nexthop objects, what is reached directly, what is reached by a gateway, neighbours."""
+    """Return the sort order: addresses, nexthop objects, direct routes, gateway routes, neighbours."""
     if thing.kind != NEWROUTE:
         return {NEWADDR: 0, NEWNEXTHOP: 1, NEWNEIGH: 4}[thing.kind]
     return 3 if thing.get(RTA_GATEWAY) or thing.get(RTA_VIA) or thing.get(RTA_MULTIPATH) else 2
@@ -293,8 +307,11 @@ def _put(thing: Thing, source: Device, target: Device) -> bytes:
 
 
 def _put_address(thing: Thing, attrs: dict[int, bytes], source: Device, target: Device) -> bytes:
-    """IPv6 addresses are put without duplicate detection (NODAD), which would take a second; only one that was
-    still being checked is checked again."""
+    """Pack a request that adds an address to ``target``.
+
+    IPv6 addresses skip duplicate address detection, which would take a second, unless it was still running on
+    ``source``.
+    """
     family, prefix, low_flags, scope, _ = thing.head
     said = _U32.unpack(attrs[IFA_FLAGS])[0] if IFA_FLAGS in attrs else low_flags
     flags = said & IFA_F_KEPT
@@ -334,7 +351,7 @@ def _message(thing: Thing, kind: int, flags: int, source: Device, target: Device
         head = (head[0], target.number, *head[2:])
     elif thing.kind == NEWNEXTHOP:
         attrs[NHA_OIF] = _U32.pack(target.number)
-        if NHA_ENCAP in attrs:  # the kernel refuses it without the flag
+        if NHA_ENCAP in attrs:  # the kernel requires the nested flag
             attrs[NHA_ENCAP | frames.NESTED] = attrs.pop(NHA_ENCAP)
     else:
         if RTA_OIF in attrs:
@@ -351,7 +368,7 @@ def _join(attrs: dict[int, bytes]) -> bytes:
 
 
 def aged(things: Iterable[Thing], seconds: int) -> list[Thing]:
-    """Return things as they would be after a time: with shorter lifetimes, the expired left out."""
+    """Return items as they would be after ``seconds``: with shorter lifetimes, and without expired ones."""
     kept = []
     for thing in things:
         attrs = dict(thing.attrs)
@@ -373,7 +390,7 @@ def aged(things: Iterable[Thing], seconds: int) -> list[Thing]:
 
 
 def leased(things: Iterable[Thing]) -> list[str]:
-    """Return the addresses that somebody renews: those of v4 that expire, as text."""
+    """Return, as text, the IPv4 addresses with a finite lifetime, which a DHCP client must renew."""
     v4 = [thing for thing in things if thing.kind == NEWADDR and thing.head[0] == socket.AF_INET]
     return [
         str(ipaddress.ip_address(thing.get(IFA_LOCAL)))
@@ -383,7 +400,7 @@ def leased(things: Iterable[Thing]) -> list[str]:
 
 
 def advertised(things: Iterable[Thing]) -> bool:
-    """Tell whether a route or an address among them is from a router's advertisement, which must go on being heard."""
+    """Return whether any route or address depends on continuing to receive router advertisements."""
     return any(
         thing.head[5] == RTPROT_RA if thing.kind == NEWROUTE else is_v6_address(thing) and _is_autoconf(thing)
         for thing in things
@@ -394,13 +411,13 @@ RTPROT_RA = 9
 
 
 def _is_autoconf(address: Thing) -> bool:
-    """Tell whether the kernel made an address of an advertised prefix."""
+    """Return whether the kernel generated an address from an advertised prefix (SLAAC)."""
     flags = address.get(IFA_FLAGS)
     return bool(flags) and bool(_U32.unpack(flags)[0] & IFA_F_MANAGETEMPADDR)
 
 
 def of(thing: Thing, source: Device, target: Device) -> Thing:
-    """Say a thing of ``source`` as it would be read on ``target``: ways of a route that name the device."""
+    """Return an item of ``source`` as it would be read on ``target``. Only multipath hops differ."""
     if not thing.get(RTA_MULTIPATH) or thing.kind != NEWROUTE or source.number == target.number:
         return thing
     attrs = dict(thing.attrs) | {RTA_MULTIPATH: _moved_hops(thing.get(RTA_MULTIPATH), source, target)}
@@ -408,7 +425,7 @@ def of(thing: Thing, source: Device, target: Device) -> Thing:
 
 
 def pack(things: Iterable[Thing]) -> bytes:
-    """Encode for the disk: netlink messages, one after the other."""
+    """Encode items for storage on disk, as concatenated netlink messages."""
     return b"".join(
         frames.request(thing.kind, 0, _HEADS[thing.kind].pack(*thing.head) + _join(dict(thing.attrs)))
         for thing in things
@@ -416,12 +433,12 @@ def pack(things: Iterable[Thing]) -> bytes:
 
 
 def unpack(data: bytes) -> list[Thing]:
-    """Decode what ``pack`` made."""
+    """Decode the output of ``pack``."""
     return [_thing(kind, head, said) for kind, head, said in _messages(data)]
 
 
 def text(thing: Thing) -> str:
-    """Say it as ip(8) would."""
+    """Describe an item in the terms of ip(8)."""
     if thing.kind == NEWADDR:
         ip = thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
         return f"address {ipaddress.ip_address(ip)}/{thing.head[1]}"

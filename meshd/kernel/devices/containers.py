@@ -1,11 +1,14 @@
-"""Devices of endpoints in containers' namespaces, found and deleted without entering one.
+"""Finds and deletes endpoints' macvlan and ipvlan devices inside containers, without entering them.
 
-When a device leaves our namespace, the kernel gives its new namespace a number in ours (net/core/dev.c,
-__dev_change_net_namespace). By that number whoever has CAP_NET_ADMIN over it may ask for its devices
-(IFLA_TARGET_NETNSID, Linux 5.0). Ours are known by their alias, also after a restart.
+The code calls these "container devices". When a device leaves our namespace, the kernel assigns its new
+namespace an id (nsid) in ours (net/core/dev.c, __dev_change_net_namespace). With that id, a process that has
+CAP_NET_ADMIN over the namespace can list its devices (IFLA_TARGET_NETNSID, Linux 5.0). Ours are recognised by
+their alias, even after a restart.
 
-A dump of another namespace numbers the namespaces that its devices are tied to. So where hosts of one cluster share a
-kernel (a lab) each other's containers are seen too; ours are those whose device stands on one in our namespace."""
+Dumping another namespace also assigns ids to the namespaces that its devices are linked to. If several hosts
+of a cluster share a kernel, as in a lab, they can therefore see each other's containers. A device is ours
+only if its parent is in our namespace.
+"""
 
 import errno
 from collections.abc import Mapping
@@ -17,25 +20,30 @@ from meshd.kernel.netlink import netlink
 
 
 def container_device_name(seen: Seen) -> str | None:
-    """Return what plans call a device that is an endpoint's only one; None for all others. Of whichever cluster."""
+    """Return the name that plans use for a container device of any cluster, or None for other devices."""
     link = linkdump.to_container_device(seen, seen.alias.split(":")[1]) if linkdump.marked(seen) else None
     return None if link is None else link.name
 
 
 class ContainerDevices:
-    """``found``: those of the last look, by their name in plans: (namespace's number, ifindex)."""
+    """Tracks our devices in containers' namespaces."""
 
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
         self._any = True
+        # The result of the last ``look``: each device's name in plans -> (nsid, ifindex).
         self.found: dict[str, tuple[int, int]] = {}
 
     def expected(self) -> None:
-        """Say that a container device was made, so that looking is worth while again."""
+        """Record that a container device was created, so that ``look`` searches again."""
         self._any = True
 
     def look(self) -> list[Seen]:
-        """Return the container devices in other namespaces. It costs a request for each namespace, and is left out while there were none and nobody made one."""
+        """Return our container devices in other namespaces.
+
+        The search costs one request per namespace. It is skipped if the last search found nothing and no
+        device has been created since.
+        """
         self.found = {}
         if not self._any:
             return []
@@ -44,7 +52,7 @@ class ContainerDevices:
             try:
                 there = linkdump.read(self._netlink, lanlinks.get_there(0, nsid))
             except KernelError:
-                continue  # it ended meanwhile, or its owner does not let us look
+                continue  # the namespace has just ended, or we may not read it
             named = [(name, seen) for seen in there if (name := container_device_name(seen)) is not None]
             own = nsids.own(self._netlink) if named else None
             for name, seen in named:
@@ -55,8 +63,11 @@ class ContainerDevices:
         return container_devices
 
     def delete(self, name: str) -> KernelError | None:
-        """Delete a container device wherever it is; one that is gone is a success. It is looked up again before:
-        once its namespace has ended, its numbers may be those of another container's device."""
+        """Delete a container device in whichever namespace it is. A missing device counts as success.
+
+        Its location is verified first: once a namespace has ended, the same nsid and ifindex may refer to
+        another container's device.
+        """
         self._any = True
         if not self._is_still(name):
             self.look()
@@ -67,12 +78,15 @@ class ContainerDevices:
         (error,) = self._netlink.transact([lanlinks.delete_there(index, nsid)])
         if error is None:
             return None
-        self.look()  # a number or an index may have been another's by then
+        self.look()  # the nsid or ifindex may have been stale
         return error if name in self.found else None
 
     def ends_at(self, pid: int, ifname: str, head: str) -> list[str]:
-        """Return the host's ends of veth pairs, marked with ``head``, whose other end is ``ifname`` in a process's
-        namespace: one at most. Raises KernelError."""
+        """Return the host end of the veth pair whose peer is ``ifname`` in the namespace of ``pid``.
+
+        Only devices whose alias starts with ``head`` count. The list has at most one name. Raises
+        KernelError.
+        """
         nsid = nsids.of_process(self._netlink, pid)
         ends = linkdump.read(self._netlink, linkdump.dump_kind("veth"))
         there = [end for end in ends if end.elsewhere and end.nsid == nsid and end.alias.startswith(head)]
@@ -84,9 +98,12 @@ class ContainerDevices:
         ]
 
     def ended(self, ends: Mapping[str, int]) -> set[str]:
-        """Return those of ``ends`` whose container is gone. ``ends``: the host's ends of veth pairs, and container
-        devices with their parent's ifindex (else 0). A namespace that the kernel is still taking down counts as
-        gone. A device that went with its parent does not count: its container runs on. Raises KernelError."""
+        """Return the devices in ``ends`` whose container is gone. Raises KernelError.
+
+        ``ends`` maps each container device to its parent's ifindex, and each veth's host end to 0. A
+        namespace that the kernel is still destroying counts as gone. A device that was deleted along with its
+        parent is not returned, because its container is still running.
+        """
         devices = linkdump.read(self._netlink)
         here = {seen.name: seen for seen in devices if seen.name in ends}
         away = [seen for seen in here.values() if seen.elsewhere]
@@ -103,7 +120,7 @@ class ContainerDevices:
         return gone | {name for name in missing if name not in self.found and ends[name] in indices}
 
     def where(self, name: str) -> tuple[int, int] | None:
-        """Return a container device's place as the last look found it, None where it is not there any more."""
+        """Return a container device's (nsid, ifindex) from the last ``look``, or None if it has left."""
         return self.found[name] if self._is_still(name) else None
 
     def _is_still(self, name: str) -> bool:

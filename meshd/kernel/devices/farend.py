@@ -1,5 +1,4 @@
-"""Reads an endpoint's interface in its container without entering that: by the number that the container's namespace has here
-(containers.py)."""
+"""Reads an endpoint's interface inside its container by nsid, without entering it (see containers.py)."""
 
 from meshd.errors import KernelError
 from meshd.kernel.devices import lanlinks, linkdump
@@ -10,7 +9,7 @@ from meshd.plan.objects import FarEnd
 
 
 def read(link: netlink.Netlink, port: str) -> FarEnd | None:
-    """Return the other end of a veth pair, None where either is gone. Raises KernelError."""
+    """Return the container end of a veth pair, or None if either end is gone. Raises KernelError."""
     (answer,) = link.get([linkdump.get_request(port)])
     if isinstance(answer, KernelError):
         return None
@@ -19,7 +18,7 @@ def read(link: netlink.Netlink, port: str) -> FarEnd | None:
 
 
 def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> FarEnd | None:
-    """Return the device ``index`` of the namespace with the number ``nsid``, None where it is gone. Raises KernelError."""
+    """Return the device ``index`` in the namespace ``nsid``, or None if it is gone. Raises KernelError."""
     (answer,) = link.get([lanlinks.get_there(index, nsid)])
     if isinstance(answer, KernelError):
         return None

@@ -1,8 +1,10 @@
-"""Messages that configure an endpoint's device inside its container. The daemon never enters the namespace: the CNI
-executable, a short-lived root process, sends them one by one (cli/meshcni/plugin.py). `meshctl attach` does the same
-with cli/meshctl/namespaces/plumb.py.
+"""Builds the netlink messages that configure an endpoint's device inside its container.
 
-Layouts: linux/if_link.h, linux/if_addr.h, linux/rtnetlink.h, linux/fib_rules.h."""
+The daemon never enters the namespace. The CNI executable, a short-lived root process, sends the messages one
+by one (cli/meshcni/plugin.py). `meshctl attach` does the same job with cli/meshctl/namespaces/plumb.py.
+
+Layouts: linux/if_link.h, linux/if_addr.h, linux/rtnetlink.h, linux/fib_rules.h.
+"""
 
 import ipaddress
 import socket
@@ -32,38 +34,44 @@ FRA_DST, FRA_DPORT_RANGE, FIB_RULE_FIND_SADDR = 1, 24, 0x10000
 FR_ACT_TO_TBL = 1
 RTPROT_STATIC = 4
 SCOPE_GLOBAL, SCOPE_LINK = 0, 253
-KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # of a route that is added without one
+KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # default for a route added without a metric
 
 _U32 = struct.Struct("=I")
-_INDEX_OF_LINK = frames.HEADER_BYTES + 4  # the interface's number in ifinfomsg and ifaddrmsg
+_INDEX_OF_LINK = frames.HEADER_BYTES + 4  # offset of the ifindex in ifinfomsg and ifaddrmsg
 
 
 class Step(NamedTuple):
-    """One message. ``inside``: sent in the container's namespace, else in the host's. ``index_at``,
-    ``namespace_at``: where the caller writes the ifindex that it was last told, and the namespace's descriptor; 0
-    for nowhere. ``what``: for the error; ``optional``: a refusal is none. Without a message IPv6 is turned on for
-    the interface, since runtimes turn it off; if such a step is optional, it enables address announcements."""
+    """One message for the caller to send."""
 
+    # True to send it in the container's namespace, False to send it in the host's.
     inside: bool
+    # The error text to report if the step fails.
     what: str
+    # If this is empty, the caller enables IPv6 on the interface, because runtimes disable it. An empty step
+    # that is optional enables address announcements instead.
     message: bytes
+    # The offset at which the caller inserts the ifindex from its latest link lookup; 0 for none.
     index_at: int = 0
+    # The offset at which the caller inserts the namespace's file descriptor; 0 for none.
     namespace_at: int = 0
+    # True if a failure is ignored.
     optional: bool = False
 
 
 class Route(NamedTuple):
-    """A route of an endpoint. ``via``: packed, None for what the device reaches itself. ``metric``: None for the
-    kernel's default. ``table``: 0 for the main one."""
+    """A route of an endpoint."""
 
     dst: ipaddress.IPv4Network | ipaddress.IPv6Network
+    # The packed gateway, or None for a directly connected destination.
     via: bytes | None
+    # None for the kernel's default.
     metric: int | None = None
+    # 0 for the main table.
     table: int = 0
 
 
 class Default(NamedTuple):
-    """A default route seen inside."""
+    """A default route found in the container."""
 
     family: int
     ifindex: int
@@ -72,19 +80,22 @@ class Default(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """What the caller saw in the namespace: the interface asked for (``ifindex`` 0: none), its addresses as
-    (packed, prefix length), all default routes of the main table, and which interface has which address."""
+    """The state that the caller found in the container's namespace."""
 
+    # The requested interface's ifindex, or 0 if it does not exist.
     ifindex: int
     mac: bytes
     up: bool
+    # That interface's addresses, as (packed address, prefix length).
     addresses: frozenset[tuple[bytes, int]]
+    # All default routes in the main table.
     defaults: tuple[Default, ...]
+    # Maps every packed address in the namespace to its ifindex.
     interfaces: Mapping[bytes, int]
 
 
 def seen(link: bytes, addrs: bytes, routes: bytes) -> Seen:
-    """Read the kernel's answers: to a question about one link (empty: there is none), and two dumps."""
+    """Parse the answer to a link lookup (empty if the link is missing), and the address and route dumps."""
     index, mac, up = 0, b"", False
     for kind, _, start, end in frames.split(link):
         if kind == RTM_NEWLINK:
@@ -112,14 +123,18 @@ def plumb(
     *,
     moved: bool,
 ) -> list[Step]:
-    """Move the link ``made`` into the namespace unless it was ``moved`` before, call it ``ifname`` and configure
-    it. ``mtu`` in bytes; ``addrs``: (packed, prefix length). Each step may be repeated."""
+    """Return the steps that move the link ``made`` into the container as ``ifname``, and configure it.
+
+    The move is skipped if the link was already ``moved``. ``mtu`` is in bytes, and ``addrs`` holds (packed
+    address, prefix length) pairs. Each step can safely be repeated.
+    """
     steps: list[Step] = []
     if not moved:
         what = f"{made} cannot be moved into the namespace as {ifname}"
         steps += [Step(False, what, linkdump.get_request(made)), _move(what, ifname, mtu)]
     steps.append(Step(True, f"{ifname} cannot be found in the namespace", linkdump.get_request(ifname)))
-    if made.startswith(names.CONTAINER_DEVICE):  # or the LAN keeps the address's previous MAC in its caches
+    # Announce the addresses, or the LAN's caches keep their previous MAC.
+    if made.startswith(names.CONTAINER_DEVICE):
         steps.append(Step(True, "", b"", optional=True))
     if any(len(ip) == 16 for ip, _ in addrs):
         steps.append(Step(True, f"IPv6 cannot be turned on for {ifname}", b""))
@@ -133,8 +148,10 @@ def plumb(
 
 
 def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int, int]) -> list[Step]:
-    """Limit what goes into the container (on the host's end) and out of it (inside): each (bit/s, burst in bits),
-    a rate of 0 for no limit."""
+    """Return the steps that rate-limit a container's ingress (on the host end) and egress (inside).
+
+    Each limit is (bit/s, burst in bits). A rate of 0 means no limit.
+    """
     steps: list[Step] = []
     if egress[0]:
         steps.append(Step(True, f"{ifname} cannot be limited", shaping.limit(*egress), shaping.INDEX_AT))
@@ -147,19 +164,19 @@ def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int
 
 
 def _link(flags: int, more: bytes) -> bytes:
-    """Pack a change of a link whose number the caller fills in, or that ``more`` names."""
+    """Pack a link change. The caller fills in the ifindex, unless ``more`` names the link."""
     return frames.request(RTM_NEWLINK, frames.ACK, linkdump.IFINFOMSG.pack(0, 0, 0, flags, flags) + more)
 
 
 def _move(what: str, ifname: str, mtu: int) -> Step:
-    """Move, name and size a link in one message: a caller that dies leaves it whole on one side."""
+    """Move and rename a link and set its MTU in one message, so that a crash cannot leave it half done."""
     more = frames.attribute(IFLA_IFNAME, ifname.encode() + b"\0") + frames.attribute(IFLA_MTU, _U32.pack(mtu))
     message = _link(0, more + frames.attribute(IFLA_NET_NS_FD, bytes(4)))
     return Step(False, what, message, _INDEX_OF_LINK, len(message) - 4)
 
 
 def _without_link_local() -> Step:
-    """Keep the kernel from giving the link an IPv6 address of its own."""
+    """Stop the kernel from generating an IPv6 link-local address for the link."""
     mode = frames.attribute(IFLA_INET6_ADDR_GEN_MODE, bytes([ADDR_GEN_NONE]))
     family = frames.nested(socket.AF_INET6, mode)
     message = _link(0, frames.nested(IFLA_AF_SPEC, family))
@@ -167,7 +184,7 @@ def _without_link_local() -> Step:
 
 
 def _address(ifname: str, ip: bytes, prefix: int) -> Step:
-    """Add an address. IPv6 without duplicate detection (RFC 4862), which would delay its use."""
+    """Add an address. IPv6 skips duplicate address detection (RFC 4862), which would delay its use."""
     family = socket.AF_INET if len(ip) == 4 else socket.AF_INET6
     body = struct.pack("=BBBBi", family, prefix, 0, SCOPE_GLOBAL, 0)
     body += frames.attribute(addresses.IFA_LOCAL, ip) + frames.attribute(addresses.IFA_ADDRESS, ip)
@@ -180,8 +197,11 @@ def _address(ifname: str, ip: bytes, prefix: int) -> Step:
 def ways_out(
     ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: Seen, *, always: bool = False
 ) -> list[Step]:
-    """Give each address a way out of its own where the namespace has several, or ``always``. ``routes``: those that
-    ``plumb`` sets."""
+    """Return the steps that set up source routing for the endpoint's addresses (plan/ways.py).
+
+    That is done only if the container has several ways out, unless ``always`` is set. ``routes`` are the
+    routes that ``plumb`` adds.
+    """
     steps: list[Step] = []
     for version in (4, 6):
         some = [way for way in ways if way.version == version]
@@ -192,7 +212,7 @@ def ways_out(
 
 
 def _is_way_out(version: int, routes: Sequence[Route], there: Seen) -> bool:
-    """Tell whether packets without a source address leave by the interface that was asked for."""
+    """Return whether the container's preferred default route uses the requested interface."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     defaults = [
         (each.metric, each.ifindex == there.ifindex) for each in there.defaults if each.family == family
@@ -206,12 +226,12 @@ def _is_way_out(version: int, routes: Sequence[Route], there: Seen) -> bool:
 
 
 def _way(way: Way, ifname: str, there: Seen) -> Iterator[Step]:
-    """Yield what fills a way's table and leads there, in place of an earlier interface's rules."""
+    """Yield the steps that fill a way's routing table and add its rules, replacing any stale rules."""
     index = 0
     if way.ifname != ifname:
         address = ipaddress.ip_address(way.rules[0].source).packed
         index = there.interfaces.get(address, 0)
-        if not index:  # it is gone, or has lost its address
+        if not index:  # the interface is gone, or has lost its address
             return
     via = ipaddress.ip_address(way.gateway).packed if way.gateway else None
     default = ipaddress.ip_network("0.0.0.0/0" if way.version == 4 else "::/0")
@@ -255,7 +275,7 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
 
 
 def _route(ifname: str, route: Route, index: int = 0) -> Step:
-    """Add a route. ``index``: the interface's number, 0 for the one that the caller was last told."""
+    """Add a route on the ifindex ``index`` or, if that is 0, on the link that the caller last looked up."""
     v4 = route.dst.version == 4
     scope = SCOPE_LINK if route.via is None and v4 else SCOPE_GLOBAL
     family = socket.AF_INET if v4 else socket.AF_INET6

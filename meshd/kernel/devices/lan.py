@@ -1,4 +1,4 @@
-"""Makes, finds and deletes macvlan, ipvlan and VLAN devices. Which there should be, endpoints/lan.py decides."""
+"""Creates, finds and deletes macvlan, ipvlan and VLAN devices. endpoints/lan.py decides which to have."""
 
 import errno
 from collections.abc import Sequence
@@ -18,41 +18,48 @@ from meshd.plan.objects import Addr
 LINK_LOCAL_S = 60  # lifetime of a borrowed link-local address, in case the daemon dies before removing it
 VLAN_HINTS = {
     errno.EEXIST: "this VLAN is in use in another network namespace: move it back, or use another VLAN",
-    errno.EOPNOTSUPP: "the interface cannot carry VLANs, like a tunnel or an empty bond: use another --parent",
+    errno.EOPNOTSUPP: (
+        "the interface cannot carry VLANs, like a tunnel or an empty bond: use another --parent"
+    ),
 }
 
 
 class ContainerDevice(msgspec.Struct, frozen=True):
-    """An endpoint's device to be made. ``parent``: ifindex; ``mac`` None: its parent's; ``mtu`` bytes."""
+    """The settings of a macvlan or ipvlan device to create for an endpoint."""
 
     name: str
     kind: str
     mode: str
     alias: str
+    # The parent's ifindex.
     parent: int
+    # In bytes.
     mtu: int
+    # None to use the parent's MAC.
     mac: bytes | None
 
 
 class Lan:
-    """Blocking, as all of kernel/; one thread at a time."""
+    """Kernel operations for macvlan and ipvlan networks. They block; use one thread at a time."""
 
     def __init__(self, link: netlink.Netlink, container_devices: ContainerDevices) -> None:
         self._netlink = link
         self._container_devices = container_devices
 
     def parent(self, name: str | None) -> Parent:
-        """Read a device, or the default route's. Raises Unavailable, KernelError."""
+        """Read the named device, or with None the default route's. Raises Unavailable, KernelError."""
         return parents.read_parent(self._netlink, name)
 
     def supports(self, kind: str) -> bool:
-        """Tell whether the kernel can make devices of a kind: "macvlan", "ipvlan", "vlan"."""
+        """Return whether the kernel supports a device kind: "macvlan", "ipvlan" or "vlan"."""
         (error,) = self._netlink.transact([lanlinks.trial(kind)])
         return error is None or error.errno != errno.EOPNOTSUPP
 
     def make_container_device(self, container_device: ContainerDevice) -> None:
-        """Make an endpoint's device, down. Raises Unavailable naming a feature that the kernel lacks, or
-        KernelError; nothing is left behind."""
+        """Create an endpoint's device, and leave it down.
+
+        Raises Unavailable if the kernel lacks the feature, or KernelError. A failure leaves no device behind.
+        """
         new = lanlinks.new_container_device(
             container_device.name,
             container_device.kind,
@@ -67,7 +74,7 @@ class Lan:
             raise self._explained(container_device, error) from None
 
     def _explained(self, device: ContainerDevice, error: KernelError) -> KernelError:
-        """Name the device on the same parent that made the kernel refuse, if there is one."""
+        """Improve an error by naming the conflicting device on the same parent, if there is one."""
         if error.errno == errno.EBUSY:
             kinds = uppers.IPVLANS if device.kind == "macvlan" else uppers.MACVLANS
             found = (upper for upper in uppers.visible(self._netlink, device.parent) if upper.kind in kinds)
@@ -102,7 +109,10 @@ class Lan:
         self._netlink.transact(addresses.delete([Addr("", ip, 64)], {"": index}))
 
     def make_vlan(self, name: str, parent: int, number: int, alias: str) -> int:
-        """Make the VLAN sub-interface of a device, up; return its ifindex. Raises as ``make_container_device``."""
+        """Create a VLAN sub-interface, set it up, and return its ifindex.
+
+        Raises the same errors as ``make_container_device``.
+        """
         try:
             return self._make(name, "vlan", lanlinks.new_vlan(name, parent, number), alias, up=True)
         except KernelError as error:
@@ -110,7 +120,7 @@ class Lan:
             raise KernelError(f"vlan device {name}", hint, errno=error.errno, words=error.words) from None
 
     def vlans(self, mark: str) -> dict[str, str]:
-        """Return the VLAN sub-interfaces that are ours: name -> alias. ``mark``: names.cluster_mark."""
+        """Map the names of our VLAN sub-interfaces to their aliases. ``mark`` is names.cluster_mark."""
         found = linkdump.read(self._netlink)
         return {
             seen.name: seen.alias
@@ -119,15 +129,15 @@ class Lan:
         }
 
     def ask(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Ask once on a device who has these packed addresses; return what needs no asking. Raises KernelError."""
+        """Probe once for packed addresses; return those with permanent entries. Raises KernelError."""
         return conflict.ask(self._netlink, index, ips)
 
     def answers(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return who has answered so far: packed address -> 6-byte MAC. Raises KernelError."""
+        """Map each packed address that has answered so far to its 6-byte MAC. Raises KernelError."""
         return conflict.answers(self._netlink, index, ips)
 
     def forget(self, index: int, ips: Sequence[bytes]) -> None:
-        """Take away what asking left in the host's neighbour table. Raises KernelError."""
+        """Delete the neighbour entries that ``ask`` created. Raises KernelError."""
         conflict.forget(self._netlink, index, ips)
 
     def _make(self, name: str, kind: str, new: bytes, alias: str, *, up: bool) -> int:

@@ -1,6 +1,8 @@
-"""Packs requests about macvlan, ipvlan and VLAN devices. Layouts: linux/if_link.h.
+"""Packs requests for macvlan, ipvlan and VLAN devices. Layouts: linux/if_link.h.
 
-An ipvlan has its parent's MAC, and a passthru macvlan gives its parent its own: neither is told one."""
+An ipvlan shares its parent's MAC, and setting a passthru macvlan's MAC would change the parent's. Neither is
+therefore given a MAC.
+"""
 
 import struct
 
@@ -18,7 +20,7 @@ _S32 = struct.Struct("=i")
 
 
 def new_container_device(name: str, kind: str, mode: str, parent: int, mtu: int, mac: bytes | None) -> bytes:
-    """Pack the request for an endpoint's device on the device ``parent`` (ifindex). ``mtu`` bytes."""
+    """Pack a request that creates an endpoint's device on the ifindex ``parent``. ``mtu`` is in bytes."""
     data = (
         frames.attribute(linkdump.IFLA_MODE, _U32.pack(linkdump.MACVLAN_MODES[mode]))
         if kind == "macvlan"
@@ -39,17 +41,17 @@ def vlan_id(seen: linkdump.Seen) -> int | None:
 
 
 def settle(name: str, alias: str, *, inet6: bool) -> bytes:
-    """Pack the request that marks a device as ours and keeps it without a link-local address of its own."""
+    """Pack a request that marks a device as ours and, with ``inet6``, disables its link-local address."""
     return change(named(name) + marked(alias) + (NO_LINK_LOCAL if inet6 else b""))
 
 
 def trial(kind: str) -> bytes:
-    """Pack a request that no kernel can meet: EINVAL says that it knows the kind, EOPNOTSUPP that it does not."""
+    """Pack a request that always fails: with EINVAL if the kernel supports the kind, else EOPNOTSUPP."""
     return new_device("mu00000000", kind)
 
 
 def _there(nsid: int) -> bytes:
-    """Name another namespace by its number in ours."""
+    """Pack the attribute that directs a request at the namespace ``nsid``."""
     return frames.attribute(IFLA_TARGET_NETNSID, _S32.pack(nsid))
 
 
@@ -59,5 +61,5 @@ def delete_there(index: int, nsid: int) -> bytes:
 
 
 def get_there(index: int, nsid: int) -> bytes:
-    """Pack the request for a device in another namespace; ``index`` 0: the dump request for all."""
+    """Pack a lookup of a device in another namespace or, with ``index`` 0, a request to dump them all."""
     return change(_there(nsid), index, kind=linkdump.RTM_GETLINK)

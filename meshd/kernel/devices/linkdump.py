@@ -1,5 +1,8 @@
-"""Reads what the kernel says of its devices. By hand it takes 15 us a device, by pyroute2's decoder 380; every
-comparison reads all devices. Attribute numbers: linux/if_link.h."""
+"""Reads and parses the kernel's descriptions of network devices. Attribute numbers: linux/if_link.h.
+
+Every comparison reads all devices, so they are parsed by hand: 15 us per device, against 380 us with
+pyroute2.
+"""
 
 import functools
 import struct
@@ -20,11 +23,14 @@ IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
 IPV4_DEVCONF_ROUTE_LOCALNET = 26  # linux/ip.h; the dump's array starts with number 1
 NARROW = {8: 2, 18: 2, 19: 1}
-"""Link.narrow as IPV4_DEVCONF_* -> value. Answers take the other of two devices, so rp_filter is loose. Linux
-answers ARP on every device for all its addresses, which arp_announce and arp_ignore stop."""
+"""The settings behind Link.narrow, as IPV4_DEVCONF_* -> value.
+
+rp_filter is loose because replies use the other of two devices. arp_announce and arp_ignore stop Linux from
+answering ARP on every device for all of the host's addresses.
+"""
 
 ACCEPT_LOCAL = {8: 2, 23: 1}
-"""Link.accept_local in the same form: accept_local, and the loose rp_filter without which it has no effect."""
+"""The settings behind Link.accept_local: accept_local, and the loose rp_filter that it needs to work."""
 
 NETFILTER_FLAGS = (36, 37)  # Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
 
@@ -32,13 +38,14 @@ OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
 
 _U16 = struct.Struct("=H")
 _S32 = struct.Struct("=i")
-NOT_ELSEWHERE = -2  # -1 is the kernel's own for a namespace that has no number
+NOT_ELSEWHERE = -2  # the kernel itself uses -1 for a namespace without an nsid
 IFINFOMSG = struct.Struct("=BxHiII")  # family, device type, ifindex, flags, change
 _BODY = frames.HEADER_BYTES + IFINFOMSG.size
 _NO_STATS = frames.attribute(IFLA_EXT_MASK, struct.pack("=I", 1 << 3))  # RTEXT_FILTER_SKIP_STATS
 IFLA_BRPORT_STATE, BR_STATE_FORWARDING = 1, 3  # linux/if_bridge.h
 PORT_FLAGS = {
-    "hairpin": 4, "learning": 8, "flood": 9, "mcast_flood": 27, "bcast_flood": 30, "neigh_suppress": 32, "isolated": 33, "locked": 39,
+    "hairpin": 4, "learning": 8, "flood": 9, "mcast_flood": 27, "bcast_flood": 30,
+    "neigh_suppress": 32, "isolated": 33, "locked": 39,
 }  # fmt: skip
 """Field of plan.objects.Port -> IFLA_BRPORT_*."""
 MACVLAN_MODES = {"private": 1, "vepa": 2, "bridge": 4, "passthru": 8}
@@ -46,13 +53,11 @@ IPVLAN_MODES = {"l2": 0, "l3": 1, "l3s": 2}
 _MODES = {"macvlan": MACVLAN_MODES, "macvtap": MACVLAN_MODES, "ipvlan": IPVLAN_MODES, "ipvtap": IPVLAN_MODES}
 IFLA_MODE = 1  # IFLA_MACVLAN_MODE and IFLA_IPVLAN_MODE
 DEVICES_KEPT = 4096
-"""Devices that are not parsed again while the kernel says the same of them, which it does of most at each dump."""
+"""The size of the cache of parsed devices. Most devices' messages are identical from one dump to the next."""
 
 
 class Seen(NamedTuple):
-    """A device as the kernel describes it. Indices are 0 where there is none. ``nsid``: the number of the
-    namespace in which ``peer`` is, NOT_ELSEWHERE for this one. ``inet6``: IPv6 runs on it. ``inet``: its IPv4
-    settings, an int32 each. ``flags``: IFF_*; ``hardware``: ARPHRD_*."""
+    """A device as the kernel describes it."""
 
     ifindex: int
     name: str
@@ -61,14 +66,23 @@ class Seen(NamedTuple):
     up: bool
     mtu: int
     mac: bytes
+    # The ifindex of its bridge or bond, or 0.
     master: int
+    # The ifindex of its veth peer or its parent (IFLA_LINK), or 0.
     peer: int
+    # The id of the namespace that ``peer`` is in, or NOT_ELSEWHERE for this namespace.
     nsid: int
+    # Whether the device has IPv6.
     inet6: bool
+    # Its IPv4 settings, as an array of int32.
     inet: bytes
+    # The attributes specific to its kind (IFLA_INFO_DATA).
     data: dict[int, bytes]
+    # Its IFLA_BRPORT_* attributes, or None if it is not a bridge port.
     port: dict[int, bytes] | None
+    # IFF_* flags.
     flags: int = 0
+    # The ARPHRD_* type.
     hardware: int = 0
     altnames: tuple[str, ...] = ()
 
@@ -80,21 +94,21 @@ class Seen(NamedTuple):
 
     @property
     def running(self) -> bool:
-        """Tell whether it is up, with a carrier that the kernel has taken note of (netif_oper_up)."""
+        """Return whether the device is up and the kernel has registered its carrier (netif_oper_up)."""
         return bool(self.flags & IFF_RUNNING)
 
     def knob(self, number_: int) -> int:
-        """Return an IPV4_DEVCONF_* of the device; 0 where the kernel does not tell it."""
+        """Return one of the device's IPV4_DEVCONF_* settings, or 0 if the kernel does not report it."""
         return number(self.inet[4 * number_ - 4 : 4 * number_])
 
     @property
     def elsewhere(self) -> bool:
-        """Tell whether the device that ``peer`` names is in another namespace than this one."""
+        """Return whether ``peer`` is in another namespace."""
         return self.nsid != NOT_ELSEWHERE
 
     @property
     def localnet(self) -> bool:
-        """Tell whether packets from 127.0.0.0/8 may be routed to it."""
+        """Return whether packets from 127.0.0.0/8 may be routed to the device."""
         return self.knob(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
 
 
@@ -110,13 +124,13 @@ def dump_kind(kind: str) -> bytes:
 
 
 def get_request(name: str, index: int = 0) -> bytes:
-    """Pack the request for one device by name, or by ifindex with the name ""."""
+    """Pack a lookup of one device by name, or by ifindex if the name is ""."""
     named = frames.attribute(IFLA_IFNAME, name.encode() + b"\0") if name else b""
     return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, index, 0, 0) + named + _NO_STATS)
 
 
 def index_of(message: bytes) -> int:
-    """Read the ifindex alone of one RTM_NEWLINK message, header included."""
+    """Return only the ifindex of an RTM_NEWLINK message, which must include its header."""
     return int(IFINFOMSG.unpack_from(message, frames.HEADER_BYTES)[2])
 
 
@@ -169,15 +183,18 @@ _parse_again = functools.lru_cache(DEVICES_KEPT)(_parse)
 
 
 def read(link: netlink.Netlink, request: bytes = b"") -> list[Seen]:
-    """Read all devices, or those that a dump ``request`` asks for. One that has just gone may be among them: where
-    containers come and go all the time, no dump is left undisturbed. Raises KernelError."""
+    """Read all devices, or those that a dump ``request`` selects. Raises KernelError.
+
+    The result may include a device that has just been deleted. Interrupted dumps are accepted, because on a
+    host that constantly starts and stops containers every dump is interrupted.
+    """
     chunks = link.dump(request or dump_request(), settled=False)
     found = (_parse_again(chunk[start + frames.HEADER_BYTES : end]) for chunk, start, end in messages(chunks))
     return [*{seen.ifindex: seen for seen in found}.values()]
 
 
 def messages(chunks: Iterable[bytes]) -> Iterator[tuple[bytes, int, int]]:
-    """Yield where in a dump each device is: buffer, start and end."""
+    """Yield (buffer, start, end) for each device's message in a dump."""
     for chunk in chunks:
         for kind, _, start, end in frames.split(chunk):
             if kind == RTM_NEWLINK:
@@ -185,24 +202,26 @@ def messages(chunks: Iterable[bytes]) -> Iterator[tuple[bytes, int, int]]:
 
 
 def alias_bytes(head: str) -> bytes:
-    """Return the bytes that a message has only where a device's alias begins with ``head``."""
+    """Return a byte string that occurs in a device's message only if its alias starts with ``head``."""
     return _U16.pack(IFLA_IFALIAS) + head.encode()
 
 
 def parse_port(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes]]:
-    """Read (ifindex, port attributes) of an AF_BRIDGE link event: what a bridge says of its port."""
+    """Parse an AF_BRIDGE link event into the port's ifindex and its bridge port attributes."""
     index = IFINFOMSG.unpack_from(chunk, start + frames.HEADER_BYTES)[2]
     return index, _nested(frames.attributes(chunk, start + _BODY, end).get(IFLA_PROTINFO))
 
 
 def marked(seen: Seen) -> bool:
-    """Tell whether a device carries our mark, of whichever cluster."""
+    """Return whether a device carries the mark of any meshd cluster."""
     return seen.alias.startswith(f"{names.MARK}:")
 
 
 def to_container_device(seen: Seen, mark: str) -> Link | None:
-    """Turn an endpoint's macvlan or ipvlan device into a Link; None for all others. The mark tells whose it is,
-    since the container may rename it."""
+    """Convert an endpoint's macvlan or ipvlan device into a Link. Return None for any other device.
+
+    The endpoint is identified by the mark in the alias, because the container may rename the device.
+    """
     endpoint = names.alias_endpoint(seen.alias, mark) if seen.kind in CONTAINER_DEVICE_KINDS else None
     return (
         None
@@ -212,15 +231,17 @@ def to_container_device(seen: Seen, mark: str) -> Link | None:
 
 
 def to_link(seen: Seen, master: str | None, parent: str | None = None) -> Link | None:
-    """Turn a device into a Link; None for a kind that is never ours. ``master``: name of the device that it is a
-    port of; ``parent``: of the one that a macvlan is on."""
+    """Convert a device into a Link, or return None if meshd never creates its kind.
+
+    ``master`` is the name of its bridge, and ``parent`` the name of a macvlan's or ipvlan's parent.
+    """
     if seen.kind not in OUR_KINDS:
         return None
     port = None
     if seen.port is not None:
         flags = {field: number(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
-        if PORT_FLAGS["locked"] not in seen.port:  # before 5.18
-            # as it should be, or it would be repaired for ever
+        if PORT_FLAGS["locked"] not in seen.port:  # before Linux 5.18
+            # Report the desired value, or the reconciler would try to repair it for ever.
             flags["locked"] = seen.kind == "vxlan"
         port = Port(**flags)
     vxlan = None
@@ -252,7 +273,7 @@ def _nested(value: bytes | None) -> dict[int, bytes]:
 
 
 def number(value: bytes | None) -> int:
-    """Read an attribute that is an unsigned integer; 0 where it is missing."""
+    """Parse an unsigned integer attribute; a missing one is 0."""
     return int.from_bytes(value, "little" if LITTLE else "big") if value else 0
 
 

@@ -1,5 +1,8 @@
-"""Makes, adjusts and deletes devices. If a later step of making one fails, it is deleted again: without its alias
-it would not be recognised as ours."""
+"""Creates, adjusts and deletes devices.
+
+If a later step of creating a device fails, the device is deleted again, because without its alias it would
+not be recognised as ours.
+"""
 
 import errno
 import secrets
@@ -18,59 +21,69 @@ from meshd.plan.changes.devices import differing, why_remake
 from meshd.plan.host.parents import mode_conflict
 from meshd.plan.objects import Link
 
-# devices in one deletion: each takes 1.2 ms so and 17 ms alone, and holds up all other changes of devices
+# Devices deleted by one request. Each takes 1.2 ms in a group and 17 ms alone, and all other device changes
+# wait meanwhile.
 LINKS_DELETED_TOGETHER = 64
 
 _UNKNOWN_ATTRIBUTE = (errno.EINVAL, errno.EOPNOTSUPP, errno.ERANGE)
 
 
 class PeerSpec(NamedTuple):
-    """The other end of a veth pair: name, MAC (b"": the kernel's choice), MTU in bytes, and a process in whose
-    namespace it is made (0: in this one)."""
+    """The container end of a veth pair to create."""
 
+    # Its name.
     peer: str
+    # b"" lets the kernel choose.
     mac: bytes
+    # In bytes.
     mtu: int
+    # A process in whose namespace to create it, or 0 for this namespace.
     pid: int = 0
 
 
 class Links:
-    """The devices of one namespace, through one request socket."""
+    """Manages the devices of one namespace, through one request socket."""
 
     def __init__(self, link: netlink.Netlink, echoes: Echoes, container_devices: ContainerDevices) -> None:
         self._netlink = link
         self._container_devices = container_devices
         self._echoes = echoes
-        # Without IPv6 in the kernel the attribute is refused; every namespace has a loopback device to ask.
+        # A kernel without IPv6 refuses IPv6 attributes. Check on lo, which every namespace has.
         self._inet6 = self._get(["lo"]).get("lo", _NOTHING).inet6
 
     def indices(self, wanted: Sequence[str], there: Set[str] = frozenset()) -> dict[str, int]:
-        """Return the ifindex of each of these devices that exists. ``there``: what certainly does, which is asked cheaply."""
+        """Return the ifindex of each of these devices that exists.
+
+        ``there`` names devices that are known to exist, which allows a cheaper lookup.
+        """
         found = {name: self._netlink.index_of(name) for name in wanted if name in there}
         known = {name: index for name, index in found.items() if index is not None}
         unsure = [name for name in wanted if name not in known]
         return known | {name: linkdump.index_of(answer) for name, answer in self._ask(unsure).items()}
 
     def passes(self, port: str, bridge: str) -> bool:
-        """Tell whether a bridge's port takes frames and the bridge sends them; True where there is no such port.
+        """Return whether a bridge and its port are ready to forward frames; True if there is no such port.
 
-        The kernel acts on a new carrier by a work queue (net/core/link_watch.c), and drops everything before. Since
-        6.8 asking for a device does that work first (rtnl_getlink). Raises KernelError."""
+        The kernel handles a new carrier in a work queue (net/core/link_watch.c), and drops all frames until
+        then. Since Linux 6.8, looking up a device runs that work first (rtnl_getlink). Raises KernelError.
+        """
         found = self._get([port, bridge])
         as_port = found[port].port if port in found else None
         if as_port is None:
             return True
         if not found[port].flags & linkdump.IFF_LOWER_UP:
-            return False  # until that work is done, a new port counts as forwarding even without a carrier
+            return False  # until that work has run, a new port claims to forward even without a carrier
         state = linkdump.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
 
     def ensure(
         self, links: Sequence[Link], peers: Mapping[str, PeerSpec] | None = None
     ) -> list[KernelError | None]:
-        """Make each device or adjust the existing one. ``peers``: the other ends of endpoints' pairs that may be
-        made, by the host end's name. Returns for each why it failed, or None; a device that could not be completed
-        is deleted."""
+        """Create each device or adjust the existing one, and return each one's error or None.
+
+        ``peers`` describes the container ends of veth pairs that may be created, keyed by the host end's
+        name. A new device that cannot be fully configured is deleted.
+        """
         outcome: list[KernelError | None] = [None] * len(links)
         bridges = [i for i, link in enumerate(links) if link.master is None and not link.peer]
         ports = [i for i, link in enumerate(links) if link.master is not None]
@@ -81,7 +94,7 @@ class Links:
         return outcome
 
     def delete(self, wanted: Sequence[str]) -> list[KernelError | None]:
-        """Delete devices; one that is gone is a success, one without our mark is refused."""
+        """Delete devices. A missing device counts as success, and one without our mark is refused."""
         found = self._get(wanted)
         outcome: list[KernelError | None] = [None] * len(wanted)
         turn: list[int] = []
@@ -104,12 +117,13 @@ class Links:
         return outcome
 
     def _delete_numbered(self, indices: Sequence[int]) -> list[KernelError | None]:
-        """Delete devices by ifindex, several at once; if that is refused one by one, to learn why."""
+        """Delete devices by ifindex in groups. If a group fails, retry one by one to get each error."""
         answers: list[KernelError | None] = []
         for start in range(0, len(indices), LINKS_DELETED_TOGETHER):
             some = indices[start : start + LINKS_DELETED_TOGETHER]
             if len(some) > 1:
-                group = secrets.randbits(31) | 1 << 30  # drawn each time: whoever else is in it would go too
+                # Random, because any other device in the group would be deleted too.
+                group = secrets.randbits(31) | 1 << 30
                 member = linkwrite.in_group(group)
                 together = [linkwrite.change(member, index) for index in some]
                 together.append(linkwrite.change(member, kind=linkdump.RTM_DELLINK))
@@ -122,7 +136,7 @@ class Links:
         return answers
 
     def rename(self, old: str, new: str) -> KernelError | None:
-        """Give a device another name; all that is on it stays. Kernels before 6.2 rename only what is down."""
+        """Rename a device, keeping its addresses and entries. Before Linux 6.2 it must briefly go down."""
         found = self._get([old, new])
         if old not in found:
             return _gone(old)
@@ -146,11 +160,11 @@ class Links:
         outcome: list[KernelError | None],
         peers: Mapping[str, PeerSpec],
     ) -> None:
-        """Do one send's worth of ``ensure``; links[n] reports to outcome[places[n]]."""
+        """Run one phase of ``ensure``. The result for links[n] is stored in outcome[places[n]]."""
         found = self._get([link.name for link in links] + [link.parent for link in links if link.parent])
         masters = {name: self._netlink.index_of(name) for name in {link.master for link in links} if name}
         messages: list[bytes] = []
-        spans: list[tuple[int, Link, int, bool]] = []  # outcome, link, first message, whether it is new
+        spans: list[tuple[int, Link, int, bool]] = []  # place in outcome, link, first message, is new
         for place, link in zip(places, links, strict=True):
             seen = found.get(link.name)
             master = masters.get(link.master or "")
@@ -187,7 +201,7 @@ class Links:
                 continue
             error = self._made(link.name, answers[first:end])
             if error is not None and link.vxlan is not None and error.errno in _UNKNOWN_ATTRIBUTE:
-                # A kernel before 5.1 may refuse the DF setting; its routes' path MTU then does the job.
+                # Linux before 5.1 may refuse the DF setting. The routes' path MTU then does the job.
                 index = masters.get(link.master or "") or 0
                 again = linkwrite.create(link, index, inet6=self._inet6, df=False)
                 error = self._made(link.name, self._netlink.transact(again))
@@ -206,7 +220,7 @@ class Links:
         return linkwrite.create(link, master, inet6=self._inet6, parent=parent)
 
     def _made(self, name: str, answers: Sequence[KernelError | None]) -> KernelError | None:
-        """Return why one of the three steps was refused, if so, and delete the device then."""
+        """If one of a new device's three steps failed, delete the device and return the error."""
         refused = next((answer for answer in answers if answer is not None), None)
         if refused is None:
             return None
@@ -218,7 +232,7 @@ class Links:
         return {name: linkdump.parse(answer, 0, len(answer)) for name, answer in self._ask(wanted).items()}
 
     def _ask(self, wanted: Sequence[str]) -> dict[str, bytes]:
-        """Ask for devices by name; return the answers of those that exist."""
+        """Look up devices by name, and return the raw answers for those that exist."""
         distinct = list(dict.fromkeys(wanted))
         found: dict[str, bytes] = {}
         for name, answer in zip(
@@ -232,8 +246,11 @@ class Links:
 
 
 def _sends(messages: Sequence[bytes], ends: Sequence[int]) -> Iterator[Sequence[bytes]]:
-    """Cut requests into sends, without separating a device's (``ends``: where each device's end). The kernel
-    completes a send even if we are killed, so no device stays without its mark."""
+    """Split requests into sends, keeping each device's requests together.
+
+    ``ends`` holds the index at which each device's requests end. The kernel completes a send even if we are
+    killed, so no device is left without its mark.
+    """
     start = whole = size = 0
     for end in ends:
         more = sum(map(len, messages[whole:end]))
@@ -245,8 +262,10 @@ def _sends(messages: Sequence[bytes], ends: Sequence[int]) -> Iterator[Sequence[
 
 
 def _objection(link: Link, seen: Seen | None, parent: int) -> KernelError | None:
-    """Say why the device can be neither made nor adjusted, if so. ``parent``: ifindex of the device that it is to
-    be on."""
+    """Return the reason why a device can be neither created nor adjusted, or None.
+
+    ``parent`` is the ifindex of the parent that it should have.
+    """
     if seen is None:
         made_here = link.kind != "veth" or (link.peer and link.master)
         return None if made_here else _gone(link.name)

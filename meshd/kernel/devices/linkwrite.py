@@ -1,14 +1,16 @@
-"""Packs the requests that make, adjust and delete a device.
+"""Packs the requests that create, adjust and delete a device.
 
-A device is made in three steps, since the kernel applies only some attributes while it creates one
-(net/core/rtnetlink.c, rtnl_newlink_create): *new* (name, kind, MAC, MTU, master), *settle* (alias, no IPv6 link-local
-address, port flags), *up*. Up comes last: a device that is up before it is told not to makes itself an address.
+The kernel applies only some attributes when it creates a device (net/core/rtnetlink.c, rtnl_newlink_create),
+so creation takes three steps: *new* (name, kind, MAC, MTU, master), *settle* (alias, no IPv6 link-local
+address, port flags) and *up*. *Up* comes last, because the device would otherwise generate a link-local
+address before that is disabled.
 
-A device with an MTU below 1,280 has no IPv6 (net/ipv6/addrconf.c, addrconf_notify), and the kernel refuses IPv6
-settings.
+A device with an MTU below 1,280 has no IPv6 (net/ipv6/addrconf.c, addrconf_notify), and the kernel refuses
+IPv6 settings for it.
 
-What each endpoint needs is packed by hand: 8 us a message, where pyroute2 takes 150-200. What a network needs once goes
-through pyroute2."""
+Requests that are sent for every endpoint are packed by hand, which takes 8 us against pyroute2's 150-200.
+Requests that are sent once per network use pyroute2.
+"""
 
 import functools
 import ipaddress
@@ -23,7 +25,7 @@ from meshd.kernel.netlink.codec import link_message
 from meshd.plan import names
 from meshd.plan.objects import Link, Port, Vxlan
 
-VXLAN_TTL = 64  # of the outer packet, whatever ip_default_ttl says
+VXLAN_TTL = 64  # of the outer packet, regardless of ip_default_ttl
 
 ADDR_GEN_MODE_NONE, IFLA_INET6_ADDR_GEN_MODE = 1, 8
 IFLA_NET_NS_PID, IFLA_GROUP, VETH_INFO_PEER = 19, 27, 1
@@ -41,8 +43,11 @@ NO_LINK_LOCAL = frames.attribute(
 
 
 def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int = 0) -> list[bytes]:
-    """Pack the three steps. ``master``: ifindex or 0; ``inet6``: the kernel has IPv6; ``df``: set the outer
-    don't-fragment bit; ``parent``: ifindex of a macvlan's parent."""
+    """Pack the three steps that create a device.
+
+    ``master`` is its bridge's ifindex or 0, and ``parent`` is the ifindex of a macvlan's parent. ``inet6``
+    says whether the kernel has IPv6. ``df`` sets the don't-fragment bit on VXLAN packets.
+    """
     messages = [_new(link, master, _data(link, df), parent), *_settle(link, 0, inet6)]
     return [*messages, localnet(link.name, on=True)] if link.localnet else messages
 
@@ -50,8 +55,10 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
 def create_pair(
     link: Link, master: int, peer: str, peer_mac: bytes, peer_mtu: int, pid: int = 0, *, inet6: bool
 ) -> list[bytes]:
-    """Pack the three steps for one end of a veth pair; the first also makes the other end, which stays down.
-    ``pid``: a process in whose namespace that is made, in a tenth of the time that moving it takes."""
+    """Pack the three steps for one end of a veth pair. The first also creates the peer, which stays down.
+
+    With ``pid``, the peer is created in that process's namespace, which is ten times as fast as moving it.
+    """
     other = named(peer) + sized(peer_mtu)
     if pid:
         other += frames.attribute(IFLA_NET_NS_PID, _U32.pack(pid))
@@ -72,8 +79,11 @@ def new_device(
     master: int = 0,
     parent: int = 0,
 ) -> bytes:
-    """Pack the request for a new device. ``data``: its kind's own attributes; ``mtu`` 0, ``mac`` None: the kernel's
-    choice; ``master``, ``parent``: ifindexes, 0 for none."""
+    """Pack the request that creates a device.
+
+    ``data`` holds the attributes specific to ``kind``. With ``mtu`` 0 or ``mac`` None, the kernel chooses the
+    value. ``master`` and ``parent`` are ifindexes, or 0 for none.
+    """
     info = frames.attribute(linkdump.IFLA_INFO_KIND, kind.encode() + b"\0")
     info += frames.attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
     more = frames.attribute(linkdump.IFLA_LINK, _U32.pack(parent)) if parent else b""
@@ -85,7 +95,10 @@ def new_device(
 
 
 def adjust(link: Link, seen: linkdump.Seen, master: int, *, inet6: bool) -> list[bytes]:
-    """Pack what makes an existing device as ``link``. The master comes first, since port flags go to the bridge."""
+    """Pack the requests that make an existing device match ``link``.
+
+    The master is set first, because port flags are handled by the bridge.
+    """
     first = b""
     if seen.master != master:
         first += frames.attribute(linkdump.IFLA_MASTER, _U32.pack(master))
@@ -99,7 +112,7 @@ def adjust(link: Link, seen: linkdump.Seen, master: int, *, inet6: bool) -> list
         )
     messages = [change(first, seen.ifindex)] if first else []
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
-        # A larger MTU brings IPv6 back. The device is down meanwhile, or it would get a link-local address.
+        # A larger MTU re-enables IPv6. Set the device down first, or it would get a link-local address.
         messages.append(change(sized(link.mtu), seen.ifindex, up=False))
     messages += _settle(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
     have = linkdump.to_link(seen, None)
@@ -109,7 +122,7 @@ def adjust(link: Link, seen: linkdump.Seen, master: int, *, inet6: bool) -> list
 
 
 def localnet(name: str, *, on: bool) -> bytes:
-    """Encode whether packets from 127.0.0.0/8 may be routed to a device: the knob route_localnet."""
+    """Pack a request that sets route_localnet, which allows routing from 127.0.0.0/8 to a device."""
     return _inet(name, {linkdump.IPV4_DEVCONF_ROUTE_LOCALNET: on})
 
 
@@ -121,15 +134,20 @@ def change(
     kind: int = linkdump.RTM_NEWLINK,
     flags: int = 0,
 ) -> bytes:
-    """Pack a request about the device ``index`` or, if 0, the one named in ``attributes``. ``up``: None leaves it
-    as it is."""
+    """Pack a request for the ifindex ``index`` or, if that is 0, for the device named in ``attributes``.
+
+    If ``up`` is None, that flag is left unchanged.
+    """
     head = linkdump.IFINFOMSG.pack(0, 0, index, int(up or False), int(up is not None))
     return frames.request(kind, flags, head + attributes)
 
 
 def in_group(group: int) -> bytes:
-    """Encode a group of devices. To delete one by one request the kernel waits only once until nobody uses its devices,
-    which is what takes so long."""
+    """Encode a device group.
+
+    Deleting a device is slow because the kernel waits until it is no longer in use. When one request deletes
+    a whole group, the kernel waits only once.
+    """
     return frames.attribute(IFLA_GROUP, _U32.pack(group))
 
 
@@ -144,7 +162,7 @@ def sized(mtu: int) -> bytes:
 
 
 def marked(alias: str) -> bytes:
-    """Encode our mark."""
+    """Encode the alias that marks a device as ours."""
     return frames.attribute(linkdump.IFLA_IFALIAS, alias.encode() + b"\0")
 
 
@@ -152,8 +170,8 @@ def _new(link: Link, master: int, data: _Attrs, parent: int = 0) -> bytes:
     info: _Attrs = [("IFLA_INFO_KIND", link.kind)]
     if data:
         info.append(("IFLA_INFO_DATA", {"attrs": data}))
-    # A bridge follows its ports' MTU until its own is changed (net/bridge/br_if.c, br_mtu_auto_adjust). So it is made
-    # a byte off and then corrected, without crossing the limit below which there is no IPv6.
+    # A bridge follows its ports' MTU until its own is changed (net/bridge/br_if.c, br_mtu_auto_adjust). It is
+    # therefore created one byte off and then corrected, without dropping below IPv6's minimum MTU.
     mtu = link.mtu
     if link.kind == "bridge":
         mtu += 1 if mtu == MTU_MIN_V6 else -1
@@ -170,7 +188,7 @@ def _new(link: Link, master: int, data: _Attrs, parent: int = 0) -> bytes:
 
 
 def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
-    """Encode *settle* and *up*, for the device of that ifindex or, if 0, of that name."""
+    """Pack the steps *settle* and *up*. The device is identified by ``index`` or, if that is 0, by name."""
     name = b"" if index else named(link.name)
     inet6 = inet6 and (not link.mtu or link.mtu >= MTU_MIN_V6)
     more = (sized(link.mtu) if link.mtu else b"") + marked(link.alias) + (NO_LINK_LOCAL if inet6 else b"")
@@ -188,7 +206,7 @@ def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
 
 
 def _bridge(*, netfilter: bool) -> bytes:
-    """Pack a bridge's own settings. Without ``netfilter`` those flags are left as they are."""
+    """Pack a bridge's own settings. Without ``netfilter``, the netfilter flags are left unchanged."""
     data = frames.attribute(IFLA_BR_STP_STATE, bytes(4)) + frames.attribute(IFLA_BR_MCAST_SNOOPING, bytes(1))
     if netfilter:
         data += b"".join(frames.attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
@@ -216,7 +234,7 @@ def _data(link: Link, df: bool) -> _Attrs:
 
 
 def _local(vxlan: Vxlan) -> tuple[str, str]:
-    """Name the source address of the device's packets: all of a vxlan device that the kernel changes in place."""
+    """Return the attribute for the source address, the only VXLAN setting that we change in place."""
     name = "IFLA_VXLAN_LOCAL" if len(vxlan.local) == 4 else "IFLA_VXLAN_LOCAL6"
     return name, str(ipaddress.ip_address(vxlan.local))
 
@@ -246,7 +264,7 @@ def _vxlan(vxlan: Vxlan, df: bool) -> _Attrs:
 
 @functools.cache
 def _port(port: Port) -> bytes:
-    """Pack what a bridge is told of its port. There are few sorts of ports."""
+    """Pack a bridge port's flags. The result is cached, because there are few combinations."""
     flags = b"".join(
         frames.attribute(at, bytes([getattr(port, field)])) for field, at in linkdump.PORT_FLAGS.items()
     )

@@ -47,7 +47,8 @@ def assign_to_named(link: netlink.Netlink) -> None:
     for path in NAMED.glob("*"):
         with contextlib.suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             which = frames.attribute(NETNSA_FD, _S32.pack(file.fileno()))
-            link.transact([frames.request(RTM_NEWNSID, 0, _RTGENMSG + which + any_id)])  # may have one
+            # Fails harmlessly if it already has an id.
+            link.transact([frames.request(RTM_NEWNSID, 0, _RTGENMSG + which + any_id)])
 
 
 def _get(link: netlink.Netlink, which: bytes) -> int:

@@ -1,4 +1,4 @@
-"""Reads the device that is to carry macvlan or ipvlan endpoints. Whether it may, plan/host/parents.py decides."""
+"""Reads the parent interface of a macvlan or ipvlan network. plan/host/parents.py decides if it is usable."""
 
 import ipaddress
 import socket
@@ -17,8 +17,11 @@ IFF_PROMISC = 0x100
 
 
 def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
-    """Read a device. ``name`` None: that of the default route, IPv4 before IPv6, the least metric first. Raises
-    KernelError, and Unavailable where there is none."""
+    """Read the named device or, if ``name`` is None, the device of the default route.
+
+    IPv4 is preferred to IPv6, and then the lowest metric. Raises KernelError, or Unavailable if there is no
+    default route.
+    """
     devices = {seen.ifindex: seen for seen in linkdump.read(link)}
     if name is None:
         index = _default_device(link)
@@ -54,7 +57,7 @@ def _is_stable(address: addresses.Seen) -> bool:
 
 
 def _find(devices: Collection[linkdump.Seen], name: str) -> linkdump.Seen | None:
-    """Find a device by name or alternative name. ``eth0.10`` also finds VLAN 10 of eth0 under another name."""
+    """Find a device by name or alternative name. ``eth0.10`` finds VLAN 10 of eth0 under any name."""
     if found := linkdump.find(devices, name):
         return found
     vlan = vlan_of(name)
@@ -66,8 +69,11 @@ def _find(devices: Collection[linkdump.Seen], name: str) -> linkdump.Seen | None
 
 
 def _solicits(held: Sequence[addresses.Seen]) -> Literal["yes", "soon", "no"]:
-    """Tell whether the kernel can solicit on a device with these addresses. It needs a link-local one that is
-    known to be unique, and sends nothing without (net/ipv6/ndisc.c, ndisc_send_ns)."""
+    """Return whether the kernel can send neighbour solicitations from a device with these addresses.
+
+    It needs a link-local address that has passed duplicate address detection, and silently sends nothing
+    without one (net/ipv6/ndisc.c, ndisc_send_ns).
+    """
     flags = [one.flags for one in held if len(one.ip) == 16 and one.scope == addresses.SCOPE_LINK]
     if any(not each & addresses.IFA_F_UNSURE for each in flags):
         return "yes"

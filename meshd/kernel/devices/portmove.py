@@ -1,14 +1,19 @@
-"""Makes a network card a port of a bridge and takes it out again. What the host has on it moves along, in one batch.
+"""Adds a NIC to a bridge or removes it again, moving the host's addresses and routes along in one batch.
 
-Connections survive because every address is always on one of the two devices: it is put on the target before it is
-deleted from the source. The kernel completes a batch even if this process is killed. A port's addresses must move: the
-bridge takes all its frames, and IPv6 does not answer for a port's address.
+A port's addresses must move to the bridge, because the bridge receives all of the port's frames and IPv6 does
+not answer for a port's address. Connections survive because each address is added to the target before it is
+deleted from the source. The kernel completes a batch even if this process is killed.
 
-Two kernel work queues would cost packets. A bridge with its first carrier sends nothing until one has run, and an ARP
-request lost then is repeated after a second. So its queue length is set anew, which starts it at once
-(dev_qdisc_change_tx_queue_len, dev_activate), and it is told the known neighbours. The local route of an IPv6 address
-is also made by a work queue (addrconf_dad_work). So IPv6 addresses leave the source in a second batch, once those of
-the target work. With both, 24 moves lost no ping of 5 ms; on a busy machine a frame may still be lost."""
+Two kernel work queues would still cause packet loss:
+
+* A bridge that gets its first carrier sends nothing until a work queue has run, and an ARP request lost in
+  that time is repeated only after a second. Changing the bridge's txqueuelen activates it at once
+  (dev_qdisc_change_tx_queue_len, dev_activate). The known neighbours are also copied to it.
+* The local route of an IPv6 address is created by a work queue (addrconf_dad_work). IPv6 addresses are
+  therefore deleted from the source in a second batch, once they work on the target.
+
+With both measures, 24 moves lost no ping at intervals of 5 ms. A busy machine may still lose a frame.
+"""
 
 import errno
 import time
@@ -23,24 +28,28 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.codec import link_message
 from meshd.model import text_first
 
-BRIDGE_V6_SETTLE_S = 0.2  # a v6 address works once a work queue of the kernel has run: 1-2 ms here
+BRIDGE_V6_SETTLE_S = 0.2  # longest wait for the work queue that activates an IPv6 address; measured: 1-2 ms
 BRIDGE_V6_SETTLE_STEP_S = 0.001
 
 _THERE = (errno.EEXIST,)
 _AWAY = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV)
-_ANY = (*range(1, 134),)  # errnos of Linux: of no consequence
-_NAMED_MAX = 4  # things named in one error
+_ANY = (*range(1, 134),)  # every Linux errno, for steps whose failure is harmless
+_NAMED_MAX = 4  # the most configuration items listed in one error
 
 _Step = tuple[bytes, tuple[int, ...], str]
-"""A message, the errors that mean that there is nothing to do, and how people call it."""
+"""A request, the errnos that mean that there was nothing to do, and a description for error messages."""
 
 
 def join(
     link: netlink.Netlink, card: Device, bridge: Device, mac: bytes, lost: Sequence[Thing] = (), *, queue: int
 ) -> list[Thing]:
-    """Make a card a port of a bridge that gets ``mac``, and move what is on it; return what that was. ``queue``:
-    the bridge's txqueuelen. ``lost``: what went with a bridge that somebody deleted and is put back. Raises
-    KernelError with everything as it was, or else saying what is not."""
+    """Add a NIC to a bridge, move its configuration to the bridge, and return that configuration.
+
+    The bridge gets the address ``mac``. ``queue`` is the bridge's txqueuelen. ``lost`` is configuration to
+    restore, which disappeared when another program deleted the bridge.
+
+    On failure, rolls the change back and raises KernelError, which names anything that could not be restored.
+    """
     before = configuration.read(link, card.number)
     on_bridge = configuration.read(link, bridge.number)
     there = {configuration.key(thing) for thing in [*before, *on_bridge]}
@@ -86,9 +95,14 @@ def leave(
     lost: Sequence[Thing] = (),
     source: Device | None = None,
 ) -> list[KernelError]:
-    """Take a card out of a bridge, which gets ``mac``. The card gets ``moving``, its part of what the bridge has,
-    and ``lost``, what it had and is nowhere now, as read when it was ``source``. ``bridge`` None: it is gone.
-    Returns what the kernel refused; all else is done. Raises KernelError where nothing can be asked."""
+    """Remove a NIC from a bridge, and return the errors of any refused steps. All other steps are done.
+
+    The NIC gets ``moving``, its share of the bridge's configuration. It also gets ``lost``: configuration
+    that was read from it when it was the device ``source``, and that neither device has now. The bridge gets
+    the address ``mac``; ``bridge`` is None if it no longer exists.
+
+    Raises KernelError if the kernel cannot be queried at all.
+    """
     away = _link(card, f"{card.name} on its own", [("IFLA_MASTER", 0)])
     put_back = _puts(lost, source or card, card)
     if bridge is None:
@@ -107,20 +121,22 @@ def leave(
 
 
 def _start(bridge: Device, queue: int) -> list[_Step]:
-    """Make a bridge send at once. Its queue has the same length afterwards."""
+    """Return steps that activate a bridge at once, by changing its txqueuelen and changing it back."""
     lengths = (queue + 1, queue)
     return [_link(bridge, f"{bridge.name}'s queue", [("IFLA_TXQLEN", length)]) for length in lengths]
 
 
 def _warm(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
-    """Tell ``target`` the neighbours known on ``source``, as far as the batch has room."""
+    """Return steps that copy learned neighbours from ``source`` to ``target``, as many as fit the batch."""
     known = configuration.neighbours(link, source.number)[: max(0, config.NETLINK_BATCH - used)]
     return [(message, _ANY, "neighbours") for message in configuration.put(known, source, target)]
 
 
 def _wait_for(link: netlink.Netlink, things: Sequence[Thing], device: Device) -> None:
-    """Wait until IPv6 addresses work on a device, for BRIDGE_V6_SETTLE_S at most. If they do not, only a packet is
-    lost."""
+    """Wait up to BRIDGE_V6_SETTLE_S for IPv6 addresses to work on a device.
+
+    A time-out is not an error: at worst a packet is lost.
+    """
     wanted = {configuration.address_of(thing) for thing in things}
     until = time.monotonic() + BRIDGE_V6_SETTLE_S
     while wanted - configuration.local_v6(link, device.number) and time.monotonic() < until:
@@ -128,7 +144,7 @@ def _wait_for(link: netlink.Netlink, things: Sequence[Thing], device: Device) ->
 
 
 def fits(things: Iterable[Thing]) -> bool:
-    """Tell whether a move is one batch: as many messages to put as to take away, and the links."""
+    """Return whether a move fits one batch: an add and a delete for each item, plus the link changes."""
     count, size = 0, 0
     for thing in things:
         count += 2
@@ -177,14 +193,15 @@ def _undone(
     now: Sequence[Thing],
     problems: Sequence[KernelError],
 ) -> KernelError:
-    """Say why a move failed, and whether all is as before."""
+    """Build the error for a failed move, saying whether the rollback restored everything."""
     have = {configuration.key(thing) for thing in now}
     missing = [thing for thing in before if configuration.key(thing) not in have]
     if missing or problems:
         told = _told(missing) if missing else problems[0].what
         return KernelError(
             f"{card.name} could not become a port ({why.what}), and lacks {told} now",
-            "set it up anew as this host's own network configuration does, e.g. ifup or networkctl reconfigure",
+            "set it up anew as this host's own network configuration does, "
+            "e.g. ifup or networkctl reconfigure",
             errno=why.errno,
         )
     return KernelError(f"{card.name} could not become a port: {why.what}; all is as it was", errno=why.errno)

@@ -7,16 +7,16 @@ import struct
 
 from meshd.kernel.netlink import frames
 
-SHAPING_BURST_S = 0.01  # of a rate limit without a burst: so much of the rate may leave at once
-SHAPING_LATENCY_S = 0.025  # what waits longer under a rate limit is dropped
+SHAPING_BURST_S = 0.01  # the default burst is this many seconds' worth of the rate
+SHAPING_LATENCY_S = 0.025  # packets that would queue for longer are dropped
 
 RTM_NEWQDISC, TC_H_ROOT = 36, 0xFFFFFFFF
 TCA_KIND, TCA_OPTIONS = 1, 2
 TCA_TBF_PARMS, TCA_TBF_RATE64, TCA_TBF_BURST = 1, 4, 6
 LINKLAYER_ETHERNET = 1
 INDEX_AT = frames.HEADER_BYTES + 4
-"""Where the interface's number goes."""
-MTU_BYTES = 65535  # a packet larger than the bucket would never leave; GSO makes them this large
+"""The offset at which the caller inserts the ifindex."""
+MTU_BYTES = 65535  # the minimum burst: GSO packets are this large, and one above the burst is never sent
 U32_MAX = 2**32 - 1
 
 _TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info
@@ -25,8 +25,10 @@ _QOPT = struct.Struct("=12s12sIII")  # rate, peak rate, limit (bytes), buffer, m
 
 
 def limit(bits_per_second: int, burst_bits: int) -> bytes:
-    """Pack the limit of what a device sends, in place of an existing one. ``burst_bits`` 0: SHAPING_BURST_S of the
-    rate. The burst holds at least one packet."""
+    """Pack a request that limits a device's transmit rate, replacing any existing limit.
+
+    If ``burst_bits`` is 0, the burst is SHAPING_BURST_S of the rate. It always holds at least one packet.
+    """
     rate = max(1, bits_per_second // 8)
     burst = min(max(burst_bits // 8 or int(rate * SHAPING_BURST_S), MTU_BYTES), U32_MAX)
     queue = min(int(rate * SHAPING_LATENCY_S) + burst, U32_MAX)

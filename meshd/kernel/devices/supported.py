@@ -1,4 +1,4 @@
-"""Which kinds of devices this kernel can make."""
+"""Detects which kinds of devices this kernel supports."""
 
 import errno
 
@@ -12,15 +12,18 @@ KINDS = {
     "vlan": "macvlan and ipvlan networks on a VLAN (8021q)",
     "wireguard": "encrypted networks by the kernel",
 }
-"""Kind -> what needs it."""
+"""Maps each device kind to the feature that needs it."""
 
 IMPOSSIBLE_MTU = 2**32 - 1
-"""Refused for every kind, but only after the kernel has looked for the kind, and loaded its module
-(net/core/rtnetlink.c, rtnl_newlink, rtnl_create_link). So nothing is ever made."""
+"""An MTU that is invalid for every kind, so the probe never creates a device.
+
+The kernel checks it only after looking up the kind and loading its module (net/core/rtnetlink.c,
+rtnl_newlink, rtnl_create_link).
+"""
 
 
 def lacking(netlink: Netlink) -> dict[str, str]:
-    """Return the kinds that this kernel does not know, and what needs each. Raises KernelError."""
+    """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""
     asked = [new_device("mtasked", kind, b"", mtu=IMPOSSIBLE_MTU) for kind in KINDS]
     errors = netlink.transact(asked)
     unknown = [error is not None and error.errno == errno.EOPNOTSUPP for error in errors]

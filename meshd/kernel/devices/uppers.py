@@ -3,8 +3,10 @@
 meshd checks for them before the two changes that would silently harm them: deleting an interface deletes its
 upper devices, and creating an ipvlan switches all ipvlans of that parent to the new one's mode.
 
-The kernel lists no upper devices across namespaces, so they are searched for. A namespace may be out of
-sight, so a trial request also checks whether the interface carries any macvlan or ipvlan."""
+The kernel does not list upper devices across namespaces, so each namespace is searched. Some namespaces may
+be invisible to the daemon, so a trial request also checks whether the interface carries any macvlan or
+ipvlan.
+"""
 
 import errno
 import secrets
@@ -61,7 +63,8 @@ def dependent(link: netlink.Netlink, index: int) -> Upper | None:
     if found := next(visible(link, index), None):
         return found
     name = f"mt{secrets.token_hex(4)}"
-    create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)  # must be alone
+    # Passthru fails if the parent carries any other macvlan or ipvlan.
+    create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)
     error, _ = link.transact([create, linkwrite.change(linkwrite.named(name), kind=linkdump.RTM_DELLINK)])
     kind = {errno.EINVAL: "macvlan", errno.EBUSY: "ipvlan"}.get(error.errno if error else 0)
     return Upper(kind) if kind else None

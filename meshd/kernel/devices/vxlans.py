@@ -1,7 +1,9 @@
-"""Finds VXLAN devices that are not ours and whose VNI or UDP port is in our way.
+"""Finds other programs' VXLAN devices, whose VNI or UDP port may conflict with ours.
 
-The kernel has one device for each (VNI, port, address family), and one socket for each port and family, which devices
-share only if its settings agree (drivers/net/vxlan, vxlan_config_validate, vxlan_sock_add)."""
+The kernel allows one device for each (VNI, port, address family). It has one socket for each port and family,
+which devices can share only if their settings agree (drivers/net/vxlan, vxlan_config_validate,
+vxlan_sock_add).
+"""
 
 from typing import NamedTuple
 
@@ -14,25 +16,30 @@ IFLA_VXLAN_COLLECT_METADATA = 25
 
 
 class ForeignVxlan(NamedTuple):
-    """``external``: takes every VNI of its port. ``family``: 4 or 6; 0 where it has both."""
+    """A VXLAN device that does not belong to this cluster."""
 
     name: str
     vni: int
     port: int
+    # 4 or 6, or 0 for both.
     family: int
+    # True if the device receives every VNI on its port.
     external: bool
 
     def has_port(self, port: int, family: int) -> bool:
-        """Tell whether it is on that UDP port, in that family."""
+        """Return whether the device uses this UDP port in this address family."""
         return self.port == port and self.family in (0, family)
 
 
 def foreign(link: netlink.Netlink, mark: str) -> list[ForeignVxlan]:
-    """List them by name. ``mark``: names.cluster_mark; another cluster's devices are foreign. Raises KernelError."""
+    """Return the foreign VXLAN devices, sorted by name. Raises KernelError.
+
+    ``mark`` is names.cluster_mark. Another cluster's devices count as foreign.
+    """
     found, ours = [], linkdump.alias_bytes(names.alias_head(mark))
     for chunk, start, end in linkdump.messages(link.dump(linkdump.dump_kind("vxlan"), settled=False)):
         if chunk.find(ours, start, end) >= 0:
-            continue  # most are, and to read one takes 15 us
+            continue  # most devices are ours, and parsing one takes 15 us
         seen = linkdump.parse(chunk, start, end)
         if seen.kind != "vxlan" or names.alias_network(seen.alias, mark) is not None:
             continue

@@ -1,1 +1,1 @@
-"""nftables, other firewalls, and remembered connections."""
+"""Our nftables tables, other programs' firewalls, and connection tracking."""

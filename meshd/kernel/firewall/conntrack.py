@@ -1,10 +1,13 @@
-"""Finds and deletes connections that the kernel tracks, by ctnetlink. Which are outdated, plan/changes/tracked.py
-decides.
+"""Finds and deletes conntrack entries through ctnetlink. plan/changes/tracked.py decides which are stale.
 
-All are dumped at once, and buffers without the bytes in question are not read. Where there are many connections, dumps
-are filtered (Linux 5.8; older kernels answer with everything). The filter is never given an IPv6 address, which the
-kernel takes for its opposite (ctnetlink_filter_match_tuple() compares with !ipv6_addr_cmp()). Connections are deleted
-by original tuple and id, so that one which took another's place stays. Layouts: linux/netfilter/nfnetlink_conntrack.h."""
+Normally the whole table is dumped, and only buffers that contain a relevant address or port are parsed. If
+there are many connections, the kernel filters the dumps (Linux 5.8; older kernels return everything). The
+filter is never given an IPv6 address, because the kernel inverts that match (ctnetlink_filter_match_tuple()
+compares with !ipv6_addr_cmp()).
+
+Entries are deleted by original tuple and id, so a newer connection with the same tuple is not affected.
+Layouts: linux/netfilter/nfnetlink_conntrack.h.
+"""
 
 import errno
 import struct
@@ -16,8 +19,8 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
 from meshd.plan.changes.tracked import Doubt, Published, Tracked, is_stale
 
-CONNTRACK_FILTERS_MAX = 8  # dumps with a filter; each walks the whole table, 9 ms at 262,144 buckets
-CONNTRACK_ALL_MAX = 10_000  # up to so many connections one dump of all is cheaper: 2 us each
+CONNTRACK_FILTERS_MAX = 8  # the most filtered dumps; each walks the whole table, 9 ms at 262,144 buckets
+CONNTRACK_ALL_MAX = 10_000  # up to this many connections, one unfiltered dump is cheaper: 2 us each
 
 SUBSYSTEM = 1  # NFNL_SUBSYS_CTNETLINK
 IPCTNL_MSG_CT_NEW, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET_STATS = 0, 1, 2, 5
@@ -29,9 +32,9 @@ CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
 CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS = 1, 2
 FILTER_SRC, FILTER_DST, FILTER_PROTOCOL, FILTER_DST_PORT = 1 << 0, 1 << 1, 1 << 3, 1 << 5
 NEAR_BYTES = {4: 3, 16: 8}
-"""By how many bytes, of an address of that length, neighbours are found together."""
+"""Maps an address's length to the number of leading bytes that one search for nearby addresses uses."""
 MARKS_MAX, ANYTHING = 64, (b"",)
-"""So many marks are looked for in each buffer; where there are more, to read all that is in it is faster."""
+"""The most byte strings to search each buffer for. With more, parsing the whole buffer is faster."""
 AF_INET, AF_INET6 = 2, 10
 
 _NFGENMSG = struct.Struct("=BBH")
@@ -41,15 +44,16 @@ _ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
 
 
 class _Entry(NamedTuple):
-    """A connection, and what names it in a request to delete it."""
+    """A conntrack entry."""
 
     tracked: Tracked
     family: int
+    # The attributes that identify it in a delete request.
     name: bytes
 
 
 class Conntrack:
-    """The connections of one namespace. Blocking; one thread at a time."""
+    """The conntrack table of one namespace. Methods block; use one thread at a time."""
 
     def __init__(self) -> None:
         self._netlink: netlink.Netlink | None = None
@@ -60,8 +64,11 @@ class Conntrack:
             self._netlink.close()
 
     def forget(self, changed: Doubt, local: Callable[[], Set[bytes]]) -> int:
-        """Delete the connections that ``changed`` has outdated; return how many. ``local``: gives this host's
-        addresses, if they matter. Does nothing on a kernel without ctnetlink. Raises KernelError."""
+        """Delete the connections that ``changed`` has made stale, and return how many there were.
+
+        ``local`` returns this host's addresses, and is called only if they are needed. Does nothing on a
+        kernel without ctnetlink. Raises KernelError.
+        """
         if changed == Doubt():
             return 0
         count = self._count()
@@ -95,7 +102,7 @@ class Conntrack:
         return self._netlink
 
     def _count(self) -> int | None:
-        """Return how many connections there are in this namespace, None where the kernel does not say."""
+        """Return the number of connections in this namespace, or None if the kernel does not report it."""
         (answer,) = self._socket().get([_request(IPCTNL_MSG_CT_GET_STATS, 0, b"")])
         if isinstance(answer, KernelError):
             return None
@@ -103,7 +110,7 @@ class Conntrack:
         return None if said is None else int.from_bytes(said, "big")
 
     def _dump(self, request: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
-        """Yield the connections of those buffers of a dump that contain one of ``marks``."""
+        """Run a dump, and yield the entries of each buffer that contains one of ``marks``."""
         try:
             chunks = self._socket().dump(request)
         except KernelError as error:
@@ -121,13 +128,13 @@ class Conntrack:
 
 
 def _requests(changed: Doubt, count: int | None) -> list[tuple[bytes, Collection[bytes]]]:
-    """Return dumps that together have all that may be outdated, and bytes to look for in each."""
+    """Return dump requests that cover all possibly stale entries, each with the bytes to search for."""
     v4 = sorted(ip for ip in changed.given_up if len(ip) == 4)
     v6 = sorted(changed.given_up - set(v4))
     filters = len(changed.published) + 2 * len(v4) + bool(v6)
     few = count is not None and count <= CONNTRACK_ALL_MAX
     if changed.bare or few or filters > CONNTRACK_FILTERS_MAX:
-        near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.bare}  # thousands of them are in few networks
+        near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.bare}  # thousands of addresses share few prefixes
         marks = {*changed.given_up, *near, *map(_dport, changed.published)}
         return [(_request(IPCTNL_MSG_CT_GET, 0, b""), marks if len(marks) <= MARKS_MAX else ANYTHING)]
     asked: list[tuple[bytes, Collection[bytes]]] = [(_to(one), (_dport(one),)) for one in changed.published]
@@ -160,7 +167,7 @@ def _to(one: Published) -> bytes:
 
 
 def _filtered(family: int, which: int, tuple_: bytes, flags: int) -> bytes:
-    """Ask for connections whose original or reply tuple is so, in what ``flags`` name."""
+    """Pack a dump request for entries whose original or reply tuple matches in the fields ``flags``."""
     of = CTA_FILTER_ORIG_FLAGS if which == CTA_TUPLE_ORIG else CTA_FILTER_REPLY_FLAGS
     body = nested(which, tuple_) + nested(CTA_FILTER, attribute(of, _FLAGS.pack(flags)))
     return _request(IPCTNL_MSG_CT_GET, family, body)
@@ -171,7 +178,7 @@ def _request(kind: int, family: int, body: bytes) -> bytes:
 
 
 def _entry(chunk: bytes, start: int, end: int) -> _Entry | None:
-    """Read a connection; None if it is not of IP. ICMP has ports 0."""
+    """Parse a conntrack entry, or return None if it is not IP. ICMP entries get port 0."""
     family = chunk[start + frames.HEADER_BYTES]
     said = attributes(chunk, start + _BODY_AT, end)
     original, reply = (said.get(which, b"") for which in (CTA_TUPLE_ORIG, CTA_TUPLE_REPLY))

@@ -33,7 +33,7 @@ def listing(echoes: Echoes, kind: str, *what: str) -> list[dict[str, Any]]:
 
 
 class Table:
-    """The rules of one table, read once."""
+    """The rules of another program's table. Each chain is read at most once."""
 
     def __init__(self, echoes: Echoes, family: str, name: str) -> None:
         self._echoes = echoes
@@ -47,7 +47,7 @@ class Table:
             self._complete = True
 
     def rules(self, chain: str) -> list[dict[str, Any]]:
-        """Return the rules of a chain; none if it has just been deleted or nft cannot name it."""
+        """Return the rules of a chain, or none if it has just been deleted or nft rejects its name."""
         if not self._complete and chain not in self.chains:
             self.chains[chain] = []
             with contextlib.suppress(KernelError):
@@ -73,7 +73,7 @@ class Sender(NamedTuple):
 
     bridge: str
     family: str  # ip or ip6
-    address: str = ""  # the gateway's, which stands for the subnet; "" where it is not known
+    address: str = ""  # the gateway's address, representing the subnet; "" if unknown
     outbound: bool = True  # whether they have a route out of their network
 
     def packet(self, **more: str) -> Packet:

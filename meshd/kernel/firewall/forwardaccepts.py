@@ -1,13 +1,16 @@
-"""Finds forward chains of other programs that would drop our bridges' packets, and puts our accepts there.
+"""Finds other programs' forward chains that would drop our bridges' packets, and adds accept rules to them.
 
-A chain is shut if it is a base chain of the forward hook (ip, ip6 or inet) whose policy is drop, or whose
-last rule drops or rejects the rest, as firewalld's does. An accept in our own tables cannot help: a drop
-in any chain of the hook is final. Docker's FORWARD asks DOCKER-USER first and leaves that to others, so
-the accepts go there if it exists. They are written as iptables-nft writes them: it shows a rule that it
-cannot read as one that accepts everything, and would restore it so. All other rules are only read.
+A chain is "shut" if it is a base chain on the forward hook (ip, ip6 or inet) and either its policy is drop or
+its last rule drops or rejects everything, as firewalld's does. An accept rule in our own tables cannot help,
+because a drop in any chain on the hook is final.
 
-A table that its program owns (firewalld since 2.2) accepts no rule from meshd. There the operator has to
-let containers out, so such a chain counts as shut only while its rules really drop their outbound packets."""
+Docker's FORWARD chain jumps to DOCKER-USER first and reserves that chain for other programs, so our rules go
+there if it exists. The rules have the form that iptables-nft writes: it shows a rule that it cannot parse as
+one that accepts everything, and would restore it as such. Other programs' rules are never changed.
+
+meshd cannot add rules to a table that its program owns (firewalld since 2.2). The operator has to allow
+containers' traffic there, so such a chain counts as shut only while it really drops their outbound packets.
+"""
 
 import errno
 import re
@@ -27,15 +30,18 @@ PURPOSE = "open_forward"
 COMMENT = f"{names.MARK}: {PURPOSE}"
 _SOMEBODYS = re.compile(rf"{names.MARK}(-\d+)?: {PURPOSE}")
 PLACES = tuple((way, f"{names.BRIDGE}*") for way in ("iifname", "oifname"))
-"""One accept each: packets from and to our bridges and the host's own devices on overlays."""
+"""The matches of our two accept rules: packets from and to our bridges and host devices on overlays."""
 _FORMER = tuple((way, "mx*") for way in ("iifname", "oifname"))
-"""Also ours, and to go: what named the host's own devices before they were called like the bridges."""
+"""The matches that earlier versions used for host devices, which had another prefix. They are removed."""
 OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can edit it"
 
 
 class ForwardAccepts:
-    """The forward chains of one namespace. ``generation``: the ruleset's, from Firewall. ``table``: the name of
-    our tables, which marks the accepts. Blocking."""
+    """Manages our accept rules in the forward chains of one namespace. Methods block.
+
+    ``generation`` returns the ruleset's generation (see Firewall). ``table`` is the name of our tables, which
+    marks our rules through their comment.
+    """
 
     def __init__(self, echoes: Echoes, generation: Callable[[], int | None], table: str) -> None:
         self._echoes = echoes
@@ -47,7 +53,7 @@ class ForwardAccepts:
         self._outranked = False  # whether firewalld drops containers' packets because of their source address
 
     def read(self) -> dict[ForwardChain, ForwardState]:
-        """Return the chains that are shut, and those where accepts of ours are. Raises KernelError."""
+        """Return the chains that are shut or that contain our accept rules. Raises KernelError."""
         generation = self._generation()
         if generation is None:
             return {}
@@ -57,7 +63,7 @@ class ForwardAccepts:
         return self._found | legacy.read()
 
     def open(self, chain: ForwardChain) -> None:
-        """Put them at the chain's head, in place of what is there of it. Raises KernelError."""
+        """Insert our accept rules at the head of a chain, replacing any old ones. Raises KernelError."""
         if by_hand := opened_by_hand(chain):
             raise KernelError(by_hand)
         self._write(
@@ -65,7 +71,7 @@ class ForwardAccepts:
         )
 
     def leave(self, chain: ForwardChain) -> None:
-        """Take our accepts out; a chain that is gone has none. Raises KernelError."""
+        """Remove our accept rules from a chain, if it still exists. Raises KernelError."""
         self._write(chain, [])
 
     def _write(self, chain: ForwardChain, rules: list[str]) -> None:
@@ -109,7 +115,7 @@ class ForwardAccepts:
                     self._outranked = verdict.rule is not None and verdicts.tests_source(verdict.rule)
                 continue
             if place in docker:
-                # Accepts from before Docker came, if any.
+                # Report any rules that we added before DOCKER-USER existed, so that they are removed.
                 found[base] = ForwardState(shut=False, accepts=self._accepts(rules))
                 base = ForwardChain(*place, DOCKER_USER)
                 rules = self._readable(base)
@@ -133,8 +139,11 @@ class ForwardAccepts:
         return f"let that program forward packets from {names.BRIDGE}*"
 
     def _readable(self, chain: ForwardChain) -> list[dict[str, Any]]:
-        """Return a chain's rules; none if it has gone, or if its name is a word of nft's language (``fwd``), which
-        its commands refuse. To open such a chain fails with an error."""
+        """Return a chain's rules, or none if nft cannot list them.
+
+        That happens if the chain is gone, or if its name is an nft keyword such as ``fwd``. Calling ``open``
+        on such a chain raises an error.
+        """
         try:
             return self._rules(chain)
         except KernelError:
@@ -144,8 +153,11 @@ class ForwardAccepts:
         return foreign.listing(self._echoes, "rule", "chain", chain.family, chain.table, chain.chain)
 
     def _place(self, rule: dict[str, Any]) -> tuple[str, str] | None:
-        """Return which of our accepts a rule is. iptables-restore loses comments, so the rule itself is compared
-        too. Another cluster's accepts differ by their comment."""
+        """Return the match of a rule if it is one of our accept rules, else None.
+
+        iptables-restore loses comments, so the rule itself is compared too. Another cluster's rules are
+        recognised by their comment.
+        """
         said = [part for part in rule.get("expr", ()) if "counter" not in part and not _is_comment(part)]
         comment = rule.get("comment", "")
         if len(said) != 2 or "accept" not in said[1] or said[0].get("match", {}).get("op") != "==":
@@ -160,7 +172,7 @@ class ForwardAccepts:
         return next((place for place in known if place == (way, match.get("right"))), None)
 
     def _accepts(self, rules: list[dict[str, Any]]) -> int:
-        """Count our accepts. The right number, but not one of each, counts as one more."""
+        """Count our accept rules. If the count is right but the set is wrong, add one to force a repair."""
         found = sorted(place for rule in rules if (place := self._place(rule)) is not None)
         return (
             FORWARD_ACCEPTS + 1 if len(found) == FORWARD_ACCEPTS and found != sorted(PLACES) else len(found)
@@ -168,5 +180,5 @@ class ForwardAccepts:
 
 
 def _is_comment(part: dict[str, Any]) -> bool:
-    """Tell whether a part of a rule is iptables' comment. An extension that nft does not name is taken for one."""
+    """Return whether an expression is iptables' comment match. An unnamed extension is assumed to be one."""
     return "xt" in part and (not isinstance(part["xt"], dict) or part["xt"].get("name") == "comment")

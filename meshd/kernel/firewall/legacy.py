@@ -1,9 +1,13 @@
-"""Reads forward chains of the older iptables (iptables-legacy), which nftables does not show. Nothing is written there:
-the kernel takes such a table only as a whole.
+"""Reads the filter table of iptables-legacy, which nftables does not show.
 
-Reading an unused table would load its module, and then every packet passes it. So a table is read only where its module
-is loaded. The list of tables would be exact, but only root may read it. A kernel without modules has all tables built
-in. Layouts: linux/netfilter/x_tables.h, linux/netfilter_ipv4/ip_tables.h, linux/netfilter_ipv6/ip6_tables.h."""
+meshd never writes that table, because the kernel only accepts it as a whole.
+
+Reading an unused table would load its module, after which every packet would traverse it. The table is
+therefore read only if it is in use. The kernel's list of tables answers that exactly, but only root may read
+it. The fallback is to check whether the module is loaded; a kernel without modules has all tables built in.
+
+Layouts: linux/netfilter/x_tables.h, linux/netfilter_ipv4/ip_tables.h, linux/netfilter_ipv6/ip6_tables.h.
+"""
 
 import ctypes
 import ipaddress
@@ -19,9 +23,9 @@ from meshd.plan.objects import ForwardChain, ForwardState
 
 TABLE, FORWARD, DOCKER_USER = "filter", "FORWARD", "DOCKER-USER"
 GET_INFO, GET_ENTRIES = 64, 65  # IPT_SO_GET_INFO, IPT_SO_GET_ENTRIES; IPv6's are the same
-EAGAIN_TRIES = 5  # the table was replaced between the two
+EAGAIN_TRIES = 5  # EAGAIN means that the table was replaced between the two calls
 NF_INET_LOCAL_IN, NF_INET_FORWARD = 1, 2
-DROP, ACCEPT, RETURN = -1, -2, -5  # verdicts of a standard target; others are where to jump to
+DROP, ACCEPT, RETURN = -1, -2, -5  # verdicts of the standard target; other values are jump offsets
 
 _INFO = struct.Struct("=32sI5I5III")
 _HEAD = struct.Struct("@32sI0Q")
@@ -32,43 +36,55 @@ _SILENT = {"comment"}
 
 
 class Family(NamedTuple):
-    """``addresses``: bytes of source, destination and their masks. ``flags``, ``offsets``: where flags and
-    _OFFSETS are. ``size``: of an entry without matches and target."""
+    """The names and entry layout of iptables-legacy for one address family."""
 
     command: str
     domain: int
     level: int
     names: str
     module: str
+    # The total size in bytes of the source, the destination and their masks.
     addresses: int
+    # The offset of the flags in an entry.
     flags: int
+    # The offset of the _OFFSETS fields in an entry.
     offsets: int
+    # The size of an entry without its matches and target.
     size: int
 
 
 FAMILIES = (
-    Family("iptables-legacy", socket.AF_INET, socket.IPPROTO_IP, "ip_tables_names", "iptable_filter", 16, 82, 88, 112),
-    Family("ip6tables-legacy", socket.AF_INET6, socket.IPPROTO_IPV6, "ip6_tables_names", "ip6table_filter", 64, 131, 140, 168),
+    Family(
+        "iptables-legacy", socket.AF_INET, socket.IPPROTO_IP, "ip_tables_names", "iptable_filter",
+        16, 82, 88, 112,
+    ),
+    Family(
+        "ip6tables-legacy", socket.AF_INET6, socket.IPPROTO_IPV6, "ip6_tables_names", "ip6table_filter",
+        64, 131, 140, 168,
+    ),
 )  # fmt: skip
 INTERFACE_BYTES = 16
 
 
 class Rule(NamedTuple):
-    """``target``: "" is the standard one, with a verdict. ``certain``: its only conditions are interfaces, whose
-    names begin with ``into`` and ``out`` (b"" any), and a destination. ``next``: offset of the next rule."""
+    """One iptables rule, reduced to the conditions that we can evaluate."""
 
+    # True if its only conditions are the interfaces and the destination.
     certain: bool
+    # The prefixes that the input and output interfaces' names must have; b"" matches any.
     into: bytes
     out: bytes
+    # The target's name, or "" for the standard target, which has a ``verdict``.
     target: str
     verdict: int
+    # The offset of the next rule.
     next: int
     destination: int
     destination_mask: int  # 0 for any destination
 
 
 def read() -> dict[ForwardChain, ForwardState]:
-    """Return the forward chains that drop what our bridges forward, by the command that changes them."""
+    """Return the forward chains that drop our bridges' packets, with the iptables command as family."""
     found = {}
     for family in FAMILIES:
         if _in_use(family) and (table := _table(family)) is not None:
@@ -99,7 +115,7 @@ def _in_use(family: Family) -> bool:
 
 
 def _table(family: Family, hook: int = NF_INET_FORWARD) -> tuple[dict[int, Rule], int] | None:
-    """Return the table's rules by their offset, and where the chain of a hook begins; None where it cannot be read."""
+    """Return the table's rules by offset, and the offset of a hook's chain; None if it cannot be read."""
     try:
         with socket.socket(family.domain, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
             for _ in range(EAGAIN_TRIES):
@@ -117,7 +133,7 @@ def _table(family: Family, hook: int = NF_INET_FORWARD) -> tuple[dict[int, Rule]
 
 
 def _ask(sock: socket.socket, level: int, option: int, said: bytes) -> bytes:
-    """Call getsockopt(2) with a filled buffer, which Python's own cannot."""
+    """Call getsockopt(2) with a pre-filled buffer, which Python's socket module cannot do."""
     buffer, length = ctypes.create_string_buffer(said, len(said)), ctypes.c_uint32(len(said))
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(length)):
@@ -127,7 +143,7 @@ def _ask(sock: socket.socket, level: int, option: int, said: bytes) -> bytes:
 
 
 def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
-    """Take a table's entries apart."""
+    """Parse a table's entries, and yield each rule with its offset."""
     at = 0
     while at + family.size <= len(entries):
         target_at, length = _OFFSETS.unpack_from(entries, at + family.offsets)
@@ -168,12 +184,15 @@ def _matches(entries: bytes, at: int, end: int) -> set[str]:
 
 
 def _extension(entries: bytes, at: int) -> tuple[str, int]:
-    """Return a target's name and verdict; for the beginning of a chain (ERROR) the chain's name."""
+    """Return a target's name and verdict. The ERROR target that starts a chain includes the chain's name."""
     length, name, _ = _EXTENSION.unpack_from(entries, at)
     text = name.split(b"\0")[0].decode(errors="replace")
     if text == "ERROR":
         return (
-            f"ERROR {entries[at + _EXTENSION.size : at + length].split(bytes(1))[0].decode(errors='replace')}",
+            (
+                "ERROR "
+                f"{entries[at + _EXTENSION.size : at + length].split(bytes(1))[0].decode(errors='replace')}"
+            ),
             0,
         )
     return text, _VERDICT.unpack_from(entries, at + _EXTENSION.size)[0] if not text else 0
@@ -184,8 +203,10 @@ def _chains(rules: dict[int, Rule]) -> set[str]:
 
 
 def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"") -> int:
-    """Return the verdict for a packet that one of our bridges sends (way 0) or gets (1), following only rules that
-    take it for certain. ``to``: its packed destination address, if that is known."""
+    """Return the verdict for a packet from (``way`` 0) or to (``way`` 1) one of our bridges.
+
+    Only rules that are certain to match are followed. ``to`` is the packed destination address, if known.
+    """
     while (rule := rules.get(at)) is not None:
         at = rule.next
         named, other = (rule.into, rule.out) if way == 0 else (rule.out, rule.into)

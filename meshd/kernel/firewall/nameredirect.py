@@ -27,7 +27,7 @@ from meshd.plan.objects import Addr
 from meshd.plan.ways import Rule
 
 SUFFIX = "_names"
-"""Ends the table's name. Earlier versions would mistake a table called meshd for their own."""
+"""The suffix of the table's name. Earlier versions would mistake a table called meshd for their own."""
 
 ALIVE_S = 6
 """Longer than a restart, and shorter than the total timeout of a container's resolver (glibc: 10 s)."""

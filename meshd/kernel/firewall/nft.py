@@ -1,9 +1,11 @@
-"""Our nftables tables. nft(8) makes them as a whole, netlink changes their elements.
+"""Manages our nftables tables: nft(8) creates them as a whole, and netlink changes their set elements.
 
-To recognise its rules, also after a restart, the daemon seals them: an empty chain's name holds a hash of the text and
-one of the listing that nft then gives. If the listing still fits, nobody changed the rules. Handles, counters and
-elements are left out of it; elements are compared one by one. All this is read only after somebody else has committed a
-change, which the ruleset's generation tells."""
+To recognise its rules, even after a restart, the daemon "seals" them. It adds an empty chain whose name holds
+two hashes: one of the ruleset text, and one of nft's listing of the result. As long as the listing has that
+hash, the rules are unchanged. The hash excludes handles, counters and elements; elements are compared
+individually. The tables are read again only when the ruleset's generation shows that another program has
+committed a change.
+"""
 
 import errno
 import hashlib
@@ -24,7 +26,7 @@ from meshd.plan.firewall import script
 __all__ = ["NFT_MSG_NEWGEN", "SUBSYSTEM", "UNKNOWN", "Firewall"]
 
 UNKNOWN = "# our tables, not as meshd set them"
-"""Stands for the text of tables that were changed, or set from a text that this process has not seen."""
+"""The text reported for tables that were modified, or created from a text that this process has not seen."""
 
 SUBSYSTEM = nftelements.SUBSYSTEM
 NFT_MSG_NEWTABLE, NFT_MSG_GETTABLE, NFT_MSG_NEWGEN, NFT_MSG_GETGEN = 0, 1, 15, 16
@@ -33,18 +35,23 @@ NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
 _NAMES = {number: name for name, number in nftelements.FAMILIES.items()}
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
 _FAST_PATH = "_fast"
-"""Suffix of a table that earlier versions leave behind when they are killed. It forwards packets past the
-bridge by stale interface indexes, so it is deleted when their rules are replaced."""
+"""The suffix of a table that earlier versions leave behind when they are killed.
+
+That table forwards packets past the bridge using stale ifindexes, so it is deleted when their rules are
+replaced.
+"""
 _NEVER_ASKED = (errno.EINVAL, errno.EOPNOTSUPP)  # no nf_tables in this kernel
 
 
 class Elsewhere(NamedTuple):
-    """A port of this host that another cluster's daemon publishes or uses for VXLAN. ``table``: its tables' name.
-    ``protocol``: IP's number. ``address``: packed, None for every one of ``families``."""
+    """A port on this host that another cluster's daemon publishes or uses for VXLAN."""
 
+    # The name of that cluster's tables.
     table: str
+    # The IP protocol number.
     protocol: int
     families: tuple[int, ...]
+    # The packed address, or None for all addresses of ``families``.
     address: bytes | None
     port: int
 
@@ -54,7 +61,10 @@ _PUBLISHED = (("publish4", 4), ("publish6", 6), ("everywhere4", 4), ("everywhere
 
 
 class Firewall:
-    """The tables named ``table`` of one namespace, in every family. Blocking; one thread at a time."""
+    """The tables named ``table`` in one namespace, in every family.
+
+    Methods block; use one thread at a time.
+    """
 
     def __init__(self, echoes: Echoes, table: str = names.MARK) -> None:
         self._echoes = echoes
@@ -63,7 +73,8 @@ class Firewall:
         self._netlink: netlink.Netlink | None = None
         self._text = ""
         self._elements: Elements = {}
-        self._generation: int | None = None  # at which text and elements were seen to be what the kernel has
+        # The ruleset generation at which _text and _elements were known to match the kernel.
+        self._generation: int | None = None
 
     def close(self) -> None:
         """Close the socket."""
@@ -71,9 +82,11 @@ class Firewall:
             self._netlink.close()
 
     def current(self, candidate: str = "") -> tuple[str, Elements]:
-        """Return the text that the tables were made from and their elements. The text is "" without tables, and
-        UNKNOWN if the rules were changed, or made neither by this process nor from ``candidate``. Raises
-        KernelError."""
+        """Return the text that the tables were created from, and their elements. Raises KernelError.
+
+        The text is "" if there are no tables. It is UNKNOWN if the rules were modified, or were created
+        neither by this process nor from ``candidate``.
+        """
         generation = self.generation()
         if generation is not None and generation == self._generation:
             return self._text, dict(self._elements)
@@ -87,12 +100,12 @@ class Firewall:
                 self._generation = None
                 return UNKNOWN, {}
             self._text, self._elements = texts[seal[0]], self.held()
-        # Text and elements fit together only if nobody committed meanwhile.
+        # The text and the elements are consistent only if nothing was committed while they were read.
         self._generation = generation if self.generation() == generation else None
         return self._text, dict(self._elements)
 
     def held(self) -> Elements:
-        """Return the elements of those of our sets that exist, whatever the rules are. Raises KernelError."""
+        """Return the elements of our existing sets, even if the rules are unknown. Raises KernelError."""
         families = self._families()
         sets = [name for name, spec in SETS.items() if spec.family in families and not spec.learned]
         return self._read(self._table, sets)
@@ -102,14 +115,16 @@ class Firewall:
         return self._read(self._table, [name])
 
     def unlearn(self, elements: Iterable[Element]) -> None:
-        """Delete elements that the rules have added. A refusal means that they went with their table."""
+        """Delete elements that the rules have added. Errors are ignored: they mean that the table is gone."""
         messages, link = nftelements.delete(self._table, dict.fromkeys(elements, b"")), self._socket()
         if messages and link is not None:
             self._commit(link, messages)
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
-        """Replace the tables by ``text`` with ``elements`` in one transaction; "" deletes them. Return False if
-        they are so already. Raises KernelError with the old tables in place."""
+        """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
+
+        Return False if the tables already matched. Raises KernelError, leaving the old tables in place.
+        """
         elements = dict(elements or {})
         if self.current(text) == (text, elements):
             return False
@@ -118,12 +133,15 @@ class Firewall:
 
     @property
     def elements(self) -> Mapping[Element, bytes]:
-        """What the sets hold, as far as is known without asking."""
+        """The cached contents of our sets."""
         return self._elements
 
     def change(self, puts: Mapping[Element, bytes], deletes: Mapping[Element, bytes]) -> None:
-        """Add and delete elements in one transaction. If the kernel refuses because the tables were changed, they
-        are made anew. Raises KernelError if that fails too."""
+        """Add and delete elements in one transaction.
+
+        If the kernel refuses because another program changed the tables, they are recreated. Raises
+        KernelError if that fails too.
+        """
         have = self._elements
         gone = {key: b"" for key in deletes if key in have}
         gone |= {key: b"" for key, data in puts.items() if have.get(key, data) != data}
@@ -136,13 +154,14 @@ class Firewall:
         for key in gone:
             del have[key]
         have.update(new)
-        if refused and not self._text:  # seen to be gone: the comparison that this leads to makes them anew
+        # The tables are known to be gone; the comparison that this error triggers recreates them.
+        if refused and not self._text:
             raise KernelError("the firewall's tables are gone", errno=errno.ENOENT, words=refused[0].words)
         if refused:
             self._replace(self._text, have)
 
     def run(self, script: str) -> None:
-        """Have nft(8) carry out a script that changes other tables than these. Raises KernelError."""
+        """Run an nft(8) script that does not change these tables. Raises KernelError."""
         before = self._generation
         nfttool.run(self._echoes, ["-f", "-"], script)
         self._note_generation(before, commits=1)
@@ -152,14 +171,18 @@ class Firewall:
         return [name for name, _ in self._tables()]
 
     def has(self, family: str, table: str) -> bool:
-        """Tell whether there is such a table. Raises KernelError."""
+        """Return whether a table exists. Raises KernelError."""
         return (table, family) in self._tables()
 
     def _commit(self, link: netlink.Netlink, messages: Sequence[bytes]) -> list[KernelError]:
-        """Commit a transaction; return why it was refused, if it was. It names the generation that it expects, so
-        as long as nobody else commits the next one is known without asking."""
+        """Commit a transaction, and return its errors.
+
+        The transaction states the generation that it expects. As long as no other program commits, the next
+        generation is therefore known without a query.
+        """
         known, self._generation = self._generation, None
-        if known is not None and sum(map(len, messages)) <= NETLINK_BATCH_BYTES:  # else it is several
+        # A larger batch would become several transactions.
+        if known is not None and sum(map(len, messages)) <= NETLINK_BATCH_BYTES:
             refused = link.atomically(messages, nftelements.begin(known), nftelements.end())
             if not refused:
                 self._generation = (known + 1) % (1 << 32) or 1
@@ -168,7 +191,7 @@ class Firewall:
         return link.atomically(messages, nftelements.begin(), nftelements.end())
 
     def _note_generation(self, before: int | None, *, commits: int) -> None:
-        """Take the tables as known if only we have committed since generation ``before``."""
+        """Keep the cached state valid only if ours were the only commits since generation ``before``."""
         now = self.generation()
         alone = before is not None and now is not None and (now - before) % (1 << 32) == commits
         self._generation = now if alone else None
@@ -188,7 +211,8 @@ class Firewall:
     def _replace(self, text: str, elements: Elements) -> None:
         before, self._generation = self.generation(), None
         families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
-        # A table is added first, so that its deletion succeeds. It is one transaction, so there is never no table.
+        # Each table is added first, so that deleting it cannot fail. All of this is one transaction, so there
+        # is no moment without tables.
         clear = "".join(
             f"table {family} {self._table}\ndelete table {family} {self._table}\n" for family in families
         )
@@ -205,7 +229,7 @@ class Firewall:
         self._note_generation(before, commits=2 if families else 1)
 
     def _socket(self) -> netlink.Netlink | None:
-        """Open the nfnetlink socket on first use; None where the kernel has no nfnetlink."""
+        """Return the nfnetlink socket, opening it on first use, or None if the kernel has no nfnetlink."""
         if self._netlink is None:
             try:
                 self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
@@ -217,7 +241,7 @@ class Firewall:
         return self._netlink
 
     def elsewhere(self) -> list[Elsewhere]:
-        """Return what other clusters' daemons publish on this host, and their VXLAN ports. Raises KernelError."""
+        """Return the ports that other clusters' daemons publish or use for VXLAN here. Raises KernelError."""
         found: list[Elsewhere] = []
         others = {name for name, family in self._tables() if family == "inet" and _ANOTHERS.match(name)}
         for table in sorted(others - {self._table}):
@@ -255,7 +279,7 @@ class Firewall:
         return found
 
     def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
-        """Return the hash of nft's listing of the tables without elements, and the seal's two hashes or None."""
+        """Return the hash of the tables' listing without elements, and the seal's two hashes or None."""
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
         for family in families:
@@ -263,7 +287,7 @@ class Firewall:
             try:
                 items = nfttool.listed(output)
             except ValueError:
-                return _hash(output), None  # not ours as we set it, whatever it is
+                return _hash(output), None  # unparsable, so these are not the tables that we created
             for item in items:
                 ((kind, value),) = item.items()
                 match = _SEAL.match(value.get("name", "")) if kind == "chain" else None
@@ -276,7 +300,7 @@ class Firewall:
         return _hash(json.dumps(kept, sort_keys=True)), seal
 
     def _read(self, table: str, sets: Sequence[str]) -> Elements:
-        """Return the elements of those ``sets`` that exist. Earlier versions named them without the prefix."""
+        """Return the elements of those ``sets`` that exist. Earlier versions' names lack the prefix."""
         link = self._socket()
         found: Elements = {}
         if link is None:

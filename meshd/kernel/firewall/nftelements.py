@@ -1,5 +1,8 @@
-"""Packs and reads elements of nf_tables' sets and maps. A batch is one transaction, which raises the ruleset's
-generation by one. Layouts: linux/netfilter/nf_tables.h, linux/netfilter/nfnetlink.h."""
+"""Packs and parses the elements of nf_tables sets and maps.
+
+A batch is one transaction, which increments the ruleset's generation. Layouts: linux/netfilter/nf_tables.h,
+linux/netfilter/nfnetlink.h.
+"""
 
 import itertools
 import struct
@@ -26,13 +29,15 @@ BODY_BYTES = frames.HEADER_BYTES + _NFGENMSG.size
 
 
 def head(family: int = 0, resource: int = 0) -> bytes:
-    """Pack the header that follows netlink's in every message of nfnetlink."""
+    """Pack the nfgenmsg header, which follows the netlink header in every nfnetlink message."""
     return _NFGENMSG.pack(family, 0, resource)
 
 
 def begin(generation: int | None = None) -> bytes:
-    """Pack the message that opens a batch. At another ``generation`` of the ruleset the kernel refuses it with
-    ERESTART."""
+    """Pack the message that opens a batch.
+
+    If ``generation`` is given and the ruleset has another, the kernel refuses the batch with ERESTART.
+    """
     meant = b"" if generation is None else frames.attribute(NFNL_BATCH_GENID, _GENERATION.pack(generation))
     return frames.request(
         NFNL_MSG_BATCH_BEGIN, 0, head(0, struct.unpack("=H", struct.pack(">H", SUBSYSTEM))[0]) + meant
@@ -40,7 +45,7 @@ def begin(generation: int | None = None) -> bytes:
 
 
 def end() -> bytes:
-    """Pack the message that closes a batch and has it committed."""
+    """Pack the message that closes and commits a batch."""
     return frames.request(
         NFNL_MSG_BATCH_END, 0, head(0, struct.unpack("=H", struct.pack(">H", SUBSYSTEM))[0])
     )
@@ -63,7 +68,7 @@ def dump_request(table: str, name: str, prefix: str) -> bytes:
 
 
 def parse(name: str, chunk: bytes) -> Iterator[tuple[Element, bytes]]:
-    """Read (element, data) of a received buffer of the dump of one set."""
+    """Yield (element, data) pairs from one buffer of a set's dump."""
     for kind, _, start, stop in frames.split(chunk):
         if kind != SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM:
             continue
@@ -107,7 +112,7 @@ def _element(element: Element, data: bytes) -> bytes:
 
 
 def _list(data: bytes) -> Iterator[bytes]:
-    """Walk attributes of one type, of which ``frames.attributes`` would keep only the last."""
+    """Yield the values of attributes that share a type. ``frames.attributes`` would keep only the last."""
     offset = 0
     while offset + 4 <= len(data):
         size, _ = frames.ATTRIBUTE.unpack_from(data, offset)

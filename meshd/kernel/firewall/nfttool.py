@@ -1,4 +1,4 @@
-"""Runs nft(8). It decides how, and what its failure means; it must not know any table."""
+"""Runs nft(8) and converts its failures into errors. This module must not know any particular table."""
 
 import errno
 import json
@@ -10,7 +10,7 @@ from typing import Any
 from meshd.errors import KernelError
 from meshd.kernel.netlink.echoes import Echoes
 
-NFT_TIMEOUT_S = 60.0  # one run of nft; 90,000 elements (of 10,000 endpoints here) take 2 s of an idle core
+NFT_TIMEOUT_S = 60.0  # for one run; 90,000 elements (10,000 local endpoints) take 2 s on an idle core
 
 _SBIN = "/usr/sbin:/sbin"
 
@@ -18,8 +18,11 @@ _SBIN = "/usr/sbin:/sbin"
 def run(
     echoes: Echoes, arguments: list[str], script: str = "", *, about: str = "the firewall was left as it was"
 ) -> str:
-    """Return what nft printed. Changes belong into ``script``, which nft reads once its process is noted, so that
-    their events are recognised. Raises KernelError with nft's words, about ``about``."""
+    """Run nft, and return its output. Raises KernelError with ``about`` and nft's message.
+
+    Pass changes in ``script``, not in ``arguments``. nft receives the script only after its pid has been
+    registered, so the resulting events are recognised as ours.
+    """
     program = shutil.which("nft", path=os.environ.get("PATH", os.defpath) + ":" + _SBIN)
     if program is None:
         raise KernelError(
@@ -55,5 +58,5 @@ def run(
 
 
 def listed(output: str) -> list[dict[str, Any]]:
-    """Read what nft -j printed. Raises ValueError: 1.0.6 prints rubbish for a table that a process owns."""
+    """Parse the output of nft -j. Raises ValueError: nft 1.0.6 prints invalid JSON for an owned table."""
     return json.loads(output)["nftables"]  # type: ignore[no-any-return]

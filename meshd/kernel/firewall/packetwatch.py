@@ -1,9 +1,12 @@
-"""Watches what becomes of a few packets in this namespace: how far they get, and which rule of whose table drops them.
+"""Traces selected packets in this namespace, to find how far they get and which rule drops them.
 
-A table of its own marks the packets, and the kernel then tells of every rule and chain that they meet (nftrace). The table
-has no say about any packet. It marks up to a quota, so that neither a busy connection nor a table that was left behind costs
-anything. What iptables-legacy drops is not told, but such a packet is missing at the next hook. Blocking; one thread at a
-time. Layout: linux/netfilter/nf_tables.h."""
+A temporary table marks the packets, and the kernel then reports every chain and rule that they meet
+(nftrace). The table never changes a packet's verdict. It marks packets only up to a quota, so neither a busy
+connection nor a leftover table has any cost. Drops by iptables-legacy are not reported, but show as a packet
+that never reaches the next hook.
+
+All calls block; use one thread at a time. Layout: linux/netfilter/nf_tables.h.
+"""
 
 import contextlib
 import socket
@@ -19,7 +22,7 @@ from meshd.model import text_ip
 from meshd.plan.elements import PREFIX
 
 SUFFIX = "_watch_"
-"""In the table's name: an earlier version of meshd takes every table of its own name for one of those that it knows."""
+"""Part of the table's name. Earlier versions would mistake a table called meshd for their own."""
 
 PROBE_PORT = 9  # discard (RFC 863): UDP packets to it are probes
 
@@ -40,21 +43,25 @@ _STAGES = {
     "sent": ("output", _FIRST),
     "leaves": ("postrouting", _LAST),
 }
-"""A base chain each, with its hook and priority. Those that come first mark packets. In those that come last a packet is
-seen that no other chain has dropped."""
+"""The hook and priority of each base chain.
+
+Chains that run first on their hook mark packets. Chains that run last see only packets that no other chain
+has dropped.
+"""
 _FAMILIES_WATCHED = {"inet": _STAGES, "bridge": {"arrives": _STAGES["arrives"]}}
 
 
 class Sight(NamedTuple):
-    """What became of packets. ``stages``: how far they got (_STAGES). ``dropped``: the
-    rule that dropped one, in nft's words with its chain and table, or ""."""
+    """The result of tracing one flow."""
 
+    # The keys of _STAGES that its packets reached.
     stages: frozenset[str] = frozenset()
+    # The rule that dropped a packet, in nft syntax with its chain and table, or "".
     dropped: str = ""
 
 
 class PacketWatch:
-    """All watches of one namespace. ``table``: the name of our tables, which begins that of each watch's."""
+    """The running traces of one namespace. Their tables' names start with ``table``."""
 
     def __init__(self, firewall: Firewall, echoes: Echoes, table: str) -> None:
         self._firewall = firewall
@@ -63,8 +70,11 @@ class PacketWatch:
         self._watches: dict[str, socket.socket] = {}
 
     def begin(self, name: str, flows: Mapping[str, Sequence[str]]) -> None:
-        """Watch packets from now on. ``flows``: what to call them -> matches in nft's words, any of which fits them. Raises
-        KernelError."""
+        """Start a trace. Raises KernelError.
+
+        ``flows`` maps each flow's name to nft match expressions. A packet that matches any of them belongs to
+        the flow.
+        """
         try:
             events = netlink.open_socket(netlink.NETLINK_NETFILTER, RECEIVE_BYTES)
         except OSError as error:
@@ -80,7 +90,7 @@ class PacketWatch:
             raise
 
     def end(self, name: str) -> dict[str, Sight]:
-        """End a watch; return what was seen of each flow. One that is over already has seen nothing."""
+        """End a trace, and return the result for each flow. A trace that has already ended has no results."""
         events = self._watches.pop(name, None)
         if events is None:
             return {}
@@ -94,7 +104,7 @@ class PacketWatch:
         }
 
     def _sweep(self) -> None:
-        """Delete what a daemon that was killed has left."""
+        """Delete trace tables that a killed daemon left behind."""
         found = {
             table.removeprefix(self._table)
             for table in self._firewall.tables()
@@ -120,13 +130,13 @@ class PacketWatch:
         return "".join(f"table {table}\ndelete table {table}\n" for table in tables)
 
     def _rule(self, family: str, table: str, chain: str, handle: int) -> str:
-        """Say in words which rule, or with handle 0 which chain's policy, dropped something."""
+        """Describe the rule that dropped a packet or, if ``handle`` is 0, the chain's policy."""
         where = f"chain {chain} of table {family} {table}"
         if not handle:
             return f"policy drop in {where}"
         try:
             listed = nfttool.run(self._echoes, ["-a", "-s", "list", "chain", family, table, chain])
-        except KernelError:  # its name is a word of nft's language, or it has gone
+        except KernelError:  # the chain's name is an nft keyword, or the chain is gone
             return f"a rule in {where}"
         rule, mark = "a rule", f" # handle {handle}"
         for line in listed.splitlines():
@@ -136,25 +146,27 @@ class PacketWatch:
 
 
 class _Event(NamedTuple):
-    """``packet``: the kernel's number for it. ``verdict``: negative where it only goes on to another rule."""
+    """One nftrace event."""
 
     family: str
     table: str
     chain: str
     handle: int
+    # The kernel's trace id for the packet.
     packet: int
+    # Negative if the packet merely continues to another rule.
     verdict: int
 
 
 def _read(events: socket.socket) -> Iterator[_Event]:
-    """Yield what the kernel has told so far."""
+    """Yield the trace events that have arrived so far."""
     while True:
         try:
             chunk = events.recv(RECEIVE_BYTES)
         except BlockingIOError:
             return
         except OSError:
-            continue  # some were lost: the rest still says what became of others
+            continue  # some events were lost, but the rest are still useful
         for kind, _, start, end in frames.split(chunk):
             if kind == nftelements.SUBSYSTEM << 8 | NFT_MSG_TRACE:
                 yield _event(chunk, start, end)
@@ -172,7 +184,8 @@ def _event(chunk: bytes, start: int, end: int) -> _Event:
     )
     return _Event(
         _FAMILIES.get(chunk[start + frames.HEADER_BYTES], ""), table, chain,
-        int.from_bytes(said.get(NFTA_TRACE_RULE_HANDLE, b""), "big"), int.from_bytes(said.get(NFTA_TRACE_ID, b""), "big"),
+        int.from_bytes(said.get(NFTA_TRACE_RULE_HANDLE, b""), "big"),
+        int.from_bytes(said.get(NFTA_TRACE_ID, b""), "big"),
         int.from_bytes(verdict, "big", signed=True),
     )  # fmt: skip
 
@@ -181,8 +194,11 @@ Drop = tuple[str, str, str, int]
 
 
 def _sights(events: Iterator[_Event], table: str) -> dict[str, tuple[set[str], list[Drop]]]:
-    """Sort events by flow. At each hook a packet meets the chain named for its flow first; between hooks its number may
-    change."""
+    """Group events by flow, and return each flow's stages and drops.
+
+    A packet's trace id may change between hooks. At each hook the packet first meets the chain named after
+    its flow, which links the id to the flow.
+    """
     found: dict[str, tuple[set[str], list[Drop]]] = {}
     packets: dict[int, str] = {}
     for event in events:
@@ -195,16 +211,18 @@ def _sights(events: Iterator[_Event], table: str) -> dict[str, tuple[set[str], l
         stages, drops = found.setdefault(flow, (set(), []))
         if ours and chain in _STAGES and event.family == "inet":
             stages.add(chain)
-        elif event.verdict >= 0 and not event.verdict & 0xFF:  # NF_DROP; above it the kernel may put a reason
+        elif event.verdict >= 0 and not event.verdict & 0xFF:  # NF_DROP; the upper bits may hold a reason
             drops.append((event.family, event.table, event.chain, event.handle))
     return found
 
 
 def in_tunnel(source: bytes, target: bytes, vxlan_port: int) -> list[str]:
-    """Match probes from one address to another, packed, within VXLAN packets: pings, TCP's first packets, and UDP to
-    PROBE_PORT."""
+    """Return nft matches for probes between two packed addresses, inside VXLAN packets.
+
+    Probes are pings, TCP SYN packets, and UDP packets to PROBE_PORT.
+    """
     v4 = len(source) == 4
-    inner = 8 * (8 + 8 + 14)  # bits of UDP's, VXLAN's and Ethernet's headers
+    inner = 8 * (8 + 8 + 14)  # the UDP, VXLAN and Ethernet headers, in bits
     protocol, addresses, payload = (
         (inner + 72, inner + 96, inner + 160) if v4 else (inner + 48, inner + 64, inner + 320)
     )
@@ -221,7 +239,7 @@ def in_tunnel(source: bytes, target: bytes, vxlan_port: int) -> list[str]:
 
 
 def bare(source: bytes, target: bytes) -> list[str]:
-    """Match the same probes outside a tunnel."""
+    """Return nft matches for the same probes as ``in_tunnel``, without encapsulation."""
     ip = "ip" if len(source) == 4 else "ip6"
     ends = f"{ip} saddr {text_ip(source)} {ip} daddr {text_ip(target)}"
     ping = "icmp" if ip == "ip" else "icmpv6"
@@ -232,5 +250,5 @@ def bare(source: bytes, target: bytes) -> list[str]:
 
 
 def between_hosts(peer: str, port: int, *, sent: bool) -> str:
-    """Match UDP packets that are ``sent`` to another host's address, or come from there; ``port`` is the receiver's."""
+    """Return an nft match for UDP packets to ``port`` that are ``sent`` to ``peer``, or else come from it."""
     return f"{'ip6' if ':' in peer else 'ip'} {'daddr' if sent else 'saddr'} {peer} udp dport {port}"

@@ -1,1 +1,1 @@
-"""What the kernel says of this host: its address, cards, sockets and limits."""
+"""Reads facts about this host from the kernel: its address, NICs, sockets and limits."""

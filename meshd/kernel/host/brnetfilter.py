@@ -6,5 +6,5 @@ SYSCTL = "/proc/sys/net/bridge/bridge-nf-call-iptables"
 
 
 def is_loaded() -> bool:
-    """Tell whether the module is loaded or built in, whatever the sysctl's value: a bridge can opt in."""
+    """Return whether the module is loaded or built in. The sysctl's value is ignored: a bridge can opt in."""
     return os.path.exists(SYSCTL)

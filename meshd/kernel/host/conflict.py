@@ -1,8 +1,12 @@
-"""Asks the LAN who has an address before it is used, as RFC 5227 does. CAP_NET_ADMIN is enough: a neighbour entry with
-NTF_USE makes the kernel send an ARP request or a neighbour solicitation.
+"""Probes the LAN for an address conflict before an address is used, as in RFC 5227.
 
-It asks on the parent. On the new device, which has no address, the kernel would send the host's address with the new
-device's MAC, and neighbours would send to that MAC from then on (net/ipv4/arp.c, arp_process)."""
+CAP_NET_ADMIN is enough: a neighbour entry with NTF_USE makes the kernel send an ARP request or a neighbour
+solicitation.
+
+Probes are sent on the parent interface. The new device has no address, so a probe from it would pair the
+host's address with the new device's MAC, and neighbours would then send the host's traffic to that MAC
+(net/ipv4/arp.c, arp_process).
+"""
 
 import errno
 import socket
@@ -14,7 +18,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import rows
 
 NTF_USE = 0x01
-NUD_ANSWERED = 0x02 | 0x04 | 0x08 | 0x10  # reachable, and what follows from it by time: stale, delay, probe
+NUD_ANSWERED = 0x02 | 0x04 | 0x08 | 0x10  # reachable, and the states that it ages into: stale, delay, probe
 NUD_FIXED = rows.NUD_NOARP | rows.NUD_PERMANENT
 
 _NDMSG = struct.Struct("=BxxxiHBB")
@@ -28,13 +32,16 @@ def _message(kind: int, how: int, index: int, ip: bytes, ntf: int) -> bytes:
 
 
 def use(index: int, ip: bytes) -> bytes:
-    """Pack the request that makes the kernel ask for an address on a device."""
+    """Pack a request that makes the kernel resolve ``ip`` on a device."""
     return _message(rows.RTM_NEWNEIGH, frames.CREATE, index, ip, NTF_USE)
 
 
 def ask(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Ask once on the device ``index`` for packed addresses. What the kernel knew is forgotten first, except
-    permanent entries: these are returned as ``answers`` does. Raises KernelError."""
+    """Send one probe for each packed address on the device ``index``. Raises KernelError.
+
+    Cached neighbour entries are deleted first. Addresses with a permanent entry are not probed, but returned
+    in the same form as from ``answers``.
+    """
     fixed = _known(link, index, ips, NUD_FIXED)
     asked = [ip for ip in ips if ip not in fixed]
     link.transact([_message(rows.RTM_DELNEIGH, 0, index, ip, 0) for ip in asked])
@@ -46,19 +53,21 @@ def ask(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, 
 
 
 def answers(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Return who has answered: packed address -> 6-byte MAC. Raises KernelError."""
+    """Map each packed address that has answered to its 6-byte MAC. Raises KernelError."""
     return _known(link, index, ips, NUD_ANSWERED | NUD_FIXED)
 
 
 def forget(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> None:
-    """Take away the entries that asking made; what is gone already is no error."""
+    """Delete the neighbour entries that ``ask`` created, if they still exist."""
     fixed = _known(link, index, ips, NUD_FIXED)
     link.transact([_message(rows.RTM_DELNEIGH, 0, index, ip, 0) for ip in ips if ip not in fixed])
 
 
 def _known(link: netlink.Netlink, index: int, ips: Sequence[bytes], states: int) -> dict[bytes, bytes]:
-    """Return the MACs of these addresses whose entries are in one of ``states``. Each is asked for by itself,
-    since a host may have 100,000 entries."""
+    """Return the MACs of those addresses whose neighbour entry is in one of ``states``.
+
+    Each address is looked up individually, because a dump may have 100,000 entries.
+    """
     found: dict[bytes, bytes] = {}
     asked = [_message(rows.RTM_GETNEIGH, 0, index, ip, 0) for ip in ips]
     for ip, answer in zip(ips, link.get(asked), strict=True):

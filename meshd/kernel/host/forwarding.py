@@ -1,5 +1,8 @@
-"""Reads forwarding and router advertisement settings over netlink. Layouts: linux/netconf.h (RTM_GETNETCONF),
-linux/if_link.h (IFLA_INET6_CONF: an int per DEVCONF_*, linux/ipv6.h)."""
+"""Reads the IP forwarding and router advertisement settings over netlink.
+
+Layouts: linux/netconf.h (RTM_GETNETCONF), linux/if_link.h (IFLA_INET6_CONF: one int for each DEVCONF_* of
+linux/ipv6.h).
+"""
 
 import socket
 import struct
@@ -24,7 +27,7 @@ _INT = struct.Struct("=i")
 
 
 def read_forwarding(link: netlink.Netlink) -> Forwarding:
-    """Read it. Raises KernelError."""
+    """Read the global forwarding settings, and each host interface's IPv6 settings. Raises KernelError."""
     v4, v6 = (_all(link, family) for family in (socket.AF_INET, socket.AF_INET6))
     names = {
         seen.ifindex: seen.name
@@ -47,7 +50,7 @@ def read_forwarding(link: netlink.Netlink) -> Forwarding:
 
 
 def _all(link: netlink.Netlink, family: int) -> bool:
-    """Ask for ``conf.all.forwarding``; False where the kernel lacks the family."""
+    """Return ``conf.all.forwarding``, or False if the kernel lacks the address family."""
     body = _NETCONF.pack(family) + frames.attribute(NETCONFA_IFINDEX, _INT.pack(NETCONFA_IFINDEX_ALL))
     (answer,) = link.get([frames.request(RTM_GETNETCONF, 0, body)])
     if isinstance(answer, KernelError):
@@ -57,7 +60,7 @@ def _all(link: netlink.Netlink, family: int) -> bool:
 
 
 def device_settings(link: netlink.Netlink) -> dict[int, tuple[int, int]]:
-    """Map ifindex to (forwarding, accept_ra) of all devices that IPv6 runs on."""
+    """Map the ifindex of each device with IPv6 to its (forwarding, accept_ra) settings."""
     found: dict[int, tuple[int, int]] = {}
     body = linkdump.IFINFOMSG.pack(socket.AF_INET6, 0, 0, 0, 0)
     for chunk in link.dump(frames.request(linkdump.RTM_GETLINK, 0, body)):

@@ -1,5 +1,8 @@
-"""Reads how many neighbours the kernel learns, per family: gc_thresh3 of its tables, which are the machine's and
-the same in every namespace. Layout: linux/neighbour.h (ndtmsg, NDTA_*, ndt_stats)."""
+"""Reads the size limit (gc_thresh3) of the kernel's neighbour table for each address family.
+
+The tables are global, so the limits are the same in every namespace. Layout: linux/neighbour.h (ndtmsg,
+NDTA_*, ndt_stats).
+"""
 
 import itertools
 import socket
@@ -16,10 +19,11 @@ _STATS = struct.Struct("=11Q")  # the last is table_fulls (since 4.2)
 
 
 class NeighLimit(NamedTuple):
-    """``most``: learned neighbours kept at most, permanent ones not counted. ``refused``: how often the table was
-    full since boot, 0 where the kernel does not say."""
+    """The limit of one neighbour table."""
 
+    # The maximum number of learned entries. Permanent entries do not count.
     most: int
+    # How often the table has been full since boot, or 0 if the kernel does not report it.
     refused: int
 
 
@@ -27,13 +31,14 @@ def read() -> dict[int, NeighLimit]:
     """Return the limits by address family. Raises KernelError."""
     found: dict[int, NeighLimit] = {}
     for family in (socket.AF_INET, socket.AF_INET6):
-        # The table comes first. Each device's settings follow, which take 40 ms with 3,000 devices.
+        # Read only the first buffer, which has the table. The per-device settings that follow would take 40
+        # ms with 3,000 devices.
         found |= parse(netlink.first_of_dump(frames.request(RTM_GETNEIGHTBL, 0, _NDTMSG.pack(family))))
     return found
 
 
 def parse(chunk: bytes) -> dict[int, NeighLimit]:
-    """Return the limits that a received buffer begins with."""
+    """Parse the limit from the first message in a buffer."""
     for kind, _, start, end in itertools.islice(frames.split(chunk), 1):
         told = frames.attributes(chunk, start + frames.HEADER_BYTES + _NDTMSG.size, end)
         if kind == RTM_NEWNEIGHTBL and _NDTA_THRESH3 in told:

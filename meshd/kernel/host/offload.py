@@ -1,5 +1,8 @@
-"""Reads by ioctl what a network card says of itself: which checksums it computes, its driver, and its hardware address. Layouts: linux/ethtool.h
-(ETHTOOL_GDRVINFO, GSSET_INFO, GSTRINGS, GFEATURES, GPERMADDR), linux/sockios.h, linux/if.h (struct ifreq)."""
+"""Reads a NIC's checksum offload features, driver name and hardware address by ioctl.
+
+Layouts: linux/ethtool.h (ETHTOOL_GDRVINFO, GSSET_INFO, GSTRINGS, GFEATURES, GPERMADDR), linux/sockios.h,
+linux/if.h (struct ifreq).
+"""
 
 import array
 import contextlib
@@ -24,31 +27,38 @@ _IFREQ = struct.Struct("16sP16x")
 
 CHECKSUMS = ("tx-checksum-ip-generic", "tx-checksum-ipv4", "tx-checksum-ipv6")
 TUNNELS = ("tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation")
-"""As ``ethtool -k`` calls them."""
+"""Feature names, as ``ethtool -k`` prints them."""
 
 
 class Device(msgspec.Struct, frozen=True):
-    """``active``: those of CHECKSUMS and TUNNELS that are on; ``driver``: "" where the kernel does not say."""
+    """The offload settings of one device."""
 
     name: str
+    # "" if the kernel does not report a driver.
     driver: str
+    # The features in CHECKSUMS and TUNNELS that are turned on.
     active: tuple[str, ...]
 
     @property
     def computes(self) -> bool:
-        """Tell whether the card is left to compute checksums; else the kernel has done it before."""
+        """Return whether the NIC computes transmit checksums, rather than the kernel."""
         return any(name in self.active for name in CHECKSUMS)
 
 
 def read(any_socket: int, names: Iterable[str]) -> list[Device]:
-    """Read these devices; one that is gone, or that ethtool knows nothing of, is left out. ``any_socket``: a descriptor."""
+    """Read these devices, omitting any that are missing or lack ethtool support.
+
+    ``any_socket`` is the descriptor of a socket for the ioctls.
+    """
     found = [_read(any_socket, name) for name in names]
     return [device for device in found if device is not None]
 
 
 def stack(seen: Iterable[linkdump.Seen], tops: Iterable[int]) -> list[str]:
-    """Return the names of these devices and of those below them: a bond's or bridge's ports, a VLAN's parent.
-    Ports of containers are left out."""
+    """Return the names of the devices ``tops`` and of all devices below them.
+
+    Those are the ports of a bond or bridge, and the parent of a VLAN. Containers' ports are omitted.
+    """
     devices = {each.ifindex: each for each in seen}
     found: dict[int, str] = {}
     todo = [*tops]
@@ -104,13 +114,15 @@ def _text(value: bytes) -> str:
 
 
 def address(devices: Sequence[str]) -> bytes:
-    """Return the permanent address of the first device that has one, else the present one of the first device; b"" where
-    there is none. ``devices``: Underlay.cards. A machine is recognised by it after its disk was set up anew; a bridge's or
-    bond's own address changes with its ports."""
+    """Return a MAC address that identifies this machine even after a reinstall, or b"" if there is none.
+
+    ``devices`` is Underlay.cards. The first permanent address among them is preferred, because the address of
+    a bridge or bond changes with its ports. The fallback is the first device's current address.
+    """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             found = [*_permanent(sock, devices), *_present(sock, devices[:1])]
-    except OSError:  # no descriptor is left
+    except OSError:  # out of file descriptors
         return b""
     return next((each for each in found if any(each)), b"")
 
@@ -118,7 +130,7 @@ def address(devices: Sequence[str]) -> bytes:
 def _permanent(sock: socket.socket, devices: Sequence[str]) -> Iterator[bytes]:
     head = struct.pack("=II", ETHTOOL_GPERMADDR, LONGEST_MAC)
     for name in devices:
-        with contextlib.suppress(OSError):  # gone, or no card
+        with contextlib.suppress(OSError):  # the device is gone, or is not a NIC
             told = _ask(sock.fileno(), name, head + bytes(LONGEST_MAC))
             yield told[len(head) : len(head) + int.from_bytes(told[4:8], sys.byteorder)]
 

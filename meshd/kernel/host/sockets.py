@@ -1,5 +1,8 @@
-"""Reads which ports this host's processes have, by sock_diag. A TCP or SCTP socket has its port while it listens,
-a UDP socket while it is bound and not connected. Layouts: linux/inet_diag.h, linux/sock_diag.h."""
+"""Lists the ports that this host's processes listen on, using sock_diag.
+
+A TCP or SCTP socket counts while it listens, and a UDP socket while it is bound but not connected. Layouts:
+linux/inet_diag.h, linux/sock_diag.h.
+"""
 
 import errno
 import socket
@@ -14,34 +17,37 @@ SOCK_DIAG_BY_FAMILY = 20
 INET_DIAG_SKV6ONLY = 11
 TCP_CLOSE, TCP_LISTEN = 7, 10
 _STATES = {6: TCP_LISTEN, 17: TCP_CLOSE, 132: TCP_LISTEN}
-_REQUEST = struct.Struct("=BBBxI48x")  # family, protocol, extensions, states, which socket
+_REQUEST = struct.Struct("=BBBxI48x")  # family, protocol, extensions, states, socket id
 _ANSWER = struct.Struct(">4x HH 16s 16s 4x 8x")  # source and destination: port, address
-_UID_AT = 4 + 48 + 12  # behind it the inode
+_UID_AT = 4 + 48 + 12  # the inode follows the uid
 _ANSWER_BYTES = 72
 _MAPPED = bytes(10) + b"\xff\xff"
 _UNKNOWN = (errno.ENOENT, errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT)
-"""The kernel lacks a protocol."""
+"""The errors that mean that the kernel lacks a protocol."""
 
 
 class Listener(NamedTuple):
-    """``protocol``: IP's number. ``address``: packed, None for every one of ``families``. ``uid``: whose it is.
-    ``inode``: what /proc/PID/fd calls it."""
+    """A socket that occupies a port."""
 
+    # The IP protocol number.
     protocol: int
     families: tuple[int, ...]
+    # The packed local address, or None for all addresses of ``families``.
     address: bytes | None
     port: int
+    # The socket's owner.
     uid: int
+    # The inode by which /proc/PID/fd refers to the socket.
     inode: int = 0
 
 
 def listeners() -> list[Listener]:
-    """Return what has a port in the current namespace. Raises KernelError."""
+    """Return the listening sockets in the current namespace. Raises KernelError."""
     try:
         link = netlink.Netlink(NETLINK_SOCK_DIAG)
     except OSError as error:
         if error.errno in _UNKNOWN:
-            return []  # a kernel without sock_diag does not tell
+            return []  # the kernel lacks sock_diag
         raise KernelError("reading sockets", errno=error.errno or 0, words=str(error)) from None
     found: list[Listener] = []
     try:

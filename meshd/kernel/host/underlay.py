@@ -1,5 +1,7 @@
-"""Reads what carries the overlay: this host's address, its device and MTU, and the prefixes that the host routes.
-Which address it is, plan/host/ownaddress.py decides."""
+"""Reads the underlay: this host's address, its device and MTU, and the prefixes that the host routes.
+
+plan/host/ownaddress.py chooses the address.
+"""
 
 import ipaddress
 import socket
@@ -20,28 +22,33 @@ from meshd.plan.host import ownaddress
 from meshd.plan.host.ownaddress import Held, Wanted
 
 INWARD = ("dummy", "vxlan")
-"""Kinds of devices whose addresses no other host reaches: kube-proxy's, another container network's."""
+"""Device kinds whose addresses other hosts cannot reach, such as kube-proxy's or another overlay's."""
 
 _PASSING = addresses.IFA_F_TEMPORARY | addresses.IFA_F_DEPRECATED | addresses.IFA_F_TENTATIVE
 
 
 class Underlay(msgspec.Struct, frozen=True):
-    """``mtu``: bytes, of ``device``, or if that is lo of the way out. ``routes``: prefixes as text, sorted.
-    ``cards``: the devices that packets leave by, and those below them (offload.stack). ``up``: ``device`` is up,
-    with a carrier. ``held``: all addresses of this host."""
+    """The address and interfaces that carry this host's overlay traffic."""
 
     address: str
     device: str
+    # The MTU of ``device`` in bytes. If that is lo, the smallest MTU among the default routes' devices.
     mtu: int
+    # The prefixes that the host routes, as sorted strings.
     routes: tuple[str, ...]
+    # The devices through which packets leave, and the devices below those (offload.stack).
     cards: tuple[str, ...] = ()
+    # Whether ``device`` is up and has a carrier.
     up: bool = True
+    # All addresses of this host.
     held: tuple[Held, ...] = ()
 
 
 def read_underlay(link: netlink.Netlink, wanted: Wanted, mark: str) -> Underlay:
-    """Find the underlay. ``mark``: names.cluster_mark; another cluster's networks count as the host's. Raises
-    KernelError, and ConfigError where this host has no usable address."""
+    """Find the underlay. Raises KernelError, or ConfigError if this host has no usable address.
+
+    ``mark`` is names.cluster_mark. Another cluster's networks count as the host's own.
+    """
     devices = {seen.ifindex: seen for seen in linkdump.read(link)}
     held = addresses.read(link)
     ours = {
@@ -62,7 +69,7 @@ def read_underlay(link: netlink.Netlink, wanted: Wanted, mark: str) -> Underlay:
     loopback = {index for index, seen in devices.items() if seen.name == "lo"}
     prefixes = _own_prefixes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], ours | loopback)
     mtu, leave_by = holder.mtu, [holder.ifindex]
-    if holder.ifindex in loopback:  # an address that a routing daemon announces: packets leave elsewhere
+    if holder.ifindex in loopback:  # a routing daemon announces the address; packets leave by other devices
         out = [r for r in routes[socket.AF_INET if len(ip) == 4 else socket.AF_INET6] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)
@@ -73,8 +80,11 @@ def read_underlay(link: netlink.Netlink, wanted: Wanted, mark: str) -> Underlay:
 
 
 def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -> bytes | None:
-    """Return the address that the kernel would send from to a destination, by ``device`` (an ifindex) alone if
-    given. None where no route leads there, and for this host's own addresses."""
+    """Return the source address that the kernel would use for ``destination``.
+
+    ``device`` restricts the lookup to one ifindex. Return None if there is no route, or if the destination is
+    one of this host's own addresses.
+    """
     family = socket.AF_INET if len(destination) == 4 else socket.AF_INET6
     body = RTMSG.pack(family, 8 * len(destination), 0, 0, 0, 0, 0, 0, 0)
     body += frames.attribute(RTA_DST, destination)
@@ -87,8 +97,10 @@ def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -
 
 
 def _with_masters(name: str, devices: Mapping[int, linkdump.Seen]) -> set[int]:
-    """Return the device of that name (or alternative name) and the bridge or bond that it is a port of, which has
-    its address then."""
+    """Return the ifindexes of a device and of any bridge or bond above it, which would hold its address.
+
+    ``name`` may be an alternative name.
+    """
     named = linkdump.find(devices.values(), name)
     index = named.ifindex if named else 0
     found: set[int] = set()
@@ -115,7 +127,7 @@ def _told(
             card=devices[each.ifindex].name,
             here=each.ifindex in here,
             lasting=len(each.ip) == 4
-            or not each.flags & _PASSING,  # IPv4's second address has the flag of a temporary one
+            or not each.flags & _PASSING,  # in IPv4, the "temporary" flag means "secondary"
             outward=each.ifindex not in ours | inward,
         )
         for each in held
@@ -124,7 +136,7 @@ def _told(
 
 
 def _own_prefixes(routes: Iterable[hostroutes.Seen], excluded: set[int]) -> tuple[str, ...]:
-    """List what the host itself routes, without meshd's networks."""
+    """Return the prefixes that the host itself routes, excluding meshd's networks."""
     networks = {
         ipaddress.ip_network((route.ip, route.prefix), strict=False)
         for route in routes

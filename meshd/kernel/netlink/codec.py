@@ -1,7 +1,9 @@
-"""pyroute2's message class for links, without the rest of pyroute2.
+"""Imports pyroute2's message class for links without the rest of pyroute2.
 
-A plain import runs the package's ``__init__``: 332 modules, 92 ms, 24 MB. The class alone needs 24 of them: 19 ms, 4
-MB. So an empty package stands in during the import and is then removed, so that tests can import the real one."""
+A plain import runs the package's ``__init__``, which loads 332 modules in 92 ms and takes 24 MB. The class
+itself needs only 24 modules (19 ms, 4 MB). An empty package therefore stands in for pyroute2 during the
+import. It is removed afterwards, so that tests can import the real package.
+"""
 
 import importlib
 import importlib.util
@@ -34,7 +36,7 @@ _ifinfmsg = _message_class()
 def link_message(
     kind: int, flags: int, attrs: list[tuple[str, Any]], *, index: int = 0, up: bool | None = None
 ) -> bytes:
-    """Encode a link request. ``attrs``: pyroute2's names and values; ``up``: None leaves it as it is."""
+    """Encode a link request from pyroute2-style ``attrs``. If ``up`` is None, that flag is left unchanged."""
     message = _ifinfmsg()
     message["header"]["type"] = kind
     message["header"]["flags"] = flags

@@ -1,12 +1,16 @@
-"""Tells events of our own changes from others'. Netlink names who caused most events (nlmsg_pid), but not for rows of
-bridges and vxlan devices, deleted neighbours, IPv6 addresses and most changes of devices. So what is about to be
-written is noted here, and its event removes the note.
+"""Distinguishes the kernel events that our own changes cause ("echoes") from other programs' events.
 
-A row's note that no event removes (an equal row was there) can only hide an event that says what we wrote. A device
-passes through several states, so all its events are ours until it is as noted, for ECHO_DEVICE_S at most.
+Most netlink events identify their originator in nlmsg_pid. FDB entries of bridges and VXLAN devices, deleted
+neighbours, IPv6 addresses and most device changes do not. We therefore store a note here before each such
+change, and the matching event removes the note.
 
-The worker thread notes and the loop's thread takes, each by single operations on a set or dict. Notes of rows are
-grouped, so that one of 100,000 is only its MAC in a set."""
+If an identical entry already existed, no event arrives and the note stays. That is harmless: it can only hide
+an event that reports the value that we wrote. A device passes through several states, so all its events count
+as ours until it reaches the noted state, for at most ECHO_DEVICE_S.
+
+The worker thread adds notes and the event loop's thread removes them, each with single atomic operations on a
+set or dict. Notes for entries are grouped, so that each of 100,000 costs only its MAC in a set.
+"""
 
 import collections
 import contextlib
@@ -16,54 +20,65 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from meshd.plan.changes.devices import differing
 from meshd.plan.objects import Link
 
-ECHOES_MAX = 200_000  # own row changes whose events are not read yet; above, they count as somebody else's
-ECHO_DEVICE_S = 2.0  # a device that we change is seen as it should be within this; making 500 takes 0.2 s
+# Limit on pending notes for entries. Beyond it they are discarded, and their events count as foreign.
+ECHOES_MAX = 200_000
+ECHO_DEVICE_S = 2.0  # a changed device reaches its final state within this time; creating 500 takes 0.2 s
 
 _CHILDREN = 8
 
-_SORTS_MAX = 4096  # of rows' notes; above, or twice as many as there were last time, used up ones are dropped
+# Empty groups of notes are dropped at this many groups, or at twice the number left last time.
+_SORTS_MAX = 4096
 
-_DEVICES_MAX = 1024  # noted; above, or at twice as many as last time, those not expected any more are dropped
+# Expired device notes are dropped at this many notes, or at twice the number left last time.
+_DEVICES_MAX = 1024
 
 Lead = int | bytes | None
 RowNote = tuple[str, bool, int, bytes, Lead]
-"""(kind of row, put or deleted, ifindex, MAC or address, what tells this version of it from another)."""
+"""(kind of entry, True if added or False if deleted, ifindex, MAC or IP address, the entry's value)."""
 
 
 class Echoes:
-    """Notes of own changes; kept only while somebody ``listens``. ``at_work``: changes are being made just now."""
+    """Notes of our own changes whose events have not been read yet."""
 
     def __init__(self) -> None:
+        # Whether a Watch is open. Without one, no notes are stored.
         self.listens = False
+        # Whether ops are being applied right now.
         self.at_work = False
         self.fill: Callable[[int], None] | None = None
-        """Keeps the events of new rows on one device in the kernel, by its ifindex; 0: on none."""
+        """Filters out, in the kernel, events for new FDB entries on an ifindex. 0 turns that off."""
         self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
-        self._noted = self._taken = 0  # so many rows: one thread counts each
+        self._noted = self._taken = 0  # entries noted and matched; each thread updates one counter
         self._sorts_max = _SORTS_MAX
         self._devices: dict[str, tuple[Link | None, float]] = {}
         self._devices_max = _DEVICES_MAX
-        self._until = 0.0  # when the last of those is not expected any more
+        self._until = 0.0  # when the last device note expires
         self._ports: set[int] = set()
         self._children: collections.deque[int] = collections.deque(maxlen=_CHILDREN)
 
     def port(self, port_id: int) -> None:
-        """Note the netlink port of a socket of ours."""
+        """Register the netlink port id of one of our sockets."""
         self._ports.add(port_id)
 
     def child(self, process_id: int) -> None:
-        """Note an nft process of ours, after which the kernel names its first netlink socket. Only the latest are
-        kept, since process ids are used again."""
+        """Register the pid of an nft process that we started.
+
+        The kernel uses the pid as the port id of the process's first netlink socket. Only the latest pids are
+        kept, because pids are reused.
+        """
         self._children.append(process_id)
 
     def is_port(self, port_id: int) -> bool:
-        """Tell whether a port is ours."""
+        """Return whether a netlink port id belongs to us or to one of our nft processes."""
         return port_id in self._ports or port_id in self._children
 
     @contextlib.contextmanager
     def filling(self, ifindex: int) -> Iterator[None]:
-        """While many rows are written to a device, skip its events, which take longer to read than the rows to
-        write. Others' changes there are found by the next comparison."""
+        """Filter out a device's events for new FDB entries during a bulk write.
+
+        Reading the events takes longer than writing the entries. The next comparison finds any changes that
+        other programs made in the meantime.
+        """
         fill = self.fill if ifindex else None
         if fill is not None:
             fill(ifindex)
@@ -74,18 +89,18 @@ class Echoes:
                 fill(0)
 
     def row(self, note: RowNote) -> None:
-        """Note a row about to be written or deleted."""
+        """Note an entry that is about to be written or deleted."""
         sort, put, index, address, lead = note
         self.run(sort, put, index, (address,), lead)
 
     def rows(self, notes: Iterable[RowNote]) -> None:
-        """Note many rows."""
+        """Note several entries."""
         if self.listens:
             for note in notes:
                 self.row(note)
 
     def run(self, sort: str, put: bool, index: int, addresses: Collection[bytes], lead: Lead) -> None:
-        """Note rows of one sort on one device, that all lead to the same."""
+        """Note entries of one kind on one device that all have the same value, ``lead``."""
         if not self.listens:
             return
         if self._noted - self._taken >= ECHOES_MAX:
@@ -104,7 +119,7 @@ class Echoes:
     def runs(
         self, sort: str, put: bool, index: int, addresses: Sequence[bytes], leads: Sequence[Lead]
     ) -> None:
-        """The same where each leads elsewhere."""
+        """Like ``run``, but with a separate value for each entry."""
         if self.listens:
             by_lead: dict[Lead, list[bytes]] = {lead: [] for lead in leads}
             for address, lead in zip(addresses, leads, strict=True):
@@ -113,7 +128,7 @@ class Echoes:
                 self.run(sort, put, index, some, lead)
 
     def take_row(self, note: RowNote) -> bool:
-        """Cross a row off and tell whether it was noted."""
+        """Remove the note for an entry, and return whether there was one."""
         sort, put, index, address, lead = note
         noted = self._rows.get((sort, put, index, lead))
         if not noted or address not in noted:
@@ -123,23 +138,28 @@ class Echoes:
         return True
 
     def device(self, name: str, final: Link | None) -> None:
-        """Note a device about to become ``final``, or None: to be deleted. Nothing is told of one that the kernel refuses."""
+        """Note that a device is about to become ``final``, or to be deleted if that is None.
+
+        If the kernel refuses the change, no event arrives and the note expires.
+        """
         if self.listens:
             now = time.monotonic()
             if len(self._devices) >= self._devices_max:
-                noted = self._devices.copy()  # one step: the other thread crosses off meanwhile
+                noted = self._devices.copy()  # atomic, because the other thread removes notes concurrently
                 self._devices = {each: noted[each] for each in noted if noted[each][1] >= now}
                 self._devices_max = max(_DEVICES_MAX, 2 * len(self._devices))
             self._until = now + ECHO_DEVICE_S
             self._devices[name] = (final, self._until)
 
     def expected(self) -> bool:
-        """Tell whether a change by us is under way, of whose devices the kernel tells a dozen times."""
+        """Return whether one of our changes is in progress. Each causes about a dozen device events."""
         return self.at_work or (bool(self._devices) and time.monotonic() <= self._until)
 
     def take_device(self, name: str, state: Link | None) -> bool:
-        """Tell whether a device's new state (None: gone) is on the way to what was noted. Once it is there, the
-        note is removed."""
+        """Return whether a device's new state (None if deleted) results from a change that we noted.
+
+        The note is removed once the device has reached its final state.
+        """
         final, until = self._devices.get(name, (None, 0.0))
         if time.monotonic() > until:
             self._devices.pop(name, None)
@@ -150,11 +170,11 @@ class Echoes:
         return True
 
     def leaving(self, name: str) -> bool:
-        """Tell whether we are deleting a device: its rows and addresses go with it."""
+        """Return whether we are deleting a device, which also deletes its entries and addresses."""
         final, until = self._devices.get(name, (None, 0.0))
         return final is None and time.monotonic() <= until
 
     def forget(self) -> None:
-        """Events were lost: what is still noted may never come."""
+        """Discard all notes. Call this after events were lost, since theirs may never arrive."""
         self._rows, self._noted, self._taken = {}, 0, 0
         self._devices.clear()

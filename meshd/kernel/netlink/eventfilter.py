@@ -1,9 +1,12 @@
-"""The event socket's filter, a classic BPF program. It drops new neighbours that we wrote ourselves, a third of the
-events while 100,000 endpoints are programmed; neighbours that the kernel learns or ages, which wake a daemon at rest
-every other second; and routes without our protocol number, which a router may change by the thousand.
+"""A classic BPF filter for the socket that receives kernel events. It drops events for:
 
-The kernel runs it on each message as sent (net/netlink/af_netlink.c, do_one_broadcast). Only new neighbours name who
-wrote them (nlmsg_pid); for the rest there is echoes.py."""
+* new neighbours that we wrote, which are a third of all events while 100,000 endpoints are programmed,
+* neighbours that the kernel learns or ages, which would wake an idle daemon every other second,
+* routes without our protocol number, which a router may change by the thousand.
+
+The kernel runs the filter on each message as it is sent (net/netlink/af_netlink.c, do_one_broadcast). Of the
+entries that we write, only new neighbours identify their writer (nlmsg_pid); echoes.py handles the rest.
+"""
 
 import ctypes
 import socket
@@ -14,19 +17,22 @@ from meshd.kernel.rows.hostroutes import RTM_DELROUTE, RTM_NEWROUTE
 from meshd.kernel.rows.rows import AF_BRIDGE, NTF_EXT_LEARNED, NUD_NOARP, NUD_PERMANENT, RTM_NEWNEIGH
 from meshd.wire.filter import Instruction, pack
 
-_LD_WORD, _LD_HALF, _LD_BYTE = 0x20, 0x28, 0x30  # BPF_LD | size | BPF_ABS; both words are read as big-endian
+_LD_WORD, _LD_HALF, _LD_BYTE = 0x20, 0x28, 0x30  # BPF_LD | size | BPF_ABS; multi-byte loads are big-endian
 _JUMP_EQ, _JUMP_ANY, _RETURN = 0x15, 0x45, 0x06
 _WHOLE, _NOTHING = 0xFFFFFFFF, 0
 _TYPE_AT, _PORT_AT, _FAMILY_AT, _IFINDEX_AT, _PROTOCOL_AT = 4, 12, 16, 20, 21
 _STATE_AT, _FLAGS_AT = 24, 26
-_KERNEL = 0  # in place of a port
+_KERNEL = 0  # the port id in events that the kernel itself causes
 _SO_ATTACH_FILTER = 26
 _INSTRUCTION_BYTES = 8
 
 
 def program(port_id: int, filled: int = 0) -> list[Instruction]:
-    """Drop new neighbours that ``port_id`` wrote or the kernel learnt, new FDB rows on the device ``filled``, and others'
-    routes. Jumps count the instructions that they skip."""
+    """Build the filter. Each jump offset is the number of instructions to skip.
+
+    It drops new neighbours that ``port_id`` wrote or the kernel learned, new FDB entries on the device with
+    the ifindex ``filled``, and other programs' routes.
+    """
     return [
         Instruction(_LD_HALF, 0, 0, _TYPE_AT),
         Instruction(_JUMP_EQ, 2, 0, _as_read("=H", RTM_NEWNEIGH)),
@@ -42,7 +48,7 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
         Instruction(_JUMP_ANY, 7, 0, _as_read("=H", NUD_NOARP | NUD_PERMANENT)),
         Instruction(_LD_BYTE, 0, 0, _FLAGS_AT),
         Instruction(_JUMP_ANY, 5, 4, NTF_EXT_LEARNED),
-        # an FDB row
+        # an FDB entry
         Instruction(_LD_WORD, 0, 0, _IFINDEX_AT),
         Instruction(_JUMP_EQ, 2, 3, _as_read("=I", filled)),
         # a route
@@ -54,12 +60,12 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
 
 
 def _as_read(layout: str, value: int) -> int:
-    """Return a value in this machine's byte order as BPF reads it."""
+    """Return the number that BPF's big-endian load yields for a value stored in native byte order."""
     return int.from_bytes(struct.pack(layout, value), "big")
 
 
 def attach(sock: socket.socket, port_id: int, filled: int = 0) -> None:
-    """Have the kernel run the program for ``sock``, in place of the one before. Raises OSError."""
+    """Attach the filter to ``sock``, replacing any previous one. Raises OSError."""
     packed = pack(program(port_id, filled))
     buffer = ctypes.create_string_buffer(packed, len(packed))
     head = struct.pack("@HP", len(packed) // _INSTRUCTION_BYTES, ctypes.addressof(buffer))

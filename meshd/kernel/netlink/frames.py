@@ -1,4 +1,4 @@
-"""How netlink messages are framed: header, attributes, several in one buffer. Layouts: linux/netlink.h."""
+"""Packs and splits netlink messages and their attributes. Layouts: linux/netlink.h."""
 
 import struct
 from collections.abc import Iterator
@@ -9,11 +9,11 @@ REPLACE, EXCL, CREATE, APPEND = 0x100, 0x200, 0x400, 0x800
 DUMP = 0x300
 CAPPED, ACK_TLVS = 0x100, 0x200
 NLMSGERR_ATTR_MSG = 1
-NESTED, TYPE_MASK = 0x8000, 0x3FFF  # of an attribute's type: the upper two bits say nested and byte order
+NESTED, TYPE_MASK = 0x8000, 0x3FFF  # the top two bits of an attribute's type flag nesting and byte order
 
 HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port id
 HEADER_BYTES = HEADER.size
-ATTRIBUTE = struct.Struct("=HH")  # length with these 4 bytes, type
+ATTRIBUTE = struct.Struct("=HH")  # length including this 4-byte header, type
 
 
 def attribute(kind: int, value: bytes) -> bytes:
@@ -22,12 +22,12 @@ def attribute(kind: int, value: bytes) -> bytes:
 
 
 def nested(kind: int, packed: bytes) -> bytes:
-    """Pack an attribute that holds others."""
+    """Pack an attribute that contains other attributes."""
     return attribute(kind | NESTED, packed)
 
 
 def attributes(data: bytes | memoryview, start: int, end: int) -> dict[int, bytes]:
-    """Return the attributes in ``data[start:end]`` by type, the nested and byte-order bits taken off."""
+    """Return the attributes in ``data[start:end]`` by type, with the nesting and byte-order bits cleared."""
     found: dict[int, bytes] = {}
     while start + 4 <= end:
         size, kind = ATTRIBUTE.unpack_from(data, start)
@@ -39,12 +39,12 @@ def attributes(data: bytes | memoryview, start: int, end: int) -> dict[int, byte
 
 
 def request(kind: int, flags: int, body: bytes) -> bytes:
-    """Pack one request; ``Netlink`` numbers it."""
+    """Pack one request. ``Netlink`` fills in the sequence number."""
     return HEADER.pack(HEADER_BYTES + len(body), kind, REQUEST | flags, 0, 0) + body
 
 
 def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
-    """Walk a received buffer: (type, flags, start, end) of each message, the header included."""
+    """Yield (type, flags, start, end) for each message in a buffer. The range includes the header."""
     offset, size = 0, len(chunk)
     while offset + HEADER_BYTES <= size:
         length, kind, flags, _, _ = HEADER.unpack_from(chunk, offset)
@@ -55,7 +55,7 @@ def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
 
 
 def alike(chunk: bytes) -> int:
-    """Return the length of a buffer's messages where all have the same length, type and flags, else 0."""
+    """Return the message length if all messages in a buffer have equal length, type and flags, else 0."""
     length: int = HEADER.unpack_from(chunk)[0] if len(chunk) >= HEADER_BYTES else 0
     if length < HEADER_BYTES or length % 4 or len(chunk) % length:
         return 0

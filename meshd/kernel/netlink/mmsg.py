@@ -1,5 +1,8 @@
-"""recvmmsg(2) and sendmmsg(2), which Python lacks. After each system call a thread waits for the interpreter's lock, a
-millisecond while another one computes. So a thread that does little else moves many buffers in one call."""
+"""Wrappers for recvmmsg(2) and sendmmsg(2), which Python lacks.
+
+After each system call a thread must reacquire the GIL, which takes a millisecond while another thread is
+computing. A thread that mostly does I/O should therefore transfer many buffers per call.
+"""
 
 import ctypes
 import errno
@@ -9,7 +12,7 @@ import struct
 from collections.abc import Iterator
 
 AT_ONCE = 16
-BUFFER_BYTES = 32 * 1024  # the most that the kernel fills of a dump of rows (net/netlink/af_netlink.c)
+BUFFER_BYTES = 32 * 1024  # the largest buffer that the kernel fills in an FDB dump (net/netlink/af_netlink.c)
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -34,12 +37,12 @@ class _Mmsghdr(ctypes.Structure):
     _fields_ = (("hdr", _Msghdr), ("len", ctypes.c_uint))
 
 
-# Reads an _Mmsghdr's length without the object that ctypes makes for each.
+# Reads the ``len`` field of an _Mmsghdr without creating a ctypes object for each message.
 _LENGTH = struct.Struct(f"={_Mmsghdr.len.offset}xI{ctypes.sizeof(_Mmsghdr) - _Mmsghdr.len.offset - 4}x")
 
 
 class Receiver:
-    """Takes up to ``at_once`` datagrams of a socket in one call, each of at most ``size`` bytes."""
+    """Receives up to ``at_once`` datagrams per system call, each of at most ``size`` bytes."""
 
     def __init__(self, fd: int, at_once: int = AT_ONCE, size: int = BUFFER_BYTES) -> None:
         self._fd, self._size = fd, size
@@ -50,9 +53,9 @@ class Receiver:
             message.hdr.iovlen = 1
 
     def queued(self) -> Iterator[bytes]:
-        """Yield the socket's datagrams until it has no more. Raises OSError, also for one that is too large."""
+        """Yield datagrams until the socket's queue is empty. Raises OSError, also if one is too large."""
         messages, size = self._messages, self._size
-        # With MSG_TRUNC a length is the datagram's, also where it was cut.
+        # With MSG_TRUNC, the kernel reports a datagram's real length even if it was truncated.
         flags = socket.MSG_DONTWAIT | socket.MSG_TRUNC
         while (count := _libc.recvmmsg(self._fd, messages, len(messages), flags, None)) > 0:
             received = ctypes.string_at(self._buffer, count * size)
@@ -73,7 +76,7 @@ def send(fd: int, data: bytearray, size: int) -> None:
         piece = _Iovec(ctypes.addressof(buffer) + start, min(size, len(data) - start))
         message.hdr.iov, message.hdr.iovlen = ctypes.pointer(piece), 1
     sent = 0
-    while sent < len(starts):  # an error behind the first datagram is told by the next call
+    while sent < len(starts):  # an error after the first datagram is reported by the next call
         count = _libc.sendmmsg(fd, ctypes.byref(messages[sent]), len(starts) - sent, 0)
         if count < 0:
             raise OSError(code := ctypes.get_errno(), os.strerror(code))

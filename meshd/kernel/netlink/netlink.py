@@ -1,8 +1,9 @@
 """A blocking AF_NETLINK socket that sends batches of requests and matches the answers by sequence number.
 
-A netlink socket stays in the namespace that it was opened in. The kernel works while sendmsg() runs (deleting a link
-takes 20-40 ms), so all calls belong in one worker thread. Layouts: linux/netlink.h; extended acknowledgements:
-Documentation/userspace-api/netlink/intro.rst."""
+A netlink socket stays in the namespace that it was opened in. The kernel does the work during sendmsg()
+(deleting a link takes 20-40 ms), so all calls belong in one worker thread.
+
+Layouts: linux/netlink.h. Extended acknowledgements: Documentation/userspace-api/netlink/intro.rst."""
 
 import errno
 import fcntl
@@ -18,10 +19,10 @@ from meshd import config
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, mmsg
 
-# of the request socket: a batch of errors of 1 KiB overflows the default 208 KiB
+# Receive buffer of a request socket. A batch of errors, 1 KiB each, overflows the default 208 KiB.
 NETLINK_COMMAND_RCVBUF_BYTES = 4 * 1024 * 1024
-NETLINK_DUMP_TRIES = 4  # once, and up to 3 times again when a change interrupted it
-NETLINK_REPLY_S = 10.0  # the kernel answers while we send; no answer for this long is a lost one
+NETLINK_DUMP_TRIES = 4  # one attempt, and up to 3 retries if changes interrupt the dump
+NETLINK_REPLY_S = 10.0  # the kernel answers during the send, so after this long the answer is lost
 
 NETLINK_ROUTE, NETLINK_NETFILTER = 0, 12
 SOL_NETLINK = 270
@@ -36,8 +37,10 @@ _RECEIVE_BYTES = 1 << 17  # four times the largest dump buffer the kernel fills 
 
 
 def enlarge_receive_buffer(sock: socket.socket, receive_bytes: int) -> None:
-    """Give a socket a receive buffer of this size. Without CAP_NET_ADMIN rmem_max is the limit, by default a few
-    hundred datagrams."""
+    """Set the size of a socket's receive buffer.
+
+    Without CAP_NET_ADMIN the size is capped at rmem_max, which by default holds a few hundred datagrams.
+    """
     try:
         sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, receive_bytes)
     except PermissionError:
@@ -57,8 +60,7 @@ def open_socket(protocol: int, receive_bytes: int) -> socket.socket:
 
 
 class Netlink:
-    """A request socket for one thread at a time. ``port_id``: what notifications of our own changes carry.
-    ``strict``: whether the kernel filters dumps as asked (4.20); older ones answer with everything."""
+    """A netlink request socket. Only one thread may use it at a time."""
 
     def __init__(self, protocol: int = NETLINK_ROUTE) -> None:
         self._sock = open_socket(protocol, NETLINK_COMMAND_RCVBUF_BYTES)
@@ -66,11 +68,13 @@ class Netlink:
         self._sock.setsockopt(SOL_NETLINK, NETLINK_CAP_ACK, 1)  # errors without a copy of the request
         seconds, micros = divmod(int(NETLINK_REPLY_S * 1_000_000), 1_000_000)
         self._sock.setsockopt(socket.SOL_SOCKET, SO_RCVTIMEO, struct.pack("@ll", seconds, micros))
+        # Whether the kernel applies the filters in dump requests (Linux 4.20). Older ones return everything.
         self.strict = True
         try:
             self._sock.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
         except OSError:
             self.strict = False
+        # The port id that the events of this socket's changes carry.
         self.port_id: int = self._sock.getsockname()[0]
         self._next = 1
         self._buffer = bytearray(_RECEIVE_BYTES)
@@ -96,8 +100,11 @@ class Netlink:
             os.close(fd)
 
     def index_of(self, name: str) -> int | None:
-        """Return a device's ifindex, or None. This ioctl takes no lock and is cheap, but for a name that does not
-        exist the kernel looks for a module (net/core/dev_ioctl.c, dev_load). Raises KernelError."""
+        """Return a device's ifindex, or None if there is no such device. Raises KernelError.
+
+        The ioctl takes no lock and is cheap, unless the device is missing: then the kernel tries to load a
+        module (net/core/dev_ioctl.c, dev_load).
+        """
         try:
             found = fcntl.ioctl(self._sock, SIOCGIFINDEX, _IFREQ.pack(name.encode(), 0))
         except OSError as error:
@@ -108,8 +115,10 @@ class Netlink:
         return index
 
     def transact(self, messages: Sequence[bytes]) -> list[KernelError | None]:
-        """Send requests; return for each None or why the kernel refused it. A refusal does not stop the others.
-        Only the last of a batch asks for an acknowledgement, which is 1.5-2 times as fast."""
+        """Send requests, and return each one's error or None. A failed request does not stop the others.
+
+        Only the last request of a batch asks for an acknowledgement, which is 1.5-2 times as fast.
+        """
         answers: list[KernelError | None] = [None] * len(messages)
         for start, batch in _batches(messages):
             for index, error in self._exchange(batch)[0].items():
@@ -117,15 +126,18 @@ class Netlink:
         return answers
 
     def transact_run(self, data: bytearray, count: int, batch: int) -> list[KernelError | None]:
-        """Send ``count`` requests of one length that lie end to end, ``batch`` in a send, as ``transact`` does."""
+        """Like ``transact``, for ``count`` concatenated requests of equal length, ``batch`` per send."""
         size = len(data) // count
         errors, _ = self._ask(data, [size] * count, batch * size)
         return [errors.get(index) for index in range(count)] if errors else [None] * count
 
     def atomically(self, messages: Sequence[bytes], begin: bytes, end: bytes) -> list[KernelError]:
-        """Send requests to nf_tables as one transaction between ``begin`` and ``end``; return why it was refused,
-        if it was. More than NETLINK_BATCH_BYTES are several transactions, up to a refused one. Only the last
-        request asks for an acknowledgement: kernels before 6.10 never acknowledge ``end``."""
+        """Send nf_tables requests as one transaction between ``begin`` and ``end``, and return any errors.
+
+        Requests that exceed NETLINK_BATCH_BYTES are split into several transactions, which stop at the first
+        one that fails. The last request asks for the acknowledgement, because kernels before 6.10 never
+        acknowledge ``end``.
+        """
         for batch in _by_bytes(messages):
             first = self._number(len(batch) + 2)
             data = bytearray(b"".join([begin, *batch, end]))
@@ -155,11 +167,12 @@ class Netlink:
         return answers
 
     def dump(self, message: bytes, *, settled: bool = True) -> list[bytes]:
-        """Send a dump request; return the received buffers of whole messages (see ``split``).
+        """Send a dump request, and return the received buffers (see ``frames.split``). Raises KernelError.
 
-        A dump that a change interrupted may lack entries and is repeated. If changes go on, that is an error; with
-        ``settled`` False all that was read is returned instead, the latest last, and may hold what is gone. Raises
-        KernelError."""
+        A dump that a concurrent change interrupts may lack entries, so it is retried. It is an error if every
+        attempt is interrupted. With ``settled`` False, the buffers of all attempts are returned instead,
+        oldest first; they may include objects that no longer exist.
+        """
         read: list[bytes] = []
         for _ in range(NETLINK_DUMP_TRIES):
             chunks: list[bytes] = []
@@ -173,8 +186,10 @@ class Netlink:
         )
 
     def dump_once(self, message: bytes, take: Callable[[bytes], None]) -> bool:
-        """Send a dump request; hand each received buffer to ``take`` while the kernel fills the next. Return whether
-        no change interrupted the dump. Raises KernelError."""
+        """Send a dump request, and pass each buffer to ``take`` while the kernel fills the next.
+
+        Return False if a concurrent change interrupted the dump. Raises KernelError.
+        """
         try:
             number, whole = self.begin_dump(message), True
         except OSError as error:
@@ -189,7 +204,7 @@ class Netlink:
                 whole = False
                 continue
             if _SEQUENCE.unpack_from(chunk, 8)[0] != number:
-                continue  # what an earlier, broken off exchange left behind
+                continue  # left over from an earlier, aborted exchange
             piece = dump_piece(chunk)
             whole &= not piece.interrupted
             if piece.messages:
@@ -198,9 +213,11 @@ class Netlink:
                 return whole
 
     def begin_dump(self, message: bytes) -> int:
-        """Send a dump request; return its sequence number. The kernel queues the next buffer whenever one is
-        received, so the socket is empty only at the dump's end (net/netlink/af_netlink.c, netlink_recvmsg).
-        Raises OSError."""
+        """Send a dump request, and return its sequence number. Raises OSError.
+
+        The kernel queues the next buffer whenever one is received, so the socket is empty only at the end of
+        the dump (net/netlink/af_netlink.c, netlink_recvmsg).
+        """
         number = self._number(1)
         data = bytearray(message)
         kind, flags = struct.unpack_from("=HH", data, 4)
@@ -215,7 +232,10 @@ class Netlink:
     def _ask(
         self, data: bytearray, sizes: Sequence[int], cut: int = 0
     ) -> tuple[dict[int, KernelError], dict[int, bytes]]:
-        """The same for requests that lie end to end, of these sizes. ``cut``: bytes in each send, if not all."""
+        """Like ``_exchange``, for concatenated requests of the given ``sizes``.
+
+        ``cut`` is the number of bytes per send, or 0 to send everything at once.
+        """
         first = self._number(len(sizes))
         _number_all(data, sizes, first)
         number = first + len(sizes) - 1
@@ -230,8 +250,8 @@ class Netlink:
             while not self._sort(self._receive(), first, number, errors, replies):
                 pass
         except OSError as error:
-            # Acknowledgements were lost (ENOBUFS) or nothing was sent. Requests without an answer count as failed
-            # until the next comparison.
+            # Acknowledgements were lost (ENOBUFS) or nothing was sent. Requests without an answer count as
+            # failed until the next comparison.
             lost = _failed(error)
             self._drain(first, number, errors, replies)
             errors = {index: errors.get(index, lost) for index in range(len(sizes)) if index not in replies}
@@ -245,7 +265,10 @@ class Netlink:
         errors: dict[int, KernelError],
         replies: dict[int, bytes],
     ) -> bool:
-        """Sort a received buffer by the requests ``first`` to ``last``; tell whether the last is answered."""
+        """Add a buffer's answers for sequence numbers ``first`` to ``last`` to ``errors`` and ``replies``.
+
+        Return whether the last request has been acknowledged.
+        """
         if chunk is None:
             raise OSError(errno.EMSGSIZE, "answer larger than the receive buffer")
         for kind, flags, start, end in frames.split(chunk):
@@ -264,8 +287,11 @@ class Netlink:
     def _drain(
         self, first: int, last: int, errors: dict[int, KernelError], replies: dict[int, bytes]
     ) -> None:
-        """Read what is still queued. After an overflow the kernel drops everything until the queue is empty
-        (net/netlink/af_netlink.c, NETLINK_S_CONGESTED)."""
+        """Read all queued messages.
+
+        After an overflow, the kernel drops every message until the queue is empty (net/netlink/af_netlink.c,
+        NETLINK_S_CONGESTED).
+        """
         while True:
             try:
                 self._sort(self._receive(socket.MSG_DONTWAIT), first, last, errors, replies)
@@ -276,7 +302,7 @@ class Netlink:
                     return
 
     def _number(self, count: int) -> int:
-        """Take ``count`` sequence numbers; return the first."""
+        """Allocate ``count`` sequence numbers, and return the first."""
         if self._next + count >= 1 << 32:
             self._next = 1
         first = self._next
@@ -284,11 +310,11 @@ class Netlink:
         return first
 
     def send(self, data: bytes | bytearray) -> None:
-        """Send requests as they are. Their answers are queued when this returns. Raises OSError."""
+        """Send requests unchanged. Their answers are queued when this returns. Raises OSError."""
         self._sock.sendto(data, (0, 0))
 
     def _receive(self, flags: int = 0) -> bytes | None:
-        """Receive one buffer; None if it did not fit, after making room for the next."""
+        """Receive one datagram. If it does not fit, enlarge the buffer for the next and return None."""
         size = self._sock.recv_into(self._buffer, 0, flags | socket.MSG_TRUNC)
         if size > len(self._buffer):
             self._buffer = bytearray(size * 2)
@@ -297,8 +323,10 @@ class Netlink:
 
 
 def first_of_dump(message: bytes) -> bytes:
-    """Return the first buffer of a dump in the current namespace. It has a socket of its own, since only closing that ends
-    a dump early. Raises KernelError."""
+    """Return the first buffer of a dump in the current namespace. Raises KernelError.
+
+    This uses a temporary socket, because closing the socket is the only way to abort a dump.
+    """
     try:
         with closing(Netlink()) as link:
             link.begin_dump(message)
@@ -316,7 +344,7 @@ class DumpPiece(NamedTuple):
 
 
 def dump_piece(chunk: bytes) -> DumpPiece:
-    """Look through a received buffer of a dump. Raises KernelError if it tells of an error."""
+    """Check a dump's buffer for an interruption and for the end marker. Raises KernelError on an error."""
     interrupted = False
     for kind, flags, start, end in frames.split(chunk[: frames.alike(chunk) or len(chunk)]):
         if flags & frames.DUMP_INTR:
@@ -329,8 +357,10 @@ def dump_piece(chunk: bytes) -> DumpPiece:
 
 
 def _number_all(data: bytearray, sizes: Sequence[int], first: int) -> None:
-    """Write sequence numbers into requests that lie end to end. Where all are equally long, as thousands of rows
-    are, slices do it 8 times as fast."""
+    """Write consecutive sequence numbers into concatenated requests.
+
+    If all have the same length, as in a bulk write of FDB entries, slice assignment is 8 times as fast.
+    """
     size = sizes[0]
     if sizes.count(size) == len(sizes):
         numbers = array("I", range(first, first + len(sizes))).tobytes()
@@ -344,7 +374,7 @@ def _number_all(data: bytearray, sizes: Sequence[int], first: int) -> None:
 
 
 def _batches(messages: Sequence[bytes]) -> Iterator[tuple[int, Sequence[bytes]]]:
-    """Cut requests into (index of the first, batch)."""
+    """Split requests into batches, and yield each batch with the index of its first request."""
     start = 0
     while start < len(messages):
         batch = messages[start : start + config.NETLINK_BATCH]
@@ -355,7 +385,7 @@ def _batches(messages: Sequence[bytes]) -> Iterator[tuple[int, Sequence[bytes]]]
 
 
 def _by_bytes(messages: Sequence[bytes]) -> Iterator[list[bytes]]:
-    """Cut requests into runs of at most NETLINK_BATCH_BYTES, each of at least one request."""
+    """Split requests into batches of at most NETLINK_BATCH_BYTES, but at least one request each."""
     run: list[bytes] = []
     for message in messages:
         if run and sum(map(len, run)) + len(message) > config.NETLINK_BATCH_BYTES:
@@ -367,7 +397,7 @@ def _by_bytes(messages: Sequence[bytes]) -> Iterator[list[bytes]]:
 
 
 def _refusal(chunk: bytes, start: int, end: int, flags: int) -> KernelError:
-    """Read errno and the kernel's words from NLMSG_ERROR or a failed NLMSG_DONE."""
+    """Build an error from the errno and message in an NLMSG_ERROR or a failed NLMSG_DONE."""
     code = -_SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0]
     words = os.strerror(code)
     if flags & frames.ACK_TLVS:

@@ -1,8 +1,13 @@
-"""An asynchronous stream of what changed in our namespace, and whether we did it.
+"""An asynchronous stream of the kernel's change events in our namespace, each marked as ours or foreign.
 
-Left out: rows and routes that are not on devices named like ours or their bridges, routes without our protocol number,
-neighbours that the kernel learns, a device's own MAC, and other programs' firewall tables except their forward chains.
-Events of devices are passed on only if something changed that a Link can say."""
+The stream omits:
+
+* entries and routes that are neither on a device named like ours nor on a port of such a bridge,
+* routes without our protocol number,
+* neighbours that the kernel learns, and the FDB entry for a device's own MAC,
+* changes to other programs' firewall tables, except to their forward chains,
+* device changes that affect no field of a Link.
+"""
 
 import collections
 import contextlib
@@ -28,8 +33,8 @@ from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.objects import FdbTarget, Link, NeighKey
 
 NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # event socket: holds 100,000 events
-EVENT_GATHER_S = 0.005  # events of our own changes are read together, and not while the changes go on
-EVENTS_PER_READ = 256  # kernel events taken in one go, before the loop gets its turn: 6 us each
+EVENT_GATHER_S = 0.005  # while we make changes, wait this long so that their events are read in batches
+EVENTS_PER_READ = 256  # events read before yielding to the event loop; each takes 6 us
 
 What = Literal["link", "fdb", "neighbour", "address", "route", "firewall"]
 
@@ -37,8 +42,8 @@ RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 5,
 RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE = 7, 11, 19
 NFNLGRP_NFTABLES = 7
 _GROUPS = (
-    RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV4_ROUTE, RTNLGRP_IPV6_ROUTE,
-    RTNLGRP_IPV6_RULE,
+    RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, RTNLGRP_IPV4_ROUTE,
+    RTNLGRP_IPV6_ROUTE, RTNLGRP_IPV6_RULE,
 )  # fmt: skip
 _TABLE_NAME = 1  # NFTA_{TABLE_NAME,CHAIN_TABLE,RULE_TABLE,SET_TABLE,SET_ELEM_LIST_TABLE,OBJ_TABLE}
 _CHAIN_CHANGES = (3, 5)  # NFT_MSG_NEWCHAIN, NFT_MSG_DELCHAIN
@@ -47,21 +52,25 @@ _RECEIVE_BYTES = 1 << 16
 
 
 class KernelEvent(msgspec.Struct, frozen=True):
-    """Something changed. ``index``, ``name``: of the device, if any. ``gone``: it was deleted. ``mine``: this
-    daemon did it. ``row``, ``told``: which FDB row or neighbour, and what it says now. A row on a port that is not
-    ours is its bridge's."""
+    """A change to one kernel object."""
 
     what: What
+    # The ifindex and name of the affected device, if any. An FDB entry on a port that is not ours is
+    # attributed to the port's bridge.
     index: int = 0
     name: str = ""
+    # True if the object was deleted.
     gone: bool = False
+    # True if this daemon made the change.
     mine: bool = False
+    # For an FDB or neighbour event, the entry's key.
     row: RowKey | None = None
+    # For an FDB or neighbour event, the entry's new value.
     told: Told | None = None
 
     @property
     def overrun(self) -> bool:
-        """Tell it from Overrun."""
+        """Return False, which distinguishes this class from Overrun."""
         return False
 
 
@@ -70,14 +79,17 @@ class Overrun(msgspec.Struct, frozen=True):
 
     @property
     def overrun(self) -> bool:
-        """Tell it from KernelEvent."""
+        """Return True, which distinguishes this class from KernelEvent."""
         return True
 
 
 class Watch:
-    """Use: ``with Watch(echoes) as watch: async for event in watch``. Events queue in the kernel from the moment
-    it is made, in the namespace it is made in. ``own``: pass on our own changes too, else ``port_id``, our request
-    socket's, filters some of them in the kernel. ``table``: our tables' name. Raises KernelError."""
+    """A subscription to kernel events. Use it as ``with Watch(echoes) as watch: async for event in watch``.
+
+    Events are queued from the moment of construction, for the namespace that was current then. Our own
+    changes are reported only with ``own``. Otherwise ``port_id``, the port id of our request socket, is used
+    to filter some of them in the kernel. ``table`` is the name of our nftables tables. Raises KernelError.
+    """
 
     def __init__(
         self,
@@ -94,8 +106,8 @@ class Watch:
         self._queue: collections.deque[KernelEvent | Overrun] = collections.deque()
         self._sockets: list[socket.socket] = []
         self._buffer = bytearray(_RECEIVE_BYTES)
-        self._more = False  # the sockets were not empty after the last reading
-        self._missed = False  # devices may have come and gone unheard
+        self._more = False  # the last read left events in the sockets
+        self._missed = False  # events were lost, so the list of devices may be stale
         self._epoll = select.epoll()
         try:
             self._join(netlink.NETLINK_ROUTE, _GROUPS, receive_bytes, None if own else port_id)
@@ -131,9 +143,12 @@ class Watch:
         self._ours = {index for index, seen in self._devices.items() if names.is_ours(seen.name)}
 
     async def _look_again(self) -> None:
-        """Read the devices anew after events were lost. 1,000 take 50 ms, so not in the loop's thread; the socket
-        is opened here, in the right namespace."""
-        with contextlib.suppress(OSError, KernelError):  # then it is tried again with the next events
+        """Reload the list of devices after events were lost.
+
+        Reading 1,000 devices takes 50 ms, so it runs in a thread. The socket is opened on this thread, which
+        is in the right namespace.
+        """
+        with contextlib.suppress(OSError, KernelError):  # retried when the next events arrive
             self._know(await trio.to_thread.run_sync(_read_devices, netlink.Netlink()))
             self._missed = False
 
@@ -164,7 +179,7 @@ class Watch:
         return self._queue.popleft()
 
     def _read(self) -> None:
-        """Take what the sockets have, at most EVENTS_PER_READ messages each."""
+        """Queue the pending events, reading at most EVENTS_PER_READ datagrams from each socket."""
         self._more = False
         for sock, parse in zip(self._sockets, (self._rtnetlink, self._nftables), strict=False):
             for _ in range(EVENTS_PER_READ):
@@ -184,7 +199,9 @@ class Watch:
                     and not self._own
                     and self._echoes.is_port(frames.HEADER.unpack_from(self._buffer)[4])
                 ):
-                    continue  # a change's messages come together, one an element: thousands of a media server's ports
+                    # Skip our own transaction unparsed. It has one message per set element, and a media
+                    # server may publish thousands of ports.
+                    continue
                 chunk = bytes(memoryview(self._buffer)[:size])
                 for kind, _, start, end in frames.split(chunk):
                     event = parse(kind, chunk, start, end)
@@ -227,11 +244,11 @@ class Watch:
             # neither destination nor flags, so it would look like another program's change.
             return None
         lasting = row.state & (rows.NUD_NOARP | rows.NUD_PERMANENT) or row.flags & rows.NTF_EXT_LEARNED
-        # Our VXLAN devices learn nothing, so somebody wrote any row that leads to a host.
+        # Our VXLAN devices do not learn, so any entry with a remote address was written by a program.
         lasting = lasting or (fdb and row.dst is not None)
         port_id = frames.HEADER.unpack_from(message)[4]
-        # The event of a deleted neighbour no longer has its marks, that of a deleted FDB row still has. New neighbours
-        # without a sender are those that the kernel learns or ages.
+        # The event for a deleted neighbour has lost its flags, whereas that for a deleted FDB entry keeps
+        # them. New neighbours without a sender are those that the kernel learns or ages.
         if self._is_the_kernels(row) or not (lasting or (not fdb and (port_id or not put))):
             return None
         if fdb:
@@ -248,7 +265,7 @@ class Watch:
         return KernelEvent("fdb" if fdb else "neighbour", index, self._name(index), not put, mine, key, told)
 
     def _is_the_kernels(self, row: rows.Row) -> bool:
-        """Tell a device's multicast filter, and a bridge's row for a port's own MAC, from what anybody wrote."""
+        """Return whether the kernel added an entry itself, for a multicast filter or a port's own MAC."""
         if row.mac[:1] and row.mac[0] & 1 and not row.dst:
             return True
         own = row.master and row.state & rows.NUD_PERMANENT and not row.flags & rows.NTF_EXT_LEARNED
@@ -261,17 +278,17 @@ class Watch:
         return rows.fdb_target(row, self._devices[row.ifindex].kind) if row.ifindex in self._ours else None
 
     def _link(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
-        """Keep the devices up to date; pass on only changes that show."""
+        """Update the cached device, and return an event only if a property that we manage has changed."""
         if chunk[start + frames.HEADER_BYTES] == rows.AF_BRIDGE:
             index, port = linkdump.parse_port(chunk, start, end)
             known = self._devices.get(index)
             if gone or known is None or known.port is None:
-                return None  # a device that joins or leaves a bridge has an event of its own
+                return None  # joining or leaving a bridge causes a separate link event
             seen = known._replace(port=port)
         else:
             seen = linkdump.parse(chunk, start, end)
         if not gone and seen == self._devices.get(seen.ifindex):
-            return None  # every other one that an attach causes
+            return None  # nothing changed, as in half of the events that an attach causes
         before = self._devices.pop(seen.ifindex, None)
         self._ours.discard(seen.ifindex)
         if not gone:
@@ -283,13 +300,13 @@ class Watch:
         if before is not None and _lost_its_name(before.name, seen.name):
             return KernelEvent("link", seen.ifindex, before.name, gone=True)
         if seen.name.startswith(names.PEER) and names.is_ours(seen.name):
-            return None  # on its way into a namespace; what matters happens to the other end
+            return None  # about to be moved into a namespace; only the host end matters
         state = None if gone else self._link_of(seen)
         noted = self._echoes.take_device(seen.name, state)
         return KernelEvent("link", seen.ifindex, seen.name, gone, noted or mine)
 
     def _visible(self, seen: linkdump.Seen) -> object:
-        """Return what of a device can differ from what is wanted."""
+        """Return the properties of a device that can differ from the desired state."""
         plain = (seen.name, seen.up, seen.mtu, seen.mac, seen.master)
         return plain, self._link_of(seen)
 
@@ -306,7 +323,7 @@ class Watch:
         return KernelEvent("firewall", mine=self._echoes.is_port(frames.HEADER.unpack_from(chunk, start)[4]))
 
     def _is_forward_chain(self, kind: int, said: dict[int, bytes], message: bytes) -> bool:
-        """Tell whether a change of another program's table may concern a forward chain, or our accepts in it."""
+        """Return whether a change to a foreign table may affect a forward chain or our accept rules."""
         if kind in _CHAIN_CHANGES:
             return (
                 _CHAIN_HOOK in said
@@ -327,5 +344,8 @@ def _read_devices(link: netlink.Netlink) -> list[linkdump.Seen]:
 
 
 def _lost_its_name(before: str, now: str) -> bool:
-    """Tell whether a device of ours was renamed. Peers are, on their way into a namespace."""
+    """Return whether one of our devices was renamed to a foreign name.
+
+    veth peers do not count, because they are renamed when they move into a container.
+    """
     return names.is_ours(before) and not before.startswith(names.PEER) and not names.is_ours(now)

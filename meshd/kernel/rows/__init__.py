@@ -1,1 +1,1 @@
-"""FDB, neighbour, nexthop, address and route rows."""
+"""FDB entries, neighbour entries, nexthops, addresses and routes. The code calls the first two "rows"."""

@@ -1,5 +1,8 @@
-"""Packs and reads addresses of devices. Ours carry IFA_PROTO = ROUTE_PROTOCOL (Linux 5.18); where the kernel
-reports no protocol, all on our bridges count as ours. Layout: struct ifaddrmsg of linux/if_addr.h."""
+"""Packs and parses the IP addresses of devices. Layout: struct ifaddrmsg of linux/if_addr.h.
+
+Our addresses carry IFA_PROTO = ROUTE_PROTOCOL (Linux 5.18). If the kernel does not report protocols, every
+address on our bridges counts as ours.
+"""
 
 import socket
 import struct
@@ -14,7 +17,7 @@ RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
 IFA_ADDRESS, IFA_LOCAL, IFA_CACHEINFO, IFA_FLAGS, IFA_TARGET_NETNSID, IFA_PROTO = 1, 2, 6, 8, 10, 11
 IFA_F_TEMPORARY, IFA_F_NODAD, IFA_F_DEPRECATED, IFA_F_TENTATIVE = 0x01, 0x02, 0x20, 0x40
 IFA_F_OPTIMISTIC, IFA_F_DADFAILED = 0x04, 0x08
-IFA_F_UNSURE = IFA_F_TENTATIVE | IFA_F_OPTIMISTIC  # whether it is unique is being found out
+IFA_F_UNSURE = IFA_F_TENTATIVE | IFA_F_OPTIMISTIC  # duplicate address detection is still running
 SCOPE_GLOBAL, SCOPE_LINK = 0, 253
 
 _IFADDRMSG = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
@@ -32,7 +35,10 @@ def _message(kind: int, flags: int, addr: Addr, index: Mapping[str, int], more: 
 
 
 def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
-    """Pack create-or-replace requests. IPv6 without duplicate detection: every host has the gateway's address."""
+    """Pack create-or-replace requests.
+
+    IPv6 addresses skip duplicate address detection, because every host has the gateway's address.
+    """
     how = frames.CREATE | frames.REPLACE
     return [
         _message(RTM_NEWADDR, how, addr, index, _PROTO + (_NODAD if len(addr.ip) == 16 else b""))
@@ -41,7 +47,7 @@ def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
 
 
 def put_expiring(addr: Addr, index: Mapping[str, int], seconds: int) -> bytes:
-    """Pack the request for an IPv6 address that the kernel removes again. It lacks meshd's protocol number."""
+    """Pack a request for an IPv6 address that expires after ``seconds`` and lacks our protocol number."""
     lifetimes = frames.attribute(IFA_CACHEINFO, struct.pack("=4I", seconds, seconds, 0, 0))
     return _message(RTM_NEWADDR, frames.CREATE | frames.REPLACE, addr, index, _NODAD + lifetimes)
 
@@ -52,19 +58,20 @@ def delete(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
 
 
 def dump_request(family: int = socket.AF_UNSPEC, *, nsid: int | None = None) -> bytes:
-    """Pack the dump request. ``nsid``: the number here of another namespace that is meant."""
+    """Pack a dump request, for the namespace with the id ``nsid`` if one is given."""
     there = b"" if nsid is None else frames.attribute(IFA_TARGET_NETNSID, _S32.pack(nsid))
     return frames.request(RTM_GETADDR, 0, _IFADDRMSG.pack(family, 0, 0, 0, 0) + there)
 
 
 class Seen(NamedTuple):
-    """An address as the kernel tells it. ``protocol`` None where the kernel does not say."""
+    """An address as the kernel reports it."""
 
     ifindex: int
     ip: bytes
     prefix: int
     scope: int
     flags: int
+    # IFA_PROTO, or None if the kernel does not report it.
     protocol: int | None
 
 
@@ -76,7 +83,8 @@ def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[Seen]:
 def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]) -> list[Addr]:
     """Return those IPv4 ``addrs`` that another program has already added. Raises KernelError.
 
-    Before Linux 6.4, replacing an IPv4 address keeps its protocol, so such an address must be deleted first."""
+    Before Linux 6.4, replacing an IPv4 address keeps its protocol, so such an address must be deleted first.
+    """
     found = []
     for addr in addrs:
         if len(addr.ip) == 4:
@@ -94,7 +102,7 @@ def reports_protocols(everything: Iterable[Seen]) -> bool:
 
 
 def parse(chunks: Iterable[bytes]) -> list[Seen]:
-    """Read a dump."""
+    """Parse the buffers of an address dump."""
     return [
         parse_event(chunk, start, end)
         for chunk in chunks
@@ -104,7 +112,7 @@ def parse(chunks: Iterable[bytes]) -> list[Seen]:
 
 
 def parse_event(chunk: bytes, start: int, end: int) -> Seen:
-    """Read one message, header included."""
+    """Parse one address message, including its header."""
     _, prefix, flags, scope, index = _IFADDRMSG.unpack_from(chunk, start + frames.HEADER_BYTES)
     found = frames.attributes(chunk, start + frames.HEADER_BYTES + _IFADDRMSG.size, end)
     ip = found.get(IFA_LOCAL) or found.get(IFA_ADDRESS) or b""

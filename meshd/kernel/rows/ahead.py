@@ -1,7 +1,9 @@
-"""Reads the FDB rows of all devices on a thread of its own. Watch first: events tell what changes meanwhile.
+"""Prefetches the FDB entries of all devices on a separate thread.
 
-The time that the kernel takes to list them grows with their square: 3 s at 100,000 endpoints. All else of a comparison is
-done in that time, so this thread does little but receive."""
+The time that the kernel takes to dump the FDB is quadratic in the number of entries: 3 s at 100,000
+endpoints. The rest of a comparison runs in the meantime, so this thread does little more than receive. Open a
+Watch first, so that changes during the dump are reported as events.
+"""
 
 import queue
 import threading
@@ -17,8 +19,10 @@ BROKE_OFF = "the list broke off"
 
 
 class Ahead:
-    """Begins to read when it is made, in the namespace it is made in. ``by_mac``: VXLAN devices that are asked for their
-    rows instead, which is faster (bymac.py)."""
+    """An FDB dump that starts on construction, in the current namespace.
+
+    The VXLAN devices in ``by_mac`` are queried for each MAC instead, which is faster (bymac.py).
+    """
 
     def __init__(self, by_mac: Set[str] = frozenset()) -> None:
         self._read: queue.SimpleQueue[bytes | KernelError | None] = queue.SimpleQueue()
@@ -40,7 +44,7 @@ class Ahead:
             self._read.put(end)
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the received buffers as they come. Raises KernelError if not all do."""
+        """Yield the buffers as they arrive. Raises KernelError if the dump is incomplete."""
         while isinstance(chunk := self._read.get(), bytes):
             yield chunk
         self._thread.join()
@@ -49,7 +53,7 @@ class Ahead:
 
 
 def _listed() -> Iterator[bytes]:
-    """Yield the buffers of the kernel's list. Raises OSError, KernelError."""
+    """Yield the buffers of a full FDB dump. Raises OSError, KernelError."""
     with closing(netlink.Netlink()) as link:
         link.begin_dump(rows.dump_request(rows.AF_BRIDGE))
         for chunk in mmsg.Receiver(link.fileno()).queued():

@@ -1,12 +1,14 @@
-"""Reads the FDB rows of all devices, and asks for those of large VXLAN devices one by one.
+"""Reads the FDB entries of all devices, looking up those of large VXLAN devices one MAC at a time.
 
-A VXLAN device's list has the bridge's rows for that port first, then the device's own. For each buffer the kernel walks
-both from the first row (net/core/rtnetlink.c, rtnl_fdb_dump), so the second half takes three times as long as the first.
-Here the list is given up after the first half, and the device is asked for each MAC that the bridge leads to it. Before Linux
-6.16 that gains less: each answer walks one of only 256 chains.
+The dump of a VXLAN device lists the bridge's entries for that port first, then the device's own. For each
+buffer the kernel walks both lists from the start (net/core/rtnetlink.c, rtnl_fdb_dump), so the second half
+takes three times as long as the first. This module aborts the dump after the first half, and queries the
+device for each MAC that the bridge forwards to it. The gain is smaller before Linux 6.16, where each lookup
+walks one of only 256 hash chains.
 
-That misses a row of the device whose MAC the bridge does not lead there, and the rows for all. The caller must know that
-there are none."""
+This method misses flood entries, and entries for MACs that the bridge does not forward to the device. The
+caller must know that there are none.
+"""
 
 import socket
 from collections.abc import Iterator, Sequence, Set
@@ -15,12 +17,15 @@ from contextlib import closing
 from meshd.kernel.netlink import frames, mmsg, netlink
 from meshd.kernel.rows import rows
 
-ASKED_AT_ONCE = 1000  # their answers take 1 KiB each of the socket's buffer
-ANSWER_BYTES = 256  # a row that leads to an IPv6 address has 100
+ASKED_AT_ONCE = 1000  # each answer takes 1 KiB of the socket's buffer
+ANSWER_BYTES = 256  # an entry with an IPv6 destination takes 100
 
 
 def read(large: Set[str]) -> Iterator[bytes]:
-    """Yield buffers of rows. ``large``: the VXLAN devices to ask, by name. Raises OSError, KernelError."""
+    """Yield buffers of FDB entries. ``large`` names the VXLAN devices to query by MAC.
+
+    Raises OSError, KernelError.
+    """
     with closing(netlink.Netlink()) as link:
         for index, name in socket.if_nameindex():
             if name not in large:
@@ -34,7 +39,10 @@ def read(large: Set[str]) -> Iterator[bytes]:
 
 
 def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yield the bridge's rows for a port, and their MACs. Only closing its socket ends a dump early."""
+    """Yield each buffer of the bridge's entries for a port, with the MACs in it.
+
+    This uses a temporary socket, because closing the socket is the only way to abort a dump.
+    """
     with closing(netlink.Netlink()) as link:
         link.begin_dump(rows.dump_request(rows.AF_BRIDGE, index))
         for received in mmsg.Receiver(link.fileno()).queued():
@@ -48,7 +56,7 @@ def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
 
 
 def _asked(link: netlink.Netlink, index: int, macs: Sequence[bytes]) -> Iterator[bytes]:
-    """Yield the device's rows for these MACs. Where it has none there is an error, which readers of rows pass over."""
+    """Yield the device's entries for these MACs. Parsers skip the error messages for missing ones."""
     answers = mmsg.Receiver(link.fileno(), ASKED_AT_ONCE, ANSWER_BYTES)
     for start in range(0, len(macs), ASKED_AT_ONCE):
         link.send(b"".join(rows.get_fdb(index, macs[start : start + ASKED_AT_ONCE])))

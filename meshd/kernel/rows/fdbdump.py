@@ -1,5 +1,9 @@
-"""Reads dumped FDB rows. Of 200,000 nearly all differ from others only in their MAC and age: those that lead to the same
-host. One of each sort is parsed, the rest are known by their bytes, which takes a third of the time."""
+"""Parses an FDB dump quickly.
+
+A dump may have 200,000 entries, but those that point to the same host differ only in their MAC and age. One
+entry of each such group is parsed, and the rest are recognised by their bytes. That takes a third of the
+time.
+"""
 
 import struct
 from collections.abc import Iterable, Iterator, Mapping
@@ -8,16 +12,16 @@ from meshd.kernel.netlink import frames
 from meshd.kernel.rows import rows
 from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, Where
 
-_AGES_BYTES = 16  # struct nda_cacheinfo: how long ago the row was used, and the like
+_AGES_BYTES = 16  # struct nda_cacheinfo: the time since the entry was last used, and similar
 _AGES = frames.ATTRIBUTE.pack(frames.ATTRIBUTE.size + _AGES_BYTES, 3)  # NDA_CACHEINFO
 _LENGTH = struct.Struct("=I")
 
 Found = tuple[FdbKey, FdbTarget | None, rows.Row]
-"""A row's key; where it leads, None if it is not as any of ours is; a row that differs at most in MAC and age."""
+"""An entry's key, its target (None if it is not ours), and a parsed entry that may differ in MAC and age."""
 
 
 def read(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Iterator[Found]:
-    """Yield the rows on ``devices`` (ifindex -> name and kind)."""
+    """Yield the entries on ``devices``, which maps each ifindex to the device's name and kind."""
     sorts: dict[bytes, tuple[str, Where, FdbTarget, rows.Row]] = {}
     known, length_at = sorts.get, _LENGTH.unpack_from
     for chunk in chunks:

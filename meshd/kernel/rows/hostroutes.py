@@ -1,5 +1,8 @@
-"""Packs and reads routes. Ours have protocol ROUTE_PROTOCOL and metric ROUTE_METRIC, which nobody else uses, so
-replacing one never replaces another's. Layout: struct rtmsg of linux/rtnetlink.h."""
+"""Packs and parses routes. Layout: struct rtmsg of linux/rtnetlink.h.
+
+Our routes have the protocol ROUTE_PROTOCOL and by default the metric ROUTE_METRIC. No other program uses
+these, so replacing one of our routes never replaces a foreign one.
+"""
 
 import errno
 import socket
@@ -13,7 +16,7 @@ from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan.objects import Route
 
-ROUTE_METRIC = 7947  # of our routes to single addresses: nobody else uses it, so that ours replace only ours
+ROUTE_METRIC = 7947  # the default metric of our routes; unique, so that ours replace only ours
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15
@@ -58,13 +61,13 @@ def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
 
 
 def dump_request(family: int, table: int, protocol: int = 0) -> bytes:
-    """Pack the dump request. ``protocol`` 0: routes of any protocol."""
+    """Pack a dump request. ``protocol`` 0 selects routes of any protocol."""
     body = RTMSG.pack(family, 0, 0, 0, 0, protocol, 0, 0, 0)
     return frames.request(RTM_GETROUTE, 0, body + frames.attribute(RTA_TABLE, _U32.pack(table)))
 
 
 def parse_event(chunk: bytes, start: int, end: int) -> int:
-    """Read the event of a route; return the ifindex of its device, 0 for a route without our protocol number."""
+    """Return the ifindex of the device in a route event, or 0 if the route lacks our protocol number."""
     at = start + frames.HEADER_BYTES
     if RTMSG.unpack_from(chunk, at)[5] != ROUTE_PROTOCOL:
         return 0
@@ -72,30 +75,33 @@ def parse_event(chunk: bytes, start: int, end: int) -> int:
 
 
 class Seen(NamedTuple):
-    """A unicast route. ``ip``: where it leads, the unspecified address for a default route. ``devices``:
-    ifindexes. ``via``, ``source``: b"" where there is none."""
+    """A unicast route as the kernel reports it."""
 
+    # The destination; the unspecified address for a default route.
     ip: bytes
     prefix: int
+    # The ifindex of each outgoing device.
     devices: tuple[int, ...]
     metric: int
+    # The gateway, or b"" if there is none.
     via: bytes
+    # The preferred source address, or b"" if there is none.
     source: bytes
     protocol: int
 
 
 def read(link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protocol: int = 0) -> list[Seen]:
-    """Read the routes of an address family. ``table``, ``protocol``: 0 for all. Raises KernelError."""
+    """Read an address family's routes. A ``table`` or ``protocol`` of 0 selects all. Raises KernelError."""
     try:
         return parse(link.dump(dump_request(family, table, protocol)), table)
     except KernelError as error:
-        if error.errno != errno.ENOENT:  # nobody has put a route into that table
+        if error.errno != errno.ENOENT:  # a table exists only once it has had a route
             raise
         return []
 
 
 def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[Seen]:
-    """Read a dump."""
+    """Parse the unicast routes in a dump, from the table ``only`` or, if that is 0, from all tables."""
     found: list[Seen] = []
     for chunk in chunks:
         for kind, _, start, end in frames.split(chunk):

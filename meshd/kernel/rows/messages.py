@@ -1,4 +1,4 @@
-"""How ops on rows, addresses and routes become messages to the kernel, and which events follow from them."""
+"""Maps ops on entries, addresses and routes to netlink requests, and to the events that they cause."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -9,17 +9,18 @@ from meshd.kernel.rows import addresses, hostroutes, nexthops, rowruns, rows
 from meshd.plan.changes import ops
 
 Index = Mapping[str, int]
-"""Device -> ifindex."""
+"""Maps device names to ifindexes."""
 RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], rowruns.Run | None]
 
 
 class Messages(NamedTuple):
-    """How ops of one class are carried out together. ``run``: packs many keys and values in one buffer, None where they
-    are not alike. ``pack``: a message for each key, or with ``run`` for each (key, value). ``events``: which events the
-    echoes are to expect; for other classes netlink names who caused them."""
+    """How to send a batch of ops of one type."""
 
+    # Packs one message for each key or, if ``run`` is set, for each (key, value) pair.
     pack: Callable[[Iterable[Any], Index], list[bytes]]
+    # Packs many keys and values into one buffer. It returns None if they are not similar enough.
     run: RunPacker | None = None
+    # Lists the events that Echoes must expect. None if netlink identifies the originator of these events.
     events: Callable[[Sequence[Any], Index], Iterable[RowNote]] | None = None
 
 
@@ -53,4 +54,4 @@ MESSAGES: dict[type, Messages] = {
     ops.DelRoute: Messages(hostroutes.delete),
     ops.DelNexthop: Messages(nexthops.delete),
 }
-"""Ops of other classes go one by one, or in the firewall's transactions."""
+"""Ops of other types are applied individually, or in firewall transactions."""

@@ -1,5 +1,8 @@
-"""FDB nexthops, which rows of earlier versions name instead of an address. They are found and deleted, never made:
-for such a row the kernel looks up the route of each packet (0.33 us). Layout: struct nhmsg of linux/nexthop.h."""
+"""Finds and deletes the FDB nexthops that earlier versions used instead of destination addresses.
+
+They are no longer created, because the kernel does a route lookup (0.33 us) for every packet whose FDB entry
+uses a nexthop. Layout: struct nhmsg of linux/nexthop.h.
+"""
 
 import errno
 import struct
@@ -9,9 +12,9 @@ from meshd.config import ROUTE_PROTOCOL, VXLAN_PORT
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 
-# nexthop ids of earlier versions: base + 23 bits of hash(host id), group = +0x800000
+# Earlier versions used the id base + 23 bits of hash(host id), and added 0x800000 for a group.
 NEXTHOP_BASE = 0x6D000000
-# of clusters on other VXLAN ports: the port's 16 bits, then 14 bits of the hash
+# Clusters on other VXLAN ports used this base, the port's 16 bits, and 14 bits of the hash.
 NEXTHOP_BASE_OTHERS = 0x80000000
 
 RTM_NEWNEXTHOP, RTM_DELNEXTHOP, RTM_GETNEXTHOP = 104, 105, 106
@@ -21,11 +24,12 @@ _NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
 _U32 = struct.Struct("=I")
 _UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}
 _GROUP = 1 << 23  # the bit in which a group's id differs from its member's
-_PORT_HIGH_SHIFT, _PORT_LOW_BITS, _PORT_LOW_SHIFT = 24, 9, 14  # where a VXLAN port is; _GROUP lies between
+# The position of the VXLAN port in an id. The _GROUP bit lies between its high and low parts.
+_PORT_HIGH_SHIFT, _PORT_LOW_BITS, _PORT_LOW_SHIFT = 24, 9, 14
 
 
 def is_ours(number: int, vxlan_port: int) -> bool:
-    """Tell whether an id is one of the cluster on a VXLAN port: of two clusters on one host, each had its own."""
+    """Return whether a nexthop id belongs to the cluster on ``vxlan_port``. Each had its own range."""
     single = number & ~_GROUP
     if vxlan_port == VXLAN_PORT:
         return single & ~(_GROUP - 1) == NEXTHOP_BASE
@@ -35,7 +39,7 @@ def is_ours(number: int, vxlan_port: int) -> bool:
 
 
 def delete(numbers: Iterable[int], _: object = None) -> list[bytes]:
-    """Pack delete requests; the kernel also drops the FDB rows that use them."""
+    """Pack delete requests. The kernel also deletes the FDB entries that use these nexthops."""
     bodies = (_NHMSG.pack(0, 0, 0, 0, 0) + frames.attribute(NHA_ID, _U32.pack(number)) for number in numbers)
     return [frames.request(RTM_DELNEXTHOP, 0, body) for body in bodies]
 
@@ -45,7 +49,7 @@ def read(link: netlink.Netlink, vxlan_port: int) -> set[int]:
     try:
         chunks = link.dump(frames.request(RTM_GETNEXTHOP, 0, _NHMSG.pack(0, 0, 0, 0, 0)))
     except KernelError as error:
-        if error.errno in _UNSUPPORTED:  # before 5.3
+        if error.errno in _UNSUPPORTED:  # before Linux 5.3
             return set()
         raise
     ids: set[int] = set()

@@ -1,5 +1,8 @@
-"""Packs many similar rows at once. One message is packed as usual (rows.py) and repeated, then the differing bytes
-are written over it column by column. Without an object for each row it takes a third of the time."""
+"""Packs many similar FDB or neighbour entries at once.
+
+One message is packed normally (rows.py) and repeated, and the bytes that differ are then overwritten column
+by column. This needs no object per entry, and takes a third of the time.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -9,23 +12,30 @@ from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, NeighKey
 
 
 class Run(NamedTuple):
-    """``data``: the messages; ``macs`` of the rows. ``leads``: the hosts' addresses where they lead to several."""
+    """A buffer of requests for similar entries."""
 
+    # The concatenated messages.
     data: bytearray
+    # Each entry's MAC.
     macs: Sequence[bytes]
+    # Each entry's remote host address. Empty if all entries have the same target.
     leads: Sequence[bytes] = ()
 
 
 def put_fdb(
     keys: Sequence[FdbKey], targets: Sequence[FdbTarget], index: Mapping[str, int], *, replace: bool = False
 ) -> Run | None:
-    """Pack what rows.put_fdb does, end to end; None where the rows are not alike. ``index``: ifindex by device name."""
+    """Like rows.put_fdb, but pack into one buffer. Return None if the entries are not similar enough.
+
+    ``index`` maps device names to ifindexes.
+    """
     macs = [key.mac for key in keys]
     alike = len({key.dev for key in keys}) == 1 == len({key.where for key in keys})
     if not alike or BROADCAST in macs:
         return None
     columns, leads = [(rows.FDB_MAC_AT, b"".join(macs))], list[bytes]()
-    # Do they lead to several hosts? Mostly the first and the last tell, and counting unequal ones is slow.
+    # Check whether the targets differ. Comparing the first and the last is usually enough, and ``count`` is
+    # slow on unequal values.
     if targets[-1] != targets[0] or targets.count(targets[0]) < len(targets):
         leads = [target.dst for target in targets if target.dst is not None]
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:
@@ -36,7 +46,7 @@ def put_fdb(
 
 
 def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[str, int]) -> Run | None:
-    """Pack what rows.put_neigh does, end to end; None where the rows are not alike."""
+    """Like rows.put_neigh, but pack into one buffer. Return None if the entries are not similar enough."""
     ips = [key.ip for key in keys]
     if not len({key.dev for key in keys}) == 1 == len(set(map(len, ips))):
         return None
@@ -49,8 +59,10 @@ def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[st
 
 
 def _written(first: bytes, count: int, columns: Sequence[tuple[int, bytes]]) -> bytearray:
-    """Repeat a message and write over it. ``columns``: an offset in each message, and the values of all end to
-    end."""
+    """Repeat a message ``count`` times, and overwrite the fields that differ.
+
+    Each of ``columns`` is a field's offset in the message, and its concatenated values for all messages.
+    """
     data, size = bytearray(first * count), len(first)
     for at, values in columns:
         width = len(values) // count

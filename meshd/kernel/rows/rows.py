@@ -1,23 +1,30 @@
-"""Forwarding and neighbour rows, hand-packed: the hot path (pyroute2's codec takes 100-340 us a row, this
-one about 1). It decides how a row of plan/objects.py looks to the kernel; not which rows there are.
+"""Packs and parses FDB and neighbour entries ("rows"). Layout: struct ndmsg of linux/neighbour.h.
 
-Layout: struct ndmsg of linux/neighbour.h. How each row is marked as ours:
+This is the hot path, so messages are packed by hand: about 1 us per entry, against 100-340 us with pyroute2.
+The module decides how an entry from plan/objects.py is represented in the kernel, not which entries exist.
 
-    remote MAC, vxlan device   NTF_SELF   | NTF_EXT_LEARNED, NUD_PERMANENT (vxlan takes no NUD_NOARP),
-                               NDA_DST; of earlier versions NDA_NH_ID (a group)
-    zero MAC, vxlan device     the same with NDA_DST, one for each host that gets a copy of what is for all
+These flags mark an entry as ours:
+
+    remote MAC, vxlan device   NTF_SELF | NTF_EXT_LEARNED, NUD_PERMANENT (vxlan rejects NUD_NOARP), with
+                               NDA_DST; earlier versions used NDA_NH_ID (a nexthop group)
+    zero MAC, vxlan device     the same, with NDA_DST: one flood entry for each host that gets a copy
     remote MAC, bridge         NTF_MASTER | NTF_EXT_LEARNED, device = the vxlan port
     local MAC, bridge          NTF_MASTER, NUD_NOARP ("static"), device = the veth port; NUD_PERMANENT would
                                make it an address of the bridge itself
-    neighbour on the bridge    NUD_PERMANENT, NTF_EXT_LEARNED: never aged, outside gc_thresh (e997f8a20a57).
-                               NUD_NOARP would do, until the bridge loses its carrier for a moment: all but
-                               permanent ones are dropped then (net/core/neighbour.c, neigh_carrier_down)
+    neighbour on the bridge    NUD_PERMANENT, NTF_EXT_LEARNED: never aged, exempt from gc_thresh
+                               (e997f8a20a57). NUD_NOARP is not enough: when the bridge loses its carrier for
+                               a moment, only permanent entries survive (net/core/neighbour.c,
+                               neigh_carrier_down)
 
-A MAC that moves between hosts keeps the bridge's marks of both kinds (replacing adds "static" or
-"extern_learn" and takes neither off), so whether a bridge row is local is told by its device alone. One that somebody
-made the bridge's own (NUD_PERMANENT) stays so however often it is written with NTF_EXT_LEARNED: only one that is
-written as a local MAC's is not any more. One that was static gets no "extern_learn" in Linux before September 2024
-(br_fdb_external_learn_add), and would not count as ours: it is deleted first (plan/changes/rowevents.py, made_anew).
+Replacing a bridge's FDB entry does not reset its flags, which has three consequences:
+
+* A MAC that moves between hosts ends up both "static" and "extern_learn". Only the entry's device shows
+  whether the MAC is local.
+* If another program has made an entry the bridge's own (NUD_PERMANENT), writing it with NTF_EXT_LEARNED does
+  not undo that. Only writing it as a local MAC does.
+* In kernels from before September 2024, a static entry does not gain "extern_learn"
+  (br_fdb_external_learn_add) and would not count as ours. It is therefore deleted first
+  (plan/changes/rowevents.py, made_anew).
 """
 
 import functools
@@ -39,13 +46,13 @@ _PUT = frames.REQUEST | frames.CREATE | frames.REPLACE
 _CREATE = frames.REQUEST | frames.CREATE | frames.EXCL
 _APPEND = frames.REQUEST | frames.CREATE | frames.APPEND
 _NDMSG = struct.Struct("=BxHiHBB")  # family, ifindex, state, flags, type
-_ROW = struct.Struct("=IHHIIBxxxiHBB")  # the same behind a message header
+_ROW = struct.Struct("=IHHIIBxxxiHBB")  # a message header, followed by the same fields
 _ROW_BYTES = _ROW.size
 FLAGS_AT = _ROW_BYTES - 2
 ATTRIBUTE_BYTES = frames.ATTRIBUTE.size
 FDB_MAC_AT = NEIGH_IP_AT = _ROW_BYTES + ATTRIBUTE_BYTES
 FDB_DST_AT = FDB_MAC_AT + 8 + ATTRIBUTE_BYTES
-"""Where in a message from put_fdb or put_neigh a value begins: MACs are padded to 8 bytes."""
+"""Offsets of values in a message from put_fdb or put_neigh. MACs are padded to 8 bytes."""
 _U32 = struct.Struct("=I")
 _LLADDR = frames.ATTRIBUTE.pack(10, NDA_LLADDR)
 _NH_ID = frames.ATTRIBUTE.pack(8, NDA_NH_ID)
@@ -57,12 +64,12 @@ _TARGETS_KEPT = 4096
 
 
 def _head(kind: int, flags: int, length: int, family: int, ifindex: int, state: int, ntf: int) -> bytes:
-    """Pack what comes before the attributes of a message of ``length`` bytes."""
+    """Pack the netlink header and the ndmsg for a message of ``length`` bytes."""
     return _ROW.pack(length, kind, flags, 0, 0, family, ifindex, state, ntf, 0)
 
 
 def _target(key: FdbKey, target: FdbTarget) -> tuple[int, int, bytes]:
-    """Return (state, flags, trailing attributes) of an FDB row."""
+    """Return the state, flags and trailing attributes of an FDB entry."""
     if key.where == "master":
         if target.local:
             return NUD_NOARP, NTF_MASTER, b""
@@ -76,10 +83,12 @@ def _target(key: FdbKey, target: FdbTarget) -> tuple[int, int, bytes]:
 def put_fdb(
     rows: Iterable[tuple[FdbKey, FdbTarget]], index: Mapping[str, int], *, replace: bool = False
 ) -> list[bytes]:
-    """Pack create-or-replace requests. ``index``: ifindex by device name, complete for these rows.
+    """Pack create-or-replace requests. ``index`` must map every entry's device name to its ifindex.
 
-    Without ``replace``, ``self`` rows are only created: vxlan "replaces" a nexthop by an address, or another's row by ours,
-    without doing it (drivers/net/vxlan, vxlan_fdb_update_existing). kernel/apply.py looks at what answers EEXIST."""
+    Without ``replace``, ``self`` entries are only created. When asked to replace a nexthop with an address,
+    or a foreign entry with ours, the VXLAN driver reports success without doing so (drivers/net/vxlan,
+    vxlan_fdb_update_existing). kernel/apply.py handles the requests that fail with EEXIST.
+    """
     messages: list[bytes] = []
     add = messages.append
     made: dict[tuple[str, str, int | None, bytes | None, bool, bool], tuple[bytes, bytes]] = {}
@@ -122,7 +131,7 @@ def del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
 
 
 def get_fdb(ifindex: int, macs: Iterable[bytes]) -> list[bytes]:
-    """Pack requests for single ``self`` rows of a device (kernel >= 5.0)."""
+    """Pack lookups of individual ``self`` FDB entries on a device (Linux 5.0 or later)."""
     head = _head(RTM_GETNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, ifindex, 0, NTF_SELF) + _LLADDR
     return [head + mac + _PAD2 for mac in macs]
 
@@ -155,28 +164,32 @@ def del_neigh(keys: Iterable[NeighKey], index: Mapping[str, int]) -> list[bytes]
 
 
 def dump_request(family: int, ifindex: int = 0) -> bytes:
-    """Pack the dump request for AF_BRIDGE (FDB), AF_INET or AF_INET6. ``ifindex``: the FDB of this device alone."""
+    """Pack a dump request for AF_BRIDGE (the FDB), AF_INET or AF_INET6.
+
+    ``ifindex`` restricts an FDB dump to one device.
+    """
     return frames.request(RTM_GETNEIGH, 0, _NDMSG.pack(family, 0, ifindex, 0, 0, 0))
 
 
 class Row(NamedTuple):
-    """One row as the kernel tells it, in a dump or an event. ``mac`` b"" and ``dst`` None where it has none.
-
-    ``master``: ifindex of the bridge whose row it is, 0 for the device's own."""
+    """An FDB or neighbour entry as the kernel reports it, in a dump or an event."""
 
     kind: int
     family: int
     ifindex: int
     state: int
     flags: int
+    # b"" if the entry has no MAC.
     mac: bytes
+    # A neighbour's IP address or an FDB entry's remote address; None if there is none.
     dst: bytes | None
     nhid: int | None
+    # The ifindex of the bridge that holds the entry, or 0 if it is in the device's own table.
     master: int
 
 
 def fdb_target(row: Row, kind: str) -> FdbTarget | None:
-    """Return where an FDB row of ours leads that is on a device of ``kind``; None: it is not as any of ours is."""
+    """Return the target of an FDB entry on a device of ``kind``, or None if it is not marked as ours."""
     marked = row.flags & NTF_EXT_LEARNED
     if row.master and kind == "vxlan":
         return (_LOCAL if row.state & NUD_PERMANENT else _ON_PORT) if marked else None
@@ -187,26 +200,27 @@ def fdb_target(row: Row, kind: str) -> FdbTarget | None:
 
 @functools.lru_cache(_TARGETS_KEPT)
 def _leads_to(nhid: int | None, dst: bytes | None) -> FdbTarget:
-    """Return one object for all rows that lead to the same place: there are few hosts and 100,000 rows."""
+    """Return one shared object per target, because 100,000 entries point to only a few hosts."""
     return FdbTarget(nhid=nhid, dst=dst)
 
 
 def fdb_key(row: Row, device: str) -> FdbKey:
-    """Return what an FDB row is filed under. ``device``: the name of the one that it is on."""
+    """Return the key of an FDB entry. ``device`` is the name of its device."""
     for_all = not row.master and row.mac == BROADCAST
     return FdbKey(device, row.mac, "master" if row.master else "self", row.dst or b"" if for_all else b"")
 
 
 def neigh_mac(row: Row) -> bytes | None:
-    """Return the MAC that a neighbour of ours has; None: it is not as any of ours is."""
+    """Return a neighbour entry's MAC, or None if the entry is not marked as ours."""
     return row.mac if row.flags & NTF_EXT_LEARNED and row.state & NUD_PERMANENT else None
 
 
 def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
-    """Walk a received buffer. ``only``: ifindexes to look at; others are skipped before being parsed.
+    """Yield the entries in a buffer. If ``only`` is given, other ifindexes are skipped without parsing.
 
     FDB entries of a VLAN are skipped. A kernel built with CONFIG_BRIDGE_VLAN_FILTERING adds and deletes a
-    copy of each bridge entry for the port's default VLAN, which a bridge without filtering never uses."""
+    copy of each bridge entry for the port's default VLAN, which a bridge without filtering never uses.
+    """
     unpack_row, unpack_attribute, unpack_u32 = (
         _ROW.unpack_from,
         frames.ATTRIBUTE.unpack_from,

@@ -1,1 +1,1 @@
-"""The WireGuard device of encrypted networks, the kernel's own or wireguard-go's."""
+"""The WireGuard device of encrypted networks, provided by the kernel or by wireguard-go."""

@@ -48,7 +48,7 @@ RTPROT_KERNEL = 2
 
 FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes precedence
 RULE_PRIORITY = 53  # ahead of VPNs; later rules without a priority count down from it, so leave them room
-SINK_MTU = 65535  # a smaller one would make VXLAN tell containers to lower their path MTU
+SINK_MTU = 65535  # with a smaller MTU, VXLAN would make containers lower their path MTU
 
 _U32 = struct.Struct("=I")
 _PUT = frames.CREATE | frames.REPLACE
@@ -91,7 +91,7 @@ class Barrier:
             self._put_sink(want)
 
     def remove(self, sink: str, prefix: bytes) -> None:
-        """Delete all that does not disappear with the WireGuard device."""
+        """Delete the parts of the barrier that do not disappear with the WireGuard device."""
         self._delete_sink(sink)
         try:
             priorities, _ = self._rules(prefix)
@@ -120,7 +120,7 @@ class Barrier:
         return ""
 
     def _put_sink(self, want: Tunnel) -> None:
-        """Create the sink anew, whatever is wrong with it, and its route."""
+        """Recreate the sink, whatever state it is in, and add its route."""
         for name in (want.sink, want.sink_peer):
             self._delete_sink(name)
             if find_device(self._netlink, name) is not None:
@@ -152,9 +152,11 @@ class Barrier:
                     yield in_table, kind, linkdump.number(route.get(RTA_OIF)) if kind == RTN_UNICAST else 0
 
     def _rules(self, prefix: bytes) -> tuple[set[int], int]:
-        """Return the priorities that our rule has, and the one that it should have.
+        """Return the priorities that our rule currently has, and the priority that it should have.
 
-        That is 0 where the host has vacated it: the first rule does not affect default priorities."""
+        It should have priority 0 if the host has vacated it: the first rule does not affect default
+        priorities.
+        """
         ours, wanted = set[int](), 0
         head = RTMSG.pack(socket.AF_INET6, 0, 0, 0, 0, 0, 0, 0, 0)
         for (_, bits, _, _, table, *_), rule in self._dump(RTM_GETRULE, head, RTM_NEWRULE):

@@ -1,5 +1,7 @@
-"""Speaks with the kernel's WireGuard: generic netlink, family "wireguard". Layouts: linux/wireguard.h. Whoever reads is
-given the private key too, and needs CAP_NET_ADMIN."""
+"""Configures the kernel's WireGuard through the generic netlink family "wireguard".
+
+Even reading needs CAP_NET_ADMIN, because the answer includes the private key. Layouts: linux/wireguard.h.
+"""
 
 import errno
 import socket
@@ -22,7 +24,8 @@ WGALLOWEDIP_A_FAMILY, WGALLOWEDIP_A_IPADDR, WGALLOWEDIP_A_CIDR_MASK = 1, 2, 3
 WGPEER_F_REMOVE_ME, WGPEER_F_REPLACE_ALLOWEDIPS = 1, 2
 
 NETLINK_GENERIC = 16
-PEERS_TOGETHER = 256  # in a message, whose attributes have 64 KiB at most: a peer takes 120 to 132 bytes
+# Peers per message: an attribute holds at most 64 KiB, and a peer takes 120 to 132 bytes.
+PEERS_TOGETHER = 256
 NEVER = float("inf")
 
 _GENLMSGHDR = struct.Struct("=BBxx")  # command, version
@@ -32,7 +35,7 @@ _BODY_AT = frames.HEADER_BYTES + _GENLMSGHDR.size
 
 
 class InKernel:
-    """The devices of one namespace. Raises KernelError."""
+    """Configures the kernel WireGuard devices of one namespace. Methods raise KernelError."""
 
     def __init__(self) -> None:
         self._netlink: netlink.Netlink | None = None
@@ -44,7 +47,7 @@ class InKernel:
             self._netlink.close()
 
     def exists(self) -> bool:
-        """Tell whether the kernel has WireGuard. It loads the module for this question."""
+        """Return whether the kernel has WireGuard. The check makes the kernel load the module."""
         try:
             self._socket()
         except KernelError as error:
@@ -59,7 +62,7 @@ class InKernel:
         return parse(link.dump(dump_request(self._family, name)))
 
     def set_device(self, name: str, secret: bytes, port: int) -> None:
-        """Give a device its private key and its UDP port."""
+        """Set a device's private key and UDP port."""
         self._send(lambda family: [set_device(family, name, secret, port)])
 
     def put_peers(self, name: str, peers: Mapping[bytes, Peer]) -> None:
@@ -67,7 +70,7 @@ class InKernel:
         self._send(lambda family: put_peers(family, name, peers))
 
     def remove_peers(self, name: str, keys: Iterable[bytes]) -> None:
-        """Remove peers; one that is gone is a success."""
+        """Remove peers, ignoring any that do not exist."""
         self._send(lambda family: remove_peers(family, name, keys))
 
     def _send(self, pack: Callable[[int], Sequence[bytes]]) -> None:
@@ -77,7 +80,7 @@ class InKernel:
                 raise KernelError("WireGuard", errno=error.errno, words=error.words)
 
     def _socket(self) -> netlink.Netlink:
-        """Open the socket once, and ask for the number of the family, by which its messages are known."""
+        """Return the socket. On first use, open it and look up the family id, which is the message type."""
         if self._netlink is None:
             try:
                 self._netlink = netlink.Netlink(NETLINK_GENERIC)
@@ -93,30 +96,30 @@ class InKernel:
 
 
 def family_request() -> bytes:
-    """Pack the question for the number of the family."""
+    """Pack the lookup of WireGuard's generic netlink family id."""
     name = frames.attribute(CTRL_ATTR_FAMILY_NAME, FAMILY.encode() + b"\0")
     return frames.request(GENL_ID_CTRL, 0, _GENLMSGHDR.pack(CTRL_CMD_GETFAMILY, 1) + name)
 
 
 def parse_family(answer: bytes) -> int:
-    """Read the number of the family, by which its messages are known."""
+    """Parse the family id from the answer to ``family_request``."""
     (number,) = _U16.unpack(frames.attributes(answer, _BODY_AT, len(answer))[CTRL_ATTR_FAMILY_ID])
     return int(number)
 
 
 def set_device(family: int, name: str, secret: bytes, port: int) -> bytes:
-    """Pack what gives a device its private key and its UDP port."""
+    """Pack a request that sets a device's private key and UDP port."""
     more = frames.attribute(WGDEVICE_A_PRIVATE_KEY, secret)
     return _request(family, name, more + frames.attribute(WGDEVICE_A_LISTEN_PORT, _U16.pack(port)))
 
 
 def put_peers(family: int, name: str, peers: Mapping[bytes, Peer]) -> list[bytes]:
-    """Pack what adds or changes peers, by public key."""
+    """Pack requests that add or change peers, keyed by public key."""
     return _in_messages(family, name, (_peer(key, peer) for key, peer in peers.items()))
 
 
 def remove_peers(family: int, name: str, keys: Iterable[bytes]) -> list[bytes]:
-    """Pack what removes peers; one that is gone is a success."""
+    """Pack requests that remove peers. The kernel ignores peers that do not exist."""
     flag = frames.attribute(WGPEER_A_FLAGS, _U32.pack(WGPEER_F_REMOVE_ME))
     return _in_messages(family, name, (frames.attribute(WGPEER_A_PUBLIC_KEY, key) + flag for key in keys))
 
@@ -130,7 +133,7 @@ def dump_request(family: int, name: str) -> bytes:
 def parse(
     chunks: Iterable[bytes], now: Callable[[], float] = time.time
 ) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
-    """Read a dump: the device's public key and port, and its peers. ``now``: unix seconds."""
+    """Parse a dump into the device's public key, port and peers. ``now`` returns Unix time in seconds."""
     key, port, peers = b"", 0, dict[bytes, dict[int, bytes]]()
     for chunk in chunks:
         for _, _, start, end in frames.split(chunk):
@@ -138,7 +141,8 @@ def parse(
             key = said.get(WGDEVICE_A_PUBLIC_KEY, key)
             port = _number(said.get(WGDEVICE_A_LISTEN_PORT), port)
             for peer in _elements(said.get(WGDEVICE_A_PEERS, b"")):
-                # A peer whose addresses do not fit comes again in the next message, with its key and those alone.
+                # If a peer's allowed IPs do not fit, the next message repeats its key with the remaining
+                # ones.
                 begun = peers.get(peer[WGPEER_A_PUBLIC_KEY], {})
                 allowed = begun.get(WGPEER_A_ALLOWEDIPS, b"") + peer.get(WGPEER_A_ALLOWEDIPS, b"")
                 peers[peer[WGPEER_A_PUBLIC_KEY]] = begun | peer | {WGPEER_A_ALLOWEDIPS: allowed}
@@ -196,7 +200,7 @@ def _seen(peer: Mapping[int, bytes], now: float) -> SeenPeer:
 
 
 def _elements(packed: bytes) -> Iterator[dict[int, bytes]]:
-    """Yield the attributes of each element of an array, whose elements all have one type."""
+    """Yield the attributes of each element of a netlink array, whose elements all have the same type."""
     at = 0
     while at + 4 <= len(packed):
         size, _ = frames.ATTRIBUTE.unpack_from(packed, at)

@@ -1,6 +1,7 @@
 """Reads and writes this host's end of the tunnel: the WireGuard device, its address and its peers.
 
-barrier.py has the routes. plan/tunnel.py decides what should exist."""
+barrier.py manages the routes. plan/tunnel.py decides which objects should exist.
+"""
 
 import errno
 import socket
@@ -18,13 +19,16 @@ from meshd.plan.objects import Addr
 from meshd.plan.tunnel import ADDRESS, WITHOUT_DEVICE, Device, Seen, Steps, Tunnel
 
 Kind = Literal["kernel", "wireguard-go", ""]
-"""Whose WireGuard a host has; "" for none."""
+"""The WireGuard implementation that a host has, or "" for none."""
 
 _NO_MASTER = frames.attribute(linkdump.IFLA_MASTER, bytes(4))  # takes a device out of a VRF
 
 
 class Wireguard:
-    """Blocking; one thread at a time. ``secret``: this host's private WireGuard key."""
+    """Manages the WireGuard device. ``secret`` is this host's private WireGuard key.
+
+    Methods block, and only one thread may call them at a time.
+    """
 
     def __init__(self, link: netlink.Netlink, secret: bytes) -> None:
         self._netlink = link
@@ -33,18 +37,18 @@ class Wireguard:
         self._in_kernel, self._in_userspace = InKernel(), InUserspace()
 
     def close(self) -> None:
-        """Close what was opened here."""
+        """Close the generic netlink socket."""
         self._in_kernel.close()
 
     def kind(self, name: str) -> Kind:
-        """Tell whose WireGuard the device of that name is or would be. Raises KernelError."""
+        """Return the implementation that provides, or would provide, the device. Raises KernelError."""
         seen = find_device(self._netlink, name)
         if seen is not None and seen.kind == "tun":
             return "wireguard-go"
         return "kernel" if self._in_kernel.exists() else ""
 
     def look(self, want: Tunnel) -> Seen:
-        """Read what there is of ``want``. Raises KernelError."""
+        """Read the current state of the tunnel that ``want`` describes. Raises KernelError."""
         seen = find_device(self._netlink, want.name)
         index = 0 if seen is None else seen.ifindex
         routes = frozenset(self._barrier.present(want, index))
@@ -57,19 +61,20 @@ class Wireguard:
         return Seen(Device(seen.alias, seen.mtu, key, port, seen.up, seen.master), routes, peers)
 
     def bar(self, want: Tunnel) -> None:
-        """Put the parts of the routing barrier that need no WireGuard device. Raises KernelError."""
+        """Install the parts of the routing barrier that need no WireGuard device. Raises KernelError."""
         self._barrier.put(want, WITHOUT_DEVICE - self._barrier.present(want, 0))
 
     def detour(self, want: Tunnel) -> str:
-        """Say where the host routes packets for the tunnel instead; "" if it does not. Raises KernelError."""
+        """Describe where the host misroutes the tunnel's packets, or return "". Raises KernelError."""
         return self._barrier.detour(want)
 
     def apply(self, want: Tunnel, steps: Steps) -> None:
-        """Carry out steps. Raises KernelError, after which the caller must call ``bar``."""
+        """Apply the steps. Raises KernelError, after which the caller must call ``bar``."""
         try:
             self._apply(want, steps)
         except KernelError as error:
-            if steps.device and error.errno == errno.EACCES:  # one made later follows the setting in the hint
+            # IPv6 is disabled on the device. The sysctl in the hint affects only new devices, so delete it.
+            if steps.device and error.errno == errno.EACCES:
                 self._delete(find_device(self._netlink, want.name))
             hint = error.hint or HINTS.get(error.errno, "")
             raise KernelError(f"the tunnel, {error.what}", hint, errno=error.errno) from None
@@ -90,8 +95,11 @@ class Wireguard:
             wireguard.put_peers(want.name, steps.peers)
 
     def remove(self, name: str, sink: str, prefix: bytes) -> None:
-        """Delete the device, then the barrier. Call once no VXLAN device needs them. wireguard-go's device stays, without
-        peers, since it ends with its device. Raises KernelError."""
+        """Delete the device, then the barrier. Call this once no VXLAN device needs them.
+
+        wireguard-go exits when its device is deleted, so that device is only set down and loses its peers.
+        Raises KernelError.
+        """
         seen = find_device(self._netlink, name)
         if seen is not None and seen.kind == "tun":
             self._in_userspace.remove_peers(name, self._in_userspace.read(name)[2])
@@ -100,14 +108,14 @@ class Wireguard:
         self._barrier.remove(sink, prefix)
 
     def _delete(self, seen: linkdump.Seen | None) -> None:
-        """Delete a device of the kernel's WireGuard that is ours."""
+        """Delete the device if it is a kernel WireGuard device with our mark."""
         if seen is not None and seen.kind == "wireguard" and linkdump.marked(seen):
             send(
                 self._netlink, [linkwrite.change(b"", seen.ifindex, kind=linkdump.RTM_DELLINK)], errno.ENODEV
             )
 
     def _settle(self, want: Tunnel) -> None:
-        """Make the device, or adjust the one that is there."""
+        """Create the device, or adjust the existing one."""
         seen, device = find_device(self._netlink, want.name), want.device
         if (
             seen is not None
@@ -117,21 +125,26 @@ class Wireguard:
             raise name_taken(want.name)
         named = linkwrite.named(want.name)
         settings = linkwrite.marked(device.alias) + linkwrite.sized(device.mtu) + _NO_MASTER
-        # In one send, which the kernel completes even if we are killed: no device stays without its mark.
+        # The kernel completes one send even if we are killed, so no device is left without its mark.
         new = [linkwrite.new_device(want.name, "wireguard")] if seen is None else []
         send(self._netlink, [*new, linkwrite.change(named + settings + linkwrite.NO_LINK_LOCAL)])
         self._wireguard(seen).set_device(want.name, self._secret, device.port)
         send(self._netlink, [linkwrite.change(named, up=device.up)])
 
     def _wireguard(self, seen: linkdump.Seen | None) -> InKernel | InUserspace:
-        """Return whose a device is; one that is not there yet will be the kernel's."""
+        """Return the implementation behind a device. A missing device will be the kernel's."""
         return self._in_userspace if seen is not None and seen.kind == "tun" else self._in_kernel
 
 
 HINTS = {
     errno.EOPNOTSUPP: "this host has no WireGuard (any more): see Encryption in docs/networks.md",
-    errno.EADDRINUSE: "another program has the UDP port: set another [wireguard] port, then systemctl restart meshd",
-    errno.EACCES: "sysctl -w net.ipv6.conf.default.disable_ipv6=0, and the same line in /etc/sysctl.d: the tunnel has IPv6",
+    errno.EADDRINUSE: (
+        "another program has the UDP port: set another [wireguard] port, then systemctl restart meshd"
+    ),
+    errno.EACCES: (
+        "sysctl -w net.ipv6.conf.default.disable_ipv6=0, and the same line in /etc/sysctl.d: "
+        "the tunnel has IPv6"
+    ),
     errno.EAFNOSUPPORT: "boot without ipv6.disable=1: the tunnel has IPv6",
 }
-"""What to do about a refusal."""
+"""Advice for the operator, by errno."""

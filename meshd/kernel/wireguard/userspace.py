@@ -1,5 +1,8 @@
-"""Speaks with wireguard-go, which has a device where the kernel has no WireGuard. Root starts it, under the name that the
-device is to have. Its socket takes and gives lines of KEY=VALUE (wireguard.com/xplatform)."""
+"""Configures wireguard-go, which provides the device if the kernel has no WireGuard.
+
+Root must start wireguard-go with the device's name. Its control socket exchanges lines of KEY=VALUE
+(wireguard.com/xplatform).
+"""
 
 import errno
 import ipaddress
@@ -19,12 +22,15 @@ _READ_BYTES = 1 << 16
 
 
 def path(name: str) -> Path:
-    """Return where a device's socket is."""
+    """Return the path of a device's control socket."""
     return SOCKETS / f"{name}.sock"
 
 
 def ask(name: str, lines: Iterable[str]) -> list[tuple[str, str]]:
-    """Send one request and return the answer's lines. Raises KernelError, also where nobody has the device."""
+    """Send one request, and return the answer as (key, value) pairs.
+
+    Raises KernelError, also if no wireguard-go process serves the device.
+    """
     what = f"wireguard-go, device {name}"
     try:
         with socket.socket(socket.AF_UNIX) as sock:
@@ -47,14 +53,14 @@ def ask(name: str, lines: Iterable[str]) -> list[tuple[str, str]]:
 
 
 class InUserspace:
-    """The devices of wireguard-go. Raises KernelError."""
+    """Configures wireguard-go's devices. Methods raise KernelError."""
 
     def read(self, name: str) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
         """Return a device's public key, its port and its peers."""
         return parse(ask(name, ["get=1"]))
 
     def set_device(self, name: str, secret: bytes, port: int) -> None:
-        """Give a device its private key and its UDP port."""
+        """Set a device's private key and UDP port."""
         ask(name, ["set=1", f"private_key={secret.hex()}", f"listen_port={port}"])
 
     def put_peers(self, name: str, peers: Mapping[bytes, Peer]) -> None:
@@ -62,7 +68,7 @@ class InUserspace:
         ask(name, ["set=1", *(line for key, peer in peers.items() for line in _peer(key, peer))])
 
     def remove_peers(self, name: str, keys: Iterable[bytes]) -> None:
-        """Remove peers; one that is gone is a success."""
+        """Remove peers, ignoring any that do not exist."""
         ask(name, ["set=1", *(line for key in keys for line in (f"public_key={key.hex()}", "remove=true"))])
 
 
@@ -80,7 +86,7 @@ def _peer(key: bytes, peer: Peer) -> list[str]:
 def parse(
     lines: Iterable[tuple[str, str]], now: Callable[[], float] = time.time
 ) -> tuple[bytes, int, dict[bytes, SeenPeer]]:
-    """Read the answer to "get=1": the device's public key and port, and its peers. ``now``: unix seconds."""
+    """Parse the answer to "get=1" into the device's public key, port and peers. ``now`` returns Unix time."""
     device: dict[str, str] = {}
     peers: dict[bytes, SeenPeer] = {}
     for said in _by_peer(lines):
@@ -93,13 +99,14 @@ def parse(
 
 
 def _by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]:
-    """Cut an answer into what it says of the device, and of each peer."""
+    """Split an answer into the device's settings, followed by each peer's."""
     said: dict[str, str] = {}
     for key, value in lines:
         if key == "public_key":
             yield said
             said = {}
-        said[key] = "" if key == "allowed_ip" and key in said else value  # there should be one
+        # A peer should have only one allowed IP.
+        said[key] = "" if key == "allowed_ip" and key in said else value
     yield said
 
 
