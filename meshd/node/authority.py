@@ -115,8 +115,12 @@ class Authority:
 
     # --- hosts ----------------------------------------------------------------------------------------------
     def member(self, host: HostId) -> bool:
+        """Return whether a host is ``on_record``, or is this one, which never shuts itself out."""
+        return host == self._me or self.on_record(host)
+
+    def on_record(self, host: HostId) -> bool:
         """Return whether a host is on every roll in force, or was admitted since."""
-        return host == self._me or host in self._admitted or all(host in roll.hosts for roll in self._heads)
+        return host in self._admitted or all(host in roll.hosts for roll in self._heads)
 
     def has_key(self, host: HostId, key: bytes) -> bool:
         """Return whether a host is a member with this host key."""

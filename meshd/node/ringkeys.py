@@ -111,9 +111,10 @@ class RingKeys:
         self._given = self._given._replace(version=FOUNDING._replace(incarnation=self.version.incarnation))
 
     def can_make(self, authority: Authority) -> bool:
-        """Return whether this host knows enough of the expulsions to make a key that replaces the present one."""
+        """Return whether this host knows enough of the expulsions to make a key that replaces the present one. A host
+        that is left out makes none: others that are left out would get it, and it could later become the cluster's."""
         known = max((body.number for body in authority.expelled.values()), default=0)
-        return authority.complete and known >= self._wanted.incarnation
+        return authority.complete and authority.on_record(self._me) and known >= self._wanted.incarnation
 
     def make(self, authority: Authority, now: float, wall_ms: int) -> Item:
         """Make a new ring key. The record is to be committed once the ring is on disk."""

@@ -143,3 +143,12 @@ def test_a_host_that_has_changed_its_operator_meanwhile_accepts_the_expulsion_th
     unaware.operator, unaware.former = b"n" * 32, (OPERATORS_KEY,)
     heal(world)
     assert world.hosts[1].id in unaware.node.sealer.expelled
+
+
+def test_a_host_that_the_roll_leaves_out_makes_no_key_although_it_knows_of_the_expulsion(world):
+    stranger = world.add()
+    for item in world.hosts[0].store.everything():
+        stranger.store.merge(item)
+    for _ in range(20):
+        world.run(5)
+        assert not stranger.node.ring_key_due(world.now)

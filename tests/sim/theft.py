@@ -6,7 +6,7 @@ had. A thief behaves until the operator expels it, since nothing is promised for
 from typing import NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from world import CLUSTER, OPERATOR, OPERATORS_KEY, cluster
+from world import CLUSTER, OPERATOR, OPERATORS_KEY, RING, cluster
 
 from meshd.model import Forgotten, Item, Kind, Network, Rank, Removed, Version
 from meshd.node import expulsion
@@ -144,7 +144,11 @@ class Theft:
 
     def note_key(self, host):
         for thief in self.thieves:
-            if thief.expelled and thief.expelled <= host.node.authority.expelled.keys():
+            if (
+                thief.expelled
+                and host in self.honest
+                and thief.expelled <= host.node.authority.expelled.keys()
+            ):
                 self.later_keys.append((thief, host.node.ring.key))
 
     def token(self, host, shared):
@@ -262,6 +266,8 @@ class Theft:
             self.known.pop(host.n, None)
             self.networks = {id_: creator for id_, creator in self.networks.items() if creator is not host}
             self.start(host, files._replace(ring=self.random.choice((files.ring, host.ring))))
+        elif self.random.random() < 0.5:  # its keyring is lost, and seeded again with the cluster's first key
+            self.start(host, self.files(host)._replace(ring=RING))
 
     def partition(self, _):
         sides = [[], []]
