@@ -126,7 +126,8 @@ class Kind(enum.IntEnum):
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
 
 SIGNED = (Kind.ADMISSION, Kind.FORGOTTEN, Kind.RING_KEY, Kind.NETWORK, Kind.RECORD)
-"""The kinds that carry authority. Their bodies have a ``proof``, and node/authority.py decides whether they count."""
+"""The kinds that carry authority. Their bodies have a ``proof``, and node/authority.py decides whether they
+count."""
 
 
 class Key(NamedTuple):
@@ -277,8 +278,8 @@ class Released(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Removed(Extensible, frozen=True, array_like=True, gc=False):
-    """What a dead NETWORK item still says: the name it had. Several hosts may write it at once under one version,
-    so nothing is added in which they could disagree."""
+    """What a dead NETWORK item still says: the name it had. Several hosts may write it at once under one
+    version, so nothing is added in which they could disagree."""
 
     name: Name
     proof: Proof = b""
@@ -436,13 +437,15 @@ class Invitation(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Noticed(Extensible, frozen=True, array_like=True, gc=False):
-    """When this host learnt from a peer that another one was forgotten (node/dismissal.py). Never leaves this host."""
+    """When this host learnt from a peer that another one was forgotten (node/dismissal.py). Never leaves this
+    host."""
 
     at_ms: U64  # unix milliseconds
 
 
 class Takeover(Extensible, frozen=True, array_like=True, gc=False):
-    """Marks a grant by which this host took over a block of the ``forgotten`` host. Never leaves this host."""
+    """Marks a grant by which this host took over a block of the ``forgotten`` host. Never leaves this
+    host."""
 
     forgotten: Id16
 

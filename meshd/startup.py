@@ -235,8 +235,8 @@ def _check_not_forgotten(store: Store, me: HostId, state_dir: Path) -> None:
     if item is not None and isinstance(item.body, Forgotten):
         raise Expelled(
             f"{leave.told(item.body)}; nothing was started",
-            f"to come again as a new host: move {state_dir} away, then start meshd; if the cluster's key has changed since: "
-            "meshctl join TOKEN",
+            f"to come again as a new host: move {state_dir} away, then start meshd; if the cluster's "
+            "key has changed since: meshctl join TOKEN",
         )
 
 

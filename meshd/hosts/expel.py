@@ -1,7 +1,7 @@
 """Expels a host that is no longer trusted: stolen, sold or broken into (`meshctl expel`).
 
-The daemon drafts the expulsion and its roll, meshctl signs both with the operator's code, and the daemon commits
-them. No host keeps the code, because a stolen member could otherwise expel the others first."""
+The daemon drafts the expulsion and its roll, meshctl signs both with the operator's code, and the daemon
+commits them. No host keeps the code, because a stolen member could otherwise expel the others first."""
 
 from collections.abc import Collection, Sequence
 from typing import Annotated
@@ -53,7 +53,8 @@ class Draft(msgspec.Struct, frozen=True):
 
 
 class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/expel. Without a roll, as earlier clients send it, only the host's own identity is shut out."""
+    """POST /v1/expel. Without a roll, as earlier clients send it, only the host's own identity is shut
+    out."""
 
     host: str
     number: Annotated[int, msgspec.Meta(ge=1, le=2**62)]
@@ -64,7 +65,8 @@ class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
-    """Return what is to be signed. ``without``: further hosts to leave off the roll. Raises NotFound, Conflict."""
+    """Return what is to be signed. ``without``: further hosts to leave off the roll. Raises NotFound,
+    Conflict."""
     member, others = _named(cluster, host), {_named(cluster, other).id for other in without}
     if not cluster.operator:
         raise Conflict(
@@ -109,8 +111,9 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
 
 
 async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
-    """Expel a host and change the ring key. Return the host, and where its address blocks go. Repeating it changes
-    nothing, unless the new roll adds something. Raises NotFound, BadRequest, Conflict, Unavailable."""
+    """Expel a host and change the ring key. Return the host, and where its address blocks go. Repeating it
+    changes nothing, unless the new roll adds something. Raises NotFound, BadRequest, Conflict,
+    Unavailable."""
     member, node = _named(cluster, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
     if not signed(cluster.operator, signature, expulsion(cluster.cluster_id, member.id, request.number)):

@@ -1,7 +1,7 @@
 """Makes, lists and revokes tokens (`meshctl token`), and answers the hosts that present one.
 
-A token for one host or for some time has a key of its own, which only the host that made it knows. So that host
-answers the newcomer, and `token ls` and `token revoke` ask every host. The rules are in node/gate.py."""
+A token for one host or for some time has a key of its own, which only the host that made it knows. So that
+host answers the newcomer, and `token ls` and `token revoke` ask every host. The rules are in node/gate.py."""
 
 import contextlib
 from typing import Annotated
@@ -84,7 +84,8 @@ def _long_over(cluster: Cluster, item: Item, now_ms: int) -> bool:
 
 
 async def bind_earlier(cluster: Cluster) -> None:
-    """Tie the tokens that an earlier version made to the ring key. Call at the start. Raises Unavailable (disk)."""
+    """Tie the tokens that an earlier version made to the ring key. Call at the start. Raises Unavailable
+    (disk)."""
     async with _one_at_a_time:
         if bound := cluster.node.gate.bind_earlier_tokens():
             await cluster.commit(bound)
@@ -129,8 +130,8 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
         return found[0]
     if unanswered:
         raise Unavailable(
-            f"no host that answered has a token {id_[:64]!r}; no answer from {text_first(unanswered, NAMED_MAX)}; "
-            "nothing was changed",
+            f"no host that answered has a token {id_[:64]!r}; no answer from "
+            f"{text_first(unanswered, NAMED_MAX)}; nothing was changed",
             "try again when they are back, or end all tokens: meshctl key rotate",
         )
     raise NotFound(f"no token {id_[:64]!r}", "meshctl token ls lists them")

@@ -181,7 +181,8 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
 
 
 async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> list[Handed]:
-    """Commit the records that forget or expel a host. Return where its blocks go. Raises Unavailable (disk)."""
+    """Commit the records that forget or expel a host. Return where its blocks go. Raises Unavailable
+    (disk)."""
     givers = [member.id, *waiting_for(cluster, member.id)]
     await cluster.commit(records)
     return [handed for giver in givers for handed in transferred(cluster, giver)]
@@ -227,8 +228,8 @@ async def take_over(cluster: Cluster) -> None:
 
 
 async def hand_back(cluster: Cluster) -> None:
-    """Return the blocks that this host took over from a host whose `forget` was withdrawn, because an expelled host
-    wrote it. Call periodically. Raises Unavailable (disk)."""
+    """Return the blocks that this host took over from a host whose `forget` was withdrawn, because an
+    expelled host wrote it. Call periodically. Raises Unavailable (disk)."""
     if cluster.allocation_stopped:
         return
     owners = {

@@ -1,4 +1,5 @@
-"""Which operator's key this host trusts (`meshctl key operator`, `key trust`), and whether the others agree."""
+"""Which operator's key this host trusts (`meshctl key operator`, `key trust`), and whether the others
+agree."""
 
 from collections.abc import Iterator
 from typing import Annotated
@@ -56,7 +57,8 @@ def operator(cluster: Cluster) -> Operator:
 
 
 async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
-    """Trust an operator's key from now on. Raises Conflict if another is trusted, BadRequest, Unavailable (disk)."""
+    """Trust an operator's key from now on. Raises Conflict if another is trusted, BadRequest, Unavailable
+    (disk)."""
     key = bytes.fromhex(request.key)
     if cluster.operator not in (b"", key) and not request.replace:
         raise Conflict(
@@ -99,7 +101,8 @@ async def learn_operator(cluster: Cluster) -> None:
 
 
 async def drop_former(cluster: Cluster) -> None:
-    """Stop accepting the former keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
+    """Stop accepting the former keys that are no longer needed. Call periodically. Raises Unavailable
+    (disk)."""
     former, since = cluster.former_operators, cluster.operator_since
     needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
     if needed != former:
@@ -119,7 +122,8 @@ def look(cluster: Cluster) -> None:
     theirs = [f"{key.hex()} on {text_first(sorted(others[key]), PEERS_NAMED_MAX)}" for key in sorted(others)]
     cluster.alarm(
         DISAGREE,
-        f"hosts trust different operators' keys, so `expel` is refused: {cluster.operator.hex() or 'none'} here, "
+        "hosts trust different operators' keys, so `expel` is refused: "
+        f"{cluster.operator.hex() or 'none'} here, "
         f"{text_first(theirs, PEERS_NAMED_MAX)}; on each host whose key does not belong to your code: "
         "meshctl key trust KEY",
     )

@@ -1,6 +1,7 @@
 """What an operator at one host asks of another's daemon: `doctor --host`, `trace`, `report --all`.
 
-Except for `token revoke`, queries change nothing. They come by the encrypted streams between members, so whoever may read one host's API may read all."""
+Except for `token revoke`, queries change nothing. They come by the encrypted streams between members, so
+whoever may read one host's API may read all."""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -103,8 +103,10 @@ def check_up_to_date(cluster: Cluster) -> None:
     """Raise Unavailable if this host has heard of an expulsion but lacks some of its records."""
     if not cluster.node.ring.can_make(cluster.node.authority):
         raise Unavailable(
-            "this host has not received all records of the latest expulsion yet, or is not admitted; nothing was changed",
-            "try again in some seconds; if the host that ran `meshctl expel` is lost, repeat that command here",
+            "this host has not received all records of the latest expulsion yet, or is not admitted; "
+            "nothing was changed",
+            "try again in some seconds; if the host that ran `meshctl expel` is lost, repeat that "
+            "command here",
         )
 
 

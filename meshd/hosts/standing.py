@@ -1,5 +1,5 @@
-"""Explains to the operator why this host is not let in, or has lost a network to an expulsion, and reads the new
-token of a repeated `meshctl join`."""
+"""Explains to the operator why this host is not let in, or has lost a network to an expulsion, and reads the
+new token of a repeated `meshctl join`."""
 
 import os
 from ipaddress import ip_address
@@ -55,8 +55,8 @@ def _refused(cluster: Cluster) -> str:
     answer, host = refusal.reply
     if answer is None:
         return (
-            f"{OTHER_OPERATOR} (it trusts {cluster.operator.hex() or 'none'}); `meshctl key operator` on a member "
-            "shows the right one; then run here: meshctl key trust KEY"
+            f"{OTHER_OPERATOR} (it trusts {cluster.operator.hex() or 'none'}); `meshctl key operator` "
+            "on a member shows the right one; then run here: meshctl key trust KEY"
         )
     if answer in TOKENS:
         return f"{TOKENS[answer]}; {REJOIN}"
@@ -64,11 +64,15 @@ def _refused(cluster: Cluster) -> str:
     if answer == Answer.NOT_ADMITTED:
         return f"{says} that this host is not admitted: it was not listed at the latest expulsion; {REJOIN}"
     how = "expelled" if answer == Answer.EXPELLED else "forgotten"
-    return f"{says} that this host was {how}; to make it a new host: {how_to_begin_anew(cluster.settings)}; {REJOIN}"
+    return (
+        f"{says} that this host was {how}; to make it a new host: "
+        f"{how_to_begin_anew(cluster.settings)}; {REJOIN}"
+    )
 
 
 def _unanswered(cluster: Cluster) -> str:
-    """Explain why a host is alone that should not be, if nobody can tell it: the others do not have its key."""
+    """Explain why a host is alone that should not be, if nobody can tell it: the others do not have its
+    key."""
     node, now = cluster.node, cluster.now()
     if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
         return ""
@@ -82,14 +86,15 @@ def _unanswered(cluster: Cluster) -> str:
     seeds = [str(address) for address in node.greetings.seeds if address != node.greetings.own]
     if knows_nobody and seeds:
         return (
-            f"this host was never admitted: no seed has answered ({', '.join(seeds[:3])}); if meshd runs there and "
-            f"UDP and TCP are open both ways, this host's token is outdated; {REJOIN}"
+            f"this host was never admitted: no seed has answered ({', '.join(seeds[:3])}); if meshd "
+            f"runs there and UDP and TCP are open both ways, this host's token is outdated; {REJOIN}"
         )
     return ""
 
 
 def look_for_stranded(cluster: Cluster) -> None:
-    """Raise the alarm about endpoints of this host whose network was withdrawn, or end it. Call when in sync."""
+    """Raise the alarm about endpoints of this host whose network was withdrawn, or end it. Call when in
+    sync."""
     networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
     gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
     endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
@@ -100,13 +105,14 @@ def look_for_stranded(cluster: Cluster) -> None:
     network, first = map(text_id, endpoints[0])
     cluster.alarm(
         STRANDED,
-        f"{names}: the network was withdrawn, because the host that made it was expelled or is not admitted; detach "
-        f"each endpoint, starting with: meshctl detach {network} --endpoint {first}",
+        f"{names}: the network was withdrawn, because the host that made it was expelled or is not "
+        f"admitted; detach each endpoint, starting with: meshctl detach {network} --endpoint {first}",
     )
 
 
 def read_token(keyring: Path) -> NewToken | None:
-    """Read the token that a repeated `meshctl join` has written, if there is one. Blocks. Raises ConfigError."""
+    """Read the token that a repeated `meshctl join` has written, if there is one. Blocks. Raises
+    ConfigError."""
     seeds = founding.read(keyring).seeds
     if not seeds or not os.access(keyring, os.F_OK):
         return None

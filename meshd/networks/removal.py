@@ -98,8 +98,8 @@ async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
 
 
 async def _follow_up(cluster: Cluster, item: Item) -> None:
-    """Commit a step of a removal that another host began. It is signed second-hand, so that it is withdrawn with the
-    removal if that host turns out to have been expelled."""
+    """Commit a step of a removal that another host began. It is signed second-hand, so that it is withdrawn
+    with the removal if that host turns out to have been expelled."""
     await cluster.commit([cluster.node.authority.vouch(item)])
 
 

@@ -167,9 +167,9 @@ async def _open(
     alone: bool = False,
     asked: bool = False,
 ) -> Item:
-    """Add subnets to a network that this host created: a root grant, which is returned, and shares of the space for the live
-    hosts. A successor does so in the creator's name, and takes the space over at once. ``asked``: another host
-    wants it, so the grant is signed second-hand."""
+    """Add subnets to a network that this host created: a root grant, which is returned, and shares of the
+    space for the live hosts. A successor does so in the creator's name, and takes the space over at once.
+    ``asked``: another host wants it, so the grant is signed second-hand."""
     async with cluster.locks.planning:
         if cluster.allocation_stopped and not alone:
             what = f"no subnet can be added: {cluster.allocation_stopped}"

@@ -1,7 +1,8 @@
 """Decides which hosts are members and which records count (docs/keys.md).
 
-Before the first roll, all do. After it, a host or a record counts only if it traces back to the roll. The verdict
-follows from the records in the store alone, so all hosts reach the same one, in whatever order the records came."""
+Before the first roll, all do. After it, a host or a record counts only if it traces back to the roll. The
+verdict follows from the records in the store alone, so all hosts reach the same one, in whatever order the
+records came."""
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
@@ -73,8 +74,8 @@ class Authority:
         return True
 
     def is_expulsion(self, item: Item) -> bool:
-        """Return whether a record that is ``genuine``, or in the store, expels a host. It is not verified again,
-        so a change of the operator's key undoes no expulsion."""
+        """Return whether a record that is ``genuine``, or in the store, expels a host. It is not verified
+        again, so a change of the operator's key undoes no expulsion."""
         body = item.body
         if not isinstance(body, Forgotten) or not body.number:
             return False
@@ -138,7 +139,8 @@ class Authority:
         return self.has_key(host, facts.key) and (not facts.signer or self._counts(facts.signer))
 
     def admission(self, host: HostId, keys: Keys, by: HostId, at_ms: int, token: str = "") -> Item:
-        """Make the record that admits a host. It replaces one from before the latest roll, or without a signer."""
+        """Make the record that admits a host. It replaces one from before the latest roll, or without a
+        signer."""
         version = Version(2 * len(self.rolls) + bool(keys.signer), LATEST_MS - at_ms, self._me)
         return self.vouch(Item(Kind.ADMISSION, host, version, Admission(*keys, by, at_ms, token)))
 
@@ -164,7 +166,8 @@ class Authority:
         return self._signer.sign(item)
 
     def vouch(self, item: Item, *, safe: bool = True) -> Item:
-        """Sign a record that follows from another host's word. ``safe``: no expelled host can be that other."""
+        """Sign a record that follows from another host's word. ``safe``: no expelled host can be that
+        other."""
         if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
@@ -193,7 +196,8 @@ class Authority:
         yield from filter(carries_authority, self._store.all(Kind.GRANT))
 
     def draw_up(self, expelled: HostId, staying: dict[HostId, Keys], salt: bytes) -> Roll | None:
-        """Make the roll for an expulsion, to be signed by the operator. Return None if it would be too large."""
+        """Make the roll for an expulsion, to be signed by the operator. Return None if it would be too
+        large."""
         signers = {keys.signer for keys in staying.values()}
 
         def needs_listing(item: Item) -> bool:

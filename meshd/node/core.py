@@ -476,8 +476,8 @@ class Node:
         self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
 
     def refuses(self, host: HostId, key_id: int) -> str:
-        """Return why a host that uses this ring key is not read, or "". A former key is for hosts that are known
-        already: a stranger has it from a token that the rotation has ended."""
+        """Return why a host that uses this ring key is not read, or "". A former key is for hosts that are
+        known already: a stranger has it from a token that the rotation has ended."""
         if host in self.authority.expelled:
             return "expelled"
         if key_id == self.ring.key.id or self.ring.version == FOUNDING:

@@ -1,8 +1,9 @@
 """Decides when a host believes that it was forgotten.
 
-Any member can write a ``forget``, also one whose expulsion this host has missed. A forgotten host tears down its
-containers' networks and stops, which cannot be undone. So it first asks every other member, under the key that only
-the two share. A member confirms by refusing it the ring key. One that knows of the expulsion does not."""
+Any member can write a ``forget``, also one whose expulsion this host has missed. A forgotten host tears down
+its containers' networks and stops, which cannot be undone. So it first asks every other member, under the key
+that only the two share. A member confirms by refusing it the ring key. One that knows of the expulsion does
+not."""
 
 import math
 from typing import TYPE_CHECKING
@@ -21,8 +22,8 @@ ASK_EVERY_S = 0.5
 ASKED_AT_ONCE = 128
 STALE_S = 15.0  # a report that no living member has repeated for this long was withdrawn
 SETTLED_MS = 24 * 3600 * 1000
-"""A forgotten host is still asked for this long after this host learnt of it: an expelled host may have forgotten
-first the hosts that know of its expulsion, and then this one."""
+"""A forgotten host is still asked for this long after this host learnt of it: an expelled host may have
+forgotten first the hosts that know of its expulsion, and then this one."""
 
 
 class Dismissal:
@@ -47,7 +48,8 @@ class Dismissal:
             self.record = record
 
     def refused(self, answer: Answer | None, by: HostId, now: float) -> None:
-        """Take a member's refusal of the ring key. After a rotation it is all that a forgotten host can read."""
+        """Take a member's refusal of the ring key. After a rotation it is all that a forgotten host can
+        read."""
         members = self._node.swim.members
         if answer == Answer.FORGOTTEN and by in members:
             told = Forgotten(
@@ -94,9 +96,9 @@ class Dismissal:
             node.ring_talk.ask(member.id, now, member.address)
         names = text_first(sorted(member.facts.name for member in missing), PEERS_NAMED_MAX)
         text = (
-            f"{record.body.by} says that this host was forgotten, so it gives out no addresses; it stops once all "
-            f"other hosts confirm that (waiting for: {names or 'none'}); to join as a new host, stop meshd and "
-            "empty its state_dir"
+            f"{record.body.by} says that this host was forgotten, so it gives out no addresses; it stops "
+            f"once all other hosts confirm that (waiting for: {names or 'none'}); to join as a new host, "
+            "stop meshd and empty its state_dir"
         )
         node.emit(Alarm("forgotten", text))
 

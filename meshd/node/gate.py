@@ -43,8 +43,8 @@ class Gate:
     def refusal(
         self, host: HostId, key: bytes, token: Invitation | None = None, now_ms: int = 0
     ) -> Answer | None:
-        """Return why the host with this public key does not get the ring key, or None if it does. Every answer
-        that carries a ring key is decided here. Raises NotCurrent."""
+        """Return why the host with this public key does not get the ring key, or None if it does. Every
+        answer that carries a ring key is decided here. Raises NotCurrent."""
         authority = self._authority
         if host in authority.expelled:
             return Answer.EXPELLED
@@ -76,7 +76,8 @@ class Gate:
 
     @property
     def current(self) -> bool:
-        """Whether this host has the cluster's ring key, and no host that it knows as expelled can have it too."""
+        """Whether this host has the cluster's ring key, and no host that it knows as expelled can have it
+        too."""
         record = self.record
         version = FOUNDING if record is None else record.version
         if version != self._keys.version or not self.record_is_current:
@@ -97,8 +98,8 @@ class Gate:
         )
 
     def ended(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
-        """Return why a token admits nobody any more, or None. A ``host`` that it has admitted may ask again after
-        the token has expired or is used up, since an answer can be lost."""
+        """Return why a token admits nobody any more, or None. A ``host`` that it has admitted may ask again
+        after the token has expired or is used up, since an answer can be lost."""
         if token.revoked:
             return Answer.REVOKED
         if token.ring != check(self._keys.key):
@@ -137,8 +138,8 @@ class Gate:
         return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
 
     def paperwork(self, applicant: Applicant, now_ms: int) -> list[Item]:
-        """Return the records that must be on disk before an applicant is answered, so that a token for one host
-        never admits two. Raises NotCurrent."""
+        """Return the records that must be on disk before an applicant is answered, so that a token for one
+        host never admits two. Raises NotCurrent."""
         if self.judge(applicant, now_ms) is not None:
             return []
         host, key = applicant.host, applicant.question.public

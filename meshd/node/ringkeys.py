@@ -1,8 +1,9 @@
 """The ring key: which one is the cluster's, since when this host sends with it, and how a host that lacks it gets it.
 
-A record (Kind.RING_KEY) tells everybody *which* key is the cluster's, and goes the way of all news. The key itself goes from
-host to host: who lacks it asks one that has it (wire/ringask.py), and is answered under the key that the two have in common.
-So a host that was off during any number of rotations gets back by itself. Who is given the key is decided in gate.py.
+A record (Kind.RING_KEY) tells everybody *which* key is the cluster's, and goes the way of all news. The key
+itself goes from host to host: who lacks it asks one that has it (wire/ringask.py), and is answered under the
+key that the two have in common. So a host that was off during any number of rotations gets back by itself.
+Who is given the key is decided in gate.py.
 
 A new key is read at once and sent with USE_AFTER_S later, when the others have it; the former one is read for KEEP_S more.
 After an expulsion the former one is dropped at once: who is late is not understood, and asks.
@@ -111,8 +112,9 @@ class RingKeys:
         self._given = self._given._replace(version=FOUNDING._replace(incarnation=self.version.incarnation))
 
     def can_make(self, authority: Authority) -> bool:
-        """Return whether this host knows enough of the expulsions to make a key that replaces the present one. A host
-        that is left out makes none: others that are left out would get it, and it could later become the cluster's."""
+        """Return whether this host knows enough of the expulsions to make a key that replaces the present
+        one. A host that is left out makes none: others that are left out would get it, and it could later
+        become the cluster's."""
         known = max((body.number for body in authority.expelled.values()), default=0)
         return authority.complete and authority.on_record(self._me) and known >= self._wanted.incarnation
 
@@ -224,7 +226,8 @@ class RingKeys:
         return Reply(Answer(answer), asked.host)
 
     def forget_questions(self) -> None:
-        """Accept no answer to a question that is open: the host that was asked may have been expelled since."""
+        """Accept no answer to a question that is open: the host that was asked may have been expelled
+        since."""
         self._questions.clear()
 
     # --- answering ------------------------------------------------------------------------------------------

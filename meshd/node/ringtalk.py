@@ -46,8 +46,8 @@ class _Waiting(NamedTuple):
 
 
 class RingTalk:
-    """``send`` takes a datagram. ``addresses`` returns where the other members are. ``brief`` is called with each
-    member that was given the key, and the version that it had."""
+    """``send`` takes a datagram. ``addresses`` returns where the other members are. ``brief`` is called with
+    each member that was given the key, and the version that it had."""
 
     def __init__(
         self,
@@ -165,7 +165,8 @@ class RingTalk:
         return reply
 
     def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
-        """Ask for the ring key with a new token until there is an answer, although this host has a keyring."""
+        """Ask for the ring key with a new token until there is an answer, although this host has a
+        keyring."""
         if token not in self._keys.ring(now).keys:
             self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
 
@@ -176,7 +177,8 @@ class RingTalk:
             self.ask(source, now)
 
     def tick(self, alive: Iterable[HostId], now: float) -> None:
-        """Ask some of those ``alive`` where this host still lacks the cluster's ring key, and present a new token."""
+        """Ask some of those ``alive`` where this host still lacks the cluster's ring key, and present a new
+        token."""
         if self._keys.due_to_ask(now):
             peers = [host for host in alive if host in self._addresses()]
             for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
@@ -214,15 +216,17 @@ class RingTalk:
             self._send(question, address)
 
     def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
-        """Return whether ``me`` is to make a new ring key because an expelled host may have the present one, as
-        after expulsions in two halves of a cluster. Hosts take turns by id until one has done it. Call periodically."""
+        """Return whether ``me`` is to make a new ring key because an expelled host may have the present one,
+        as after expulsions in two halves of a cluster. Hosts take turns by id until one has done it. Call
+        periodically."""
         if self._gate.current or not (self._authority.expelled or self._keys.version.incarnation):
             self._due_since = math.inf
             return False
         self._due_since = min(self._due_since, now)
         waited_s = now - self._due_since
         if not self._keys.can_make(self._authority):
-            # The records of the expulsion behind this key do not come, so the expelled host may have made the key.
+            # The records of the expulsion behind this key do not come, so the expelled host may have made
+            # the key.
             if waited_s >= LOST_AFTER_S:
                 self._keys.give_way()
             return False

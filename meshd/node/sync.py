@@ -97,7 +97,8 @@ class SyncSession:
 
 
 def pages(items: Iterable[Item]) -> Iterator[News]:
-    """Cut items into News of about two stream records each. Those that decide whether others count go first."""
+    """Cut items into News of about two stream records each. Those that decide whether others count go
+    first."""
     page: list[Item] = []
     size = 0
     for item in sorted(items, key=lambda item: _ORDER.get(item.kind, len(_ORDER))):

@@ -1,5 +1,5 @@
-"""Enforces the verdicts of authority.py on one host: admits newcomers, keeps records that do not count out of the
-store, withdraws them when a roll arrives, and shuts out the hosts that are not members."""
+"""Enforces the verdicts of authority.py on one host: admits newcomers, keeps records that do not count out of
+the store, withdraws them when a roll arrives, and shuts out the hosts that are not members."""
 
 from typing import TYPE_CHECKING
 
@@ -60,7 +60,8 @@ class Warden:
         member = node.swim.members.get(host)
         if self._authority.rolls:
             new = member is None or not self._authority.knows(host, member.facts)
-        else:  # nobody needs an admission yet, but `expel` will show it. To a host that is joining, all are new.
+        else:
+            # nobody needs an admission yet, but `expel` will show it. To a host that is joining, all are new.
             new = member is None and isinstance(opened, Greeting) and node.established
         if not new or host == node.me or not node.gate.current:
             return
@@ -71,7 +72,8 @@ class Warden:
         self.sponsor(host, now)
 
     def sponsor(self, host: HostId, now: float) -> None:
-        """Admit a host whose session has used the current key, once its own record of that session is here."""
+        """Admit a host whose session has used the current key, once its own record of that session is
+        here."""
         node, record = self._node, self._store.get(Kind.MEMBER, host)
         facts = None if record is None else record.body
         if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
@@ -102,8 +104,8 @@ class Warden:
             self._node.tell(host, item)
 
     def seen(self, item: Item) -> Item:
-        """Return a MEMBER record as this host takes it: a host that is expelled or not admitted has left, whatever
-        others still hear of it."""
+        """Return a MEMBER record as this host takes it: a host that is expelled or not admitted has left,
+        whatever others still hear of it."""
         if item.id not in self._authority.expelled and item.id not in self._store.shut_out:
             return item
         return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
@@ -139,8 +141,8 @@ class Warden:
         self._mark_left(item.id, now)
 
     def _notice(self, item: Item, body: Forgotten) -> Item:
-        """Return what an expelled host is told. With the expulsion's own signature it could make a ring key that
-        outranks the new one, so it gets the signature of the roll instead."""
+        """Return what an expelled host is told. With the expulsion's own signature it could make a ring key
+        that outranks the new one, so it gets the signature of the roll instead."""
         if not body.roll:
             return item
         roll = self._authority.rolls.get(body.roll)
@@ -198,8 +200,8 @@ class Warden:
                 self._review_host(item.id, now)
 
     def _review(self, now: float, *, at_start: bool = False) -> None:
-        """Apply the rolls to all records and hosts. At a start, records without a proof stay: an earlier version
-        has run here meanwhile, and took them from members."""
+        """Apply the rolls to all records and hosts. At a start, records without a proof stay: an earlier
+        version has run here meanwhile, and took them from members."""
         authority = self._authority
         authority.review()
         if not authority.rolls:

@@ -656,7 +656,8 @@ class Cluster:
                 self._dirty(item_id)
 
     def _follow_host(self, host: HostId, item: Item | None = None) -> None:
-        """Use a host's record, by default the one in the store, unless the host is forgotten or not admitted."""
+        """Use a host's record, by default the one in the store, unless the host is forgotten or not
+        admitted."""
         item = item or self.store.get(Kind.HOST, host)
         out = host != self.me and (host in self.forgotten or host in self.store.shut_out)
         facts = None if out or item is None else item.body

@@ -8,8 +8,8 @@ and refused, so a host that is back after months revives nothing. Void are also 
 The tombstone of an endpoint that was on several hosts stays above all floors, since an older item of its former host
 may still be alive somewhere.
 
-An item that an expelled host wrote can be *withdrawn*. For that the store remembers the items that recent changes have
-replaced. Must not know networks, addresses or the wire."""
+An item that an expelled host wrote can be *withdrawn*. For that the store remembers the items that recent
+changes have replaced. Must not know networks, addresses or the wire."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence, Set
@@ -140,7 +140,8 @@ class Store:
         self._history.pop(key, None)
 
     def withdraw(self, item: Item, stands: Callable[[Item], bool]) -> Change:
-        """Remove an item that is in the store, and put back the latest replaced one that ``stands``, if any."""
+        """Remove an item that is in the store, and put back the latest replaced one that ``stands``, if
+        any."""
         replaced = [each for each in self._history.pop(item.key, ()) if stands(each)]
         if not replaced:
             del self._kinds[item.kind][item.id]

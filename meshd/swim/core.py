@@ -107,7 +107,8 @@ class Swim:
             self._answer(self._own.heard(item, now), item, None)
 
     def readmit(self, item: Item, now: float) -> None:
-        """Take a MEMBER item although it is below the claim that the host has left, which only this host made."""
+        """Take a MEMBER item although it is below the claim that the host has left, which only this host
+        made."""
         if (member := self.members.get(item.id)) is not None and member.state is State.LEFT:
             member.version = member.version._replace(incarnation=-1)
         self.observe(item, now)

@@ -3,8 +3,8 @@
     proof = signer's public key 32 | stamp 0 or 8 | Ed25519 signature 64
 
 A proof without a stamp is *first-hand*: the signer made the decision. A proof with one is *second-hand*: the
-signer acted on another host's word, and the stamp says which rolls it knew. A proof verifies without any other
-record. Whether its signer counts is decided in node/authority.py."""
+signer acted on another host's word, and the stamp says which rolls it knew. A proof verifies without any
+other record. Whether its signer counts is decided in node/authority.py."""
 
 from typing import Any, NamedTuple
 
@@ -52,8 +52,9 @@ def author(item: Item) -> Author | None:
 
 
 def content(item: Item) -> bytes:
-    """Encode an item without its proof, alike in all versions. Empty fields at the end of the body are left out,
-    since a later version adds them when it reads the record. Their defaults must therefore be empty too."""
+    """Encode an item without its proof, alike in all versions. Empty fields at the end of the body are left
+    out, since a later version adds them when it reads the record. Their defaults must therefore be empty
+    too."""
     fields = item_fields(_with_proof(item, b""))
     body = fields[-1]
     while body and not body[-1]:

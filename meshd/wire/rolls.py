@@ -1,7 +1,7 @@
 """The layout of a roll: the hosts and records that stay after an expulsion.
 
-A roll must fit one record, so it holds short hashes of keys and records. They are keyed with the roll's random
-salt, so that nobody can prepare a collision before the expulsion."""
+A roll must fit one record, so it holds short hashes of keys and records. They are keyed with the roll's
+random salt, so that nobody can prepare a collision before the expulsion."""
 
 import hashlib
 from collections.abc import Iterable, Mapping
@@ -53,8 +53,8 @@ class Listed:
 def make(
     expelled: HostId, salt: bytes, after: Iterable[bytes], hosts: Mapping[HostId, Keys], records: list[Item]
 ) -> Roll | None:
-    """Make an unsigned roll, or return None if it would not fit a record. Tombstones are left out first: losing
-    one only brings back an unused network or name."""
+    """Make an unsigned roll, or return None if it would not fit a record. Tombstones are left out first:
+    losing one only brings back an unused network or name."""
     replaced = b"".join(sorted(after))
     entries = b"".join(
         host + _mark(salt, key) + _mark(salt, signer) for host, (key, signer) in sorted(hosts.items())

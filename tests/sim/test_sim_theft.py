@@ -1,4 +1,5 @@
-"""An expelled host gets no later key, has no later effect, and stays expelled, in random histories (theft.py)."""
+"""An expelled host gets no later key, has no later effect, and stays expelled, in random histories
+(theft.py)."""
 
 import os
 

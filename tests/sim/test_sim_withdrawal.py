@@ -1,4 +1,5 @@
-"""What becomes of particular records and hosts when a half of the cluster learns of an expulsion. Virtual time."""
+"""What becomes of particular records and hosts when a half of the cluster learns of an expulsion. Virtual
+time."""
 
 from types import SimpleNamespace
 

@@ -1,7 +1,7 @@
 """A simulated cluster in which machines are stolen, and the guarantees of docs/security.md as assertions.
 
-Each step is an operator's command, a fault, or something that a thief does with any file that its machine ever
-had. A thief behaves until the operator expels it, since nothing is promised for the time before."""
+Each step is an operator's command, a fault, or something that a thief does with any file that its machine
+ever had. A thief behaves until the operator expels it, since nothing is promised for the time before."""
 
 from typing import NamedTuple
 
@@ -71,8 +71,10 @@ class Theft:
 
     def run(self, steps):
         honest = [
-            self.rotate, self.make_token, self.join, self.create_network, self.remove_network, self.expel, self.expel,
-            self.replace_operator, self.trust, self.restart, self.back_up, self.restore, self.partition, self.partition,
+            self.rotate, self.make_token, self.join, self.create_network, self.remove_network,
+            self.expel, self.expel,
+            self.replace_operator, self.trust, self.restart, self.back_up, self.restore,
+            self.partition, self.partition,
         ]  # fmt: skip
         stolen = [
             self.thief_starts,
@@ -196,8 +198,8 @@ class Theft:
             self.world.put(host, item)
 
     def expel(self, host):
-        """Expel a thief. The operator reads the list of hosts first, and stops if the host that ran an earlier
-        `expel` is missing from it."""
+        """Expel a thief. The operator reads the list of hosts first, and stops if the host that ran an
+        earlier `expel` is missing from it."""
         node = host.node
         thief = next((each for each in self.thieves if not each.expelled), None)
         if (

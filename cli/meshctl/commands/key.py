@@ -102,9 +102,9 @@ def trust(invocation: Invocation, key: str) -> None:
 def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
     """Throw HOST (a name, an id or the start of one) out of the cluster: stolen, sold, or not trusted any more.
 
-    It lists the hosts that will get the new key, then asks for the operator's code, which `meshctl init` printed. Within
-    seconds every other host refuses HOST. Its endpoints are removed, its addresses go to other hosts, and all earlier
-    tokens end.
+    It lists the hosts that will get the new key, then asks for the operator's code, which `meshctl init`
+    printed. Within seconds every other host refuses HOST. Its endpoints are removed, its addresses go to
+    other hosts, and all earlier tokens end.
     """
     client = Client(invocation.socket)
     draft = client.get("expel", host, without=" ".join(without) or None)
@@ -124,8 +124,8 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
         warn(f"this daemon is not upgraded, or the cluster is too large: {WEAKER}")
     elif found["not_upgraded"]:
         warn(
-            f"not upgraded: {printable(found['not_upgraded'])}; on these hosts {WEAKER}; upgrade meshd there, and check "
-            "`meshctl members` for new hosts"
+            f"not upgraded: {printable(found['not_upgraded'])}; on these hosts {WEAKER}; upgrade "
+            "meshd there, and check `meshctl members` for new hosts"
         )
     invocation.emit(found, lambda: [f"host {printable(found.get('name'))} is expelled", *handed_lines(found)])
 
@@ -140,12 +140,16 @@ def _show_roll(draft: Record) -> None:
         for each in draft["staying"]
     ]  # fmt: skip
     head = ("NAME", "ID", "ADDRESS", "STATE", "JOINED", "THROUGH", "TOKEN", "NOTES")
-    what = f"expelling {printable(draft['host'])} ({printable(draft['id'][:8])}); only these hosts will get the new key:"
+    what = (
+        f"expelling {printable(draft['host'])} ({printable(draft['id'][:8])}); only these hosts will "
+        "get the new key:"
+    )
     click.echo("\n".join([what, *table(head, rows)]), err=True)
     note("a listed host that you do not know may be the thief's: leave it out with --without ID")
     if draft.get("left_out"):
         note(f"these will need a new token to return: {printable(draft['left_out'])}")
     if away := [each["name"] for each in draft["staying"] if each["state"] != "alive"]:
         warn(
-            f"{printable(away)}: not reachable; a host that joined there and is not listed will need a new token"
+            f"{printable(away)}: not reachable; a host that joined there and is not listed will need "
+            "a new token"
         )

@@ -37,9 +37,9 @@ TOKENS = Listing(
 def token(ctx: click.Context, once: bool, expires: float | None) -> None:
     """Print a token with which further hosts join. It is a secret.
 
-    Without options this is the shared token, which contains the cluster's key. With --once or --expires the token has a
-    key of its own, and this host must be running when others join with it. Every token ends at the next key rotation or
-    expulsion.
+    Without options this is the shared token, which contains the cluster's key. With --once or --expires the
+    token has a key of its own, and this host must be running when others join with it. Every token ends at
+    the next key rotation or expulsion.
     """
     own_key = once or expires is not None
     if ctx.invoked_subcommand is not None:

@@ -66,8 +66,8 @@ def _cluster_toml(token: "Token", seeds: list[str] | None = None) -> str:
 
 
 def write_token(keyring: Path, token: "Token") -> None:
-    """Replace the token of a host that is set up. The seeds in cluster.toml make the daemon present it although it
-    has a keyring of its own. Raises Failed."""
+    """Replace the token of a host that is set up. The seeds in cluster.toml make the daemon present it
+    although it has a keyring of its own. Raises Failed."""
     token = token._replace(
         secret=token.cluster_secret
     )  # valid with either keyring, if only one file is written

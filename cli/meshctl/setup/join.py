@@ -117,8 +117,9 @@ def join(
 ) -> None:
     """Make this host a member of TOKEN's cluster; "-" reads TOKEN from standard input, up to an empty line.
 
-    Writes meshd.toml and the keyring, starts the daemon where systemd runs, and waits until another member is seen. On a
-    host that is set up for that cluster already, it replaces the token and keeps the configuration and the state.
+    Writes meshd.toml and the keyring, starts the daemon where systemd runs, and waits until another member is
+    seen. On a host that is set up for that cluster already, it replaces the token and keeps the configuration
+    and the state.
     """
     if bool(token) == (token_file is not None):
         what = "TOKEN and --token-file exclude each other" if token else "missing argument: TOKEN"
@@ -257,8 +258,8 @@ def _lines(directory: Path, started: bool, *, new: bool) -> list[str]:
 
 
 def _check_invited(client: Client, given: Token) -> None:
-    """Raise Failed if the token is refused. If it brought a key that only the token's operator proves, make the
-    daemon trust that operator."""
+    """Raise Failed if the token is refused. If it brought a key that only the token's operator proves, make
+    the daemon trust that operator."""
     for line in client.get("status").get("health") or ():
         if line.startswith("the token "):
             what, _, hint = line.partition("; ")

@@ -44,13 +44,15 @@ class Token(NamedTuple):
 
     @property
     def cluster_secret(self) -> str:
-        """The cluster's secret, in hex. Without ``secret`` it follows from the key, as in meshd/wire/keys.py."""
+        """The cluster's secret, in hex. Without ``secret`` it follows from the key, as in
+        meshd/wire/keys.py."""
         extracted = hmac.digest(bytes(KEY_BYTES), base64.b64decode(self.key.partition(":")[2]), "sha256")
         return self.secret or hmac.digest(extracted, b"meshd/1 cluster\1", "sha256").hex()
 
 
 def from_daemon(fields: dict[str, Any]) -> Token:
-    """Return the token with these fields, as the daemon or a token's JSON gives them. Earlier versions give fewer."""
+    """Return the token with these fields, as the daemon or a token's JSON gives them. Earlier versions give
+    fewer."""
     v6, former = (tuple(fields.get(name) or ()) for name in ("v6", "former"))
     return Token(
         tuple(fields["seeds"]),

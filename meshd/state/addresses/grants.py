@@ -160,8 +160,8 @@ class GrantBook:
         return True
 
     def remove(self, key: GrantId) -> None:
-        """Take out a grant that was withdrawn after an expulsion. The grants below it count for nobody then. This
-        decides all grants anew."""
+        """Take out a grant that was withdrawn after an expulsion. The grants below it count for nobody then.
+        This decides all grants anew."""
         grants, self._grants = self._grants, {}
         for decided in (self._children, self._standing, self._grounds, self.invalid):
             decided.clear()

@@ -1,7 +1,7 @@
 """Takes some updates out of a network's record and keeps the later ones.
 
-An update writes the whole record. So an expelled host's change survives in any update that a member made on top
-of it before hearing of the expulsion."""
+An update writes the whole record. So an expelled host's change survives in any update that a member made on
+top of it before hearing of the expulsion."""
 
 from collections.abc import Callable, Sequence
 from itertools import pairwise
@@ -13,8 +13,8 @@ from meshd.model import HostId, Item, Network
 
 
 def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: HostId) -> Item | None:
-    """Return the next record of a network, without the changes of those ``versions`` that do not count, or None if
-    none of their changes is left. ``versions``: oldest first, up to the present one."""
+    """Return the next record of a network, without the changes of those ``versions`` that do not count, or
+    None if none of their changes is left. ``versions``: oldest first, up to the present one."""
     present = versions[-1]
     if not isinstance(present.body, Network) or present.body.removing:
         return None
@@ -30,7 +30,8 @@ def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: H
 
 
 def _undo(present: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
-    """Undo the change from ``before`` to ``after`` in each entry of ``present`` that has not changed again."""
+    """Undo the change from ``before`` to ``after`` in each entry of ``present`` that has not changed
+    again."""
     result = {}
     for key in {**present, **before}:
         value = present.get(key)

@@ -1,4 +1,5 @@
-"""Real daemons: what an expelled host does through members that missed its expulsion, and how hosts get back in."""
+"""Real daemons: what an expelled host does through members that missed its expulsion, and how hosts get back
+in."""
 
 from collections.abc import Iterator
 from pathlib import Path

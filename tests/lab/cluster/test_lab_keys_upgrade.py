@@ -1,5 +1,5 @@
-"""Keys, tokens and expulsions while a cluster is upgraded host by host from the release before rolls, and one step
-back. The earlier daemon and meshctl are that release's own code."""
+"""Keys, tokens and expulsions while a cluster is upgraded host by host from the release before rolls, and one
+step back. The earlier daemon and meshctl are that release's own code."""
 
 import json
 import re
@@ -89,7 +89,8 @@ def test_a_cluster_is_upgraded_host_by_host_and_steps_back(lab: Lab, old: Path) 
     old_setup(old, five, "join", valid)
     together(one, two, three, five)
 
-    # It expels with a roll, and names the hosts that do not enforce it. They follow the new key and go on working.
+    # It expels with a roll, and names the hosts that do not enforce it. They follow the new key and go on
+    # working.
     done = one.meshctl("expel", "host5")
     assert re.search("warning: not upgraded: host2, ?host3;", done.stderr), done.stderr
     together(one, two, three)

@@ -417,7 +417,8 @@ async def test_diff_events_token_version_and_health():
     ]
     assert (await site.ask("GET", "/v1/events?follow=2"))[0] == 400
     assert (await site.ask("GET", "/v1/token"))[1] == {
-        "seeds": ["192.0.2.1:7947", "[2001:db8::1]:7947"], "key": f"3f2a:{'cnJy' * 10}cnI=", "former": [], "v6": [], "operator": "", "secret": (b"s" * 32).hex(),
+        "seeds": ["192.0.2.1:7947", "[2001:db8::1]:7947"], "key": f"3f2a:{'cnJy' * 10}cnI=",
+        "former": [], "v6": [], "operator": "", "secret": (b"s" * 32).hex(),
     }  # fmt: skip
     assert (await site.ask("GET", "/v1/version"))[1] == {"version": "0.1.0"}
     assert await site.ask("GET", "/healthz") == (200, {"ready": True})

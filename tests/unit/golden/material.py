@@ -148,14 +148,16 @@ ITEMS: dict[str, Item] = {
     ),
     "roll": Item(Kind.ROLL, NET, Version(0, 0, B), ROLL),
     "admission": Item(
-        Kind.ADMISSION, A, Version(3, 5, B), Admission(b"\xa1" * 32, b"\xa8" * 32, B, 1_790_000_000_005, "1a2b3c4d", b"\xa9" * 104)
+        Kind.ADMISSION, A, Version(3, 5, B), Admission(b"\xa1" * 32, b"\xa8" * 32, B,
+        1_790_000_000_005, "1a2b3c4d", b"\xa9" * 104)
     ),
     "member-signer": Item(
         Kind.MEMBER, END, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
         MemberFacts("host5", bytes((192, 0, 2, 5)), 7947, SESSION, "0.2.0", b"\xa1" * 32, b"\xa8" * 32),
     ),
     "expelled-with-roll": Item(
-        Kind.FORGOTTEN, END, Version(2, 1, B), Forgotten("host5", "host2", 1, 2, b"\xa4" * 64, NET, b"\xa9" * 96)
+        Kind.FORGOTTEN, END, Version(2, 1, B), Forgotten("host5", "host2", 1, 2, b"\xa4" * 64,
+        NET, b"\xa9" * 96)
     ),
     "deed-opening": Item(
         Kind.GRANT, b"\xf2" * 16, Version(0, 0, bytes(16)),
@@ -176,7 +178,8 @@ LOCAL_ITEMS: dict[str, Item] = {
         Kind.INVITATION, NET, Version(0, 1, A), Invitation(0x3F2B, b"\xa7" * 32, True, 1_790_000_000_004, (B,))
     ),
     "invitation-revoked": Item(
-        Kind.INVITATION, B, Version(0, 2, A), Invitation(0x3F2B, b"\xa7" * 32, False, 2, (), b"\xa5" * 8, 1, True)
+        Kind.INVITATION, B, Version(0, 2, A), Invitation(0x3F2B, b"\xa7" * 32, False, 2, (),
+        b"\xa5" * 8, 1, True)
     ),
     "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),

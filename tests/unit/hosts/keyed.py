@@ -1,4 +1,5 @@
-"""A fake cluster around a real Node, for the commands whose rules are in the core: tokens, keys and expulsions."""
+"""A fake cluster around a real Node, for the commands whose rules are in the core: tokens, keys and
+expulsions."""
 
 from random import Random
 
@@ -20,15 +21,18 @@ def facts(host, other):
 
 
 def keyed(folder, hosts=3):
-    """Return the hosts of a cluster with an operator. The first has a Node and keeps its ring in ``folder``."""
+    """Return the hosts of a cluster with an operator. The first has a Node and keeps its ring in
+    ``folder``."""
     host, *others = World(hosts).hosts
     host.operator, host.former_operators, host.started_at = OPERATORS_KEY, (), host.now()
     for other in others:
         host.store.merge(Item(Kind.MEMBER, other.me, Version(1, Rank.ALIVE, other.me), facts(host, other)))
     host.hosts = {id_: replace(each, operator=OPERATORS_KEY) for id_, each in host.hosts.items()}
     host.node = node = Node(
-        me=host.me, facts=facts(host, host), incarnation=1, store=host.store, keyring=RING, entropy=host.entropy,
-        trust=Trust(host.me * 2, host.cluster_id, lambda: (host.operator, *host.former_operators)), rng=Random(0),
+        me=host.me, facts=facts(host, host), incarnation=1, store=host.store, keyring=RING,
+        entropy=host.entropy,
+        trust=Trust(host.me * 2, host.cluster_id, lambda: (host.operator,
+        *host.former_operators)), rng=Random(0),
         now=host.now(), wall_offset_s=0.0,
     )  # fmt: skip
     host.members, host.ring_file, take = node.swim.members, RingFile(str(folder), RING), host.take

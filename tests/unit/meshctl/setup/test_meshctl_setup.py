@@ -429,7 +429,8 @@ def test_token_prints_what_join_takes_and_nothing_else(daemon, meshctl):
     plain = meshctl("token")
     assert decode(plain.stdout) == CARRIED
     assert json.loads(meshctl("-o", "json", "token").stdout) == {
-        "token": plain.stdout.strip(), "join": f"meshctl join {plain.stdout.strip()}", "seeds": list(CARRIED.seeds),
+        "token": plain.stdout.strip(), "join": f"meshctl join {plain.stdout.strip()}",
+        "seeds": list(CARRIED.seeds),
         "id": "66687aad",
     }  # fmt: skip
 
