@@ -16,6 +16,7 @@ from bootedmesh import NETWORK, UNIT_S, Container, ask, main_pid, wait_in_sync, 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 WHEELS = "/root/wheels"
+OTHER_PYTHON = "cp -L /usr/bin/python3 /usr/local/bin/python-site; PYTHON=python-site systemd/install"
 SECTION = "## By pip"
 
 
@@ -95,7 +96,8 @@ def test_what_make_install_runs_brings_the_service_up_and_a_purge_leaves_nothing
     assert re.search(r"(?m)^install:.*\n\t@systemd/install$", (ROOT / "Makefile").read_text())
     users = host.sh("getent passwd; getent group")
     put_checkout(host, "/root/meshd")
-    host.sh(f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; cd /root/meshd; systemd/install")
+    host.sh(f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; cd /root/meshd; {OTHER_PYTHON}")
+    assert host.sh("readlink -f /opt/meshd/bin/python").strip() == "/usr/local/bin/python-site"
     assert host.run("systemctl", "is-active", "meshd.service", check=False).stdout == "inactive\n"
     host.run("meshctl", "init")
     wait_ready(host)
@@ -114,6 +116,7 @@ def test_what_make_install_runs_brings_the_service_up_and_a_purge_leaves_nothing
     host.sh(
         f"export PIP_NO_INDEX=1 PIP_FIND_LINKS={WHEELS}; cd /root/meshd; systemd/install; meshctl cni install"
     )
+    assert host.sh("readlink -f /opt/meshd/bin/python").strip() == "/usr/local/bin/python-site"
     host.run("systemctl", "enable", "--now", "meshd")  # with settings and state, as they stayed
     wait_ready(host)
     assert container.address

@@ -1,0 +1,182 @@
+"""meshd beside Debian 13's firewalld and ufw: its warnings are true, and the commands that it prints work.
+
+The firewall runs on a booted system that shares the network namespace of a lab's host."""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from booted import ROOT, BootedHost, base, wait_for
+
+from meshctl.lab.cluster import Lab
+from meshctl.lab.files import ROOT as LABS
+from meshctl.lab.host import Host
+from tests.lab.endpoints.test_lab_publish import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
+from tests.lab.labtools import Attached, no_ping_is_lost
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+NOTICED_S = 75.0  # two periodic comparisons
+FIREWALL_CHECKS = ("other firewalls", "names")
+NEWER_NFT = """#!/bin/sh
+exec {root}/usr/bin/ld.so --library-path {libraries} {root}/usr/sbin/nft "$@"
+"""
+
+
+class Site(NamedTuple):
+    lab: Lab
+    host: Host
+    system: BootedHost  # where the firewall's commands run
+    web: Attached  # on the host with the firewall
+    db: Attached  # on the other host
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    """Two hosts with a container each. The first has both firewalls, switched off, and Debian 13's nft."""
+    root = base("firewalld", "ufw", release="trixie")
+    lab = Lab.up(2, tmp_path / "lab")
+    shown = LABS / f"nft-{lab.id}"
+    system = None
+    try:
+        system = BootedHost(lab.id, 1, root, tmp_path)
+        (system.root / "etc/systemd/system/multi-user.target.wants/firewalld.service").unlink()
+        system.boot()
+        (libraries,) = root.glob("usr/lib/*-linux-gnu*")
+        script = tmp_path / "nft"
+        script.write_text(NEWER_NFT.format(root=shown, libraries=shown / libraries.relative_to(root)))
+        script.chmod(0o755)
+        lab.mounts |= {root: shown, script: Path("/usr/sbin/nft")}
+        host = lab.hosts[0]
+        host.stop()
+        host.start()
+        host.json("network", "create", "blue", "--ipv6")
+        publish = ("--publish", "8080:80", "--publish", "8080:80/udp")
+        web, db = attach(lab, host, "web", *publish), attach(lab, lab.hosts[1], "db")
+        with server_in(lab.lan, SERVER), server_in(web.ns, SERVER):
+            yield Site(lab, host, system, web, db)
+    finally:
+        if system is not None:
+            system.remove()
+        lab.down()
+        shutil.rmtree(shown, ignore_errors=True)
+
+
+def attach(lab: Lab, host: Host, name: str, *flags: str) -> Attached:
+    host.wait_network("blue")
+    ns = lab.container(name)
+    return Attached(
+        host, ns, host.json("attach", "blue", "--netns", f"/run/netns/{ns}", "--name", name, *flags)
+    )
+
+
+def documented(program: str) -> str:
+    """Return the manual's commands that open meshd's ports."""
+    lines = (ROOT / "docs/firewalls.md").read_text().splitlines()
+    return "\n".join(line for line in lines if line.startswith(f"    {program} ") and "7947" in line)
+
+
+def complaints(host: Host) -> dict[str, str]:
+    """Return the remedies that `meshctl doctor` prints for firewalls, by check."""
+    found = json.loads(host.meshctl("-o", "json", "doctor").stdout)
+    return {
+        row["check"]: row["remedy"]
+        for row in found
+        if row["check"] in FIREWALL_CHECKS and row["state"] != "ok"
+    }
+
+
+def follow_advice(site: Site, check: str) -> None:
+    wait_for(f"a complaint about {check}", lambda: bool(complaints(site.host).get(check)), NOTICED_S)
+    site.system.sh(complaints(site.host)[check])
+
+
+def gets_out(site: Site, seconds: float = 15.0) -> list[bool]:
+    answers = asked(
+        site.web.ns, *((kind, ip, 80) for kind in BOTH for ip in (LAN_V4, LAN_V6)), seconds=seconds
+    )
+    return [answer in (V4, V6) for answer in answers]
+
+
+def finds_names(site: Site) -> bool:
+    script = (
+        "echo nameserver $0 >$1; mount --bind $1 /etc/resolv.conf; exec getent ahostsv4 db.blue.mesh.internal"
+    )
+    command = ["ip", "netns", "exec", site.web.ns, "sh", "-ec", script]  # in a mount namespace of its own
+    scratch = site.lab.dir / "resolv.conf"
+    return all(
+        site.db.v4
+        in subprocess.run([*command, server, scratch], capture_output=True, text=True, check=False).stdout
+        for server in ("169.254.53.53", "fd53::53")
+    )
+
+
+def all_works(site: Site) -> None:
+    wait_for("the complaints to end", lambda: not complaints(site.host), NOTICED_S)
+    wait_for("an empty diff", lambda: site.host.get("diff")["in_sync"], NOTICED_S)
+    wait_for("the alert to end", lambda: "meshd_kernel_missing 0" in metrics(site.host), NOTICED_S)
+    wait_for("names", lambda: finds_names(site), NOTICED_S)
+    assert all(gets_out(site))
+    assert (
+        asked(site.lab.lan, *((kind, ip, 8080) for kind in BOTH for ip in (V4, V6))) == [LAN_V4, LAN_V6] * 2
+    )
+    no_ping_is_lost([(site.web, site.db), (site.db, site.web)])
+
+
+def metrics(host: Host) -> str:
+    return host.meshctl("metrics").stdout
+
+
+def start_firewalld(site: Site, *permanent: str) -> None:
+    site.system.sh("systemctl start firewalld")
+    site.system.sh("\n".join([documented("firewall-cmd"), *permanent, "firewall-cmd --reload"]))
+
+
+def test_firewalld_the_printed_command_lets_containers_out_and_survives_a_reload(site: Site) -> None:
+    start_firewalld(site)
+    assert not any(gets_out(site, seconds=0.5))
+    follow_advice(site, "other firewalls")
+    all_works(site)
+    site.system.sh("firewall-cmd --reload")
+    all_works(site)
+
+
+def test_firewalld_with_a_zone_that_claims_the_containers_addresses(site: Site) -> None:
+    start_firewalld(site, "firewall-cmd --permanent --zone=home --add-source=10.0.0.0/8")
+    wait_for("a remedy for this zone", lambda: "priority" in str(complaints(site.host)), NOTICED_S)
+    follow_advice(site, "other firewalls")
+    all_works(site)
+
+
+def test_firewalld_that_trusts_the_subnets_instead_of_the_bridges_raises_no_alert(site: Site) -> None:
+    subnets = [subnet for network in site.host.get("networks") for subnet in network["subnets"]]
+    start_firewalld(
+        site, *(f"firewall-cmd --permanent --zone=trusted --add-source={each}" for each in subnets)
+    )
+    all_works(site)
+
+
+def test_firewalld_that_does_not_own_its_table_needs_no_command(site: Site) -> None:
+    site.system.sh("sed -i s/^NftablesTableOwner=.*/NftablesTableOwner=no/ /etc/firewalld/firewalld.conf")
+    start_firewalld(site)
+    all_works(site)
+    site.system.sh("firewall-cmd --reload")
+    all_works(site)
+
+
+def test_ufw_needs_no_command_unless_meshd_may_not_add_rules(site: Site) -> None:
+    site.system.sh(f"{documented('ufw')}\nufw --force enable")
+    all_works(site)
+    site.system.sh("ufw reload")
+    all_works(site)
+
+    site.host.configure(firewall={"open_forward": False})
+    site.host.json("reload")
+    follow_advice(site, "names")
+    assert not any(gets_out(site, seconds=0.5))
+    site.system.sh("ufw route allow in on mo+; ufw route allow out on mo+")
+    all_works(site)
