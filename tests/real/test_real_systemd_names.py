@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 from booted import ROOT, BootedHost, BootedLan, wait_for
-from bootedmesh import NETWORK, UNIT_S, VERSION, Container, build, form, wait_ready
+from bootedmesh import NETWORK, UNIT_S, VERSION, Container, build, form, wait_in_sync, wait_ready
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -16,6 +16,7 @@ SITE, SITES_ADDRESS = "192.0.2.1", "203.0.113.80"
 """The first host has the site's resolver, a dnsmasq that knows one name."""
 
 ELSEWHERE = "www.example.org"
+MAC_IS_RANDOM, MAC_WAS_SET = "1", "3"  # addr_assign_type in sysfs
 
 
 @pytest.fixture(scope="module")
@@ -74,6 +75,40 @@ def _stays_resolved(second: BootedHost, address: str) -> None:
     assert others(), "without the daemon"
     second.sh("systemctl start meshd")
     wait_for("the container's name", ours, UNIT_S)
+
+
+def test_dns_host_replaces_a_device_that_has_lost_its_carrier(lan: BootedLan) -> None:
+    first, second = lan.hosts
+    second.sh(
+        "ip link delete moresolved; ip link add moresolved up type bridge"
+    )  # as earlier versions had it
+    second.sh("ip link set moresolved address 02:00:00:00:00:53")  # as udev did
+    wait_for("the carrier to go", lambda: "NO-CARRIER" in second.sh("ip link show moresolved"), UNIT_S)
+    second.sh("meshctl dns host; udevadm settle")
+    with container(first, "api") as address:
+        ours = partial(resolves, second, f"api.{NETWORK}.mesh.internal", address)
+        wait_for("the container's name", ours, UNIT_S)
+
+
+def test_udev_changes_nothing_on_the_devices_of_meshd(lan: BootedLan) -> None:
+    _, host = lan.hosts
+    host.write("/etc/sysctl.d/50-strict.conf", "net.ipv4.conf.*.rp_filter = 1\n")  # as on RHEL
+
+    def settled(files: str) -> set[str]:
+        wait_in_sync(host)
+        return set(host.sh(f"udevadm settle; cat {files}").split())
+
+    host.sh("ip link add foreign type veth")
+    assert settled("/sys/class/net/foreign/addr_assign_type") == {MAC_WAS_SET}, "udev is not at work"
+    assert settled("/proc/sys/net/ipv4/conf/foreign/rp_filter") == {"1"}, "udev is not at work"
+    with container(host, "db"):
+        assert settled("/sys/class/net/{mh*,moresolved}/addr_assign_type") == {MAC_IS_RANDOM}
+    host.sh("meshctl network create green --host-access")
+    lan_flags = "-d macvlan --parent eth0 --subnet 192.0.2.0/24 --ip-range 192.0.2.128/26"
+    host.sh(f"meshctl network create lan {lan_flags} --host-access; ip netns add box")
+    for number, network in enumerate(("green", "lan")):
+        host.sh(f"meshctl attach {network} --netns /run/netns/box --ifname eth{number}")
+    assert settled("/proc/sys/net/ipv4/conf/{mox*,ms*,mo[0-9a-f]*}/rp_filter") == {"2"}
 
 
 def test_dnsmasq_asks_meshd_by_the_documented_line(lan: BootedLan) -> None:
