@@ -92,7 +92,7 @@ def test_ctrs_containers_and_pods_find_others_by_name_and_are_found(
                 (from_pod, "peer"),
                 (from_pod, "web"),
                 (from_peer, "web"),
-                (from_peer, "web-0"),
+                (from_peer, "web-0.default.pod"),
             ):
                 wait_for(
                     f"{name} is found",
@@ -134,7 +134,7 @@ def test_a_pod_is_run_stopped_and_removed(containerd: Containerd, peer: dict[str
     pod = Pod(containerd, "web-0")
     try:
         (endpoint,) = containerd.place.endpoints(NETWORK)
-        assert endpoint["name"] == "web-0"
+        assert endpoint["name"] == "web-0.default.pod"
         assert endpoint["runtime_id"] == pod.id
         assert endpoint["published"] == ["8090:80/tcp"]
         assert pod.ip() == v4(endpoint)

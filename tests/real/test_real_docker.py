@@ -138,7 +138,8 @@ def test_a_container_a_pod_and_a_process_on_three_hosts_ping_each_other(
     docker.join(blue)
     docker.run("web", f"name={blue},driver-opt=name=web")
     known: Callable[[], dict[str, Any]] = lambda: {  # noqa: E731
-        endpoint["name"]: endpoint for endpoint in three.get("endpoints", network=blue)
+        endpoint["name"].removesuffix(".default.pod"): endpoint
+        for endpoint in three.get("endpoints", network=blue)
     }
     addresses: Callable[[str], list[str]] = lambda name: [  # noqa: E731
         ip.partition("/")[0] for ip in known()[name]["ips"]

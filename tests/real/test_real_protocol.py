@@ -9,6 +9,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.lab.ping import ping
 from meshd.cni.config import SINCE, VERSIONS
+from meshd.cni.result import LEGACY_VERSIONS
 from tests.lab.cnitools import CniError, Runtime
 
 NETWORK = "proto"
@@ -41,8 +42,9 @@ def test_each_version_does_what_it_has(lab: Lab, network: str) -> None:
         result = here.add(name, f"/run/netns/{ns}")
         assert result["cniVersion"] == version
         here.host.wait_rows(of_peer)
-        there.host.wait_rows(result["interfaces"][-1]["mac"])
-        assert ping(peer, result["ips"][0]["address"].partition("/")[0]).lost == 0
+        address = result["ip4"]["ip"] if version in LEGACY_VERSIONS else result["ips"][0]["address"]
+        there.host.wait_rows(*(each["mac"] for each in here.host.get("endpoints") if address in each["ips"]))
+        assert ping(peer, address.partition("/")[0]).lost == 0
         if "CHECK" in has:
             here.check(name)
         else:
