@@ -1,1 +1,1 @@
-"""State -> desired kernel, and its difference from the actual one. Without I/O."""
+"""Computes the desired kernel state from the cluster's records, and the steps to reach it. No I/O."""

@@ -1,7 +1,8 @@
-"""For how long a host may be failed before its rows are deleted.
+"""Decides when a failed host's FDB and neighbour entries are deleted.
 
-A dead daemon is not a dead host: its containers run on, so its rows stay. A host that has been failed for days is
-switched off, and its rows only fill tables."""
+Containers keep running when their host's daemon dies, so a failed host's entries normally stay. A host that
+has been failed for days is assumed to be switched off, and its entries only fill the kernel's tables.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -9,14 +10,19 @@ from meshd.model import HostId
 
 
 def failed_since(before: Mapping[HostId, float], failed: Iterable[HostId], now: float) -> dict[HostId, float]:
-    """Return since when each host of ``failed`` has been failed (monotonic seconds). ``before``: the last answer.
-    After a restart the count begins anew: rows stay longer rather than shorter."""
+    """Return the time at which each host in ``failed`` was first seen failed, in monotonic seconds.
+
+    ``before`` is the previous result. The times start over after a restart, which errs on the side of keeping
+    entries.
+    """
     return {host: before.get(host, now) for host in failed}
 
 
 def aged(since: Mapping[HostId, float], now: float, age_s: float, *, others_alive: bool) -> frozenset[HostId]:
-    """Return the hosts failed for ``age_s`` or longer; 0: none ever. A host that sees nobody alive is cut off
-    itself, and deletes nothing."""
+    """Return the hosts that have been failed for at least ``age_s`` seconds. An age of 0 disables expiry.
+
+    If no other host is alive, this host is probably the one that is cut off, so nothing expires.
+    """
     if not age_s or not others_alive:
         return frozenset()
     return frozenset(host for host, start in since.items() if now - start >= age_s)

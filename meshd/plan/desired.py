@@ -1,9 +1,12 @@
-"""What this host's kernel should hold, computed from a View. Must not know what the kernel holds, nor when anything is
-written.
+"""Computes the desired state of this host's kernel from a View.
 
-An overlay is programmed only where it has a local endpoint, a ``bridge`` network always. Where a network gives no default
-route its bridge has the name server's addresses. An internal network's has no gateway address, and the way back is in a
-routing table for that server's answers alone, so that nothing else of this host gets in."""
+This module must not depend on the kernel's actual state, or on when changes are applied.
+
+An overlay network is programmed only on hosts where it has a local endpoint. A ``bridge`` network is always
+programmed. If a network provides no default route, its bridge gets the name server's addresses. An internal
+network's bridge has no gateway address. The route into such a network is in a table that only the name
+server's answers use, so no other traffic from this host can enter.
+"""
 
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
@@ -27,29 +30,40 @@ from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import is_routed, mode_of, shares_parents_mac
 
 Members = dict[EndpointId, Endpoint]
-"""A network's endpoints, all hosts'."""
+"""A network's endpoints on all hosts."""
 
 BRIDGED_DRIVERS = ("overlay", "bridge")
-"""Drivers that have a bridge of ours; the others have only their endpoints' devices."""
+"""The drivers for which meshd creates a bridge. The others have only their endpoints' devices."""
 
 VXLAN_PORT = objects.Port(
     learning=False, flood=False, mcast_flood=False, bcast_flood=False, neigh_suppress=True, locked=True
 )
-"""The tunnel's port on a bridge. The bridge answers ARP and neighbour discovery from its rows, so none is sent
-through the tunnel. A frame from a MAC that no record places on another host is dropped; Linux before 5.18 has no
-locked ports and takes it."""
+"""The flags of the VXLAN device's bridge port.
+
+The bridge answers ARP and neighbour discovery from its neighbour entries, so neither is sent to other hosts.
+The port is locked: it drops frames from a MAC that no record places on another host. Linux before 5.18 has no
+locked ports and accepts such frames.
+"""
 
 VXLAN_PORT_FOR_ALL = objects.Port(learning=False, flood=False, neigh_suppress=True, locked=True)
-"""The same for a network with ``--broadcast``: frames for all go through, unknown unicast and ARP that the rows
-answer do not."""
+"""The port flags for a network with ``--broadcast``.
+
+Broadcast and multicast frames are forwarded. Unknown unicast, and ARP that the bridge can answer, are not.
+"""
 
 VXLAN_PORT_WITH_VIPS = objects.Port(learning=False, flood=False, neigh_suppress=False, locked=True)
-"""The same where endpoints pass virtual addresses on. Every container must see gratuitous ARP, which the kernel
-keeps from a port that suppresses (br_do_proxy_suppress_arp)."""
+"""The port flags for a network whose endpoints hand over virtual addresses.
+
+Every container must see gratuitous ARP, which the kernel does not forward to a port with neigh_suppress
+(br_do_proxy_suppress_arp).
+"""
 
 LINK_LOCAL_PREFIX = 64
-"""Bits (RFC 4291). Devices to which IPv6 packets are forwarded need a link-local address: without one the kernel
-solicits nobody (net/ipv6/ndisc.c, ndisc_send_ns)."""
+"""The prefix length of a link-local address (RFC 4291).
+
+A device to which IPv6 packets are forwarded needs a link-local address. Without one, the kernel sends no
+neighbour solicitations (net/ipv6/ndisc.c, ndisc_send_ns).
+"""
 
 WHY_NETWORK_UNKNOWN = (
     "network unknown: its record has not arrived, or is a later version's; what is there stays"
@@ -58,12 +72,12 @@ WHY_ME_UNKNOWN = "this host's own VXLAN address is not known yet; what is there 
 
 
 def desired(view: View) -> objects.Kernel:
-    """Return all that should be ours in this host's kernel."""
+    """Return all the objects that meshd should have in this host's kernel."""
     return merged(view, desired_parts(view))
 
 
 def desired_parts(view: View) -> dict[NetworkId, Part]:
-    """Return every network's share; networks that only endpoints name included."""
+    """Return the Part of every network, including networks known only from their endpoints' records."""
     members: dict[NetworkId, Members] = {network: {} for network in (*view.networks, *view.kept)}
     for id_, endpoint in view.endpoints.items():
         members.setdefault(endpoint.network, {})[id_] = endpoint
@@ -72,7 +86,7 @@ def desired_parts(view: View) -> dict[NetworkId, Part]:
 
 
 def members_of_each(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId, Members]:
-    """List networks' endpoints, all hosts', in one pass over what there is."""
+    """Group the endpoints of all hosts by the given networks, in a single pass."""
     members: dict[NetworkId, Members] = {network: {} for network in networks}
     for id_, endpoint in view.endpoints.items():
         found = members.get(endpoint.network)
@@ -82,13 +96,15 @@ def members_of_each(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId
 
 
 def merged(view: View, parts: Mapping[NetworkId, Part]) -> objects.Kernel:
-    """Join the networks' shares and add the firewall."""
+    """Merge the networks' parts into one Kernel and add the firewall."""
     text = firewall_text(view, parts)
     whole = objects.Kernel(firewall=text)
     if text:
         whole.elements.update(member_elements(view))
     by_size = sorted((part.kernel for part in parts.values()), key=lambda kernel: -len(kernel.fdb))
-    for kernel in by_size[:1]:  # to copy 200,000 rows takes 5 ms, to add as many 40, and either is one step
+    # Copy the largest part: for 200,000 entries a copy takes 5 ms and an update 40 ms, and either blocks all
+    # threads.
+    for kernel in by_size[:1]:
         whole.fdb, whole.neigh = kernel.fdb.copy(), kernel.neigh.copy()
         kernels.join(whole, msgspec.structs.replace(kernel, fdb={}, neigh={}))
     for kernel in by_size[1:]:
@@ -97,7 +113,7 @@ def merged(view: View, parts: Mapping[NetworkId, Part]) -> objects.Kernel:
 
 
 def firewall_text(view: View, parts: Mapping[NetworkId, Part]) -> str:
-    """Render the tables' rules, "" where no network has a bridge here."""
+    """Render the nftables rules, or return "" if no network has a bridge on this host."""
     links = (link for part in parts.values() for link in part.kernel.links.values())
     if all(link.kind in objects.CONTAINER_DEVICE_KINDS for link in links):
         return ""
@@ -105,15 +121,18 @@ def firewall_text(view: View, parts: Mapping[NetworkId, Part]) -> str:
 
 
 def member_elements(view: View) -> Elements:
-    """Return the elements that say whose VXLAN frames are taken: those of all hosts known, failed ones included."""
+    """Return the set elements that accept VXLAN packets from all known hosts, even failed ones."""
     return firewall.member_elements(facts.vtep for facts in view.hosts.values())
 
 
 def forward_chains(
     view: View, text: str, found: Mapping[objects.ForwardChain, objects.ForwardState]
 ) -> dict[objects.ForwardChain, objects.ForwardState]:
-    """Return what should be in the forward chains of others that were ``found``. ``text``: our own tables'.
-    Accepts of ours belong where our packets would be dropped, and nowhere else."""
+    """Return the desired state of other programs' forward chains.
+
+    ``found`` holds the chains that exist, and ``text`` is the text of meshd's own tables. meshd's accept
+    rules belong only in chains that would otherwise drop its packets.
+    """
     opened = bool(text) and view.open_forward
     return {
         chain: objects.ForwardState(state.shut, objects.FORWARD_ACCEPTS if opened and state.shut else 0)
@@ -122,7 +141,7 @@ def forward_chains(
 
 
 def outward(here: Iterable[Network], version: int) -> Iterator[str]:
-    """Name those of the networks here whose endpoints are to reach the outside over IP ``version`` 4 or 6."""
+    """Yield the names of the networks in ``here`` that need external access over IP ``version`` 4 or 6."""
     return (
         network.name
         for network in here
@@ -133,7 +152,7 @@ def outward(here: Iterable[Network], version: int) -> Iterator[str]:
 
 
 def network_mtu(view: View, network: Network) -> int:
-    """Return bytes for every device of the network: its own, or what the underlay leaves room for."""
+    """Return the MTU of a network's devices: the configured one, or the largest that fits the underlay."""
     me = view.hosts.get(view.me)
     if network.mtu or network.driver != "overlay" or me is None or not me.underlay_mtu:
         return network.mtu or config.MTU_DEFAULT
@@ -141,7 +160,7 @@ def network_mtu(view: View, network: Network) -> int:
 
 
 def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
-    """Work out one network's share, or an operator's bridge."""
+    """Compute the desired kernel objects of one network or LAN bridge."""
     part = Part(network_id)
     if network_id in view.bridges:
         link = lan_link(view.cluster, network_id, view.bridges[network_id])
@@ -177,7 +196,10 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
 
 
 def _unknown(view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str) -> Part:
-    """Report a network of which too little is known. What the kernel holds for it stays (changes/kernelcache.py)."""
+    """Return the Part of a network about which too little is known to program it.
+
+    The network is reported, and its existing kernel objects are kept (changes/kernelcache.py).
+    """
     finding = objects.Finding("network", f"network {network_id.hex()}", why)
     part = Part(network_id, omitted={network_id: finding}, unknown=True)
     for id_ in local:
@@ -188,8 +210,7 @@ def _unknown(view: View, network_id: NetworkId, local: Iterable[EndpointId], why
 
 
 def _container_devices(part: Part, view: View, local: Iterable[EndpointId], network: Network) -> None:
-    """Add the devices of a macvlan or ipvlan network: its endpoints' and the host's own. All else of it is the
-    LAN."""
+    """Add the devices of a macvlan or ipvlan network: one per local endpoint, including the host's own."""
     for id_ in local:
         add_local(part, id_, view.endpoints[id_])
         attachment = view.attachments.get(id_)
@@ -207,8 +228,11 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
 def _shim(
     part: Part, view: View, network: Network, id_: EndpointId, parent: str, others: Iterable[Endpoint]
 ) -> None:
-    """Add the host's own macvlan or ipvlan. The host reaches the LAN by the parent, but not the
-    endpoints on that parent: each of these gets a route by this device."""
+    """Add the host's own macvlan or ipvlan device.
+
+    Through the parent, the host reaches the LAN but not the endpoints on that parent. So each of those
+    endpoints gets a route through this device.
+    """
     name, kernel, mine = names.shim(part.id), part.kernel, view.endpoints[id_]
     kernel.links[name] = objects.Link(
         name,
@@ -232,7 +256,10 @@ def _shim(
 
 
 def _addresses(device: str, mac: bytes, held: Mapping[bytes, int]) -> dict[objects.Addr, None]:
-    """Return a device's addresses. ``held``: packed address -> prefix length; IPv6 brings a link-local one."""
+    """Return a device's addresses, adding a link-local one if any is IPv6.
+
+    ``held`` maps packed addresses to prefix lengths.
+    """
     found = {objects.Addr(device, ip, bits): None for ip, bits in held.items()}
     if any(len(ip) == 16 for ip in held):
         found[objects.Addr(device, firewall.link_local(mac), LINK_LOCAL_PREFIX)] = None
@@ -240,10 +267,12 @@ def _addresses(device: str, mac: bytes, held: Mapping[bytes, int]) -> dict[objec
 
 
 def devices(view: View, part: Part, network: Network) -> objects.Kernel:
-    """Return the bridge, its gateway addresses and, for an overlay, the VXLAN device.
+    """Return a network's bridge, its gateway addresses and, for an overlay, its VXLAN device.
 
-    Where the host is an endpoint itself, its own device has the routes to the subnets. The gateway's addresses are
-    every host's, so as a source they would bring answers to another host."""
+    If the host is itself an endpoint, the routes to the subnets use the host's own device instead of the
+    bridge. All hosts share the gateway addresses, so replies to a packet from such an address would reach the
+    wrong host.
+    """
     kernel, network_id, host = objects.Kernel(), part.id, bool(part.own)
     alias, mtu = names.alias(view.cluster, network_id), network_mtu(view, network)
     bridge = names.bridge(network_id)
@@ -303,7 +332,7 @@ def _tunnel_port(network: Network) -> objects.Port:
 
 
 def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
-    """Add what is a local endpoint's own, and return it."""
+    """Add a local endpoint's kernel objects to ``part.ends``, and return them."""
     part.ends[id_] = end = host_end(view, id_, endpoint, network)
     attachment = view.attachments.get(id_)
     if attachment is not None and attachment.netns_cookie == HOST_NETNS:
@@ -314,10 +343,13 @@ def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network
 
 
 def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
-    """Return the host end of the veth pair and its static row, without which a third container sees the frames."""
+    """Return the host end of an endpoint's veth pair, its firewall elements and its static FDB entry.
+
+    Without the FDB entry, other containers would see the endpoint's frames.
+    """
     kernel, attachment = objects.Kernel(), view.attachments.get(id_)
     if attachment is None:
-        return kernel  # attached by an earlier boot and about to be released: there is no link to speak of
+        return kernel  # attached before the last reboot and about to be released, so it has no device
     alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
     is_host, far = attachment.netns_cookie == HOST_NETNS, names.host(endpoint.network)
     kernel.links[attachment.host_if] = objects.Link(
@@ -353,9 +385,11 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
 
 
 def _other_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[objects.Route]:
-    """Yield routes by the host's own device to the subnets that its addresses are not in. They name no gateway:
-    its MAC is every host's. A container that was attached before a subnet was added gets its route when it is
-    attached again."""
+    """Yield routes through the host's own device to the subnets in which it has no address.
+
+    The routes have no gateway, because all hosts share the gateway's MAC. A container that was attached
+    before a subnet was added gets its route when it is reattached.
+    """
     source = {len(ip): ip for ip in mine.ips}
     for prefix in (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets):
         ip = source.get(len(prefix.network_address.packed))
@@ -366,14 +400,16 @@ def _other_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[ob
 def _pinned(
     device: str, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network, source: bytes
 ) -> objects.Route:
-    """Return the route to an encrypted network's subnet in the local table.
+    """Return the local table's route to a subnet of an encrypted network.
 
-    In the main table alone, a VPN's routing rule could send the host's own packets for containers to the LAN."""
+    If the route were only in the main table, a VPN's routing rule could divert the host's packets for
+    containers to the LAN.
+    """
     return objects.Route(device, subnet.network_address.packed, source, subnet.prefixlen, tunnel.LOCAL_TABLE)
 
 
 def _pinned_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[objects.Route]:
-    """Yield those routes for the host's own device on the network."""
+    """Yield the ``_pinned`` routes for the host's own device on the network."""
     source = {len(ip): ip for ip in mine.ips}
     for prefix in (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets):
         if (ip := source.get(len(prefix.network_address.packed))) is not None:
@@ -381,14 +417,14 @@ def _pinned_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[o
 
 
 def _open_loopback(kernel: objects.Kernel, devices: Iterable[str]) -> None:
-    """Let packets from 127.0.0.0/8 be routed to those of the devices that exist, for ports published on 127.0.0.1."""
+    """Enable route_localnet on those ``devices`` that exist. Ports published on 127.0.0.1 need it."""
     for name in devices:
         if name in kernel.links:
             kernel.links[name] = msgspec.structs.replace(kernel.links[name], localnet=True)
 
 
 def _prefixlen(network: Network, ip: bytes) -> int:
-    """Return the prefix length of the subnet that an address lies in, else all its bits."""
+    """Return the prefix length of the subnet that contains ``ip``, or 32 or 128 if none does."""
     address = ipaddress.ip_address(ip)
     for subnet in network.subnets:
         prefix = ipaddress.ip_network(subnet.cidr)

@@ -1,8 +1,12 @@
-"""The sets and maps of our nftables tables, and their elements as values. What grows with networks, endpoints and
-published ports is an element, never a rule: so one more costs the same among 10 and 10,000.
+"""The sets and maps of meshd's nftables tables, and the encoding of their elements.
 
-Keys and data are the bytes that the kernel holds: fields in network order, each padded to 4 bytes where there are
-several. So a dump is compared without conversion. Must not know which elements there should be."""
+Networks, endpoints and published ports add set elements, never rules. So adding one costs the same whether
+there are 10 or 10,000.
+
+Keys and data are stored exactly as the kernel stores them, so a dump can be compared without conversion.
+Fields are in network byte order, and each field of a concatenation is padded to 4 bytes. This module does not
+decide which elements should exist.
+"""
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -11,19 +15,22 @@ from typing import NamedTuple
 from meshd.model import text_ip, text_mac
 
 PREFIX = "m_"
-"""Starts the name of every chain and set in the kernel. New versions of nft turn plain words into keywords
-(``vxlan`` in 1.0.7, ``tunnel`` in 1.1), and a name cannot be quoted. ``SETS`` and ``Element`` leave it out."""
+"""The prefix of every chain and set name in the kernel. ``SETS`` and ``Element`` omit it.
+
+New versions of nft turn plain words into keywords (``vxlan`` in 1.0.7, ``tunnel`` in 1.1), and a name cannot
+be quoted.
+"""
 
 IFNAME_BYTES = 16
 FIELD_BYTES = 4
-"""Fields of a concatenation start at multiples of this: nf_tables' 32-bit registers."""
+"""The fields of a concatenation are aligned to this size, because nf_tables has 32-bit registers."""
 
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 _PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
 class Element(NamedTuple):
-    """What an element is filed under: its set's name and its key, as bytes. Its data, b"" in a set, goes beside it."""
+    """Identifies a set element by set name and packed key. Its data, b"" in a set, is stored separately."""
 
     set: str
     key: bytes
@@ -33,10 +40,10 @@ Elements = dict[Element, bytes]
 
 
 class Field(NamedTuple):
-    """A part of a key or of data: ``size`` in bytes, and how nft writes it."""
+    """One field of a key or of a map's data."""
 
-    size: int
-    text: Callable[[bytes], str]
+    size: int  # in bytes
+    text: Callable[[bytes], str]  # formats a value as nft does
 
 
 def _device(value: bytes) -> str:
@@ -52,20 +59,20 @@ FIELDS: dict[str, Field] = {
     "mark": Field(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
     "inet_proto": Field(1, lambda value: _PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
-    "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # of a UDP packet of VXLAN: its VNI
-    "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # of neighbour discovery: its target
-    "@ll,48,64": Field(8, lambda value: f"0x{value.hex()}"),  # of a frame: its source MAC and its type
-    "@nh,96,32": Field(4, lambda value: f"0x{value.hex()}"),  # of an IPv4 packet: its source
-    "@nh,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # of an IPv6 packet: its source
+    "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
+    "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery
+    "@ll,48,64": Field(8, lambda value: f"0x{value.hex()}"),  # a frame's source MAC and EtherType
+    "@nh,96,32": Field(4, lambda value: f"0x{value.hex()}"),  # the IPv4 source address
+    "@nh,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the IPv6 source address
 }
 
 
 class SetSpec(NamedTuple):
-    """A set, or with ``data`` a map. ``key`` and ``data`` name FIELDS."""
+    """The declaration of a set or map."""
 
     family: str
-    key: tuple[str, ...]
-    data: tuple[str, ...] = ()
+    key: tuple[str, ...]  # names from FIELDS
+    data: tuple[str, ...] = ()  # names from FIELDS; empty for a set
     learned: bool = False  # filled by the rules, not by the daemon, and therefore never compared
 
 
@@ -108,7 +115,7 @@ SETS: dict[str, SetSpec] = {
     "vips4": SetSpec("bridge", ("ipv4_addr",)),
     "vips6": SetSpec("bridge", ("ipv6_addr",)),
 }
-"""All our sets. No rule uses ``vips4`` and ``vips6``: they tell tracked.py which addresses are virtual."""
+"""All of meshd's sets. No rule uses ``vips4`` and ``vips6``: they mark virtual addresses for tracked.py."""
 
 
 def _padded(size: int) -> int:
@@ -123,27 +130,27 @@ def _pack(kinds: tuple[str, ...], values: tuple[bytes, ...]) -> bytes:
 
 
 def element(name: str, *key: bytes) -> Element:
-    """Make the element of a set: ``key`` field by field, in network order, a device's name without padding."""
+    """Build an element of the set ``name``. Pass fields in network byte order, and device names unpadded."""
     return Element(name, _pack(SETS[name].key, key))
 
 
 def virtual(ip: bytes) -> Element:
-    """Make the element that says of an address, packed, that it is virtual."""
+    """Build the element that marks a packed address as virtual."""
     return element("vips4" if len(ip) == 4 else "vips6", ip)
 
 
 def data(name: str, *values: bytes) -> bytes:
-    """Pack what a map's element leads to, field by field."""
+    """Pack the data fields of an element of the map ``name``."""
     return _pack(SETS[name].data, values)
 
 
 def key_fields(of: Element) -> list[bytes]:
-    """Return an element's key field by field, as ``element`` was given it (a device's name padded)."""
+    """Split an element's key into fields. This reverses ``element``, but device names stay padded."""
     return _unpack(SETS[of.set].key, of.key)
 
 
 def value_fields(of: Element, value: bytes) -> list[bytes]:
-    """Return what a map's element leads to field by field, as ``data`` was given it."""
+    """Split a map element's data into fields. This reverses ``data``."""
     return _unpack(SETS[of.set].data, value)
 
 
@@ -157,14 +164,14 @@ def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
 
 
 def device(of: Element) -> str:
-    """Return the device that an element is about, or ""."""
+    """Return the device name at the start of an element's key, or "" if there is none."""
     if "ifname" not in SETS[of.set].key[0]:
         return ""
     return _device(of.key[:IFNAME_BYTES])
 
 
 def text(of: Element, value: bytes = b"") -> str:
-    """Write an element as nft does between braces."""
+    """Format an element as nft prints it between braces."""
     spec = SETS[of.set]
     said = _text(spec.key, of.key)
     return f"{said} : {_text(spec.data, value)}" if spec.data and value else said
@@ -183,7 +190,7 @@ _LEARNED = "\n\t\tsize 65535\n\t\tflags dynamic"
 
 
 def declarations(family: str) -> Iterable[str]:
-    """Yield the empty sets and maps of a family's table as text."""
+    """Yield the nft declarations of the sets and maps in one family's table, without elements."""
     for name, spec in SETS.items():
         if spec.family != family:
             continue
@@ -200,7 +207,7 @@ def _join(kinds: Iterable[str]) -> str:
 
 
 def commands(elements: Mapping[Element, bytes], table: str) -> str:
-    """Write the nft commands that add elements to the sets of ``table``, a line a set, in a settled order."""
+    """Return the nft commands that add ``elements`` to ``table``: one line per set, in sorted order."""
     by_set: dict[str, list[str]] = {}
     for of in sorted(elements):
         by_set.setdefault(of.set, []).append(text(of, elements[of]))

@@ -1,68 +1,80 @@
-"""The rules of the tables ``inet meshd``, ``bridge meshd`` and ``ip6 meshd`` (names.table: on another VXLAN
-port they have other names).
+"""The rules of the nftables tables ``inet meshd``, ``bridge meshd`` and ``ip6 meshd``.
 
-The rules never change; networks, endpoints, members and published ports are elements of sets (elements.py).
+With a non-default VXLAN port, the tables have other names (names.table). The rules never change: networks,
+endpoints, members and published ports are set elements (elements.py).
 
-Every chain and set name starts with ``m_`` (elements.PREFIX), which the text below leaves out. Reasons, by chain:
+Every chain and set name starts with ``m_`` (elements.PREFIX), which is omitted below. The reasons, by chain:
 
-``raw``: a packet from a container's address that comes by another device than our bridges is forged, since containers'
-packets leave masqueraded. Strict rp_filter drops it too, but for IPv4 alone. VXLAN packets come from members and are
-let through. In a nat chain, which only new connections pass, a datagram that fits a connection would get through.
+``raw``: a packet that has a container's source address but does not arrive through one of meshd's bridges is
+forged, because containers' packets leave the host masqueraded. Strict rp_filter would drop it too, but only
+for IPv4. VXLAN packets come from members and are exempt. The check cannot be in a nat chain: such a chain
+sees only new connections, so a datagram that matches an existing one would get through.
 
-``loopback``: drops containers' packets to and from 127.0.0.0/8 before conntrack translates replies. Bridges with
-published ports have route_localnet on.
+``loopback``: drops containers' packets to and from 127.0.0.0/8 before conntrack translates replies. This is
+needed because bridges with published ports have route_localnet on.
 
-``forward``: br_netfilter shows bridged frames to this hook. Those within one network are let through first (``same``),
-unless its endpoints are kept apart. VXLAN and gossip ports are closed to containers towards other hosts too: a
-masqueraded packet arrives there with this host's address, and VXLAN trusts members.
+``forward``: with br_netfilter, this hook also sees bridged frames. Frames within one network are accepted
+first (``same``), unless the network isolates its endpoints. Containers may not reach the VXLAN and gossip
+ports of other hosts either: a masqueraded packet would arrive with this host's address, and VXLAN trusts
+members.
 
-``open``: a new connection into a network needs a published port or the operator's own DNAT. Masquerading alone does not
-keep out a LAN host that adds a route. Containers with addresses that are known outside also answer pings.
+``open``: a new connection into a network needs a published port or the operator's own DNAT. Masquerading
+alone does not keep out a LAN host that adds a route. Containers with routed addresses also answer pings.
 
-``closed``: an internal network reaches the host's name server and nothing else of it; and at that server's address nobody
-reaches anything else, since other firewalls take all that goes there (kernel/firewall/queryaccepts.py). Neighbour
-discovery, by which it is found over IPv6, tells of the bridge's own addresses alone.
+``closed``: an internal network can reach the host's name server, but no other service on the host. On any
+network, the name server's address offers nothing but DNS, because other firewalls accept all traffic to that
+address (kernel/firewall/queryaccepts.py). Neighbour discovery is allowed so that the name server can be found
+over IPv6. It reveals only the bridge's own addresses.
 
-``vxlan``: frames of members are taken, known by their source. Others are dropped if the VNI is ours, and are somebody
-else's if not. Encrypted networks' frames are taken from the tunnel alone. Their devices have IPv6 sockets, which no frame
-over IPv4 reaches.
+``vxlan``: accepts VXLAN packets whose source address is a member's. Other packets are dropped if their VNI is
+one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
+Their devices have IPv6 sockets, which VXLAN packets over IPv4 cannot reach.
 
-``prerouting``, ``output``: these run just before other programs' DNAT. podman's bridge has a rule for the same
-port of a container on both networks, and at equal priority the table that was created last would win.
+``prerouting``, ``output``: these run just before other programs' DNAT. If a container is on both a meshd
+network and podman's bridge, podman has a rule for the same port, and at equal priority the table that was
+created last would win.
 
-``postrouting``: a neighbour that uses the host's address for a published port is masqueraded: else the answer would go
-to it directly, without translation. With br_netfilter the bridge translates and the neighbour's address stays.
-On a Kubernetes network kube-proxy's translations are routed out through the host's own device. They keep the pod's
-address if br_netfilter is there to translate the bridged answers (``unmasqueraded``). What the node itself sends to
-pods always gets its overlay address (``nodes``): after kube-proxy's DNAT it still has a LAN address as its source, and
-the answer would leave through the backend's node.
+``postrouting``: a container that reaches a published port on its own network through the host's address is
+masqueraded. Otherwise the reply would go to it directly, untranslated. With br_netfilter, the bridge
+translates the reply and the container keeps its address. On a Kubernetes network, packets that kube-proxy has
+translated are routed out through the host's own device. They keep the pod's address if br_netfilter is there
+to translate the bridged replies (``unmasqueraded``). Packets from the node itself to pods always get the
+node's overlay address (``nodes``): after kube-proxy's DNAT they still have a LAN address as their source, and
+the reply would leave through the backend's node.
 
-``uplink``: the kernel routes a published port's reply while it still has the container's address, so a rule such as
-``from HOST_ADDRESS lookup 100`` would not apply. If the reply would leave by another interface than the request came from,
-the connection gets a label, and its replies get the host's address before they are routed. NAT later writes the same
-address again. The chain runs late, after other programs' reverse-path filters. For IPv4 the bridge must accept local
-source addresses (Link.accept_local), so ``containers`` drops those that are addressed to the host itself.
+``uplink``: the kernel routes a published port's reply while it still has the container's address, so a rule
+such as ``from HOST_ADDRESS lookup 100`` would not apply. If the reply would leave by another interface than
+the request came from, the connection gets a label, and its replies get the host's address before they are
+routed. NAT later writes the same address again. The chain runs late, after other programs' reverse-path
+filters. For IPv4 the bridge must accept local source addresses (Link.accept_local), so ``containers`` drops
+such packets if they are addressed to the host itself.
 
-``uplink_errors``: if such a reply exceeds the uplink's MTU, the host's ICMP error has the uplink's address as its source,
-and the same routing rule would send it away from the container. It gets the client's address instead.
+``uplink_errors``: if such a reply exceeds the uplink's MTU, the host's ICMP error has the uplink's address as
+its source, and the same routing rule would send it away from the container. It gets the client's address
+instead.
 
-``outward``: containers known outside by their own addresses (``routed4``, ``routed6``) are still masqueraded towards
-members. A member on the same overlay would take their packets for forged.
+``outward``: containers with routed addresses (``routed4``, ``routed6``) are still masqueraded towards
+members. Otherwise a member on the same overlay would drop their packets as forged.
 
-``leaving``: only behind masquerading is it certain what was translated; this second look costs 0.2 us a round trip. TCP
-segments outside their connection's window are invalid to conntrack and stay untranslated. One from a container would
-leave with the container's address, so it is dropped (``bare``). One for a container reaches the host instead, whose
-reset would end the container's connection: the reset is dropped. The segment itself is not, since with asymmetric
-routes the host's own connections look invalid too.
+``leaving``: only a chain after masquerading can see which packets were translated. This second check costs
+0.2 us per round trip. Conntrack treats TCP segments outside their connection's window as invalid and does not
+translate them. Such a segment from a container would leave with the container's address, so it is dropped
+(``bare``). Such a segment for a container is delivered to the host instead, whose reset would end the
+container's connection, so the reset is dropped. The segment itself is not, because with asymmetric routes the
+host's own connections also look invalid.
 
-``tunnelled``: who may send VXLAN packets. Here the kernel still names the VXLAN device as the input, which tells its
-packets from a process's. Packets of a VRF are seen first as the VRF's. Frames of other machines that this host routes
-or bridges have other sources and no socket here. A process may name any IPv6 source (IPV6_FREEBIND), but has a socket.
+``tunnelled``: stops local processes from sending VXLAN packets. At this hook the kernel still reports the
+VXLAN device as the input interface, which distinguishes its packets from those of a process. Packets in a VRF
+first appear with the VRF's device. Packets that this host routes or bridges for other machines have a foreign
+source address and no local socket. A process can use any IPv6 source address (IPV6_FREEBIND), but it has a
+socket.
 
-Rules that every packet passes are ordered by cost: comparisons before look-ups (0.2 us; entering a chain takes 0.1),
-and the beginning of a device's name before the set of names. MAC and type of a frame are loaded at once (elements.py).
-VXLAN packets are tracked like all others: without that a round trip would be 1 % faster, but a host firewall that takes
-UDP 4789 only in state NEW would drop the overlay."""
+Rules that every packet passes are ordered by cost. Comparisons come before set lookups (0.2 us each; entering
+a chain takes 0.1 us), so a device name's prefix is tested before the set of names. A frame's source MAC and
+EtherType are loaded together (elements.py). VXLAN packets go through conntrack like all others. Skipping it
+would make a round trip 1 % faster, but a host firewall that accepts UDP 4789 only in state NEW would then
+drop the overlay's traffic.
+"""
 
 import functools
 import struct
@@ -83,13 +95,16 @@ VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
 
 _PORT = struct.Struct("!H2x")
-"""A port as the last field of a key or of data: of thousands that an endpoint publishes each is packed by itself."""
+"""A port as the last field of a key or of data. Only this field is repacked for each port of a range."""
 
 _USUAL_PORTS = (config.GOSSIP_PORT, config.VXLAN_PORT)
 _BRIDGES = f'"{names.BRIDGE}*"'
 _ANYBODYS = f"iifname {_BRIDGES}"
-"""On another VXLAN port than the usual one there may be a second cluster on this host. Neither's containers may
-speak with the other's members in this host's name."""
+"""Matches the containers of any cluster.
+
+With a non-default VXLAN port, there may be a second cluster on this host. Neither cluster's containers may
+reach the other's members with this host's address.
+"""
 
 _INET = """\
 	chain m_raw {
@@ -184,8 +199,10 @@ _INET = """\
 
 	chain m_translated {
 		ct state new iifname != "BRIDGES*" fib saddr . iif oif missing ct label set UPLINK_LABEL
-		ct direction reply ct label UPLINK_LABEL ip saddr . ip saddr @m_selves4 ip saddr set ct original ip daddr
-		ct direction reply ct label UPLINK_LABEL ip6 saddr . ip6 saddr @m_selves6 ip6 saddr set ct original ip6 daddr
+		ct direction reply ct label UPLINK_LABEL ip saddr . ip saddr @m_selves4 \
+ip saddr set ct original ip daddr
+		ct direction reply ct label UPLINK_LABEL ip6 saddr . ip6 saddr @m_selves6 \
+ip6 saddr set ct original ip6 daddr
 	}
 
 	chain m_uplink_errors {
@@ -206,9 +223,11 @@ _INET = """\
 	chain m_published {
 		ip6 daddr ::1 return
 		meta l4proto { tcp, udp, sctp } dnat ip to ip daddr . meta l4proto . th dport map @m_publish4
-		meta nfproto ipv4 meta l4proto { tcp, udp, sctp } dnat ip to meta l4proto . th dport map @m_everywhere4
+		meta nfproto ipv4 meta l4proto { tcp, udp, sctp } \
+dnat ip to meta l4proto . th dport map @m_everywhere4
 		meta l4proto { tcp, udp, sctp } dnat ip6 to ip6 daddr . meta l4proto . th dport map @m_publish6
-		meta nfproto ipv6 meta l4proto { tcp, udp, sctp } dnat ip6 to meta l4proto . th dport map @m_everywhere6
+		meta nfproto ipv6 meta l4proto { tcp, udp, sctp } \
+dnat ip6 to meta l4proto . th dport map @m_everywhere6
 	}
 
 	chain m_postrouting {
@@ -255,7 +274,7 @@ _INET = """\
 		meta skuid >= 0 drop
 	}
 """
-"""Written as ``nft list`` of 1.0.6 prints it, so that people can compare the two by eye."""
+"""Formatted as ``nft list`` 1.0.6 prints it, so that the two are easy to compare."""
 
 _IP6 = """\
 	chain m_encrypted {
@@ -263,10 +282,12 @@ _IP6 = """\
 		ip6 saddr TUNNEL_SITE meta l4proto udp oifname != "TUNNEL*" drop
 	}
 """
-"""The firewall barrier of encrypted networks: their VXLAN packets leave by the WireGuard device or not at all.
+"""The firewall barrier of encrypted networks: their VXLAN packets may leave only through WireGuard.
 
-The rule runs after the last routing decision and before source NAT, so it matches whatever has changed the
-route, the destination or the port. It needs no set element, and in a table of its own IPv4 packets skip it."""
+The rule runs after the last routing decision and before source NAT, so it matches even if another program has
+changed the route, the destination or the port. It needs no set element. It has its own table so that IPv4
+packets skip it.
+"""
 
 _BRIDGE = """\
 	chain m_prerouting {
@@ -341,27 +362,34 @@ _BRIDGE = """\
 		th dport 53 meta priority set FORWARDED_QUERY
 		ether type ip iifname . ether saddr @m_forwarding goto m_container_ip
 		ip6 saddr { ::, fe80::/10 } drop
-		icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, nd-redirect } drop
+		icmpv6 type { nd-router-solicit, nd-router-advert, \
+nd-neighbor-solicit, nd-neighbor-advert, nd-redirect } drop
 		ether type ip6 iifname . ether saddr @m_forwarding goto m_container_ip6
 		drop
 	}
 """
-"""One look-up for a container's IPv4 packet, none for frames from the tunnel. Frames that are neither ARP nor IP
-are dropped, tagged ones too: what is inside them would pass unseen. A container that may forward (``foreign``)
-still speaks only for itself in what no router forwards: ARP, neighbour discovery, redirects, and packets without a
-source or with a link-local one. linklocal.py has the chains for link-local addresses that containers choose. It cannot pose as another container to the name server.
+"""The bridge table. A container's IPv4 packet costs one set lookup, and one from the tunnel costs none.
+
+Frames that are neither ARP nor IP are dropped. That includes VLAN-tagged frames, whose payload would go
+unchecked.
+
+A container that is allowed to forward (``foreign``) must still use its own addresses in traffic that routers
+never forward: ARP, neighbour discovery, redirects, and packets with an unspecified or link-local source. It
+also cannot pose as another container to the name server. linklocal.py has the chains for link-local addresses
+that containers choose.
 
 ``target`` checks the target address of neighbour discovery. It has its own chain because nft 1.0.9 and later
 list that field as ``icmpv6 taddr`` in a rule that also matches the ICMPv6 type, and then refuse their own
-listing: a saved ruleset would not load."""
+listing: a saved ruleset would not load.
+"""
 
 FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
-"""A frame's type by the length of the addresses in it: what follows the source MAC."""
+"""The EtherType, which follows a frame's source MAC, by the length of the IP address in bytes."""
 
 
 @functools.cache
 def render(*, gossip_port: int, vxlan_port: int) -> str:
-    """Return the tables with empty sets, ports UDP (gossip: and TCP) as numbers."""
+    """Return the text of the tables, with empty sets, for the given port numbers."""
     usual = vxlan_port == config.VXLAN_PORT
     says = {
         "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
@@ -397,13 +425,15 @@ def _ports(numbers: Set[int]) -> str:
 
 
 def script(text: str, elements: Elements, table: str = names.MARK) -> str:
-    """Return what nft reads to make the tables with these elements; "" for no table."""
+    """Return the nft script that creates the tables with these elements, or "" if ``text`` is empty."""
     return text + commands(elements, table) if text else ""
 
 
 def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) -> Elements:
-    """Return the elements of a network that has a bridge here. ``also``: the host's own device on it, by which
-    routed packets leave."""
+    """Return the set elements of a network that has a bridge on this host.
+
+    ``also`` names the host's own device on the network, if any. Routed packets leave through that device.
+    """
     devices = [name.encode() for name in (bridge, *also)]
     found = {element(name, device): b"" for name in ("bridges", "ways") for device in devices}
     within = "apart" if isolates_ports(network) else "same"
@@ -427,7 +457,7 @@ def node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
 
 
 def closed_elements(links: Iterable[Link]) -> Elements:
-    """Return what guards the devices of a network of which no more is known: it is closed like an internal one."""
+    """Return elements that isolate a network whose settings are unknown, as if it were internal."""
     found: Elements = {}
     for link in links:
         if link.kind == "bridge":
@@ -441,18 +471,23 @@ _CLOSED = Network("closed", "bridge", (), internal=True)
 
 
 def isolates_ports(network: Network) -> bool:
-    """Tell whether a network's endpoints are kept from each other and reach only the gateway and beyond. The
-    bridge passes nothing between isolated ports, and the set ``apart`` drops what the gateway would route back,
-    except to published ports. With br_netfilter a neighbour's published port is not reached: the bridge translates
-    it."""
+    """Return whether a network's endpoints may reach only the gateway and beyond, and not each other.
+
+    The bridge forwards nothing between isolated ports. Packets that the gateway would route back into the
+    network are dropped (set ``apart``), unless they go to a published port. With br_netfilter, even a
+    neighbour's published port is unreachable, because the bridge does the translation.
+    """
     return network.driver == "bridge" and network.options.get("isolate-ports") == "yes"
 
 
 def port_elements(
     host_if: str, endpoint: Endpoint, also: Sequence[bytes] = (), allowed: Set[str] = frozenset()
 ) -> Elements:
-    """Return who may send by a local endpoint's port: its MAC, its addresses and its link-local address. ``also``:
-    the network's virtual addresses, which any endpoint may take. ``allowed``: words of state/networks/allowed.py."""
+    """Return the elements that let a local endpoint send from its MAC, addresses and link-local address.
+
+    ``also`` holds the network's virtual addresses, which any endpoint may use. ``allowed`` holds the
+    endpoint's extra permissions (state/networks/allowed.py).
+    """
     name, mac = host_if.encode(), endpoint.mac
     found = {element("ports", name): b"", element("macs", name, mac): b""}
     for ip in (*endpoint.ips, *also):
@@ -474,10 +509,13 @@ def port_elements(
 
 
 def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
-    """Return what lets an endpoint reach its own published ports where br_netfilter translates in the bridge.
-    Packets come back by the port that sent them (Port.hairpin). They need another source, or the endpoint would
-    not take them; postrouting knows them by two equal addresses (``selves4``). Frames for all do not come back
-    (``loops``), or duplicate address detection would hear itself."""
+    """Return the elements that let an endpoint reach its own published ports under br_netfilter.
+
+    The bridge translates such packets and sends them back out of the same port (Port.hairpin). The endpoint
+    would reject packets from its own address, so postrouting masquerades those whose source equals their
+    destination (``selves4``). Broadcast and multicast frames are not sent back (``loops``), because duplicate
+    address detection would receive its own probes.
+    """
     name = host_if.encode()
     found = {element("loops", name, name): b""}
     for ip in endpoint.ips:
@@ -486,26 +524,28 @@ def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
 
 
 def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
-    """Return what says that a port is the host's own: it may also send what the host forwards. Its packets were
-    tracked when they left the host, and must not be tracked again by br_netfilter. Its addresses are for
-    tracked.py alone."""
+    """Return the elements that mark a bridge port as the host's own.
+
+    Such a port may also send packets that the host forwards. Its packets were tracked when they left the
+    host's stack, and br_netfilter must not track them again. The address elements are only for tracked.py.
+    """
     name = host_if.encode()
     own = {element("targets4" if len(ip) == 4 else "targets6", name, ip): b"" for ip in endpoint.ips}
     return {element("own", name): b"", **own}
 
 
 def vip_elements(vips: Iterable[bytes]) -> Elements:
-    """Return what says of a network's virtual addresses, packed, that they are no endpoint's own."""
+    """Return the elements that mark packed addresses as virtual, meaning that no endpoint owns them."""
     return {virtual(ip): b"" for ip in vips}
 
 
 def link_local(mac: bytes) -> bytes:
-    """Return the address that an interface of this MAC gives itself (RFC 4291, appendix A), packed."""
+    """Return the packed link-local address that an interface derives from this MAC (RFC 4291, appendix A)."""
     return LINK_LOCAL + bytes((mac[0] ^ 2,)) + mac[1:3] + b"\xff\xfe" + mac[3:]
 
 
 def published_elements(endpoint: Endpoint) -> Elements:
-    """Return where the endpoint's published ports lead."""
+    """Return the DNAT map elements for an endpoint's published ports."""
     found: Elements = {}
     for publication in readable(endpoint.published):
         for ip in endpoint.ips:
@@ -528,8 +568,11 @@ def _published(publication: Publication, ip: bytes) -> Iterator[tuple[Element, b
 
 
 def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
-    """Return what lets an endpoint's addresses of these lengths be known outside (state/networks/routed.py), and
-    its published ports be used there. A port published on one address of the host is not among them."""
+    """Return the elements that exempt an endpoint's addresses from masquerading (state/networks/routed.py).
+
+    ``families`` holds the lengths, in bytes, of the addresses that are routed. The endpoint's published ports
+    are also opened on those addresses, except for ports published on one specific host address.
+    """
     ips = [ip for ip in endpoint.ips if len(ip) in families]
     found: Elements = {element("routed4" if len(ip) == 4 else "routed6", ip): b"" for ip in ips}
     for publication in readable(endpoint.published) if ips else ():
@@ -543,5 +586,5 @@ def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
 
 
 def member_elements(vteps: Iterable[bytes]) -> Elements:
-    """Return the elements of the hosts whose VXLAN frames are taken; ``vteps`` packed."""
+    """Return the elements that accept VXLAN packets from these packed VTEP addresses."""
     return {element("members4" if len(vtep) == 4 else "members6", vtep): b"" for vtep in vteps}

@@ -1,8 +1,9 @@
 """Routes between the hosts of an ipvlan network in mode l3 or l3s.
 
-In these modes an endpoint answers no ARP, and its packets follow the host's routing table. So each host routes
-every remote endpoint's address to the parent of that endpoint's host. Hosts whose parents share no subnet get
-no such route: the routers between them need routes from the operator."""
+In these modes an endpoint answers no ARP, and its packets follow the host's routing table. So each host
+routes every remote endpoint's address to the parent of that endpoint's host. Hosts whose parents share no
+subnet get no such route: the routers between them need routes from the operator.
+"""
 
 import contextlib
 import functools
@@ -15,7 +16,7 @@ from meshd.plan.view import View
 
 
 def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route]:
-    """Return this host's routes to the remote ones of a network's endpoints."""
+    """Return this host's routes to a network's remote endpoints."""
     local = sorted(id_ for id_ in members if members[id_].host == view.me and id_ in view.attachments)
     if not local:
         return ()
@@ -31,7 +32,7 @@ def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route
 
 
 def advice(parent: str, next_hops: Sequence[str], ips: Iterable[bytes]) -> Iterator[str]:
-    """Tell the operator which routes a new endpoint needs on machines that meshd does not manage."""
+    """Yield the routes that a new endpoint needs on machines that meshd does not manage, as advice."""
     for ip in map(ip_address, ips):
         hop = next((each.ip for each in _parsed(next_hops) if each.version == ip.version), None)
         if hop is None:

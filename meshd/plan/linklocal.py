@@ -2,15 +2,16 @@
 
 An interface normally derives its link-local address from its MAC (EUI-64), and the firewall knows that
 address in advance. NetworkManager, systemd-networkd and router software pick other addresses in fe80::/64.
-The rules here give each such address to the first MAC on the network that sends from it, and drop what any
-other MAC sends from it or advertises for it. Addresses of the EUI-64 form can never be claimed, which
-protects the gateway and all endpoints on every host.
+The rules here give each such address to the first MAC on the network that sends from it, and drop packets in
+which any other MAC uses or advertises it. Addresses of the EUI-64 form can never be claimed, which protects
+the gateway and all endpoints on every host.
 
-The kernel records the claims by itself, also from frames that arrive through the VXLAN device, so this
-works while the daemon is down. The daemon only deletes the claims of endpoints that are gone.
+The kernel records the claims by itself, also from frames that arrive through the VXLAN device, so this works
+while the daemon is down. The daemon only deletes the claims of endpoints that are gone.
 
 Claims are per network. Not every kernel can match on a port's bridge, so the map ``scopes`` translates the
-port into a number, which the packet's mark carries from one lookup to the next."""
+port into a number, which the packet's mark carries from one lookup to the next.
+"""
 
 from collections.abc import Collection, Iterable, Iterator
 
@@ -34,12 +35,14 @@ RULES = """\
 		meta mark . ether saddr . @nh,64,128 @m_claimants meta mark set 0x00000000 return
 		meta mark . @nh,64,128 @m_claimed drop
 		update @m_claim_rates { ether saddr limit rate over 6/hour burst 16 packets } drop
-		add @m_claimants { meta mark . ether saddr . @nh,64,128 } add @m_claimed { meta mark . @nh,64,128 } meta mark set 0x00000000 return
+		add @m_claimants { meta mark . ether saddr . @nh,64,128 } \
+add @m_claimed { meta mark . @nh,64,128 } meta mark set 0x00000000 return
 		drop
 	}
 
 	chain m_chosen_target {
-		meta mark set iifname map @m_scopes meta mark . ether saddr . @th,64,128 @m_claimants meta mark set 0x00000000 accept
+		meta mark set iifname map @m_scopes meta mark . ether saddr . @th,64,128 @m_claimants \
+meta mark set 0x00000000 accept
 		drop
 	}
 

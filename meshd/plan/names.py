@@ -1,5 +1,7 @@
-"""Names of kernel objects: devices, MACs and the ownership mark. All follow from ids, so a daemon finds its
-objects again after a restart."""
+"""The names, MACs and ownership marks of meshd's devices.
+
+All of them are derived from ids, so the daemon finds its devices again after a restart.
+"""
 
 import hashlib
 from collections.abc import Callable
@@ -9,18 +11,26 @@ from meshd.model import ID_BYTES, EndpointId, HostId, NetworkId
 
 MARK = "meshd"
 NAME_HEX = 8
-"""Hex digits of an id in a device name: IFNAMSIZ leaves 15 characters, people leave fewer."""
+"""How many hex digits of an id go into a device name. IFNAMSIZ allows 15 characters; fewer read better."""
 
 NAME_SERVERS = ("169.254.53.53", "fd53::53")
-"""Where every container finds its host's name server: the same addresses on all hosts. The site routes neither."""
+"""The addresses at which containers reach their host's name server.
+
+They are the same on every host, and neither is routed on the site's network.
+"""
 
 NAME_PORT = 7953
-"""The firewall leads port 53 here. An unprivileged process cannot listen on 53, and while the daemon is away the
-site's resolvers answer."""
+"""The name server's port, to which the firewall redirects port 53.
+
+An unprivileged process cannot listen on port 53. While the daemon is down, the site's resolvers answer
+instead.
+"""
 
 NAME_TABLE = 7953
-"""The host's routing table for its name server's answers alone: the ways into internal networks, which the main table
-does not have."""
+"""The routing table that only the name server's answers use.
+
+It holds the routes into internal networks, which the main table lacks.
+"""
 
 FORWARDED_QUERY = "0:35"
 """The packet priority that labels a DNS query which a container forwards for another machine. The name server
@@ -29,25 +39,27 @@ the marks of other programs."""
 
 BRIDGE = "mo"
 HOST = BRIDGE + "x"
-"""Bridges and the host's own devices begin alike, so one pair of rules in somebody else's chain covers them all."""
+"""Bridges and the host's own devices share a prefix, so one pair of rules in a foreign chain covers both."""
 VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms", "mw"
 SINK = "md"
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
 
 
 def table(vxlan_port: int) -> str:
-    """Name the nftables tables of the cluster on a VXLAN port. Two clusters on one host have different ports, and
-    so different tables."""
+    """Return the name of the nftables tables of the cluster that uses this VXLAN port.
+
+    Two clusters on one host use different ports, and so get separate tables.
+    """
     return MARK if vxlan_port == VXLAN_PORT else f"{MARK}-{vxlan_port}"
 
 
 def vxlan_port(table_name: str) -> int:
-    """Return the VXLAN port of the cluster whose tables are called so."""
+    """Return the VXLAN port that belongs to a table name. This reverses ``table``."""
     return int(table_name.partition("-")[2] or VXLAN_PORT)
 
 
 def _by_id(prefix: str) -> Callable[[bytes], str]:
-    """Return what names devices by the beginning of their network's or endpoint's id."""
+    """Return a function that names a device with ``prefix`` and the first digits of an id."""
     return lambda id_: prefix + id_.hex()[:NAME_HEX]
 
 
@@ -58,20 +70,25 @@ bridge = _by_id(BRIDGE)
 veth = _by_id(VETH)
 """Names the end of an endpoint's veth pair that stays in the host's namespace."""
 peer = _by_id(PEER)
-"""Names the end of an endpoint's veth pair that the caller moves away, until it is renamed there."""
+"""Names the container end of an endpoint's veth pair, until the caller moves and renames it."""
 host = _by_id(HOST)
-"""Names the device by which the host itself is on an overlay network (--host-access)."""
+"""Names the host's own device on an overlay network (--host-access)."""
 shim = _by_id(SHIM)
-"""Names the host's own device on a macvlan network (--host-access). It is not named like a bridge: it leads to the
-LAN, and no other firewall need let it through."""
+"""Names the host's own device on a macvlan network (--host-access).
+
+It lacks the bridges' prefix because it leads to the LAN, so other firewalls need no accept rule for it.
+"""
 container_device = _by_id(CONTAINER_DEVICE)
-"""Names an endpoint's macvlan or ipvlan device. The caller renames it in the container; plans keep this name."""
+"""Names an endpoint's macvlan or ipvlan device. Plans keep this name after the container renames it."""
 
 tunnel = _by_id(TUNNEL)
-"""Names the device of the tunnel of encrypted networks, by the id of the host. wireguard-go files its socket under that
-name, for all network namespaces of a machine."""
+"""Names the WireGuard device of encrypted networks, from the host's id.
+
+wireguard-go names its socket after the device, so the name must be unique across a machine's network
+namespaces.
+"""
 sink = _by_id(SINK)
-"""Names the device that drops the tunnel's packets while WireGuard is down, by the id of the host."""
+"""Names the device that drops the tunnel's packets while WireGuard is down, from the host's id."""
 
 
 def sink_peer(host_id: bytes) -> str:
@@ -80,19 +97,21 @@ def sink_peer(host_id: bytes) -> str:
 
 
 def is_ours(name: str) -> bool:
-    """Tell whether a device is named as ours are; only the alias proves that it is ours."""
+    """Return whether a name has the form of meshd's device names. Only the alias proves ownership."""
     hex_part = name.removeprefix(next((prefix for prefix in PREFIXES if name.startswith(prefix)), name))
     return len(hex_part) == NAME_HEX and not hex_part.strip("0123456789abcdef")
 
 
 def _local_mac(seed: bytes) -> bytes:
-    """Make a locally administered unicast MAC: 02 and 40 bits of BLAKE2b. It never comes from an address:
-    addresses are used again, MACs must not be (moby #52661)."""
+    """Return a locally administered unicast MAC: 02, followed by 40 bits of the seed's BLAKE2b hash.
+
+    The seed is never an IP address, because addresses are reused and MACs must not be (moby #52661).
+    """
     return b"\x02" + hashlib.blake2b(seed, digest_size=5).digest()
 
 
 def endpoint_mac(endpoint: EndpointId) -> bytes:
-    """Return the 6-byte MAC of an endpoint that asked for none."""
+    """Return the 6-byte MAC of an endpoint that did not request a specific one."""
     return mac_in(endpoint) or _local_mac(endpoint)
 
 
@@ -100,7 +119,7 @@ MAC_FOLLOWS = b"itsmac"
 
 
 def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
-    """Make an id for an endpoint of which only devices are left: it gives the same device names and the same MAC."""
+    """Build an id for an endpoint whose record was lost. It yields the same device names and MAC."""
     return beginning + MAC_FOLLOWS + mac
 
 
@@ -111,8 +130,11 @@ def mac_in(endpoint: EndpointId) -> bytes:
 
 
 def gateway_mac(network: NetworkId) -> bytes:
-    """Return the 6-byte MAC of a network's bridge. It is the same on every host: an endpoint that moves keeps its
-    neighbour entry."""
+    """Return the 6-byte MAC of a network's bridge.
+
+    It is the same on every host, so an endpoint's neighbour entry for the gateway stays valid when the
+    endpoint moves.
+    """
     return _local_mac(b"gateway" + network)
 
 
@@ -122,25 +144,27 @@ def vtep_mac(network: NetworkId, host: HostId) -> bytes:
 
 
 def cluster_mark(cluster: bytes) -> str:
-    """Return the 8 hex digits that stand for a cluster in every mark."""
+    """Return the 8 hex digits that identify a cluster in device aliases."""
     return cluster.hex()[:NAME_HEX]
 
 
 def alias(mark: str, network: NetworkId, endpoint: EndpointId = b"") -> str:
-    """Return the IFLA_IFALIAS of every device of ours. ``mark``: from ``cluster_mark``. ``endpoint``: whose veth
-    it is, so that it is recognised under another name."""
+    """Return the IFLA_IFALIAS that marks a device as meshd's.
+
+    ``mark`` comes from ``cluster_mark``. For a veth, pass its ``endpoint``, so that the device is recognised
+    even if it is renamed.
+    """
     whose = f":{endpoint.hex()[:NAME_HEX]}" if endpoint else ""
     return f"{MARK}:{mark}:{network.hex()}{whose}"
 
 
 def container_device_alias(mark: str, network: NetworkId, endpoint: EndpointId) -> str:
-    """Return the IFLA_IFALIAS of a device that goes into a container, where its name is the container's business."""
+    """Return the IFLA_IFALIAS of a device that moves into a container, which may rename it freely."""
     return f"{alias(mark, network)}:{endpoint.hex()}"
 
 
 def lan_bridge_alias(mark: str, bridge: bytes) -> str:
-    """Return the IFLA_IFALIAS of an operator's bridge. It carries the host's own addresses: only the bridge itself
-    is ours."""
+    """Return the IFLA_IFALIAS of a LAN bridge. meshd owns the bridge, but not the host's addresses on it."""
     return f"{alias(mark, bridge)}:{LAN_TAIL}"
 
 
@@ -148,22 +172,22 @@ LAN_TAIL = "lan"
 
 
 def is_lan_bridge(text: str) -> bool:
-    """Tell whether an alias is that of a bridge that an operator made, of whichever cluster."""
+    """Return whether an alias belongs to a LAN bridge of any cluster."""
     return text.startswith(f"{MARK}:") and text.endswith(f":{LAN_TAIL}")
 
 
 def lan_bridge_mac(bridge: bytes) -> bytes:
-    """Return the 6-byte MAC that an operator's bridge has while it has no port. ``bridge``: its random id."""
+    """Return the 6-byte MAC that a LAN bridge has while it has no ports. ``bridge`` is its random id."""
     return _local_mac(b"lan" + bridge)
 
 
 def alias_head(mark: str) -> str:
-    """Return what every alias of a cluster's devices begins with."""
+    """Return the prefix shared by the aliases of all of a cluster's devices."""
     return f"{MARK}:{mark}:"
 
 
 def alias_network(text: str, mark: str) -> NetworkId | None:
-    """Return the network that an alias names, or None if it is not this cluster's mark."""
+    """Return the network id in an alias, or None if the alias does not have this cluster's mark."""
     head = alias_head(mark)
     if not text.startswith(head):
         return None
@@ -174,13 +198,13 @@ def alias_network(text: str, mark: str) -> NetworkId | None:
 
 
 def alias_endpoint(text: str, mark: str) -> EndpointId | None:
-    """Return the endpoint that a container device's alias names, or None if it is not one of this cluster."""
+    """Return the endpoint id in a container device's alias, or None if it is not from this cluster."""
     found = b"" if alias_network(text, mark) is None else alias_whose(text)
-    return found if len(found) == ID_BYTES else None  # a veth's names the id's beginning only
+    return found if len(found) == ID_BYTES else None  # a veth's alias has only the start of the id
 
 
 def alias_whose(text: str) -> bytes:
-    """Return as much of an endpoint's id as an alias of ours has; b"" where it is no endpoint's."""
+    """Return the full or partial endpoint id in one of meshd's aliases, or b"" if it has none."""
     try:
         return bytes.fromhex(text.rpartition(":")[2]) if text.count(":") == CONTAINER_ALIAS_COLONS else b""
     except ValueError:

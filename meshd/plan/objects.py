@@ -1,8 +1,11 @@
-"""The kernel objects that meshd programs, as values. Desired state (plan/desired.py) and a dump (kernel/actual.py) are
-both a ``Kernel``; plan/changes/diff.py compares them.
+"""Value types for the kernel objects that meshd programs.
 
-Devices are named, not numbered, since a device that is made anew has another ifindex. Rows are not tracked by the
-garbage collector (``gc=False``: see model.py)."""
+Both the desired state (plan/desired.py) and a dump of the actual state (kernel/actual.py) are a ``Kernel``.
+plan/changes/diff.py compares the two.
+
+Devices are identified by name, because a recreated device gets a new ifindex. FDB and neighbour entries are
+not tracked by the garbage collector (``gc=False``: see model.py).
+"""
 
 from typing import Literal
 
@@ -11,147 +14,147 @@ import msgspec
 from meshd.plan.elements import Element
 
 Where = Literal["self", "master"]
-"""An FDB row is the VXLAN device's own (``self``: MAC -> VTEP) or the bridge's (``master``: MAC -> port)."""
+"""An FDB entry belongs to the VXLAN device (``self``: MAC -> VTEP) or the bridge (``master``: MAC -> port).
+"""
 
 
 class Port(msgspec.Struct, frozen=True):
-    """Bridge port flags (IFLA_BRPORT_*). Defaults are a container's port."""
+    """Bridge port flags (IFLA_BRPORT_*). The defaults are those of a container's port."""
 
     learning: bool = False
     flood: bool = False
     mcast_flood: bool = True
     bcast_flood: bool = True
     neigh_suppress: bool = False
-    hairpin: bool = False  # frames go back by the port that they came from
+    hairpin: bool = False  # frames may leave through the port on which they arrived
     isolated: bool = False  # exchanges no frame with other isolated ports
-    locked: bool = False  # takes only frames whose source has a row that leads to this port
+    locked: bool = False  # accepts only frames whose source MAC has an FDB entry for this port
 
 
 class Vxlan(msgspec.Struct, frozen=True):
-    """What identifies a VXLAN device: changing any of it means making the device anew. ``local`` is packed."""
+    """The settings that identify a VXLAN device. changes/devices.py knows which need a new device."""
 
     vni: int
-    local: bytes
+    local: bytes  # this host's VTEP address, packed
     port: int
 
 
 LinkKind = Literal["bridge", "vxlan", "veth", "macvlan", "ipvlan"]
 CONTAINER_DEVICE_KINDS = ("macvlan", "ipvlan")
 ATTACHED_KINDS = ("veth", *CONTAINER_DEVICE_KINDS)
-"""Devices that only an endpoint's attach makes: a missing one is a finding, not something to create."""
+"""Device kinds that only an attach can create. If such a device is missing, it is only reported."""
 
 
 class Link(msgspec.Struct, frozen=True):
-    """A device. ``alias`` carries our mark; ``mac`` has 6 bytes.
+    """A network device.
 
-    A ``veth`` is the host's end of a local endpoint's pair. Only attach makes it, since only attach can put the other
-    end into the container. With ``peer`` both ends are here and ours, and it is made like any other device.
+    A ``veth`` is the host end of a local endpoint's pair. Only an attach creates it, because only an attach
+    can move the other end into the container.
 
-    A ``macvlan`` or ``ipvlan`` is in the container, whose business its settings are: only that it exists is compared.
-    With ``parent`` it is the host's own (--host-access) and made like any other device. ``mode``: as ip-link(8) calls
-    it.
+    A ``macvlan`` or ``ipvlan`` is inside the container, which controls its settings. Only its existence is
+    compared.
 
-    ``narrow``: answers ARP for its own addresses alone, and takes answers that come another way (arp_ignore 1,
-    arp_announce 2, rp_filter 2). ``localnet``: packets from 127.0.0.0/8 may be routed to it (route_localnet), for
-    ports published on the loopback address. ``mtu`` 0: not compared; an operator's bridge follows its ports."""
+    The exceptions are the host's own devices (--host-access), which have ``peer`` or ``parent`` set and are
+    created like any other device.
+    """
 
     name: str
     kind: LinkKind
-    alias: str
-    mtu: int
-    mac: bytes | None = None
+    alias: str  # carries meshd's ownership mark
+    mtu: int  # 0: not compared, because a LAN bridge takes its MTU from its ports
+    mac: bytes | None = None  # 6 bytes
     master: str | None = None
     port: Port | None = None
     vxlan: Vxlan | None = None
     up: bool = True
-    peer: str | None = None
+    peer: str | None = None  # the other end of a veth pair, if both ends are in the host's namespace
+    # Answers ARP only for its own addresses, and accepts replies that arrive on another interface (arp_ignore
+    # 1, arp_announce 2, rp_filter 2).
     narrow: bool = False
-    localnet: bool = False
+    localnet: bool = False  # route_localnet, which ports published on 127.0.0.0/8 need
     accept_local: bool = False  # routes packets with one of the host's addresses as source (chain uplink)
     netfilter: bool = False  # a bridge passes its packets to br_netfilter, whatever the sysctls say
-    parent: str | None = None
-    mode: str | None = None
+    parent: str | None = None  # the parent of the host's own macvlan or ipvlan
+    mode: str | None = None  # the macvlan or ipvlan mode, as ip-link(8) names it
 
 
 def container_device(name: str, kind: LinkKind, alias: str) -> Link:
-    """Say that an endpoint's macvlan or ipvlan device is there, in whichever namespace."""
+    """Return the Link that stands for an endpoint's macvlan or ipvlan device, in any namespace."""
     return Link(name, kind, alias, mtu=0)
 
 
 def made_by_attach(link: Link) -> bool:
-    """Tell whether only attach can make the device. A missing one is reported, not made."""
+    """Return whether only an attach can create the device. If it is missing, it is only reported."""
     return link.kind in ATTACHED_KINDS and not link.peer and not link.parent
 
 
 class FarEnd(msgspec.Struct, frozen=True):
-    """An endpoint's interface in its container. ``name``: what the container calls it. ``up``: it and the host's end are.
-    ``ips``: its addresses. ``link``: the ifindex here of that end, or of a macvlan's parent."""
+    """An endpoint's interface inside its container."""
 
-    name: str
-    up: bool
+    name: str  # the interface's name in the container
+    up: bool  # both this interface and the host end are up
     ips: tuple[str, ...]
     mac: bytes
-    link: int
+    link: int  # the ifindex, in the host's namespace, of the host end or of a macvlan's parent
 
 
 class Addr(msgspec.Struct, frozen=True, order=True, gc=False):
-    """An address on one of our bridges, or on the host's own device on a network. ``ip`` packed, ``prefix`` bits."""
+    """An address on one of meshd's bridges, or on the host's own device on a network."""
 
     dev: str
-    ip: bytes
-    prefix: int
+    ip: bytes  # packed
+    prefix: int  # length in bits
 
 
 class Route(msgspec.Struct, frozen=True, order=True, gc=False):
-    """The route to one address (``ip``, packed) by a device of the host's own, with packets from ``source``
-    (packed). ``prefix``: bits of a subnet, 0 for the address alone. ``table``: 0 for the main one."""
+    """A route that meshd installs on the host."""
 
     dev: str
-    ip: bytes
-    source: bytes
-    prefix: int = 0
-    table: int = 0
+    ip: bytes  # the destination, packed
+    source: bytes  # the preferred source address, packed
+    prefix: int = 0  # the destination's prefix length; 0 for a single address
+    table: int = 0  # 0 for the main table
     via: bytes = b""  # a packed gateway; such a route is on an ipvlan's parent and has no ``source``
-    metric: int = 0  # with ``via``: the cluster's VXLAN port, which tells it from another cluster's routes
+    metric: int = 0  # with ``via``: the cluster's VXLAN port, to keep different clusters' routes apart
 
 
 class FdbKey(msgspec.Struct, frozen=True, order=True, gc=False):
-    """What an FDB row is filed under. ``to``: the packed VTEP of a BROADCAST row, of which each host has one; else
-    b""."""
+    """Identifies an FDB entry."""
 
     dev: str
     mac: bytes
     where: Where
-    to: bytes = b""
+    to: bytes = b""  # the packed VTEP of a BROADCAST entry, of which there is one per host; otherwise b""
 
 
 BROADCAST = bytes(6)
-"""The MAC of a VXLAN device's rows for frames that are for all: a copy goes to each (head-end replication)."""
+"""The MAC of a VXLAN device's flood entries. Each gets a copy of every broadcast (head-end replication)."""
 
 
 class FdbTarget(msgspec.Struct, frozen=True, gc=False):
-    """Where an FDB row leads: ``dst``, a packed VTEP address, or just the device. ``nhid``: a nexthop, only in
-    rows of earlier versions. ``local``: the row of a local endpoint. It is static (NUD_NOARP): PERMANENT would
-    make the MAC the bridge's own."""
+    """The destination of an FDB entry. Without ``nhid`` or ``dst``, it is simply the entry's device."""
 
-    nhid: int | None = None
-    dst: bytes | None = None
+    nhid: int | None = None  # a nexthop id, only in entries written by earlier versions
+    dst: bytes | None = None  # a packed VTEP address
+    # The entry is a local endpoint's. It is static (NUD_NOARP), because PERMANENT would make the MAC the
+    # bridge's own.
     local: bool = False
 
 
 class NeighKey(msgspec.Struct, frozen=True, order=True, gc=False):
-    """A neighbour on a bridge: what neigh_suppress answers ARP and ND with. ``ip`` packed."""
+    """Identifies a bridge's neighbour entry, from which neigh_suppress answers ARP and ND."""
 
     dev: str
-    ip: bytes
+    ip: bytes  # packed
 
 
 FORWARD_ACCEPTS = 2
-"""In a forward chain: an accept for packets from our bridges and the host's own devices, and one for packets to them."""
+"""The number of accept rules in a foreign chain: one for packets from meshd's devices, one for those to them.
+"""
 
 
 class ForwardChain(msgspec.Struct, frozen=True, order=True):
-    """A chain of somebody else's through which forwarded packets go."""
+    """Another program's chain that forwarded packets pass through."""
 
     family: str
     table: str
@@ -162,41 +165,41 @@ class ForwardChain(msgspec.Struct, frozen=True, order=True):
 
 
 class ForwardState(msgspec.Struct, frozen=True):
-    """``shut``: the chain drops our packets unless our accepts are there. ``accepts``: how many of ours there are;
-    FORWARD_ACCEPTS are right."""
+    """The state of a ForwardChain."""
 
-    shut: bool
-    accepts: int
+    shut: bool  # the chain would drop containers' packets without meshd's accept rules
+    accepts: int  # how many of meshd's accept rules it has; FORWARD_ACCEPTS is the correct number
 
 
 class Kernel(msgspec.Struct):
-    """All that is ours in one namespace's kernel, by kind (changes/kinds.py). Where a key says all, its value is None."""
+    """All of meshd's objects in one network namespace, by kind (changes/kinds.py).
+
+    The value is None for kinds whose key describes the object completely.
+    """
 
     links: dict[str, Link] = {}
     addrs: dict[Addr, None] = {}
     routes: dict[Route, None] = {}
-    nexthops: dict[int, None] = {}  # earlier versions'; none is wanted
+    nexthops: dict[int, None] = {}  # left by earlier versions; never desired
     fdb: dict[FdbKey, FdbTarget] = {}
     neigh: dict[NeighKey, bytes] = {}
     elements: dict[Element, bytes] = {}
-    forward_chains: dict[
-        ForwardChain, ForwardState
-    ] = {}  # others' chains: what is wanted of them follows from what they are
-    firewall: str = ""  # the text of our tables with empty sets, as rendered; "" when absent
+    # Other programs' chains. Their desired state depends on their actual state.
+    forward_chains: dict[ForwardChain, ForwardState] = {}
+    firewall: str = ""  # the rendered text of meshd's tables, with empty sets; "" if they do not exist
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One line of ``meshctl diff``. ``what``: the object in the words of ip(8) or bridge(8)."""
+    """One line of ``meshctl diff``."""
 
     object: str
-    what: str
+    what: str  # the object, as ip(8) or bridge(8) would describe it
     why: str
 
 
 class Dump(msgspec.Struct):
-    """What a dump found. ``ours`` is compared. ``foreign`` is on our devices without our mark: it is reported,
-    never touched. ``devices``: all, ifindex -> name."""
+    """The result of reading the kernel's state."""
 
-    ours: Kernel
-    foreign: list[Finding] = []
-    devices: dict[int, str] = {}
+    ours: Kernel  # compared with the desired state
+    foreign: list[Finding] = []  # objects on meshd's devices without its mark; reported, but never changed
+    devices: dict[int, str] = {}  # all devices in the namespace: ifindex -> name

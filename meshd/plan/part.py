@@ -1,8 +1,11 @@
-"""One network's part of the desired kernel, and the rows of its remote endpoints, which come and go one by one.
+"""One network's part of the desired kernel state, updated endpoint by endpoint.
 
-A remote endpoint has a row in the VXLAN device (MAC -> host), one in the bridge (MAC -> VXLAN device; the bridge
-answers ARP only for MACs that it knows), and a neighbour for each address. An endpoint that cannot be reached from here
-has no row, and is reported. Must not know devices' settings nor what the kernel holds."""
+A remote endpoint has an FDB entry in the VXLAN device (MAC -> host), an FDB entry in the bridge (MAC -> VXLAN
+device; the bridge answers ARP only for MACs that it knows), and a neighbour entry for each address. An
+endpoint that this host cannot reach has no entries and is reported instead.
+
+This module must not depend on device settings or on the kernel's actual state.
+"""
 
 from collections.abc import Mapping
 
@@ -17,8 +20,8 @@ from meshd.state.networks.encrypted import is_encrypted
 WHY_HOST_UNKNOWN = "host unknown yet: its record has not arrived, so its VXLAN address is not known"
 WHY_FAMILY = "its host's VXLAN address is of the other family than this host's, which one device cannot serve"
 WHY_TAKEN = (
-    "its address or MAC is another endpoint's of this network too, which keeps the rows: detach one of the two and attach "
-    "it again"
+    "its address or MAC is another endpoint's of this network too, which keeps the rows: detach "
+    "one of the two and attach it again"
 )
 
 
@@ -26,29 +29,25 @@ _ON_BRIDGE = FdbTarget()
 
 
 class Part(msgspec.Struct):
-    """``omitted``: who has no rows and why, by endpoint id, or by the network's; ``disputed``: those of them whose
-    address or MAC another endpoint has. ``devices``: what of ``kernel`` is the network's own; ``ends``: what is
-    each local endpoint's. ``own``, ``publishing``: local endpoints that are the host itself, and those that
-    publish ports. ``unknown``: too little is known of the network, so that what the kernel holds for it stays.
-    ``claims``: local endpoints' MACs and packed addresses, and whose they are; remote ones claim by their rows.
-    ``remote``: endpoints with rows; ``users``: how many of them each host has. ``broadcast``: frames for all also go to
-    each of those hosts, at ``vteps``."""
+    """The desired kernel objects of one network, and the bookkeeping to update them incrementally."""
 
     id: NetworkId
     kernel: Kernel = msgspec.field(default_factory=Kernel)
-    omitted: dict[bytes, Finding] = {}
-    disputed: set[EndpointId] = set()
-    unknown: bool = False
+    omitted: dict[bytes, Finding] = {}  # why an endpoint, or the whole network, has no entries; by its id
+    disputed: set[EndpointId] = set()  # omitted endpoints whose address or MAC another endpoint has
+    unknown: bool = False  # too little is known about the network, so its existing kernel objects are kept
+    # The MACs and packed addresses of local endpoints. Remote endpoints claim theirs by having entries.
     claims: dict[bytes, EndpointId] = {}
+    # The objects in ``kernel`` that belong to the network itself.
     devices: Kernel = msgspec.field(default_factory=Kernel)
-    ends: dict[EndpointId, Kernel] = {}
-    own: set[EndpointId] = set()
-    publishing: set[EndpointId] = set()
+    ends: dict[EndpointId, Kernel] = {}  # the objects in ``kernel`` that belong to each local endpoint
+    own: set[EndpointId] = set()  # local endpoints that are the host itself
+    publishing: set[EndpointId] = set()  # local endpoints that publish ports
     local: dict[EndpointId, Endpoint] = {}
-    remote: dict[EndpointId, Endpoint] = {}
-    users: dict[HostId, int] = {}
-    broadcast: bool = False
-    vteps: dict[HostId, bytes] = {}
+    remote: dict[EndpointId, Endpoint] = {}  # remote endpoints that have entries
+    users: dict[HostId, int] = {}  # how many of ``remote`` each host has
+    broadcast: bool = False  # broadcast and multicast frames are copied to each host in ``users``
+    vteps: dict[HostId, bytes] = {}  # with ``broadcast``: the addresses of those hosts
     device: str = ""
     bridge: str = ""
 
@@ -57,14 +56,17 @@ class Part(msgspec.Struct):
 
 
 def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
-    """Record what a local endpoint claims: it wins over any remote one, since links are not taken down."""
+    """Add a local endpoint and claim its MAC and addresses.
+
+    A local endpoint wins any conflict with a remote one, because meshd does not take its interface down.
+    """
     part.local[id_] = endpoint
     for claim in (endpoint.mac, *endpoint.ips):
         part.claims.setdefault(claim, id_)
 
 
 def remove_local(part: Part, id_: EndpointId) -> None:
-    """Take back what a local endpoint claims."""
+    """Remove a local endpoint and release its claims."""
     endpoint = part.local.pop(id_)
     part.own.discard(id_)
     part.publishing.discard(id_)
@@ -74,7 +76,10 @@ def remove_local(part: Part, id_: EndpointId) -> None:
 
 
 def add_remote(part: Part, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
-    """Add the rows of a remote endpoint that has none, or the finding that says why not. A local one is passed over."""
+    """Add the entries of a remote endpoint that has none yet, or a finding that explains their absence.
+
+    Local endpoints are ignored.
+    """
     target = _target(part, view, endpoint.host)
     if target is None:
         return
@@ -88,8 +93,11 @@ def add_remote(part: Part, view: View, id_: EndpointId, endpoint: Endpoint) -> N
 
 
 def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]) -> None:
-    """Do that for all endpoints of a network, of which none has rows yet. Of two that claim the same, the lower id gets
-    them: the choice must not depend on which came first."""
+    """Like ``add_remote``, for all the endpoints of a network that has no entries yet.
+
+    If two endpoints have the same MAC or address, the lower id wins. The result must not depend on the order
+    in which their records arrived.
+    """
     hosts = {of.host for of in endpoints.values()}
     targets = {host: to for host in hosts if isinstance(to := _target(part, view, host), FdbTarget)}
     together = {id_: of for id_, of in endpoints.items() if of.host in targets}
@@ -103,7 +111,7 @@ def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]
 
 
 def _rivals(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[EndpointId]:
-    """Return those that share a MAC or an address with another of them, or with a local endpoint."""
+    """Return the endpoints that share a MAC or address with each other or with a local endpoint."""
     seen, twice = set(part.claims), set[bytes]()
     for of in endpoints.values():
         for claim in (of.mac, *of.ips):
@@ -116,7 +124,7 @@ def _rivals(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[Endpoi
 def _add_rows(
     part: Part, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
 ) -> None:
-    """Fill one table after the other, which is faster than all tables for one endpoint after the other."""
+    """Add the endpoints' entries table by table, which is faster than endpoint by endpoint."""
     fdb, neigh, device, bridge = part.kernel.fdb, part.kernel.neigh, part.device, part.bridge
     for of in endpoints.values():
         fdb[FdbKey(device, of.mac, "self")] = targets[of.host]
@@ -133,15 +141,17 @@ def _add_rows(
 
 
 def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
-    """Return where rows of a host's endpoints lead, or why nowhere. None: they need none, since the host is this machine or
-    has been failed for long."""
+    """Return the FDB destination for a host's endpoints, or a string that explains why there is none.
+
+    Returns None if they need no entries, because the host is this machine or has been failed for a long time.
+    """
     facts, own_vtep = view.hosts.get(host), view.hosts[view.me].vtep
     if facts is None:
         return WHY_HOST_UNKNOWN
     if host in view.aged:
         return None
     if facts.vtep == own_vtep:
-        return None  # an earlier identity of this machine, or a clone's: frames would come back to us
+        return None  # this machine, under any identity, or a clone of it: frames would loop back
     if is_encrypted(view.networks[part.id]):
         return FdbTarget(dst=tunnel.address(view.cluster, host))
     if len(facts.vtep) != len(own_vtep):
@@ -150,7 +160,7 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
 
 
 def remove_remote(part: Part, id_: EndpointId) -> Kernel:
-    """Take a remote endpoint's rows out; return them."""
+    """Remove a remote endpoint's entries and return them."""
     part.omitted.pop(id_, None)
     part.disputed.discard(id_)
     endpoint = part.remote.pop(id_, None)
@@ -172,7 +182,7 @@ def remove_remote(part: Part, id_: EndpointId) -> Kernel:
 
 
 def remote_rows(part: Part, id_: EndpointId) -> Kernel:
-    """Return a remote endpoint's rows; empty if it has none."""
+    """Return a remote endpoint's FDB and neighbour entries, if it has any."""
     rows = Kernel()
     endpoint = part.remote.get(id_)
     if endpoint is not None:
@@ -185,13 +195,15 @@ def remote_rows(part: Part, id_: EndpointId) -> Kernel:
 
 
 def has_rival(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
-    """Tell whether a claim of the network is disputed, or ``endpoint`` would dispute one. Who keeps the rows then
-    depends on all its endpoints."""
+    """Return whether the network has a MAC or address conflict, or ``endpoint`` would cause one.
+
+    In that case, the winner can only be determined from all of the network's endpoints.
+    """
     return bool(part.disputed) or (endpoint is not None and _is_taken(part, id_, endpoint))
 
 
 def _is_taken(part: Part, id_: EndpointId, endpoint: Endpoint) -> bool:
-    """Tell whether another endpoint, local or remote, has the MAC or an address."""
+    """Return whether another endpoint, local or remote, has this endpoint's MAC or one of its addresses."""
     was = part.remote.get(id_)
     own = () if was is None else (was.mac, *was.ips)
     return any(

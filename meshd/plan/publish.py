@@ -1,7 +1,8 @@
-"""Published ports: ``--publish [IP:]HOSTPORT:PORT[/PROTO]``, ranges included. Decides the syntax and which two exclude
-each other. Must not know any host's addresses or sockets.
+"""Parses published ports (``--publish [IP:]HOSTPORT:PORT[/PROTO]``, with ranges) and detects conflicts.
 
-0.0.0.0 and [::] stand for every address of one family, no address for every one of both."""
+0.0.0.0 and [::] mean all addresses of one family. Omitting the address means all addresses of both. This
+module does not depend on any host's addresses or sockets.
+"""
 
 import ipaddress
 import re
@@ -16,7 +17,7 @@ from meshd.errors import BadRequest
 from meshd.model import EndpointId
 from meshd.plan.elements import PROTOCOLS
 
-PUBLISHED_RANGE_MAX = 1024  # ports of one range in a record: 0.1.0 leaves out what is longer
+PUBLISHED_RANGE_MAX = 1024  # the longest range in a record; version 0.1.0 ignores longer ones
 
 Owner = TypeVar("Owner")
 
@@ -27,24 +28,23 @@ _NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
 class Publication(msgspec.Struct, frozen=True):
-    """``family``: 4, 6 or 0 for both. ``address``: packed, None for every one of the family. ``first``, ``inner``:
-    the lowest port on the host and in the container, of ``count`` each. ``protocol``: IP's number."""
+    """A published port or range of ports."""
 
-    family: int
-    address: bytes | None
-    first: int
-    inner: int
-    count: int
-    protocol: int
+    family: int  # 4, 6, or 0 for both
+    address: bytes | None  # the packed host address; None for all addresses of the family
+    first: int  # the first port on the host
+    inner: int  # the first port in the container
+    count: int  # the number of ports
+    protocol: int  # the IP protocol number
 
     @classmethod
     def parse(cls, text: str) -> "Publication":
-        """Read it. Raises BadRequest, one line."""
+        """Parse one ``--publish`` value. Raises BadRequest with a one-line message."""
         match = _SYNTAX.fullmatch(text)
         if match is None:
             raise BadRequest(f"published: {text[:80]!r} is not of the form {_HINT}")
         address, first, last, inner, inner_last, named = match.groups()
-        protocol = (named or "tcp").lower()  # as Docker takes it
+        protocol = (named or "tcp").lower()  # case-insensitive, as in Docker
         if protocol not in PROTOCOLS:
             raise BadRequest(f"published: {text[:80]!r}: protocol {named} is not one of tcp, udp, sctp")
         count = _count(text, int(first), int(last or first))
@@ -59,7 +59,7 @@ class Publication(msgspec.Struct, frozen=True):
         return cls(family, packed, int(first), int(inner), count, PROTOCOLS[protocol])
 
     def __str__(self) -> str:
-        """Write it as it is kept and shown: protocol named, ranges only where there is more than one port."""
+        """Return the form that is stored and shown: always with a protocol, and with no one-port ranges."""
         if self.address is not None:
             ip = ipaddress.ip_address(self.address)
             where = f"[{ip}]:" if ip.version == 6 else f"{ip}:"
@@ -83,7 +83,7 @@ class Publication(msgspec.Struct, frozen=True):
         return (self.family,) if self.family else (4, 6)
 
     def clash(self, other: "Publication") -> int | None:
-        """Return a port of the host that both want, or None."""
+        """Return a host port that both publications need, or None."""
         low = max(self.first, other.first)
         if low >= min(self.first + self.count, other.first + other.count):
             return None
@@ -94,17 +94,17 @@ class Publication(msgspec.Struct, frozen=True):
         return low
 
     def follows(self, other: "Publication") -> bool:
-        """Tell whether both are one range, of which this is the end."""
+        """Return whether this range continues ``other``, so that the two can be merged."""
         return (self.first, self.inner, self.protocol, self.family, self.address) == (
             other.first + other.count, other.inner + other.count, other.protocol, other.family, other.address
         )  # fmt: skip
 
     def with_more(self, ports: int) -> "Publication":
-        """Return it with so many ports more at its end."""
+        """Return a copy whose range is extended by ``ports`` ports."""
         return msgspec.structs.replace(self, count=self.count + ports)
 
     def parts(self) -> "Iterator[Publication]":
-        """Yield it in ranges of PUBLISHED_RANGE_MAX ports at most."""
+        """Split the range into ranges of at most PUBLISHED_RANGE_MAX ports."""
         for start in range(0, self.count, PUBLISHED_RANGE_MAX):
             yield Publication(
                 self.family, self.address, self.first + start, self.inner + start,
@@ -113,51 +113,51 @@ class Publication(msgspec.Struct, frozen=True):
 
 
 _STRETCH = 32
-"""Publications are filed by runs of so many ports of the host: a range is in few of them, and few are in one."""
+"""Host ports per PortIndex bucket, chosen so that a range spans few buckets and a bucket holds few ranges."""
 
 
 class PortIndex(Generic[Owner]):
-    """Publications filed by their host ports, so that who stands against one more is found at no walk over all."""
+    """Publications indexed by host port, so that conflicts are found without scanning all of them."""
 
     def __init__(self) -> None:
         self._filed: dict[tuple[int, int], dict[tuple[Owner, Publication], None]] = {}
 
     def add(self, owner: Owner, one: Publication) -> None:
-        """File one publication."""
+        """Add a publication to the index."""
         for key in _stretches(one):
             self._filed.setdefault(key, {})[owner, one] = None
 
     def remove(self, owner: Owner, one: Publication) -> None:
-        """Take one out that was added."""
+        """Remove a publication that was added earlier."""
         for key in _stretches(one):
             del self._filed[key][owner, one]
             if not self._filed[key]:
                 del self._filed[key]
 
     def clashing(self, wanted: Publication) -> Iterator[tuple[Owner, Publication]]:
-        """Yield who publishes a port that ``wanted`` wants too, and as what."""
+        """Yield the publications that conflict with ``wanted``, each with its owner."""
         for protocol, stretch in _stretches(wanted):
             for owner, one in self._filed.get((protocol, stretch), ()):
                 port = one.clash(wanted)
-                if port is not None and port // _STRETCH == stretch:  # once, though both may lie in many
+                if port is not None and port // _STRETCH == stretch:  # only once, even if they share buckets
                     yield owner, one
 
     def at(self, protocol: int, port: int) -> Iterator[Publication]:
-        """Yield what is published at one port of the host, on whatever address."""
+        """Yield the publications that cover a host port, on any address."""
         for _, one in self._filed.get((protocol, port // _STRETCH), ()):
             if one.first <= port < one.first + one.count:
                 yield one
 
 
 class Published(PortIndex[EndpointId]):
-    """What this host's endpoints publish."""
+    """The ports that this host's endpoints publish."""
 
     def __init__(self) -> None:
         super().__init__()
         self._of: dict[EndpointId, tuple[Publication, ...]] = {}
 
     def put(self, id_: EndpointId, texts: Iterable[str]) -> None:
-        """Say what an endpoint publishes now; nothing takes it out. What cannot be read is left out."""
+        """Replace an endpoint's publications. Empty ``texts`` removes them; invalid ones are skipped."""
         for one in self._of.pop(id_, ()):
             self.remove(id_, one)
         wanted = tuple(dict.fromkeys(readable(texts)))
@@ -168,14 +168,14 @@ class Published(PortIndex[EndpointId]):
 
 
 def readable(texts: Iterable[str]) -> Iterator[Publication]:
-    """Read what a record says that is published; not what a later version wrote there and this one does not know."""
+    """Parse a record's publications, skipping any in a newer syntax that this version does not know."""
     for text in texts:
         with suppress(BadRequest):
             yield Publication.parse(text)
 
 
 def shown(texts: Iterable[str]) -> list[str]:
-    """Show what a record says that is published: a range that it has in parts as one."""
+    """Format a record's publications for display, merging ranges that were split for storage."""
     found: list[str] = []
     last: Publication | None = None
     for text in texts:
@@ -220,7 +220,7 @@ def _address(text: str, said: str | None) -> tuple[int, bytes | None]:
 
 
 def joined(publications: Iterable[Publication]) -> tuple[Publication, ...]:
-    """Put ports that lie side by side into one range."""
+    """Merge adjacent ports into ranges."""
     found: list[Publication] = []
     for one in sorted(
         set(publications), key=lambda one: (one.protocol, one.family, one.address or b"", one.first)
@@ -233,16 +233,20 @@ def joined(publications: Iterable[Publication]) -> tuple[Publication, ...]:
 
 
 def check_count(ports: int) -> None:
-    """Raise BadRequest where one endpoint cannot publish so many ports."""
+    """Raise BadRequest if ``ports`` is more than one endpoint may publish."""
     if ports > PUBLISHED_PORTS_MAX:
         raise BadRequest(
-            f"published: {ports} ports of one endpoint are more than {PUBLISHED_PORTS_MAX}; none was published",
+            f"published: {ports} ports of one endpoint are more than {PUBLISHED_PORTS_MAX}; none "
+            "was published",
             "an address of the underlay on the container (a macvlan network) serves all ports",
         )
 
 
 def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
-    """Return what one endpoint publishes as its record has it, each once. Raises BadRequest where it is too much."""
+    """Return an endpoint's publications in the form in which its record stores them, without duplicates.
+
+    Raises BadRequest if there are too many ports or ranges.
+    """
     found = tuple(dict.fromkeys(publications))
     check_count(sum(one.count for one in found))
     if len(found) > ARRAY_MAX:
@@ -257,12 +261,12 @@ def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
 
 
 def parse_all(texts: Iterable[str]) -> tuple[Publication, ...]:
-    """Read what one endpoint publishes. Raises BadRequest, also where two clash."""
+    """Parse all of one endpoint's publications. Raises BadRequest if one is invalid or two conflict."""
     return apart(recorded(map(Publication.parse, texts)))
 
 
 def apart(found: tuple[Publication, ...]) -> tuple[Publication, ...]:
-    """Raise BadRequest where two clash, else return all."""
+    """Return ``found`` unchanged, or raise BadRequest if two of its publications conflict."""
     before: PortIndex[None] = PortIndex()
     for one in found:
         for _, other in before.clashing(one):

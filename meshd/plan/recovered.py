@@ -1,8 +1,11 @@
-"""Records recovered from the kernel: desired.py backwards. Must not know which records exist, nor whether these may be
-written.
+"""Rebuilds records from the kernel's state: the reverse of desired.py.
 
-The kernel has no names, labels, ranges or exclusions. It has the first bytes of a veth's endpoint id, and does not tell
-whether a network or an endpoint allowed something."""
+This module does not know which records exist, or whether the rebuilt ones may be written.
+
+Some information cannot be recovered. The kernel stores no names, labels, ranges or exclusions, and only the
+first bytes of a veth's endpoint id. It also does not show whether a permission came from the network or from
+the endpoint.
+"""
 
 import ipaddress
 from collections import defaultdict
@@ -33,48 +36,49 @@ from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
 from meshd.state.networks.subnets import Wanted, lay_out
 
 RUNTIME = "unknown"
-"""The owner of a recovered endpoint: which runtime asked for it is lost."""
+"""The owner of a recovered endpoint, since the runtime that created it is no longer known."""
 
 ALLOWS = {"forwarding": allowed.FORWARDING, "advertising": allowed.ADVERTISING, "dhcp": allowed.DHCP}
-"""The firewall's set -> what a port in it may send."""
+"""Maps a firewall set to the permission that its ports have."""
 
 OPTION_MAX_CHARS = 255  # model.Short
 
 
 class Running(msgspec.Struct, frozen=True):
-    """An endpoint that is in use. ``id``: its id, or the beginning. ``device``: its name in a dump. ``ips``: packed,
-    perhaps with some that the container gave itself. ``own``: it is the host itself. ``parent``: of a macvlan or ipvlan."""
+    """An endpoint that the kernel shows to be in use."""
 
-    id: bytes
+    id: bytes  # the endpoint's id, or its first bytes
     network: NetworkId
-    device: str
+    device: str  # the device's name in a dump
     ifname: str
     mac: bytes
-    ips: tuple[bytes, ...]
+    ips: tuple[bytes, ...]  # packed; may include addresses that the container added itself
     published: tuple[str, ...] = ()
     allow: tuple[str, ...] = ()
-    own: bool = False
-    parent: str = ""
+    own: bool = False  # the endpoint is the host itself
+    parent: str = ""  # of a macvlan or ipvlan
     parent_index: int = 0
 
 
 def name(id_: bytes) -> str:
-    """Name a network or an endpoint whose own name is lost."""
+    """Return a name for a network or endpoint whose original name is lost."""
     return f"adopted-{text_id(id_)[: names.NAME_HEX]}"
 
 
 def is_recovered(attachment: Attachment) -> bool:
-    """Tell whether no runtime knows an endpoint as its own any more."""
+    """Return whether an endpoint was recovered and has no known runtime as its owner."""
     return attachment.owner.startswith(f"{RUNTIME}/")
 
 
-# --- endpoints ------------------------------------------------------------------------------------------------
+# --- endpoints ----------------------------------------------------------------------------------------------
 def running(
     kernel: Kernel, mark: str, far_ends: Mapping[str, FarEnd | None], devices: Mapping[int, str]
 ) -> list[Running]:
-    """Return those endpoints' devices among ``far_ends`` that are in use. ``devices``: all, ifindex -> name.
+    """Return the endpoints in ``far_ends`` that are in use. ``devices`` maps every ifindex to its name.
 
-    What an attach left that was cut short is not: its far end is still in this namespace, or down and without an address."""
+    Devices left by an interrupted attach are skipped. Their container end is either still in this namespace,
+    or down and without an address.
+    """
     macs = {key.dev: key.mac for key, target in kernel.fdb.items() if target.local}
     guarded, allow, published = _guarded(kernel), _allowed(kernel), _published(kernel)
     found = []
@@ -96,14 +100,14 @@ def running(
                 Running(id_, network, device, far.name, far.mac, has, parent=on, parent_index=far.link)
             )
         elif device in macs and (far.up or has):
-            ips = ips or has  # somebody has flushed the firewall
+            ips = ips or has  # ``ips`` is empty if the firewall was flushed
             ports = _joined({len(ip): published[ip] for ip in ips})
             found.append(Running(id_, network, device, far.name, macs[device], ips, ports, allow[device]))
     return found
 
 
 def _guarded(kernel: Kernel) -> dict[str, tuple[bytes, ...]]:
-    """Return by port the addresses that it may send from, without link-local ones."""
+    """Return the source addresses that the firewall allows on each port, except link-local ones."""
     found: defaultdict[str, tuple[bytes, ...]] = defaultdict(tuple)
     for of in sorted(of for of in kernel.elements if of.set in PORT_ADDRESSES):
         ip = key_fields(of)[-1]
@@ -121,7 +125,10 @@ def _allowed(kernel: Kernel) -> dict[str, tuple[str, ...]]:
 
 
 def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
-    """Return by packed address the single ports that lead there. Those on all addresses name no family yet."""
+    """Return the individual published ports by the packed address of their endpoint.
+
+    Ports that are published on all host addresses have family 0 at this stage.
+    """
     found: defaultdict[bytes, set[publish.Publication]] = defaultdict(set)
     for one in doubt(kernel.elements, ()).published:
         family = 0 if one.address is None else _family(len(one.ip))
@@ -130,7 +137,7 @@ def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
 
 
 def _joined(ports: Mapping[int, set[publish.Publication]]) -> tuple[str, ...]:
-    """Write what an endpoint publishes. ``ports``: by the length of each address that it has."""
+    """Format an endpoint's published ports. ``ports`` is keyed by the length of each of its addresses."""
     found = [
         one if all(one in others for others in ports.values()) else _of_family(one, _family(length))
         for length, some in ports.items()
@@ -148,13 +155,16 @@ def _family(length: int) -> int:
 
 
 def endpoint_id(found: Running) -> EndpointId:
-    """Return an endpoint's id, or make one from its beginning. A container that is restarted with its address gets that id
-    again, and so the MAC that its neighbours know."""
+    """Return an endpoint's id, building one if only its first bytes are known.
+
+    A container that restarts with the same address gets this id again, and so keeps the MAC that its
+    neighbours have cached.
+    """
     return found.id if len(found.id) == ID_BYTES else names.id_with_mac(found.id, found.mac)
 
 
 def endpoint(found: Running, layout: Layout, me: HostId, now_ms: int) -> Endpoint | None:
-    """Return the record of an endpoint; None where it has no address that its network gives out."""
+    """Return an endpoint's record, or None if it has no address that its network could have assigned."""
     usable = sorted((ip for ip in found.ips if _is_given(layout, ip)), key=len)
     if not usable:
         return None
@@ -177,20 +187,21 @@ def _is_given(layout: Layout, ip: bytes) -> bool:
 
 
 def attachment(found: Running, id_: EndpointId, boot_id: str) -> Attachment:
-    """Return where an endpoint is plugged in. Its namespace is not known."""
+    """Return an endpoint's attachment. The container's namespace cannot be recovered."""
     if found.own:
         return Attachment(boot_id, HOST_NETNS, "", found.ifname, names.veth(id_), found.ifname)
     on_lan = names.container_device(id_)
     host_if, peer_if = (on_lan, on_lan) if found.parent_index else (names.veth(id_), names.peer(id_))
     owner = f"{RUNTIME}/{text_id(found.network)}/{text_id(id_)}"
     return Attachment(
-        boot_id, UNKNOWN_NETNS, "", found.ifname, host_if, peer_if, owner, found.parent, found.parent_index, found.allow
+        boot_id, UNKNOWN_NETNS, "", found.ifname, host_if, peer_if, owner,
+        found.parent, found.parent_index, found.allow,
     )  # fmt: skip
 
 
-# --- networks -------------------------------------------------------------------------------------------------
+# --- networks -----------------------------------------------------------------------------------------------
 def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[NetworkId, Network]:
-    """Return the records of the networks that have a bridge here, as far as the kernel tells their subnets."""
+    """Return records for the networks that have a bridge here and whose subnets can be recovered."""
     found = {}
     for link in kernel.links.values():
         id_ = names.alias_network(link.alias, mark)
@@ -204,7 +215,7 @@ def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[Network
 
 
 def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
-    """Raises BadRequest where the subnets make no network."""
+    """Complete ``bare`` from the kernel's state. Raises BadRequest if the result is not a valid network."""
     bridge, host, vxlan = names.bridge(id_), names.host(id_), kernel.links.get(names.vxlan(id_))
     prefixes = sorted({*_prefixes(kernel, (bridge, host))}, key=lambda prefix: (prefix.version, prefix))
     held = [addr.ip for addr in kernel.addrs if addr.dev == bridge]
@@ -226,7 +237,7 @@ def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
 
 
 def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:
-    """Yield the subnets that devices have addresses in or routes to."""
+    """Yield the subnets in which ``devices`` have addresses, or to which they have routes."""
     told = [
         (each.ip, each.prefix)
         for table in (kernel.addrs, kernel.routes)
@@ -250,7 +261,10 @@ def _keys(kernel: Kernel, sets: tuple[str, ...]) -> list[bytes]:
 
 
 def _unused(kernel: Kernel, prefixes: list[Prefix]) -> tuple[str, ...]:
-    """Choose an internal network's gateways, which no device has: the first address that no endpoint may use."""
+    """Choose gateways for an internal network: the first address of each subnet that no endpoint uses.
+
+    The original gateways are lost, because no device has them.
+    """
     used = {*_keys(kernel, PORT_ADDRESSES)}
     free = ((ip for ip in prefix.hosts() if ip.packed not in used) for prefix in prefixes)
     return tuple(str(ip) for ips in free if (ip := next(ips, None)) is not None)
@@ -275,11 +289,11 @@ def _options(
 
 
 def is_tunnelled(link: Link) -> bool:
-    """Tell whether a device is the VXLAN device of an encrypted network."""
+    """Return whether a device is the VXLAN device of an encrypted network."""
     return link.vxlan is not None and link.vxlan.local.startswith(tunnel.SITE)
 
 
 def knew_others(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
-    """Tell whether the kernel has a row that leads to another host, or a member that is none of ``vteps``."""
+    """Return whether the kernel has an FDB entry for another host, or a member that is not in ``vteps``."""
     strangers = {*_keys(kernel, ("members4", "members6"))} - {*vteps}
     return bool(strangers) or any(key.where == "self" for key in kernel.fdb)

@@ -1,9 +1,10 @@
-"""This host's end of the tunnel between hosts, by which encrypted networks' VXLAN packets leave: what there should be,
-and what must be done where the kernel has something else.
+"""The desired state of this host's WireGuard tunnel, and the steps to reach it.
 
-One WireGuard device serves all these networks. Its address follows from the host's id, and their VXLAN
-devices use such addresses at both ends. Two independent barriers keep those packets off every other
-interface: routes (kernel/wireguard/barrier.py) and a firewall rule (firewall.py)."""
+The tunnel carries the VXLAN packets of all encrypted networks through a single WireGuard device. Each host's
+tunnel address is derived from its id, and those networks' VXLAN devices use tunnel addresses at both ends.
+Two independent barriers keep the packets off every other interface: routes (kernel/wireguard/barrier.py) and
+a firewall rule (firewall.py).
+"""
 
 from collections.abc import Container, Iterator, Mapping
 
@@ -16,70 +17,68 @@ from meshd.plan.objects import Finding
 from meshd.state.networks.encrypted import tunnel_room
 
 SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose random part is "meshd"
-PREFIX_BITS = 80  # SITE and the cluster's mark; the rest is the beginning of a host's id
+PREFIX_BITS = 80  # SITE and the cluster's mark; the remaining bits are the start of a host's id
 _ID_BYTES = 6
 LOCAL_TABLE = 255  # the routing table that the kernel consults first
 
-MTU_MIN = 1280  # a device with less has no IPv6
-KEEPALIVE_S = 25  # routers forget a UDP connection after 30 s and more
-SILENT_S = 180  # WireGuard ends a session without a new handshake after this; it makes one every two minutes
+MTU_MIN = 1280  # the kernel disables IPv6 on a device with a smaller MTU
+KEEPALIVE_S = 25  # NAT routers may forget an idle UDP flow after 30 s
+SILENT_S = 180  # WireGuard's session lifetime; it normally repeats the handshake every two minutes
 
 
 class Peer(msgspec.Struct, frozen=True, gc=False):
-    """Another host. ``address``: the only one that it may use in the tunnel. ``endpoint``, ``port``: where it is.
-    ``source``: this host's own address when that was said: after a change WireGuard has to be told again."""
+    """The desired WireGuard settings for another host."""
 
-    address: bytes
-    endpoint: bytes
+    address: bytes  # the only source address that the peer may use inside the tunnel
+    endpoint: bytes  # the peer's underlay address
     port: int
     keepalive: int = 0
-    source: bytes = b""
+    source: bytes = b""  # this host's underlay address. If it changes, the peer must be configured again
 
 
 class Device(msgspec.Struct, frozen=True):
-    """The WireGuard device. ``key``: the public half."""
+    """The WireGuard device."""
 
     alias: str
     mtu: int
-    key: bytes
+    key: bytes  # the public key
     port: int
     up: bool = True
-    master: int = 0  # ifindex of a VRF that somebody has put it into
+    master: int = 0  # the ifindex of a VRF into which another program has moved the device
 
 
 class Tunnel(msgspec.Struct, frozen=True):
-    """All that there should be, addresses packed. ``peers``: by public key."""
+    """The complete desired state of the tunnel. Addresses are packed."""
 
     name: str
     device: Device
     address: bytes
-    peers: Mapping[bytes, Peer]
+    peers: Mapping[bytes, Peer]  # by public key
     sink: str  # name of the device that drops the tunnel's packets while WireGuard is down
     sink_peer: str  # name of the other end of that veth pair
     vxlan_port: int = VXLAN_PORT
 
     @property
     def prefix(self) -> bytes:
-        """Where the route into the tunnel leads, and the barrier."""
+        """The destination prefix of the route into the tunnel and of the barrier routes."""
         return prefix(self.address)
 
 
 class SeenPeer(msgspec.Struct, frozen=True, gc=False):
-    """A peer as the kernel tells it. ``silent_s``: seconds since its last handshake. WireGuard follows a peer that
-    speaks from another address, so ``endpoint`` may be newer than any record."""
+    """A peer as the kernel reports it."""
 
     address: bytes
-    endpoint: bytes
+    endpoint: bytes  # may be newer than any record, because WireGuard follows a peer that changes address
     port: int
     keepalive: int
-    silent_s: float
+    silent_s: float  # seconds since the last handshake
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What there is. ``device`` None: no such device. ``routes``: those of ROUTES that are there."""
+    """The actual state of the tunnel."""
 
-    device: Device | None = None
-    routes: frozenset[str] = frozenset()
+    device: Device | None = None  # None if the device does not exist
+    routes: frozenset[str] = frozenset()  # the members of ROUTES that exist
     peers: Mapping[bytes, SeenPeer] = {}
 
 
@@ -95,9 +94,9 @@ WITHOUT_DEVICE = frozenset({UNREACHABLE, SINK, RULE})
 
 
 class Steps(msgspec.Struct, frozen=True):
-    """What makes the one into the other. ``device``: make or adjust it."""
+    """The changes that bring the actual state to the desired state."""
 
-    device: bool = False
+    device: bool = False  # create or adjust the device
     routes: tuple[str, ...] = ()
     peers: Mapping[bytes, Peer] = {}
     removed: tuple[bytes, ...] = ()
@@ -107,12 +106,12 @@ class Steps(msgspec.Struct, frozen=True):
 
 
 def prefix(address: bytes) -> bytes:
-    """Return the prefix that an address of the tunnel is in, packed with zeros."""
+    """Return the packed prefix of a tunnel address, padded with zeros."""
     return address[:-_ID_BYTES] + bytes(_ID_BYTES)
 
 
 def address(cluster: str, host: HostId) -> bytes:
-    """Return a host's address in the tunnel, packed. ``cluster``: names.cluster_mark."""
+    """Return a host's packed tunnel address. ``cluster`` comes from names.cluster_mark."""
     return SITE + bytes.fromhex(cluster) + host[:_ID_BYTES]
 
 
@@ -124,12 +123,15 @@ def wanted(
     hosts: Mapping[HostId, HostFacts],
     called: Container[HostId] = (),
 ) -> Tunnel | None:
-    """Return what there should be here; None while this host's own record is not known, and so no network programmed.
-    ``key``, ``port``: this host's own. ``cluster``: names.cluster_mark.
+    """Return the desired tunnel, or None until this host's own record is known.
 
-    All ``hosts`` are peers, so that the first packet of one that comes to a network finds its key known. ``called``:
-    where this host is behind NAT, those that share an encrypted network with it. They do not reach it unless it speaks
-    first, and goes on doing so."""
+    No network is programmed before then either. ``key`` and ``port`` are this host's, and ``cluster`` comes
+    from names.cluster_mark.
+
+    All ``hosts`` become peers, so a host's key is already known when it sends its first packet on a network.
+    If this host is behind NAT, ``called`` holds the hosts that share an encrypted network with it. They get
+    keepalives, because they can reach this host only if it sends first and keeps sending.
+    """
     mine = hosts.get(me)
     if mine is None:
         return None
@@ -151,8 +153,11 @@ def wanted(
 
 
 def steps(want: Tunnel, seen: Seen, told: Tunnel | None, *, deletions: bool) -> Steps:
-    """Work out what must be done. ``told``: what this daemon wanted last. A peer that it did not want then is removed
-    only with ``deletions``: a daemon whose state was lost cuts nobody off."""
+    """Compute the changes needed to turn ``seen`` into ``want``.
+
+    ``told`` is this daemon's previous desired state. An unwanted peer that was not in it is removed only if
+    ``deletions`` is true, so a daemon that has lost its state does not disconnect any host.
+    """
     known = told.peers if told is not None else {}
     return Steps(
         device=seen.device != want.device,
@@ -173,7 +178,10 @@ def _differs(peer: Peer, seen: SeenPeer | None) -> bool:
 
 
 def unanswered(want: Tunnel, seen: Seen) -> frozenset[bytes]:
-    """Return the keys of peers that this host, behind NAT, has called in vain. Both ends have to be shut for that."""
+    """Return the keys of peers that do not answer the keepalives that this host sends from behind NAT.
+
+    That happens only if both ends block incoming packets.
+    """
     found = seen.peers.items()
     return frozenset(
         key
@@ -183,7 +191,7 @@ def unanswered(want: Tunnel, seen: Seen) -> frozenset[bytes]:
 
 
 def findings(want: Tunnel, seen: Seen) -> Iterator[Finding]:
-    """Yield what is missing or different, as ``meshctl diff`` shows it."""
+    """Yield the missing or different parts of the tunnel, for ``meshctl diff``."""
     todo, device = steps(want, seen, None, deletions=False), f"dev {want.name}"
     if todo.device:
         yield Finding("link", device, "not in the kernel" if seen.device is None else "is set otherwise")

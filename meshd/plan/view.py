@@ -1,7 +1,9 @@
-"""What desired kernel state depends on, as one value.
+"""View: all the inputs from which the desired kernel state is computed.
 
-Who is alive is left out: a dead daemon is not a dead host, and a false verdict must not cost a packet. Only hosts that
-have been failed for days count (plan/aged.py)."""
+Liveness is deliberately left out. Containers keep running when their daemon dies, and wrongly declaring a
+host failed must not drop any packets. The only exception is for hosts that have been failed for days
+(plan/aged.py).
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
@@ -15,47 +17,48 @@ V = TypeVar("V")
 
 
 class View(msgspec.Struct, frozen=True):
-    """The mappings may be live ones: they are read, never kept or changed.
-
-    ``cluster``: names.cluster_mark. ``networks``: the cluster's and this host's own. ``endpoints``: all hosts';
-    ``attachments``: this host's. ``aged``: hosts failed for so long that their rows go. ``vxlan_port``,
-    ``gossip_port``: UDP (gossip: and TCP). ``source``: the live view that a narrow one is a part of. ``bridges``:
-    operators', by id. ``open_forward``: our accepts may go into other firewalls' forward chains. ``coming``:
-    endpoints of this host that are wanted before their records are written; copies have them among the rest. ``kept``:
-    networks without a record on which containers run."""
+    """The inputs of a plan. The mappings may be live, so readers must neither keep nor modify them."""
 
     me: HostId
-    cluster: str
-    networks: Mapping[NetworkId, Network]
-    endpoints: Mapping[EndpointId, Endpoint]
+    cluster: str  # from names.cluster_mark
+    networks: Mapping[NetworkId, Network]  # cluster-wide and host-local networks
+    endpoints: Mapping[EndpointId, Endpoint]  # of all hosts
     hosts: Mapping[HostId, HostFacts]
-    attachments: Mapping[EndpointId, Attachment]
-    vxlan_port: int
-    gossip_port: int
+    attachments: Mapping[EndpointId, Attachment]  # of this host only
+    vxlan_port: int  # UDP
+    gossip_port: int  # UDP and TCP
+    # Hosts that have been failed for so long that their entries are deleted.
     aged: frozenset[HostId] = frozenset()
-    source: "View | None" = None
-    open_forward: bool = True
-    bridges: Mapping[bytes, Bridge] = {}
+    source: "View | None" = None  # for a view made by ``narrow``: the live view that it was taken from
+    open_forward: bool = True  # meshd may add accept rules to other firewalls' forward chains
+    bridges: Mapping[bytes, Bridge] = {}  # LAN bridges, by id
+    # Local endpoints to program before their records are written. Copies of the view merge them into
+    # ``endpoints`` and ``attachments``.
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
-    kept: frozenset[NetworkId] = frozenset()
+    kept: frozenset[NetworkId] = frozenset()  # networks that have running containers but no record
     bridge_netfilter: bool = False  # the kernel has br_netfilter
 
     def frozen(self) -> "View":
-        """Return a view with copies of the mappings, for another thread: 2 ms for 100,000 endpoints. ``copy`` of a
-        dict cannot be interrupted by other threads as an iteration can, and is 7 times faster than ``dict()`` once
-        anything was deleted."""
+        """Return a view with copies of the mappings, for use on another thread.
+
+        This takes 2 ms for 100,000 endpoints. Unlike iteration, ``dict.copy`` cannot be interrupted by other
+        threads, and it is 7 times faster than ``dict()`` once any key has been deleted.
+        """
         return self._copy(_copy(self.endpoints), _copy(self.attachments), self.coming, None)
 
     def narrow(self, endpoints: Iterable[EndpointId]) -> "View":
-        """Return a copy with these endpoints and attachments alone, which costs the same however many there are.
-        ``whole`` gives the rest."""
+        """Return a copy that has only the given endpoints and their attachments.
+
+        The cost does not depend on the total number of endpoints. Call ``whole`` on the copy to get the
+        others.
+        """
         some = set(endpoints)
         found = {id_: self.endpoints[id_] for id_ in some if id_ in self.endpoints}
         plugged = {id_: self.attachments[id_] for id_ in some if id_ in self.attachments}
         return self._copy(found, plugged, some & self.coming.keys(), self)
 
     def whole(self) -> "View":
-        """Return a copy of everything as it is now, also on another thread."""
+        """Return a complete view. For a narrow view, this copies the current state. Safe on any thread."""
         return self if self.source is None else self.source.frozen()
 
     def _copy(

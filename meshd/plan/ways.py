@@ -1,18 +1,24 @@
-"""How each address of a container gets a way out of its own. What comes to a published port is answered from that address;
-by the container's default route, which is one network's, the answer would leave by another, which drops it as forged.
-Decides tables and rules of policy routing. Must not know whether a container needs them: one with a single way out does
-not, and only who sees its namespace can tell (cli/meshctl/namespaces/plumb.py, kernel/devices/inside.py).
+"""Source routing for containers that are on several networks.
 
-In this order, right before the main table and behind whatever rules the container has itself:
+A container answers a connection to a published port from the address that received it. But its default route
+belongs to only one network, so the reply might leave through a different network, which would drop it as
+forged. This module computes the policy routing tables and rules that prevent this.
 
-1. Who answers as a server by this address answers the way the question came, also somebody on a network that the
-   container is on by another interface. With two interfaces on one network, each address reaches that network's subnets
-   through its own interface; the main table would always choose the first.
-2. Everything else takes the main table's routes first, but for default routes.
-3. What has this address leaves by its network. A UDP server that names no source, as most do, is known by its port.
+It does not decide whether a container needs them. A container with a single uplink does not, and only code
+that can see its namespace knows that (cli/meshctl/namespaces/plumb.py, kernel/devices/inside.py).
+
+The rules come after the container's own rules and just before the main table, in this order:
+
+1. A server's replies leave through the interface that has their source address, even if the client is on a
+   network to which the container has another interface. With two interfaces on one network, each address
+   reaches that network's subnets through its own interface; the main table would always choose the first.
+2. All other packets try the main table first, ignoring its default routes.
+3. Packets from the endpoint's address leave through its network. Most UDP servers set no source address, so
+   their replies are matched by source port.
 
 Ahead of these, DNS queries for the host's resolvers leave through the endpoint, so that the name server sees
-them whichever network has the default route. A socket that already has another source address is not affected.
+them whichever network has the default route. A socket that already has another source address is not
+affected.
 """
 
 import ipaddress
@@ -28,20 +34,28 @@ from meshd.plan.publish import readable
 from meshd.state.networks.lan import LAN_DRIVERS
 
 QUERIES, SERVERS, SPECIFIC, OWN = 32762, 32763, 32764, 32765
-"""Priorities. The main table's rule has 32766; what is added later without one goes before all that there are."""
+"""Rule priorities. The main table's rule has 32766. A rule added later without a priority precedes them all.
+"""
 
 MAIN = 254
 TABLES = 0x6D000000
-"""Our tables are numbered from here, one for each name of an interface: the next that has the name takes it over. Nothing
-enters the namespace at a detach, so the rules stay until then, and lead to a table that the kernel has emptied."""
+"""The first of meshd's table numbers.
+
+There is one table per interface name, which the next interface of that name reuses. A detach does not enter
+the namespace, so the rules remain until then, pointing to a table that the kernel has emptied.
+"""
 
 SERVER_PORTS = (1, 32767)
-"""Below those that the kernel gives to who asks (ip_local_port_range)."""
+"""The ports below the kernel's ephemeral range (ip_local_port_range)."""
 
 
 class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A rule of policy routing (ip-rule(8)). ``source``: an address, "" for any; ``protocol``: IP's number, 0 for any;
-    ``ports``: first and last source port. ``specific``: default routes do not count."""
+    """A policy routing rule (ip-rule(8)).
+
+    ``source`` is the source address to match, or "" for any. ``protocol`` is the IP protocol number, or 0 for
+    any. ``ports`` holds the first and last source port. If ``specific`` is true, the table's default routes
+    are ignored.
+    """
 
     priority: int
     table: int
@@ -53,8 +67,11 @@ class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Way(msgspec.Struct, frozen=True):
-    """The way out of one address by the interface ``ifname``: ``table`` has ``prefixes``, which the interface reaches
-    itself, and a default route by ``gateway``, None where the interface itself is the way. ``version``: IP's."""
+    """The routing table and rules that send one address's packets through the interface ``ifname``.
+
+    ``version`` is the IP version. The table numbered ``table`` has direct routes to ``prefixes``, and a
+    default route through ``gateway``. Without a gateway, the default route points to the interface itself.
+    """
 
     version: int
     ifname: str
@@ -62,11 +79,11 @@ class Way(msgspec.Struct, frozen=True):
     prefixes: list[str]
     gateway: str | None
     rules: list[Rule]
-    query_rules: list[Rule] = []  # apart from ``rules``, where an earlier meshctl would ignore ``resolver``
+    query_rules: list[Rule] = []  # separate from ``rules`` because an older meshctl ignores ``resolver``
 
 
 def leads_out(network: Network) -> bool:
-    """Tell whether a network gives its endpoints a default route."""
+    """Return whether a network gives its endpoints a default route."""
     return not network.internal and network.options.get("default-route") != "no"
 
 
@@ -78,10 +95,11 @@ def ways(
     *,
     shared: bool = False,
 ) -> Iterator[Way]:
-    """Yield a way for each family that the network leads out of: ``gateways``, each with its family.
+    """Yield a Way for each address family in which the network has a default route.
 
-    ``resolvers``: the addresses whose DNS queries this host redirects to its name server.
-    ``shared``: the container has another interface on the same network. Then there is a way even without a gateway.
+    ``gateways`` holds pairs of IP version and gateway. ``resolvers`` are the addresses whose DNS queries this
+    host redirects to its name server. ``shared`` means that the container has another interface on the same
+    network, in which case a Way is yielded even without a default route.
     """
     table = TABLES + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
     udp = sorted(

@@ -1,1 +1,1 @@
-"""What must be done so that the kernel becomes what is desired."""
+"""Computes the operations that bring the kernel to the desired state."""

@@ -1,4 +1,4 @@
-"""How a device differs from what is wanted, and whether the kernel can adjust it or it must be made anew."""
+"""Compares a device with its desired state, and decides whether to adjust or recreate it."""
 
 import msgspec
 
@@ -11,7 +11,7 @@ FIELDS = (
     "netfilter", "accept_local",
 )  # fmt: skip
 _OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter", "accept_local")
-"""Not compared where nothing is wanted: None, off or 0."""
+"""Fields that are not compared if their desired value is None, False or 0."""
 
 
 def differing(want: Link, have: Link) -> list[str]:
@@ -26,13 +26,16 @@ def differing(want: Link, have: Link) -> list[str]:
 
 
 def differences(want: Link, have: Link) -> str:
-    """Say how a device differs, "" where it does not."""
+    """Describe how a device differs from its desired state, or return "" if it does not."""
     return _told(want, have, differing(want, have))
 
 
 def why_remake(want: Link, have: Link) -> str:
-    """Say what the kernel cannot change on an existing device, "" where it can adjust it. That is its kind; of a
-    vxlan device the VNI, port and address family; of the host's own macvlan the parent and mode."""
+    """Describe the differences that require recreating a device, or return "" if it can be adjusted.
+
+    The kernel cannot change a device's kind, a VXLAN device's VNI, port or address family, or the parent and
+    mode of the host's own macvlan.
+    """
     fixed = ["kind", "parent", "mode"] if want.parent else ["kind"]
     told = _told(want, have, [field for field in differing(want, have) if field in fixed])
     if told or want.vxlan is None or have.vxlan is None:
@@ -44,12 +47,12 @@ def why_remake(want: Link, have: Link) -> str:
 
 
 def is_not(found: str, desired: str) -> str:
-    """Say that something is otherwise than it should be."""
+    """Describe a value that differs from the desired one."""
     return f"is {found}, should be {desired}"
 
 
 def _told(want: msgspec.Struct, have: msgspec.Struct, fields: list[str]) -> str:
-    """Say how these fields differ; of a struct within, only what differs in it."""
+    """Describe how ``fields`` differ. For a nested struct, only its differing fields are listed."""
     told = []
     for field in fields:
         desired, found = getattr(want, field), getattr(have, field)

@@ -1,8 +1,11 @@
-"""What must be done so that the kernel holds what is desired, and in which order.
+"""Compares the desired and actual kernel state, and returns the ops to apply, in order.
 
-The firewall comes before the devices that it guards, a row after what it points to, and neighbours last: ARP is answered
-only once the frame has somewhere to go. Deletions follow in reverse order, so a port is guarded for as long as it is there.
-Also decides what the kernel drops by itself with a device. Must not know why something is desired, nor carry anything out.
+The firewall comes before the devices that it protects, and an FDB entry after the device that it points to.
+Neighbour entries come last, so that ARP is answered only once frames can be delivered. Deletions follow in
+reverse order, so a port is filtered for as long as it exists.
+
+This module also knows which objects the kernel deletes along with a device. It does not know why an object is
+desired, and it applies nothing.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,19 +20,24 @@ from meshd.plan.changes.rowevents import made_anew
 from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTarget, Kernel, made_by_attach
 
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
-"""A bridge before what is put on it."""
+"""The order of creation: a bridge comes before its ports."""
 
-MANY_ROWS = 10_000  # of the FDB; for fewer, an op for each row costs only milliseconds
+MANY_ROWS = 10_000  # FDB entries; below this, one op per entry costs only milliseconds in total
 
 
 def diff(
     desired: Kernel, actual: Kernel, *, deletions: bool, gone: Kernel | None = None, in_bulk: bool = False
 ) -> list[Op]:
-    """Return what makes ``actual`` into ``desired``. Equal kernels give nothing.
+    """Return the ops that turn ``actual`` into ``desired``. The list is empty if they are equal.
 
-    ``deletions`` False: only what is in ``gone`` is deleted: what a record of this host explained until it was
-    removed. A missing veth is not made (objects.Link), and its rows wait for it. ``in_bulk``: MANY_ROWS, of which
-    ``actual`` has none, are one op, which shares its tables with ``desired``."""
+    If ``deletions`` is false, only objects in ``gone`` are deleted. Those belonged to a record of this host
+    that has since been removed.
+
+    A missing veth is not created (see objects.Link), and its entries are postponed until it exists.
+
+    With ``in_bulk``, if at least MANY_ROWS entries are desired and ``actual`` has none, they become a single
+    op that shares its dicts with ``desired``.
+    """
     renamed = renames(desired, actual)
     if renamed:
         actual = msgspec.structs.replace(actual)
@@ -50,8 +58,10 @@ def diff(
 
 
 def _without_lan_bridges(actual: Kernel, gone: Kernel | None) -> Kernel:
-    """Leave out operators' bridges, which may carry the host's own addresses. Only their removal here (``gone``)
-    deletes them."""
+    """Return ``actual`` without LAN bridges, which may carry the host's own addresses.
+
+    Such a bridge is deleted only if it was explicitly removed on this host (``gone``).
+    """
     kept = {
         name
         for name, link in actual.links.items()
@@ -64,8 +74,10 @@ def _without_lan_bridges(actual: Kernel, gone: Kernel | None) -> Kernel:
 
 
 def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
-    """Return devices that have another name now (-> the right one), known by mark and kind. To make them anew
-    would lose what is on them."""
+    """Find devices that have been renamed, by alias and kind. Returns current name -> correct name.
+
+    Recreating them instead would lose their addresses and entries.
+    """
     absent = {
         (link.alias, link.kind): name for name, link in desired.links.items() if name not in actual.links
     }
@@ -79,11 +91,11 @@ def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
 
 
 class _Loss:
-    """Which rows the kernel drops by itself when the devices are put right, and which cannot be written."""
+    """Predicts which entries the kernel drops when devices are repaired, and which cannot be written."""
 
     def __init__(self, desired: Kernel, actual: Kernel) -> None:
         self.remade: set[str] = set()
-        self.moved: set[str] = set()  # leaves its bridge, and its rows there
+        self.moved: set[str] = set()  # devices that leave their bridge, and so lose their FDB entries in it
         self.renumbered: set[str] = set()  # a new MAC flushes the device's neighbours (neigh_changeaddr)
         self.absent: set[str] = set()
         for name, want in desired.links.items():
@@ -140,7 +152,7 @@ def _links(desired: Kernel, actual: Kernel) -> Iterator[Op]:
 
 
 def _on_devices(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
-    """Add addresses, then the routes from them."""
+    """Add addresses, and then the routes that use them as their source."""
     for kind, put in ((kinds.ADDR, ops.PutAddr), (kinds.ROUTE, ops.PutRoute)):
         there = kind.of(actual)
         for key in sorted(kind.of(desired)):
@@ -179,8 +191,11 @@ def _rows(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
 
 
 def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:
-    """Have rows name their host's address instead of an earlier version's nexthop. The kernel cannot change one
-    into the other, so each row is deleted first; meanwhile its frames follow the row for everybody."""
+    """Migrate FDB entries from an earlier version's nexthops to plain VTEP addresses.
+
+    The kernel cannot convert one form into the other, so each entry is deleted first. In the meantime, its
+    frames follow a flood entry.
+    """
     ways: dict[FdbKey, list[FdbKey]] = {}
     for key, target in rows.items():
         ways.setdefault(FdbKey(key.dev, BROADCAST, "self", target.dst or b""), []).append(key)
@@ -195,7 +210,7 @@ def _off_nexthops(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator
 
 
 def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> Iterator[Op]:
-    """Delete what is in ``doomed`` and not desired. A device takes its rows with it: those are not named."""
+    """Delete the objects in ``doomed`` that are not desired. Those on a deleted device need no op."""
     links = [link for name, link in doomed.links.items() if name not in desired.links]
     going = {link.name for link in links}
     leaving = going | {link.name for link in actual.links.values() if link.master in going}
@@ -226,7 +241,7 @@ def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _Loss) -> 
 def _nexthop_deletions(
     desired: Kernel, actual: Kernel, doomed: Kernel, deleted: Mapping[FdbKey, None], going: set[str]
 ) -> Iterator[Op]:
-    """Delete earlier versions' nexthops once no row that stays names any: the kernel would drop it with them."""
+    """Delete earlier versions' nexthops, unless an entry still uses one and would be dropped with it."""
     if not doomed.nexthops or any(target.nhid is not None for target in desired.fdb.values()):
         return
     left = (key for key, target in actual.fdb.items() if target.nhid is not None and key not in desired.fdb)

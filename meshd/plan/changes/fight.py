@@ -1,9 +1,11 @@
-"""Which objects another program changes again and again, and for how long they are left alone.
+"""Detects objects that another program keeps changing, and backs off from repairing them.
 
-A repair counts if it concerns the object itself, not if only its device went. After FIGHT_REPAIRS_PER_MIN repairs the
-object is left alone for a while.
+After FIGHT_REPAIRS_PER_MIN repairs, an object is left alone for a while. A repair does not count if it was
+needed only because the object's device changed or disappeared.
 
-Our nftables tables are reported but always put back: without them containers are unguarded and reach nobody outside."""
+meshd's nftables tables are reported but always restored. Without them, containers are unfiltered and have no
+external access.
+"""
 
 from collections.abc import Sequence
 
@@ -13,33 +15,32 @@ from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.ops import DelElement, Op, PutElement, PutLink, RemakeLink, SetFirewall
 from meshd.plan.objects import Kernel
 
-FIGHT_REPAIRS_PER_MIN = 5  # of one object: more is another program that wants it otherwise
-FIGHT_OBJECTS_MAX = 1024  # objects counted in one comparison, since somebody may flush 100,000 rows
-FIGHT_WINDOW_S = 60.0  # for that count; a fight ends after as long without a repair
-FIGHT_BACKOFF_S = 60.0  # a fought-over object is left alone for this long, doubling to FIGHT_BACKOFF_MAX_S
-FIGHT_BACKOFF_MAX_S = 900.0  # a program that loops costs us one write in a quarter of an hour
+FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
+FIGHT_OBJECTS_MAX = 1024  # the most objects counted per comparison, since a flush can hit 100,000 entries
+FIGHT_WINDOW_S = 60.0  # the window for counting repairs; a fight also ends after this long without one
+FIGHT_BACKOFF_S = 60.0  # the first pause in repairs; it doubles up to FIGHT_BACKOFF_MAX_S
+FIGHT_BACKOFF_MAX_S = 900.0  # a persistent program then costs one write every 15 minutes
 
-_DOUBLINGS_MAX = 32  # a float overflows at 1,024, and a fight may have more rounds
+_DOUBLINGS_MAX = 32  # limits the exponent, because 2.0 ** 1024 overflows
 _GUARDS = (SetFirewall, PutElement, DelElement)
 
 
 class Fight(msgspec.Struct):
-    """``until``: left alone until then (monotonic seconds). ``rounds``: how often it was left alone, 0 where it
-    never is."""
+    """The back-off state of an object that another program keeps changing."""
 
-    until: float
-    rounds: int
+    until: float  # the object is not repaired before this time, in monotonic seconds
+    rounds: int  # how many times meshd has backed off; 0 for objects that are always repaired
 
 
 class Fights:
-    """The objects of one host. ``going``: those fought over now."""
+    """Counts the repairs of each kernel object on this host."""
 
     def __init__(self) -> None:
         self._times: dict[Named, tuple[float, ...]] = {}
-        self.going: dict[Named, Fight] = {}
+        self.going: dict[Named, Fight] = {}  # the objects that are currently being fought over
 
     def note(self, repairs: Sequence[Op], found: Kernel, now: float) -> None:
-        """Count repairs that are about to be made at ``now``; ``found``: the kernel before them."""
+        """Count repairs that are about to be applied. ``found`` is the kernel's state before them."""
         self._forget(now)
         objects = dict.fromkeys(op.named for op in _in_themselves(repairs, found))  # some take two ops
         guards = {op.named for op in repairs if isinstance(op, _GUARDS)}
@@ -52,8 +53,11 @@ class Fights:
                 self._give_in(named, rounds, now)
 
     def held(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
-        """Return those of ``todo`` that have to wait, and for how many seconds: ops on objects fought over, and on
-        devices that are missing for that."""
+        """Return the ops in ``todo`` that must wait, with the remaining seconds for each.
+
+        These are the ops on objects in back-off, and the ops that depend on a device which is missing because
+        of a back-off.
+        """
         left = {named: fight.until - now for named, fight in self.going.items() if fight.until > now}
         if not left:
             return {}
@@ -78,7 +82,7 @@ class Fights:
         self.going[named] = Fight(now + wait, rounds)
 
     def _forget(self, now: float) -> None:
-        """Drop what is past. A window without a repair ends a fight."""
+        """Drop repairs older than the window, and end fights that have had no repair for a whole window."""
         self.going = {
             named: fight for named, fight in self.going.items() if now - fight.until < FIGHT_WINDOW_S
         }
@@ -91,7 +95,7 @@ class Fights:
 
 
 def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
-    """Leave out repairs that are needed only because the device was."""
+    """Filter out the repairs that are needed only because their device is being repaired."""
     again = {
         op.link.name
         for op in repairs
@@ -109,5 +113,8 @@ def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
 
 
 def _bearer(op: Op) -> str:
-    """Return the device that an op's object goes with, or "". The firewall's elements only name theirs."""
+    """Return the device whose deletion would also delete the op's object, or "".
+
+    Firewall elements have none: they refer to a device only by name.
+    """
     return "" if isinstance(op, (PutElement, DelElement)) else op.device

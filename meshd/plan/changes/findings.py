@@ -1,4 +1,4 @@
-"""How the kernel differs from what is desired, for people: what ``meshctl diff`` shows."""
+"""Describes how the kernel differs from the desired state, for ``meshctl diff``."""
 
 from collections.abc import Iterator, Mapping
 
@@ -24,9 +24,11 @@ _ABSENT = object()
 def findings(
     desired: Kernel, dump: Dump, refused: Mapping[Named, str] | None = None, table: str = names.MARK
 ) -> dict[str, list[Finding]]:
-    """List what is ``missing`` (absent or different), ``stale`` (ours and not desired) and ``foreign``.
-    ``dump`` is used up: what is desired is taken out, so that what is left is stale. ``refused``: why an op failed, by
-    ``Op.named``. ``table``: names.table."""
+    """List the objects that are ``missing`` (absent or different), ``stale`` (unwanted) or ``foreign``.
+
+    This consumes ``dump``: desired objects are removed from it, so the remainder is stale. ``refused`` holds
+    the errors of failed ops, by ``Op.named``. ``table`` comes from names.table.
+    """
     actual, refused = msgspec.structs.replace(dump.ours), refused or {}
     renamed = renames(desired, actual)
     if renamed:
@@ -64,7 +66,7 @@ def _missing(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
 
 
 def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
-    """Take the desired objects of a kind out of ``actual``; yield those that are absent or have another value."""
+    """Remove the desired objects of one kind from ``actual``, and yield those that are absent or differ."""
     take = kind.of(actual).pop
     for key, value in kind.of(desired).items():
         have = take(key, _ABSENT)

@@ -1,11 +1,12 @@
-"""What is wanted, and what the kernel is believed to hold. Both are updated with every change, so a change needs no
-dump.
+"""Caches the desired kernel state and the believed actual state, so that a change needs no dump.
 
-Decides what a change requires, what may be deleted at once, and what counts as a repair. Must not know time, threads or
-how ops are carried out: the reconciler reports their outcome.
+The cache decides which ops a change requires, which objects may be deleted immediately, and which ops count
+as repairs. It has no clock or threads and applies nothing: the reconciler reports the outcome of the ops.
 
-Deleted at once is only what a record of this host explained, if this daemon saw that record. So an empty state after a
-restart deletes nothing. All else waits for ``deletions``."""
+An object is deleted immediately only if it belonged to a record of this host that this daemon has seen. So a
+restart with empty state deletes nothing. All other unwanted objects are kept until the caller passes
+``deletions=True``.
+"""
 
 import itertools
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -27,30 +28,30 @@ from meshd.plan.part import Part, add_local, add_remote, has_rival, remote_rows,
 from meshd.plan.view import View
 from meshd.state.networks.lan import is_routed
 
-LARGE_ENDPOINTS = 20_000  # the kernel lists the rows of fewer in a fifth of a second
+LARGE_ENDPOINTS = 20_000  # below this, the kernel dumps the entries within 0.2 s
 
 
 class KernelCache:
-    """``have``: what the kernel is believed to hold. ``failed``: what it refused since the last comparison.
-    ``vanished``: local endpoints without their device, and since when (monotonic seconds); ``orphans``: those of
-    them whose parent is gone, and why. ``withheld``: something unwanted may not be deleted yet. ``fights``: what
-    another program changes again and again."""
+    """The desired and the believed state of this host's kernel."""
 
     def __init__(self) -> None:
-        self.have = objects.Kernel()
-        self.failed: dict[ops.Op, KernelError] = {}
+        self.have = objects.Kernel()  # the objects that the kernel is believed to have
+        self.failed: dict[ops.Op, KernelError] = {}  # ops that were refused since the last comparison
+        # Local endpoints whose device is missing, and since when (monotonic seconds).
         self.vanished: dict[EndpointId, float] = {}
+        # Vanished endpoints whose parent is gone, with an explanation.
         self.orphans: dict[EndpointId, str] = {}
-        self.withheld = False
-        self.fights = Fights()
-        self._unwanted = objects.Kernel()  # is there, as far as is known
+        self.withheld = False  # some unwanted objects may not be deleted yet
+        self.fights = Fights()  # objects that another program keeps changing
+        self._unwanted = objects.Kernel()  # objects that are believed to exist but are not desired
         self._want: dict[NetworkId, Part] = {}
-        self._omitting: dict[NetworkId, int] = {}  # how many endpoints have findings instead of rows
-        self._gone = objects.Kernel()
-        self._of_port: dict[str, set[objects.FdbKey]] = {}  # of ``have``: rows on endpoints' devices
+        # Per network, how many endpoints have a finding instead of entries.
+        self._omitting: dict[NetworkId, int] = {}
+        self._gone = objects.Kernel()  # objects that may be deleted immediately
+        self._of_port: dict[str, set[objects.FdbKey]] = {}  # the FDB entries in ``have``, by endpoint device
         self._plugged: dict[EndpointId, Attachment] = {}
         self._members: Elements = {}
-        self._text = ""  # what the firewall's tables should have been set from
+        self._text = ""  # the desired text of the firewall's tables
         self._hosts: dict[HostId, HostFacts] = {}
 
     def compare(
@@ -62,9 +63,12 @@ class KernelCache:
         deletions: bool,
         devices: Mapping[int, str] | None = None,
     ) -> tuple[list[ops.Op], list[ops.Op]]:
-        """Compare a dump with what is wanted. ``found``: ours; ``devices``: all, see objects.Dump. Returns all
-        ops, and those of them that repair what somebody else changed. What failed before is tried again, except
-        objects that are fought over."""
+        """Compare a dump with the desired state.
+
+        ``found`` holds meshd's objects and ``devices`` all devices (see objects.Dump). Returns all ops, and
+        the subset that repairs changes made by other programs. Ops that failed earlier are retried, except on
+        objects that are being fought over.
+        """
         parts = desired.desired_parts(view)
         known = self._want.keys() | {id_ for id_, part in parts.items() if _is_here(part)}
         for network_id in known:
@@ -86,7 +90,7 @@ class KernelCache:
         self.failed = {op: _fought_over(wait) for op, wait in held.items()}
         todo = [op for op in todo if op not in held]
         repairs: list[ops.Op] = []
-        if todo and before != objects.Kernel():  # at the start nothing is known to have been right
+        if todo and before != objects.Kernel():  # at start-up, no op counts as a repair
             whole.forward_chains = desired.forward_chains(view, whole.firewall, before.forward_chains)
             owed = set(diff(whole, before, deletions=True))
             repairs = [op for op in todo if op not in owed and not _adapts(op, before)]
@@ -97,22 +101,29 @@ class KernelCache:
         return todo, repairs
 
     def unrecorded(self) -> list[str]:
-        """Return containers' devices of which this daemon has never seen a record."""
+        """Return the container devices for which this daemon has never seen a record."""
         links = self._unwanted.links.items()
         return [name for name, link in links if objects.made_by_attach(link) and name not in self._gone.links]
 
     def _share_rows(self, whole: objects.Kernel) -> None:
-        """Where the kernel has just the wanted rows, keep them once: 30 MB at 100,000 endpoints. Only if no op is about a row."""
+        """Share the dicts of entries between ``have`` and the desired state if they are equal.
+
+        This saves 30 MB at 100,000 endpoints. Call it only if no pending op concerns an FDB or neighbour
+        entry.
+        """
         have, read = self.have, objects.Kernel()
-        if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):  # a lost port's row has no op
+        if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):  # a missing port's entry has no op
             read.fdb, have.fdb = have.fdb, whole.fdb
         if not self._unwanted.neigh:
             read.neigh, have.neigh = have.neigh, whole.neigh
         kernels.let_go(read)
 
     def touched(self, rows: Mapping[RowKey, Told], now: float) -> tuple[list[ops.Op], bool]:
-        """Take in events about rows that somebody else changed. Returns the ops that repair them, and whether
-        these suffice; else a comparison is due. Report what was carried out to ``repaired``."""
+        """Process events about FDB and neighbour entries that another program has changed.
+
+        Returns the ops that repair the entries, and whether those ops are enough. If not, a full comparison
+        is needed. Pass the ops that were applied to ``repaired``.
+        """
         todo: dict[ops.Op, None] = {}
         clear = True
         for key, told in rows.items():
@@ -122,7 +133,7 @@ class KernelCache:
                 if have is not None:
                     self.done([rowevents.delete_of(key)], ())
             elif op is None:
-                clear = clear and told.says is None  # without our mark it is foreign, and stays
+                clear = clear and told.says is None  # an entry without meshd's mark is foreign, and is kept
             elif told.says == op.value:
                 self.done([op], ())
             elif op == have:
@@ -134,11 +145,11 @@ class KernelCache:
         return [op for op in todo if op not in held], clear
 
     def repaired(self, repairs: Sequence[ops.Op], now: float) -> None:
-        """Count repairs of ``touched``."""
+        """Count the repairs that ``touched`` returned."""
         self.fights.note(repairs, self.have, now)
 
     def _as_ours(self, key: RowKey, told: Told) -> tuple[RowKey, Told]:
-        """Turn a bridge's row that leads a MAC of ours elsewhere into our row, changed."""
+        """Treat an event that moves an endpoint's MAC to another port as a change of meshd's entry."""
         moved = None if told.gone else rowevents.moved_from(self._want.values(), key, told.bridge)
         return (key, told) if moved is None else (moved, Told(bridge=told.bridge))
 
@@ -150,10 +161,13 @@ class KernelCache:
         *,
         deletions: bool,
     ) -> list[ops.Op]:
-        """Return the ops that changes require, except those that the kernel refused since the last comparison.
-        ``networks``: any part of these may have changed; ``endpoints``: those that changed, by network.
+        """Return the ops that changed records require, except ops refused since the last comparison.
 
-        Remote endpoints cost only their own rows: ``view`` may be narrow, and the firewall is not looked at."""
+        Anything in ``networks`` may have changed. ``endpoints`` holds the changed endpoints, by network.
+
+        A change of remote endpoints touches only their own entries: ``view`` may be narrow, and the firewall
+        is not examined.
+        """
         wanted, touched, whole = objects.Kernel(), objects.Kernel(), set(networks)
         for network_id, some in endpoints.items():
             for id_ in some & view.attachments.keys():
@@ -180,7 +194,7 @@ class KernelCache:
             if not elements.device(element) and any(
                 element in part.kernel.elements for part in self._want.values()
             ):
-                del actual.elements[element]  # two networks said the same of it
+                del actual.elements[element]  # another network still needs the same element
         if whole or new_hosts:
             self._firewall(view, wanted, actual)
         unwanted = kernels.beyond(actual, wanted)
@@ -191,7 +205,10 @@ class KernelCache:
         return [op for op in todo if op not in self.failed] if self.failed else todo
 
     def _firewall(self, view: View, wanted: objects.Kernel, actual: objects.Kernel) -> None:
-        """Fill in the firewall's text and the elements of no network. Tables that are made anew get all elements."""
+        """Add the firewall's text and its network-independent elements to ``wanted`` and ``actual``.
+
+        If the tables must be recreated, all elements are added.
+        """
         self._text = wanted.firewall = desired.firewall_text(view, self._want)
         actual.firewall = self.have.firewall
         wanted.forward_chains = desired.forward_chains(view, wanted.firewall, self.have.forward_chains)
@@ -210,7 +227,7 @@ class KernelCache:
                     actual.elements[element] = self.have.elements[element]
 
     def done(self, todo: Iterable[ops.Op], refused: Iterable[tuple[ops.Op, KernelError]]) -> None:
-        """Take in what became of ops, in their order."""
+        """Update the cache with the outcome of ops, in the order in which they were applied."""
         failures, gone = dict(refused), set[str]()
         for kind, alike in itertools.groupby(ops.singly(todo) if failures else todo, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
@@ -225,11 +242,11 @@ class KernelCache:
                 else:
                     self.failed[op] = error
                     if isinstance(op, ops.PutLink) and objects.made_by_attach(op.link):
-                        self.have.links.pop(op.link.name, None)  # it was presumed
+                        self.have.links.pop(op.link.name, None)  # ``_presume`` was wrong
         self._deleted(gone)
 
     def _written(self, kind: type, written: Iterable[Any]) -> None:
-        """Take in neighbours, or FDB rows."""
+        """Record neighbour or FDB entries that have been written."""
         fdb, neigh = self.have.fdb, self.have.neigh
         for op in written:
             if kind is ops.PutNeigh:
@@ -262,8 +279,11 @@ class KernelCache:
             self._unwanted.firewall, self._unwanted.elements = "", {}
 
     def _deleted(self, gone: Set[str]) -> None:
-        """Note that devices are gone, and what was on them. Endpoints' come and go one by one, so theirs need no
-        walk over all rows."""
+        """Remove deleted devices, and all objects on them, from the cache.
+
+        Endpoints' devices are deleted often and one at a time, so they are handled without scanning all
+        entries.
+        """
         for name in gone:
             link = self.have.links.get(name)
             if link is not None and link.kind not in objects.ATTACHED_KINDS:
@@ -276,7 +296,8 @@ class KernelCache:
             for name in gone
             if name in self.have.links and not objects.made_by_attach(self.have.links[name])
         }
-        for kernel in (self.have, self._unwanted) if hosts else ():  # a container's device has neither
+        # A container's device has no addresses or routes here.
+        for kernel in (self.have, self._unwanted) if hosts else ():
             kernel.addrs = {addr: None for addr in kernel.addrs if addr.dev not in hosts}
             kernel.routes = {route: None for route in kernel.routes if route.dev not in hosts}
         for name in gone:
@@ -287,12 +308,14 @@ class KernelCache:
             self._of_port.pop(name, None)
 
     def networks(self) -> set[NetworkId]:
-        """Return the networks of which anything is wanted."""
+        """Return the networks that have desired state on this host."""
         return set(self._want)
 
     def large_vxlans(self) -> set[str]:
-        """Return the large VXLAN devices where meshd itself has left only rows of remote endpoints, each with its row in
-        the bridge."""
+        """Return the large VXLAN devices on which meshd has written only remote endpoints' FDB entries.
+
+        Each of those entries has a matching entry in the bridge.
+        """
         if self.failed or self._unwanted.fdb:
             return set()
         parts = self._want.values()
@@ -301,8 +324,11 @@ class KernelCache:
     def inspect(
         self, view: View, parts: Mapping[NetworkId, Part], dump: objects.Dump
     ) -> dict[str, list[objects.Finding]]:
-        """Compare a fresh dump with what is wanted, for people (findings.py). ``parts``: desired_parts(view),
-        which is used up. Nothing is taken from this cache, which may be wrong."""
+        """Compare a fresh dump with the desired state, for ``meshctl diff`` (findings.py).
+
+        ``parts`` is the result of desired_parts(view), and is consumed. The cached state is not used for the
+        comparison, because it may be wrong.
+        """
         for part in parts.values():
             if part.unknown:
                 _leave(part, dump.ours, view.cluster)
@@ -330,7 +356,7 @@ class KernelCache:
         return {"missing": missing, "stale": kernels.size(self._unwanted)}
 
     def _note_omitted(self, networks: Iterable[NetworkId]) -> None:
-        """Count again how many endpoints of these networks have no rows."""
+        """Recount the endpoints without entries in these networks."""
         for network_id in networks:
             part = self._want.get(network_id)
             if part is not None and part.omitted:
@@ -346,20 +372,21 @@ class KernelCache:
         wanted: objects.Kernel,
         touched: objects.Kernel,
     ) -> bool:
-        """Work out the rows of these endpoints alone. False where the whole network has to be worked out;
-        ``wanted`` is then unchanged."""
+        """Recompute the kernel objects of only these endpoints.
+
+        Returns False, leaving ``wanted`` unchanged, if the whole network must be recomputed.
+        """
         part, rows = self._want.get(network_id), objects.Kernel()
         if part is None and not any(_is_local(view, id_) for id_ in endpoints):
-            return True  # not programmed here, and a remote endpoint changes nothing about that
+            return True  # the network is not programmed here, and remote endpoints do not change that
         if part is None or part.unknown or not part.local:
             return False
         if network_id not in view.networks or view.me not in view.hosts:
             return False
         if is_routed(view.networks[network_id]):
             return False  # each remote endpoint has routes
-        if (
-            view.networks[network_id].driver in objects.CONTAINER_DEVICE_KINDS
-        ):  # remote endpoints are on the LAN: no row leads there
+        # Remote endpoints are on the LAN and need no entries.
+        if view.networks[network_id].driver in objects.CONTAINER_DEVICE_KINDS:
             return not any(id_ in part.local or _is_local(view, id_) for id_ in endpoints)
         local: dict[EndpointId, Endpoint | None] = {}
         for id_ in endpoints:
@@ -388,8 +415,11 @@ class KernelCache:
         wanted: objects.Kernel,
         touched: objects.Kernel,
     ) -> bool:
-        """Work out what local endpoints that came, changed or went (None) need, and the network's devices where
-        these depend on them. False where more may change."""
+        """Recompute the objects of local endpoints that were added, changed or removed (None).
+
+        The network's own devices are also recomputed if they depend on these endpoints. Returns False if the
+        change may affect more than that.
+        """
         if self.have.firewall != self._text or part.local.keys() <= {
             e for e in endpoints if endpoints[e] is None
         }:
@@ -402,7 +432,7 @@ class KernelCache:
                 remove_local(part, id_)
             if endpoint is not None:
                 if has_rival(part, id_, endpoint):
-                    return False  # one that came with it
+                    return False  # it conflicts with another endpoint of the same change
                 add_local(part, id_, endpoint)
                 kernels.join(after, desired.add_end(part, view, id_, endpoint, network))
         now, host = (bool(part.own), bool(part.publishing)), names.host(part.id)
@@ -424,14 +454,16 @@ class KernelCache:
         return True
 
     def _attached(self, network_id: NetworkId, id_: EndpointId, attachment: Attachment) -> bool:
-        """Assume a local endpoint's device to be there, and retry now what the kernel refused of its network. Tell
-        whether there was any."""
+        """Assume that a local endpoint's device exists, and allow its network's failed ops to be retried.
+
+        Returns whether there were any such ops.
+        """
         self.vanished.pop(id_, None)
         self.orphans.pop(id_, None)
         link = attachment.host_if
         if self._plugged.get(id_) is not attachment and attachment.netns_cookie != HOST_NETNS:
             self._plugged[id_] = attachment
-            self._deleted({link} & self.have.links.keys())  # another of that name, which this one replaced
+            self._deleted({link} & self.have.links.keys())  # this device replaced one with the same name
         concerned = {link, names.vxlan(network_id), names.bridge(network_id)}
         again = [op for op in self.failed if op.device in concerned or isinstance(op, ops.SetFirewall)]
         for op in again:
@@ -439,7 +471,7 @@ class KernelCache:
         return bool(again)
 
     def _detached(self, attachment: Attachment) -> None:
-        """Forget what the kernel refused of a local endpoint that went."""
+        """Forget the failed ops of a local endpoint that was detached."""
         for op in [op for op in self.failed if op.device == attachment.host_if]:
             del self.failed[op]
 
@@ -459,7 +491,7 @@ class KernelCache:
         self._presume(view, part.kernel)
 
     def _presume(self, view: View, share: objects.Kernel) -> None:
-        """Assume local endpoints' devices to be there: attach makes them before it records the endpoint."""
+        """Assume that local endpoints' devices exist, since an attach creates them before the record."""
         missing = {view.attachments[id_].host_if for id_ in self.vanished if id_ in view.attachments}
         for name, link in share.links.items():
             presumed = objects.made_by_attach(link) and name not in self.have.links and name not in missing
@@ -468,13 +500,13 @@ class KernelCache:
                 self.have.links[name] = unset if link.kind == "veth" else link
 
     def _replace(self, view: View, network_id: NetworkId, part: Part, found: objects.Kernel) -> None:
-        """Replace a network's part, and note what may be deleted at once."""
+        """Replace a network's part, and note which objects may now be deleted immediately."""
         if part.unknown:
             _leave(part, found, view.cluster)
         before = self._want.pop(network_id, Part(network_id))
         if _is_here(part):
             self._want[network_id] = part
-        if not (before.unknown and network_id in view.networks):  # else attachments may still be to come
+        if not (before.unknown and network_id in view.networks):  # otherwise attachments may yet arrive
             kernels.join(self._gone, _locally_gone(before.kernel, part.kernel))
         kernels.subtract(self._gone, part.kernel)
         kernels.let_go(before.kernel)
@@ -491,13 +523,16 @@ class KernelCache:
 
 
 def _is_here(part: Part) -> bool:
-    """Tell whether a network has devices on this host, or findings in their place."""
+    """Return whether a network has devices on this host, or findings instead of them."""
     return bool(part.kernel.links or part.omitted)
 
 
 def _leave(part: Part, found: objects.Kernel, mark: str) -> None:
-    """Keep what the kernel holds for a network of which too little is known. If its elements went with the tables,
-    its endpoints get theirs and the network is closed."""
+    """Make ``part`` preserve the existing kernel objects of a network about which too little is known.
+
+    If the network's firewall elements were lost with the tables, its endpoints' elements are restored and the
+    network is isolated like an internal one.
+    """
     guards, part.kernel = part.kernel.elements, kernels.of_network(found, mark, part.id)
     guards |= firewall.closed_elements(part.kernel.links.values())
     if part.kernel.elements:
@@ -506,7 +541,7 @@ def _leave(part: Part, found: objects.Kernel, mark: str) -> None:
 
 
 def _adapts(op: ops.Op, before: objects.Kernel) -> bool:
-    """Tell whether an op only follows another firewall, and repairs nothing."""
+    """Return whether an op adapts to a change in another firewall, and so does not count as a repair."""
     return isinstance(op, ops.DelForwardAccepts) or (
         isinstance(op, ops.PutForwardAccepts)
         and not (op.key in before.forward_chains and before.forward_chains[op.key].accepts)
@@ -533,8 +568,11 @@ def _by_port(kernel: objects.Kernel) -> dict[str, set[objects.FdbKey]]:
 
 
 def _locally_gone(before: objects.Kernel, after: objects.Kernel) -> objects.Kernel:
-    """Return what of ``before`` only this host's own records explained: all of a network that is no longer here,
-    else local endpoints' devices and rows."""
+    """Return the objects that ``after`` no longer has and that depended only on this host's own records.
+
+    If the network has left this host, that is all of ``before``. Otherwise it is the devices, entries, routes
+    and elements of local endpoints.
+    """
     if not after.links:
         return msgspec.structs.replace(before, forward_chains={}, firewall="")
     gone = kernels.beyond(msgspec.structs.replace(before, fdb={}, neigh={}), after)

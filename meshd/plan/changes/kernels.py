@@ -1,4 +1,4 @@
-"""Arithmetic on Kernel values: union, overlap, what one op does. Decides nothing about what is wanted."""
+"""Set operations on Kernel values, and the effect of an op on one."""
 
 from collections.abc import Iterable, Mapping, Set
 from operator import attrgetter
@@ -34,13 +34,13 @@ def _kernel(tables: Iterable[dict[Any, Any]], firewall: str = "") -> Kernel:
 
 
 def join(into: Kernel, more: Kernel) -> None:
-    """Add ``more`` to ``into``, which is changed. The firewall's text is left as it is."""
+    """Add the objects of ``more`` to ``into``, in place. The firewall's text is not changed."""
     for table, added in zip(_tables(into), _tables(more), strict=True):
         table.update(added)
 
 
 def overlap(kernel: Kernel, chosen: Kernel) -> Kernel:
-    """Return what of ``kernel`` has a key in ``chosen``, the firewall's text included."""
+    """Return the objects of ``kernel`` whose keys are in ``chosen``. This includes the firewall's text."""
     tables = zip(_tables(kernel), _tables(chosen), strict=True)
     return _kernel(
         ({key: table[key] for key in keys if key in table} if table else {} for table, keys in tables),
@@ -49,14 +49,14 @@ def overlap(kernel: Kernel, chosen: Kernel) -> Kernel:
 
 
 def subtract(from_: Kernel, keys: Kernel) -> None:
-    """Take everything that has a key in ``keys`` out of ``from_``, which is changed."""
+    """Remove the objects whose keys are in ``keys`` from ``from_``, in place."""
     for table, gone in zip(_tables(from_), _tables(keys), strict=True):
         for key in table.keys() & gone.keys():
             del table[key]
 
 
 def beyond(kernel: Kernel, wanted: Kernel) -> Kernel:
-    """Return what ``kernel`` has and ``wanted`` has not."""
+    """Return the objects of ``kernel`` that are not in ``wanted``."""
     tables = zip(_tables(kernel), _tables(wanted), strict=True)
     more = _kernel(
         ({key: value for key, value in table.items() if key not in keys} for table, keys in tables),
@@ -71,13 +71,13 @@ def beyond(kernel: Kernel, wanted: Kernel) -> Kernel:
 
 
 def size(kernel: Kernel) -> int:
-    """Count objects. Of others' chains those count that have accepts of ours."""
+    """Count the objects. Another program's chain counts only if it has meshd's accept rules."""
     without = sum(not state.accepts for state in kernel.forward_chains.values())
     return sum(map(len, _tables(kernel))) - without + bool(kernel.firewall)
 
 
 def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
-    """Return the devices whose alias names the network, all that is on them, and the elements about their ports' addresses."""
+    """Return a network's devices, the objects on them, and the elements for its ports' addresses."""
     found = Kernel()
     found.links = {
         name: link
@@ -95,7 +95,7 @@ def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
 
 
 def carry_out(kernel: Kernel, op: Op) -> None:
-    """Do to ``kernel`` what the op does to the real one."""
+    """Apply an op to a Kernel value, with the same effect that it has on the real kernel."""
     match op:
         case RenameLink():
             rename(kernel, {op.old: op.new})
@@ -117,7 +117,7 @@ def carry_out(kernel: Kernel, op: Op) -> None:
 
 
 def rename(kernel: Kernel, devices: Mapping[str, str]) -> None:
-    """Call devices otherwise (old name -> new), with all that is on them. ``kernel`` is changed."""
+    """Rename devices in place, and update the objects on them. ``devices`` maps old names to new ones."""
     new = msgspec.structs.replace
     kernel.links = {
         devices.get(name, name): new(
@@ -132,14 +132,20 @@ def rename(kernel: Kernel, devices: Mapping[str, str]) -> None:
 
 
 def let_go(kernel: Kernel) -> None:
-    """Empty what is not needed any more, row by row: to free 300,000 rows at once stops all threads for 0.1 s."""
+    """Empty a Kernel that is no longer needed, one entry at a time.
+
+    Freeing 300,000 entries at once would stop all threads for 0.1 s.
+    """
     for rows in (kernel.fdb, kernel.neigh):
         while rows:
             rows.popitem()
 
 
 def drop_devices(kernel: Kernel, gone: Set[str]) -> None:
-    """Take devices out, with all that is on them; with a bridge also the rows of its ports. Walks over all rows."""
+    """Remove devices and the objects on them, including the FDB entries of a removed bridge's ports.
+
+    This scans all entries.
+    """
     ports = {port for port, link in kernel.links.items() if link.master in gone}
     for name in gone:
         kernel.links.pop(name, None)

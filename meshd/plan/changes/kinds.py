@@ -1,7 +1,8 @@
-"""The kinds of kernel objects. Of each: where a Kernel keeps it, what people call it, and which device it is on.
+"""The kinds of kernel objects: where a Kernel stores each, how it is displayed, and which device it is on.
 
-A new kind begins here. It also needs its ops (ops.py), its place in the order (diff.py) and its messages
-(kernel/rows/messages.py). Names are the words of ip(8), bridge(8) and nft(8)."""
+To add a kind, start here. It also needs ops (ops.py), a place in the order (diff.py) and netlink messages
+(kernel/rows/messages.py). Display names follow ip(8), bridge(8) and nft(8).
+"""
 
 from collections.abc import Callable
 from operator import attrgetter
@@ -13,24 +14,23 @@ from meshd.plan.names import BRIDGE, MARK
 from meshd.plan.objects import FdbKey, FdbTarget, ForwardChain, Kernel, Route
 
 Named = tuple[str, str]
-"""``object`` and ``what`` of a Finding. The same for an object and for every op on it."""
+"""The fields ``object`` and ``what`` of a Finding. An object and all ops on it have the same name."""
 
 NFT = "nft"
 FOUGHT_OVER = "another program undoes it again and again, so it is left alone for now"
 
 
 class Kind(NamedTuple):
-    """``table``: the field of Kernel. ``word``, ``text``: the two halves of an object's name. ``device``: the
-    device that a key is on, or "". ``says``: an object's value in words."""
+    """One kind of kernel object."""
 
-    table: str
-    word: str
-    text: Callable[[Any], str]
-    device: Callable[[Any], str] = attrgetter("dev")
-    says: Callable[[Any, Any], str] = lambda _key, _value: ""
+    table: str  # the field of Kernel that holds these objects
+    word: str  # the first half of an object's name
+    text: Callable[[Any], str]  # returns the second half, given the key
+    device: Callable[[Any], str] = attrgetter("dev")  # returns the device that a key is on, or ""
+    says: Callable[[Any, Any], str] = lambda _key, _value: ""  # describes an object's value
 
     def named(self, key: object) -> Named:
-        """Name the object with that key."""
+        """Return the name of the object with this key."""
         return self.word, self.text(key)
 
     def of(self, kernel: Kernel) -> dict[Any, Any]:
@@ -85,25 +85,31 @@ ELEMENT = Kind("elements", NFT, _element, elements.device, elements.text)
 FORWARD_CHAIN = Kind("forward_chains", NFT, lambda key: f"accepts for our bridges in chain {key}", _nowhere)
 
 ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
-"""What the kernel drops with the device."""
+"""The kinds that the kernel deletes along with their device."""
 
 FIREWALL = TABLES.named("")
 
 
 def opened_by_hand(value: ForwardChain) -> str:
-    """Say how our accepts get into a chain that meshd reads and does not write, iptables-legacy's; "" for others."""
+    """Return instructions for opening an iptables-legacy chain, which meshd reads but does not write.
+
+    Returns "" for other chains.
+    """
     if not value.family.endswith("-legacy"):
         return ""
     rules = (f"{value.family} -I {value.chain} {way} {BRIDGE}+ -j ACCEPT" for way in ("-i", "-o"))
-    return f"that chain drops what is forwarded for our networks, and meshd does not write such tables; run: {'; '.join(rules)}"
+    return (
+        "that chain drops what is forwarded for our networks, and meshd does not write such "
+        f"tables; run: {'; '.join(rules)}"
+    )
 
 
 def in_table(named: Named, table: str) -> Named:
-    """Name it in the tables called ``table``: names are kept as if the tables had their usual name."""
+    """Substitute the actual table name into ``named``. Stored names always use the default table name."""
     word, what = named
     return word, what.replace(f" {MARK}", f" {table}") if word == NFT else what
 
 
 def text(named: Named, table: str = MARK) -> str:
-    """Say it as one phrase: ``fdb 02:.. dev mv01234567 self``. ``table``: names.table."""
+    """Format a name as one phrase: ``fdb 02:.. dev mv01234567 self``. For ``table``, see names.table."""
     return " ".join(in_table(named, table))

@@ -1,6 +1,7 @@
-"""What can be done to the kernel, as values: plan/changes/diff.py orders them, kernel/apply.py carries them out.
+"""Operations on the kernel, as values. plan/changes/diff.py orders them, and kernel/apply.py applies them.
 
-Every Put creates or replaces (NLM_F_CREATE|NLM_F_REPLACE): doing it twice is doing it once (moby #53663)."""
+Every Put creates or replaces its object (NLM_F_CREATE|NLM_F_REPLACE), so it is idempotent (moby #53663).
+"""
 
 from collections.abc import Iterable, Iterator
 from itertools import compress
@@ -26,18 +27,18 @@ from meshd.plan.objects import (
 
 
 class Op(msgspec.Struct, frozen=True, gc=False):
-    """``kind`` and ``key`` say which object it is about."""
+    """An operation on the kernel object that ``kind`` and ``key`` identify."""
 
     kind: ClassVar[Kind]
 
     @property
     def key(self) -> Any:
-        """Return what a Kernel files the object under."""
+        """Return the object's key in a Kernel."""
         return ""
 
     @property
     def named(self) -> Named:
-        """Name the object."""
+        """Return the object's display name."""
         return self.kind.named(self.key)
 
     @property
@@ -47,11 +48,11 @@ class Op(msgspec.Struct, frozen=True, gc=False):
 
 
 class Put(Op, frozen=True, gc=False):
-    """Create the object, or give it another ``value``."""
+    """Create the object, or replace its ``value``."""
 
     @property
     def value(self) -> Any:
-        """Return what a Kernel has under the key: None where the key says all."""
+        """Return the object's value in a Kernel, or None if the key describes it completely."""
         return None
 
 
@@ -60,7 +61,7 @@ class Delete(Op, frozen=True, gc=False):
 
 
 class PutLink(Put, frozen=True, gc=False):
-    """Make the device, or bring the existing one of that name to ``link`` field by field."""
+    """Create the device, or adjust the existing one of that name to match ``link``."""
 
     kind = kinds.LINK
     link: Link
@@ -77,13 +78,13 @@ class PutLink(Put, frozen=True, gc=False):
 
 
 class RemakeLink(PutLink, frozen=True, gc=False):
-    """Delete and make anew: a field differs that the kernel cannot change (``why``)."""
+    """Delete and recreate the device, because a field differs that the kernel cannot change (``why``)."""
 
     why: str
 
 
 class RenameLink(Op, frozen=True, gc=False):
-    """Give a device of ours its name back; all that is on it stays."""
+    """Restore the name of one of meshd's devices. The objects on it are kept."""
 
     kind = kinds.LINK
     old: str
@@ -91,7 +92,7 @@ class RenameLink(Op, frozen=True, gc=False):
 
     @property
     def key(self) -> str:
-        """Return the right name."""
+        """Return the correct name."""
         return self.new
 
 
@@ -131,14 +132,14 @@ class DelRoute(Delete, frozen=True, gc=False):
 
 
 class DelNexthop(Delete, frozen=True, gc=False):
-    """Delete an earlier version's nexthop or group of them; the kernel drops rows that use it."""
+    """Delete an earlier version's nexthop or nexthop group. The kernel drops FDB entries that use it."""
 
     kind = kinds.NEXTHOP
     key: int
 
 
 class PutFdb(Put, frozen=True, gc=False):
-    """Create or replace the FDB row."""
+    """Create or replace the FDB entry."""
 
     kind = kinds.FDB
     key: FdbKey
@@ -146,40 +147,44 @@ class PutFdb(Put, frozen=True, gc=False):
 
 
 class MoveFdb(PutFdb, frozen=True, gc=False):
-    """Replace a row of ours that leads to another host's address at once. PutFdb looks first whose the row is."""
+    """Point one of meshd's FDB entries to another VTEP. Unlike PutFdb, this skips the ownership check."""
 
 
 class DelFdb(Delete, frozen=True, gc=False):
-    """Delete the FDB row."""
+    """Delete the FDB entry."""
 
     kind = kinds.FDB
     key: FdbKey
 
 
 class PutNeigh(Put, frozen=True, gc=False):
-    """Create or replace the neighbour. ``value``: its MAC, 6 bytes."""
+    """Create or replace the neighbour entry."""
 
     kind = kinds.NEIGH
     key: NeighKey
-    value: bytes
+    value: bytes  # the 6-byte MAC
 
 
 class DelNeigh(Delete, frozen=True, gc=False):
-    """Delete the neighbour."""
+    """Delete the neighbour entry."""
 
     kind = kinds.NEIGH
     key: NeighKey
 
 
 class PutRows(Op, frozen=True, gc=False):
-    """Many PutFdb and PutNeigh in one: an op for each of 300,000 rows takes as long as the kernel does to write them.
-    It has no name and is never refused as a whole. Its rows are, as the ops of ``singly``."""
+    """Many PutFdb and PutNeigh ops in one.
+
+    Creating an op for each of 300,000 entries would take as long as the kernel needs to write them. This op
+    has no name and never fails as a whole. Failures are reported for the individual ops that ``singly``
+    yields.
+    """
 
     fdb: dict[FdbKey, FdbTarget]
     neigh: dict[NeighKey, bytes]
 
     def columns(self) -> Iterator[tuple[type[PutFdb | PutNeigh], list[Any], list[Any]]]:
-        """Yield the op, the keys and the values of FDB rows, then of neighbours. Devices' own rows come first."""
+        """Yield (op type, keys, values) for the FDB entries, ``self`` ones first, then for the neighbours."""
         own = [key.where == "self" for key in self.fdb]
         bridges = [*map(not_, own)]
         keys = [*compress(self.fdb, own), *compress(self.fdb, bridges)]
@@ -188,7 +193,7 @@ class PutRows(Op, frozen=True, gc=False):
 
 
 def singly(todo: Iterable[Op]) -> Iterator[Op]:
-    """Yield the same ops, with one for each row of a PutRows."""
+    """Yield the ops, expanding each PutRows into one op per entry."""
     for op in todo:
         if isinstance(op, PutRows):
             for put, keys, values in op.columns():
@@ -198,7 +203,7 @@ def singly(todo: Iterable[Op]) -> Iterator[Op]:
 
 
 class SetFirewall(Op, frozen=True, gc=False):
-    """Replace our tables by this text and these elements with their data in one transaction; "" deletes them."""
+    """Replace meshd's tables with this text and these elements in one transaction. "" deletes them."""
 
     kind = kinds.TABLES
     text: str
@@ -209,7 +214,7 @@ class SetFirewall(Op, frozen=True, gc=False):
 
 
 class PutElement(Put, frozen=True, gc=False):
-    """Add the element, or give it other data."""
+    """Add the element, or replace its data."""
 
     kind = kinds.ELEMENT
     key: Element
@@ -224,19 +229,19 @@ class DelElement(Delete, frozen=True, gc=False):
 
 
 class PutForwardAccepts(Put, frozen=True, gc=False):
-    """Put our accepts, once each, at the head of somebody else's chain, in place of what is there of it."""
+    """Insert meshd's accept rules at the head of another program's chain, replacing any existing copies."""
 
     kind = kinds.FORWARD_CHAIN
     key: ForwardChain
 
     @property
     def value(self) -> ForwardState:
-        """Return what the chain is like then: it is opened only where it is shut."""
+        """Return the chain's resulting state. Accept rules are added only to chains that are ``shut``."""
         return ForwardState(shut=True, accepts=FORWARD_ACCEPTS)
 
 
 class DelForwardAccepts(Delete, frozen=True, gc=False):
-    """Take our accepts out of somebody else's chain."""
+    """Remove meshd's accept rules from another program's chain."""
 
     kind = kinds.FORWARD_CHAIN
     key: ForwardChain

@@ -1,4 +1,4 @@
-"""What an event about one row means: whether the row is as wanted, and which ops repair it."""
+"""Interprets a netlink event about one FDB or neighbour entry, and chooses the ops that repair it."""
 
 from collections.abc import Iterable
 
@@ -12,29 +12,31 @@ RowKey = FdbKey | NeighKey
 
 
 class Told(msgspec.Struct, frozen=True):
-    """What the kernel said of a row. ``gone``, or ``says``: a neighbour's MAC or where an FDB row leads, None if
-    it is not like ours. ``bridge``: whose row it is, "" for a device's own."""
+    """The kernel's report about an FDB or neighbour entry."""
 
+    # A neighbour's MAC or an FDB entry's destination; None if the entry does not look like one of meshd's.
     says: FdbTarget | bytes | None = None
-    gone: bool = False
-    bridge: str = ""
+    gone: bool = False  # the entry was deleted
+    bridge: str = ""  # the bridge that has the entry; "" for a device's own entry
 
 
 def put_of(kernel: Kernel, key: RowKey) -> PutFdb | PutNeigh | None:
-    """Return what would write the row as ``kernel`` has it; None where it has none."""
+    """Return the op that writes the entry as it is in ``kernel``, or None if it is not there."""
     if isinstance(key, FdbKey):
         return PutFdb(key, kernel.fdb[key]) if key in kernel.fdb else None
     return PutNeigh(key, kernel.neigh[key]) if key in kernel.neigh else None
 
 
 def wanted(parts: Iterable[Part], key: RowKey) -> PutFdb | PutNeigh | None:
-    """Return what would write the row as a network's share has it."""
+    """Return the op that writes the entry in its desired state, or None if no network wants it."""
     return next((op for part in parts if (op := put_of(part.kernel, key)) is not None), None)
 
 
 def moved_from(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None:
-    """Return which row of ours is gone because its MAC leads to another port now. A bridge has one row for each
-    MAC and does not report the old port."""
+    """Return meshd's FDB entry that was displaced when its MAC moved to the port in ``key``, if any.
+
+    A bridge has one entry per MAC, and its event does not name the previous port.
+    """
     if not isinstance(key, FdbKey) or key.where != "master":
         return None
     for part in (each for each in parts if each.bridge == bridge):
@@ -47,18 +49,21 @@ def moved_from(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None
 
 
 def put_right(op: PutFdb | PutNeigh, told: Told) -> list[PutFdb | DelFdb | PutNeigh]:
-    """Return what makes the row as ``op`` has it, from what it is now."""
+    """Return the ops that take an entry from its reported state to the state in ``op``."""
     if isinstance(op, PutFdb) and op.key.where == "master" and not (op.value.local or told.gone):
         return made_anew(op)
     return [op]
 
 
 def made_anew(op: PutFdb) -> list[PutFdb | DelFdb | PutNeigh]:
-    """Return what writes a bridge's row as if there had been none. Written as a local row first it belongs to this
-    port and can be deleted. Written over a static row it would lack our mark in Linux before September 2024."""
+    """Return the ops that recreate a bridge's FDB entry from scratch.
+
+    Writing it as a local entry first moves it to this port, where it can be deleted. If it were simply
+    written over a static entry, it would lack meshd's mark on kernels from before September 2024.
+    """
     return [PutFdb(op.key, FdbTarget(local=True)), DelFdb(op.key), op]
 
 
 def delete_of(key: RowKey) -> DelFdb | DelNeigh:
-    """Return what deletes the row."""
+    """Return the op that deletes the entry."""
     return DelFdb(key) if isinstance(key, FdbKey) else DelNeigh(key)

@@ -1,9 +1,12 @@
-"""Which connections that the kernel tracks (conntrack) are outdated once elements of ours came or went. The kernel does
-not look up again where a tracked connection leads: packets from the same port would still go to an endpoint that is
-gone.
+"""Decides which conntrack entries are outdated after firewall elements have changed.
 
-These are connections of addresses that an endpoint here gave up, those to a published port that lead elsewhere, and
-outward ones that began while there were no tables and are therefore not masqueraded."""
+The kernel does not evaluate NAT rules again for a tracked connection. So packets from the same source port
+would keep going to an endpoint that no longer exists. The outdated connections are:
+
+* those of addresses that a local endpoint has released;
+* those to a published port that now has another destination;
+* outgoing ones that started while meshd's tables were missing, and so are not masqueraded.
+"""
 
 from collections.abc import Container, Iterable, Mapping, Set
 from typing import NamedTuple
@@ -18,41 +21,41 @@ LOOPBACK_V4 = 127
 
 
 class Tracked(NamedTuple):
-    """A connection. ``src``, ``dst``, ``dport``: as its client sees it. ``from_``, ``from_port``: who answers, for
-    a published port the endpoint. ``back``: where answers go, for a masqueraded one this host. Addresses are
-    packed, ``protocol`` is IP's number."""
+    """A conntrack entry. Addresses are packed."""
 
-    protocol: int
-    src: bytes
+    protocol: int  # the IP protocol number
+    src: bytes  # ``src``, ``dst`` and ``dport`` are as the client sees them
     dst: bytes
     dport: int
-    from_: bytes
+    from_: bytes  # the source of replies; for a published port, the endpoint
     from_port: int
-    back: bytes = b""
+    back: bytes = b""  # the destination of replies; for a masqueraded connection, this host
 
 
 class Published(NamedTuple):
-    """A published port of the host; ``address`` None: of every address of the family. ``ip``, ``port``: where it leads."""
+    """A port that is published on this host."""
 
-    address: bytes | None
+    address: bytes | None  # None for all host addresses of the family
     protocol: int
-    dport: int
-    ip: bytes
-    port: int
+    dport: int  # the port on the host
+    ip: bytes  # the endpoint's address
+    port: int  # the port in the container
 
 
 class Doubt(NamedTuple):
-    """What changed: ports that are published now, addresses that no endpoint here has any more, and addresses that
-    went without masquerading."""
+    """The changes that may have made conntrack entries outdated."""
 
-    published: tuple[Published, ...] = ()
-    given_up: frozenset[bytes] = frozenset()
-    bare: frozenset[bytes] = frozenset()
+    published: tuple[Published, ...] = ()  # newly published ports
+    given_up: frozenset[bytes] = frozenset()  # addresses that no local endpoint has any more
+    bare: frozenset[bytes] = frozenset()  # addresses whose packets may have left without masquerading
 
 
 def doubt(puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()) -> Doubt:
-    """Work out what changed elements make doubtful. ``have``: all elements now. Virtual addresses are never given
-    up: any endpoint may have them."""
+    """Return the Doubt caused by adding the elements ``puts`` and deleting the elements ``gone``.
+
+    ``have`` holds all current elements. Virtual addresses never count as released, because any endpoint may
+    have them.
+    """
     published = [
         Published(None if of.set in EVERYWHERE else key_fields(of)[0], *_ports(of), *_leads(of, value))
         for of, value in puts.items()
@@ -66,7 +69,7 @@ def doubt(puts: Mapping[Element, bytes], gone: Iterable[Element], have: Containe
 
 
 def made_anew(whole: Mapping[Element, bytes]) -> Doubt:
-    """Work out what is doubtful where there were no tables: all that went past them and should not have."""
+    """Return the Doubt after the tables were missing, when connections may have bypassed NAT."""
     routed = {key_fields(of)[0] for of in whole if of.set in ROUTED}
     return doubt(whole, ())._replace(bare=frozenset(_addresses(whole) - routed))
 
@@ -86,7 +89,7 @@ def _leads(of: Element, value: bytes) -> tuple[bytes, int]:
 
 
 def is_stale(tracked: Tracked, changed: Doubt, local: Set[bytes]) -> bool:
-    """Tell whether a connection has to be forgotten. ``local``: this host's addresses."""
+    """Return whether a conntrack entry must be deleted. ``local`` holds this host's addresses."""
     if tracked.src in changed.given_up or tracked.from_ in changed.given_up:
         return True
     if tracked.src in changed.bare and tracked.back == tracked.src:

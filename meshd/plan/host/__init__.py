@@ -1,1 +1,1 @@
-"""What the host's own devices and settings mean for the networks."""
+"""Checks of the host's own devices and settings, and how they affect the networks."""

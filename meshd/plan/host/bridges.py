@@ -1,4 +1,4 @@
-"""Operators' bridges: the device, its allowed names, and which devices may be ports."""
+"""LAN bridges, which operators create: the device, valid names, and which interfaces can be ports."""
 
 from collections.abc import Iterator, Sequence
 
@@ -11,80 +11,74 @@ from meshd.plan.objects import Link
 
 IFNAME_BYTES = 15  # IFNAMSIZ - 1
 RESERVED = ("lo", "all", "default", ".", "..")
-"""What is the kernel's: its loopback device, and folders of /proc/sys/net/ipv4/conf beside those of devices."""
+"""Names that the kernel reserves: the loopback device, and other entries in /proc/sys/net/ipv4/conf."""
 
 
 class Card(msgspec.Struct, frozen=True):
-    """A device of this host. ``missing``: there is none of that name, and all else means nothing. ``kind``: "" for
-    hardware. ``master``: the device that it is a port of. ``ports``: its own.
-    ``accept_ra``: takes router advertisements, forwarding considered."""
+    """A network interface of this host."""
 
     name: str
-    missing: bool = False
+    missing: bool = False  # no interface has this name, and the other fields are meaningless
     index: int = 0
-    kind: str = ""
+    kind: str = ""  # "" for a physical NIC
     alias: str = ""
     up: bool = False
     carrier: bool = False
     loopback: bool = False
     ethernet: bool = True
     wireless: bool = False
-    master: str = ""
+    master: str = ""  # the device of which this interface is a port
     master_kind: str = ""
     mtu: int = 0
     mac: bytes = b""
-    ports: tuple[str, ...] = ()
-    accept_ra: bool = False
+    ports: tuple[str, ...] = ()  # this interface's own ports
+    accept_ra: bool = False  # accepts router advertisements, taking the forwarding setting into account
 
 
 class DeviceConfiguration(msgspec.Struct, frozen=True):
-    """What the host has configured on a device. ``packed``: for kernel/devices/configuration.py. ``count``:
-    without what every device has. ``fits``: it moves in one batch. ``leased``: IPv4 addresses that expire.
-    ``advertised``: a router's advertisement gave it a route or address."""
+    """The host's configuration of an interface, such as its addresses and routes."""
 
-    packed: bytes = b""
-    count: int = 0
-    fits: bool = True
-    leased: tuple[str, ...] = ()
-    advertised: bool = False
+    packed: bytes = b""  # in the format of kernel/devices/configuration.py
+    count: int = 0  # the number of items, not counting those that every interface has
+    fits: bool = True  # it can be moved in one netlink batch
+    leased: tuple[str, ...] = ()  # IPv4 addresses that expire
+    advertised: bool = False  # it includes a route or address from a router advertisement
 
 
 class Move(msgspec.Struct, frozen=True):
-    """A card's way into a bridge or out of it. ``mac``: the bridge's afterwards. ``configuration``, ``before``: what
-    card and bridge had before the card joined, ``elapsed_s`` seconds ago, when its ifindex was ``index``.
-    ``others``: what other ports brought. ``restore``: put back what was lost of it."""
+    """A request to move a NIC into or out of a bridge."""
 
     card: str
     bridge: str
-    mac: bytes
-    index: int = 0
-    configuration: bytes = b""
-    before: bytes = b""
-    others: bytes = b""
-    elapsed_s: int = 0
-    restore: bool = False
+    mac: bytes  # the bridge's MAC after the move
+    index: int = 0  # the NIC's ifindex when it joined
+    configuration: bytes = b""  # the NIC's configuration before it joined
+    before: bytes = b""  # the bridge's configuration before the NIC joined
+    others: bytes = b""  # the configuration that other ports brought to the bridge
+    elapsed_s: int = 0  # seconds since the NIC joined
+    restore: bool = False  # restore any of the configuration that has been lost
 
 
 def lan_link(cluster: str, bridge_id: bytes, bridge: Bridge) -> Link:
-    """Return the device. ``cluster``: names.cluster_mark."""
+    """Return a LAN bridge's device. ``cluster`` comes from names.cluster_mark."""
     alias = names.lan_bridge_alias(cluster, bridge_id)
     return Link(bridge.name, "bridge", alias, mtu=0, mac=bridge.mac)
 
 
 def check_name(name: str) -> None:
-    """Refuse what a bridge cannot be called. Raises BadRequest."""
+    """Raise BadRequest if ``name`` is not valid for a LAN bridge."""
     odd = any(c in "/:%" or c.isspace() or not c.isprintable() for c in name)
     if odd or name in ("", *RESERVED) or len(name.encode()) > IFNAME_BYTES:
         raise BadRequest(
             f"bridge: {name[:64]!r} cannot be an interface's name",
             "1 to 15 bytes, no /, :, % or space; e.g. br0",
         )
-    if names.is_ours(name) or name.startswith(names.BRIDGE):  # rules for our bridges name them all by that
+    if names.is_ours(name) or name.startswith(names.BRIDGE):  # firewall rules match on this prefix
         raise BadRequest(f"bridge: {name!r} is named as meshd names its own devices", "choose another name")
 
 
 def _faults(card: Card, above: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield what keeps a card from being a port, and what to do about it."""
+    """Yield each reason why an interface cannot be a bridge port, with a hint."""
     name_another = "name a network card"
     if card.missing:
         yield "does not exist on this host", "see `ip link` for those it has"
@@ -110,6 +104,6 @@ def _faults(card: Card, above: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def check_port(card: Card, bridge: str, above: Sequence[str] = ()) -> None:
-    """Raise Conflict if a device cannot be a port. ``above``: the macvlans and ipvlans on it."""
+    """Raise Conflict if an interface cannot be a bridge port. ``above`` lists its macvlans and ipvlans."""
     for words, hint in _faults(card, above):
         raise Conflict(f"{card.name} cannot be a port of {bridge}: it {words}; nothing was changed", hint)

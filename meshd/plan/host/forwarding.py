@@ -1,9 +1,10 @@
-"""What an operator must know about packet forwarding on this host: that it is off where a network needs it, or that it
-costs the host its IPv6 default route. The daemon changes none of it: /proc/sys is read-only to it, and netlink cannot
-set accept_ra.
+"""Warns if IP forwarding is off although a network needs it, or if it removes the IPv6 default route.
 
-A forwarding host ignores router advertisements unless accept_ra is 2, and drops the default routes it had from them
-when forwarding is turned on (net/ipv6/addrconf.c; Documentation/networking/ip-sysctl.rst)."""
+The daemon cannot fix either problem: it sees /proc/sys read-only, and netlink cannot set accept_ra.
+
+A forwarding host ignores router advertisements unless accept_ra is 2. Turning forwarding on also deletes the
+default routes learnt from them (net/ipv6/addrconf.c; Documentation/networking/ip-sysctl.rst).
+"""
 
 from collections.abc import Iterable
 
@@ -14,27 +15,29 @@ ACCEPT_UNLESS_FORWARDING = 1
 
 
 class Device(msgspec.Struct, frozen=True):
-    """IPv6 on a device that is not ours. ``accept_ra``: see ACCEPT_UNLESS_FORWARDING. ``ra_route``: has a default
-    route from a router advertisement; ``autoconf``: has an address that expires."""
+    """The IPv6 settings of an interface that meshd did not create."""
 
     name: str
     forwarding: bool
-    accept_ra: int
-    ra_route: bool
-    autoconf: bool
+    accept_ra: int  # see ACCEPT_UNLESS_FORWARDING
+    ra_route: bool  # has a default route from a router advertisement
+    autoconf: bool  # has an address that expires
 
 
 class Forwarding(msgspec.Struct, frozen=True):
-    """What the kernel forwards: net.ipv4.conf.all, net.ipv6.conf.all, and the devices."""
+    """The kernel's forwarding settings."""
 
-    v4: bool
-    v6: bool
+    v4: bool  # from net.ipv4.conf.all
+    v6: bool  # from net.ipv6.conf.all
     devices: tuple[Device, ...] = ()
 
 
 def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[str]:
-    """Return a line for each thing to see to, with the command that does it. The names are those of networks here
-    whose endpoints are to reach the outside; they are read only where these do not."""
+    """Return one line per problem, including the command that fixes it.
+
+    ``v4_networks`` and ``v6_networks`` name the local networks that need external access. Each is iterated
+    only if forwarding is off for its family.
+    """
     lines = []
     for family, on, knob, networks in (
         ("IPv4", seen.v4, "net/ipv4/ip_forward=1", v4_networks),
@@ -44,12 +47,12 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
             first = _keeping(seen) if family == "IPv6" else []
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             lines.append(
-                f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} do not reach the "
-                f"outside; run: sysctl -w {' '.join([*first, knob])}"
+                f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} do "
+                f"not reach the outside; run: sysctl -w {' '.join([*first, knob])}"
             )
     lines += [
-        f"{device.name} ignores router advertisements since this host forwards IPv6: the default route or the addresses "
-        f"that it had from them are gone or will be; run: sysctl -w {_always(device)}"
+        f"{device.name} ignores router advertisements since this host forwards IPv6: the default "
+        f"route or the addresses that it had from them are gone or will be; run: sysctl -w {_always(device)}"
         for device in seen.devices
         if device.forwarding and _learns(device)
     ]
@@ -57,15 +60,15 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
 
 
 def _learns(device: Device) -> bool:
-    """Whether the kernel took routes from advertisements on this device, but will not once it forwards."""
+    """Return whether an interface relies on router advertisements that it ignores when forwarding is on."""
     return device.accept_ra == ACCEPT_UNLESS_FORWARDING and (device.ra_route or device.autoconf)
 
 
 def _keeping(seen: Forwarding) -> list[str]:
-    """List what is to be set before forwarding, so that no default route is lost."""
+    """Return the sysctls to set before enabling forwarding, so that no default route is lost."""
     return [_always(device) for device in seen.devices if _learns(device)]
 
 
 def _always(device: Device) -> str:
-    """Slashes, since a device's name may have dots."""
+    """Return the sysctl that sets accept_ra to 2. It uses slashes, because interface names may have dots."""
     return f"net/ipv6/conf/{device.name}/accept_ra=2"

@@ -1,8 +1,11 @@
-"""Which program looks after a network card or bridge: systemd-networkd, NetworkManager or ifupdown, read from the text
-of their files, and what an operator puts into which file.
+"""Finds the program that manages an interface, and gives the operator instructions for that program.
 
-A card that networkd or NetworkManager manages is not moved into a bridge: they would put its addresses back. They can
-make the bridge themselves, so the answer is the commands for that. ifupdown configures at boot only."""
+The manager (systemd-networkd, NetworkManager or ifupdown) is identified from the text of its files.
+
+meshd does not move a NIC into a bridge if networkd or NetworkManager manages it, because they would put its
+addresses back. Both can create the bridge themselves, so meshd prints the commands for that. ifupdown
+configures interfaces only at boot.
+"""
 
 import fnmatch
 import re
@@ -12,27 +15,27 @@ import msgspec
 
 NETWORKD, NETWORK_MANAGER, IFUPDOWN, NETPLAN = "systemd-networkd", "NetworkManager", "ifupdown", "netplan"
 KEEPS_AT_IT = (NETWORKD, NETWORK_MANAGER, NETPLAN)
-"""Those that put right what others change."""
+"""The managers that revert changes made by other programs."""
 
 
 NM_METRIC = 100
-"""NetworkManager's for Ethernet; a bridge's is 425. Of two cards one has 101."""
+"""NetworkManager's default route metric for Ethernet. A second NIC gets 101, and a bridge 425."""
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """``program``: who looks after a device; ``file``: where that is said, or "". ``dhcp``: its address is a
-    lease. ``metric``: NetworkManager's for its routes. ``watches``: only shows what others configured, and begins
-    with DHCP once the device has nothing or leaves a bridge."""
+    """The program that manages an interface."""
 
     program: str
-    file: str = ""
-    dhcp: bool = False
-    metric: int = NM_METRIC
+    file: str = ""  # the file or connection that configures the interface, if known
+    dhcp: bool = False  # the interface's address is a DHCP lease
+    metric: int = NM_METRIC  # NetworkManager's metric for the interface's routes
+    # The manager only observes a configuration made by others, but starts DHCP once the interface loses it or
+    # leaves a bridge.
     watches: bool = False
 
 
 def networkd(state: str) -> Owner | None:
-    """Read /run/systemd/netif/links/IFINDEX; None where networkd leaves the device alone."""
+    """Parse /run/systemd/netif/links/IFINDEX. Returns None if networkd does not manage the interface."""
     said = dict(line.split("=", 1) for line in state.splitlines() if "=" in line)
     file = said.get("NETWORK_FILE", "")
     if said.get("ADMIN_STATE") in ("configured", "configuring", "failed", "linger") and file:
@@ -41,12 +44,12 @@ def networkd(state: str) -> Owner | None:
 
 
 def by_networkd(file: str) -> Owner:
-    """Say who is behind a file of networkd's: netplan writes such for it."""
+    """Return the manager behind a networkd file: networkd itself, or netplan if that generated it."""
     return Owner(NETPLAN if "netplan" in file else NETWORKD, file)
 
 
 def network_manager(state: str) -> Owner | None:
-    """Read /run/NetworkManager/devices/IFINDEX; None where NetworkManager has no profile in use on the device."""
+    """Parse /run/NetworkManager/devices/IFINDEX. Returns None if the interface has no active profile."""
     said = dict(line.split("=", 1) for line in state.splitlines() if "=" in line)
     if said.get("managed") == "true" and said.get("connection-uuid"):
         metric = said.get("route-metric-default-effective", "")
@@ -57,7 +60,7 @@ def network_manager(state: str) -> Owner | None:
 
 
 def ifupdown(text: str, file: str, device: str) -> Owner | None:
-    """Read an interfaces(5) file; None where it says nothing of the device."""
+    """Parse an interfaces(5) file. Returns None if it does not configure the interface."""
     methods = [
         m[2] for m in re.finditer(r"(?m)^[ \t]*iface[ \t]+(\S+)[ \t]+\S+[ \t]+(\S+)", text) if m[1] == device
     ]
@@ -65,7 +68,7 @@ def ifupdown(text: str, file: str, device: str) -> Owner | None:
 
 
 def ifupdown_ports(text: str, bridge: str) -> bool:
-    """Tell whether an interfaces(5) file makes the bridge itself."""
+    """Return whether an interfaces(5) file creates the bridge."""
     stanza = ""
     for line in text.splitlines():
         words = line.split()
@@ -77,7 +80,7 @@ def ifupdown_ports(text: str, bridge: str) -> bool:
 
 
 def sources(text: str, folder: str, present: Iterable[str]) -> list[str]:
-    """Return which of the files ``present`` (paths) an interfaces(5) file in ``folder`` takes in."""
+    """Return the paths in ``present`` that an interfaces(5) file in ``folder`` includes."""
     found: list[str] = []
     for kind, pattern in re.findall(r"(?m)^[ \t]*(source|source-directory)[ \t]+(\S+)", text):
         whole = pattern if pattern.startswith("/") else f"{folder}/{pattern}"
@@ -88,7 +91,7 @@ def sources(text: str, folder: str, present: Iterable[str]) -> list[str]:
 
 
 def makes_bridge(netdev: str, bridge: str) -> bool:
-    """Tell whether a .netdev file of networkd makes a bridge of that name."""
+    """Return whether a networkd .netdev file creates a bridge with this name."""
     said = {
         key.strip(): value.strip() for key, _, value in (line.partition("=") for line in netdev.splitlines())
     }
@@ -96,7 +99,7 @@ def makes_bridge(netdev: str, bridge: str) -> bool:
 
 
 def told(owner: Owner, device: str) -> str:
-    """Say whose a device is."""
+    """Return a phrase that says which program manages an interface."""
     where = (
         f" ({'connection ' if owner.program == NETWORK_MANAGER else ''}{owner.file})" if owner.file else ""
     )
@@ -104,29 +107,41 @@ def told(owner: Owner, device: str) -> str:
 
 
 def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
-    """Say how a card's own manager makes the bridge: what this is, then the commands, a line each; run as root."""
+    """Return instructions for creating the bridge with the NIC's own manager.
+
+    The first line is a heading. The others are commands to run as root.
+    """
     lines = [f"have {owner.program} make the bridge in meshd's stead:", f"meshctl bridge rm {bridge}"]
     if owner.program == NETPLAN:
         return [
             *lines,
-            f"netplan set bridges.{bridge}.interfaces='[{card}]' && netplan set bridges.{bridge}.macaddress={mac}",
-            f"move addresses, dhcp4, dhcp6, routes and nameservers of {card} below bridges: {bridge}: in /etc/netplan",
+            (
+                f"netplan set bridges.{bridge}.interfaces='[{card}]' && netplan set "
+                f"bridges.{bridge}.macaddress={mac}"
+            ),
+            (
+                f"move addresses, dhcp4, dhcp6, routes and nameservers of {card} below bridges: "
+                f"{bridge}: in /etc/netplan"
+            ),
             "netplan try",
         ]
     if owner.program == NETWORK_MANAGER:
-        # without autoconnect no it is up at once, by DHCP
+        # Without "autoconnect no", the bridge would come up at once and use DHCP.
         as_is = f"bridge.stp no bridge.mac-address {mac} connection.autoconnect no"
         show = f"nmcli -e no -t -f ipv4,ipv6 connection show {owner.file} | grep -v ':$'"
         return [
             *lines,
             f"nmcli connection add type bridge con-name {bridge} ifname {bridge} {as_is}",
-            f"{show} | sed 's/metric:-1$/metric:{owner.metric}/; s/:/\\n/' | xargs -d '\\n' nmcli connection modify {bridge}",
+            (
+                f"{show} | sed 's/metric:-1$/metric:{owner.metric}/; s/:/\\n/' | xargs -d '\\n' "
+                f"nmcli connection modify {bridge}"
+            ),
             f"nmcli connection add type ethernet con-name {bridge}-{card} ifname {card} master {bridge}",
             f"nmcli connection modify {owner.file} connection.autoconnect no",
             f"nmcli connection up {bridge}-{card}",
             f"nmcli connection modify {bridge} connection.autoconnect yes",
         ]
-    # addresses, routes, DHCP: all but what it matches, and the card's own settings
+    # Copy the addresses, routes and DHCP settings: every section except [Match] and [Link].
     rest = f"awk '/^\\[/ {{ other = /^\\[(Match|Link)\\]/ }} !other' {owner.file}"
     place = _before(owner.file, f"{bridge}.network", f"{bridge}-{card}.network")
     return [
@@ -139,14 +154,14 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
 
 
 def _before(file: str, *names: str) -> str:
-    """Return the beginning of file names that networkd reads before ``file``: it takes the first that matches."""
+    """Return a path prefix that makes ``names`` sort before ``file``. networkd uses the first match."""
     other = file.rpartition("/")[2]
     first = next((digits for digits in ("10-", "00-") if all(digits + name < other for name in names)), "0-")
     return f"/etc/systemd/network/{first}"
 
 
 def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
-    """Return what adds a card to a bridge that is not meshd's, a line each."""
+    """Return instructions, one per line, for adding a NIC to a bridge that meshd does not manage."""
     if owner is None:
         return [f"ip link set {card} master {bridge} adds a port to it; or meshctl bridge create another"]
     if owner.program == NETPLAN:
@@ -156,7 +171,10 @@ def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
         return [f"{add} connection.autoconnect-priority 1", f"nmcli connection up {bridge}-{card}"]
     if owner.program == IFUPDOWN:
         return [
-            f"add {card} to bridge_ports of iface {bridge} in {owner.file}, then ifdown {bridge}; ifup {bridge}"
+            (
+                f"add {card} to bridge_ports of iface {bridge} in {owner.file}, then ifdown "
+                f"{bridge}; ifup {bridge}"
+            )
         ]
     file = f"/etc/systemd/network/00-{bridge}-{card}.network"
     return [
@@ -166,14 +184,14 @@ def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
 
 
 def take_port_out(owner: Owner | None, bridge: str, card: str) -> str:
-    """Say what takes a card out of a bridge that is not meshd's."""
+    """Return instructions for removing a NIC from a bridge that meshd does not manage."""
     if owner is None:
         return f"ip link set {card} nomaster takes it out"
     return f"take {card} out of {bridge} where {owner.program} is told to put it there"
 
 
 def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
-    """Return what keeps a manager off meshd's own bridge, and off a card that is to be its port, a line each."""
+    """Return the commands that make a manager ignore meshd's bridge and the NIC that will be its port."""
     if owner.program == NETWORK_MANAGER:
         names = [name for name in (bridge, card) if name]
         line = f"[keyfile]\\nunmanaged-devices+={';'.join(f'interface-name:{name}' for name in names)}\\n"
@@ -184,9 +202,10 @@ def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
 
 
 def at_boot(owner: Owner, bridge: str, card: str) -> str:
-    """Say how ifupdown and a port of meshd's get on."""
+    """Explain how ifupdown's configuration of a NIC interacts with meshd's bridge."""
     text = (
-        f"{owner.file} configures {card} at boot, as before, and {bridge} takes it over: do not run ifdown {card}, nor "
-        f"restart networking, which fails since its default route is on {bridge} (all stays right)"
+        f"{owner.file} configures {card} at boot, as before, and {bridge} takes it over: do not run "
+        f"ifdown {card}, nor restart networking, which fails since its default route is on {bridge} (all "
+        "stays right)"
     )
     return text + (f"; its lease is renewed on {card} and follows to {bridge}" if owner.dhcp else "")

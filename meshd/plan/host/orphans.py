@@ -1,6 +1,8 @@
-"""Which endpoints lost their device together with its network card. A macvlan or ipvlan device is deleted with its
-parent, and only who may enter the container can make another. The endpoint's record stays, since its container
-runs on."""
+"""Finds endpoints whose device was deleted together with its parent interface.
+
+The kernel deletes a macvlan or ipvlan device when its parent disappears, and only a process that can enter
+the container can create a new one. The endpoint's record is kept, because its container is still running.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -10,8 +12,11 @@ from meshd.model import Attachment, EndpointId
 def orphans(
     missing: Iterable[EndpointId], attachments: Mapping[EndpointId, Attachment], devices: Mapping[int, str]
 ) -> dict[EndpointId, str]:
-    """Return those of ``missing`` (local endpoints without a device) whose parent is gone, and why. ``devices``:
-    this host's, ifindex -> name; an ifindex is never used again."""
+    """Return the endpoints in ``missing`` whose parent is gone, each with an explanation.
+
+    ``missing`` holds local endpoints without a device. ``devices`` maps this host's ifindexes to names; an
+    ifindex is never reused.
+    """
     found = {}
     for id_ in missing:
         attachment = attachments.get(id_)

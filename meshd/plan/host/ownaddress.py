@@ -1,8 +1,11 @@
-"""Which of its addresses a host uses towards its peers. The kernel says from which address it would send (``Source``),
-so routes and policy rules are respected.
+"""Chooses the address that this host uses to talk to its peers.
 
-A host keeps its address as long as it has it, since its peers know it by that. A card that lost its address is waited
-for. A default route by another card is no substitute: it may lead the overlay into a network that must never see it."""
+The kernel is asked which source address it would use (``Source``), so routes and policy rules are respected.
+
+A host keeps using its address for as long as it has it, because its peers know it by that address. If the
+interface loses the address, meshd waits for it to get one again. It does not fall back to a default route on
+another interface, which might send overlay traffic into a network that must never see it.
+"""
 
 import ipaddress
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,24 +16,25 @@ import msgspec
 from meshd.errors import ConfigError
 
 ELSEWHERE = (ipaddress.ip_address("192.0.0.8").packed, ipaddress.ip_address("100::1").packed)
-"""Addresses that no host has (RFC 7600, RFC 6666): only a default route leads there."""
+"""Addresses that no host has (RFC 7600, RFC 6666), so only a default route matches them."""
 SEE = "see `ip address` for those it has"
 
 Source = Callable[[bytes, str], bytes | None]
-"""Gives the address that the kernel would send from to a destination, by the card named or by any (""). None where
-no route leads there, and for this host itself."""
+"""Returns the kernel's source address for a destination, through the named interface or any ("").
+
+Returns None if there is no route, or if the destination is this host.
+"""
 
 
 class Held(NamedTuple):
-    """An address of this host. ``here``: on the card that was chosen. ``lasting``: neither temporary nor
-    deprecated. ``outward``: its card leads to other hosts."""
+    """An address of this host."""
 
     ip: bytes
     prefix: int
-    card: str
-    here: bool = False
-    lasting: bool = True
-    outward: bool = True
+    card: str  # the name of its interface
+    here: bool = False  # it is on the chosen interface
+    lasting: bool = True  # it is neither temporary nor deprecated
+    outward: bool = True  # its interface leads to other hosts
 
     @property
     def network(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
@@ -39,26 +43,24 @@ class Held(NamedTuple):
 
     @property
     def loopback(self) -> bool:
-        """Whether only this host reaches it."""
+        """Whether this is a loopback address."""
         return ipaddress.ip_address(self.ip).is_loopback
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What is known before the kernel is asked. ``bind``: the operator's address or card. ``family``: 4, 6, or 0
-    for either. ``before``, ``card``: the address used so far and its card, empty where unknown. ``seeds``,
-    ``peers``: packed addresses of hosts to reach. ``waited``: the card has had its time to get an address again."""
+    """The criteria for choosing the address."""
 
-    bind: str | None = None
-    family: int = 0
-    before: bytes = b""
-    card: str = ""
-    seeds: tuple[bytes, ...] = ()
-    peers: tuple[bytes, ...] = ()
-    waited: bool = False
+    bind: str | None = None  # the address or interface that the operator configured
+    family: int = 0  # 4, 6, or 0 for either
+    before: bytes = b""  # the address used so far, if known
+    card: str = ""  # the interface of ``before``, if known
+    seeds: tuple[bytes, ...] = ()  # packed addresses of the seed hosts
+    peers: tuple[bytes, ...] = ()  # packed addresses of known peers
+    waited: bool = False  # the time allowed for the interface to regain an address has passed
 
     @property
     def address(self) -> bytes:
-        """Return ``bind`` where it is an address, else b""."""
+        """Return ``bind`` packed if it is an address, and otherwise b""."""
         try:
             return ipaddress.ip_address(self.bind or "").packed
         except ValueError:
@@ -66,7 +68,7 @@ class Wanted(msgspec.Struct, frozen=True):
 
 
 def choose(wanted: Wanted, held: Sequence[Held], source: Source) -> bytes:
-    """Return the address to be at. Raises ConfigError where there is none now, and where only the operator can know."""
+    """Return the address to use. Raises ConfigError if none is available or the operator has to choose."""
     if wanted.address:
         if all(each.ip != wanted.address for each in held):
             raise ConfigError(f"gossip.bind: no interface of this host has {wanted.bind}", SEE)
@@ -94,8 +96,11 @@ def choose(wanted: Wanted, held: Sequence[Held], source: Source) -> bytes:
 
 
 def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tuple[bytes, Held] | None:
-    """Return a peer that is in the network of another card than this host's address, and its address there. Their
-    packets take both networks."""
+    """Find a peer that is on the subnet of another interface than the one that has ``address``.
+
+    Returns the peer and this host's address on that subnet, or None. Traffic with such a peer crosses both
+    networks.
+    """
     own = [each.network for each in held if each.ip == address]
     card = next((each.card for each in held if each.ip == address), "")
     others = [(each.network, each) for each in held if each.lasting and each.outward and each.card != card]
@@ -109,8 +114,11 @@ def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tupl
 
 
 def _by_default_route(wanted: Wanted, held: Sequence[Held]) -> bytes:
-    """Return the right address for a host that an earlier version put at its default route's address although it
-    had joined by another card; else b"". Later versions record the card."""
+    """Return the correct address if an earlier version chose the wrong one, and otherwise b"".
+
+    Earlier versions used the default route's address even if the host had joined through another interface.
+    Later versions record the interface.
+    """
     if wanted.bind or wanted.card:
         return b""
     found = beside(wanted.before, held, [seed for seed in wanted.seeds if seed in wanted.peers])
@@ -118,8 +126,11 @@ def _by_default_route(wanted: Wanted, held: Sequence[Held]) -> bytes:
 
 
 def _first(wanted: Wanted, held: Sequence[Held], source: Source, kind: str) -> bytes:
-    """Choose for a host that nobody knows yet: as the seeds name it, else the way to another host, else the
-    default route's address, else the only card."""
+    """Choose the address of a host that no peer knows yet.
+
+    In order of preference: its own address in the seed list, the source address towards another host, the
+    default route's source address, or an address of its only interface.
+    """
     for seed in wanted.seeds:
         if any(each.ip == seed for each in held):
             return seed
@@ -146,8 +157,10 @@ def _on_card(others: Iterable[bytes], held: Sequence[Held], source: Source) -> b
 def _ways(
     destinations: Iterable[bytes], held: Sequence[Held], source: Source, card: str = ""
 ) -> Iterator[tuple[bytes, Held]]:
-    """Yield the destinations that a route leads to, and from which address. For a temporary address (RFC 8981) it
-    is the lasting one of its network."""
+    """Yield each destination that has a route, with the source address to use.
+
+    A temporary address (RFC 8981) is replaced by a stable one from the same subnet.
+    """
     by_ip = {each.ip: each for each in held}
     for destination in destinations:
         found = by_ip.get(source(destination, card) or b"")

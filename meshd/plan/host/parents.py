@@ -1,5 +1,4 @@
-"""Whether a device may carry a macvlan or ipvlan network's endpoints on this host, and what an operator should be
-told of it."""
+"""Checks whether an interface can be the parent of a macvlan or ipvlan network, and produces warnings."""
 
 import ipaddress
 from collections.abc import Iterator, Sequence
@@ -12,17 +11,17 @@ from meshd.state.networks.lan import is_routed, mode_of
 
 MODULES = {"macvlan": "CONFIG_MACVLAN", "ipvlan": "CONFIG_IPVLAN", "vlan": "CONFIG_VLAN_8021Q"}
 FEATURES = {"macvlan": "macvlan", "ipvlan": "ipvlan", "vlan": "802.1Q VLAN devices"}
-"""How a device kind is called towards people, and the kernel's setting that brings it."""
+"""For each device kind, the kernel option that provides it (MODULES) and its display name (FEATURES)."""
 
 
 class Parent(Card, frozen=True):
-    """A device that is to carry endpoints. ``addresses``: with prefix length, as text. ``solicits``: whether the kernel
-    can ask there who has an IPv6 address; "soon" on a card that has just come up."""
+    """An interface that is to be the parent of endpoints."""
 
     up: bool = True
     promiscuous: bool = False
-    addresses: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()  # as text, with prefix length
     stable: tuple[str, ...] = ()  # those addresses that are neither link-local nor about to expire
+    # Whether the kernel can send neighbour solicitations on it; "soon" if it has just come up.
     solicits: Literal["yes", "soon", "no"] = "yes"
 
 
@@ -49,12 +48,12 @@ class Other(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """What is to be put on the device. ``occupied``: an endpoint of the network is on it already."""
+    """A request to put an endpoint of a network on a parent."""
 
     network: Network
     parent: Parent
     others: Sequence[Other]
-    occupied: bool
+    occupied: bool  # the parent already has an endpoint of this network
 
 
 def _other_mode(asked: Asked) -> str:
@@ -66,7 +65,10 @@ def _other_mode(asked: Asked) -> str:
 
 
 def _elsewhere(asked: Asked) -> str:
-    """A device without addresses of a family says nothing about which subnets are on its LAN."""
+    """Describe a mismatch between the network's subnets and the parent's LAN, or return "".
+
+    A family is not checked if the parent has no address of that family.
+    """
     if asked.network.options.get("check-subnet") == "no" or is_routed(asked.network):
         return ""
     held = [ipaddress.ip_interface(text) for text in asked.parent.addresses]
@@ -79,7 +81,7 @@ def _elsewhere(asked: Asked) -> str:
 
 
 def faults(asked: Asked) -> Iterator[tuple[str, str]]:
-    """Yield what keeps a device from carrying the network, and what to do about it."""
+    """Yield each reason why the parent cannot carry the network, with a hint."""
     parent, mtu = asked.parent, asked.network.mtu
     if parent.missing:
         yield "does not exist on this host", "see `ip link` for those it has; --parent names one on all hosts"
@@ -105,7 +107,7 @@ def faults(asked: Asked) -> Iterator[tuple[str, str]]:
 
 
 def check(asked: Asked) -> None:
-    """Refuse a device that cannot carry the network. Raises Conflict: nothing was changed."""
+    """Raise Conflict if the parent cannot carry the network."""
     for words, hint in faults(asked):
         raise Conflict(f"parent {asked.parent.name} of network {asked.network.name} {words}", hint)
 
@@ -122,32 +124,33 @@ def mode_conflict(parent: str, mode: str, found: Upper | None) -> tuple[str, str
 
 
 def has_ipv6(network: Network) -> bool:
-    """Tell whether a network has IPv6 addresses."""
+    """Return whether a network has an IPv6 subnet."""
     return any(":" in subnet.cidr for subnet in network.subnets)
 
 
 def warnings(parent: Parent, network: Network) -> list[str]:
-    """Say what will work badly or surprise, a line each."""
+    """Return one warning for each property of the parent that may cause problems."""
     told = []
     if parent.solicits != "yes" and has_ipv6(network):
         told.append(
-            f"parent {parent.name} has no usable link-local address, so the LAN was not asked who has an IPv6 address: "
-            "two may have the same"
+            f"parent {parent.name} has no usable link-local address, so the LAN was not asked who "
+            "has an IPv6 address: two may have the same"
         )
     if parent.wireless and network.driver == "macvlan":
         told.append(
-            f"parent {parent.name} is wireless: access points drop frames from a MAC that did not associate, so "
-            "macvlan endpoints are likely not to be heard; ipvlan is"
+            f"parent {parent.name} is wireless: access points drop frames from a MAC that did not "
+            "associate, so macvlan endpoints are likely not to be heard; ipvlan is"
         )
     if parent.promiscuous:
         told.append(
-            f"parent {parent.name} is promiscuous: something on this host captures or bridges what endpoints send"
+            f"parent {parent.name} is promiscuous: something on this host captures or bridges what "
+            "endpoints send"
         )
     return told
 
 
 def missing_feature(kind: str) -> Unavailable:
-    """Say that the kernel cannot make devices of a kind."""
+    """Return the error for a device kind that the kernel does not support."""
     return Unavailable(
         f"this host's kernel has no {FEATURES[kind]} ({MODULES[kind]}); nothing was changed",
         "use a kernel that has it" + (", or -d macvlan" if kind == "ipvlan" else ""),
@@ -155,7 +158,7 @@ def missing_feature(kind: str) -> Unavailable:
 
 
 def check_carrier(carrier: Parent, network: str, wanted: str) -> None:
-    """Refuse to make the VLAN sub-interface ``wanted`` on a device. Raises Conflict: nothing was changed."""
+    """Raise Conflict if the VLAN sub-interface ``wanted`` cannot be created on ``carrier``."""
     wrong = (
         "does not exist on this host"
         if carrier.missing

@@ -24,7 +24,8 @@ def trust_bridges(*, outranked: bool = False) -> str:
 def accept_queries(chain: ForwardChain, family: str, neighbours: Collection[str]) -> str:
     """Return the command that makes an input chain accept containers' DNS queries of one family (ip or ip6).
 
-    ``neighbours``: the names of the chains in the same table, which show what program manages it."""
+    ``neighbours`` names the chains in the same table, which show which program manages it.
+    """
     if chain.table == FIREWALLD:
         return trust_bridges()
     if any(name.startswith("ufw") for name in neighbours):

@@ -1,7 +1,8 @@
-"""Predicts what another program's nftables chain does with a packet, from its rules in nft's JSON form.
+"""Predicts how another program's nftables chain treats a packet, from its rules in nft's JSON form.
 
 Jumps, gotos and verdict maps are followed. A rule with a condition that cannot be decided (a named set, a
-rate limit, an iptables extension, a field that the packet leaves open) is taken not to match."""
+rate limit, an iptables extension, a field that the packet leaves open) is taken not to match.
+"""
 
 import functools
 import ipaddress
@@ -31,13 +32,13 @@ def judge(rules_of: Callable[[str], Sequence[Rule]], chain: Mapping[str, Any], p
 
 
 def ends_all(rule: Rule) -> bool:
-    """Tell whether a rule drops or rejects every packet that reaches it."""
+    """Return whether a rule drops or rejects every packet that reaches it."""
     parts = _significant(rule)
     return len(parts) == 1 and bool({"drop", "reject"} & parts[0].keys())
 
 
 def tests_source(rule: Rule) -> bool:
-    """Tell whether a rule has a condition on the source address."""
+    """Return whether a rule has a condition on the source address."""
     return any(
         _field(part["match"]["left"]).endswith(" saddr") for part in _significant(rule) if "match" in part
     )
