@@ -1,1 +1,1 @@
-"""What the cluster agrees on: versioned items, networks, addresses. Without I/O."""
+"""The records that all hosts agree on: the store, networks and addresses. No I/O."""

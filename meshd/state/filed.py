@@ -1,4 +1,4 @@
-"""A dict whose values are found by more than their key, without a walk over all."""
+"""A dict with a secondary index, for finding values by other attributes without a scan."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Iterable, Set
@@ -9,8 +9,11 @@ V = TypeVar("V")
 
 
 class Filed(dict[K, V], ABC):
-    """A dict with an index. Change it by ``filed[key] = value``, ``del`` and ``pop`` alone. A copy of it is a
-    plain dict, made in one step (plan/view.py)."""
+    """A dict that also indexes its values by label.
+
+    Modify it only with ``filed[key] = value``, ``del`` and ``pop``; other methods bypass the index. Its
+    ``copy`` is a plain dict, made atomically (plan/view.py).
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -18,10 +21,10 @@ class Filed(dict[K, V], ABC):
 
     @abstractmethod
     def _labels(self, value: V) -> Iterable[Hashable]:
-        """Return what a value is filed under."""
+        """Return the labels under which a value is indexed."""
 
     def _under(self, label: Hashable) -> Set[K]:
-        """Return the keys of the values filed under ``label``. Not to be changed."""
+        """Return the keys of the values that have ``label``. The caller must not modify the result."""
         return self._index.get(label, {}).keys()
 
     def _list(self, key: K, value: V) -> None:

@@ -1,7 +1,9 @@
-"""Which network or host a person means, and what each network is called.
+"""Resolves the names and ids that users type for networks and hosts, and assigns display names.
 
-Two halves of a cluster may each make a network of one name. After they merge, the one with the lower id keeps the name
-on every host; the other is shown as ``name~ab12`` and may be named so."""
+During a partition, each side may create a network with the same name. After the partition heals, the network
+with the lower id keeps the name on every host. The other is displayed as ``name~ab12``, and can be referred
+to by that name.
+"""
 
 import difflib
 import string
@@ -12,18 +14,18 @@ from meshd.model import HostId, Item, Network, NetworkId
 from meshd.state.addresses.layout import QUOTED_MAX_CHARS
 from meshd.state.filed import Filed
 
-ID_PREFIX_MIN_CHARS = 4  # the shortest part of a hex id that names a network; also of ``name~ab12``
+ID_PREFIX_MIN_CHARS = 4  # the shortest accepted prefix of a hex id; also used in ``name~ab12``
 
 
 class Catalog(Filed[NetworkId, Network]):
-    """The networks there are, filed by name."""
+    """All networks, indexed by name."""
 
     def named(self, name: str) -> NetworkId | None:
-        """Return which network is shown by just that name."""
+        """Return the network that keeps this name without a suffix, if any."""
         return min(self._under(name), default=None)
 
     def shown(self, id_: NetworkId) -> str | None:
-        """Return the name that a network is shown by, see ``display_names``; None where there is none of that id."""
+        """Return a network's display name (see ``display_names``), or None if the id is unknown."""
         network = self.get(id_)
         return None if network is None else _shown(network.name, self._under(network.name))[id_]
 
@@ -32,7 +34,7 @@ class Catalog(Filed[NetworkId, Network]):
 
 
 def display_names(networks: Iterable[Item]) -> dict[NetworkId, str]:
-    """Give each live network the name it is shown by, the same on every host that knows the same networks."""
+    """Return each live network's display name. Hosts that know the same networks get the same result."""
     by_name: dict[str, list[NetworkId]] = {}
     for item in networks:
         if isinstance(item.body, Network):
@@ -41,7 +43,7 @@ def display_names(networks: Iterable[Item]) -> dict[NetworkId, str]:
 
 
 def _shown(name: str, alike: Iterable[NetworkId]) -> dict[NetworkId, str]:
-    """Return the shown names of networks that have one name."""
+    """Return the display names of networks that share one name."""
     first, *others = sorted(alike)
     shown = {first: name}
     texts = [other.hex() for other in others]
@@ -54,8 +56,10 @@ def _shown(name: str, alike: Iterable[NetworkId]) -> dict[NetworkId, str]:
 
 
 def resolve(name_or_id: str, networks: Iterable[Item]) -> Item:
-    """Find a network by its shown name, its id, or the beginning of its id (ID_PREFIX_MIN_CHARS or more hex
-    digits). Raises NotFound with similar names, and Conflict where several ids begin so."""
+    """Find a network by display name, id, or id prefix of at least ID_PREFIX_MIN_CHARS hex digits.
+
+    Raises NotFound, suggesting similar names, or Conflict if the prefix is ambiguous.
+    """
     items = {item.id: item for item in networks if isinstance(item.body, Network)}
     shown = display_names(items.values())
     for key, name in shown.items():
@@ -73,7 +77,7 @@ def resolve(name_or_id: str, networks: Iterable[Item]) -> Item:
 
 
 def hosts_meant(name_or_id: str, names: Mapping[HostId, str]) -> set[HostId]:
-    """Find hosts by name, which several may share, or id; else by the beginning of the id, as lists show it."""
+    """Find hosts by name or id, or failing that by id prefix. Several hosts may share a name."""
     exact = {host for host, name in names.items() if name_or_id in (name, host.hex())}
     return exact or set(_beginning(name_or_id, names))
 

@@ -1,4 +1,4 @@
-"""Endpoints by name and address, so that a look-up costs the same among 100,000 as among ten."""
+"""Indexes endpoints by name and address, so that a lookup costs the same among 100,000 as among ten."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -6,21 +6,21 @@ from collections.abc import Iterable, Iterator
 from meshd.model import Endpoint, EndpointId, NetworkId
 
 Ids = EndpointId | tuple[EndpointId, ...]
-"""One id, or several: nearly all names have one endpoint, and a tuple a name would take 5 MB at 100,000."""
+"""One id, or a tuple of several. Most names have one endpoint, and 100,000 tuples would take 5 MB."""
 
 _Index = dict[NetworkId, dict[str | bytes, Ids]]
 
 
 class Names:
-    """The names and aliases of endpoints, network by network, and who has an address. Case does not matter."""
+    """Each network's endpoints by name, alias and address. Names are case-insensitive."""
 
     def __init__(self) -> None:
         self._named: _Index = {}
         self._at: _Index = {}
-        self._parents: Counter[tuple[NetworkId, str]] = Counter()  # how many names end in each
+        self._parents: Counter[tuple[NetworkId, str]] = Counter()  # how many names are under each domain
 
     def put(self, id_: EndpointId, before: Endpoint | None, after: Endpoint | None) -> None:
-        """Take in that an endpoint came, changed or went."""
+        """Update the index for an endpoint that was added, changed or removed."""
         if before is not None:
             for name in names_of(before):
                 _take(self._named, before.network, name, id_)
@@ -35,15 +35,15 @@ class Names:
                 _add(self._at, after.network, ip, id_)
 
     def named(self, network: NetworkId, name: str) -> tuple[EndpointId, ...]:
-        """Return who has a name, which is in small letters, on a network."""
+        """Return the endpoints on a network that have this name, which must be in lower case."""
         return _ids(self._named.get(network, {}).get(name))
 
     def at(self, network: NetworkId, ip: bytes) -> tuple[EndpointId, ...]:
-        """Return who has an address on a network; one, but for what two halves of a cluster gave out."""
+        """Return the endpoints on a network that have this address. Only a partition can cause several."""
         return _ids(self._at.get(network, {}).get(ip))
 
     def is_parent(self, network: NetworkId, name: str) -> bool:
-        """Tell whether a longer name on a network ends in ``name``, as a.b ends in b."""
+        """Return whether a name on the network is a subdomain of ``name``, as a.b is of b."""
         return (network, name) in self._parents
 
     def _count_parents(self, network: NetworkId, name: str, change: int) -> None:
@@ -60,9 +60,9 @@ def parents_of(name: str) -> Iterator[str]:
 
 
 def names_of(endpoint: Endpoint) -> Iterable[str]:
-    """Return an endpoint's name and aliases in small letters, each once."""
+    """Return an endpoint's name and aliases in lower case, without duplicates."""
     if not endpoint.aliases and endpoint.name.islower():
-        return (endpoint.name,)  # nearly all, and lower() copies
+        return (endpoint.name,)  # the common case; lower() would copy the string
     return dict.fromkeys(name.lower() for name in (endpoint.name, *endpoint.aliases))
 
 

@@ -1,5 +1,7 @@
-"""Finds networks whose packets are too large for the underlay or for a path to another host, and says so for
-people. A network's MTU stays what its record says. How a path is measured: node/pathmtu.py."""
+"""Finds and describes networks whose packets are too large for the underlay or for the path to a host.
+
+A network's MTU is never adjusted: it stays as its record specifies. node/pathmtu.py measures the paths.
+"""
 
 from collections.abc import Callable, Collection, Mapping
 
@@ -11,13 +13,12 @@ from meshd.state.networks.encrypted import is_encrypted, overlay_needs, overlay_
 
 
 class Mismatch(msgspec.Struct, frozen=True):
-    """``hosts``: names, this host first. ``carried``, ``needed``: bytes of an IP packet of the underlay; of
-    ``differ`` the smallest and the largest underlay."""
+    """An MTU problem. Sizes are those of underlay IP packets, in bytes."""
 
-    kind: str
-    hosts: tuple[str, ...]
-    carried: int
-    needed: int
+    kind: str  # "narrow": a path's MTU is too small. "differ": the hosts' underlay MTUs differ
+    hosts: tuple[str, ...]  # host names, this host first
+    carried: int  # the path MTU; for "differ", the smallest underlay MTU
+    needed: int  # the size that the network needs; for "differ", the largest underlay MTU
     text: str
 
 
@@ -29,8 +30,10 @@ def mismatches(
     paths: Mapping[HostId, int],
     name_of: Callable[[HostId], str],
 ) -> list[Mismatch]:
-    """List what is wrong between this host and others that are alive, in a lasting order. ``paths``: bytes that
-    the path to a host carries, where measured."""
+    """List the MTU problems between this host and other live hosts, in a stable order.
+
+    ``paths`` holds the path MTU to each host for which it has been measured.
+    """
     mine = hosts.get(me)
     if mine is None:
         return []
@@ -52,9 +55,9 @@ def mismatches(
             room = carried - overlay_overhead(carried, mine.vtep, encrypted=encrypted)
             fitting = f"--mtu {room}" + (" and without IPv6" if v6 and room < MTU_MIN_V6 else "")
             text = (
-                f"the path from {here} to {there} carries {carried} bytes, but network {name} needs {needed} "
-                f"(mtu {mtu} and {needed - mtu} for {takers}): larger packets are lost; widen the path, or make the network "
-                f"anew with {fitting}"
+                f"the path from {here} to {there} carries {carried} bytes, but network {name} needs "
+                f"{needed} (mtu {mtu} and {needed - mtu} for {takers}): larger packets are lost; widen the "
+                f"path, or make the network anew with {fitting}"
             )
             found.append(Mismatch("narrow", (here, there), carried, needed, text))
     return found
@@ -67,7 +70,7 @@ def _differ(
     hosts: Mapping[HostId, HostFacts],
     name_of: Callable[[HostId], str],
 ) -> list[Mismatch]:
-    """Compare this host's underlay with the others'. One mismatch names them all."""
+    """Compare this host's underlay MTU with the other hosts'. All differences go into one Mismatch."""
     differing = sorted(
         (name_of(host), facts.underlay_mtu)
         for host in others

@@ -1,5 +1,4 @@
-"""Where this host's endpoints are attached, filed by what they are looked for. So an attach or detach costs the
-same however many there are."""
+"""This host's attachments, indexed so that an attach or detach costs the same however many there are."""
 
 from collections.abc import Hashable, Set
 
@@ -7,44 +6,46 @@ from meshd.model import HOST_NETNS, UNKNOWN_NETNS, Attachment, EndpointId
 from meshd.state.filed import Filed
 
 Place = tuple[int, str]
-"""Cookie of a network namespace and an interface name in it; or UNKNOWN_NETNS and the owner's name for the endpoint."""
+"""A network namespace's cookie and an interface name in it.
+
+If the namespace is not known: UNKNOWN_NETNS and the runtime's name for the endpoint.
+"""
 
 
 def place_of(cookie: int, ifname: str, owner: str) -> Place:
-    """Return what tells an endpoint from others of this host."""
+    """Return the key that distinguishes an endpoint from the others on this host."""
     return (cookie, owner) if cookie == UNKNOWN_NETNS else (cookie, ifname)
 
 
 class Plugged(Filed[EndpointId, Attachment]):
-    """This host's attachments."""
+    """This host's attachments. Callers must not modify the sets that the methods return."""
 
     def at(self, boot_id: str, place: Place) -> Set[EndpointId]:
-        """Return who is at a place of that boot; one, but for what an earlier version may have left. Not to be changed."""
+        """Return the endpoints at a place during that boot. Only an earlier version can have left several."""
         return self._under((boot_id, place))
 
     def within(self, boot_id: str, cookie: int) -> Set[EndpointId]:
-        """Return who is in a namespace of that boot. Not to be changed."""
+        """Return the endpoints in a network namespace during that boot."""
         return self._under((boot_id, cookie))
 
     def beside(self, attachment: Attachment) -> Set[EndpointId]:
-        """Return who is in the same namespace, itself included. Not to be changed."""
+        """Return the endpoints in the same namespace as ``attachment``, including its own."""
         return self._under((attachment.boot_id, _namespace(attachment)))
 
     def owned(self, owner: str) -> Set[EndpointId]:
-        """Return whom a runtime calls so (model.Attachment.owner), which is not "". Not to be changed."""
+        """Return the endpoints with this model.Attachment.owner, which must not be empty."""
         return self._under(("owner", owner))
 
     def on(self, parent: str) -> Set[EndpointId]:
-        """Return endpoints whose only device is on a parent, like a macvlan's; "": on an unknown one. Not to be
-        changed."""
+        """Return the macvlan and ipvlan endpoints on a parent. Pass "" for those whose parent is unknown."""
         return self._under(("parent", parent))
 
     def hosts_own(self) -> Set[EndpointId]:
-        """Return those that are this host itself, one a network at most. Not to be changed."""
+        """Return the endpoints that are this host itself, of which a network has at most one."""
         return self._under(HOST_NETNS)
 
     def has_device(self, name: str) -> bool:
-        """Tell whether any has a host end of that name."""
+        """Return whether any attachment has a host-side device with this name."""
         return ("device", name) in self._index
 
     def _labels(self, value: Attachment) -> list[Hashable]:
@@ -52,7 +53,7 @@ class Plugged(Filed[EndpointId, Attachment]):
         labels: list[Hashable] = [(value.boot_id, place), ("device", value.host_if)]
         if value.owner:
             labels.append(("owner", value.owner))
-        if value.host_if == value.peer_if:  # no pair
+        if value.host_if == value.peer_if:  # not a veth pair
             labels.append(("parent", value.parent))
         if value.netns_cookie == HOST_NETNS:
             labels.append(HOST_NETNS)
@@ -62,5 +63,5 @@ class Plugged(Filed[EndpointId, Attachment]):
 
 
 def _namespace(value: Attachment) -> int | str | None:
-    """Return what tells a container's namespace from others of its boot; None where nobody has said it yet."""
+    """Return the key that identifies a container's namespace within one boot, or None if it is unknown."""
     return value.netns_path or None if value.netns_cookie == UNKNOWN_NETNS else value.netns_cookie

@@ -30,7 +30,7 @@ def namespace_of(name: str) -> str:
 
 
 def is_primary(endpoint: Endpoint) -> bool:
-    """Tell whether an endpoint is the interface that Kubernetes knows a pod by."""
+    """Return whether an endpoint is a pod's primary interface, whose address Kubernetes reports."""
     return endpoint.ifname == PRIMARY_IFNAME and bool(namespace_of(endpoint.name))
 
 

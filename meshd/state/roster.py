@@ -1,4 +1,4 @@
-"""Which endpoints are on which network and host, so that to ask for one host's or network's costs only these."""
+"""Indexes endpoints by network and host, so that listing one host's or network's needs no full scan."""
 
 from collections import Counter
 from collections.abc import Iterator, Set
@@ -20,7 +20,7 @@ class Roster(Filed[EndpointId, Endpoint]):
         return Counter({host: len(self.at(network, host)) for host in self._hosts.get(network, ())})
 
     def hosts_on(self, network: NetworkId) -> Set[HostId]:
-        """Return the hosts that have endpoints on a network. Not to be changed."""
+        """Return the hosts that have endpoints on a network. The caller must not modify the result."""
         return self._hosts.get(network, {}).keys()
 
     def on(self, network: NetworkId) -> Iterator[EndpointId]:
@@ -29,7 +29,7 @@ class Roster(Filed[EndpointId, Endpoint]):
             yield from self.at(network, host)
 
     def at(self, network: NetworkId, host: HostId) -> Set[EndpointId]:
-        """Return the endpoints that a host has on a network. Not to be changed."""
+        """Return a host's endpoints on a network. The caller must not modify the result."""
         return self._under((network, host))
 
     def of(self, host: HostId) -> Iterator[EndpointId]:

@@ -1,15 +1,19 @@
-"""The map of versioned items: which of two items stands, and which are void.
+"""The store of versioned records (``Item``). It decides which of two records wins, and which are void.
 
-The higher Version wins, whoever brings it and in whatever order. So merging needs no clock.
+The higher Version wins, regardless of who delivers the records and in which order. So merging needs no clock.
 
-Tombstones are collected without clocks too. An origin numbers its ENDPOINT items and publishes a *floor* in its HOST
-item, after writing all its live items anew above it. Items at or below their origin's floor are void: they are dropped
-and refused, so a host that is back after months revives nothing. Void are also all endpoint items of a forgotten host.
-The tombstone of an endpoint that was on several hosts stays above all floors, since an older item of its former host
-may still be alive somewhere.
+Tombstones are also collected without clocks. Each origin host numbers its ENDPOINT records and publishes a
+*floor* in its HOST record, after rewriting all its live records with higher numbers. Records at or below
+their origin's floor are void: they are dropped and refused, so a host that returns after months cannot revive
+them. All endpoint records of a forgotten host are void too. The tombstone of an endpoint that has moved
+between hosts is kept above every floor, because an older record from its former host may still be live
+somewhere.
 
-An item that an expelled host wrote can be *withdrawn*. For that the store remembers the items that recent
-changes have replaced. Must not know networks, addresses or the wire."""
+A record that an expelled host wrote can be *withdrawn*. For that purpose, the store remembers recently
+replaced records.
+
+This module must not depend on networks, addresses or the wire format.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence, Set
@@ -20,72 +24,72 @@ from meshd.config import TOMBSTONES_MIN
 from meshd.model import FIRST_LOCAL_KIND, MOVED, HostFacts, HostId, Item, Key, Kind, Version
 from meshd.spread.digest import DigestTable
 
-REVERSIBLE = (Kind.NETWORK, Kind.RECORD, Kind.FORGOTTEN)  # the kinds whose replaced items are remembered
-HISTORY_KEYS = 1024  # the latest changed; for older ones, a withdrawal relies on peers
+REVERSIBLE = (Kind.NETWORK, Kind.RECORD, Kind.FORGOTTEN)  # kinds whose replaced records are kept
+HISTORY_KEYS = 1024  # the most recently changed keys; for older ones, a withdrawal relies on peers
 HISTORY_DEPTH = 8
 
 
 class Change(msgspec.Struct, frozen=True):
-    """What a merge did: ``item`` stands in place of ``before``. ``item`` None: it became void."""
+    """One effect of a merge: ``item`` has replaced ``before``."""
 
     key: Key
-    item: Item | None
+    item: Item | None  # None if the record was removed, for example because it became void
     before: Item | None
 
 
 class Store:
-    """All items this host knows, gossiped and local."""
+    """All the records that this host knows, both gossiped and local."""
 
     def __init__(self, secret: bytes) -> None:
-        """``secret``: the cluster's, for the digest; never rotated."""
+        """Create an empty store. ``secret`` is the cluster's digest key, which is never rotated."""
         self._kinds: defaultdict[int, dict[bytes, Item]] = defaultdict(dict, {kind: {} for kind in Kind})
         self._by_origin: dict[HostId, dict[bytes, None]] = {}
-        self._highest: dict[HostId, int] = {}  # sequence seen of each origin
-        self._ended: dict[bytes, None] = {}  # LOCAL_ENDPOINT items that are dead
-        self._history: dict[Key, list[Item]] = {}  # replaced items, oldest first
+        self._highest: dict[HostId, int] = {}  # the highest sequence number seen from each origin
+        self._ended: dict[bytes, None] = {}  # ids of LOCAL_ENDPOINT tombstones
+        self._history: dict[Key, list[Item]] = {}  # replaced records, oldest first
         self.digests = DigestTable(secret)
         self.shut_out: set[HostId] = set()
-        """Hosts that are not admitted. Their endpoint items are void."""
+        """Hosts that are not admitted. Their endpoint records are void."""
 
     @property
     def digest(self) -> bytes:
-        """16 bytes; equal at two hosts when they hold the same gossiped items."""
+        """The 16-byte digest, which is equal on two hosts if they have the same gossiped records."""
         return self.digests.root
 
     def get(self, kind: int, item_id: bytes) -> Item | None:
-        """Return the item, dead or alive, or None."""
+        """Return the record or tombstone, or None."""
         return self._kinds[kind].get(item_id)
 
     def live(self, kind: int) -> Iterator[Item]:
-        """Yield the items of a kind that are not dead."""
+        """Yield the records of a kind, except tombstones."""
         return (item for item in self._kinds[kind].values() if not item.dead)
 
     def all(self, kind: int) -> Iterator[Item]:
-        """Yield the items of a kind, tombstones included."""
+        """Yield the records of a kind, including tombstones."""
         return iter(self._kinds[kind].values())
 
     def everything(self) -> Iterator[Item]:
-        """Yield every item of every kind."""
+        """Yield every record of every kind."""
         for items in self._kinds.values():
             yield from items.values()
 
     def snapshot(self) -> Iterator[Item]:
-        """Yield the items that rebuild this store, with its history, when they are merged in this order."""
+        """Yield records that rebuild this store and its history when they are merged in this order."""
         for replaced in self._history.values():
             yield from replaced
         yield from self.everything()
 
     def lookup(self, key: Key) -> Item | None:
-        """Return the item under ``key`` or None."""
+        """Return the record with this key, or None."""
         return self._kinds.get(key.kind, {}).get(key.id)
 
     def floor(self, origin: HostId) -> int:
-        """Return the sequence at and below which this origin's endpoint items are void."""
+        """Return the sequence number at or below which this origin's endpoint records are void."""
         item = self._kinds[Kind.HOST].get(origin)
         return item.body.floor if item is not None and isinstance(item.body, HostFacts) else 0
 
     def void(self, item: Item) -> bool:
-        """Whether the origin's floor has passed this item, or the origin was forgotten or is shut out."""
+        """Return whether an endpoint record is void, because of its floor or a forgotten or shut-out host."""
         return item.kind == Kind.ENDPOINT and (
             item.seq <= self.floor(item.origin)
             or item.origin in self._kinds[Kind.FORGOTTEN]
@@ -93,12 +97,12 @@ class Store:
         )
 
     def newer(self, item: Item) -> bool:
-        """Whether ``merge`` would take this item."""
+        """Return whether ``merge`` would accept this record."""
         mine = self._kinds[item.kind].get(item.id)
         return (mine is None or item.version > mine.version) and not self.void(item)
 
     def merge(self, item: Item) -> list[Change]:
-        """Take the item if it is newer. Returns what changed, the item first; [] when it was not newer or void."""
+        """Store a record if it is newer and not void. Returns the changes, starting with its own, or []."""
         if not self.newer(item):
             return []
         kind = self._kinds[item.kind]
@@ -122,9 +126,8 @@ class Store:
 
     def _remember(self, item: Item) -> None:
         replaced = [*self._history.pop(item.key, ()), item]
-        if (
-            len(replaced) > HISTORY_DEPTH
-        ):  # thin out one author's run, so that it does not push out the others
+        # Drop a record of the most frequent writer, so that one host cannot evict all the others'.
+        if len(replaced) > HISTORY_DEPTH:
             writers = [each.version.writer for each in replaced]
             del replaced[writers.index(max(writers, key=writers.count))]
         self._history[item.key] = replaced
@@ -132,16 +135,15 @@ class Store:
             del self._history[next(iter(self._history))]
 
     def history(self, key: Key) -> Sequence[Item]:
-        """Return the remembered items that the present one has replaced, oldest first."""
+        """Return the remembered earlier versions of a record, oldest first."""
         return self._history.get(key, ())
 
     def forget_history(self, key: Key) -> None:
-        """Remember none of the items that the present one has replaced."""
+        """Discard the remembered earlier versions of a record."""
         self._history.pop(key, None)
 
     def withdraw(self, item: Item, stands: Callable[[Item], bool]) -> Change:
-        """Remove an item that is in the store, and put back the latest replaced one that ``stands``, if
-        any."""
+        """Remove a stored record, and restore its latest earlier version that ``stands`` accepts, if any."""
         replaced = [each for each in self._history.pop(item.key, ()) if stands(each)]
         if not replaced:
             del self._kinds[item.kind][item.id]
@@ -153,12 +155,12 @@ class Store:
         return Change(item.key, restored, item)
 
     def shut(self, origin: HostId) -> list[Change]:
-        """Drop a host's endpoint items, and refuse them for as long as the host is in ``shut_out``."""
+        """Drop a host's endpoint records, and refuse them for as long as the host is in ``shut_out``."""
         self.shut_out.add(origin)
         return self._sink(origin)
 
     def drop(self, key: Key) -> Item | None:
-        """Forget a local item (ATTACHMENT) altogether. Gossiped items are never dropped: they die."""
+        """Delete a local record (ATTACHMENT) outright. Gossiped records need a tombstone instead."""
         if key.kind < FIRST_LOCAL_KIND:
             raise ValueError("only local items can be dropped")
         if key.kind == Kind.LOCAL_ENDPOINT:
@@ -166,8 +168,7 @@ class Store:
         return self._kinds[key.kind].pop(key.id, None)
 
     def ended_locals(self) -> Set[bytes]:
-        """Return the ids of ended endpoints of this host's own networks that are still remembered. Not to be
-        changed."""
+        """Return the ids of the tombstones of endpoints on host-local networks. Do not modify the result."""
         return self._ended.keys()
 
     def _file_local(self, item: Item) -> None:
@@ -177,7 +178,7 @@ class Store:
             self._ended.pop(item.id, None)
 
     def _sink(self, origin: HostId) -> list[Change]:
-        """Drop what has become void of this origin's."""
+        """Drop this origin's endpoint records that have become void."""
         endpoints = self._kinds[Kind.ENDPOINT]
         gone = [endpoints[i] for i in self._by_origin.get(origin, ()) if self.void(endpoints[i])]
         for item in gone:
@@ -187,15 +188,17 @@ class Store:
         return [Change(item.key, None, item) for item in gone]
 
     def own_sequence(self, me: HostId) -> int:
-        """Return the highest sequence known of this origin; the next write must be above it."""
+        """Return this origin's highest known sequence number. Its next record needs a higher one."""
         return max(self._highest.get(me, 0), self.floor(me))
 
     def collect(self, me: HostId) -> list[Item]:
-        """Return the items to write so that this origin's tombstones can go, [] while there is little to gain.
+        """Return the records to write so that this host's tombstones can be dropped, or [] if few exist.
 
-        A call gives one of two steps. First, live items (and those that MOVED) are written anew above all tombstones.
-        The floor is raised only when these had time to arrive, for which the caller waits: a host that heard of the
-        floor first would take live endpoints down for a moment."""
+        Collection takes two calls. The first rewrites the live records, and the tombstones of MOVED
+        endpoints, with sequence numbers above all other tombstones. The second raises the floor. In between,
+        the caller must wait for the rewritten records to spread: a host that received the new floor first
+        would briefly remove live endpoints.
+        """
         endpoints = self._kinds[Kind.ENDPOINT]
         own = [endpoints[i] for i in sorted(self._by_origin.get(me, ()))]
         stay = [item for item in own if not item.dead or item.version.counter >= MOVED]

@@ -1,1 +1,1 @@
-"""Who owns which addresses, and which of them an endpoint gets."""
+"""Address ownership and allocation."""

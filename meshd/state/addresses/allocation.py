@@ -1,7 +1,9 @@
-"""Decides which index an endpoint gets, and whom to ask where this host has none. Knows grants and use; must not
-know how a block is asked for, or which hosts are alive (the caller says whom it tried).
+"""Chooses the index for an endpoint, or the hosts to ask if this host has no free one.
 
-The caller's loop, with nothing awaited between a successful ``choose`` and ``Usage.reserve``::
+This module knows grants and usage. It does not know how a block is requested or which hosts are alive; the
+caller passes in the hosts that it has tried.
+
+The caller runs this loop, and must not await between a successful ``choose`` and ``Usage.reserve``::
 
     tried = {hosts that are not alive}
     while True:
@@ -23,19 +25,18 @@ from meshd.state.addresses.singles import singles_of
 from meshd.state.addresses.spans import aligned, count
 from meshd.state.addresses.usage import NetworkUse, Usage
 
-LOW_WATER = 0.25  # fetch ahead when less than this share of own space is free
+LOW_WATER = 0.25  # request a block early when less than this share of the host's space is free
 
-OWNERS_NAMED = 3  # in one line of an error
+OWNERS_NAMED = 3  # the most owners that an error message names
 
 
 def short_id(host: HostId) -> str:
-    """Name a host where nothing better is known."""
+    """Return a short id to display for a host whose name is unknown."""
     return host.hex()[:8]
 
 
 class NeedBlock(Unavailable):
-    """This host has no address to give, but an owner can be asked for a block. ``exact``: the one index that is
-    wanted, or None. ``size``: what to ask for. ``owners``: not empty, none of ``tried``; most free first."""
+    """This host has no suitable free address, but can request a block from another owner."""
 
     code = "need-block"
 
@@ -44,13 +45,14 @@ class NeedBlock(Unavailable):
     ) -> None:
         super().__init__(what, "retry")
         self.network = network
+        # The hosts to ask, those with the most free space first. Never empty, and none is in ``tried``.
         self.owners = owners
-        self.exact = exact
-        self.size = size
+        self.exact = exact  # the specific index that is needed, or None
+        self.size = size  # the block size to request
 
 
 class Full(Unavailable):
-    """Nobody has an address to give: all ``usable`` ones are in use."""
+    """No host has a free address: all ``usable`` addresses are in use."""
 
     def __init__(self, name: str, usable: int) -> None:
         super().__init__(
@@ -61,18 +63,18 @@ class Full(Unavailable):
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """What one host has free in the automatic range: ``free`` indices, of which ``givable`` may be handed on."""
+    """One host's free space in the automatic range."""
 
     owner: HostId
-    free: int
-    givable: int
+    free: int  # the number of free indices
+    givable: int  # how many of them may be granted to other hosts
 
 
 class BlockView(msgspec.Struct, frozen=True):
-    """One line of ``network inspect``: an aligned block as CIDR text; ``owner`` None where it is quarantined."""
+    """One address block in the output of ``network inspect``."""
 
-    block: str
-    owner: HostId | None
+    block: str  # an aligned block in CIDR notation
+    owner: HostId | None  # None if the block is quarantined
     free: int
 
 
@@ -88,15 +90,23 @@ def choose(
     tried: Collection[HostId] = (),
     name_of: Callable[[HostId], str] = short_id,
 ) -> int:
-    """Choose an index from this host's own space.
+    """Choose an index from this host's own space, without changing any state.
 
-    ``want``: just this index, even if it is still cooling or one of the endpoints ``mine`` has it. Otherwise an index
-    in the automatic range: the lowest that was never used; then the least recently released, once it has cooled for
-    COOLDOWN_S; then, when no owner is left to ask, the oldest that is still cooling. ``tried``: owners that cannot be
-    asked or gave nothing; with ``me`` among them, waiting for confirmers was in vain.
+    With ``want``, only that index is considered. It is accepted even if it is cooling down after a release,
+    or if one of the endpoints in ``mine`` has it. Otherwise the index comes from the automatic range, in this
+    order of preference:
 
-    Raises NeedBlock; Unconfirmed where own space waits for its confirmers; Unavailable naming who has free addresses;
-    Conflict or BadRequest for a ``want`` that is in use or reserved. Nothing is changed."""
+    1. the lowest index that was never used;
+    2. the index that has been free the longest, if that is at least COOLDOWN_S;
+    3. if no owner is left to ask, the oldest index that is still cooling down.
+
+    ``tried`` holds the owners that cannot be asked or granted nothing. If it includes ``me``, the caller has
+    already waited for confirmers without success.
+
+    Raises NeedBlock if another owner should be asked, Unconfirmed if this host's space still awaits its
+    confirmers, and Unavailable, naming the hosts with free addresses, if none can be obtained. Raises
+    Conflict if ``want`` is in use, and BadRequest if it is reserved.
+    """
     use = usage.of(space.network)
     if want is not None:
         return _explicit(space, book, use, me, want, mine, tried, name_of)
@@ -168,7 +178,7 @@ def _explicit(
 def _unowned(
     ip: str, space: IndexSpace, book: GrantBook, want: int, name_of: Callable[[HostId], str]
 ) -> Unavailable:
-    """Say why nobody may allocate an index."""
+    """Return the error that explains why an index has no owner."""
     for bad in book.quarantined(space.network):
         if bad.start <= want < bad.start + bad.size:
             first, second = (name_of(holder) for holder in bad.holders)
@@ -180,7 +190,7 @@ def _unowned(
 
 
 def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
-    """Find the lowest index that was never used. Space that cannot be handed on is used first."""
+    """Find the lowest index that was never used, preferring blocks that cannot be granted onwards."""
     for block in sorted(owned, key=lambda block: (-block.depth, block.start)):
         for index in range(*space.auto_part(block.start, block.end)):
             if index not in use.holders and index not in use.released and _choosable(space, index):
@@ -193,7 +203,7 @@ def _choosable(space: IndexSpace, index: int) -> bool:
 
 
 def _least_recently_released(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
-    """Find the index of own space that has been free for longest."""
+    """Find the index in ``owned`` that has been free the longest."""
     parts = [space.auto_part(block.start, block.end) for block in owned]
     free = (
         (at, index)
@@ -206,14 +216,14 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
 
 
 def _back(name: str) -> str:
-    """Say what else to do where a host cannot be brought back."""
+    """Return the end of a hint: bring the host back, or forget it."""
     return f"{name} back; if it is off for good: meshctl forget {name} --fenced"
 
 
 def _exhausted(
     space: IndexSpace, book: GrantBook, others: list[Holding], name_of: Callable[[HostId], str]
 ) -> Unavailable:
-    """Say who holds the free addresses, or that there are none."""
+    """Return an error that names the hosts with free addresses, or says that there are none."""
     if others:
         named = [f"{name_of(other.owner)} holds {other.free}" for other in others[:OWNERS_NAMED]]
         rest = len(others) - len(named)
@@ -231,7 +241,7 @@ def _exhausted(
 
 
 def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[Holding]:
-    """Count what each owner has free in the automatic range; most givable first, then most free."""
+    """Count each owner's free indices in the automatic range. Sorted by most givable, then most free."""
     used, nobody = usage.of(space.network).used, singles_of(space.network)
     free: dict[HostId, int] = {}
     givable: dict[HostId, int] = {}
@@ -246,13 +256,16 @@ def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[Holding]:
 
 def _free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
     """Count usable indices of a range that no endpoint has."""
-    # An address that was asked for may end in .0, which does not count as usable.
+    # An explicitly requested address may end in .0, which does not count as usable.
     return max(0, space.usable(start, end) - count(used, start, end))
 
 
 def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now: float) -> bool:
-    """Tell whether to ask for a block ahead of need: less than LOW_WATER of this host's automatic space is free,
-    or it has none. Cooling indices count as taken, for hosts that replace containers quickly."""
+    """Return whether to request a block before it is needed.
+
+    That is the case if this host has no space in the automatic range, or less than LOW_WATER of it is free.
+    Indices that are cooling down count as used, which matters on hosts that replace containers quickly.
+    """
     use = usage.of(space.network)
     parts = [space.auto_part(block.start, block.end) for block in book.owned(space.network, me)]
     usable = sum(space.usable(*part) for part in parts)
@@ -264,13 +277,15 @@ def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now:
 
 
 def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockView]:
-    """List one space as aligned prefixes with owner and free addresses, ascending. Split indices are left out,
-    whose addresses are owned one by one (state/addresses/singles.py)."""
+    """List a space as aligned prefixes in ascending order, each with its owner and free addresses.
+
+    Split indices are omitted, because their addresses are owned individually (state/addresses/singles.py).
+    """
     used, nobody = usage.of(space.network).used, singles_of(space.network)
     runs: list[tuple[HostId | None, int, int]] = []
     for owner, block in book.blocks(space.network):
         start, end = space.part(block.start, block.end)
-        if runs and runs[-1][0] == owner and runs[-1][2] == start:  # by another grant
+        if runs and runs[-1][0] == owner and runs[-1][2] == start:  # adjacent, from another grant
             runs[-1] = (owner, runs[-1][1], end)
         elif start < end and owner != nobody:
             runs.append((owner, start, end))

@@ -1,8 +1,11 @@
-"""How a network's address space is first dealt out, and how an owner hands part of it on. Only the owner may call this
-about its own space. Must not know endpoints, time or how a grant travels.
+"""Creates grants: the initial distribution of a network's addresses, and later transfers between hosts.
 
-No address is given twice, since the caller puts new grants into its own book *before* it awaits anything, then journals
-them, and only then sends them."""
+A host may call these functions only for space that it owns. This module must not depend on endpoints, time or
+how grants are sent.
+
+To guarantee that no address is granted twice, the caller must add new grants to its own book *before* it
+awaits anything, then write them to the journal, and only then send them.
+"""
 
 from collections.abc import Collection, Sequence
 
@@ -17,12 +20,12 @@ from meshd.state.addresses.layout import IndexSpace
 from meshd.state.addresses.spans import gaps, highest_aligned, power_below
 from meshd.state.addresses.successors import chosen
 
-DEAL_SHARE = 0.5  # of a new network's pool goes to the hosts alive at creation
-BLOCK_MAX_FIRST = 64  # a first hand-on is min(/26, pool / (8 * live hosts))
+DEAL_SHARE = 0.5  # the share of a new network's pool that is granted to the other live hosts
+BLOCK_MAX_FIRST = 64  # the first requested block has min(64, pool / (8 * live hosts)) indices
 
 
 class _Choice(msgspec.Struct, frozen=True):
-    """A block that could be handed on, cut from a gap in the leaf block."""
+    """A candidate block to grant, cut from a free gap in the block ``leaf``."""
 
     start: int
     size: int
@@ -31,24 +34,33 @@ class _Choice(msgspec.Struct, frozen=True):
 
     @property
     def merit(self) -> tuple[int, int, int, int]:
-        """Higher is better: large; high in the chain of grants, so that the receiver can hand on too; from a small
-        gap, so that the donor keeps its largest rest; at the end, since owners allocate from the beginning."""
+        """The sort key; higher is better.
+
+        In order, it prefers a large block; a short chain of grants, so that the recipient can grant it
+        onwards; a small gap, so that the donor keeps its largest one; and a high start, because owners
+        allocate from the bottom.
+        """
         return self.size, -self.leaf.depth, -self.gap, self.start
 
 
 def genesis(network_id: NetworkId, size: int, creator: HostId, live_hosts: Sequence[HostId]) -> Item:
-    """Make the first grant of a network: its creator owns ``[0, size)``, and up to two other live hosts are its
-    successors."""
+    """Create a network's first grant, which gives ``[0, size)`` to its creator.
+
+    Up to two other live hosts are named as successors.
+    """
     successors = chosen(network_id, {*live_hosts} - {creator})
     return grant_item(Grant(network_id, 0, size, creator, creator, NO_PARENT, successors))
 
 
 def deal(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list[Item]:
-    """Deal DEAL_SHARE of a new network's automatic range to the live hosts, so that no first attach has to wait and
-    little is lost with the creator.
+    """Grant DEAL_SHARE of a new network's automatic range to the other live hosts.
 
-    The parts are equal aligned blocks from the top of the range, at most one for each host and none without a usable
-    index. The creator keeps the rest. Empty where a part would be less than one index."""
+    That way no first attach has to wait, and less space is unavailable if the creator fails.
+
+    The blocks are aligned, equal in size, and taken from the top of the range. Each host gets at most one,
+    and blocks without a usable index are skipped. The creator keeps the rest. Returns [] if there is less
+    than one index per host.
+    """
     grant = genesis_item.body
     if not isinstance(grant, Grant):
         raise TypeError("deal takes the item that genesis made")
@@ -66,8 +78,11 @@ def deal(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list
 
 
 def block_size(book: GrantBook, space: IndexSpace, to: HostId, live: int) -> int:
-    """Size the next block for ``to``: min(BLOCK_MAX_FIRST, pool / (BLOCK_SHARE * live)), doubled for every block
-    it has been given. Single addresses do not count. A power of two, at least 1."""
+    """Return the size of the next block for ``to``: a power of two, and at least 1.
+
+    The size starts at min(BLOCK_MAX_FIRST, pool / (BLOCK_SHARE * live)) and doubles with every block that the
+    host has received. Grants of a single address do not count.
+    """
     pool = space.auto[1] - space.auto[0]
     first = max(1, min(BLOCK_MAX_FIRST, power_below(pool // (BLOCK_SHARE * max(1, live)))))
     given = sum(grant.parent != NO_PARENT and grant.size > 1 for _, grant in book.held_by(space.network, to))
@@ -86,16 +101,20 @@ def hand_on(
     live: int,
     alive: Collection[HostId] = (),
 ) -> list[Item]:
-    """Hand part of my space on to ``to``.
+    """Grant part of this host's space to ``to``.
 
-    ``exact``: hand on just ``[exact, exact + max(1, size))``. Otherwise a block of ``block_size`` in the automatic
-    range, of at most ``size`` (0: no limit) and at most half of what I have free. ``busy``: all indices known to be
-    in use or cooling down; none is handed on. ``live``: how many hosts are alive; ``alive``: which are known to be.
+    With ``exact``, the grant covers exactly ``[exact, exact + max(1, size))``. Otherwise it is a block of
+    ``block_size`` from the automatic range, limited to ``size`` (0: no limit) and to half of this host's free
+    space. Indices in ``busy``, which are in use or cooling down, are never granted. ``live`` is the number of
+    live hosts, and ``alive`` holds those known to be alive.
 
-    A chain of grants has at most GRANT_DEPTH_MAX links. A single address that would make it longer is given back to a
-    living owner up the chain, whom ``to`` then asks. If ``to`` shows no use of an earlier grant, its answer was lost,
-    and it gets the same grant again. Raises Unavailable, or Unconfirmed where the space cannot be used yet; nothing
-    is changed then."""
+    A chain has at most GRANT_DEPTH_MAX grants. A single address that would exceed this is instead returned to
+    a live earlier owner, which ``to`` then asks. If ``to`` does not appear to use an earlier grant, the reply
+    was presumably lost, and the same grant is returned again.
+
+    Raises Unavailable, or Unconfirmed if the space still awaits its confirmers. Nothing is changed in either
+    case.
+    """
     if exact is not None:
         return [_exactly(book, space, me, to, exact, exact + max(1, size), busy, alive)]
     unused = _given_and_unused(book, space, me, to, busy)
@@ -127,7 +146,7 @@ def hand_on(
 
 
 def _cut(space: IndexSpace, start: int, end: int, most: int) -> tuple[int, int] | None:
-    """Cut the best block of at most ``most`` out of a gap, with a usable address."""
+    """Choose the best block of at most ``most`` indices in a gap, avoiding one with no usable address."""
     cut = highest_aligned(start, end, most)
     if cut is not None and not space.usable(cut[0], cut[0] + cut[1]):
         cut = highest_aligned(start, cut[0], most)
@@ -144,12 +163,12 @@ def _exactly(
     busy: Collection[int],
     alive: Collection[HostId],
 ) -> Item:
-    """Hand on exactly ``[start, end)``, or give it back."""
+    """Grant exactly ``[start, end)`` to ``to``, or to an earlier owner if the chain is too long."""
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
     whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
     for key, grant in book.held_by(space.network, to):
         named = (grant.donor, grant.start, grant.start + grant.size) == (me, start, end)
-        if named and grant.parent != NO_PARENT and (key, grant.size) in whole:  # else it has come back since
+        if named and grant.parent != NO_PARENT and (key, grant.size) in whole:  # else it was returned since
             return grant_item(grant)
     leaf = next((b for b in book.owned(space.network, me) if b.start <= start and end <= b.end), None)
     if leaf is None:
@@ -174,7 +193,7 @@ def _exactly(
 def _given_and_unused(
     book: GrantBook, space: IndexSpace, me: HostId, to: HostId, busy: Collection[int]
 ) -> Item | None:
-    """Find a block that ``to`` was given and shows no use of: it has not heard of it."""
+    """Find an earlier grant to ``to`` that is entirely unused, and so probably never reached it."""
     whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
     for key, grant in book.held_by(space.network, to):
         if grant.donor == me and grant.parent != NO_PARENT and grant.size > 1 and (key, grant.size) in whole:
@@ -190,5 +209,8 @@ def _nothing_to_give(book: GrantBook, space: IndexSpace, me: HostId) -> str:
     if not leaves:
         return f"this host owns no address of network {space.name}"
     if all(leaf.depth >= GRANT_DEPTH_MAX for leaf in leaves):
-        return f"this host's addresses of network {space.name} were handed on {GRANT_DEPTH_MAX} times and stay here"
+        return (
+            f"this host's addresses of network {space.name} were handed on {GRANT_DEPTH_MAX} times "
+            "and stay here"
+        )
     return f"this host has no free address of network {space.name} to hand on"

@@ -1,10 +1,13 @@
-"""When space that was handed on may be used: once all its *confirmers* have the grant on disk. These are the hosts that
-may come to own the space again: the owners up the chain, and the network's successors. Must not know how a question
-travels.
+"""Tracks the confirmation of grants, which a host needs before it may use a block that it has received.
 
-A confirmer that has seen another grant for the same space does not answer. So if a donor with lost or cloned state
-gives one block away twice, at most one receiver ever uses it. Lost questions are repeated. Space is fetched ahead of
-need, so an attach seldom waits."""
+All of a grant's *confirmers* must have it on disk. They are the hosts that could inherit the block: the
+earlier owners in its chain, and the network's successors.
+
+A confirmer that has seen another grant for the same space does not answer. So if a donor with lost or cloned
+state grants one block twice, at most one recipient ever uses it. Unanswered requests are repeated. Hosts
+request blocks before they need them, so an attach rarely has to wait. This module does not send the requests
+itself.
+"""
 
 from collections.abc import Collection, Iterable
 
@@ -15,7 +18,10 @@ from meshd.state.addresses.grants import GrantBook, GrantId
 
 
 class Unconfirmed(Unavailable):
-    """Space is this host's by ``grants``, and confirmers have yet to say that they know. ``why``: what the grants say."""
+    """This host owns the space through ``grants``, but they are not confirmed yet.
+
+    ``why`` describes the grants in the error message.
+    """
 
     code = "unconfirmed"
 
@@ -37,29 +43,32 @@ class Confirming:
         return len(self._heard)
 
     def watch(self, key: GrantId) -> None:
-        """Follow a grant, if it is this host's and is not confirmed."""
+        """Start tracking a grant, if this host owns it and it is not confirmed."""
         grant = self._book.grant(key)
         mine = grant is not None and grant.owner == self._me and grant.parent != NO_PARENT
         if mine and key not in self._book.confirmed:
             self._heard.setdefault(key, set())
 
     def follow(self, key: GrantId) -> None:
-        """Have a grant confirmed that is nobody's, because this host relies on it (state/addresses/singles.py)."""
+        """Start tracking an ownerless grant that this host relies on (state/addresses/singles.py)."""
         if self._book.grant(key) is not None and not self._book.valid(key):
             self._heard.setdefault(key, set())
 
     def heard(self, confirmer: HostId, keys: Iterable[GrantId]) -> None:
-        """Take a confirmer's word that it has these grants on disk and knows of no other for their space."""
+        """Record that a confirmer has these grants on disk and knows of no conflicting ones."""
         for key in keys:
             if key in self._heard:
                 self._heard[key].add(confirmer)
 
     def missing(self, key: GrantId, gone: Collection[HostId]) -> set[HostId]:
-        """Return whose word a grant waits for. ``gone``: hosts that have left for good, who never own anything again."""
+        """Return the hosts that have yet to confirm a grant.
+
+        Hosts in ``gone`` have left permanently and can never own space again, so they need not confirm.
+        """
         return {*self._book.confirmers(key)} - self._heard.get(key, set()) - {*gone, self._me}
 
     def take_confirmed(self, gone: Collection[HostId]) -> list[GrantId]:
-        """Confirm in the book what waits for nobody any more, and return it."""
+        """Mark the grants that all confirmers have answered as confirmed in the book, and return them."""
         done = [key for key in self._heard if self._book.held(key) and not self.missing(key, gone)]
         for key in done:
             del self._heard[key]
@@ -71,11 +80,14 @@ class Confirming:
     def due(
         self, now: float, alive: Collection[HostId], gone: Collection[HostId]
     ) -> dict[HostId, list[GrantId]]:
-        """Return whom to ask now about which grants: at most HOLD_IDS_MAX each, and each again after HOLD_RETRY_S."""
+        """Return the grants to ask each confirmer about now.
+
+        Each is asked about at most HOLD_IDS_MAX grants at once. A request is repeated after HOLD_RETRY_S.
+        """
         found: dict[HostId, list[GrantId]] = {}
         for key in self._heard:
             if not self._book.held(key):
-                continue  # an ancestor has not been seen yet: who its confirmers are is not known
+                continue  # an ancestor is missing, so the confirmers are not known yet
             for confirmer in self.missing(key, gone):
                 asked = self._asked.get((key, confirmer))
                 again = asked is None or now - asked >= HOLD_RETRY_S

@@ -1,10 +1,16 @@
-"""Who owns which indices of a network, decided from the set of grants alone. Grants never change, are named by their
-hash and merged by union, so all hosts with the same set decide the same. An owner stays the owner while it is dead.
+"""Determines the owner of each index of a network from the set of grants.
 
-To find the owner of an index, start at the genesis grant. While exactly one child of a grant covers the index, go on to
-that child. Without a child, the grant's owner has the index. With two or more, the donor gave it away twice (its state
-was rolled back or cloned), and nobody may allocate it. A grant that opens a subnet begins a space of its own
-(state/networks/opened.py). Two that open overlapping subnets contradict each other in all of it."""
+Grants are immutable, identified by their hash and merged by union, so all hosts with the same set reach the
+same result. A host that has failed still owns its space.
+
+To find the owner of an index, start at the network's first (genesis) grant. While exactly one child of the
+current grant covers the index, move to that child. If no child covers it, the grant's owner owns the index.
+If two or more do, the donor granted it twice because its state was rolled back or cloned, and the index is
+quarantined: no host may allocate it.
+
+A grant that opens (adds) a subnet starts a separate space (state/networks/opened.py). If two such grants have
+overlapping subnets, both spaces are quarantined completely.
+"""
 
 import enum
 import hashlib
@@ -19,16 +25,16 @@ from meshd.state.networks import opened
 
 GrantId = bytes
 QUARANTINE: GrantId = b""
-"""Stands in a span map where grants contradict each other."""
+"""The value in a span map for indices whose grants conflict."""
 
 
 class Block(msgspec.Struct, frozen=True):
-    """Space that a grant's owner has and has not handed on: ``[start, start + size)``. ``depth``: 0 for genesis."""
+    """The indices ``[start, start + size)``, which a grant's owner has not granted onwards."""
 
     start: int
     size: int
     grant: GrantId
-    depth: int
+    depth: int  # the length of the chain of grants; 0 for the genesis grant
 
     @property
     def end(self) -> int:
@@ -37,13 +43,13 @@ class Block(msgspec.Struct, frozen=True):
 
 
 class Quarantine(msgspec.Struct, frozen=True):
-    """Space that ``donor`` gave away twice: the two grants (lower id first) and their owners."""
+    """Space that ``donor`` granted twice."""
 
     start: int
     size: int
     donor: HostId
-    grants: tuple[GrantId, GrantId]
-    holders: tuple[HostId, HostId]
+    grants: tuple[GrantId, GrantId]  # lower id first
+    holders: tuple[HostId, HostId]  # the owners of the two grants
 
 
 class _Standing(enum.Enum):
@@ -53,8 +59,11 @@ class _Standing(enum.Enum):
 
 
 def grant_id(grant: Grant) -> GrantId:
-    """Hash a grant to 16 bytes. Fields have fixed widths, so no two grants are encoded alike. Fields of later
-    versions are left out, or earlier ones would compute another id."""
+    """Return a grant's 16-byte hash.
+
+    Fields have fixed widths, so different grants never have the same encoding. Fields that later versions add
+    must stay out of the hash, or earlier versions would compute a different id.
+    """
     hashed = hashlib.blake2b(digest_size=ID_BYTES, person=b"meshd deed 1")
     for part in (grant.network, grant.owner, grant.donor, grant.parent, *grant.successors):
         hashed.update(part)
@@ -69,12 +78,12 @@ def grant_id(grant: Grant) -> GrantId:
 
 
 def grant_item(grant: Grant) -> Item:
-    """Wrap a grant as the item that is stored and gossiped."""
+    """Wrap a grant in the record that is stored and gossiped."""
     return Item(Kind.GRANT, grant_id(grant), Version(0, 0, bytes(ID_BYTES)), grant)
 
 
 def _well_formed(grant: Grant) -> bool:
-    """Tell whether the fields are as ``grant_id`` needs them."""
+    """Return whether a grant's fields have the lengths and ranges that ``grant_id`` requires."""
     ids = (grant.network, grant.owner, grant.donor, grant.parent, *grant.successors)
     return (
         all(len(part) == ID_BYTES for part in ids)
@@ -83,20 +92,21 @@ def _well_formed(grant: Grant) -> bool:
 
 
 class _Ground:
-    """One network's space: which grant holds each index."""
+    """One network's address space, with the grant that currently covers each index."""
 
     def __init__(self) -> None:
         self.spans = SpanMap(NO_PARENT)
         self.by_owner: dict[HostId, list[GrantId]] = {}
-        self.chain: dict[GrantId, tuple[HostId, ...]] = {}  # owners from the creator down to the grant's own
-        self.namings: list[GrantId] = []  # the grants that name successors, in the order of naming
-        self.successors: tuple[HostId, ...] = ()  # whom they name
+        self.chain: dict[GrantId, tuple[HostId, ...]] = {}  # each grant's owners, from the creator down
+        self.namings: list[GrantId] = []  # grants that appoint successors, in order
+        self.successors: tuple[HostId, ...] = ()  # the hosts that they appoint
         self.contradicted = False
         self.owned: dict[HostId, list[Block]] = {}
-        self.roots: dict[GrantId, int] = {}  # the genesis grant and those that open subnets, numbered
+        # The genesis grant and those that open subnets, with their position.
+        self.roots: dict[GrantId, int] = {}
 
     def hold(self, key: GrantId, grant: Grant) -> None:
-        """Cut a grant out of its parent. Its own children come later, whatever order they were seen in."""
+        """Carve a grant out of its parent. Its children are always applied later, whenever they arrived."""
 
         root = grant.parent == NO_PARENT or bool(grant.opens)
         of = NO_PARENT if root else grant.parent
@@ -115,37 +125,39 @@ class _Ground:
         self.owned.clear()
 
     def bar(self, grant: Grant) -> None:
-        """Give the whole space of a grant to nobody."""
+        """Quarantine all of a grant's space."""
         self.contradicted = True
         self.spans.change(grant.start, grant.start + grant.size, lambda _: QUARANTINE)
         self.owned.clear()
 
 
 def _lengthened(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
-    """Add an owner to a chain. Space that comes back to an earlier owner has the chain that it had then."""
+    """Append an owner to a chain. If space returns to an earlier owner, the chain is cut back to it."""
     return (*chain[: chain.index(owner)], owner) if owner in chain else (*chain, owner)
 
 
 class GrantBook:
-    """Every grant seen, and what follows from them. ``add`` costs O(log n) of its own network's grants."""
+    """All known grants, and the resulting ownership. ``add`` is O(log n) in the network's grants."""
 
     def __init__(self) -> None:
         self._grants: dict[GrantId, Grant] = {}
         self._children: dict[GrantId, list[GrantId]] = {}
         self._standing: dict[GrantId, _Standing] = {}
         self._grounds: dict[NetworkId, _Ground] = {}
-        self._nothing = _Ground()  # of a network without grants; not to be changed
+        self._nothing = _Ground()  # stands in for a network without grants; never modified
         self.invalid: dict[GrantId, str] = {}
-        """Grants that are kept but count for nobody, with the reason."""
+        """Grants that are stored but have no effect, each with the reason."""
         self.confirmed: set[GrantId] = set()
-        """Grants of this host's that all confirmers have (state/addresses/confirm.py)."""
+        """This host's grants that all confirmers have stored (state/addresses/confirm.py)."""
 
     def __len__(self) -> int:
         return len(self._grants)
 
     def add(self, item: Item) -> bool:
-        """Take a GRANT item, in any order and any number of times. False if it is no grant or its id is not its
-        hash."""
+        """Add a GRANT record. Order and duplicates do not matter.
+
+        Returns False if the record is not a well-formed grant, or its id is not its hash.
+        """
         grant = item.body
         if item.kind != Kind.GRANT or item.dead or not isinstance(grant, Grant) or not _well_formed(grant):
             return False
@@ -160,8 +172,10 @@ class GrantBook:
         return True
 
     def remove(self, key: GrantId) -> None:
-        """Take out a grant that was withdrawn after an expulsion. The grants below it count for nobody then.
-        This decides all grants anew."""
+        """Remove a grant that was withdrawn after an expulsion, and re-evaluate all the others.
+
+        Its descendants no longer have any effect.
+        """
         grants, self._grants = self._grants, {}
         for decided in (self._children, self._standing, self._grounds, self.invalid):
             decided.clear()
@@ -170,7 +184,7 @@ class GrantBook:
                 self.add(grant_item(grant))
 
     def _settle(self, first: GrantId) -> None:
-        """Decide a grant, then all that waited for it, parents before children."""
+        """Evaluate a grant, and then the descendants that were waiting for it, parents before children."""
         undecided = [first]
         while undecided:
             key = undecided.pop()
@@ -206,7 +220,7 @@ class GrantBook:
         return depth
 
     def _fault(self, grant: Grant) -> str | None:
-        """Say what is wrong with a grant: "" nothing, None not yet known."""
+        """Return why a grant is invalid, "" if it is valid, or None if that cannot be decided yet."""
         if grant.parent == NO_PARENT:
             sound = grant.donor == grant.owner and grant.start == 0 and not grant.opens
             return "" if sound else "genesis by another than the creator"
@@ -227,19 +241,19 @@ class GrantBook:
         return next((why for wrong, why in faults if wrong), "")
 
     def grant(self, key: GrantId) -> Grant | None:
-        """Give a grant by its id, whatever its standing."""
+        """Return a grant by its id, even if it is invalid or not yet in force."""
         return self._grants.get(key)
 
     def held_by(self, network: NetworkId, host: HostId) -> list[tuple[GrantId, Grant]]:
-        """Give the grants in force whose owner is ``host``, whether it has handed their space on or not."""
+        """Return the grants in force that ``host`` received, even if it has granted their space onwards."""
         return [(key, self._grants[key]) for key in self._ground(network).by_owner.get(host, ())]
 
     def held(self, key: GrantId) -> bool:
-        """Whether a grant is in force, as far as is known: well-formed, and all its ancestors seen."""
+        """Return whether a grant is in force: it is valid, and all its ancestors are known."""
         return self._standing.get(key) is _Standing.HELD
 
     def sound(self, key: GrantId) -> bool:
-        """Whether a grant is in force and no other is known for any of its space by its donor."""
+        """Return whether a grant is in force and none of its space is quarantined."""
         if not self.held(key):
             return False
         grant = self._grants[key]
@@ -247,13 +261,16 @@ class GrantBook:
         return all(of != QUARANTINE for _, _, of in spans.within(grant.start, grant.start + grant.size))
 
     def chain(self, key: GrantId) -> tuple[HostId, ...]:
-        """Give the owners from the creator down to the grant's own, each once; nobody for a grant not in force."""
+        """Return a grant's owners from the creator down, each once. Empty if the grant is not in force."""
         grant = self._grants.get(key)
         return self._grounds[grant.network].chain[key] if grant is not None and self.held(key) else ()
 
     def confirmers(self, key: GrantId) -> frozenset[HostId]:
-        """Return the hosts that must have a grant on disk before its owner uses it: those that the space may come
-        back to. None for a genesis grant; the donor had it on disk first."""
+        """Return the hosts that must have a grant on disk before its owner may use it.
+
+        These are the hosts that could inherit the space, except the donor, which stored the grant first. A
+        genesis grant has no confirmers.
+        """
         grant = self._grants.get(key)
         if grant is None or grant.parent == NO_PARENT or not self.held(key):
             return frozenset()
@@ -261,36 +278,36 @@ class GrantBook:
         return frozenset({*ground.successors, *ground.chain[grant.parent]} - {grant.donor, grant.owner})
 
     def successors(self, network: NetworkId) -> tuple[HostId, ...]:
-        """Give whoever was named a successor of a network, the first first: by the genesis grant, then by successors.naming's."""
+        """Return a network's successors in order: from the genesis grant, then from successors.naming."""
         return self._ground(network).successors
 
     def namings(self, network: NetworkId) -> list[GrantId]:
-        """Give the grants that name successors, in the order of naming."""
+        """Return the grants that appoint successors, in order."""
         return list(self._ground(network).namings)
 
     def sound_ones(self, network: NetworkId) -> list[GrantId]:
-        """Give all grants of a network that are ``sound``."""
+        """Return all of a network's grants that are ``sound``."""
         return [key for key in self._ground(network).chain if self.sound(key)]
 
     def confirm(self, key: GrantId) -> None:
-        """All confirmers of a grant of this host's have it: what it gives may be used from now on."""
+        """Record that all confirmers have one of this host's grants, so that its space may be used."""
         self.confirmed.add(key)
 
     def valid(self, key: GrantId) -> bool:
-        """Whether the owner of a grant, if it is this host, may use what it gives."""
+        """Return whether one of this host's grants is confirmed or needs no confirmation."""
         return key in self.confirmed or not self.confirmers(key)
 
     def opened(self, network: NetworkId) -> list[Grant]:
-        """Give the grants that have opened subnets of a network, in the order of their opening."""
+        """Return the grants that added subnets to a network, oldest first."""
         return [grant for _, grant in self._roots(network) if grant.opens]
 
     def genesis(self, network: NetworkId) -> Grant | None:
-        """Give the grant that a network's space begins with; None where it is not known."""
+        """Return a network's first grant, or None if it is not known."""
         roots = self._roots(network)
         return roots[0][1] if roots else None
 
     def last_root(self, network: NetworkId) -> tuple[GrantId, Grant] | None:
-        """Give the grant that the next one which opens a subnet follows; None where no genesis grant is known."""
+        """Return the parent for the next grant that opens a subnet, or None without a genesis grant."""
         roots = self._roots(network)
         return roots[-1] if roots else None
 
@@ -303,7 +320,10 @@ class GrantBook:
         return [(key, self._grants[key]) for key in sorted(roots, key=lambda key: (roots[key], key))]
 
     def blocks(self, network: NetworkId) -> Iterator[tuple[HostId | None, Block]]:
-        """Give all space in ascending order with its owner; None (grant b"", depth 0) where quarantined."""
+        """Yield all blocks in ascending order, each with its owner.
+
+        A quarantined block has the owner None, the grant b"" and the depth 0.
+        """
         ground = self._ground(network)
         for start, end, key in ground.spans.within(0, SPACE_END):
             if key == QUARANTINE:
@@ -312,7 +332,7 @@ class GrantBook:
                 yield self._grants[key].owner, Block(start, end - start, key, len(ground.chain[key]) - 1)
 
     def owned(self, network: NetworkId, host: HostId) -> list[Block]:
-        """Give the space that is ``host``'s, ascending; it may use what is of ``valid`` grants."""
+        """Return a host's blocks in ascending order. It may use only those whose grant is ``valid``."""
         ground = self._grounds.get(network)
         if ground is None:
             return []
@@ -328,7 +348,7 @@ class GrantBook:
         return list(ground.owned[host])
 
     def block_of(self, network: NetworkId, index: int) -> tuple[HostId, Block] | None:
-        """Give the owner of an index and the grant's leaf block of one index there; None where nobody has it."""
+        """Return an index's owner and a Block of just that index, or None if it has no owner."""
         ground = self._ground(network)
         key = ground.spans.at(index)
         if key in (NO_PARENT, QUARANTINE):
@@ -336,12 +356,12 @@ class GrantBook:
         return self._grants[key].owner, Block(index, 1, key, len(ground.chain[key]) - 1)
 
     def owner_of(self, network: NetworkId, index: int) -> HostId | None:
-        """Give the host that may allocate an index; None: not known yet, outside the pool or quarantined."""
+        """Return the host that may allocate an index; None if unknown, outside the pool or quarantined."""
         found = self.block_of(network, index)
         return found[0] if found else None
 
     def quarantined(self, network: NetworkId) -> list[Quarantine]:
-        """Give every pair of grants that contradict each other. Cheap where there are none."""
+        """Return every pair of conflicting grants. This is cheap if there are none."""
         ground = self._ground(network)
         if not ground.contradicted:
             return []

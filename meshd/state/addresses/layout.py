@@ -1,8 +1,12 @@
-"""Which addresses an index of a network stands for. A network has one or more *spaces*: ranges of indices that do not
-overlap. In a space one index stands for an address of each family, so one grant covers both.
+"""Maps a network's indices to addresses and back.
 
-In a subnet, address = base + (index - start). Subnets of a network do not overlap, so no address has two indices, and
-who owns the index owns the address. Must not know who owns an index or which are in use."""
+A network has one or more *spaces*, which are non-overlapping ranges of indices. Within a space, an index
+stands for one address of each family, so one grant covers both.
+
+In a subnet, address = base + (index - start). A network's subnets do not overlap, so no address has two
+indices, and the owner of an index owns its addresses. This module does not know who owns an index or which
+are in use.
+"""
 
 import ipaddress
 import itertools
@@ -21,25 +25,28 @@ Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 QUOTED_MAX_CHARS = 80
-"""As much of a caller's text as an error line repeats."""
+"""The most characters of the caller's input that an error message quotes."""
 
 
 NETWORKS_KEPT = 4096
-"""Networks whose layout is kept beside the record that it was made of: an attach asks for it five times."""
+"""How many networks' layouts are cached. An attach needs the layout five times."""
 
 _built: dict[bytes, tuple[Network, "Layout"]] = {}
 
 BARE = {4: 1 << 8, 6: 1 << 16}
-"""By family: of so many addresses one ends in .0 or :0."""
+"""By IP version: one address in this many ends in .0 or :0."""
 
 RANGE_FIRST = "range-first"
-"""An option that the daemon sets by itself, where the IPv6 ``--ip-range`` is not as far from its subnet's
-beginning as the IPv4 one: no index would lie in both. With it, IPv6 addresses are counted so that both ranges
-begin together. Earlier versions do not know it and leave such networks alone."""
+"""An option that the daemon sets itself, to align the IPv4 and IPv6 ``--ip-range``.
+
+If the two ranges have different offsets in their subnets, there may be no index that lies in both. With this
+option, the IPv6 numbering is rotated so that both ranges start at the same index. Earlier versions do not
+know the option and refuse such networks.
+"""
 
 OWN_ADDRESS, BROADCAST = "the subnet's own address", "the broadcast address"
 EXCLUDED = "excluded"
-"""Why an address is never handed out; EXCLUDED: by ``--exclude``."""
+"""Reasons why an address is never allocated. EXCLUDED refers to ``--exclude``."""
 
 
 class NoRange(BadRequest):
@@ -47,29 +54,29 @@ class NoRange(BadRequest):
 
 
 class Placed(msgspec.Struct, frozen=True):
-    """A subnet and its first index, which stands for the subnet's own address, or for one ``turn`` addresses
-    further. Then the last index stands for the address before that."""
+    """A subnet and its position among the network's indices."""
 
     prefix: Prefix
-    start: int
+    start: int  # the subnet's first index
+    # The offset of the first index's address within the subnet. If it is not 0, the numbering wraps around.
     turn: int = 0
 
     @property
     def end(self) -> int:
-        """The first index that the subnet has no address for."""
+        """The first index after the subnet."""
         return self.start + self.prefix.num_addresses
 
     def address(self, index: int) -> Ip:
-        """Give the address of an index in ``[start, end)``."""
+        """Return the address of an index in ``[start, end)``."""
         return self.prefix.network_address + self.offset(index)
 
     def offset(self, index: int) -> int:
-        """Say how far the address of an index is from the subnet's own."""
+        """Return the offset of an index's address within the subnet."""
         offset = index - self.start
         return (offset + self.turn) % self.prefix.num_addresses if self.turn else offset
 
     def index(self, address: Ip) -> int | None:
-        """Give the index of an address; None for one outside."""
+        """Return the index of an address, or None if it is outside the subnet."""
         if address.version != self.prefix.version or address not in self.prefix:
             return None
         offset = int(address) - int(self.prefix.network_address)
@@ -77,18 +84,17 @@ class Placed(msgspec.Struct, frozen=True):
 
 
 class IndexSpace(msgspec.Struct, frozen=True):
-    """The indices ``[start, end)`` of one network. ``subnets``: at most one of each family, IPv4 first; each
-    covers the whole space. ``reserved``: sorted indices that are never handed out; ``reasons``: why, in the same
-    order. ``auto``: the range of automatic choice (``--ip-range``); empty, or an aligned power of two like
-    ``size``."""
+    """A contiguous range ``[start, end)`` of one network's indices."""
 
     network: bytes
     name: str
-    subnets: tuple[Placed, ...]
+    subnets: tuple[Placed, ...]  # at most one per family, IPv4 first; each covers the whole space
     start: int
     size: int
-    reserved: tuple[int, ...]
-    reasons: tuple[str, ...]
+    reserved: tuple[int, ...]  # the indices that are never allocated, sorted
+    reasons: tuple[str, ...]  # why each is reserved, in the same order
+    # The range for automatic allocation (``--ip-range``). It is empty or, like ``size``, an aligned power of
+    # two.
     auto: tuple[int, int]
 
     @property
@@ -98,37 +104,39 @@ class IndexSpace(msgspec.Struct, frozen=True):
 
     @property
     def prefixes(self) -> tuple[Prefix, ...]:
-        """The subnets without their place."""
+        """The subnets as plain prefixes."""
         return tuple(subnet.prefix for subnet in self.subnets)
 
     def _addresses(self, index: int) -> tuple[Ip, ...]:
         return tuple(subnet.address(index) for subnet in self.subnets)
 
     def ips(self, index: int) -> tuple[bytes, ...]:
-        """Give the packed addresses of an index, v4 before v6."""
+        """Return the packed addresses of an index, IPv4 first."""
         return tuple(address.packed for address in self._addresses(index))
 
     def texts(self, index: int) -> tuple[str, ...]:
-        """Give the addresses of an index with prefix length, v4 before v6: ``10.1.0.2/20``."""
+        """Return the addresses of an index with their prefix length, IPv4 first: ``10.1.0.2/20``."""
         return tuple(f"{subnet.address(index)}/{subnet.prefix.prefixlen}" for subnet in self.subnets)
 
     def text(self, index: int) -> str:
-        """Name an index for people by its first address."""
+        """Return the first address of an index, for display."""
         return str(self._addresses(index)[0])
 
     def block_text(self, start: int, size: int) -> str:
-        """Name an aligned block (``size`` a power of two) by its prefix in the first family."""
+        """Return an aligned block as a prefix of the first family. ``size`` must be a power of two."""
         first = self.subnets[0]
         return f"{first.address(start)}/{first.prefix.max_prefixlen - (size.bit_length() - 1)}"
 
     def why_reserved(self, index: int) -> str | None:
-        """Say why an index is never handed out; None where it may be."""
+        """Return why an index is never allocated, or None if it is not reserved."""
         at = bisect_left(self.reserved, index)
         return self.reasons[at] if at < len(self.reserved) and self.reserved[at] == index else None
 
     def looks_like_network(self, index: int) -> bool:
-        """Tell whether an address of an index ends in .0 or :0. Some programs refuse those, so endpoints get them
-        only if asked for."""
+        """Return whether an address of this index ends in .0 or :0.
+
+        Some programs reject such addresses, so endpoints get them only on request.
+        """
         return any(subnet.offset(index) % BARE[subnet.prefix.version] == 0 for subnet in self.subnets)
 
     def usable(self, start: int, end: int) -> int:
@@ -138,35 +146,38 @@ class IndexSpace(msgspec.Struct, frozen=True):
         for number, subnet in enumerate(self.subnets):
             step = BARE[subnet.prefix.version]
             first = start + -subnet.offset(start) % step
-            if not number or self.subnets[0].offset(first) % BARE[4]:  # else those are counted already
+            if not number or self.subnets[0].offset(first) % BARE[4]:  # else already counted for IPv4
                 alike += len(range(first, end, step))
         return end - start - len(kept) - alike + sum(map(self.looks_like_network, kept))
 
     def part(self, start: int, end: int) -> tuple[int, int]:
-        """Cut ``[start, end)`` to the space; empty (equal ends) where they do not meet."""
+        """Clip ``[start, end)`` to the space. The ends are equal if there is no overlap."""
         low = max(start, self.start)
         return low, max(low, min(end, self.end))
 
     def auto_part(self, start: int, end: int) -> tuple[int, int]:
-        """Cut ``[start, end)`` to the range of automatic choice; empty (equal ends) where they do not meet."""
+        """Clip ``[start, end)`` to the automatic range. The ends are equal if there is no overlap."""
         low = max(start, self.auto[0])
         return low, max(low, min(end, self.auto[1]))
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A network's spaces, in the order in which addresses are chosen. ``kept``: addresses that are never handed
-    out, and why. ``lengths``: the prefix length that all subnets of a family have, by bytes of an address."""
+    """The mapping between all of a network's indices and addresses."""
 
     network: bytes
     name: str
     subnets: tuple[Placed, ...]
-    spaces: tuple[IndexSpace, ...]
-    kept: dict[Ip, str]
+    spaces: tuple[IndexSpace, ...]  # in the order in which addresses are allocated
+    kept: dict[Ip, str]  # addresses that are never allocated, with the reason
+    # By address size in bytes: the prefix length, if all subnets of that family have the same one.
     lengths: dict[int, int]
 
     @classmethod
     def of(cls, item: Item) -> "Layout":
-        """Lay out a live NETWORK or LOCAL_NETWORK item. Raises BadRequest where its subnets cannot be laid out."""
+        """Return the cached layout of a NETWORK or LOCAL_NETWORK record.
+
+        Raises BadRequest if the network is removed or its subnets are invalid.
+        """
         if not isinstance(item.body, Network):
             raise BadRequest(f"network {item.id.hex()[:8]} is removed")
         known = _built.get(item.id)
@@ -180,7 +191,11 @@ class Layout(msgspec.Struct, frozen=True):
 
     @classmethod
     def build(cls, network_id: bytes, network: Network) -> "Layout":
-        """Lay out a network. Raises BadRequest: no subnet, not CIDR, two that share indices, an empty range."""
+        """Compute a network's layout.
+
+        Raises BadRequest if it has no subnet, a subnet is not in CIDR notation, two subnets share indices, or
+        the automatic range is empty.
+        """
         subnets = tuple(Placed(_prefix(subnet), subnet.start) for subnet in network.subnets)
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
@@ -203,11 +218,11 @@ class Layout(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """The subnets as text for people."""
+        """The subnets, for display."""
         return ", ".join(str(subnet.prefix) for subnet in self.subnets)
 
     def space_at(self, index: int) -> IndexSpace | None:
-        """Find the space that an index is in; None for one in no space."""
+        """Return the space that contains an index, or None."""
         return next((space for space in self.spaces if space.start <= index < space.end), None)
 
     def _subnet_of(self, address: Ip) -> Placed:
@@ -220,14 +235,20 @@ class Layout(msgspec.Struct, frozen=True):
         return found
 
     def index_of(self, ip: str | bytes) -> int | None:
-        """Return the index of an address, text or packed; None where no index stands for it
-        (state/addresses/singles.py). Raises BadRequest."""
+        """Return the index of a textual or packed address, or None if it has none.
+
+        For addresses without an index, see state/addresses/singles.py. Raises BadRequest if the address is
+        invalid or outside the subnets.
+        """
         address = parse_address(ip)
         index = self._subnet_of(address).index(address)
         return None if index is None or self.space_at(index) is None else index
 
     def why_reserved(self, ip: str | bytes) -> str | None:
-        """Say why an address is never handed out, whatever shares its index; None where it may be. Raises BadRequest."""
+        """Return why an address is never allocated, or None. Raises BadRequest like ``index_of``.
+
+        Only the address itself is considered, not the other address of its index.
+        """
         address = parse_address(ip)
         prefix = self._subnet_of(address).prefix
         if address == prefix.network_address:
@@ -237,31 +258,33 @@ class Layout(msgspec.Struct, frozen=True):
         return self.kept.get(address)
 
     def wanted(self, ips: Sequence[str | bytes]) -> tuple[bytes, ...]:
-        """Read the addresses that an endpoint is to have: packed, IPv4 first. Raises BadRequest for one outside
-        all subnets, and for two of a family."""
+        """Parse an endpoint's requested addresses, and return them packed, IPv4 first.
+
+        Raises BadRequest if one is outside all subnets, or if two are of the same family.
+        """
         found = sorted(dict.fromkeys(map(parse_address, ips)), key=lambda address: address.version)
         for address in found:
             self._subnet_of(address)
         if len({address.version for address in found}) < len(found):
             raise BadRequest(
-                f"{' and '.join(map(str, found))} are too many: an endpoint has one address of a family on network "
-                f"{self.name}",
+                f"{' and '.join(map(str, found))} are too many: an endpoint has one address of a "
+                f"family on network {self.name}",
                 "give one --ip, or one for IPv4 and one for IPv6",
             )
         return tuple(address.packed for address in found)
 
     def together(self, ips: Sequence[bytes]) -> int | None:
-        """Give the one index that all of ``ips`` stand for; None where there is none."""
+        """Return the index that all of ``ips`` share, or None if there is none."""
         indices = {self.index_of(ip) for ip in ips}
         return indices.pop() if len(indices) == 1 else None
 
     def ips(self, index: int) -> tuple[bytes, ...]:
-        """Give the packed addresses of an index, v4 before v6; none for one in no space."""
+        """Return the packed addresses of an index, IPv4 first. Empty if it is in no space."""
         space = self.space_at(index)
         return space.ips(index) if space is not None else ()
 
     def length_of(self, ip: bytes) -> int:
-        """Return the prefix length of the subnet that a packed address lies in; of none, its own."""
+        """Return the prefix length of the subnet that contains a packed address, else 32 or 128."""
         length = self.lengths.get(len(ip))
         if length is not None:
             return length
@@ -270,8 +293,10 @@ class Layout(msgspec.Struct, frozen=True):
 
 
 def parse_address(ip: str | bytes, what: str = "") -> Ip:
-    """Read an address, text or packed. Raises BadRequest, which calls it ``what``. A scope (``%eth0``) is refused:
-    it means nothing on another host."""
+    """Parse a textual or packed address. Raises BadRequest, whose message starts with ``what``.
+
+    A scope (``%eth0``) is refused, because it has no meaning on another host.
+    """
     try:
         address = ipaddress.ip_address(ip)
     except ValueError:
@@ -282,7 +307,10 @@ def parse_address(ip: str | bytes, what: str = "") -> Ip:
 
 
 def room(prefix: Prefix, *, alone: bool) -> int:
-    """Count the indices of a space that a subnet opens. A /64 is bounded only where no v4 subnet bounds it."""
+    """Return the number of indices in a subnet's space.
+
+    An IPv6 subnet is limited to V6_INDEX_BITS if it is ``alone``, without an IPv4 subnet to limit it.
+    """
     bits = prefix.max_prefixlen - prefix.prefixlen
     return 1 << (min(bits, V6_INDEX_BITS) if prefix.version == 6 and alone else bits)
 
@@ -302,10 +330,14 @@ def _prefix(subnet: Subnet) -> Prefix:
 
 
 def _spaces(network: Network, subnets: Sequence[Placed]) -> list[tuple[Placed, ...]]:
-    """Return the subnets of each space: an IPv4 subnet with the IPv6 subnet that covers it, preferably one that
-    starts with it; and each IPv6 subnet that starts alone. A creator that was cloned or rolled back may open a
-    subnet within another, with the same indices: that is left out, as nobody may allocate there
-    (state/addresses/grants.py). Raises BadRequest where spaces overlap otherwise."""
+    """Return the subnets of each space. Raises BadRequest if spaces overlap.
+
+    Each IPv4 subnet forms a space with the IPv6 subnet that covers its indices, preferably one with the same
+    start. An IPv6 subnet forms its own space if no IPv4 subnet has the same start.
+
+    A creator that was cloned or rolled back may have added a subnet inside another, with the same indices.
+    That subnet is skipped instead of refused, since it is quarantined anyway (state/addresses/grants.py).
+    """
     four = [subnet for subnet in subnets if subnet.prefix.version == 4]
     six = [subnet for subnet in subnets if subnet.prefix.version == 6]
     found: list[tuple[Placed, ...]] = []
@@ -333,7 +365,7 @@ def _spaces(network: Network, subnets: Sequence[Placed]) -> list[tuple[Placed, .
 
 
 def _turned(network: Network, spaces: Sequence[tuple[Placed, ...]]) -> dict[Placed, Placed]:
-    """Turn IPv6 subnets that have a range, so that its first address goes with the first index of the IPv4 ranges."""
+    """Rotate each IPv6 subnet that has an ``--ip-range``, so that it starts where the IPv4 range does."""
     four = msgspec.structs.replace(
         network, ip_range=tuple(text for text in network.ip_range if ":" not in text)
     )
@@ -350,7 +382,7 @@ def _turned(network: Network, spaces: Sequence[tuple[Placed, ...]]) -> dict[Plac
 
 
 def _within(subnet: Placed, other: Placed) -> bool:
-    """Tell whether all addresses of a subnet are the other's too, under the same indices."""
+    """Return whether all addresses of ``subnet`` are also in ``other``, with the same indices."""
     return other.index(subnet.prefix.network_address) == subnet.start and subnet.end <= other.end
 
 
@@ -389,7 +421,7 @@ def _kept(network: Network) -> dict[Ip, str]:
 def _reservations(
     subnets: Sequence[Placed], kept: Mapping[Ip, str], of: Sequence[Placed], start: int, size: int
 ) -> dict[int, str]:
-    """Collect the indices that are never handed out, and why."""
+    """Return the indices that are never allocated, each with the reason."""
     own = [subnet.index(subnet.prefix.network_address) for subnet in of]
     why = {index: OWN_ADDRESS for index in own if index is not None and start <= index < start + size}
     if of[0].prefix.version == 4:
@@ -403,7 +435,7 @@ def _reservations(
 
 
 def _auto(network: Network, of: Sequence[Placed], start: int, size: int) -> tuple[int, int]:
-    """Return the indices that lie in every ``--ip-range``. Prefixes nest or are disjoint, so that is one range."""
+    """Return the indices in every ``--ip-range``. Prefixes nest or are disjoint, so they form one range."""
     low, high = start, start + size
     for text in network.ip_range:
         inner = _prefix(Subnet(text, ""))

@@ -1,12 +1,13 @@
-"""Who may use an address without the address of the other family that shares its index.
+"""Ownership of single addresses: those that are used without the other address of their index.
 
-An index stands for an address of each family, and its owner owns both (state/addresses/layout.py). An endpoint may also
-ask for addresses of two indices (10.1.0.10 and fd00:1::10), or for one without an index (fd00:1::dead:beef). Such
-*single* addresses are owned one by one, by grants under an id that follows from the network's. At first the network's
-creator owns them all and grants what it is asked for.
+An index stands for one address of each family, and its owner owns both (state/addresses/layout.py). But an
+endpoint may request addresses with different indices (10.1.0.10 and fd00:1::10), or an address that has no
+index (fd00:1::dead:beef). Such *single* addresses are owned individually, through grants under a separate id
+that is derived from the network's. Initially the network's creator owns them all, and grants them on request.
 
-The index of a single address is *split* first: its owner grants it to nobody, for good. So no host gives the address
-out with the index, not even one of an earlier version."""
+Before a single address is used, its index is *split*: the owner permanently grants it to a placeholder that
+is not a host. So no host, even one running an earlier version, ever allocates the address through its index.
+"""
 
 import functools
 import hashlib
@@ -19,37 +20,42 @@ from meshd.state.addresses.layout import IndexSpace, Layout, parse_address
 
 PLACE_BITS = 62
 BEYOND = 1 << PLACE_BITS
-"""Where ``number`` begins for addresses that no index stands for; all indices are below."""
+"""``number`` maps addresses without an index to values from here up. All indices are lower."""
 
 
 class Allotted(msgspec.Struct, frozen=True):
-    """What an endpoint gets, as model.Endpoint has it: ``apart`` is empty unless its addresses are single ones."""
+    """The addresses allocated to an endpoint, in the same form as in model.Endpoint."""
 
     index: int
     ips: tuple[bytes, ...]
-    apart: tuple[int, ...] = ()
+    apart: tuple[int, ...] = ()  # empty unless the addresses are single ones
 
 
 class SingleSpace(IndexSpace, frozen=True):
-    """The space of one single address. ``told``: what it is called."""
+    """The index space of one single address."""
 
-    told: str
+    told: str  # the address as it is displayed
 
     def text(self, index: int) -> str:
-        """Name the address for people."""
+        """Return the address for display."""
         return self.told
 
 
 @functools.lru_cache(4096)
 def singles_of(network: NetworkId) -> NetworkId:
-    """Return the id under which grants for a network's single addresses are filed. As an owner it stands for
-    nobody: the index is split."""
+    """Return the pseudo network id of the grants for a network's single addresses.
+
+    The same id is the placeholder that owns split indices.
+    """
     return hashlib.blake2b(network, digest_size=ID_BYTES, person=b"meshd singles").digest()
 
 
 def place_of(ip: bytes) -> int:
-    """Return the place of a packed address among the single ones. It is a hash, since a /64 has more addresses
-    than there are indices. If two are equal, only one of them can be used at a time."""
+    """Return a packed address's position in the space of single addresses.
+
+    It is a hash, because a /64 has more addresses than there are indices. If two addresses collide, only one
+    of them can be used at a time.
+    """
     return int.from_bytes(hashlib.blake2b(ip, digest_size=8, person=b"meshd single").digest(), "big") >> 2
 
 
@@ -59,13 +65,16 @@ def space_of(network: NetworkId, name: str, place: int, told: str) -> SingleSpac
 
 
 def number(layout: Layout, ip: str | bytes) -> int:
-    """Return the index of an address, or what stands for it where it has none. Raises BadRequest outside the subnets."""
+    """Return an address's index, or a number from BEYOND up if it has none.
+
+    Raises BadRequest if the address is outside the network's subnets.
+    """
     index = layout.index_of(ip)
     return BEYOND | place_of(parse_address(ip).packed) if index is None else index
 
 
 def places(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
-    """Return what an endpoint uses: its index, or its single addresses and the indices that these are of."""
+    """Return the positions that an endpoint uses: its index, or its single addresses and their indices."""
     network = endpoint.network
     if not endpoint.apart:
         return ((network, endpoint.index),)
@@ -74,8 +83,10 @@ def places(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
 
 
 def known_by(endpoint: Endpoint | Allotted) -> int:
-    """Return by what an endpoint is recognised when its addresses are asked for again: its index, else a single
-    address that nobody else can have had."""
+    """Return the number that identifies an endpoint when its addresses are requested again.
+
+    This is its index, or else the number of a single address that no other endpoint can have had.
+    """
     if not endpoint.apart:
         return endpoint.index
     others = (ip for ip, each in zip(endpoint.ips, endpoint.apart, strict=True) if each != endpoint.index)
@@ -83,13 +94,15 @@ def known_by(endpoint: Endpoint | Allotted) -> int:
 
 
 def filed(network: NetworkId, known: int) -> tuple[NetworkId, int]:
-    """Return where what ``known_by`` says is counted: with the network's indices, or with its single addresses."""
+    """Convert a result of ``known_by`` to a position among the network's indices or single addresses."""
     return (network, known) if known < BEYOND else (singles_of(network), known - BEYOND)
 
 
 def root(book: GrantBook, network: NetworkId) -> Item | None:
-    """Make the grant that a network's single addresses begin with. It follows from the network's first grant, so
-    all hosts make the same; None where that is unknown."""
+    """Create the first grant for a network's single addresses, or return None without a genesis grant.
+
+    It is derived from the network's genesis grant, so all hosts create the same one.
+    """
     first = book.genesis(network)
     if first is None:
         return None
@@ -100,13 +113,13 @@ def root(book: GrantBook, network: NetworkId) -> Item | None:
 
 
 def split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:
-    """Return the grant by which an index was split; None where it was not, as far as is known."""
+    """Return the grant that split an index, or None if no such grant is known."""
     found = book.block_of(network, index)
     return found[1].grant if found is not None and found[0] == singles_of(network) else None
 
 
 def split(book: GrantBook, network: NetworkId, index: int, me: HostId) -> Item:
-    """Make the grant by which ``me`` splits an index that it owns and nobody uses."""
+    """Create the grant that splits an index. ``me`` must own the index, and it must be unused."""
     owner, leaf = book.block_of(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("an index is split by its owner")

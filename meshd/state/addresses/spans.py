@@ -1,5 +1,7 @@
-"""Arithmetic of index ranges: a map from ranges to values, gaps, and cutting a range into aligned powers of two
-(Knowlton's buddies, CACM 1965)."""
+"""Arithmetic on index ranges: a map from ranges to values, gaps, and aligned power-of-two blocks.
+
+The blocks are those of Knowlton's buddy system (CACM 1965).
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
@@ -16,11 +18,11 @@ class SpanMap:
         self._values = [value]
 
     def at(self, index: int) -> bytes:
-        """Give the value of one index. O(log n)."""
+        """Return the value of one index, in O(log n)."""
         return self._values[bisect_right(self._starts, index) - 1]
 
     def change(self, start: int, end: int, rule: Callable[[bytes], bytes]) -> None:
-        """Replace every value in ``[start, end)`` by ``rule(value)``; touches only the runs that meet it."""
+        """Replace every value in ``[start, end)`` by ``rule(value)``. Only overlapping runs are visited."""
         first = bisect_right(self._starts, start) - 1
         last = bisect_left(self._starts, end)
         runs: list[tuple[int, bytes]] = []
@@ -41,7 +43,7 @@ class SpanMap:
         self._values[max(0, first - 1) : last + 1] = [value for _, value in kept]
 
     def within(self, start: int, end: int) -> Iterator[tuple[int, int, bytes]]:
-        """Give the runs that meet ``[start, end)``, cut to it: (start, end, value)."""
+        """Yield (start, end, value) for the runs that overlap ``[start, end)``, clipped to that range."""
         at = bisect_right(self._starts, start) - 1
         while at < len(self._starts) and self._starts[at] < end:
             run_end = self._starts[at + 1] if at + 1 < len(self._starts) else SPACE_END
@@ -50,12 +52,12 @@ class SpanMap:
 
 
 def power_below(number: int) -> int:
-    """Give the largest power of two that is not above ``number``; 0 for 0."""
+    """Return the largest power of two that is at most ``number``, or 0 for 0."""
     return 1 << (number.bit_length() - 1) if number > 0 else 0
 
 
 def gaps(start: int, end: int, barriers: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Give the non-empty ranges of ``[start, end)`` that hold none of ``barriers`` (sorted)."""
+    """Yield the non-empty parts of ``[start, end)`` between the sorted indices in ``barriers``."""
     for at in range(bisect_left(barriers, start), bisect_left(barriers, end)):
         if start < barriers[at]:
             yield start, barriers[at]
@@ -65,8 +67,10 @@ def gaps(start: int, end: int, barriers: Sequence[int]) -> Iterator[tuple[int, i
 
 
 def highest_aligned(start: int, end: int, most: int) -> tuple[int, int] | None:
-    """Find the largest aligned power-of-two block of at most ``most`` in ``[start, end)``, the highest of that
-    size: (start, size), or None."""
+    """Find the largest aligned power-of-two block in ``[start, end)`` with at most ``most`` indices.
+
+    Returns (start, size) of the highest such block, or None.
+    """
     size = min(power_below(most), power_below(end - start))
     while size:
         at = end // size * size - size

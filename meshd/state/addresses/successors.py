@@ -1,14 +1,16 @@
-"""Who gets the addresses of a host that goes for good, and by which grants. Must not know endpoints, liveness or how a
-grant travels.
+"""Decides who inherits the addresses of a host that is removed, and creates the grants for that.
 
-A host that leaves hands its space on itself. For a forgotten host its successor does: the nearest earlier owner of the
-block, else the first successor that the creator named, without forgotten hosts. This follows from the grants alone, so
-operators in two halves of a cluster name the same successor. If two successors act all the same, their grants
-contradict each other and nobody allocates there (state/addresses/grants.py).
+A leaving host transfers its space itself. A forgotten host's block is taken over by the nearest earlier
+owner, or else by the first of the network's successors, skipping forgotten hosts. This depends only on the
+grants, so operators on both sides of a partition get the same result. If two hosts take over the same block
+anyway, their grants conflict and the block is quarantined (state/addresses/grants.py).
 
-Successors are named with the network. If there were fewer than SUCCESSORS, or some have gone, the owner of the
-network's first index names more (``naming``). It does so by granting itself that index, which no endpoint gets. Two
-such grants at once contradict each other like any others."""
+Successors are appointed when the network is created. If there were fewer than SUCCESSORS, or some have left
+since, the owner of the network's first index appoints more (``naming``). It does so by granting that index,
+which no endpoint can have, to itself. Two concurrent appointments conflict like any other two grants.
+
+This module must not depend on endpoints, on failure detection or on how grants are sent.
+"""
 
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -20,8 +22,10 @@ SUCCESSORS = 2  # as many as Grant.successors may hold
 
 
 def chosen(network: NetworkId, hosts: Collection[HostId], at_most: int = SUCCESSORS) -> tuple[HostId, ...]:
-    """Choose successors by hash (highest random weight, Thaler and Ravishankar 1998), so that no host is every
-    network's."""
+    """Choose successors by hash, so that different networks get different hosts.
+
+    The method is highest random weight (Thaler and Ravishankar 1998).
+    """
 
     def weight(host: HostId) -> bytes:
         return hashlib.blake2b(network + host, digest_size=16, person=b"meshd heir").digest()
@@ -32,18 +36,22 @@ def chosen(network: NetworkId, hosts: Collection[HostId], at_most: int = SUCCESS
 def naming(
     book: GrantBook, network: NetworkId, me: HostId, hosts: Collection[HostId], gone: Collection[HostId]
 ) -> Item | None:
-    """Make the grant by which ``me`` names the successors that a network lacks, out of ``hosts``; None where it lacks
-    none or another host names them. ``gone``: hosts that have left for good.
+    """Create the grant in which ``me`` appoints a network's missing successors from ``hosts``.
 
-    A new successor must have all grants of the network on disk before this one is in force: it gives out what it does
-    not know to be somebody's."""
+    Returns None if none is missing, or if another host is responsible. ``gone`` holds the hosts that have
+    left permanently.
+
+    A new successor must have all of the network's grants on disk before this grant takes effect. Otherwise it
+    could later allocate space that it does not know to have an owner.
+    """
     there = {*book.successors(network)} - {*gone, me}
     if len(there) >= SUCCESSORS:
         return None
     owner, first = book.block_of(network, 0) or (None, None)
     if first is None or owner != me or not book.valid(first.grant):
         return None
-    others = {*hosts} - there - {*gone, me}  # last: each host asks this of each network every few seconds
+    # Computed last, because every host calls this for every network every few seconds.
+    others = {*hosts} - there - {*gone, me}
     if not others:
         return None
     more = chosen(network, others, SUCCESSORS - len(there))
@@ -51,8 +59,10 @@ def naming(
 
 
 def line(book: GrantBook, key: bytes) -> Iterator[HostId]:
-    """Yield who a grant's space may go to: earlier owners, the nearest first, then the successors. Some come
-    twice."""
+    """Yield the possible heirs of a grant's space: earlier owners, nearest first, and then the successors.
+
+    A host may appear more than once.
+    """
     grant = book.grant(key)
     while grant is not None and grant.parent != NO_PARENT:
         grant = book.grant(grant.parent)
@@ -65,8 +75,10 @@ def line(book: GrantBook, key: bytes) -> Iterator[HostId]:
 def transfers(
     book: GrantBook, networks: Iterable[NetworkId], giver: HostId, to: Callable[[bytes], HostId | None]
 ) -> list[Item]:
-    """Make the grants that hand on all that ``giver`` owns of ``networks``. ``to``: returns the receiver by grant;
-    None: the space stays."""
+    """Create the grants that transfer all of ``giver``'s space in ``networks``.
+
+    ``to`` returns the recipient for a grant id, or None to leave that space where it is.
+    """
     made: list[Item] = []
     for network in networks:
         for block in book.owned(network, giver):
@@ -79,13 +91,12 @@ def transfers(
 
 
 def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[HostId]) -> HostId | None:
-    """Return who gets the space of a forgotten host's grant; None where all that could have been forgotten too."""
+    """Return the heir of a forgotten host's grant, or None if all possible heirs are forgotten too."""
     return next((host for host in line(book, key) if host not in forgotten), None)
 
 
 def successor_of_leaving(
     book: GrantBook, key: bytes, me: HostId, alive: Collection[HostId], others: Iterable[HostId]
 ) -> HostId | None:
-    """Return who gets the space of a leaving host's grant: the first in line that is alive, else the first of
-    ``others``."""
+    """Return the heir of a leaving host's grant: the first live host in ``line``, or else in ``others``."""
     return next((host for host in [*line(book, key), *others] if host != me and host in alive), None)

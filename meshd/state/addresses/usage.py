@@ -1,5 +1,8 @@
-"""Which indices of each network are in use, and when the others were released, kept up to date from endpoint
-items. Times are the caller's monotonic seconds; what was released before this start counts as released at load."""
+"""Tracks which indices of each network are in use, and when the others were released.
+
+The state is updated from endpoint records. Times are the caller's monotonic seconds. An index that was
+released before this daemon started counts as released when its record is loaded.
+"""
 
 from bisect import bisect_left, insort
 from collections.abc import Sequence
@@ -8,26 +11,29 @@ from meshd.config import COOLDOWN_S
 from meshd.model import Endpoint, EndpointId, Item, Kind, NetworkId, Released
 from meshd.state.addresses.singles import filed, places
 
-INSERTS_SINGLE_MAX = 64  # new indices inserted one by one, 10 us each at 100,000; sorting all anew takes 2 ms
+# Up to this many new indices are inserted one by one, at 10 us each among 100,000. A full sort takes 2 ms.
+INSERTS_SINGLE_MAX = 64
 
 _KINDS = (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
 
 
 class NetworkUse:
-    """One network's indices in use. ``holders``: index -> its live endpoints (more than one is a conflict)."""
+    """The usage of one network's indices."""
 
     def __init__(self) -> None:
+        # Index -> its live endpoints; more than one is a conflict.
         self.holders: dict[int, tuple[EndpointId, ...]] = {}
         self.released: dict[int, float] = {}
-        """Index -> when it was last released (it may be in use again). Absent: never released, as far as known."""
+        """Index -> when it was last released (it may be in use again). Absent if no release is known."""
         self.former: dict[int, tuple[EndpointId, ...]] = {}
         """Index -> the endpoints whose tombstones name it."""
         self._used: list[int] = []
-        self._new: list[int] = []  # in use, not in _used yet: 100,000 inserts one by one would be quadratic
+        # In use, but not in ``_used`` yet, because inserting 100,000 one by one would be quadratic.
+        self._new: list[int] = []
 
     @property
     def used(self) -> Sequence[int]:
-        """The indices in use, sorted. Not to be changed."""
+        """The indices in use, sorted. The caller must not modify the result."""
         return self._sorted()
 
     def _sorted(self) -> list[int]:
@@ -40,7 +46,7 @@ class NetworkUse:
         return self._used
 
     def take(self, index: int, endpoint: EndpointId) -> None:
-        """Count an endpoint on an index."""
+        """Record that an endpoint uses an index."""
         holders = self.holders.get(index, ())
         if not holders:
             self._new.append(index)
@@ -48,7 +54,7 @@ class NetworkUse:
             self.holders[index] = (*holders, endpoint)
 
     def drop(self, index: int, endpoint: EndpointId) -> bool:
-        """Take an endpoint off an index; True where that was its last."""
+        """Remove an endpoint from an index. Returns True if that left the index unused."""
         holders = self.holders.get(index, ())
         if endpoint not in holders:
             return False
@@ -67,7 +73,7 @@ class NetworkUse:
         return at is not None and now - at < COOLDOWN_S
 
     def busy(self, now: float) -> set[int]:
-        """Give every index in use or cooling: what must not be handed on."""
+        """Return the indices that are in use or cooling down, and so must not be granted to others."""
         return {*self.holders, *(index for index in self.released if self.cooling(index, now))}
 
 
@@ -76,25 +82,25 @@ Place = tuple[NetworkId, int]
 
 
 class Usage:
-    """All networks' indices in use."""
+    """The usage of all networks' indices."""
 
     def __init__(self) -> None:
         self._networks: dict[NetworkId, NetworkUse] = {}
         self._where: dict[EndpointId, tuple[Place, ...]] = {}
-        self._left: dict[EndpointId, Released] = {}  # its tombstone
+        self._left: dict[EndpointId, Released] = {}  # the tombstones of released endpoints
         self._nothing = NetworkUse()
 
     def of(self, network: NetworkId) -> NetworkUse:
-        """Give one network's view, to read only."""
+        """Return one network's usage. The caller must not modify it."""
         return self._networks.get(network, self._nothing)
 
     def observe(self, item: Item, now: float) -> None:
-        """Follow an ENDPOINT or LOCAL_ENDPOINT item that the store has accepted; others are ignored."""
+        """Apply an ENDPOINT or LOCAL_ENDPOINT record that the store has accepted. Ignores other kinds."""
         if item.kind not in _KINDS:
             return
         body = item.body
         if isinstance(body, Released) and self._left.get(item.id) == body:
-            return  # its tombstone was written anew: the index rests since it was released
+            return  # the tombstone was only rewritten, which must not restart the cool-down
         self._forget_former(item.id)
         if isinstance(body, Endpoint) and not item.dead:
             self._move(item.id, places(body), now)
@@ -108,7 +114,7 @@ class Usage:
                 use.released[index] = now
 
     def forget(self, endpoint: EndpointId, now: float) -> None:
-        """Release an endpoint whose item, or whose tombstone, the store dropped."""
+        """Release an endpoint whose record or tombstone the store has dropped."""
         self._forget_former(endpoint)
         self._move(endpoint, (), now)
 
@@ -125,34 +131,37 @@ class Usage:
             del former[index]
 
     def reserve(self, network: NetworkId, index: int, endpoint: EndpointId) -> None:
-        """Count an index as used while its endpoint is being made, so that nobody else gets it before the commit.
-        ``observe`` of the item makes it lasting, ``unreserve`` undoes all reservations of the endpoint."""
+        """Mark an index as used while its endpoint is being created, so that no other attach takes it.
+
+        ``observe`` makes the reservation permanent once the record is committed. ``unreserve`` cancels all of
+        the endpoint's reservations.
+        """
         has = self._where.get(endpoint, ())
         if (network, index) not in has:
             self._move(endpoint, (*has, (network, index)), 0.0)
 
     def hand(self, giver: EndpointId, taker: EndpointId) -> None:
-        """Have another endpoint be the one for which all is reserved that was for ``giver``."""
+        """Transfer all of ``giver``'s reservations to ``taker``."""
         places = self._where.get(giver, ())
         self.unreserve(giver)
         for network, index in places:
             self.reserve(network, index, taker)
 
     def keep(self, endpoint: EndpointId, body: Endpoint) -> None:
-        """Count what an endpoint uses as used though its item is void."""
+        """Keep an endpoint's indices marked as used although its record is void."""
         self._move(endpoint, places(body), 0.0)
 
     def unreserve(self, endpoint: EndpointId) -> None:
-        """Undo ``reserve``: nobody was told of the index, so what was known of it before holds again."""
+        """Undo ``reserve``. The indices were never announced, so they need no cool-down."""
         for network, index in self._where.pop(endpoint, ()):
             self._networks[network].drop(index, endpoint)
 
     def places(self, endpoint: EndpointId) -> tuple[Place, ...]:
-        """Return what is reserved for an endpoint, or used by it."""
+        """Return the indices that an endpoint uses or has reserved."""
         return self._where.get(endpoint, ())
 
     def restore(self, endpoint: EndpointId, had: tuple[Place, ...]) -> None:
-        """Undo what was reserved for an endpoint since it had only this."""
+        """Roll an endpoint's reservations back to ``had``, an earlier result of ``places``."""
         for network, index in self._where.pop(endpoint, ()):
             if (network, index) not in had:
                 self._networks[network].drop(index, endpoint)
@@ -160,11 +169,11 @@ class Usage:
             self._where[endpoint] = had
 
     def uses(self, endpoint: EndpointId, network: NetworkId) -> bool:
-        """Tell whether an endpoint uses any index of a network."""
+        """Return whether an endpoint uses any index of a network."""
         return any(place[0] == network for place in self._where.get(endpoint, ()))
 
     def rest(self, network: NetworkId, index: int, now: float) -> None:
-        """Treat an index as just released: somebody who is no endpoint of ours has its address."""
+        """Treat an index as just released, because a device that is not an endpoint has its address."""
         self._networks.setdefault(network, NetworkUse()).released[index] = now
 
     def _move(self, endpoint: EndpointId, to: tuple[Place, ...], now: float) -> None:

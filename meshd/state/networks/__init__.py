@@ -1,1 +1,1 @@
-"""What a network may be: names, subnets, options, and what it must keep clear of."""
+"""Validation and planning of networks: names, subnets, options and conflicts."""

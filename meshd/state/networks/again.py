@@ -1,5 +1,8 @@
-"""Whether an existing network is the one that a request of its name would make, since configuration managers
-repeat requests. What the caller left open may be anything, and subnets and labels may have been added since."""
+"""Checks whether an existing network matches a request to create a network with the same name.
+
+Configuration management tools repeat their requests. Values that the request leaves to the daemon match
+anything, and the network may have gained subnets and labels since it was created.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -11,7 +14,10 @@ from meshd.state.networks.subnets import parse_prefix
 
 
 def differences(network: Network, request: NetworkRequest) -> list[str]:
-    """Say in what ``network`` is another one: ``internal is yes, not no``. Raises BadRequest for an address that is none."""
+    """List how ``network`` differs from ``request``, in the form ``internal is yes, not no``.
+
+    Raises BadRequest if the request has an invalid address.
+    """
     if network.driver != request.driver:
         return [f"driver is {network.driver}, not {request.driver}"]
     subnets = [str(parse_prefix(text, "subnet")) for text in request.subnets]
@@ -48,7 +54,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
 
 
 def _with(there: list[str], asked: list[str]) -> tuple[list[str], list[str]]:
-    """Return equal lists where all that was asked for is there."""
+    """Return a pair of lists that are equal if ``there`` contains all of ``asked``."""
     return (there, there) if {*asked} <= {*there} else (there, asked)
 
 

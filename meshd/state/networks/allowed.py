@@ -1,8 +1,11 @@
-"""What a container may send besides its own packets, where its network (``--opt allow=``) or itself (``--allow``)
-allows it. The rules for it are in plan/firewall.py.
+"""Permissions that let a container send packets which the firewall would otherwise drop.
 
-Frames are checked at the container's port. Other hosts check only the source MAC, so hosts of earlier versions carry
-these packets too. A MAC cannot be allowed: each is known by its row."""
+They are set per network (``--opt allow=``) or per endpoint (``--allow``). The rules are in plan/firewall.py.
+
+Frames are checked at the container's port. Other hosts check only the source MAC, so hosts running earlier
+versions carry these packets too. There is no permission for additional MACs, because each MAC needs its own
+FDB entry.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -10,16 +13,17 @@ from meshd.errors import BadRequest
 
 OPTION = "allow"
 DRIVERS = ("overlay", "bridge")
-"""On a macvlan or ipvlan network nothing is guarded: the LAN's rules hold."""
+"""meshd does not filter macvlan or ipvlan networks; only the LAN's own rules apply there."""
 
 FORWARDING, ADVERTISING, DHCP = "forwarding", "router-advertisements", "dhcp-server"
 KNOWN = (FORWARDING, ADVERTISING, DHCP)
-"""Packets from any address, for routers and VPN gateways; router advertisements; DHCP answers, for servers and
-relays."""
+"""The permissions: any source address (for routers and VPN gateways), router advertisements, and DHCP replies
+(for servers and relays).
+"""
 
 
 def parse(text: str) -> tuple[str, ...]:
-    """Read words with commas between them, in their settled order. Raises BadRequest."""
+    """Parse comma-separated permissions, and return them in canonical order. Raises BadRequest."""
     asked = {word.strip() for word in text.split(",")}
     unknown = sorted(asked - set(KNOWN))
     if unknown:
@@ -28,6 +32,8 @@ def parse(text: str) -> tuple[str, ...]:
 
 
 def allowed(options: Mapping[str, str], own: Iterable[str] = ()) -> frozenset[str]:
-    """Return what an endpoint with its ``own`` exceptions may send on a network with these options. Unknown words
-    of later versions allow nothing."""
+    """Return an endpoint's permissions: those in the network's ``options`` plus its ``own``.
+
+    Unknown permissions from later versions are ignored.
+    """
     return frozenset({*map(str.strip, options.get(OPTION, "").split(",")), *own} & set(KNOWN))

@@ -1,5 +1,7 @@
-"""Names, VXLAN numbers, parents and prefixes that existing networks use, so that making a network costs the same
-among thousands."""
+"""Indexes the names, VNIs, parents and subnets that existing networks use.
+
+This keeps creating a network equally fast among thousands of them.
+"""
 
 from collections.abc import Hashable, Iterable, Iterator
 
@@ -10,8 +12,11 @@ from meshd.state.networks.prefixes import Prefixes, Taken, prefix_taken
 
 
 class Claims(Filed[NetworkId, Network]):
-    """All live networks, those included that cannot be used here. Subnets behind a named parent are filed apart:
-    LANs behind different parents may have the same."""
+    """All live networks, including those that this host cannot use.
+
+    Subnets on a named parent are indexed separately, because LANs behind different parents may use the same
+    subnet.
+    """
 
     def __init__(self, networks: Iterable[tuple[NetworkId, Network]] = ()) -> None:
         super().__init__()
@@ -21,20 +26,23 @@ class Claims(Filed[NetworkId, Network]):
             self[id_] = network
 
     def named(self, name: str) -> Iterator[tuple[NetworkId, Network]]:
-        """Yield the networks of a name."""
+        """Yield the networks with this name."""
         return self._networks("name", name)
 
     def numbered(self, vni: int) -> Iterator[tuple[NetworkId, Network]]:
-        """Yield the networks that have a VXLAN number."""
+        """Yield the networks with this VNI."""
         return self._networks("vni", vni)
 
     def on_parent(self, parent: str) -> Iterator[tuple[NetworkId, Network]]:
-        """Yield the networks that name a parent."""
+        """Yield the networks that specify this parent."""
         return self._networks("parent", parent)
 
     def prefixes(self, lan: str | None = None) -> list[Prefixes]:
-        """Return the subnets that a new one must not overlap: all, or for one on a LAN of its own
-        (state/networks/lan.py) those that are on no other LAN."""
+        """Return the subnets that a new subnet must not overlap.
+
+        Normally that is all of them. With ``lan`` (state/networks/lan.py), subnets on other LANs are left
+        out.
+        """
         return [self._routed, self._on_lans if lan is None else self._on_lan.get(lan, Prefixes())]
 
     def _networks(self, *label: Hashable) -> Iterator[tuple[NetworkId, Network]]:

@@ -1,5 +1,7 @@
-"""What ``docker network create -d meshd`` asks for: the request for a new network, or whether an existing one
-fits. Docker chooses subnets and gateways before it asks. Unknown options are refused, not ignored."""
+"""Translates ``docker network create -d meshd`` into a request, or checks it against an existing network.
+
+Docker chooses subnets and gateways before it calls the driver. Unknown options are refused, not ignored.
+"""
 
 import hashlib
 from collections.abc import Collection, Mapping
@@ -13,38 +15,37 @@ from meshd.state.networks.lan import MODES, mode_of, parent_of
 from meshd.state.networks.request import NAME, OPTIONS, NetworkRequest
 
 SHORT_ID = 12
-"""As many digits of an id as Docker shows, and as name a network or an endpoint that has no other name."""
+"""The length of Docker's short ids, which also name networks and endpoints that have no other name."""
 
 FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 MTU_KEYS = ("mtu", "com.docker.network.driver.mtu")
 OWN_KEYS = ("driver", "parent", "mode", *MTU_KEYS, "vni", "host-access", "broadcast")
-"""What ``docker network create -o`` may say of a network that is made for it, besides state/networks/request.py's OPTIONS."""
+"""The keys that ``docker network create -o`` accepts besides OPTIONS in state/networks/request.py."""
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What ``docker network create`` said. ``subnets``: with Docker's gateways, "" where it has none. ``aux``:
-    from --aux-address. ``ours``: our IPAM driver gives the addresses."""
+    """The arguments of ``docker network create``."""
 
     docker_id: str
     options: Mapping[str, str]
-    subnets: tuple[Subnet, ...]
-    aux: tuple[str, ...] = ()
+    subnets: tuple[Subnet, ...]  # with the gateways that Docker chose, or "" for none
+    aux: tuple[str, ...] = ()  # from --aux-address
     internal: bool = False
     ipv6: bool = False
-    ours: bool = True
+    ours: bool = True  # meshd's IPAM driver allocates the addresses
 
 
 LABEL = "com.docker.network.id"
-"""Of a network that was made for Docker: the id that the engine which made it has for it."""
+"""The label of a network created through Docker. Its value is the network's id in the creating engine."""
 
 
 def filed_under(docker_id: str) -> bytes:
-    """Return what a Docker network's record is filed under."""
+    """Return the id of the record for a Docker network."""
     return hashlib.blake2b(docker_id.encode(), digest_size=ID_BYTES).digest()
 
 
 def read(wanted: Wanted) -> NetworkRequest:
-    """Read what a network that is made for Docker is to be. Raises BadRequest naming the option."""
+    """Convert Docker's arguments to a NetworkRequest. Raises BadRequest, naming the invalid option."""
     options = dict(wanted.options)
     unknown = sorted(options.keys() - {*OWN_KEYS, *OPTIONS})
     if unknown:
@@ -92,8 +93,10 @@ def _number(key: str, value: str) -> int:
 
 
 def check_fit(facts: Network, wanted: Wanted) -> None:
-    """Refuse a network that differs from what Docker believes: containers would have wrong addresses or routes.
-    Raises Conflict."""
+    """Raise Conflict if a network differs from Docker's idea of it.
+
+    Containers would otherwise get wrong addresses or routes.
+    """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
     there = {subnet.cidr: subnet.gateway for subnet in facts.subnets}
@@ -123,9 +126,10 @@ def check_fit(facts: Network, wanted: Wanted) -> None:
 
 
 def check_kind(facts: Network, asked: NetworkRequest, given: Collection[str] = ()) -> None:
-    """Refuse a network that has the subnets, but is of another kind. Raises Conflict.
+    """Raise Conflict if a network has the requested subnets but another driver or other options.
 
-    ``given``: the options that the user named. ``asked`` does not tell a switch that is turned off from one left out.
+    ``given`` holds the options that the user specified, because ``asked`` does not distinguish a flag that is
+    turned off from one that was omitted.
     """
     there: dict[str, object] = {"driver": facts.driver, "parent": parent_of(facts), **facts.options}
     want: dict[str, object] = {"driver": asked.driver, "parent": asked.parent, **asked.options}

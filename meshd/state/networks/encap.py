@@ -1,4 +1,4 @@
-"""A network's VXLAN number, and its MTU from what the hosts say of their underlay."""
+"""Chooses a network's VNI, and its MTU from the underlay MTUs that the hosts report."""
 
 import hashlib
 from collections.abc import Mapping
@@ -10,15 +10,20 @@ from meshd.state.networks.claims import Claims
 from meshd.state.networks.encrypted import PADDED_TO, overlay_overhead
 
 VNI_MIN = 4096
-MTU_MAX = 65535  # of a bridge and a veth
+MTU_MAX = 65535  # the limit of a bridge and of a veth
 
 
 def plan_vni(
     network_id: NetworkId, wanted: int | None, networks: Claims, taken: Mapping[int, str] | None = None
 ) -> int:
-    """Take the number asked for, or the first free one from a hash of the network id upward. ``taken``: numbers
-    used by something else than a network, in words. Automatic numbers begin at VNI_MIN, above those that people
-    choose. Raises BadRequest (not 1 to VNI_MAX), Conflict (in use), Unavailable (all in use)."""
+    """Return the ``wanted`` VNI, or else the first free one, counting up from a hash of the network id.
+
+    ``taken`` describes the VNIs that something other than a network uses. Automatic VNIs start at VNI_MIN,
+    above those that people tend to choose.
+
+    Raises BadRequest if ``wanted`` is not between 1 and VNI_MAX, Conflict if it is in use, and Unavailable if
+    all VNIs are in use.
+    """
     others = taken or {}
 
     def used(vni: int) -> str | None:
@@ -41,7 +46,7 @@ def plan_vni(
 
 
 def _room(driver: str, facts: HostFacts, *, encrypted: bool) -> tuple[int, str]:
-    """Say how much of a host's underlay MTU is left for a container's packet, and why."""
+    """Return how much of a host's underlay MTU is left for a container's packet, and an explanation."""
     if driver != "overlay":
         return facts.underlay_mtu, f"{facts.name}'s underlay has {facts.underlay_mtu} bytes"
     overhead = overlay_overhead(facts.underlay_mtu, facts.vtep, encrypted=encrypted)
@@ -59,11 +64,13 @@ def plan_mtu(
     hosts: Mapping[HostId, HostFacts],
     encrypted: bool = False,
 ) -> int:
-    """Decide the MTU that containers get, in bytes.
+    """Choose the MTU for a network's containers. Raises BadRequest if it is too large or too small.
 
-    Overlay: what the narrowest known underlay leaves; more is refused. Bridge: its own host's underlay, so that
-    nothing is fragmented on the way out; any value may be asked for, since traffic may stay on the bridge. Hosts with
-    an unknown underlay (0) are left out. Raises BadRequest."""
+    An overlay gets the largest MTU that fits the narrowest known underlay, and a larger one is refused. A
+    bridge network gets its own host's underlay MTU, so that outgoing packets are not fragmented. A larger one
+    is allowed there, because traffic may stay on the bridge. Hosts whose underlay MTU is unknown (0) are
+    ignored.
+    """
     told = hosts.values() if driver == "overlay" else [hosts[creator]] if creator in hosts else []
     rooms = [_room(driver, facts, encrypted=encrypted) for facts in told if facts.underlay_mtu]
     usual = overlay_overhead(config.MTU_DEFAULT, bytes(4), encrypted=encrypted)
@@ -96,4 +103,7 @@ def _widened(driver: str, lacking: int, *, ipv6: bool) -> str:
         return wider
     if driver == "overlay":
         return f"make the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or {wider}"
-    return f"make the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or with --mtu {config.MTU_MIN_V6}, or {wider}"
+    return (
+        "make the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or with --mtu "
+        f"{config.MTU_MIN_V6}, or {wider}"
+    )

@@ -1,6 +1,7 @@
-"""Networks whose traffic between hosts is encrypted (``--opt encrypted``), and what of a packet that leaves.
+"""The option ``--opt encrypted``, which encrypts traffic between hosts, and the MTU arithmetic for it.
 
-A host that does not know the option uses none of these networks, so none sends their packets in clear."""
+A host that does not know the option refuses such networks, so it never sends their packets in clear text.
+"""
 
 from collections.abc import Mapping
 
@@ -10,16 +11,16 @@ from meshd.model import Network
 OPTION = "encrypted"
 DRIVERS = ("overlay",)
 YES = {"": True, "yes": True, "true": True, "no": False, "false": False}
-"""As Docker's users write it: ``--opt encrypted``, ``-o encrypted=true``."""
+"""The spellings that Docker users know: ``--opt encrypted``, ``-o encrypted=true``."""
 
 TUNNEL_OVERHEAD = {4: 60, 16: 80}
-"""Bytes that WireGuard adds, by the length of the hosts' addresses: IP, UDP, its own 32."""
+"""The bytes that WireGuard adds, by the length of the hosts' addresses: IP, UDP and 32 of its own."""
 PADDED_TO = 16
-"""WireGuard fills packets up to a multiple of this many bytes, where the device's MTU has room for it."""
+"""WireGuard pads packets to a multiple of this many bytes, up to the device's MTU."""
 
 
 def spelled(options: Mapping[str, str]) -> dict[str, str]:
-    """Return options with one spelling of this one: "yes", or nothing. Other values stay, to be refused."""
+    """Normalise the ``encrypted`` option to "yes" or absent. Invalid values are kept, to be refused later."""
     said = options.get(OPTION)
     if said not in YES:
         return dict(options)
@@ -28,13 +29,15 @@ def spelled(options: Mapping[str, str]) -> dict[str, str]:
 
 
 def is_encrypted(network: Network) -> bool:
-    """Tell whether a network's packets leave the host by the tunnel alone."""
+    """Return whether a network's packets may travel between hosts only through the tunnel."""
     return OPTION in network.options
 
 
 def tunnel_room(underlay_mtu: int, address: bytes) -> int:
-    """Return how large a packet the tunnel carries. ``address``: the host's, packed. It is a full number of WireGuard's
-    blocks, since a host with a wider underlay would fill up what is smaller."""
+    """Return the size of the largest packet that fits the tunnel. ``address`` is the host's, packed.
+
+    The size is a multiple of PADDED_TO. Otherwise a host with a wider underlay would pad packets beyond it.
+    """
     return (underlay_mtu - TUNNEL_OVERHEAD[len(address)]) // PADDED_TO * PADDED_TO
 
 
@@ -47,7 +50,7 @@ def overlay_needs(mtu: int, address: bytes, *, encrypted: bool) -> int:
 
 
 def overlay_overhead(underlay_mtu: int, address: bytes, *, encrypted: bool) -> int:
-    """Return how many bytes of the underlay's MTU are not left for a container's packet."""
+    """Return how many bytes of the underlay's MTU the encapsulation takes."""
     if encrypted:  # VXLAN between IPv6 addresses, in the tunnel
         return underlay_mtu - tunnel_room(underlay_mtu, address) + config.VXLAN_OVERHEAD_V6
     return config.VXLAN_OVERHEAD_V4 if len(address) == 4 else config.VXLAN_OVERHEAD_V6

@@ -12,5 +12,5 @@ DRIVERS = ("overlay",)
 
 
 def is_kubernetes(network: Network) -> bool:
-    """Tell whether a network was created with --kubernetes."""
+    """Return whether a network was created with --kubernetes."""
     return OPTION in network.options

@@ -1,6 +1,8 @@
-"""What a request for a macvlan or ipvlan network must say, and the options that it becomes. Such a network is an
-existing LAN: its subnet and gateway are the LAN's, and hosts may route them. Each host checks its own devices
-(plan/host/parents.py)."""
+"""Validates requests for macvlan and ipvlan networks, and converts them to options.
+
+Such a network is an existing LAN. It has the LAN's subnet and gateway, so hosts may already have routes to
+it. Each host checks its own parent interface (plan/host/parents.py).
+"""
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -10,31 +12,32 @@ from meshd.model import Network, NetworkId
 from meshd.state.addresses.layout import RANGE_FIRST
 
 MODES = {"macvlan": ("bridge", "private", "vepa", "passthru"), "ipvlan": ("l2", "l3", "l3s")}
-"""The modes of each driver as ip-link(8) calls them, the default first."""
+"""Each driver's modes as ip-link(8) names them, with the default first."""
 
 LAN_DRIVERS = tuple(MODES)
 OWN_MAC_MODES = ("bridge", "private", "vepa")
-"""Modes in which an endpoint has a MAC of its own; in the others its device has its parent's."""
+"""Modes in which an endpoint has its own MAC. In the others, it uses its parent's."""
 
 IPVLAN_HOST_ACCESS = "ipvlan-host-access"
-"""An option that the daemon sets. Versions that cannot give a host an ipvlan do not know it, so they leave the
-network alone."""
+"""An option that the daemon sets itself, so that versions without ipvlan host access refuse the network."""
 
 SHIM_MODES = ("bridge", "vepa", *MODES["ipvlan"])
-"""Modes in which the host's own device reaches the endpoints on the same parent: by the kernel, or by a
-switch that sends frames back."""
+"""Modes in which the host's own device can reach the endpoints on the same parent.
+
+The frames are delivered either by the kernel or by a switch that reflects them.
+"""
 
 ROUTED_MODES = ("l3", "l3s")
-"""Modes without ARP: the default route names the device alone."""
+"""Modes without ARP, in which the default route has a device but no gateway."""
 
-NAME_MAX_BYTES = 15  # of an interface; its alternative names may have 127
+NAME_MAX_BYTES = 15  # an interface name's limit; alternative names may have 127
 PARENT = re.compile(r"[^\s/:%]{1,127}")
 VLAN = re.compile(r"(?P<base>.+)\.(?P<number>[0-9]{1,4})")
 VLAN_MAX = 4094
 
 
 def article(driver: str) -> str:
-    """Put the right article before a driver's name."""
+    """Prefix a driver's name with "a" or "an"."""
     return f"an {driver}" if driver[0] in "aeiou" else f"a {driver}"
 
 
@@ -54,18 +57,20 @@ def is_routed(network: Network) -> bool:
 
 
 def parent_of(network: Network) -> str | None:
-    """Return the parent that was named; None: each host takes its default route's device."""
+    """Return the configured parent, or None if each host uses its default route's interface."""
     return network.options.get("parent")
 
 
 def own_lan(driver: str, parent: str | None, *, host_access: bool) -> str | None:
-    """Return the parent that tells a network's LAN from others, which may have the same subnet. None where each
-    host chooses the parent, or where hosts have routes to the network's addresses."""
+    """Return the parent that distinguishes a network's LAN from other LANs, which may use the same subnet.
+
+    Returns None if each host chooses the parent, or if hosts have routes to the network's addresses.
+    """
     return parent if driver in LAN_DRIVERS and not host_access else None
 
 
 def vlan_of(parent: str) -> tuple[str, int] | None:
-    """Read ``eth0.10`` as (eth0, 10); None for a name that is no VLAN sub-interface's."""
+    """Parse ``eth0.10`` as (eth0, 10). Returns None if the name is not that of a VLAN sub-interface."""
     found = VLAN.fullmatch(parent)
     if found is None or not 1 <= int(found["number"]) <= VLAN_MAX:
         return None
@@ -80,8 +85,11 @@ def plan_options(
     options: Mapping[str, str],
     on_parent: Callable[[str], Iterable[tuple[NetworkId, Network]]],
 ) -> dict[str, str]:
-    """Check what only these drivers know and return the network's options. ``on_parent``: returns the networks
-    that name a parent. Raises BadRequest, and Conflict where the parent is used in another mode."""
+    """Validate the settings specific to macvlan and ipvlan, and return the network's options.
+
+    ``on_parent`` returns the networks that specify a given parent. Raises BadRequest, or Conflict if the
+    parent is already used in another mode.
+    """
     if driver not in LAN_DRIVERS:
         for flag, value in (("parent", parent), ("mode", mode)):
             if value is not None:
@@ -102,7 +110,10 @@ def plan_options(
     if not subnets:
         raise BadRequest(
             f"{article(driver)} network needs the LAN's own subnet",
-            "--subnet, with --gateway for the LAN's router and --ip-range for the part that nobody else gives out",
+            (
+                "--subnet, with --gateway for the LAN's router and --ip-range for the part that "
+                "nobody else gives out"
+            ),
         )
     mode = mode or MODES[driver][0]
     if parent is not None:
@@ -112,7 +123,7 @@ def plan_options(
 
 
 def asked_options(network: Network) -> dict[str, str]:
-    """Return the options that were asked for. Raises BadRequest for a mode that there is not."""
+    """Return the options that the user gave, without derived ones. Raises BadRequest for an unknown mode."""
     if network.driver not in LAN_DRIVERS:
         return {key: value for key, value in network.options.items() if key != RANGE_FIRST}
     if mode_of(network) not in MODES[network.driver]:
@@ -122,8 +133,10 @@ def asked_options(network: Network) -> dict[str, str]:
 
 
 def _check_parent(driver: str, parent: str, mode: str, others: Iterable[tuple[NetworkId, Network]]) -> None:
-    """Refuse a parent in another mode: one device has one mode. Networks without a named parent are checked on
-    each host."""
+    """Raise Conflict if another network uses the parent in a different mode.
+
+    Networks without a configured parent are checked on each host instead.
+    """
     for _, other in others:
         if other.driver in LAN_DRIVERS and (other.driver, mode_of(other)) != (driver, mode):
             raise Conflict(

@@ -1,10 +1,12 @@
-"""How a subnet is added to an existing network: which indices it gets, and what the grant that opens it must say. Must
-not know who may allocate, nor how a grant travels.
+"""Adds ("opens") a subnet on an existing network: its indices, and the validation of its grant.
 
-Only the network's creator opens subnets; any host may ask it to. So two requests at once are decided by one host, and
-none succeeds while it cannot be reached. These grants form a chain, in whose order addresses are chosen. A creator
-whose state was rolled back or cloned may still open overlapping subnets: state/addresses/grants.py finds that and gives
-their space to nobody."""
+Only the network's creator opens subnets, though any host may ask it to. So one host orders concurrent
+requests, and none succeeds while that host is unreachable. The grants form a chain, whose order is also the
+order of allocation. A creator whose state was rolled back or cloned may still open overlapping subnets.
+state/addresses/grants.py detects that and quarantines them.
+
+This module does not know who may allocate addresses, or how grants are sent.
+"""
 
 import hashlib
 import ipaddress
@@ -19,12 +21,15 @@ from meshd.state.addresses.layout import Layout, Prefix, room
 from meshd.state.networks.subnets import choose_gateways
 
 V4_START = 1 << 40
-"""An added IPv4 subnet starts here plus its address as a number, far above the indices of new networks (2**28 at
-most). An IPv6 subnet that was there before must reach that far, as a /64 does."""
+"""An added IPv4 subnet's first index is this value plus its address as a number.
+
+That is far above the indices of a new network, which stay below 2**28. An existing IPv6 subnet must be large
+enough to reach that far, as a /64 is.
+"""
 
 V6_START = 1 << 60
 V6_CHUNK_BITS = 24
-"""A v6 subnet that was added without a v4 one gets one of 2**32 chunks by hash of its address."""
+"""An IPv6 subnet that is added without an IPv4 one gets one of 2**32 chunks, by hash of its address."""
 
 
 def with_opened(network: Network, opened: Iterable[Grant]) -> Network:
@@ -36,8 +41,10 @@ def with_opened(network: Network, opened: Iterable[Grant]) -> Network:
 def plan_opening(
     network_id: bytes, network: Network, prefixes: Sequence[Prefix], gateways: Sequence[str]
 ) -> tuple[Subnet, ...]:
-    """Plan the subnets that are to be added together: one, or one of each family, ``prefixes`` IPv4 first.
-    ``network`` has the subnets opened before. Raises BadRequest."""
+    """Plan the subnets to add in one step: a single one, or one of each family. Raises BadRequest.
+
+    ``prefixes`` must have IPv4 first, and ``network`` must include the subnets that were added earlier.
+    """
     _check_number(network, prefixes)
     chosen = choose_gateways(prefixes, gateways)
     start = _start(prefixes[0])
@@ -53,7 +60,8 @@ def plan_opening(
     lacks = has - {prefix.version for prefix in space.prefixes} if space is not None else has
     if lacks:
         raise BadRequest(
-            f"subnet {prefixes[0]} would have no IPv{min(lacks)} addresses to go with it, as network {network.name} has",
+            f"subnet {prefixes[0]} would have no IPv{min(lacks)} addresses to go with it, as "
+            f"network {network.name} has",
             f"add an IPv{min(lacks)} subnet in the same command: --add-subnet twice",
         )
     return opens
@@ -75,8 +83,11 @@ def _check_number(network: Network, prefixes: Sequence[Prefix]) -> None:
 
 
 def _start(first: Prefix) -> int:
-    """Return the first index of added subnets. It follows from their address, so that a creator that lost its
-    state gives another subnet other indices."""
+    """Return the first index of added subnets.
+
+    It is derived from their address, so even a creator that has lost its state never gives different subnets
+    the same indices.
+    """
     if first.version == 4:
         return V4_START + int(first.network_address)
     drawn = hashlib.blake2b(first.network_address.packed, digest_size=4, person=b"meshd v6 space").digest()
@@ -84,14 +95,16 @@ def _start(first: Prefix) -> int:
 
 
 def space_size(opens: Sequence[Subnet]) -> int:
-    """Return how many indices subnets open together. Raises ValueError for what is no prefix."""
+    """Return the number of indices in subnets added together. Raises ValueError for an invalid prefix."""
     first = min((ipaddress.ip_network(subnet.cidr) for subnet in opens), key=lambda prefix: prefix.version)
     return room(first, alone=all(":" in subnet.cidr for subnet in opens))
 
 
 def fault(grant: Grant, parent: Grant, *, of_root: bool) -> str:
-    """Say what is wrong with a grant that opens subnets, "" if nothing. ``of_root``: its parent is the genesis
-    grant or opens a subnet itself."""
+    """Return why a grant that opens subnets is invalid, or "" if it is valid.
+
+    ``of_root`` means that its parent is the genesis grant or itself opens a subnet.
+    """
     if not of_root or grant.donor != grant.owner or grant.owner != parent.owner:
         return "opens a subnet without being the creator's"
     try:

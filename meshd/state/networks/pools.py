@@ -1,5 +1,7 @@
-"""Which prefix a network without ``--subnet`` gets. It is chosen by hash of the network id, so two halves of a
-cluster rarely choose the same."""
+"""Chooses the subnet for a network that is created without ``--subnet``.
+
+The choice is a hash of the network id, so the two sides of a partition rarely choose the same subnet.
+"""
 
 import hashlib
 import ipaddress
@@ -14,22 +16,30 @@ from meshd.state.networks.prefixes import Prefixes, free_from
 OVERLAY_PREFIX_V4 = 20
 
 PREFIX_V4 = {"overlay": OVERLAY_PREFIX_V4, "bridge": BRIDGE_PREFIX_V4}
-"""Length of a default v4 subnet, by driver."""
+"""The prefix length of a default IPv4 subnet, by driver."""
 UPPER_HALF = ("bridge",)
-"""Drivers whose defaults come from the upper half of the pools while it has room; all others' come from the lower.
-A host does not know other hosts' bridge networks, and an overlay must not overlap them."""
+"""Drivers that take default subnets from the upper half of the pools first. The others start in the lower.
+
+This keeps overlays from overlapping other hosts' bridge networks, which the creating host does not know
+about.
+"""
 
 
 def ula48(secret: bytes) -> ipaddress.IPv6Network:
-    """Derive the cluster's unique local prefix (RFC 4193, 3.2): fd and 40 bits of a hash of its secret. So all
-    hosts have the same, and the secret is not revealed."""
+    """Derive the cluster's unique local prefix (RFC 4193, 3.2): fd, and 40 bits of a hash of its secret.
+
+    All hosts get the same prefix, and it does not reveal the secret.
+    """
     drawn = hashlib.blake2b(secret, digest_size=5, person=b"meshd ula48").digest()
     return ipaddress.IPv6Network((b"\xfd" + drawn + bytes(10), 48))
 
 
 def in_brief(routes: Sequence[str], pools: Sequence[Prefix], most: int) -> tuple[str, ...]:
-    """Shorten a host's routes to at most ``most`` prefixes. Those that touch ``pools`` matter for new subnets and
-    come first; the longest are widened until they are few enough."""
+    """Summarise a host's routes in at most ``most`` prefixes.
+
+    Routes that overlap ``pools`` come first, because they affect the choice of new subnets. If there are too
+    many of them, the longest are widened until they merge.
+    """
     if len(routes) <= most:
         return tuple(routes)
     known = [ipaddress.ip_network(route) for route in routes]
@@ -47,7 +57,7 @@ def in_brief(routes: Sequence[str], pools: Sequence[Prefix], most: int) -> tuple
 
 
 def default_v4(network_id: NetworkId, driver: str, pools: Sequence[str], taken: Sequence[Prefixes]) -> Prefix:
-    """Choose a v4 subnet for ``driver`` out of ``pools``. Raises Unavailable where none is free."""
+    """Choose an IPv4 subnet for ``driver`` from ``pools``. Raises Unavailable if none is free."""
     prefixes = [ipaddress.ip_network(pool) for pool in pools]
     return _choose(network_id, prefixes, PREFIX_V4[driver], taken, "pools.v4", driver in UPPER_HALF)
 
@@ -55,7 +65,7 @@ def default_v4(network_id: NetworkId, driver: str, pools: Sequence[str], taken: 
 def default_v6(
     network_id: NetworkId, driver: str, pools: Sequence[str], secret: bytes, taken: Sequence[Prefixes]
 ) -> Prefix:
-    """Choose a /64 for ``driver`` out of ``pools``, or else out of the cluster's ULA prefix. Raises Unavailable."""
+    """Choose a /64 from ``pools``, or else from the cluster's ULA prefix. Raises Unavailable."""
     prefixes = [ipaddress.ip_network(pool) for pool in pools] or [ula48(secret)]
     return _choose(network_id, prefixes, ULA_PREFIX, taken, "pools.v6", driver in UPPER_HALF)
 
@@ -68,9 +78,11 @@ def _choose(
     key: str,
     upper: bool,
 ) -> Prefix:
-    """Take the first free candidate from the hashed one upward, in one half of all pools, then in the other;
-    ``upper``: that half first. A pool smaller than ``length`` is one candidate. Occupied stretches are skipped at
-    once."""
+    """Return the first free subnet, searching upwards from a position given by the network id's hash.
+
+    One half of the pools is searched before the other, starting with the upper half if ``upper`` is true. A
+    pool that is smaller than ``length`` counts as one candidate. Occupied ranges are skipped in one step.
+    """
     lengths = [max(length, pool.prefixlen) for pool in pools]
     counts = [1 << (size - pool.prefixlen) for pool, size in zip(pools, lengths, strict=True)]
     if not pools:
@@ -91,7 +103,8 @@ def _choose(
             step = min(left, count - at, max(1, -(-(end - first) >> bits)))
             at, seen = (at + step) % count, seen + step
     raise Unavailable(
-        f"no subnet is free: all {total} prefixes in {key} ({', '.join(map(str, pools))}) overlap networks or routes",
+        f"no subnet is free: all {total} prefixes in {key} ({', '.join(map(str, pools))}) overlap "
+        "networks or routes",
         f"give --subnet, remove networks, or add to {key} in the configuration",
     )
 
@@ -99,7 +112,7 @@ def _choose(
 def _locate(
     pools: Sequence[Prefix], lengths: Sequence[int], counts: Sequence[int], at: int
 ) -> tuple[Prefix, int, int, int]:
-    """Find the pool of candidate ``at``: (pool, prefix length, number within the pool, candidates from there)."""
+    """Locate candidate number ``at``. Returns (pool, prefix length, offset in the pool, candidates left)."""
     for pool, size, candidates in zip(pools, lengths, counts, strict=True):
         if at < candidates:
             return pool, size, at, candidates - at

@@ -1,7 +1,8 @@
-"""Prefixes that are in use, and by what. A new one is compared only with those that it could overlap.
+"""An index of the prefixes in use, for finding overlaps without comparing against all of them.
 
-Of two overlapping prefixes one lies in the other. So one that overlaps another contains its first address, and has one
-of a few lengths, or begins within it."""
+If two prefixes overlap, one contains the other. So an existing prefix overlaps a new one only if it starts
+inside it, or if it contains its first address, which takes one lookup per prefix length in use.
+"""
 
 import functools
 import ipaddress
@@ -14,28 +15,28 @@ from meshd.state.addresses.layout import Prefix
 
 
 class Taken(NamedTuple):
-    """A prefix that is in use, and by what: ``network blue``, ``route 10.0.0.0/8 of host2``."""
+    """A prefix that is in use."""
 
     prefix: Prefix
-    what: str
+    what: str  # its user, such as ``network blue`` or ``route 10.0.0.0/8 of host2``
 
 
 class Prefixes:
-    """Prefixes of both families. The same may be taken by several."""
+    """A set of used prefixes of both families. A prefix may have several users."""
 
     def __init__(self, taken: Iterable[Taken] = ()) -> None:
         self._users: dict[Prefix, list[Taken]] = {}
         self._at: dict[tuple[int, int, int], Prefix] = {}  # by version, first address and length
         self._first: dict[int, list[tuple[int, int]]] = {4: [], 6: []}  # first addresses and lengths, sorted
         self._lengths: dict[int, Counter[int]] = {4: Counter(), 6: Counter()}
-        # Ranges without a gap, sorted.
+        # Contiguous ranges of used addresses, sorted.
         self._stretches: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
-        self._removed: set[int] = set()  # of which families: their stretches are to be found anew
+        self._removed: set[int] = set()  # IP versions whose ``_stretches`` must be recomputed
         for each in taken:
             self.add(each)
 
     def add(self, taken: Taken) -> None:
-        """Count a prefix as in use."""
+        """Mark a prefix as used."""
         prefix = taken.prefix
         users = self._users.setdefault(prefix, [])
         users.append(taken)
@@ -62,7 +63,7 @@ class Prefixes:
             self._removed.add(prefix.version)
 
     def meeting(self, prefix: Prefix) -> Taken | None:
-        """Return one that shares an address with ``prefix``: the largest that it lies in, or the first that lies in it."""
+        """Return a used prefix that overlaps ``prefix``: the largest around it, or the first inside it."""
         version, first, bits = prefix.version, int(prefix.network_address), prefix.max_prefixlen
         for length in sorted(self._lengths[version]):
             if length > prefix.prefixlen:
@@ -77,7 +78,7 @@ class Prefixes:
         return None
 
     def free_from(self, taken: Taken) -> int:
-        """Return the first address behind one of these prefixes that none of them has."""
+        """Return the first unused address after ``taken``, which must be in this set."""
         version, first = taken.prefix.version, int(taken.prefix.network_address)
         if version in self._removed:
             self._removed.remove(version)
@@ -90,7 +91,7 @@ class Prefixes:
 
 
 def _cover(stretches: list[tuple[int, int]], start: int, end: int) -> None:
-    """Add a range to sorted ones that do not touch each other."""
+    """Merge a range into a sorted list of non-adjacent ranges."""
     low = bisect_left(stretches, start, key=lambda stretch: stretch[1])
     high = bisect_right(stretches, end, key=lambda stretch: stretch[0])
     if low < high:
@@ -99,30 +100,35 @@ def _cover(stretches: list[tuple[int, int]], start: int, end: int) -> None:
 
 
 def free_from(prefix: Prefix, taken: Iterable[Prefixes]) -> int | None:
-    """Return where it is worth to look next, if ``prefix`` is not free: behind all that follows on whatever meets it."""
+    """Return the next address to try if ``prefix`` is taken, or None if it is free.
+
+    That is the end of the contiguous used range that ``prefix`` overlaps.
+    """
     met = [(some, found) for some in taken if (found := some.meeting(prefix)) is not None]
     return max((some.free_from(found) for some, found in met), default=None)
 
 
 def meeting(prefix: Prefix, taken: Iterable[Prefixes]) -> Taken | None:
-    """Return one that shares an address with ``prefix``, of whichever of these."""
+    """Return a prefix from any of these sets that overlaps ``prefix``, or None."""
     return next(filter(None, (some.meeting(prefix) for some in taken)), None)
 
 
 def prefix_taken(text: str, what: str) -> Taken | None:
-    """Read a prefix that a peer published. None for a default route, and for what is no prefix: a peer's mistake
-    must not keep this host from making networks."""
+    """Parse a prefix that a peer published. Returns None for a default route or invalid text.
+
+    A peer's mistake must not stop this host from creating networks.
+    """
     prefix = _prefix(text)
     return Taken(prefix, what) if prefix is not None and prefix.prefixlen else None
 
 
 def routes_taken(routes: Sequence[str], whose: str) -> list[Taken]:
-    """Read the prefixes that a host routes; ``whose``: the host, in words."""
+    """Parse a host's routes. ``whose`` names the host in error messages."""
     found = (prefix_taken(route, f"route {route} of {whose}") for route in routes)
     return [taken for taken in found if taken is not None]
 
 
-@functools.lru_cache(maxsize=1 << 14)  # hosts' routes are read for each new network
+@functools.lru_cache(maxsize=1 << 14)  # all hosts' routes are parsed for each new network
 def _prefix(text: str) -> Prefix | None:
     try:
         return ipaddress.ip_network(text, strict=False)

@@ -1,4 +1,4 @@
-"""Whether a network may be made as asked, and every value that the caller left open."""
+"""Validates a request to create a network, and chooses the values that it leaves open."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -28,15 +28,15 @@ from meshd.state.networks.pools import default_v4, default_v6
 from meshd.state.networks.prefixes import Prefixes, routes_taken
 from meshd.state.networks.subnets import Wanted, check_free, lay_out, parse_subnets
 
-LABELS_MAX = 64  # labels of one network; likewise options
+LABELS_MAX = 64  # per network; the same limit applies to options
 LABEL_KEY_MAX_CHARS = 255
 LABEL_VALUE_MAX_CHARS = 1024
-LABELS_MAX_BYTES = 16 * 1024  # all of one network's, so that its item stays far below ITEM_MAX_BYTES
+LABELS_MAX_BYTES = 16 * 1024  # per network, so that its record stays far below ITEM_MAX_BYTES
 
 NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,62}")
 ID = re.compile(f"[0-9a-f]{{{2 * ID_BYTES}}}")
 BUILTIN_NAMES = ("none", "host", "bridge")
-"""Always there; nobody makes or removes them."""
+"""Networks that always exist. Users can neither create nor remove them."""
 
 KIND_OF_DRIVER = {
     "overlay": Kind.NETWORK,
@@ -44,14 +44,14 @@ KIND_OF_DRIVER = {
     "macvlan": Kind.NETWORK,
     "ipvlan": Kind.NETWORK,
 }
-"""Where a network is filed: with the cluster, or with this host alone."""
+"""Each driver's record kind, which makes its networks cluster-wide or host-local."""
 
 
 class Option(NamedTuple):
-    """What ``--opt KEY=`` may be (nothing named: anything), and for which drivers; none named: for all."""
+    """The valid uses of one ``--opt KEY=``."""
 
-    values: tuple[str, ...]
-    drivers: tuple[str, ...] = ()
+    values: tuple[str, ...]  # the allowed values; empty for any
+    drivers: tuple[str, ...] = ()  # the drivers that support it; empty for all
 
 
 OPTIONS = {
@@ -64,9 +64,12 @@ OPTIONS = {
     encrypted.OPTION: Option(("yes",), encrypted.DRIVERS),
     kubernetes.OPTION: Option(("yes",), kubernetes.DRIVERS),
 }
-"""``vip``, ``allow``, ``routed``, ``encrypted`` and ``kubernetes`` are described in their modules here.
-``default-route``: whether endpoints get one by this network. ``check-subnet``: whether a parent with addresses
-must have one in the network's subnet. ``isolate-ports``: whether endpoints are kept from each other."""
+"""The known options.
+
+``default-route``: whether endpoints get a default route through this network. ``check-subnet``: whether a
+parent that has addresses must have one in the network's subnet. ``isolate-ports``: whether traffic between
+endpoints is blocked. The other options are described in their own modules in this package.
+"""
 
 WHY_NOT_ASKED = {
     "host access": (
@@ -75,7 +78,7 @@ WHY_NOT_ASKED = {
     ),
     "broadcast": ("its frames for all reach all anyway", "the LAN carries what it carries"),
 }
-"""Of flags that only an overlay has: why a bridge needs none, why a network on the LAN cannot have one."""
+"""For each overlay flag: why a bridge network does not need it, and why a LAN network cannot have it."""
 
 ONE_LAN = (
     "choose another; LANs that have one subnet need networks with a --parent each, and without --host-access"
@@ -83,8 +86,11 @@ ONE_LAN = (
 
 
 class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The body of POST /v1/networks. None: the daemon decides. A Docker network's record holds one, without what
-    was not asked for, so that earlier versions can read it."""
+    """The body of POST /v1/networks. The daemon chooses a value for each field that is null.
+
+    A Docker network's record also stores such a request. Fields with default values are omitted there, so
+    that earlier versions can read it.
+    """
 
     name: str
     driver: str = "overlay"
@@ -123,14 +129,16 @@ def plan_network(
     builtin: bool = False,
     vnis: Mapping[int, str] | None = None,
 ) -> Network:
-    """Plan the network that ``request`` asks for.
+    """Validate ``request`` and return the record of the new network.
 
-    ``networks``: what existing ones use. ``hosts``: what every known host says of itself. ``secret``: the cluster's,
-    for the default IPv6 pool. ``routes``: this host's own prefixes now. ``vnis``: VXLAN numbers used for something
-    else, in words. ``builtin``: the daemon itself makes a network of BUILTIN_NAMES.
+    ``networks`` holds the existing networks, and ``hosts`` the facts that each known host has published.
+    ``secret`` is the cluster's secret, from which the default IPv6 pool is derived. ``routes`` are this
+    host's current routes. ``vnis`` describes VNIs that something other than a network uses. ``builtin`` is
+    true when the daemon itself creates one of BUILTIN_NAMES.
 
-    Without subnets it gets an IPv4 one from the pools, and with ``ipv6`` an IPv6 one too. Raises BadRequest, Conflict
-    (name, subnet or vni in use) or Unavailable (pools exhausted)."""
+    A request without subnets gets an IPv4 subnet from the pools, and with ``ipv6`` also an IPv6 one. Raises
+    BadRequest, Conflict (name, subnet or VNI in use) or Unavailable (pools exhausted).
+    """
     _check_driver(request.driver)
     _check_name(request.name, networks, builtin=builtin)
     _check_kubernetes(request)
@@ -171,14 +179,14 @@ def plan_network(
 
 
 def needs_broadcast(options: Mapping[str, str]) -> bool:
-    """Tell whether what a network allows is sent to all: gratuitous ARP, router advertisements."""
+    """Return whether the options need broadcast, for gratuitous ARP or router advertisements."""
     return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
 
 
 def taken_prefixes(
     networks: Claims, hosts: Iterable[HostFacts], routes: Sequence[str] = (), lan: str | None = None
 ) -> list[Prefixes]:
-    """Return every prefix that a new subnet must not overlap, and whose it is. ``lan``: from lan.own_lan."""
+    """Return the prefixes that a new subnet must not overlap. ``lan`` comes from lan.own_lan."""
     routed = [taken for facts in hosts for taken in routes_taken(facts.routes, facts.name)]
     return [*networks.prefixes(lan), Prefixes([*routed, *routes_taken(routes, "this host")])]
 
@@ -193,8 +201,11 @@ def _prefixes(
     secret: bytes,
     routes: Sequence[str],
 ) -> list[Prefix]:
-    """Check the subnets given and add those left out. Defaults avoid every host's routes; a subnet given for a
-    bridge need only be free on its own host."""
+    """Validate the requested subnets and choose defaults for the missing ones.
+
+    Default subnets avoid the routes of all hosts. An explicit subnet of a bridge network only has to be free
+    on its own host.
+    """
     prefixes = parse_subnets(request.subnets)
     on_the_lan = request.driver in LAN_DRIVERS
     concerned = _concerned(request.driver, request.options, prefixes, creator, hosts)
@@ -218,8 +229,11 @@ def _concerned(
     me: HostId,
     hosts: Mapping[HostId, HostFacts],
 ) -> list[HostFacts]:
-    """Return the hosts whose routes new subnets must not overlap, with those routes. A network on the LAN has a
-    subnet that hosts route, and one with public addresses may have a part of it."""
+    """Return the hosts whose routes new subnets must not overlap, each with the relevant routes.
+
+    A macvlan or ipvlan network is exempt, because hosts normally have routes to its LAN. A network with
+    routed addresses may use a part of a host's route.
+    """
     if driver == "overlay":
         concerned = list(hosts.values())
     else:
@@ -235,11 +249,15 @@ def check_addable(
     hosts: Mapping[HostId, HostFacts],
     me: HostId,
 ) -> None:
-    """Refuse subnets that overlap a network or a host's route, and IPv6 where its packets do not fit. Raises
-    Conflict, BadRequest."""
+    """Check subnets that are to be added to a network.
+
+    Raises Conflict if one overlaps a network or a host's route, and BadRequest if the MTU is too small for
+    IPv6.
+    """
     if 0 < network.mtu < config.MTU_MIN_V6 and any(prefix.version == 6 for prefix in prefixes):
         raise BadRequest(
-            f"network {network.name} has an mtu of {network.mtu}: IPv6 (RFC 8200) needs {config.MTU_MIN_V6}; nothing was changed",
+            f"network {network.name} has an mtu of {network.mtu}: IPv6 (RFC 8200) needs "
+            f"{config.MTU_MIN_V6}; nothing was changed",
             "add the IPv4 subnet alone; for IPv6 make another network on a wider underlay",
         )
     lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
@@ -248,9 +266,11 @@ def check_addable(
 
 
 def unreadable(network_id: NetworkId, network: Network) -> str:
-    """Say why the record of a network cannot be used, "" if it can. One peer's wrong record must not keep this
-    host from its other networks. A driver or option of a later version is not ignored either: that would break
-    what it promised."""
+    """Return why this host cannot use a network's record, or "" if it can.
+
+    One peer's invalid record must not stop this host from using its other networks. A driver or option from a
+    later version makes a network unusable, because ignoring it would break its guarantees.
+    """
     if network.vni > config.VNI_MAX:
         return f"vni {network.vni} is above {config.VNI_MAX}"
     try:
@@ -296,7 +316,8 @@ def _check_flags(request: NetworkRequest) -> None:
         )
     if request.internal and request.host_access:
         raise BadRequest(
-            "an internal network keeps its endpoints away from every host, and host access lets them reach this one",
+            "an internal network keeps its endpoints away from every host, and host access lets "
+            "them reach this one",
             "leave out --internal or --host-access",
         )
 
@@ -309,7 +330,7 @@ def _check_name(name: str, networks: Claims, *, builtin: bool) -> None:
         )
     if name in BUILTIN_NAMES and not builtin:
         raise BadRequest(f"network name {name} is reserved: it always exists", "choose another name")
-    if ID.fullmatch(name):  # it could be another network's, and whoever gives that id would get this one
+    if ID.fullmatch(name):  # it could shadow another network's id
         raise BadRequest(f"network name {name} has the form of an id", "choose another name")
     for id_, network in networks.named(name):
         if network.removing:
@@ -333,13 +354,14 @@ def _check_options(options: Mapping[str, str], driver: str) -> None:
             continue
         raise BadRequest(
             f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {article(driver)} network",
-            f"known: {', '.join(key for key, of in OPTIONS.items() if not of.drivers or driver in of.drivers)}; "
+            "known: "
+            f"{', '.join(key for key, of in OPTIONS.items() if not of.drivers or driver in of.drivers)}; "
             "--mtu, --vni, --internal, --parent and --mode are flags of their own",
         )
 
 
 def check_labels(labels: Mapping[str, str]) -> None:
-    """Refuse labels that are too many, too long or no text. Raises BadRequest."""
+    """Raise BadRequest if there are too many labels, or one is too long or has an invalid key."""
     if len(labels) > LABELS_MAX:
         raise BadRequest(f"{len(labels)} labels; at most {LABELS_MAX}", "give fewer")
     for key, value in labels.items():

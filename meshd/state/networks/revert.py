@@ -1,7 +1,8 @@
-"""Takes some updates out of a network's record and keeps the later ones.
+"""Reverts some updates of a network's record while keeping the later ones.
 
 An update writes the whole record. So an expelled host's change survives in any update that a member made on
-top of it before hearing of the expulsion."""
+top of it before hearing of the expulsion.
+"""
 
 from collections.abc import Callable, Sequence
 from itertools import pairwise
@@ -13,8 +14,10 @@ from meshd.model import HostId, Item, Network
 
 
 def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: HostId) -> Item | None:
-    """Return the next record of a network, without the changes of those ``versions`` that do not count, or
-    None if none of their changes is left. ``versions``: oldest first, up to the present one."""
+    """Return a new version of a network's record, without the changes of versions that ``counts`` rejects.
+
+    ``versions`` runs from the oldest to the current one. Returns None if none of those changes remains.
+    """
     present = versions[-1]
     if not isinstance(present.body, Network) or present.body.removing:
         return None
@@ -30,8 +33,7 @@ def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: H
 
 
 def _undo(present: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
-    """Undo the change from ``before`` to ``after`` in each entry of ``present`` that has not changed
-    again."""
+    """Undo the change from ``before`` to ``after`` in each entry of ``present`` that is unchanged since."""
     result = {}
     for key in {**present, **before}:
         value = present.get(key)

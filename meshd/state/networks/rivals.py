@@ -1,5 +1,8 @@
-"""Which networks conflict: two with one VNI, of which a host can use only one, and two that share addresses. They
-are made by --subnet or --vni in two halves of a cluster, or by --subnet where another host has a bridge network."""
+"""Finds networks that conflict because they share a VNI or addresses.
+
+A host can use only one of two networks with the same VNI. Conflicts arise if --subnet or --vni is used on
+both sides of a partition, or if --subnet overlaps another host's bridge network.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -11,24 +14,29 @@ from meshd.state.networks.prefixes import prefix_taken
 
 
 class Rivals(NamedTuple):
-    """``shared``: what both have, in words: ``vni 7``, ``10.1.0.0/25``."""
+    """Two networks that conflict."""
 
     one: NetworkId
     other: NetworkId
-    shared: str
+    shared: str  # the resource that both use, such as ``vni 7`` or ``10.1.0.0/25``
 
 
 def rivals(networks: Mapping[NetworkId, Network]) -> list[Rivals]:
-    """List networks that conflict, each at most once for what it shares. Networks on the LAN do not count: hosts
-    have no routes to them."""
+    """List conflicting networks, with at most one entry per pair and kind of conflict.
+
+    macvlan and ipvlan networks are ignored, because hosts have no routes to them.
+    """
     routed = {id_: network for id_, network in sorted(networks.items()) if network.driver not in LAN_DRIVERS}
     subnets = [(id_, subnet.cidr) for id_, network in routed.items() for subnet in network.subnets]
     return [*_same_vni(routed), *_same_addresses(subnets)]
 
 
 def lan_rivals(networks: Mapping[NetworkId, Network]) -> list[Rivals]:
-    """List networks on the LAN that give out the same addresses. Different parents lead to different LANs; a
-    network without a parent may be on any that is no VLAN."""
+    """List the macvlan and ipvlan networks that allocate the same addresses on one LAN.
+
+    Different parents count as different LANs. A network without a configured parent may be on any LAN that is
+    not a VLAN.
+    """
     anywhere: list[tuple[NetworkId, str]] = []
     lans: dict[str, list[tuple[NetworkId, str]]] = {}
     for id_, network in sorted(networks.items()):
@@ -56,7 +64,7 @@ def _same_vni(networks: Mapping[NetworkId, Network]) -> Iterator[Rivals]:
 
 
 def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[Rivals]:
-    """Yield networks with overlapping prefixes. Sorted by first address, one follows the other that it lies in."""
+    """Yield networks with overlapping prefixes. Sorting puts a prefix after any that contains it."""
     subnets = []
     for id_, text in prefixes:
         found = prefix_taken(text, "")

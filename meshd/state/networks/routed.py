@@ -1,6 +1,8 @@
-"""Networks whose containers are known outside by their own addresses (``--opt routed=ipv6``): their packets leave
-without NAT, and published ports may be used at the container's address. Routers outside are their operators'
-business."""
+"""The option ``--opt routed=ipv6``, which makes containers reachable at their own addresses.
+
+Their packets leave the host without NAT, and published ports are also open on the container's address. The
+operator has to configure the external routers.
+"""
 
 import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,11 +18,11 @@ DRIVERS = ("overlay", "bridge")
 """On a macvlan or ipvlan network nothing is masqueraded anyway."""
 
 BYTES = {"ipv4": 4, "ipv6": 16}
-"""Each family by its name, and how long its addresses are."""
+"""The address length of each family, by its name."""
 
 
 def parse(text: str) -> frozenset[int]:
-    """Read families with commas between them, as lengths of addresses. Raises BadRequest."""
+    """Parse comma-separated family names into address lengths. Raises BadRequest."""
     asked = {word.strip() for word in text.split(",")}
     unknown = sorted(asked - BYTES.keys())
     if unknown:
@@ -29,13 +31,15 @@ def parse(text: str) -> frozenset[int]:
 
 
 def families(options: Mapping[str, str]) -> frozenset[int]:
-    """Return which addresses of a network with these options leave as they are, by their length."""
+    """Return the address lengths of the families that these options exempt from masquerading."""
     return parse(options[OPTION]) if OPTION in options else frozenset()
 
 
 def check(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool) -> None:
-    """Refuse a family without a named subnet, since no router could lead back, and internal networks. Raises
-    BadRequest."""
+    """Raise BadRequest if the network is internal, or a routed family has no explicit subnet.
+
+    External routers would have no route to an automatically chosen subnet.
+    """
     asked = families(options)
     if asked and internal:
         raise BadRequest(
@@ -51,8 +55,11 @@ def check(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool)
 
 
 def part_of_a_lan(facts: HostFacts, subnets: Sequence[Prefix], asked: frozenset[int]) -> HostFacts:
-    """Return what a host says of itself, without the routes that contain subnets of these families. Public
-    addresses are often a part of the LAN's prefix; the longer prefix wins."""
+    """Return a host's facts without the routes that contain a routed subnet.
+
+    Public addresses are often a part of the LAN's prefix. That is no conflict, because the longer prefix
+    wins.
+    """
     led = [subnet for subnet in subnets if len(subnet.network_address.packed) in asked]
     return msgspec.structs.replace(
         facts,

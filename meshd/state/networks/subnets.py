@@ -1,4 +1,4 @@
-"""The subnets, gateways, ranges and exclusions of a new network: checks what the caller gave and fills in the rest."""
+"""Validates a new network's subnets, gateways, ranges and exclusions, and fills in the defaults."""
 
 import ipaddress
 import itertools
@@ -30,7 +30,7 @@ OTHER_GATEWAY = "choose an address between the first and the last of the subnet,
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What the caller said about addresses, as text."""
+    """The address settings of a request, as unparsed text."""
 
     subnets: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
@@ -39,7 +39,7 @@ class Wanted(msgspec.Struct, frozen=True):
 
 
 def parse_prefix(text: str, what: str) -> Prefix:
-    """Read strict CIDR text. Raises BadRequest showing the right form; ``what`` names the field."""
+    """Parse strict CIDR notation. Raises BadRequest, which names the field ``what`` and shows the syntax."""
     quoted, form = f"{what} {text[:QUOTED_MAX_CHARS]!r}", "write it like 10.1.0.0/24"
     address, slash, length = text.partition("/")
     if not slash:
@@ -57,8 +57,11 @@ def parse_prefix(text: str, what: str) -> Prefix:
 
 
 def parse_subnets(texts: Sequence[str], what: str = "subnet") -> list[Prefix]:
-    """Read ``--subnet``: IPv4 first, each family in the order given. Refuses too many, unusable and overlapping
-    ones. ``what`` names the flag."""
+    """Parse ``--subnet`` values. IPv4 comes first, and each family keeps its given order.
+
+    Raises BadRequest if there are too many, or if any are unusable or overlap. ``what`` names the flag in
+    errors.
+    """
     if len(texts) > SUBNETS_MAX:
         raise BadRequest(
             f"{len(texts)} subnets; a network has at most {SUBNETS_MAX}", "make a second network"
@@ -92,7 +95,7 @@ def _subnet(text: str, what: str) -> Prefix:
 def check_free(
     prefixes: Sequence[Prefix], taken: Sequence[Prefixes], hint: str = "choose another, or leave --subnet out"
 ) -> None:
-    """Refuse a subnet that shares addresses with a network or a route. Raises Conflict naming it, with this hint."""
+    """Raise Conflict, with ``hint``, if a subnet overlaps a network or a route."""
     for prefix in prefixes:
         found = meeting(prefix, taken)
         if found is not None:
@@ -100,7 +103,7 @@ def check_free(
 
 
 def lay_out(network_id: bytes, network: Network, prefixes: Sequence[Prefix], wanted: Wanted) -> Network:
-    """Give ``network`` its subnets, gateways, ranges and exclusions. Raises BadRequest."""
+    """Return ``network`` with its subnets, gateways, ranges and exclusions set. Raises BadRequest."""
     placed = _place(prefixes)
     excluded = _excluded(prefixes, wanted.exclude)
     gateways = choose_gateways(prefixes, wanted.gateways, excluded)
@@ -142,9 +145,11 @@ def _check_vips(network: Network, gateways: Mapping[Prefix, Ip]) -> None:
 
 
 def _place(prefixes: Sequence[Prefix]) -> list[Placed]:
-    """Choose the first index of each subnet of a new network. Spaces follow each other, aligned to their size, and
-    the n-th IPv6 subnet goes with the n-th IPv4 one. The last IPv6 subnet goes with all IPv4 ones that are left,
-    and must have room for them. Raises BadRequest."""
+    """Choose the first index of each subnet of a new network. Raises BadRequest.
+
+    Spaces are consecutive, each aligned to its size. The n-th IPv6 subnet is paired with the n-th IPv4
+    subnet. The last IPv6 subnet is paired with all remaining IPv4 subnets, and must be large enough for them.
+    """
     four, six = ([prefix for prefix in prefixes if prefix.version == version] for version in (4, 6))
     if four and len(six) > len(four):
         raise BadRequest(
@@ -165,19 +170,20 @@ def _place(prefixes: Sequence[Prefix]) -> list[Placed]:
             if last.end < end:
                 bits = (end - last.start - 1).bit_length()
                 raise BadRequest(
-                    f"subnet {last.prefix} holds fewer addresses than {_told(four[len(six) - 1 :], number, first)}",
+                    f"subnet {last.prefix} holds fewer addresses than "
+                    f"{_told(four[len(six) - 1 :], number, first)}",
                     f"use a /{128 - bits} or a larger one, such as a /64",
                 )
     return sorted(placed, key=lambda of: of.prefix.version)
 
 
 def _told(shared: Sequence[Prefix], number: int, first: Prefix) -> str:
-    """Name the IPv4 subnets that go with the last IPv6 one."""
+    """Name the IPv4 subnets that are paired with the last IPv6 subnet."""
     return " and ".join(map(str, shared)) if first in shared and len(shared) > 1 else str(first)
 
 
 def _address(text: str, prefixes: Sequence[Prefix], what: str) -> tuple[Ip, Prefix]:
-    """Read an address; return it with its subnet. Raises BadRequest."""
+    """Parse an address, and return it with its subnet. Raises BadRequest."""
     address = parse_address(text, f"{what} ")
     inside = next((p for p in prefixes if p.version == address.version and address in p), None)
     if inside is None:
@@ -197,7 +203,7 @@ def _excluded(prefixes: Sequence[Prefix], texts: Sequence[str]) -> list[Ip]:
 def choose_gateways(
     prefixes: Sequence[Prefix], texts: Sequence[str], excluded: Sequence[Ip] = ()
 ) -> dict[Prefix, Ip]:
-    """Take the gateways given, and the first address that is not excluded for every other subnet."""
+    """Return each subnet's gateway: the one in ``texts``, or else its first address that is not excluded."""
     chosen: dict[Prefix, Ip] = {}
     for text in texts:
         address, prefix = _address(text, prefixes, "gateway")
@@ -225,7 +231,7 @@ def choose_gateways(
 
 
 def _ranges(prefixes: Sequence[Prefix], texts: Sequence[str]) -> tuple[str, ...]:
-    """Read ``--ip-range``: at most one per subnet, and inside it."""
+    """Parse ``--ip-range`` values. Each must be inside a subnet, with at most one per subnet."""
     seen: dict[Prefix, Prefix] = {}
     for text in texts:
         inner = parse_prefix(text, "ip-range")

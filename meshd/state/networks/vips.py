@@ -1,10 +1,13 @@
-"""Virtual addresses (``--opt vip=``), which endpoints take by themselves and pass on to each other, as keepalived does.
-They are never given out. Who has one says so by gratuitous ARP or an unsolicited neighbour advertisement, which the
-bridges deliver.
+"""Virtual addresses (``--opt vip=``), which endpoints assign to themselves and hand over, as with keepalived.
 
-So an address moves without any daemon. A record of it would come later and could be wrong, and without AF_PACKET the
-daemon could not repeat the ARP on other hosts. The price is ARP through the tunnel, in these networks alone. The sender
-must use its endpoint's MAC: VRRP's own MACs (keepalived's use_vmac) are dropped."""
+meshd never allocates these addresses. The current holder announces itself with gratuitous ARP or an
+unsolicited neighbour advertisement, which the bridges deliver.
+
+So an address moves without involving any daemon. A record of the move would arrive later and could be wrong,
+and without AF_PACKET the daemon could not repeat the ARP on other hosts. The price is that ARP travels
+between hosts on these networks. The holder must use its endpoint's MAC: frames from VRRP's virtual MACs
+(keepalived's use_vmac) are dropped.
+"""
 
 import ipaddress
 from collections.abc import Mapping
@@ -14,16 +17,16 @@ from meshd.model import Network
 
 OPTION = "vip"
 DRIVERS = ("overlay", "bridge")
-"""On a macvlan or ipvlan network nothing is guarded: the LAN's rules hold."""
+"""meshd does not filter macvlan or ipvlan networks; only the LAN's own rules apply there."""
 
 VIPS_MAX = 64
-"""Each of them is an element of the firewall for each local endpoint."""
+"""The limit per network. Each virtual address adds firewall elements for every local endpoint."""
 
 Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def parse(text: str) -> tuple[Ip, ...]:
-    """Read addresses and prefixes, with commas between them: ``10.1.0.100,10.1.0.240/29``. Raises BadRequest."""
+    """Parse a list of addresses and prefixes, such as ``10.1.0.100,10.1.0.240/29``. Raises BadRequest."""
     found: dict[Ip, None] = {}
     for part in text.split(","):
         try:
@@ -32,7 +35,8 @@ def parse(text: str) -> tuple[Ip, ...]:
             prefix = ipaddress.ip_network(part.strip())
         except ValueError:
             raise BadRequest(
-                f"option {OPTION}: {part.strip()[:80]!r} is neither an address nor a prefix without host bits",
+                f"option {OPTION}: {part.strip()[:80]!r} is neither an address nor a prefix without "
+                "host bits",
                 f"write it like {OPTION}=10.1.0.100 or {OPTION}=10.1.0.240/29",
             ) from None
         if len(found) + prefix.num_addresses > VIPS_MAX:
@@ -42,7 +46,7 @@ def parse(text: str) -> tuple[Ip, ...]:
 
 
 def vips_of(options: Mapping[str, str]) -> tuple[Ip, ...]:
-    """Return the addresses that a network's options name; none where a peer's record cannot be read."""
+    """Return the virtual addresses in a network's options, or none if a peer wrote an invalid value."""
     text = options.get(OPTION)
     if not text:
         return ()
