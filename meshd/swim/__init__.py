@@ -1,1 +1,1 @@
-"""Who is alive: SWIM with Lifeguard, without I/O."""
+"""Membership and failure detection: SWIM with Lifeguard. No I/O."""

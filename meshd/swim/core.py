@@ -1,11 +1,13 @@
-"""Who is alive: SWIM with Lifeguard, as a state machine without I/O.
+"""Failure detection: SWIM with Lifeguard, as a state machine without I/O.
 
-After every input the caller drains take_sends, take_flood, take_items and take_events and arms one timer for
-``deadline``. Items taken go into the store and to everybody; MEMBER items that the store accepts come back through
-``observe``. Times are monotonic seconds.
+After every input, the caller drains take_sends, take_flood, take_items and take_events, and sets a timer for
+``deadline``. It stores and broadcasts the records from take_items, and passes every MEMBER record that the
+store accepts to ``observe``. Times are monotonic seconds.
 
-This file joins the parts: members.py (which claim stands), probe.py (who is silent), others.py (what follows from
-either) and own.py (what this host claims about itself)."""
+A *claim* is a statement about a host's state at some incarnation. This module connects members.py (which
+claim wins), probe.py (which hosts do not answer), others.py (suspicions and events about other hosts) and
+own.py (this host's claims about itself).
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -24,7 +26,7 @@ from meshd.swim.probe import Prober, direct_ack
 from meshd.swim.relay import Relays
 from meshd.swim.ring import PeriodClock
 
-PAUSE_S = 1.0  # later than this after a deadline, this host was not running and distrusts itself
+PAUSE_S = 1.0  # if a deadline is missed by more than this, the host assumes that it was paused
 
 
 class Swim:
@@ -41,8 +43,12 @@ class Swim:
         wall_offset_s: float,
         digest: Callable[[], bytes],
     ) -> None:
-        """``incarnation``: unix milliseconds at boot. ``wall_offset_s``: wall clock minus ``now``, a hint for the probe
-        order alone. ``digest``: of all replicated state, for pings and acks."""
+        """Start with this host as the only member.
+
+        ``incarnation`` is the Unix time at start-up, in milliseconds. ``wall_offset_s`` is the wall clock
+        minus ``now``, and only affects the probe order. ``digest`` returns the digest of all replicated
+        state, which pings and acks carry.
+        """
         self.me = me
         self.health = health.Health()
         self._digest = digest
@@ -55,7 +61,7 @@ class Swim:
         self._others = Others(self._roster, self._prober, self.health, self._out)
         self._roster.members[me].last_seen = now
 
-    # --- what it holds ------------------------------------------------------------------------------------
+    # --- state --------------------------------------------------------------------------------------------
     @property
     def members(self) -> dict[HostId, Member]:
         """All known members, this host included. Read only."""
@@ -68,7 +74,7 @@ class Swim:
 
     @property
     def addresses(self) -> Mapping[HostId, Address]:
-        """Where to reach every member that has not left, this host excluded."""
+        """The gossip address of every other member that has not left."""
         return self._roster.addresses
 
     @property
@@ -87,7 +93,7 @@ class Swim:
 
     # --- inputs -------------------------------------------------------------------------------------------
     def load(self, item: Item, now: float) -> None:
-        """Take a MEMBER item from disk at start, without events."""
+        """Load a MEMBER record from disk at start-up, without emitting events."""
         if not obeyed(item):
             return
         if item.id == self.me:
@@ -97,7 +103,7 @@ class Swim:
             self._others.take(item, now, quiet=True)
 
     def observe(self, item: Item, now: float) -> None:
-        """Take a MEMBER item that the store has just accepted, about any host."""
+        """Process a MEMBER record about any host, which the store has just accepted."""
         self._woke(now)
         if not obeyed(item):
             self._out.events.append(events.WildClaim(item.id, item.version.incarnation))
@@ -107,26 +113,25 @@ class Swim:
             self._answer(self._own.heard(item, now), item, None)
 
     def readmit(self, item: Item, now: float) -> None:
-        """Take a MEMBER item although it is below the claim that the host has left, which only this host
-        made."""
+        """Process a MEMBER record even if it is older than a LEFT claim that only this host has made."""
         if (member := self.members.get(item.id)) is not None and member.state is State.LEFT:
             member.version = member.version._replace(incarnation=-1)
         self.observe(item, now)
 
     def raise_incarnation(self, at_least: int, now: float) -> None:
-        """Go above the incarnation at which a peer knows this host, unless that is this life's own."""
+        """Raise this host's incarnation above one that a peer has for it, if the peer's is higher."""
         self._woke(now)
         self._answer(self._own.known_at(at_least, now), at_least, None)
 
     def heard(self, sender: HostId, now: float) -> None:
-        """Note an authenticated datagram. Only probes judge silence."""
+        """Note that an authenticated datagram arrived. This does not affect failure detection."""
         self._woke(now)
         member = self.members.get(sender)
         if member is not None:
             member.last_seen = now
 
     def receive(self, sender: HostId, message: Message, now: float) -> None:
-        """Take a message from an authenticated ``sender``. Messages of other parts are ignored."""
+        """Process a message from an authenticated ``sender``. Messages not meant for swim are ignored."""
         self.heard(sender, now)
         if sender == self.me or self._own.left:
             return
@@ -156,12 +161,12 @@ class Swim:
                 pass
 
     def stream_pong(self, target: HostId, nonce: int, now: float) -> None:
-        """The stream that a StreamProbe event asked for was answered."""
+        """Report that the target of a StreamProbe event has answered."""
         self._woke(now)
         self._prober.stream_pong(target, nonce, now)
 
     def tick(self, now: float) -> None:
-        """Do what is due; call at ``deadline``. Earlier calls do nothing."""
+        """Run the timers that are due. Call this at ``deadline``; earlier calls do nothing."""
         if self._own.left:
             return
         self._woke(now)
@@ -174,47 +179,47 @@ class Swim:
         self._others.tick(now)
 
     def move(self, address: Address, now: float) -> None:
-        """Use ``address`` for the gossip socket from now on, and tell everybody at a higher incarnation."""
+        """Announce ``address`` as this host's new gossip address, at a higher incarnation."""
         self._woke(now)
         facts = self.members[self.me].facts
         self._own.move(msgspec.structs.replace(facts, address=address.packed, port=address.port), now)
         self._roster.apply(self._own.item)
 
     def renew(self, session: SessionId, now: float) -> None:
-        """Go on in another session, at a higher incarnation."""
+        """Switch to a new session, at a higher incarnation."""
         self._woke(now)
         self._own.renew(session, now)
         self._roster.apply(self._own.item)
 
     def leave(self, now: float) -> None:
-        """Leave for good: take_items returns the LEFT item, and nothing is done or answered any more."""
+        """Leave permanently. take_items returns the LEFT record, and all probing and answering stops."""
         self._woke(now)
         self._own.leave()
         self._roster.apply(self._own.item)
 
     def restarting(self, now: float, duration_s: float) -> None:
-        """Tell everybody that this host will be back within ``duration_s`` seconds."""
+        """Announce to all hosts that this host will be back within ``duration_s`` seconds."""
         self._woke(now)
         duration_ms = int(1000 * min(duration_s, RESTART_MAX_S))
         self._out.flood.append((Restarting(self.me, self.incarnation, duration_ms), None))
 
     # --- outputs ------------------------------------------------------------------------------------------
     def take_sends(self) -> list[tuple[HostId, Message]]:
-        """Drain messages for one host each."""
+        """Drain the unicast messages, each with its recipient."""
         return drain(self._out.sends)
 
     def take_flood(self) -> list[Flood]:
-        """Drain messages for the ring neighbours, each with the one that sent it to us, or None."""
+        """Drain the messages for the ring neighbours, each with the host from which it came, or None."""
         return drain(self._out.flood)
 
     def take_items(self) -> list[Item]:
-        """Drain new MEMBER items for the store: this host's own claim when it changed, and verdicts."""
+        """Drain new MEMBER records, such as this host's changed claim and declarations of failure."""
         own = [self._own.item] if self._own.pending else []
         self._own.pending = False
         return own + drain(self._out.items)
 
     def take_events(self) -> list[events.SwimEvent]:
-        """Drain what happened, in order."""
+        """Drain the events, in order."""
         return drain(self._out.events)
 
     def deadline(self) -> float:
@@ -225,12 +230,15 @@ class Swim:
 
     @property
     def next_probe(self) -> float:
-        """When the next probe begins, monotonic seconds; inf when there is nobody to probe."""
+        """When the next probe starts, in monotonic seconds; inf if there is no host to probe."""
         return self._prober.next_round
 
     # --- this host ----------------------------------------------------------------------------------------
     def _woke(self, now: float) -> None:
-        """Forget what was under way if this host slept through its deadline: it knows nothing of that time."""
+        """If this host was paused past its deadline, cancel running probes and extend suspicions.
+
+        It received nothing during the pause, so a missing answer proves nothing.
+        """
         late = now - self.deadline()
         if late <= PAUSE_S:
             return
@@ -241,7 +249,7 @@ class Swim:
         self._out.events.append(events.Paused(late))
 
     def _answer(self, answer: Answer, claim: Item | int, accuser: HostId | None) -> None:
-        """Do what follows from a judged claim about this host."""
+        """Emit the events and health changes that result from a claim about this host."""
         incarnation = claim.version.incarnation if isinstance(claim, Item) else claim
         if answer is Answer.WILD:
             self._out.events.append(events.WildClaim(self.me, incarnation))
@@ -256,7 +264,7 @@ class Swim:
         self._roster.apply(self._own.item)
 
     def _read(self, peer: HostId, digest: bytes, you: View, now: float) -> None:
-        """Take the digest and the view of this host that every ping and ack carries."""
+        """Process the digest and the peer's view of this host, which every ping and ack carries."""
         self._out.events.append(events.DigestSeen(peer, digest))
         if you.state >= VIEW_ACCUSES:
             self._answer(self._own.accused_at(you.incarnation, now), you.incarnation, peer)

@@ -1,6 +1,7 @@
-"""What swim reports about membership, drained with Swim.take_events().
+"""Membership events, which the caller collects with Swim.take_events().
 
-``was`` is the member's state before, "" when it was not known."""
+In all events, ``was`` is the member's previous state, or "" if the member was unknown.
+"""
 
 import msgspec
 
@@ -17,7 +18,7 @@ class MemberAlive(msgspec.Struct, frozen=True):
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
-    """A living member has other facts: it moved, was renamed, upgraded or restarted."""
+    """A live member's facts have changed, because it moved or was renamed, upgraded or restarted."""
 
     id: HostId
     facts: MemberFacts
@@ -26,7 +27,7 @@ class MemberChanged(msgspec.Struct, frozen=True):
 
 
 class MemberSuspect(msgspec.Struct, frozen=True):
-    """``accuser``, this host or another, could not reach the member."""
+    """The member is suspect, because ``accuser`` (this host or another) could not reach it."""
 
     id: HostId
     incarnation: int
@@ -34,7 +35,7 @@ class MemberSuspect(msgspec.Struct, frozen=True):
 
 
 class MemberFailed(msgspec.Struct, frozen=True):
-    """The cluster's verdict. The member is retried for as long as it is known."""
+    """The member has been declared failed. It is still pinged for as long as it is known."""
 
     id: HostId
     facts: MemberFacts
@@ -52,10 +53,10 @@ class MemberLeft(msgspec.Struct, frozen=True):
 
 
 class MemberDegraded(msgspec.Struct, frozen=True):
-    """The member answers by stream only, since datagrams are lost one way or both. ``degraded`` False: no longer."""
+    """The member answers only over a stream, because datagrams are lost in one or both directions."""
 
     id: HostId
-    degraded: bool
+    degraded: bool  # False when datagrams work again
 
 
 class MemberRestarting(msgspec.Struct, frozen=True):
@@ -66,48 +67,48 @@ class MemberRestarting(msgspec.Struct, frozen=True):
 
 
 class SelfAccused(msgspec.Struct, frozen=True):
-    """Another host called this one suspect, failed or left, and was refuted. ``accuser`` None: not known."""
+    """Another host claimed that this one is suspect, failed or left, and this host has refuted it."""
 
     incarnation: int
-    accuser: HostId | None
+    accuser: HostId | None  # None if unknown
 
 
 class Cloned(msgspec.Struct, frozen=True):
-    """Another process runs with this host's identity. ``yields``: it was here first, so this one has to stop."""
+    """Another process is running with this host's identity."""
 
     session: SessionId
     facts: MemberFacts
-    yields: bool = False
+    yields: bool = False  # the other process was there first, so this one must stop
 
 
 class WildClaim(msgspec.Struct, frozen=True):
-    """A claim about ``id`` above INCARNATION_MAX, which cannot be right. It was ignored."""
+    """A claim about ``id`` was ignored because it is impossible, such as one above INCARNATION_MAX."""
 
     id: HostId
     incarnation: int
 
 
 class DigestSeen(msgspec.Struct, frozen=True):
-    """The state of ``peer`` has this digest."""
+    """A peer has reported the digest of its records."""
 
     peer: HostId
     digest: bytes
 
 
 class StreamProbe(msgspec.Struct, frozen=True):
-    """Connect to ``target`` by stream and send StreamPing(``nonce``); call Swim.stream_pong if it answers."""
+    """The caller should send StreamPing(``nonce``) to ``target``, and pass a reply to Swim.stream_pong."""
 
     target: HostId
     nonce: int
 
 
 class Paused(msgspec.Struct, frozen=True):
-    """This host was not running for ``duration_s`` seconds beyond its deadline."""
+    """This host was not running, and missed its deadline by ``duration_s`` seconds."""
 
     duration_s: float
 
 
 SwimEvent = (
-    MemberAlive | MemberChanged | MemberSuspect | MemberFailed | MemberLeft | MemberDegraded | MemberRestarting
-    | SelfAccused | Cloned | WildClaim | DigestSeen | StreamProbe | Paused
+    MemberAlive | MemberChanged | MemberSuspect | MemberFailed | MemberLeft | MemberDegraded
+    | MemberRestarting | SelfAccused | Cloned | WildClaim | DigestSeen | StreamProbe | Paused
 )  # fmt: skip

@@ -1,12 +1,13 @@
-"""How far this host trusts its own observations (Lifeguard IV-A, "local health multiplier").
+"""How much this host trusts its own observations (Lifeguard IV-A, "local health multiplier").
 
-A score of 0 is healthy. Each point makes probe periods, timeouts and new suspicions longer by their base value."""
+A score of 0 is healthy. Each point lengthens probe periods, timeouts and new suspicions by their base value.
+"""
 
 HEALTH_MAX = 8  # Lifeguard's S: local health scores 0..8, periods and timeouts scale by score + 1
 
 PROBE_OK = -1
 SELF_REFUTED = 1  # others could not reach this host in time
-NO_HELPERS = 1  # a failed probe that nobody could second
+NO_HELPERS = 1  # a probe failed, and there was no helper to verify it
 PAUSED = 1
 
 
@@ -24,11 +25,14 @@ class Health:
         return self.score + 1
 
     def note(self, delta: int) -> None:
-        """Move the score; it stays in its bounds."""
+        """Add ``delta`` to the score, clamped to its range."""
         self.score = max(0, min(HEALTH_MAX, self.score + delta))
 
 
 def failed_probe(helpers: int, nacks: int) -> int:
-    """Return the points for a probe without any ack. A helper that was asked and said nothing is a reason to doubt this
-    host's own network rather than the target. A helper's NACK shows that this network works."""
+    """Return the health penalty for a probe that got no ack.
+
+    Each helper that did not reply at all costs one point, because that suggests a fault in this host's
+    network and not in the target. A helper's NACK shows that this host's network works.
+    """
     return helpers - nacks if helpers else NO_HELPERS

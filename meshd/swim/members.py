@@ -1,9 +1,13 @@
-"""Which claim about a member stands, and what each member is by that rule.
+"""The member table, and the rule that decides between conflicting claims about a member.
 
-Of two recorded claims the higher version stands, as in the store: first the higher incarnation, whatever state it
-claims, then left before failed before alive, then the higher session. So Dead@1, Dead@10, Alive@2 leaves a member dead,
-where memberlist resurrects it, and a late Dead@old cannot beat a restarted host. A suspicion is this host's own and is
-never recorded; another alive claim of the same incarnation does not end it (SWIM 4.2)."""
+Of two recorded claims, the higher version wins, as in the store. Versions are compared by incarnation,
+regardless of the claimed state; then by state, with left above failed above alive; and then by session. So
+the sequence Dead@1, Dead@10, Alive@2 leaves a member dead, whereas memberlist resurrects it. And a delayed
+Dead claim for an old incarnation cannot override a restarted host.
+
+Suspicions are local to this host and are never recorded. Another alive claim with the same incarnation does
+not end a suspicion (SWIM 4.2).
+"""
 
 import enum
 from collections.abc import Collection, Iterable, Mapping
@@ -16,7 +20,7 @@ from meshd.swim.suspicion import Suspicion
 
 
 class State(enum.StrEnum):
-    """A member's state, as people read it."""
+    """A member's state, as it is displayed."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -31,7 +35,7 @@ STATE_OF_RANK: Mapping[int, State] = {
 }
 
 VIEW_CODE: Mapping[State, int] = {State.ALIVE: 1, State.SUSPECT: 2, State.FAILED: 3, State.LEFT: 3}
-"""``View.state`` on the wire; 0 is a host that the sender does not know."""
+"""The wire values of ``View.state``. 0 means that the sender does not know the host."""
 
 VIEW_ACCUSES = 2
 """``View.state`` from this value on is an accusation."""
@@ -40,39 +44,39 @@ PARTICIPATES = frozenset({State.ALIVE, State.SUSPECT})
 
 
 class Member:
-    """One host as this host sees it. ``version``: of the claim that stands. ``rtt_s``: smoothed round trip of direct acks,
-    None before the first. ``last_seen``: monotonic seconds of its last authenticated datagram, None before the first.
-    ``unanswered_since``: monotonic seconds since when it answers by stream alone, None where datagrams are answered."""
+    """One host, as this host sees it."""
 
     __slots__ = (
-        "facts", "id", "last_seen", "restart_incarnation", "restart_until", "rtt_s", "suspicion", "unanswered_since",
-        "version",
+        "facts", "id", "last_seen", "restart_incarnation", "restart_until", "rtt_s", "suspicion",
+        "unanswered_since", "version",
     )  # fmt: skip
 
     def __init__(self, item_id: HostId, version: Version, facts: MemberFacts) -> None:
         self.id = item_id
-        self.version = version
+        self.version = version  # of the winning claim
         self.facts = facts
         self.suspicion: Suspicion | None = None
+        # Since when it has answered only over a stream, in monotonic seconds; None while datagrams work.
         self.unanswered_since: float | None = None
-        self.rtt_s: float | None = None
+        self.rtt_s: float | None = None  # the smoothed round-trip time of direct acks, if any
+        # When its last authenticated datagram arrived, in monotonic seconds; None before the first.
         self.last_seen: float | None = None
         self.restart_incarnation = -1
         self.restart_until = 0.0
 
     @property
     def incarnation(self) -> int:
-        """The incarnation of the claim that stands."""
+        """The incarnation of the winning claim."""
         return self.version.incarnation
 
     @property
     def state(self) -> State:
-        """alive, suspect, failed or left; equal to that text."""
+        """The member's state, which compares equal to "alive", "suspect", "failed" or "left"."""
         return State.SUSPECT if self.suspicion is not None else STATE_OF_RANK[self.version.counter]
 
     @property
     def degraded(self) -> bool:
-        """Whether it answers by stream alone."""
+        """Whether the member answers only over a stream."""
         return self.unanswered_since is not None
 
     @property
@@ -81,18 +85,20 @@ class Member:
         return Address.unpack(self.facts.address, self.facts.port)
 
     def restarting(self, now: float) -> bool:
-        """Return whether it announced a restart whose time is not up."""
+        """Return whether the member has announced a restart whose grace period is still running."""
         return now < self.restart_until and self.incarnation <= self.restart_incarnation
 
     def item(self, rank: Rank) -> Item:
-        """Return the claim that this member, at its present incarnation, is ``rank``. It is equal for all who make it,
-        so that the verdicts of several accusers are one record."""
+        """Return the record that claims this member to be ``rank`` at its current incarnation.
+
+        Every host builds the same record, so several hosts that declare a member failed produce only one.
+        """
         version = Version(self.incarnation, rank, self.facts.session)
         return Item(kind=Kind.MEMBER, id=self.id, version=version, body=self.facts)
 
 
 def obeyed(item: Item) -> bool:
-    """Return whether a MEMBER item can be right. One that cannot must not enter the store: nobody could refute it."""
+    """Return whether a MEMBER record is plausible. Others must not be stored: they could not be refuted."""
     return (
         item.kind == Kind.MEMBER
         and item.version.incarnation <= INCARNATION_MAX
@@ -104,20 +110,20 @@ def obeyed(item: Item) -> bool:
 
 
 class Roster:
-    """All known members, this host included, and the sets derived from them. ``generation`` changes whenever the set of
-    alive and suspect hosts does, so that others can cache. ``addresses``: where to reach every member that has not
-    left, this host excluded."""
+    """All known members, including this host, and the sets derived from them."""
 
     def __init__(self, me: HostId) -> None:
         self.me = me
         self.members: dict[HostId, Member] = {}
         self.ring = ProbeRing(me)
         self.failed: list[HostId] = []
+        # The gossip address of every other member that has not left.
         self.addresses: dict[HostId, Address] = {}
+        # Changes whenever the set of alive and suspect hosts does, so that callers can cache it.
         self.generation = 0
 
     def apply(self, item: Item) -> tuple[Member, State | None, MemberFacts | None] | None:
-        """Take a claim in if it stands. Return the member with its former state and facts, or None."""
+        """Apply a claim. Returns the member with its previous state and facts, or None if the claim loses."""
         facts, version = item.body, item.version
         if not isinstance(facts, MemberFacts):
             return None
@@ -159,8 +165,11 @@ class Roster:
 
 
 def bearers(members: Iterable[Member], gone: Collection[HostId]) -> dict[str, HostId | None]:
-    """Return the host that each name means: the living one; where none is alive, the failed one; where none failed, the
-    one that left. Where two are alike the name means neither (None), and hosts are named by their ids."""
+    """Return the host that each name refers to.
+
+    If hosts share a name, a live host takes precedence over a failed one, and a failed one over one that has
+    left. In a tie, the name maps to None and the hosts must be identified by id.
+    """
     found: dict[str, tuple[int, HostId | None]] = {}
     for member in members:
         weight = 0 if member.id in gone else 1 if member.state == State.FAILED else 2

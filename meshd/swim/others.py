@@ -1,4 +1,4 @@
-"""What follows from claims about other hosts: events, suspicions, verdicts, and what is passed on."""
+"""Processes claims about other hosts: emits events, manages suspicions and declares failures."""
 
 import math
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ _NEWS: Mapping[State, type[events.MemberAlive | events.MemberFailed | events.Mem
 
 
 class Others:
-    """Changes the roster's other members, and holds their suspicions."""
+    """Updates the other members in the roster, and tracks the suspicions about them."""
 
     def __init__(self, roster: Roster, prober: Prober, health: Health, out: Outbox) -> None:
         self._roster = roster
@@ -31,15 +31,15 @@ class Others:
         self._suspicions = Suspicions()
 
     def deadline(self) -> float:
-        """Monotonic seconds of the next verdict, inf if none is pending."""
+        """Return when the next suspicion expires, in monotonic seconds; inf if there is none."""
         return self._suspicions.first(self._k()) if self._suspicions else math.inf
 
     def push_back(self, by_s: float) -> None:
-        """Prolong all suspicions by the time that this host was not running."""
+        """Extend all suspicions by the time for which this host was paused."""
         self._suspicions.push_back(by_s)
 
     def tick(self, now: float) -> None:
-        """Give the verdicts that are due."""
+        """Declare the members whose suspicion has expired to be failed."""
         while due := self._suspicions.due(now, self._k()):
             for host in due:
                 verdict = self._roster.members[host].item(Rank.FAILED)
@@ -47,7 +47,7 @@ class Others:
                 self.take(verdict, now)
 
     def take(self, item: Item, now: float, *, quiet: bool = False) -> None:
-        """Take a claim about another host, if it stands, and report what changed."""
+        """Apply a claim about another host if it wins, and emit events for the changes."""
         applied = self._roster.apply(item)
         if applied is None:
             return
@@ -67,7 +67,7 @@ class Others:
             self._out.events.append(events.MemberChanged(member.id, facts, incarnation, restarted))
 
     def suspected(self, sender: HostId, claim: Suspect, now: float) -> None:
-        """Take a suspicion of another host, received from ``sender``."""
+        """Process a suspicion about another host, received from ``sender``."""
         version = Version(claim.incarnation, Rank.ALIVE, claim.facts.session)
         premise = Item(kind=Kind.MEMBER, id=claim.accused, version=version, body=claim.facts)
         held = self._roster.members.get(claim.accused)
@@ -84,7 +84,7 @@ class Others:
             self.accuse(held, claim.accuser, self._health.scale, sender, now)
 
     def accuse(self, member: Member, accuser: HostId, scale: int, source: HostId | None, now: float) -> None:
-        """Suspect a member or confirm its suspicion, and pass that on as long as it shortens the suspicion."""
+        """Start or confirm a suspicion, and forward the accusation if it shortens the suspicion."""
         suspicion = member.suspicion
         if suspicion is None:
             suspicion = member.suspicion = Suspicion(member.incarnation, now, scale)
@@ -95,18 +95,19 @@ class Others:
         self._suspicions.changed()
         claim = Suspect(member.id, member.incarnation, accuser, member.facts)
         self._out.flood.append((claim, source))
-        if accuser == self._roster.me:  # tell it too, so that it can refute even if no ring path reaches it
+        # Also notify the accused directly, so that it can refute even if no ring path reaches it.
+        if accuser == self._roster.me:
             self._out.sends.append((member.id, claim))
 
     def restarts(self, sender: HostId, message: Restarting, now: float) -> None:
-        """Take a host's announcement, received from ``sender``, that it restarts and is not to be suspected."""
+        """Process a host's announcement that it is restarting and should not be suspected."""
         member = self._roster.members.get(message.host)
         if member is None or member.state not in PARTICIPATES or message.host == self._roster.me:
             return
         if message.incarnation < member.incarnation or message.incarnation > INCARNATION_MAX:
             return
         if message.incarnation <= member.restart_incarnation:
-            return  # heard before
+            return  # a duplicate
         duration_s = min(message.duration_ms / 1000, RESTART_MAX_S)
         member.restart_incarnation, member.restart_until = message.incarnation, now + duration_s
         if member.suspicion is not None:

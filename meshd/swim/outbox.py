@@ -1,4 +1,4 @@
-"""The outputs of swim's parts, until the caller drains them."""
+"""Collects the output of swim's components until the caller drains it."""
 
 from typing import TypeVar
 
@@ -8,11 +8,11 @@ from meshd.swim.events import SwimEvent
 
 T = TypeVar("T")
 Flood = tuple[Suspect | Restarting, HostId | None]
-"""A message for the ring neighbours, and the neighbour that sent it to us."""
+"""A message for the ring neighbours, and the neighbour from which it came, if any."""
 
 
 class Outbox:
-    """Lists in the order in which things were decided."""
+    """Pending output. Each list is in the order in which its entries were produced."""
 
     def __init__(self) -> None:
         self.sends: list[tuple[HostId, Message]] = []
@@ -22,7 +22,7 @@ class Outbox:
 
 
 def drain(queue: list[T]) -> list[T]:
-    """Empty a list and return what was in it."""
+    """Empty a list and return its former contents."""
     taken = queue.copy()
     queue.clear()
     return taken

@@ -1,8 +1,10 @@
-"""What this host claims about itself: its incarnation, and its answers to others' claims about it.
+"""This host's claim about itself, and its responses to other hosts' claims about it.
 
-A claim that stands above this host's own is refuted by a higher incarnation (SWIM 4.2). Two processes with one identity
-would refute each other for ever, so a clone is recognised and answered at most once in CLONE_REFUTE_S. A host that has
-just come to another address is taken for the copy, and yields to a twin that answers."""
+A claim that would override this host's own is refuted with a higher incarnation (SWIM 4.2). Two processes
+with the same identity would refute each other forever. So such a clone (or twin) is detected, and refuted at
+most once per CLONE_REFUTE_S. A host that has just changed its address is assumed to be the copy, and yields
+if the other process answers.
+"""
 
 import enum
 import math
@@ -13,60 +15,68 @@ from meshd.config import INCARNATION_MAX
 from meshd.model import HostId, Item, Kind, MemberFacts, Rank, SessionId, Version
 
 CLONE_REFUTE_S = 1.0  # two hosts with one identity would refute each other at line rate
-CLONE_OUTBIDS = 3  # an earlier life with an old clock and disk is outbid once or twice; a clone answers
+# Claims from an earlier run, after the clock and disk were rolled back, need outbidding only once or twice. A
+# clone keeps answering.
+CLONE_OUTBIDS = 3
 
 NEWCOMER_S = 60.0
-"""How long a host that came from another address yields. A twin is heard of within seconds. Later, the two were apart
-and each has a life of its own, so that an operator has to choose."""
+"""For how long after an address change a host yields to a clone.
+
+A clone is normally noticed within seconds. If it is noticed later, the two were separated and each has its
+own state by then, so the operator has to choose.
+"""
 
 LEAP, ANSWERS_WITHIN = 1_000_000, 16
-"""A newcomer goes LEAP above a claim that stands above its own. A twin that runs answers just above that. What an
-earlier life left behind, unknown to the disk, is not that high."""
+"""A host that has just moved outbids a claim by LEAP, to find out whether a clone is running.
+
+A running clone answers with an incarnation at most ANSWERS_WITHIN higher. Leftover claims from an earlier
+run, which the disk does not know about, are never that high.
+"""
 
 CLONE_QUIET_S = 60.0
-"""A twin that claims nothing for this long is gone: one that runs claims something every second or two."""
+"""A clone that is silent for this long is gone. A running one makes a claim every second or two."""
 
 
 class Answer(enum.Enum):
-    """What a claim about this host turned out to be."""
+    """The outcome of evaluating a claim about this host."""
 
-    STALE = enum.auto()  # below this host's own claim, or a clone's again too soon: nothing to do
-    WILD = enum.auto()  # an incarnation so high that it cannot be refuted: ignored
+    STALE = enum.auto()  # ignored: older than this host's own claim, or a clone's that came too soon
+    WILD = enum.auto()  # ignored: its incarnation is too high to refute
     OUTBID = enum.auto()  # answered with a higher incarnation
-    REFUTED = enum.auto()  # the same, and it was an accusation
-    CLONED = enum.auto()  # made by another process with this identity, for the first time
-    YIELDED = enum.auto()  # made by a process that was here first and still answers
+    REFUTED = enum.auto()  # like OUTBID, but the claim was an accusation
+    CLONED = enum.auto()  # the first claim from another process with this identity
+    YIELDED = enum.auto()  # made by a process that was there first and is still running
 
 
 class OwnClaim:
-    """This host's claim about itself. ``pending``: ``item`` has changed since it was last handed out."""
+    """This host's claim about itself."""
 
     def __init__(self, me: HostId, facts: MemberFacts, incarnation: int) -> None:
         self._me = me
         self._facts = facts
         self._past: set[SessionId] = set()
         self._cloned = False
-        self._outbids = 0  # of incarnations that this life never claimed
+        self._outbids = 0  # how often it has outbid an incarnation that this run never claimed
         self._may_outbid_at = 0.0
         self._newcomer_until = -math.inf
         self._leapt = False
         self.twin_heard_at = -math.inf
         """When another process last claimed this identity."""
-        self.pending = True
+        self.pending = True  # ``item`` has changed since the caller last took it
         self.item = self._claim(min(incarnation, INCARNATION_MAX), Rank.ALIVE)
 
     @property
     def incarnation(self) -> int:
-        """The incarnation at which the others are to know this host."""
+        """This host's current incarnation."""
         return self.item.version.incarnation
 
     @property
     def left(self) -> bool:
-        """Whether this host has left for good."""
+        """Whether this host has left permanently."""
         return self.item.version.counter == Rank.LEFT
 
     def remember(self, item: Item, now: float) -> None:
-        """Go above what an earlier life left on disk, and do not take that life's claims for a clone's."""
+        """Outbid the claim that an earlier run left on disk, and do not mistake that run for a clone."""
         self._past.add(item.version.writer)
         if isinstance(item.body, MemberFacts):
             self._came_from(item.body, now)
@@ -74,7 +84,7 @@ class OwnClaim:
             self._raise_above(item.version.incarnation)
 
     def heard(self, item: Item, now: float) -> Answer:
-        """Judge a recorded claim about this host."""
+        """Evaluate a MEMBER record about this host."""
         if self.left or item.version <= self.item.version:
             return Answer.STALE
         if item.version.incarnation >= INCARNATION_MAX:
@@ -90,7 +100,7 @@ class OwnClaim:
             return Answer.OUTBID
         if rank == Rank.ALIVE:
             if session in self._past:
-                self._past.discard(session)  # an earlier life speaks once; one that answers is alive
+                self._past.discard(session)  # an earlier run is excused once; if it answers, it is a clone
             else:
                 first, self._cloned = now - self.twin_heard_at > CLONE_QUIET_S, True
                 self.twin_heard_at = now
@@ -101,7 +111,7 @@ class OwnClaim:
         return Answer.CLONED if first else Answer.OUTBID
 
     def accused_at(self, incarnation: int, now: float) -> Answer:
-        """Judge a suspicion, or a peer's view that this host is not alive."""
+        """Evaluate a suspicion, or a peer's view that this host is not alive."""
         if self.left or incarnation < self.incarnation:
             return Answer.STALE
         if incarnation >= INCARNATION_MAX:
@@ -109,7 +119,7 @@ class OwnClaim:
         return Answer.REFUTED if self._outbid(incarnation, now) else Answer.STALE
 
     def known_at(self, incarnation: int, now: float) -> Answer:
-        """Judge a peer's message that it knows this host, alive, at ``incarnation``."""
+        """Evaluate a peer's view that this host is alive at ``incarnation``."""
         if self.left or incarnation <= self.incarnation:
             return Answer.STALE
         if incarnation >= INCARNATION_MAX:
@@ -117,12 +127,12 @@ class OwnClaim:
         return Answer.OUTBID if self._outbid(incarnation, now) else Answer.STALE
 
     def leave(self) -> None:
-        """Leave for good. Nothing is answered from now on."""
+        """Leave permanently. No claims are refuted afterwards."""
         self.item = self._claim(self.incarnation, Rank.LEFT)
         self.pending = True
 
     def move(self, facts: MemberFacts, now: float) -> None:
-        """Claim other facts, such as another address, from now on."""
+        """Announce new facts, such as a new address."""
         before, self._facts = self._facts, facts
         self._came_from(before, now)
         if not self.left:
@@ -133,13 +143,16 @@ class OwnClaim:
             self._newcomer_until = now + NEWCOMER_S
 
     def renew(self, session: SessionId, now: float) -> None:
-        """Go on in another session. The former one now counts as an earlier life's, which may be heard of once more."""
+        """Switch to a new session. The old one is treated like an earlier run (see ``remember``)."""
         self._past.add(self._facts.session)
         self.move(msgspec.structs.replace(self._facts, session=session), now)
 
     def _outbid(self, incarnation: int, now: float, *, at_once: bool = False) -> bool:
-        """Go above ``incarnation``; return False if a clone makes that too often. Peers' views name no session. After
-        CLONE_OUTBIDS this host waits, so that the other process's own claim, which does, can arrive."""
+        """Raise the incarnation above ``incarnation``. Returns False if the rate limit for clones applies.
+
+        Peers' views do not include a session, so they cannot reveal a clone. After CLONE_OUTBIDS attempts
+        this host slows down, so that the other process's own claim, which does include one, can arrive.
+        """
         self._outbids += incarnation > self.incarnation
         if self._cloned or self._outbids >= CLONE_OUTBIDS:
             if now < self._may_outbid_at and not at_once:

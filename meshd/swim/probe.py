@@ -1,8 +1,12 @@
-"""How one probe goes (SWIM 3.1, Lifeguard IV-A), and how failed members are retried for as long as they are known.
+"""Probes members (SWIM 3.1, Lifeguard IV-A), and keeps retrying failed ones for as long as they are known.
 
-A direct ping comes first; after a timeout helpers and a stream at the same time; at the end of the period the outcome.
-A stream's answer is followed by more direct pings. If none of them is answered, UDP is blocked one way or the other,
-and it was not a single lost datagram. Times scale by local health at the start of the round."""
+A probe starts with a direct ping. If that times out, this host asks some other hosts (helpers) to ping the
+target, and at the same time pings it over a stream. The outcome is decided at the end of the period.
+
+If the stream ping is answered, more direct pings follow. If none of those is answered either, UDP is blocked
+in at least one direction, as opposed to a single datagram being lost. Timeouts scale with the local health
+score at the start of the round.
+"""
 
 import math
 
@@ -17,18 +21,18 @@ from meshd.swim.ring import PeriodClock
 
 PROBE_TIMEOUT_S = 0.3  # for a direct ack: a LAN answers within 1 ms, unless a scheduler stalls
 INDIRECT_PROBES = 3  # k of SWIM 3.1; Lifeguard's value
-DEGRADED_PINGS = 5  # more pings after a stream's answer: at 10 % loss each way all fail 1 time in 20,000
-DEGRADED_PING_S = 0.1  # between two of them, so that one full buffer does not swallow all
-RETRY_FAILED_PER_S = 1.0  # so often the whole cluster together tries each failed member, for ever
+DEGRADED_PINGS = 5  # extra pings after a stream answer; at 10 % loss each way, all fail 1 time in 20,000
+DEGRADED_PING_S = 0.1  # the interval between them, so that one full buffer cannot drop them all
+RETRY_FAILED_PER_S = 1.0  # how often the cluster as a whole pings each failed member, indefinitely
 RTT_GAIN = 0.125  # smoothing of a member's round trip time: RFC 6298's alpha
 
 
 class Round:
-    """One probe of one member. ``scale`` and ``incarnation`` are those at its start."""
+    """One probe of one member. ``scale`` and ``incarnation`` have their values from its start."""
 
     __slots__ = (
-        "acked", "again_at", "direct", "escalate_at", "excused", "helpers", "incarnation", "nacks", "nonce", "pings_left",
-        "scale", "sent", "streamed", "target",
+        "acked", "again_at", "direct", "escalate_at", "excused", "helpers", "incarnation", "nacks",
+        "nonce", "pings_left", "scale", "sent", "streamed", "target",
     )  # fmt: skip
 
     def __init__(self, target: Member, nonce: int, now: float, scale: int) -> None:
@@ -63,7 +67,7 @@ class Prober:
 
     # --- answers ------------------------------------------------------------------------------------------
     def ack(self, sender: HostId, nonce: int, now: float) -> bool:
-        """Take an ack from ``sender``; return False if it answers no ping of ours to it."""
+        """Process an ack. Returns False if it does not match a ping that this host sent to ``sender``."""
         if self._retry is not None and self._retry[:2] == (sender, nonce):
             direct_ack(self._roster.members[sender], self._retry[2], now, self._out)
             self._retry = None
@@ -71,7 +75,7 @@ class Prober:
         probe = self._round
         if probe is None or (probe.target, probe.nonce) != (sender, nonce):
             return False
-        if not probe.streamed:  # otherwise it may answer any of several pings
+        if not probe.streamed:  # otherwise it is unknown which of several pings it answers
             note_rtt(self._roster.members[sender], now - probe.sent)
         over(self._roster.members[sender], self._out)
         probe.direct, probe.again_at = True, math.inf
@@ -79,20 +83,23 @@ class Prober:
         return True
 
     def indirect_ack(self, sender: HostId, nonce: int) -> None:
-        """Take a helper's message that the target answered it."""
+        """Process a helper's report that the target answered."""
         probe = self._round
         if probe is not None and probe.nonce == nonce and sender in probe.helpers:
             self._succeed(probe)
 
     def nack(self, sender: HostId, nonce: int) -> None:
-        """Take a helper's message that the target did not answer it."""
+        """Process a helper's report that the target did not answer."""
         probe = self._round
         if probe is not None and probe.nonce == nonce and sender in probe.helpers:
             probe.nacks.add(sender)
 
     def stream_pong(self, target: HostId, nonce: int, now: float) -> None:
-        """Note that the target answered by stream. Whether UDP is blocked shows at the end of the period: an ack may
-        only be late, and the next ping may come through."""
+        """Note that the target answered over a stream.
+
+        Whether UDP is blocked is decided at the end of the period, because the ack may only be late, or the
+        next ping may get through.
+        """
         probe = self._round
         if probe is not None and (probe.target, probe.nonce) == (target, nonce):
             probe.streamed = True
@@ -101,18 +108,18 @@ class Prober:
     # --- time ---------------------------------------------------------------------------------------------
     @property
     def next_round(self) -> float:
-        """When the next round begins; inf when there is nobody to probe."""
+        """When the next round starts; inf if there is no host to probe."""
         return self._clock.starts
 
     def deadline(self) -> float:
-        """Monotonic seconds when ``tick`` is due; inf when there is nobody to probe or retry."""
+        """Return when ``tick`` is due, in monotonic seconds; inf if there is no host to probe or retry."""
         probe = self._round
         if probe is None:
             return self._clock.starts
         return min(self._clock.starts, probe.again_at, math.inf if probe.acked else probe.escalate_at)
 
     def tick(self, now: float) -> Round | None:
-        """Do what is due. Return the round that ended without any answer, if one did."""
+        """Run the timers that are due. Returns the round that has just ended without any answer, if any."""
         failed: Round | None = None
         probe = self._round
         if probe is not None and not probe.acked and now >= probe.escalate_at:
@@ -141,14 +148,14 @@ class Prober:
             self._clock.start(now)
 
     def cancel(self, now: float) -> None:
-        """Drop the present round: this host was not running, so its outcome would mean nothing."""
+        """Cancel the current round, whose outcome is meaningless because this host was paused."""
         self._round = self._retry = None
         if self._clock.starts != math.inf:
             self._clock.start(now)
 
     # --- the round ----------------------------------------------------------------------------------------
     def nonce(self) -> int:
-        """Make a nonce that only its receiver can answer."""
+        """Return a random nonce, so that only the recipient of a ping can answer it."""
         return self._rng.randrange(1, 2**63)
 
     def _begin(self, now: float) -> None:
@@ -187,7 +194,7 @@ class Prober:
         if probe.direct or probe.excused or target.restarting(now):
             return None
         if target.incarnation != probe.incarnation or target.state not in PARTICIPATES:
-            return None  # a newer claim or the verdict came meanwhile
+            return None  # a newer claim arrived in the meantime, or it was declared failed
         if probe.streamed:
             if not target.degraded:
                 target.unanswered_since = now
@@ -199,7 +206,7 @@ class Prober:
         return probe
 
     def _retry_failed(self, now: float) -> None:
-        """Maybe ping one failed member. All hosts together try each of them RETRY_FAILED_PER_S times a second."""
+        """Ping one failed member, at random. Together, the hosts ping each one at RETRY_FAILED_PER_S."""
         self._retry = None
         failed, alive = self._roster.failed, max(1, len(self._roster.ring))
         share = RETRY_FAILED_PER_S * PROBE_PERIOD_S * len(failed) / alive
@@ -209,7 +216,7 @@ class Prober:
 
 
 def direct_ack(member: Member, sent: float, now: float, out: Outbox) -> None:
-    """Note a ping that was answered by UDP: its round trip, and that UDP works."""
+    """Record that a ping was answered over UDP: update the round-trip time and end any degraded state."""
     note_rtt(member, now - sent)
     over(member, out)
 

@@ -1,4 +1,4 @@
-"""What a helper does for an accuser: ping the target, relay its ack, or answer in time that there was none."""
+"""The helper's side of an indirect probe: ping the target, and relay its ack or send a NACK in time."""
 
 import math
 
@@ -8,18 +8,18 @@ from meshd.config import PROBE_PERIOD_S
 from meshd.messages import IndirectAck, Message, Nack
 from meshd.model import HostId
 
-NACK_AFTER_S = 0.2  # a helper's "no answer yet" must come before the accuser's period ends
-RELAYS_MAX = 1024  # PingReqs served at once: 3 a period from each of 300 accusers
+NACK_AFTER_S = 0.2  # the NACK must arrive before the requester's period ends
+RELAYS_MAX = 1024  # concurrent PingReqs: 3 per period from each of 300 hosts
 
 
 class Relay(msgspec.Struct):
-    """One PingReq being served. ``asked_nonce`` is the accuser's; ``due``: when the next step is."""
+    """One PingReq in progress."""
 
     accuser: HostId
-    asked_nonce: int
+    asked_nonce: int  # the nonce in the requester's PingReq
     target: HostId
     sent: float
-    due: float
+    due: float  # when to send the NACK or, after that, to forget the request
     nacked: bool = False
 
 
@@ -38,7 +38,7 @@ class Relays:
         self._reckon()
 
     def ack(self, sender: HostId, nonce: int) -> tuple[Relay, Message] | None:
-        """Take an ack. If it answers a ping of ours to ``sender``, return the relay and the message for the accuser."""
+        """Process an ack. If it matches a relayed ping, return the relay and the reply for the requester."""
         relay = self._by_nonce.get(nonce)
         if relay is None or relay.target != sender:
             return None

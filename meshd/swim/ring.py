@@ -1,8 +1,10 @@
-"""Who probes whom in which period: a ring order and an offset that all hosts compute alike.
+"""Decides which host probes which in each period, from a ring order and an offset that all hosts share.
 
-Where views and clocks agree, each period's probes are a permutation, so every member is probed exactly once. Random-order
-probing (SWIM 4.3, memberlist) leaves a dead host unprobed for 4.7 s (p99, N = 1,000). Where clocks differ, the choice is as
-good as a random one. Each host starts its periods at its own phase, so that hosts do not all wake in the same millisecond."""
+If views and clocks agree, each period's probes form a permutation, so every member is probed exactly once. By
+comparison, probing in random order (SWIM 4.3, memberlist) leaves a dead host unprobed for 4.7 s (p99, N =
+1,000). If clocks differ, the choice is as good as a random one. Each host starts its periods at its own
+phase, so that hosts do not all wake in the same millisecond.
+"""
 
 import math
 from bisect import bisect_left, insort
@@ -19,12 +21,12 @@ def _hash(purpose: bytes, value: bytes) -> int:
 
 
 def ring_offset(period: int, size: int) -> int:
-    """Return how far ahead of itself each host probes in ``period`` among ``size`` >= 2 members: 1..size-1."""
+    """Return how far ahead on the ring each host probes in ``period``: 1..size-1, for ``size`` >= 2."""
     return 1 + _hash(b"meshd offset", period.to_bytes(16, signed=True)) % (size - 1)
 
 
 class ProbeRing:
-    """The alive and suspect hosts, in the order that all hosts compute alike."""
+    """The alive and suspect hosts, in an order that is the same on all hosts."""
 
     def __init__(self, me: HostId) -> None:
         self._mine = (_hash(b"meshd probe", me), me)
@@ -46,7 +48,7 @@ class ProbeRing:
         del self._order[bisect_left(self._order, (_hash(b"meshd probe", host), host))]
 
     def target(self, period: int) -> HostId | None:
-        """Return whom this host probes in ``period``; None where it is alone."""
+        """Return the host that this host probes in ``period``, or None if it is alone."""
         size = len(self._order)
         if size < 2:
             return None
@@ -55,8 +57,11 @@ class ProbeRing:
 
 
 class PeriodClock:
-    """The number of this host's next probe period and when it starts. Number p starts at (p + phase) * PROBE_PERIOD_S
-    of the wall clock as it was at construction."""
+    """The number and start time of this host's next probe period.
+
+    Period p starts at (p + phase) * PROBE_PERIOD_S on the wall clock. Later adjustments of the wall clock are
+    ignored.
+    """
 
     def __init__(self, me: HostId, wall_offset_s: float) -> None:
         self._wall_offset_s = wall_offset_s
@@ -65,19 +70,19 @@ class PeriodClock:
         self.starts = math.inf
 
     def stop(self) -> None:
-        """Stop: there is nobody to probe."""
+        """Stop the clock, because there is no host to probe."""
         self.starts = math.inf
 
     def start(self, now: float) -> None:
-        """Make the first period that begins after ``now`` the next one."""
+        """Schedule the first period that begins after ``now``."""
         self.number = math.floor((now + self._wall_offset_s) / PROBE_PERIOD_S - self._phase) + 1
         self.starts = (self.number + self._phase) * PROBE_PERIOD_S - self._wall_offset_s
-        while self.starts <= now:  # the sum with a wall clock of 1e9 s rounds to a quarter of a microsecond
+        while self.starts <= now:  # adding a wall clock of 1e9 s rounds to a quarter of a microsecond
             self.number += 1
             self.starts += PROBE_PERIOD_S
 
     def advance(self, periods: int, now: float) -> None:
-        """Go on to the period that is ``periods`` further, or to the first after ``now``."""
+        """Advance by ``periods``, or to the first period after ``now`` if that is later."""
         self.number += periods
         self.starts += periods * PROBE_PERIOD_S
         if self.starts <= now:

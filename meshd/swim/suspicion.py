@@ -1,25 +1,29 @@
-"""How long a suspicion lasts before it becomes a verdict (Lifeguard IV-B, "LHA-Suspicion").
+"""How long a member stays suspect before it is declared failed (Lifeguard IV-B, "LHA-Suspicion").
 
-More independent accusers make it shorter, from SUSPICION_MAX_S for one to SUSPICION_MIN_S for k others. An unhealthy
-accuser (health.py) gives more time."""
+Independent accusers shorten the time, from SUSPICION_MAX_S with one accuser to SUSPICION_MIN_S with k more. A
+host with a poor health score (health.py) waits longer.
+"""
 
 import math
 
 from meshd.model import HostId
 
-SUSPICION_MIN_S = 2.0  # with enough confirmations: a refutation takes 2 round trips, maybe a scheduler stall
-SUSPICION_MAX_S = 4.5  # without any: all are probed once a period, so 3 independent probes have failed
-SUSPICION_CONFIRMATIONS = 2  # k of Lifeguard IV-B: so many others bring the time down to the minimum
+SUSPICION_MIN_S = 2.0  # with k confirmations; allows a refutation 2 round trips and a scheduler stall
+# Without confirmations. Every host is probed once per period, so 3 independent probes have failed by then.
+SUSPICION_MAX_S = 4.5
+SUSPICION_CONFIRMATIONS = 2  # k in Lifeguard IV-B: this many confirmations give the minimum time
 
 
 def wanted_confirmations(participants: int) -> int:
-    """Return k, how many others can confirm: neither accuser nor accused counts."""
+    """Return k, the number of confirmations to wait for. The accuser and the accused cannot confirm."""
     return max(0, min(SUSPICION_CONFIRMATIONS, participants - 2))
 
 
 def timeout(confirmations: int, k: int, min_s: float, max_s: float) -> float:
-    """Return the seconds from first accusation to verdict: max - (max - min) * log(c + 1) / log(k + 1). With ``k`` < 1
-    nobody could ever confirm, so it is ``min_s``."""
+    """Return a suspicion's duration in seconds: max - (max - min) * log(c + 1) / log(k + 1).
+
+    If ``k`` < 1, no host could ever confirm, so the result is ``min_s``.
+    """
     if k < 1:
         return min_s
     share = math.log(confirmations + 1) / math.log(k + 1)
@@ -27,36 +31,37 @@ def timeout(confirmations: int, k: int, min_s: float, max_s: float) -> float:
 
 
 class Suspicion:
-    """One member's suspicion at one incarnation. ``since``: monotonic seconds, pushed back by local pauses. ``scale``:
-    local health + 1 when it began; not raised later, or failing probes of a dead host would delay its verdict."""
+    """The suspicion about one member at one incarnation."""
 
     __slots__ = ("accusers", "incarnation", "scale", "since")
 
     def __init__(self, incarnation: int, since: float, scale: int) -> None:
         self.incarnation = incarnation
-        self.since = since
+        self.since = since  # monotonic seconds; moved later when this host is paused
+        # The local health score + 1 at the start. It is not raised later, or failing probes of a dead host
+        # would delay its detection.
         self.scale = scale
         self.accusers: set[HostId] = set()
 
     def accuse(self, accuser: HostId, k: int) -> bool:
-        """Count an accuser. Return True if it is new and worth passing on: the first and up to ``k`` others."""
+        """Add an accuser. Returns True if it is new and worth forwarding: the first, or one of ``k`` more."""
         if accuser in self.accusers:
             return False
         self.accusers.add(accuser)
         return len(self.accusers) <= k + 1
 
     def remaining(self, now: float, k: int) -> float:
-        """Seconds left until the verdict; negative when overdue."""
+        """Return the seconds until the suspicion expires; negative if it is overdue."""
         allowed = timeout(len(self.accusers) - 1, k, SUSPICION_MIN_S, SUSPICION_MAX_S) * self.scale
         return self.since + allowed - now
 
     def deadline(self, k: int) -> float:
-        """Monotonic seconds of the verdict."""
+        """Return when the suspicion expires, in monotonic seconds."""
         return self.remaining(0.0, k)
 
 
 class Suspicions:
-    """The members under suspicion. The next verdict's time is cached: it changes seldom and is asked for often."""
+    """All current suspicions. The next expiry is cached, because it is read often and rarely changes."""
 
     def __init__(self) -> None:
         self._by_host: dict[HostId, Suspicion] = {}
@@ -69,12 +74,12 @@ class Suspicions:
         return len(self._by_host)
 
     def start(self, host: HostId, suspicion: Suspicion) -> None:
-        """Begin a suspicion, in place of an older one of the same host."""
+        """Start a suspicion, replacing any older one about the same host."""
         self._by_host[host] = suspicion
         self._first = None
 
     def stop(self, host: HostId) -> None:
-        """End a suspicion without a verdict, if there is one."""
+        """Cancel the suspicion about a host, if there is one."""
         if self._by_host.pop(host, None) is not None:
             self._first = None
 
@@ -83,20 +88,20 @@ class Suspicions:
         self._first = None
 
     def push_back(self, by_s: float) -> None:
-        """Prolong all by ``by_s``, in which this host was not running and no refutation could reach it."""
+        """Extend all suspicions by ``by_s``, during which this host could not receive refutations."""
         for suspicion in self._by_host.values():
             suspicion.since += by_s
         self._first = None
 
     def first(self, k: int) -> float:
-        """Return the monotonic seconds of the next verdict, inf if none is pending."""
+        """Return when the next suspicion expires, in monotonic seconds; inf if there is none."""
         if self._first is None or self._first[0] != k:
             deadlines = (suspicion.deadline(k) for suspicion in self._by_host.values())
             self._first = (k, min(deadlines, default=math.inf))
         return self._first[1]
 
     def due(self, now: float, k: int) -> list[HostId]:
-        """Return the hosts whose verdict is due."""
+        """Return the hosts whose suspicion has expired."""
         if self.first(k) > now:
             return []
         return [host for host, suspicion in self._by_host.items() if suspicion.deadline(k) <= now]
