@@ -1,1 +1,1 @@
-"""How news travels and heals: flood on derived rings, repair by digest. Without I/O."""
+"""Spreads updates by flooding them along rings, and repairs missed ones by comparing digests. No I/O."""

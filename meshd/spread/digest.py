@@ -1,8 +1,12 @@
-"""The digest of all replicated state, kept incrementally.
+"""The digest of all replicated state, maintained incrementally.
 
-Each item counts as a keyed hash of (key, version). The digest is the sum of those modulo 2**128, and so is that of each
-bucket. A sum does not depend on the order and is updated by one subtraction and one addition. The key is a cluster secret
-that never rotates, so that nobody outside can aim for a collision and a key rotation does not make all hosts differ."""
+Each record contributes a keyed hash of its key and version. The digest is the sum of these hashes modulo
+2**128, and each bucket has such a sum too. A sum is independent of order, and an update costs one subtraction
+and one addition.
+
+The hash key is a cluster secret, so outsiders cannot construct collisions. It is never rotated, because a
+rotation would make the digests of all hosts differ.
+"""
 
 import hashlib
 import struct
@@ -11,8 +15,8 @@ from collections.abc import Iterable, Iterator
 from meshd.messages import BUCKET_HASH_BYTES, DIGEST_BYTES, MAX_BUCKETS
 from meshd.model import Key, Version
 
-BUCKET_ITEMS = 8  # average items a bucket, 8 to 16 as it fills: one bucket's stamps fit a datagram
-SPLITS_A_PUT = 2  # buckets split with each new item, 20 us each
+BUCKET_ITEMS = 8  # records per bucket average 8 to 16, so that a bucket's stamps fit a datagram
+SPLITS_A_PUT = 2  # buckets split per ``put``, at 20 us each
 
 _MODULUS = 1 << (8 * DIGEST_BYTES)
 _BUCKET_MASK = (1 << (8 * BUCKET_HASH_BYTES)) - 1
@@ -20,40 +24,46 @@ _STAMP = struct.Struct(">BQQ")
 
 
 class _Bucket:
-    """``keys``: a dict and not a set, so that its order does not depend on the process."""
+    """The keys in one bucket, and the sum of their hashes."""
 
     __slots__ = ("keys", "sum")
 
     def __init__(self) -> None:
         self.sum = 0
-        self.keys: dict[Key, None] = {}
+        self.keys: dict[Key, None] = {}  # a dict, because a set's order varies between processes
 
 
 def bucket_of(key: Key, count: int) -> int:
-    """Return the bucket (0..count-1) of ``key``; ``count`` is a power of two. Ids are uniform, so their first bits
-    serve as the hash, and halving ``count`` merges neighbouring buckets."""
+    """Return the bucket (0..count-1) of ``key``. ``count`` must be a power of two.
+
+    Ids are uniformly distributed, so their first bits serve as the hash. Halving ``count`` merges adjacent
+    buckets.
+    """
     return int.from_bytes(key.id[:4], "big") >> (33 - count.bit_length())
 
 
 class DigestTable:
-    """Sums of hashes: one of everything, one for each bucket. Buckets are split a few at a time, with each new item, since
-    all at once would hold up the loop for 0.1 s at 100,000 items. Until then the table counts as the smaller one."""
+    """The sum of all records' hashes, and a sum per bucket.
+
+    The table grows by splitting a few buckets with each ``put``, because splitting all at once would block
+    the event loop for 0.1 s at 100,000 records. It keeps its old size until all buckets are split.
+    """
 
     def __init__(self, secret: bytes) -> None:
-        """``secret``: up to 64 bytes, the same on all hosts of the cluster."""
+        """Create an empty table. ``secret`` has up to 64 bytes and must be the same on all hosts."""
         self._hasher = hashlib.blake2b(key=secret, digest_size=DIGEST_BYTES)
         self._hashes: dict[Key, int] = {}
         self._root = 0
         self._count = 1
         self._buckets = [_Bucket()]
-        self._halves: list[_Bucket] = []  # the table of the next size: two for each bucket split so far
+        self._halves: list[_Bucket] = []  # the next larger table: two buckets for each one split so far
 
     def __len__(self) -> int:
         return len(self._hashes)
 
     @property
     def root(self) -> bytes:
-        """The 16-byte digest of everything."""
+        """The 16-byte digest of all records."""
         return self._root.to_bytes(DIGEST_BYTES, "big")
 
     @property
@@ -62,7 +72,7 @@ class DigestTable:
         return self._count
 
     def put(self, key: Key, version: Version) -> None:
-        """Count ``key`` at ``version``, in place of its former version."""
+        """Add ``key`` at ``version`` to the digest, replacing its previous version."""
         hasher = self._hasher.copy()
         hasher.update(_STAMP.pack(key.kind, version.incarnation, version.counter))
         hasher.update(key.id)
@@ -78,7 +88,7 @@ class DigestTable:
             self._grow()
 
     def remove(self, key: Key) -> None:
-        """Stop counting ``key``, if it is known."""
+        """Remove ``key`` from the digest, if it is present."""
         value = self._hashes.pop(key, None)
         if value is None:
             return
@@ -88,7 +98,7 @@ class DigestTable:
             bucket.keys.pop(key, None)
 
     def _homes(self, key: Key) -> Iterator["_Bucket"]:
-        """Yield the bucket of ``key``, and its half where that bucket has been split already."""
+        """Yield the bucket of ``key``, and also its bucket in the next table if that exists already."""
         yield self._buckets[bucket_of(key, self._count)]
         if self._halves:
             index = bucket_of(key, 2 * self._count)
@@ -96,7 +106,7 @@ class DigestTable:
                 yield self._halves[index]
 
     def _grow(self) -> None:
-        """Split the next SPLITS_A_PUT buckets. After the last the table has its next size."""
+        """Split the next SPLITS_A_PUT buckets, and switch to the larger table after the last one."""
         if self._count >= MAX_BUCKETS:
             return
         first = len(self._halves) // 2
@@ -124,7 +134,7 @@ class DigestTable:
         return sums
 
     def hashes(self, count: int) -> bytes:
-        """Return ``count`` bucket hashes of 8 bytes each, concatenated. ``count``: any power of two."""
+        """Return ``count`` bucket hashes of 8 bytes each, concatenated. ``count`` is any power of two."""
         if count == self._count:
             sums = [bucket.sum for bucket in self._buckets]
         elif count < self._count:
@@ -135,7 +145,7 @@ class DigestTable:
         return b"".join((value & _BUCKET_MASK).to_bytes(BUCKET_HASH_BYTES, "big") for value in sums)
 
     def keys_in(self, buckets: Iterable[int], count: int) -> Iterator[Key]:
-        """Yield the keys in ``buckets`` of a table of ``count``."""
+        """Yield the keys in ``buckets``, numbered as in a table of ``count`` buckets."""
         for bucket in buckets:
             if count <= self._count:
                 step = self._count // count

@@ -1,5 +1,9 @@
-"""How two hosts whose digests differ find the difference: bucket hashes, then stamps, then items. Small differences go
-by datagram, large ones over a stream. Each function takes a message and the store and returns what to send."""
+"""Anti-entropy: how two hosts whose digests differ find and exchange the difference.
+
+They compare bucket hashes, then the stamps (key and version) in the buckets that differ, and then send the
+records. Small differences use datagrams, and large ones a stream. The functions here only compute the
+messages to send.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -22,7 +26,7 @@ def bucket_messages(store: Store, count: int) -> list[Buckets]:
 
 
 def differing(store: Store, theirs: Buckets) -> list[int]:
-    """Return the buckets of this message in which the sender's hash is not ours."""
+    """Return the buckets in this message whose hash differs from this host's."""
     width = BUCKET_HASH_BYTES
     mine = store.digests.hashes(theirs.count)[theirs.first * width :]
     most = min(len(mine), len(theirs.hashes)) // width
@@ -31,7 +35,7 @@ def differing(store: Store, theirs: Buckets) -> list[int]:
 
 
 def stamps(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
-    """Return the stamps of all items in ``buckets``."""
+    """Return the stamps of all records in ``buckets``."""
     found = []
     for key in store.digests.keys_in(buckets, count):
         item = store.lookup(key)
@@ -41,7 +45,7 @@ def stamps(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
 
 
 def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int) -> Iterator[Stamps]:
-    """Step 2: yield the stamps of ``buckets``, at most ``limit`` a message where whole buckets allow that."""
+    """Step 2: yield the stamps of ``buckets``, at most ``limit`` per message unless one bucket has more."""
     held: list[int] = []
     page: list[Stamp] = []
     for bucket in buckets:
@@ -58,8 +62,10 @@ def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int)
 def few_stamps(
     store: Store, buckets: Sequence[int], count: int, *, most_buckets: int, limit: int
 ) -> list[Stamps] | None:
-    """Step 2 by datagram: return None where there are too many buckets, or a bucket does not fit a message. That is
-    checked first, so that a peer that knows little does not have this host list all it holds."""
+    """Step 2 over datagrams. Returns None if there are too many buckets, or one does not fit a message.
+
+    The limits are checked first, so that a peer with little state cannot make this host list all its records.
+    """
     if len(buckets) > most_buckets:
         return None
     for bucket in buckets:
@@ -69,7 +75,10 @@ def few_stamps(
 
 
 def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
-    """Step 3: return (items the sender lacks or has older, keys we lack or have older)."""
+    """Step 3: return the records that the sender needs, and the keys of those that this host needs.
+
+    A host needs a record if it lacks it or has an older version.
+    """
     send: list[Item] = []
     want: list[Key] = []
     named: set[Key] = set()
@@ -91,6 +100,6 @@ def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
 
 
 def wanted(store: Store, want: Want) -> list[Item]:
-    """Return those of the items a peer asked for that we have."""
+    """Return the records that a peer requested, as far as this host has them."""
     found = (store.lookup(Key(kind, item_id)) for kind, item_id in want.keys)
     return [item for item in found if item is not None]

@@ -1,23 +1,27 @@
-"""Who passes news to whom: rings that every host derives from the membership (Rapid's K rings, ATC'18, section 4.1).
-Nothing about them is ever sent.
+"""Chooses the hosts to which updates are forwarded, using Rapid's K rings (ATC'18, section 4.1).
 
-Each ring orders the hosts by hash(ring, host id). A host's neighbours are its successor and predecessor on each. Views
-that differ by a few hosts differ in a few edges, and RANDOM_NEIGHBOURS more for each message cover those.
+Every host derives the rings from the membership, so they are never transmitted. Each ring orders the hosts by
+hash(ring, host id), and a host's neighbours are its successor and predecessor on each ring. If two hosts'
+views of the membership differ slightly, only a few edges differ. Each message also goes to RANDOM_NEIGHBOURS
+random hosts to cover those.
 
-News is flooded once on all edges. A transmit budget, as memberlist has it, loses some updates (at 90 hosts one in
-fifty), which then wait for a full sync."""
+An update is flooded once along every edge. A transmit budget like memberlist's loses some updates (one in
+fifty at 90 hosts), which then have to wait for a full sync.
+"""
 
 import bisect
 import hashlib
 
 from meshd.model import HostId, Rng
 
-RINGS = 3  # 2 * RINGS neighbours: news reaches the last of 1,000 hosts after 2.9 RTT at 1 % loss, simulated
-RANDOM_NEIGHBOURS = 1  # for views that differ
+# This gives 2 * RINGS neighbours. In simulation, an update reaches the last of 1,000 hosts after 2.9 round
+# trips at 1 % loss.
+RINGS = 3
+RANDOM_NEIGHBOURS = 1  # covers differences between hosts' views
 
 
 class Rings:
-    """The rings of all hosts that get news, this one included."""
+    """The rings of all hosts that receive updates, including this one."""
 
     def __init__(self, me: HostId) -> None:
         self._me = me
@@ -61,14 +65,14 @@ class Rings:
         return self._neighbours
 
     def targets(self, rng: Rng, exclude: HostId | None) -> tuple[HostId, ...]:
-        """Return whom to send one item: the neighbours and a few random others, but not ``exclude``."""
+        """Return the recipients of one record: the neighbours and some random hosts, except ``exclude``."""
         chosen = dict.fromkeys(self.neighbours())
         if self._others is None:
             self._others = sorted(self._hosts - {self._me, *chosen})
         if self._others:
             for host in rng.sample(self._others, min(RANDOM_NEIGHBOURS, len(self._others))):
                 chosen[host] = None
-        chosen.pop(exclude, None)  # type: ignore[arg-type]  # popping None from a dict of ids is nothing
+        chosen.pop(exclude, None)  # type: ignore[arg-type]  # popping None is a no-op
         return tuple(chosen)
 
 
