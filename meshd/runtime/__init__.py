@@ -1,1 +1,1 @@
-"""What every feature rests on: the cluster's state on this host, gossip, the reconcile loop, threads and events."""
+"""The daemon's infrastructure: the cluster object, gossip I/O, the reconciler, threads and events."""

@@ -1,4 +1,4 @@
-"""Writes the journal for many tasks, on a thread of its own, and copes with a disk that refuses."""
+"""Writes the journal on a dedicated thread, batching commits and handling a full or failing disk."""
 
 import contextlib
 import errno
@@ -15,19 +15,21 @@ from meshd.storage.journalfiles import Entry
 
 log = structlog.get_logger()
 
-NOTES_GATHER_S = 0.1  # what peers sent is written together, and once it has been passed on
-JOURNAL_MAX_BYTES = 8 * 1024 * 1024  # above, a snapshot is written and the journal starts anew
+NOTES_GATHER_S = 0.1  # delay that batches records from peers and lets them be forwarded first
+JOURNAL_MAX_BYTES = 8 * 1024 * 1024  # above this, a snapshot is written and the journal is restarted
 
 
 class DiskWriter:
-    """Commits from many tasks, written together: one fdatasync serves all that waited for it. A full disk refuses
-    commits that take or make anything. Releases are written into the reserve (Journal.keep_reserve), until that can be
-    kept again. ``trouble``: why the disk refuses now, "" where it does not."""
+    """Batches commits from many tasks, so that they share one fdatasync.
+
+    When the disk is full, commits that create or allocate anything fail. Commits that only release things are
+    written into the reserved space (Journal.keep_reserve), until the reserve can be allocated again.
+    """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._worker = Worker("meshd-disk")
-        self.trouble = ""
+        self.trouble = ""  # the current write error, or "" if the disk works
         self._notes: dict[Key, Entry] = {}
         self._waiters: list[_Waiter] = []
         self._wake = trio.Event()
@@ -41,9 +43,13 @@ class DiskWriter:
         return self._journal.size
 
     async def commit(self, entries: Iterable[Entry], then: Callable[[], None] = lambda: None) -> None:
-        """Return when ``entries`` are on disk and ``then`` was called. Raises Unavailable, with nothing written, when
-        the disk refuses or the daemon stops. ``then`` must not fail. It is called in the order of the file, before
-        anything else is written, so that memory holds exactly what a restart would read."""
+        """Write ``entries`` to disk, then call ``then``.
+
+        ``then`` must not fail. Callbacks run in journal order and before the next write, so that memory holds
+        exactly the state that a restart would read.
+
+        Raises Unavailable, with nothing written, if the write fails or the daemon is stopping.
+        """
         waiter = _Waiter(list(entries), then)
         self._waiters.append(waiter)
         self._wake.set()
@@ -59,33 +65,39 @@ class DiskWriter:
             raise Unavailable("this daemon is stopping; nothing was changed", "try again once it runs")
 
     def note(self, entry: Entry) -> None:
-        """Write ``entry`` with the next commit or soon. It can be learnt again from peers. Only the last entry of a key
-        is kept, so that a disk that refuses for hours takes no more memory than the store does."""
+        """Queue an entry that could be fetched from peers again, to be written soon or with the next commit.
+
+        Only the latest entry per key is kept, so the queue grows no larger than the store even if the disk
+        fails for hours.
+        """
         key = entry.key if isinstance(entry, Item) else entry
         self._notes.pop(key, None)
         self._notes[key] = entry
         self._wake.set()
 
     def compact_soon(self) -> None:
-        """Replace the journal by a snapshot: it holds an item that was withdrawn from the store."""
+        """Schedule a snapshot, because the journal contains an item that was withdrawn from the store."""
         self._compact_above = -1
         self._wake.set()
 
     def keep_reserve(self) -> None:
-        """Allocate the reserve at the start; without room for it the disk counts as full. Blocks."""
+        """Allocate the reserve at start-up. If there is no room for it, the disk counts as full. Blocks."""
         try:
             self._journal.keep_reserve()
         except OSError as error:
             self.trouble = error.strerror or str(error)
 
     def look_again(self) -> None:
-        """Try a disk that refused again, though nobody has anything to write."""
+        """Retry a failing disk even though there is nothing to write."""
         if self.trouble:
             self._wake.set()
 
     async def run(self, everything: Callable[[], Iterable[Item]]) -> None:
-        """Write what comes, for ever. ``everything`` returns all items when the journal has grown too long. At the end
-        those who still wait are woken, since they are shielded from being cancelled (Cluster.commit)."""
+        """Write queued entries until cancelled.
+
+        ``everything`` returns all items, for the snapshot that replaces a long journal. On exit, all waiters
+        are woken, because they are shielded from cancellation (Cluster.commit).
+        """
         try:
             while True:
                 await self._wake.wait()
@@ -102,10 +114,10 @@ class DiskWriter:
                 waiter.done.set()
 
     async def _compact(self, items: list[Item]) -> None:
-        self._compact_above = JOURNAL_MAX_BYTES  # first, since ``compact_soon`` may be called meanwhile
+        self._compact_above = JOURNAL_MAX_BYTES  # reset first: ``compact_soon`` may be called meanwhile
         try:
             await self._worker.run(self._journal.compact, items)
-        except OSError as refused:  # the journal goes on growing, and nothing is lost
+        except OSError as refused:  # the journal keeps growing, and nothing is lost
             self._compact_above = self._journal.size + JOURNAL_MAX_BYTES // 8
             log.warning("the journal could not be compacted", error=refused.strerror)
 
@@ -139,7 +151,7 @@ class DiskWriter:
                 waiter.then()
 
     async def _write_releases(self, waiters: list["_Waiter"], error: OSError) -> list["_Waiter"]:
-        """Write only the releases to a full disk, and return their waiters."""
+        """Write only the commits that release things, using the reserve. Return their waiters."""
         releases = [waiter for waiter in waiters if waiter.gives_up]
         if not releases or error.errno not in _FULL:
             return []
@@ -152,7 +164,7 @@ class DiskWriter:
         return releases
 
     async def flush(self) -> None:
-        """Return when all notes are on disk or were refused: the daemon is stopping."""
+        """Wait until all queued entries are written or have failed. Called at shutdown."""
         with contextlib.suppress(Unavailable):
             await self.commit(())
 
@@ -161,12 +173,13 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 class _Waiter:
-    """One commit. ``gives_up``: it only releases things. ``error``: why the disk refused it."""
+    """One pending commit."""
 
     def __init__(self, entries: list[Entry], then: Callable[[], None]) -> None:
+        # True if the commit only releases things.
         self.gives_up = bool(entries) and all(isinstance(each, Key) or each.dead for each in entries)
         self.entries = entries
         self.then = then
         self.done = trio.Event()
         self.written = False
-        self.error: OSError | None = None
+        self.error: OSError | None = None  # why the write failed

@@ -1,5 +1,4 @@
-"""What people watch for: events (`meshctl events`), log entries, and alarms where an operator has to act. It only reads
-the cluster."""
+"""Reports cluster changes as events (`meshctl events`), log entries and alarms. It changes no records."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set
@@ -35,14 +34,14 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-REPAIRS_NAMED_MAX = 8  # objects named in one kernel-repaired or kernel-fight event; the rest as a number
-STALE_EVENTS_MAX = 32  # endpoints of one host named one by one when it fails or is back; the rest as a number
+REPAIRS_NAMED_MAX = 8  # objects listed in a kernel-repaired or kernel-fight event; the rest are counted
+STALE_EVENTS_MAX = 32  # endpoints listed when their host fails or returns; the rest are counted
 
 FIGHT = "kernel-fight"
 
 
 class EventLog:
-    """Reports on one host's cluster, and counts what it reports of the kernel."""
+    """Reports changes in the cluster, and counts kernel repairs."""
 
     def __init__(self, cluster: "Cluster") -> None:
         self._cluster = cluster
@@ -50,11 +49,11 @@ class EventLog:
         self.repairs: Counter[str] = Counter()
         """Kernel objects repaired, by kind (kinds.Named)."""
         self.fights = 0
-        """How many objects another program changes again and again."""
+        """The number of kernel objects that another program keeps changing."""
 
     # --- the kernel -----------------------------------------------------------------------------------------
     def repaired(self, objects: Iterable[kinds.Named]) -> None:
-        """Report kernel objects that others had changed and that are repaired."""
+        """Report the repair of kernel objects that another program had changed."""
         named = list(dict.fromkeys(objects))
         self.repairs.update(kind for kind, _ in named)
         shown = [kinds.text(each, self._table) for each in named[:REPAIRS_NAMED_MAX]]
@@ -62,7 +61,7 @@ class EventLog:
         self._publish("kernel-repaired", count=len(named), objects=shown)
 
     def passed_through(self, ops: Sequence[PutForwardAccepts | DelForwardAccepts]) -> None:
-        """Report that accepts were put into another firewall's forward chain, which drops, or taken out again."""
+        """Report that accept rules were added to, or removed from, another firewall's forward chain."""
         for op in ops:
             chain = str(op.key)
             if isinstance(op, PutForwardAccepts):
@@ -73,7 +72,7 @@ class EventLog:
                 self._publish("forward-left", chain=chain)
 
     def fought_over(self, objects: Set[kinds.Named]) -> None:
-        """Raise or end the alarm about kernel objects that another program changes again and again."""
+        """Raise or clear the alarm about kernel objects that another program keeps changing."""
         alarms = self._cluster.alarms
         self.fights = len(objects)
         if not objects:
@@ -89,7 +88,7 @@ class EventLog:
 
     # --- records --------------------------------------------------------------------------------------------
     def changed(self, change: Change) -> None:
-        """Report a forgotten host, and a network or an endpoint that came, changed or went."""
+        """Report a forgotten host, or a network or endpoint that was created, changed or removed."""
         kind, item_id = change.key
         now, before = change.item, change.before
         was = before.body if before is not None and not before.dead else None
@@ -116,13 +115,16 @@ class EventLog:
                     self._publish("endpoint-removed", **endpoint_fields(self._cluster, item_id, was))
 
     def network_updated(self, network_id: NetworkId, network: Network) -> None:
-        """Tell what a network is from now on."""
+        """Report a network's new subnets and labels."""
         subnets = [subnet.cidr for subnet in network.subnets]
         name, id_, labels = network.name, text_id(network_id), network.labels
         self._publish("network-updated", network=name, id=id_, subnets=subnets, labels=labels)
 
     def contradictions(self, network_id: NetworkId) -> None:
-        """Report space that one host gave to two, or opened twice: once each, and in ``status`` for good."""
+        """Report address ranges that one host granted or added twice.
+
+        Each conflict is reported once, and stays in ``status`` permanently.
+        """
         cluster = self._cluster
         for bad in cluster.grants.quarantined(network_id):
             kind = f"quarantine {bad.grants[0].hex()} {bad.grants[1].hex()}"
@@ -153,10 +155,10 @@ class EventLog:
 
     # --- members --------------------------------------------------------------------------------------------
     def membership(self, event: NodeEvent) -> None:
-        """Report what happened to a member, and to its endpoints with it."""
+        """Report a change in a member's state, and the effect on its endpoints."""
         match event:
             case swim.MemberAlive():
-                self._member("member-alive", event.id, was=event.was or None)  # None: nobody had heard of it
+                self._member("member-alive", event.id, was=event.was or None)  # None: a new member
                 if event.was == State.FAILED:
                     self._endpoints("endpoint-up", event.id)
             case swim.MemberSuspect():
@@ -178,7 +180,7 @@ class EventLog:
                 log.info("refuted", claim=type(event).__name__, incarnation=event.incarnation)
 
     def renewed(self, why: str) -> None:
-        """Report that this host goes on in another session."""
+        """Report that this host has started a new session."""
         log.warning("session renewed", why=why)
         self._publish("session-renewed", why=why)
 
@@ -188,7 +190,7 @@ class EventLog:
         self._publish(kind, host=name, id=text_id(host), **fields)
 
     def _endpoints(self, kind: str, host: HostId) -> None:
-        """Report a host's endpoints one by one, and of very many a few and the number of the rest."""
+        """Publish an event for each of a host's endpoints, up to STALE_EVENTS_MAX, then one for the rest."""
         endpoints = self._cluster.endpoints
         found = [*endpoints.of(host)]
         for id_ in found[:STALE_EVENTS_MAX]:
@@ -202,7 +204,7 @@ class EventLog:
 
 
 def endpoint_fields(cluster: "Cluster", id_: EndpointId, endpoint: Endpoint) -> dict[str, object]:
-    """Return what an event says of an endpoint."""
+    """Return the fields that describe an endpoint in an event."""
     network = cluster.networks.get(endpoint.network)
     return {
         "id": text_id(id_),

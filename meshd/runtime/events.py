@@ -1,5 +1,8 @@
-"""Events for people and programs that watch. Publishing never waits: a watcher that falls behind loses what it missed
-and gets ``resync`` instead."""
+"""The event bus behind `meshctl events`.
+
+Publishing never blocks. A subscriber that falls too far behind loses its queued events and receives a
+``resync`` event instead.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -8,14 +11,14 @@ from typing import Any
 
 import trio
 
-EVENTS_KEPT = 256  # also how far a watcher may fall behind before it gets `resync`
+EVENTS_KEPT = 256  # length of the history; a subscriber twice as far behind gets `resync`
 
 Event = dict[str, Any]
-"""``{"time": unix seconds, "kind": str, ...}``, JSON-able."""
+"""``{"time": unix seconds, "kind": str, ...}``, serialisable as JSON."""
 
 
 class Subscription:
-    """An endless async iterator of events, at most EVENTS_KEPT behind."""
+    """An endless async iterator of events, which queues at most 2 * EVENTS_KEPT."""
 
     def __init__(self, wall: Callable[[], float], first: list[Event]) -> None:
         self._wall = wall
@@ -23,7 +26,7 @@ class Subscription:
         self._more = trio.Event()
 
     def push(self, event: Event) -> None:
-        """Hand over an event without waiting. One too many empties the queue, and the watcher must look anew."""
+        """Queue an event without blocking. A full queue is first replaced by a ``resync`` event."""
         if len(self._queue) >= 2 * EVENTS_KEPT:
             self._queue.clear()
             self._queue.append({"time": self._wall(), "kind": "resync"})
@@ -41,7 +44,7 @@ class Subscription:
 
 
 class EventBus:
-    """The last EVENTS_KEPT events and those who watch for more. ``wall``: unix seconds."""
+    """Keeps the last EVENTS_KEPT events and delivers new ones. ``wall`` returns Unix time in seconds."""
 
     def __init__(self, wall: Callable[[], float]) -> None:
         self._wall = wall
@@ -49,7 +52,7 @@ class EventBus:
         self._watchers: set[Subscription] = set()
 
     def publish(self, kind: str, **fields: Any) -> None:
-        """Keep an event and hand it to all watchers; call from the trio thread."""
+        """Record an event and deliver it to all subscribers. Call from the trio thread."""
         event: Event = {"time": self._wall(), "kind": kind, **fields}
         self._kept.append(event)
         for watcher in self._watchers:
@@ -61,7 +64,7 @@ class EventBus:
 
     @contextmanager
     def subscribe(self, *, history: bool = False) -> Iterator[Subscription]:
-        """Watch from now on, or with ``history`` begin with all that is kept."""
+        """Subscribe to new events. With ``history``, the stored events are delivered first."""
         watcher = Subscription(self._wall, self.kept() if history else [])
         self._watchers.add(watcher)
         try:

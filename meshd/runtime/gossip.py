@@ -1,7 +1,11 @@
-"""The only place that changes a running Node: change it, drain it, arm one timer (as aioquic and str0m do).
+"""Connects the I/O-free Node to a UDP socket and a timer.
 
-Datagrams are read from the plain socket, up to DRAIN_PACKETS a wakeup with one checkpoint: ``await recvfrom`` for each
-packet costs three times as much."""
+After every change to the Node, ``pump`` drains its output and re-arms a single timer, as aioquic and str0m
+do.
+
+Datagrams are read from a plain socket, up to DRAIN_PACKETS per wake-up with one checkpoint, because ``await
+recvfrom`` for each packet costs three times as much.
+"""
 
 import contextlib
 import ctypes
@@ -25,9 +29,9 @@ from meshd.wire import filter as packet_filter
 
 log = structlog.get_logger()
 
-DRAIN_PACKETS = 64  # datagrams read in one wakeup, before other tasks get their turn
-UDP_BUFFER_BYTES = 4 * 1024 * 1024  # of datagrams that wait for the loop
-SEND_ERROR_TOLD_S = 60.0  # how long `status` shows a datagram that the kernel refused
+DRAIN_PACKETS = 64  # datagrams read per wake-up before yielding to other tasks
+UDP_BUFFER_BYTES = 4 * 1024 * 1024  # size of the socket's receive buffer
+SEND_ERROR_TOLD_S = 60.0  # how long `status` shows a send error
 
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23  # linux/in.h, in6.h; not in Python's socket module
 _PMTUDISC_PROBE = 3  # set DF and ignore the kernel's own path MTU
@@ -36,7 +40,7 @@ _INSTRUCTION_BYTES = 8  # struct sock_filter
 
 
 def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
-    """Bind a non-blocking socket of ``kind`` to ``address``, which may come later. Raises ConfigError."""
+    """Bind a non-blocking socket to ``address``, which the host need not have yet. Raises ConfigError."""
     try:
         sock = sockets.bind(address, kind)
     except OSError as error:
@@ -44,7 +48,8 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
         if error.errno == errno.EADDRINUSE:
             raise ConfigError(
                 f"gossip.port: {proto} {address} is in use by another program; nothing was started",
-                f"stop that program (ss -lpn 'sport = :{address.port}' shows it) or set another [gossip] port",
+                f"stop that program (ss -lpn 'sport = :{address.port}' shows it) "
+                "or set another [gossip] port",
             ) from None
         what = f"cannot use {proto} {address}: {error.strerror}; nothing was started"
         if error.errno == errno.EACCES:
@@ -58,7 +63,7 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
 
 
 def keep_junk_out(sock: socket.socket, tag: bytes) -> None:
-    """Have the kernel drop what is no datagram to this session, before it wakes the process (wire/filter.py)."""
+    """Attach a socket filter, so that packets not meant for this session never wake us (wire/filter.py)."""
     packed = packet_filter.pack(packet_filter.program(tag))
     buffer = ctypes.create_string_buffer(packed, len(packed))
     # struct sock_fprog {unsigned short len; struct sock_filter *filter}
@@ -67,7 +72,7 @@ def keep_junk_out(sock: socket.socket, tag: bytes) -> None:
 
 
 class Gossip:
-    """UDP and the timer around one Node."""
+    """Drives one Node with a UDP socket and a timer."""
 
     def __init__(
         self,
@@ -83,13 +88,13 @@ class Gossip:
         self._on_event = on_event
         self._timer = trio.CancelScope()
         self.send_errors = 0
-        self._unsent = (-math.inf, "")  # when, and what the kernel said
+        self._unsent = (-math.inf, "")  # time and text of the last send error
         self.sent = self.received = 0
         self._pumping = False
-        self._tag = b""  # of the session whose datagrams the kernel lets in
+        self._tag = b""  # the session tag that the socket filter accepts
         self._receive_bytes = DATAGRAM_MAX_BYTES
         options: list[tuple[int, int, int]] = [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
-        if sock.family == socket.AF_INET6:  # which fragments at the sender, unless told not to
+        if sock.family == socket.AF_INET6:  # IPv6 fragments at the sender unless DONTFRAG is set
             options = [
                 (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE),
                 (socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1),
@@ -98,30 +103,30 @@ class Gossip:
         self._as_usual = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
 
     def now(self) -> float:
-        """Monotonic seconds, the only clock of the core."""
+        """Return monotonic seconds. This is the only clock that the core sees."""
         return trio.current_time()
 
     def trouble(self) -> str:
-        """Return what the kernel refused to send within SEND_ERROR_TOLD_S, "" for nothing."""
+        """Return the last send error if it happened within SEND_ERROR_TOLD_S, otherwise an empty string."""
         when, what = self._unsent
         return what if self.now() - when < SEND_ERROR_TOLD_S else ""
 
     def underlay(self, mtu: int) -> None:
-        """Send and take padded probes of up to ``mtu`` bytes, which this host's underlay carries."""
+        """Set the underlay's MTU, which limits the size of the padded probes that are sent and received."""
         self._receive_bytes = max(DATAGRAM_MAX_BYTES, mtu)
         self.node.underlay(mtu, self.now())
         self.pump()
 
     def rebind(self, sock: socket.socket) -> None:
-        """Use another bound socket from now on, and close the former one."""
+        """Switch to another bound socket and close the old one."""
         before, self._sock = self._sock, sock
         trio.lowlevel.notify_closing(before)
         before.close()
 
     def pump(self) -> None:
-        """Send what the node wants sent, act on what happened, and arm the one timer. Call after every change."""
+        """Send the node's datagrams, dispatch its events and re-arm the timer. Call after every change."""
         if self._pumping:
-            return  # called by a handler below, whose loop goes round again
+            return  # called from an event handler; the loop below will pick up the new output
         self._pumping = True
         try:
             while True:
@@ -129,7 +134,7 @@ class Gossip:
                 probes = self.node.take_probes()
                 if not (datagrams or events or probes):
                     break
-                if self._tag != self.node.sealer.tag:  # before a datagram leaves whose answer must pass
+                if self._tag != self.node.sealer.tag:  # update the filter first, so that replies get through
                     self._tag = self.node.sealer.tag
                     keep_junk_out(self._sock, self._tag)
                 if probes:
@@ -146,7 +151,7 @@ class Gossip:
         try:
             self._sock.sendto(datagram, tuple(address))
             self.sent += 1
-        except OSError as error:  # a full buffer or no route: probes and digests notice what is missing
+        except OSError as error:  # full buffer or no route; probes and digests detect the loss
             self.send_errors += 1
             times, words = self.send_errors, error.strerror
             self._unsent = self.now(), f"a datagram to {address} could not be sent: {words}"
@@ -154,8 +159,10 @@ class Gossip:
                 log.warning("datagram not sent", to=str(address), error=words, times=times)
 
     def _send_unfragmented(self, probes: list[tuple[bytes, Address]]) -> None:
-        """Send with DF set. What the kernel refuses counts as lost. The gossip socket is used, so that filter, keys and
-        answers are those of every other datagram."""
+        """Send path MTU probes with DF set. A probe that the kernel rejects counts as lost.
+
+        They use the gossip socket, so that filtering, keys and replies work as for any other datagram.
+        """
         for option in self._unfragmented:
             self._sock.setsockopt(*option)
         try:
@@ -169,8 +176,12 @@ class Gossip:
     async def run(
         self, woken: Callable[[float], None] = lambda late: None, every_s: float = math.inf
     ) -> None:
-        """Receive and keep time, for ever. ``woken``: called first whenever the timer has gone, at least ``every_s``, with
-        the seconds by which it was late. A timer of its own would cost more than such work."""
+        """Receive datagrams and run the timer until cancelled.
+
+        Whenever the timer fires, which is at least once in ``every_s`` seconds, ``woken`` is called first
+        with the number of seconds by which it was late. A separate timer would cost more than the callback's
+        work.
+        """
         self._every_s = min(every_s, self._loop.every_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive)
@@ -189,7 +200,7 @@ class Gossip:
                     datagram, source = sock.recvfrom(self._receive_bytes + 1)
                 except BlockingIOError:
                     break
-                except OSError:  # an ICMP error of an earlier send: nothing was received
+                except OSError:  # an ICMP error from an earlier send; nothing was received
                     continue
                 datagrams.append((datagram, Address(source[0], source[1])))
             self.received += len(datagrams)
@@ -202,7 +213,7 @@ class Gossip:
             self._loop.goes_round()
             self._timer = trio.CancelScope()
             self._arm()
-            with self._timer:  # whose deadline ``pump`` moves meanwhile
+            with self._timer:  # ``pump`` moves the deadline while we sleep
                 await trio.sleep_forever()
             woken(self.now() - self._timer.deadline)
             self.node.tick(self.now())
@@ -210,7 +221,8 @@ class Gossip:
             wakeups.follow_probes(self.node.swim.next_probe)
 
     def _arm(self) -> None:
-        """Set the timer for the node, or for a round that is due anyway. One that has run out stays as it is."""
+        """Set the timer to the node's deadline or the next periodic wake-up, unless it has already expired.
+        """
         now, armed = self.now(), self._timer.deadline
         if armed > now:
             due = max(now, min(self.node.deadline(), self._loop.last + self._every_s))

@@ -1,5 +1,7 @@
-"""What attach and detach are in the middle of, in memory only: who waits for whom, and which network must not
-be removed meanwhile. Knows neither addresses nor the kernel.
+"""In-memory locks and bookkeeping for attach and detach operations in progress.
+
+They serialise conflicting operations and keep a network from being removed during an attach. This module
+neither allocates addresses nor touches the kernel.
 """
 
 from collections import Counter
@@ -20,21 +22,19 @@ K = TypeVar("K")
 
 
 class Reserved(msgspec.Struct, frozen=True):
-    """Addresses that are reserved for an endpoint which a runtime is about to ask for (endpoints/reserved.py). ``endpoint``:
-    the id that it will have. ``until``: monotonic seconds. ``families``: those of which the runtime knows the address.
-    ``named``: the runtime asked for one of the addresses."""
+    """Addresses reserved for an endpoint that a runtime is about to create (endpoints/reserved.py)."""
 
     network: NetworkId
-    endpoint: EndpointId
+    endpoint: EndpointId  # the id that the endpoint will have
     allotted: Allotted
-    until: float
-    families: frozenset[int]
-    named: bool = False
-    container: str = ""  # its name, where the runtime gives it with the request for an address
+    until: float  # expiry, in monotonic seconds
+    families: frozenset[int]  # the families whose address the runtime already knows
+    named: bool = False  # the runtime requested one of these addresses explicitly
+    container: str = ""  # the container's name, if the runtime sent it with the address request
 
 
 class Locks:
-    """One of these per daemon."""
+    """The daemon's locks. There is one instance per daemon."""
 
     def __init__(self) -> None:
         self._locks: dict[Place, trio.Lock] = {}
@@ -46,77 +46,83 @@ class Locks:
         self._hosting: dict[NetworkId, trio.Lock] = {}
         self._closing: set[NetworkId] = set()
         self.publishing: PortIndex[EndpointId] = PortIndex()
-        """By endpoints that are being made: endpoints/publish.py."""
+        """Ports claimed by endpoints that are being created (endpoints/publish.py)."""
         self.macs: dict[tuple[NetworkId, bytes], EndpointId] = {}
-        """Asked for, for endpoints that are being made."""
+        """MACs requested for endpoints that are being created."""
         self.callers: dict[EndpointId, int] = {}
-        """The process that is to take an endpoint's device into its container, where it is known."""
+        """The pid of the process that will move each endpoint's device into its container, if known."""
         self.planning = trio.Lock()
-        """Held from planning a network to its commit: two networks must not be planned onto one name or prefix."""
+        """Held from planning a network until its commit, so that no two get the same name or prefix."""
         self.bridging = trio.Lock()
-        """Held while an operator's bridges or their ports are changed."""
+        """Held while LAN bridges or their ports are changed."""
         self.lan = trio.Lock()
-        """Held while a parent is looked at and its devices are made or deleted."""
+        """Held while a parent interface is inspected and devices on it are created or deleted."""
         self.parents: Counter[str] = Counter()
-        """Parents of the LAN that endpoints are being made on."""
+        """The number of endpoints being created on each parent interface."""
         self.docker = trio.Lock()
-        """Held while it is decided which network a Docker network is."""
+        """Held while a Docker network is mapped to a meshd network."""
         self._splitting: dict[tuple[NetworkId, int], trio.Lock] = {}
         self.reserved: dict[EndpointId, Reserved] = {}
-        """Addresses whose endpoint is still to come, by its id."""
+        """Address reservations, by the id of the future endpoint."""
         self.left: set[EndpointId] = set()
-        """Endpoints whose peer a runtime is about to put back where it took it from."""
+        """Endpoints whose container-side device a runtime is about to move back to the host."""
 
     @asynccontextmanager
     async def place(self, place: Place) -> AsyncIterator[None]:
-        """Have a place alone: two callers about one interface go one after the other, others do not wait."""
+        """Serialise operations on one interface of one container. Other interfaces are not blocked."""
         async with _alone(self._locks, place):
             yield
 
     @asynccontextmanager
     async def call(self, owner: str) -> AsyncIterator[None]:
-        """Have what a runtime calls an endpoint alone (Attachment.owner): a call that the runtime has given up goes on
-        here, and its next one must find what that one made. Taken before ``place``."""
+        """Serialise a runtime's calls for one endpoint, identified by Attachment.owner.
+
+        A call that the runtime has abandoned keeps running here, and the next call must see its result.
+        Acquire this lock before ``place``.
+        """
         async with _alone(self._calls, owner):
             yield
 
     @asynccontextmanager
     async def plugging(self, endpoint: EndpointId) -> AsyncIterator[None]:
-        """Have an endpoint's link alone: an id that is attached anew waits until its former link is gone. Taken
-        after ``place``."""
+        """Lock an endpoint's link, so that reattaching an id waits until its old link is deleted.
+
+        Acquire this lock after ``place``.
+        """
         async with _alone(self._plugging, endpoint):
             yield
 
     @asynccontextmanager
     async def asking(self, network: NetworkId) -> AsyncIterator[None]:
-        """Be the only one that asks owners for space in a network: what one is given serves those behind it."""
+        """Serialise requests for address blocks in a network, since one block also serves the waiting tasks.
+        """
         async with _alone(self._asking, network):
             yield
 
     @asynccontextmanager
     async def splitting(self, network: NetworkId, index: int) -> AsyncIterator[None]:
-        """Be the only one that splits an index of a network (addresses/parting.py)."""
+        """Serialise the splitting of one index of a network (addresses/parting.py)."""
         async with _alone(self._splitting, (network, index)):
             yield
 
     @asynccontextmanager
     async def hosting(self, network: NetworkId) -> AsyncIterator[None]:
-        """Be the only one that gives this host an endpoint of its own on a network, or takes it away."""
+        """Serialise adding and removing the host's own endpoint on a network."""
         async with _alone(self._hosting, network):
             yield
 
     @property
     def at_rest(self) -> bool:
-        """Whether nobody makes or ends an endpoint just now, or asks other hosts for space."""
+        """Whether no attach, detach or request for address blocks is in progress."""
         return not (self._attaching or self._hosting or self._plugging or self._asking)
 
     def is_attaching(self, network: NetworkId) -> bool:
-        """Tell whether an endpoint is being made on a network just now."""
+        """Return whether an endpoint is being created on the network."""
         return network in self._attaching
 
     @contextmanager
     def attaching(self, network: NetworkId, name: str, endpoint: EndpointId) -> Iterator[None]:
-        """Note an endpoint that is being made on a network. Raises Conflict while the network is removed."""
+        """Register an attach in progress. Raises Conflict if the network is being removed."""
         if network in self._closing:
             raise Conflict(f"network {name} is being removed")
         coming = self._attaching.setdefault(network, {})
@@ -130,7 +136,7 @@ class Locks:
             ended.set()
 
     async def attached(self, endpoints: Collection[EndpointId]) -> bool:
-        """Wait until one of these endpoints stands or is given up that is being made; False where none is."""
+        """Wait for an attach of one of these endpoints to finish or fail. Return False if none is running."""
         for coming in self._attaching.values():
             for endpoint in endpoints:
                 if endpoint in coming:
@@ -140,7 +146,7 @@ class Locks:
 
     @contextmanager
     def closing(self, network: NetworkId, name: str) -> Iterator[None]:
-        """Let no endpoint be made on a network. Raises InUse while one is."""
+        """Reject new attaches to a network. Raises InUse if one is in progress."""
         if self.is_attaching(network):
             raise InUse(
                 f"an endpoint is being attached to network {name} just now",
@@ -155,7 +161,7 @@ class Locks:
 
     @contextmanager
     def fetching(self, network: NetworkId) -> Iterator[bool]:
-        """Say whether the caller is the only one that fetches space ahead for a network, and keep it so."""
+        """Yield True if no other task is prefetching address blocks for the network, and claim that role."""
         first = network not in self._fetching
         self._fetching.add(network)
         try:
@@ -167,8 +173,10 @@ class Locks:
 
 @asynccontextmanager
 async def _alone(locks: dict[K, trio.Lock], key: K) -> AsyncIterator[None]:
-    """Hold the lock of ``key``, which exists only while somebody holds or wants it. Where nobody does it is taken without
-    a turn of the loop."""
+    """Hold the lock for ``key``, which exists only while a task holds it or waits for it.
+
+    An uncontended lock is acquired without yielding to the event loop.
+    """
     lock = locks.setdefault(key, trio.Lock())
     try:
         if lock.locked():

@@ -1,15 +1,16 @@
-"""sd_notify(3): tells the service manager READY, STATUS, RELOADING, STOPPING and WATCHDOG, where there is one."""
+"""sd_notify(3): sends READY, STATUS, RELOADING, STOPPING and WATCHDOG to the service manager, if any."""
 
 import os
 import socket
 
 import trio
 
-NOTIFY_AGAIN_S = 0.5  # a service manager that does not read its socket is told again after this
+NOTIFY_AGAIN_S = 0.5  # retry interval while the service manager's socket is full
 
 
 def notify(*lines: str) -> bool:
-    """Send ``KEY=VALUE`` lines to the service manager without waiting. Return False where it does not keep up."""
+    """Send ``KEY=VALUE`` lines to the service manager without blocking. Return False if its socket is full.
+    """
     path = os.environ.get("NOTIFY_SOCKET", "")
     if not path:
         return True
@@ -26,6 +27,6 @@ def notify(*lines: str) -> bool:
 
 
 async def notify_surely(*lines: str) -> None:
-    """Send lines that the manager waits for, however long it takes to read them."""
-    while not notify(*lines):  # noqa: ASYNC110 - the manager's socket tells nobody when it was read
+    """Send lines that the service manager is waiting for, retrying until its socket has room."""
+    while not notify(*lines):  # noqa: ASYNC110 - there is no event for the manager reading its socket
         await trio.sleep(NOTIFY_AGAIN_S)

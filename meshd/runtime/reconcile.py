@@ -1,9 +1,12 @@
-"""Keeps the kernel as the cluster's state wants it, whoever changes either. Every change of the state is applied at
-once; kernel events and a timer lead to a full comparison; and a start is nothing but a recovery.
+"""The reconciler, which keeps the kernel in line with the cluster state, whichever of the two changes.
 
-What each change requires is worked out by plan/changes/kernelcache.py, and carried out by the namespace. Both happen in
-one worker thread, from a copy of the state: gossip never waits for the kernel or for 10,000 endpoints, and no dump
-races with a write."""
+State changes are applied at once. Kernel events and a timer trigger a full comparison. Start-up is an
+ordinary recovery.
+
+plan/changes/kernelcache.py computes the ops for each change, and the namespace applies them. Both run in one
+worker thread, on a copy of the state. So gossip never waits for the kernel or for a pass over 10,000
+endpoints, and a dump never races with a write.
+"""
 
 import ipaddress
 import math
@@ -35,46 +38,57 @@ from meshd.runtime.tunnels import Tunnels
 from meshd.runtime.watchdog import Loop
 from meshd.runtime.worker import Worker
 
-REFUSED_AGAIN_S = 0.5  # what the kernel refused is tried again after this, doubling to RECONCILE_S
-ROWS_PUT_BACK_MAX = 256  # rows that are put right as events name them; of more, the comparison finds out
-DUMP_AGAIN_S = 1.0  # at most one full compare in this time when the event socket overran
-DELETIONS_ASKED_S = 1.0  # while deletions are withheld, ask this often whether they may be done
+REFUSED_AGAIN_S = 0.5  # first retry delay for a rejected op; doubles up to RECONCILE_S
+ROWS_PUT_BACK_MAX = 256  # FDB and neighbour entries repaired from their events; more need a full comparison
+DUMP_AGAIN_S = 1.0  # minimum interval between full comparisons after the event socket overflows
+DELETIONS_ASKED_S = 1.0  # while deletions are withheld, how often to check whether they are allowed
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 
 class Namespace(Protocol):
-    """What the reconciler needs of meshd.kernel.namespace.Namespace. ``dump`` and ``apply`` block."""
+    """The part of meshd.kernel.namespace.Namespace that the reconciler uses. ``dump`` and ``apply`` block."""
 
     def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
-        """Begin to read what takes longest of the next dump, on another thread. ``by_mac``: VXLAN devices of which only
-        those rows are read whose MACs the bridge leads there."""
+        """Prefetch the FDB for the next dump, on another thread.
+
+        For the VXLAN devices in ``by_mac``, only the entries for MACs that the bridge forwards to the device
+        are read.
+        """
         ...
 
     def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
-        """Return what the kernel holds. Tables that an earlier daemon made from the text ``firewall`` are recognised, with
-        their elements. Rows that are as ``expected`` may be taken out of both. Raises KernelError."""
+        """Return the kernel's current state.
+
+        Tables that an earlier daemon created from the ruleset ``firewall`` are recognised, with their
+        elements. FDB and neighbour entries that match ``expected`` may be removed from both the dump and
+        ``expected``. Raises KernelError.
+        """
         ...
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec]) -> list[tuple[Op, KernelError]]:
-        """Carry ops out in order, also after a refusal; return those refused. ``peers``: of coming endpoints, by their
-        host end's name."""
+        """Apply ops in order, continuing after errors, and return those that the kernel rejected.
+
+        ``peers`` describes the container side of each new endpoint, by the name of its host-side device.
+        """
         ...
 
 
 class _Coming(NamedTuple):
-    """An endpoint without a record yet. Once ``mark`` marks are done, it is in the kernel or was refused."""
+    """An endpoint that is being attached and has no record yet."""
 
     endpoint: Endpoint
     attachment: Attachment
     spec: PeerSpec
-    mark: int
+    mark: int  # once this many changes are applied, the kernel has accepted or rejected the endpoint
 
 
 class Reconciler:
-    """Level-triggered: it compares states and forgets how they came about, so nothing depends on having seen every
-    event. ``trouble``: why the last dump failed, if it did."""
+    """Applies the cluster state to the kernel.
+
+    It is level-triggered: it compares states and keeps no history, so a missed event does no harm.
+    """
 
     def __init__(
         self,
@@ -95,14 +109,22 @@ class Reconciler:
         loop: Loop | None = None,
         used: Callable[[], float] = time.thread_time,
     ) -> None:
-        """``view``: returns the state now, whose mappings are copied. ``deletions_allowed``: whether this host is in
-        sync with peers, so that what no record explains is really gone. ``on_repair``: takes the ops that repaired
-        others' changes. ``on_fight``: takes all objects that another program fights over, whenever these change.
-        ``on_others``: called when a device or address that is not ours has changed. ``on_unrecorded``: takes
-        containers' devices that were deleted for want of a record. ``on_forward_accepts``: takes accepts put
-        into others' chains or taken out, except by such repairs. ``on_tunnel_repair``: what ``on_repair`` is, for
-        ``tunnels``: encrypted networks' own. ``used``: processor seconds of the calling thread, by
-        which a comparison's rest is measured, so that a busy machine does not put off repairs."""
+        """Create a reconciler. Nothing is read or written until ``start``.
+
+        * ``view`` returns the current state, whose mappings the reconciler copies.
+        * ``deletions_allowed`` returns whether this host is in sync with its peers, so that kernel objects
+          without a record are really obsolete.
+        * ``on_repair`` receives the ops that undid another program's changes.
+        * ``on_fight`` receives the set of objects that another program keeps changing, whenever that set
+          changes.
+        * ``on_others`` is called when a device or address that is not ours has changed.
+        * ``on_unrecorded`` receives the container devices that were deleted because they had no record.
+        * ``on_forward_accepts`` receives accept rules added to or removed from other firewalls' chains,
+          except by repairs.
+        * ``on_tunnel_repair`` is like ``on_repair``, for the tunnel of encrypted networks (``tunnels``).
+        * ``used`` returns the calling thread's CPU seconds. The pause after a comparison is based on CPU
+          time, so that a busy machine does not delay repairs.
+        """
         self._namespace = namespace
         self._events = events
         self._view = view
@@ -115,42 +137,45 @@ class Reconciler:
         self._on_tunnel_repair = on_tunnel_repair
         self._tunnels = tunnels
         self._used = used
-        self._cost = 0.0  # of the last comparison
+        self._cost = 0.0  # CPU seconds of the last comparison
         self._loop = loop or Loop()
         self._worker = Worker("meshd-kernel")
-        self._cache = KernelCache()  # touched only by that thread
+        self._cache = KernelCache()  # accessed only by the worker thread
         self._diff = Shared(self._look)
         self._publish()
         self._dirty: set[NetworkId] = set()
         self._dirty_endpoints: dict[NetworkId, set[EndpointId]] = {}
         self._all_dirty = False
-        self._touched: dict[RowKey, Told] = {}  # rows that others have changed, and each one's last event
+        self._touched: dict[RowKey, Told] = {}  # the last event of each entry that another program changed
         self._making: set[str] = set()
         self._coming: dict[EndpointId, _Coming] = {}
-        self._marked = self._applied = 0  # how many changes were reported, and how many are done
+        self._marked = self._applied = 0  # the number of changes reported, and the number applied
         self._progress = trio.Event()
         self._ended = False
         self._wake = trio.Event()
-        self._compare_at = math.inf  # monotonic seconds: the comparison that events asked for
+        self._compare_at = math.inf  # when the requested comparison is due, in monotonic seconds
         self._refused_wait = REFUSED_AGAIN_S
         self._overran = False  # events were lost since the last comparison
-        self._others_rows = False  # others may have written FDB rows since the last comparison began
-        self._found_none = False  # that comparison has read all FDB rows, and none was another's
-        self._quiet_by = math.inf  # a burst of events delays it no further than this
+        # Another program may have written FDB entries since the last comparison began.
+        self._others_rows = False
+        self._found_none = False  # the last comparison read the whole FDB and found no foreign entry
+        self._quiet_by = math.inf  # a burst of events cannot delay the comparison beyond this time
         self._started = self._compared = -math.inf  # when the last comparison began and ended
-        self._ask_at = -math.inf  # when to ask again whether deletions are allowed
-        self.trouble: KernelError | None = None
+        self._ask_at = -math.inf  # when to check again whether deletions are allowed
+        self.trouble: KernelError | None = None  # why the last dump failed, if it did
 
     async def start(self) -> None:
-        """Read the kernel, adopt what is there and add what is missing, but delete nothing. Raises KernelError if the
-        kernel cannot be read."""
+        """Read the kernel, adopt existing objects and add missing ones, but delete nothing.
+
+        Raises KernelError if the kernel cannot be read.
+        """
         await self._compare(deletions=False)
         if self.trouble is not None:
             self._end()
             raise self.trouble
 
     async def run(self) -> None:
-        """Reconcile for ever, after ``start``."""
+        """Reconcile until cancelled. Call ``start`` first."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._listen)
@@ -161,16 +186,19 @@ class Reconciler:
             self._end()
 
     def _end(self) -> None:
-        """Wake those who wait: nothing more will be done, and some are shielded from being cancelled."""
+        """Wake all waiters on exit, because some are shielded from cancellation."""
         self._ended = True
         self._progress.set()
 
     def changed(self, network_id: NetworkId | None = None, endpoint_id: EndpointId | None = None) -> None:
-        """Apply what follows from a change of the view at once. With ``endpoint_id`` only that endpoint of the network
-        has changed, or its link was just made, which costs only its own rows. Without it, anything about the network
-        may have changed; without ``network_id``, anything at all."""
+        """Schedule a change of the view to be applied at once.
+
+        With ``endpoint_id``, only that endpoint has changed or had its link created, so only its kernel
+        entries are updated. With ``network_id`` alone, anything in that network may have changed. With
+        neither, anything may have changed.
+        """
         if endpoint_id is not None and self._stands(endpoint_id):
-            return  # its record has come, and the kernel has it already
+            return  # the record is new, but the endpoint is already in the kernel
         if network_id is not None and endpoint_id is not None:
             self._mark_endpoint(network_id, endpoint_id)
             return
@@ -184,27 +212,35 @@ class Reconciler:
     def _mark_endpoint(self, network_id: NetworkId, endpoint_id: EndpointId) -> None:
         self._marked += 1
         self._dirty_endpoints.setdefault(network_id, set()).add(endpoint_id)
-        self._vanished.pop(endpoint_id, None)  # it may have been attached anew, by another link
+        self._vanished.pop(endpoint_id, None)  # it may have been reattached with a new link
         self._orphans.pop(endpoint_id, None)
         self._wake.set()
 
     async def settled(self) -> None:
-        """Wait until all changes so far have been carried out or refused (see ``failures``), or until ``run`` ends: the
-        next daemon's start does the rest."""
+        """Wait until all changes so far have been applied or rejected (see ``failures``).
+
+        Also returns when ``run`` ends. The remaining changes are then applied at the next start.
+        """
         target = self._marked
         while self._applied < target and not self._ended:
             await self._progress.wait()
         if self._ended:
-            await trio.lowlevel.checkpoint()  # so that a caller cancelled along with ``run`` does not go on
+            await trio.lowlevel.checkpoint()  # so that a caller cancelled together with ``run`` stops here
 
     async def diff(self) -> dict[str, list[Finding]]:
-        """Compare with a fresh dump: ``missing``, ``stale``, ``foreign``. Raises KernelError if there is none. All who
-        ask at once share an answer, since each comparison keeps changes waiting."""
+        """Compare the state with a fresh dump, and return the ``missing``, ``stale`` and ``foreign`` objects.
+
+        Concurrent callers share one result, because each comparison delays pending changes. Raises
+        KernelError if the dump fails.
+        """
         return await self._diff.get()
 
     async def _look(self) -> dict[str, list[Finding]]:
-        """Compare until nothing changed meanwhile, or the view may be older than the dump. On a busy host that may
-        never happen; there, what two comparisons in a row find is returned."""
+        """Repeat the comparison if the state changed during it, since the view may then be out of date.
+
+        On a busy host the state may never be still, so the findings common to two consecutive comparisons are
+        returned.
+        """
         before: dict[str, list[Finding]] | None = None
         while True:
             await self.settled()
@@ -222,8 +258,11 @@ class Reconciler:
     async def coming(
         self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment, spec: PeerSpec
     ) -> AsyncIterator[None]:
-        """Bring an endpoint of this host into the kernel before its record is written, so that what the kernel refuses
-        (see ``failures``) never was an endpoint. Left without a record it is undone, and that is waited for."""
+        """Program a local endpoint into the kernel before its record is written.
+
+        An endpoint that the kernel rejects (see ``failures``) thus never gets a record. If the block exits
+        without the record, the kernel changes are rolled back before this returns.
+        """
         self._coming[id_] = _Coming(endpoint, attachment, spec, self._marked + 1)
         self._mark_endpoint(endpoint.network, id_)
         try:
@@ -242,21 +281,23 @@ class Reconciler:
         return view.endpoints.get(id_) == coming.endpoint and view.attachments.get(id_) == coming.attachment
 
     def _stands(self, id_: EndpointId) -> bool:
-        """Return whether an endpoint whose record came meanwhile is in the kernel as recorded."""
+        """Return whether an endpoint being attached is already in the kernel and matches its new record."""
         coming = self._coming.get(id_)
         if coming is None or self._applied < coming.mark:
             return False
         return self._view().endpoints.get(id_) == coming.endpoint
 
     def _seen(self) -> View:
-        """Return the view with coming endpoints."""
+        """Return the view, including endpoints that are being attached."""
         coming = {id_: (each.endpoint, each.attachment) for id_, each in self._coming.items()}
         return msgspec.structs.replace(self._view(), coming=coming) if coming else self._view()
 
     @contextmanager
     def making(self, link: str) -> Iterator[None]:
-        """Leave a device alone that no record explains yet: attach makes the link before it records the endpoint. Call
-        ``changed`` before leaving."""
+        """Protect a device that has no record yet from deletion.
+
+        Attach creates the link before it records the endpoint. Call ``changed`` before the block exits.
+        """
         self._making.add(link)
         try:
             yield
@@ -264,21 +305,24 @@ class Reconciler:
             self._making.discard(link)
 
     async def in_kernel_thread(self, function: Callable[[*Args], T], *args: *Args) -> T:
-        """Run blocking kernel work, such as making a veth pair, in turn with the reconciler's own."""
+        """Run blocking kernel work, such as creating a veth pair, on the reconciler's worker thread."""
         return await self._worker.run(function, *args)
 
     def vanished(self, now: float) -> list[EndpointId]:
-        """Return local endpoints whose link has been missing for VANISHED_GRACE_S, except ``orphans``. ``now``: trio's
-        clock."""
+        """Return local endpoints whose link has been missing for VANISHED_GRACE_S, except ``orphans``.
+
+        ``now`` is a time on trio's clock.
+        """
         gone = [id_ for id_, since in self._vanished.items() if now - since >= VANISHED_GRACE_S]
         return [id_ for id_ in gone if id_ not in self._orphans]
 
     def orphans(self) -> dict[EndpointId, str]:
-        """Return local endpoints whose device went with its parent, and why."""
+        """Return local endpoints whose device was deleted with its parent interface, each with a reason."""
         return self._orphans
 
     def failures(self) -> dict[Op, KernelError]:
-        """Return what the kernel has refused since the last full comparison, which will try it again."""
+        """Return the ops that the kernel has rejected since the last full comparison. The next retries them.
+        """
         return self._failed
 
     def counts(self) -> dict[str, int]:
@@ -286,28 +330,29 @@ class Reconciler:
         return self._counts
 
     def tunnel_trouble(self) -> KernelError | None:
-        """Return why the tunnel of encrypted networks is not as it should be, if so."""
+        """Return the error that keeps the tunnel of encrypted networks from being set up, if any."""
         return None if self._tunnels is None else self._tunnels.trouble
 
     def tunnel_barrier_fault(self) -> str:
-        """Return why the routing barrier of encrypted networks does not hold; "" while it does."""
+        """Return why the routing barrier of encrypted networks is not effective, or "" if it is."""
         return "" if self._tunnels is None else self._tunnels.barrier_fault
 
     def tunnel_by(self) -> str:
-        """Return whose WireGuard encrypts: "kernel", "wireguard-go", or "" where there is no encrypted network."""
+        """Return the WireGuard in use: "kernel", "wireguard-go", or "" if there is no encrypted network."""
         return "" if self._tunnels is None else self._tunnels.by
 
     def tunnel_unanswered(self) -> frozenset[bytes]:
-        """Return the public keys of hosts that do not answer this one, behind NAT, in the tunnel."""
+        """Return the public keys of peers that do not answer in the tunnel while this host is behind NAT."""
         return frozenset() if self._tunnels is None else self._tunnels.unanswered
 
     def _tunnel(self) -> Tunnel | None:
-        """Return what there should be of the tunnel now."""
+        """Return the desired state of the tunnel."""
         coming = {each.endpoint.network for each in self._coming.values()}
         return None if self._tunnels is None else self._tunnels.wanted(coming)
 
     async def _listen(self) -> None:
-        """Put single rows right at their events, and ask for a comparison at all others that concern us."""
+        """Handle kernel events: repair a changed FDB or neighbour entry at once, else schedule a comparison.
+        """
         async for event in self._events:
             now = trio.current_time()
             self._others_rows |= isinstance(event, Overrun) or (event.what == "fdb" and not event.mine)
@@ -320,7 +365,7 @@ class Reconciler:
             if others:
                 self._on_others()
             if self._overran or not (_concerns_us(event) or (others and self._matters(event))):
-                continue  # after an overrun a comparison is coming anyway
+                continue  # an overrun has already scheduled a comparison
             if event.row and event.told and len(self._touched) < ROWS_PUT_BACK_MAX:
                 self._touched[event.row] = event.told
                 self._wake.set()
@@ -331,9 +376,11 @@ class Reconciler:
             self._ask_compare(min(now + EVENT_SETTLE_S, self._quiet_by))
 
     def _matters(self, event: KernelEvent) -> bool:
-        """Return whether the event is about an operator's bridge that we made, or about a device that ours are on:
-        these go with it, and can be made again once it is back. A parent's addresses matter too, because the
-        kernel silently drops its IPv4 routes with the last one."""
+        """Return whether the event concerns one of our LAN bridges or the parent of one of our devices.
+
+        Our devices are deleted with their parent, and can be recreated once it is back. A parent's addresses
+        matter too, because the kernel silently drops its IPv4 routes with the last one.
+        """
         view = self._view()
         if event.what == "link" and any(event.name == bridge.name for bridge in view.bridges.values()):
             return True
@@ -341,14 +388,16 @@ class Reconciler:
         return affects and any(event.name == each.parent for each in view.attachments.values())
 
     def _ask_compare(self, when: float) -> None:
-        """Ask for a full comparison, with a rest after the last one for the kernel and this process: at 100,000 rows
-        one takes half a second of a core."""
+        """Schedule a full comparison, leaving a pause after the previous one.
+
+        The pause limits CPU use: with 100,000 entries, a comparison takes half a second of a core.
+        """
         rested = self._compared + COMPARE_REST * self._cost
         self._compare_at = min(self._compare_at, max(when, rested))
         self._wake.set()
 
     async def _step(self) -> None:
-        """Apply what changed, compare if that is due, otherwise sleep until there is something to do."""
+        """Apply pending changes, then run a comparison if one is due, or else sleep until there is work."""
         self._wake = trio.Event()
         if self._applied < self._marked:
             await self._apply_changes()
@@ -369,7 +418,7 @@ class Reconciler:
             await self._wake.wait()
 
     async def _apply_changes(self) -> None:
-        """Carry out what the changes since the last time require."""
+        """Apply the changes reported since the last call."""
         marked = self._marked
         dirty, self._dirty = self._dirty, set()
         endpoints, self._dirty_endpoints = self._dirty_endpoints, {}
@@ -398,8 +447,10 @@ class Reconciler:
             self._on_forward_accepts(accepts_changed)
 
     async def _put_back(self) -> None:
-        """Repair the rows that events named, without reading all others, which takes half a second at 100,000. Where
-        that is not enough, ask for a comparison."""
+        """Repair the FDB and neighbour entries named by events, and schedule a comparison if more is needed.
+
+        This avoids a full dump, which takes half a second with 100,000 entries.
+        """
         touched, self._touched = self._touched, {}
         now, fights = trio.current_time(), self._fights
 
@@ -420,7 +471,7 @@ class Reconciler:
             self._ask_compare(trio.current_time() + EVENT_SETTLE_S)
 
     async def _compare(self, *, deletions: bool) -> None:
-        """Read everything, repair it and report what others had changed since the last comparison."""
+        """Dump the kernel, repair all differences, and report changes made by other programs."""
         first = self._compared == -math.inf
         self._compare_at = self._quiet_by = math.inf
         self._overran = self._others_rows = self._found_none = False
@@ -463,7 +514,7 @@ class Reconciler:
             self._on_fight(self._fights)
 
     def _counted(self, work: Callable[[], T]) -> T:
-        """Do the work of a comparison and note its cost. Runs in the kernel thread."""
+        """Run a comparison and record its CPU time. Runs in the kernel thread."""
         begun = self._used()
         try:
             return work()
@@ -471,8 +522,10 @@ class Reconciler:
             self._cost = self._used() - begun
 
     def _try_refused_again(self) -> None:
-        """Compare soon where the kernel has refused something. What it refused while a device was made or deleted it
-        takes a moment later. What it keeps refusing waits longer each time."""
+        """Schedule a comparison to retry ops that the kernel rejected, with exponential backoff.
+
+        An op rejected while a device was being created or deleted usually succeeds a moment later.
+        """
         if not self._failed and self.tunnel_trouble() is None:
             self._refused_wait = REFUSED_AGAIN_S
         elif self._compare_at == math.inf:
@@ -488,8 +541,11 @@ class Reconciler:
         look: bool = False,
         peers: Mapping[str, PeerSpec] | None = None,
     ) -> Sequence[Named]:
-        """Carry ops out between what the tunnel lacks and what it no longer needs. Return what was put right of it after
-        others' changes. Runs in the kernel thread."""
+        """Set up the tunnel, apply the ops, then remove the tunnel if it is no longer needed.
+
+        Returns the tunnel objects that were repaired after another program changed them. Runs in the kernel
+        thread.
+        """
         if self._tunnels is None:
             self._carry_out(ops, peers)
             return []
@@ -500,30 +556,30 @@ class Reconciler:
         return mended
 
     def _carry_out(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> None:
-        """Carry ops out and tell the kernel cache the outcome. Runs in the kernel thread."""
+        """Apply ops and record the outcome in the kernel cache. Runs in the kernel thread."""
         if not ops:
             return
         try:
             refused = self._namespace.apply(ops, peers or {})
         except KernelError as error:
-            refused = [(op, error) for op in singly(ops)]  # the next comparison finds out how many were done
+            refused = [(op, error) for op in singly(ops)]  # the next comparison finds out which succeeded
         self._cache.done(ops, refused)
 
     def _done_to_accepts(self, ops: Sequence[Op]) -> list[PutForwardAccepts | DelForwardAccepts]:
-        """Return what was done to others' chains. Runs in the kernel thread."""
+        """Return the successful ops on other firewalls' chains. Runs in the kernel thread."""
         kinds = PutForwardAccepts, DelForwardAccepts
-        done = [
-            op for op in ops if type(op) in kinds and op not in self._cache.failed
-        ]  # 300,000: no isinstance
+        # There may be 300,000 ops, so avoid isinstance.
+        done = [op for op in ops if type(op) in kinds and op not in self._cache.failed]
         return cast("list[PutForwardAccepts | DelForwardAccepts]", done)
 
     def _inspect(
         self, view: View, tunnel_wanted: Tunnel | None, others_rows: bool
     ) -> dict[str, list[Finding]]:
-        """Compare the kernel with what is wanted. Runs in the kernel thread.
+        """Compare the kernel with the desired state. Runs in the kernel thread.
 
-        To ask large VXLAN devices for their rows takes less than half the time of their list, but does not show rows
-        that nobody wants. So the list is read where there may be such rows, and where any FDB row differs."""
+        Querying a large VXLAN device by MAC takes less than half as long as dumping its FDB, but misses
+        unwanted entries. So the full FDB is dumped if there may be such entries, or if any FDB entry differs.
+        """
         by_mac = set() if others_rows else self._cache.large_vxlans()
         found = self._findings(view, by_mac)
         if by_mac and any(map(_about_fdb, found.values())):
@@ -533,14 +589,14 @@ class Reconciler:
         return found
 
     def _findings(self, view: View, by_mac: Set[str]) -> dict[str, list[Finding]]:
-        """Work out what is wanted while the kernel's rows are read, and compare."""
+        """Compute the desired state while the FDB is prefetched, then compare."""
         self._namespace.read_ahead(by_mac)
         parts = desired_parts(view)
         dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
         return self._cache.inspect(view, parts, dump)
 
     def _publish(self) -> None:
-        """Copy what the loop's thread asks for. Runs in the kernel thread."""
+        """Copy the cache's results for the event loop's thread to read. Runs in the kernel thread."""
         self._failed = dict(self._cache.failed)
         self._vanished = dict(self._cache.vanished)
         self._orphans = dict(self._cache.orphans)
@@ -554,9 +610,12 @@ def _about_fdb(found: Iterable[Finding]) -> bool:
 
 
 def _concerns_us(event: KernelEvent) -> bool:
-    """Return whether an event may mean that something of ours was changed: not our own doings, others' devices,
-    multicast neighbours (the kernel's, by the thousand) and what a caller moves to its namespace. A macvlan or ipvlan
-    there has no events; the next full comparison looks after it."""
+    """Return whether an event may mean that another program changed one of our objects.
+
+    This excludes our own changes, foreign devices, multicast neighbour entries (the kernel creates thousands)
+    and devices that a caller moves into its namespace. A macvlan or ipvlan in a container produces no events
+    here, so the next full comparison checks it.
+    """
     if event.mine or event.name.startswith((names.PEER, names.CONTAINER_DEVICE)):
         return False
     if isinstance(event.row, NeighKey) and ipaddress.ip_address(event.row.ip).is_multicast:

@@ -1,4 +1,4 @@
-"""Answers that are expensive and asked for by many at once: each is worked out once for all who wait for it."""
+"""Lets concurrent callers share one run of an expensive computation."""
 
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
@@ -12,16 +12,18 @@ T = TypeVar("T")
 
 
 class Shared(Generic[T]):
-    """Who asks while an answer is being worked out gets the next one, which is never older than the question. Answers
-    must not be changed."""
+    """Shares a computation's result between concurrent callers, who must not modify it.
+
+    A caller that arrives during a run waits for the next run, so a result is never older than the call.
+    """
 
     def __init__(self, work: Callable[[], Awaitable[T]]) -> None:
         self._work = work
         self._turn = trio.Lock()
-        self._next: list[T] | None = None  # will hold the answer for those who wait
+        self._next: list[T] | None = None  # will hold the result for the callers now waiting
 
     async def get(self) -> T:
-        """Return an answer that was begun after this call, or raise what working it out does."""
+        """Return the result of a run that started after this call, or raise its exception."""
         if self._next is None:
             self._next = []
         mine = self._next
@@ -34,14 +36,14 @@ class Shared(Generic[T]):
 
 
 class SharedBy(Generic[K, T]):
-    """The same for several questions, each with its own answer."""
+    """Like Shared, with a separate computation for each key."""
 
     def __init__(self, work: Callable[[K], Awaitable[T]]) -> None:
         self._work = work
-        self._asked: WeakValueDictionary[K, Shared[T]] = WeakValueDictionary()  # as long as anybody waits
+        self._asked: WeakValueDictionary[K, Shared[T]] = WeakValueDictionary()  # kept while a caller waits
 
     async def get(self, question: K) -> T:
-        """Return an answer that was begun after this call, or raise what working it out does."""
+        """Return the result of a run that started after this call, or raise its exception."""
         shared = self._asked.get(question)
         if shared is None:
             shared = self._asked[question] = Shared(partial(self._work, question))

@@ -1,4 +1,4 @@
-"""Sockets for other hosts and for containers."""
+"""Binds the sockets on which other hosts and containers reach the daemon."""
 
 import socket
 
@@ -8,7 +8,7 @@ _IP_FREEBIND, _IPV6_FREEBIND = 15, 78  # linux/in.h, in6.h; not in Python's sock
 
 
 def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
-    """Bind a non-blocking socket of ``kind`` to ``address``, which the host need not have yet. Raises OSError."""
+    """Bind a non-blocking socket to ``address``, which the host need not have yet. Raises OSError."""
     family, level, freebind = (
         (socket.AF_INET6, socket.IPPROTO_IPV6, _IPV6_FREEBIND)
         if ":" in address.host

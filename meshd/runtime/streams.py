@@ -1,8 +1,11 @@
-"""Encrypted streams between hosts: sync, fetch and the fallback probe, over TCP on the gossip port.
+"""Encrypted TCP streams between hosts, on the gossip port: sync, fetch, queries and the fallback probe.
 
-A stream serves one purpose, which its first message names. Every read has a deadline, and nothing is buffered beyond
-one record before the peer has authenticated (wire/stream.py). Two hosts that differ notice it together, and one sync
-settles it for both. So where each has opened one, that of the lower id goes on."""
+A stream has one purpose, given by its first message. Every read has a deadline, and at most one record is
+buffered before the peer has authenticated (wire/stream.py).
+
+Two hosts whose state differs both notice it, and one sync repairs both. So if each has opened a sync to the
+other, only the one opened by the host with the lower id continues.
+"""
 
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -24,25 +27,27 @@ from meshd.wire.stream import Channel
 
 log = structlog.get_logger()
 
-STREAM_CONNECT_S = 3.0  # to connect and greet; also for a whole fallback probe
-REPLIES_MAX = 1000  # of one query: 60 MB
-ITEMS_AT_ONCE = 64  # of a sync, taken before the loop gets its turn: 3 ms with all that follows from them
-STREAMS_OUTBOUND = 64  # opened at once; beyond, a sync or fetch fails and digests ask again
-STREAMS_INBOUND = 64  # accepted at once; beyond, the opener tries again by digest
+STREAM_CONNECT_S = 3.0  # limit for connecting and for the handshake; also for a whole fallback probe
+REPLIES_MAX = 1000  # replies to one query, 60 MB in total
+ITEMS_AT_ONCE = 64  # synced items processed before yielding to the event loop; 3 ms, including their effects
+# Concurrent outgoing streams; beyond this a sync or fetch fails, and digests trigger a retry.
+STREAMS_OUTBOUND = 64
+# Concurrent incoming streams; beyond this the peer is refused, and digests trigger a retry.
+STREAMS_INBOUND = 64
 
 Answerer = Callable[[str, bytes], Awaitable[Sequence[Reply]]]
 """Answers a Query, given its name and body. Must not fail."""
 
 ChannelMaker = Callable[[HostId | None], Channel]
-"""Makes the channel to an expected peer, or with None the accepting end."""
+"""Creates the channel to an expected peer or, given None, the accepting end of a channel."""
 
 
 FAILURES = (WireError, trio.BrokenResourceError, trio.TooSlowError, trio.WouldBlock, OSError)
-"""How a stream fails without a fault of this host."""
+"""The exceptions of a stream that fails for reasons outside this host."""
 
 
 class Streams:
-    """Both ends of all streams of this host."""
+    """Opens and accepts all of this host's streams."""
 
     def __init__(
         self, gossip: Gossip, make_channel: ChannelMaker, listener: trio.SocketListener, answer: Answerer
@@ -56,29 +61,32 @@ class Streams:
         self._inbound = trio.CapacityLimiter(STREAMS_INBOUND)
         self._outbound = trio.CapacityLimiter(STREAMS_OUTBOUND)
         self._opened: set[HostId] = set()  # peers of syncs that this host opened
-        self._answered: Counter[HostId] = Counter()  # and of those that they opened
+        self._answered: Counter[HostId] = Counter()  # syncs that each peer opened
         self._under_way: set[trio.CancelScope] = set()
 
     async def serve(self) -> None:
-        """Accept peers' streams, for ever."""
+        """Accept streams from peers until cancelled."""
         async with trio.open_nursery() as handlers:
             while True:
                 with trio.CancelScope() as self._accepting:
                     await trio.serve_listeners(self._serve_one, [self._listener], handler_nursery=handlers)
 
     def rebind(self, listener: trio.SocketListener) -> None:
-        """Accept at another socket from now on, and close the former one. Open streams go on."""
+        """Switch to another listener and close the old one. Open streams are not affected."""
         self._listener = listener
         self._accepting.cancel()
 
     def drop(self) -> None:
-        """Cut all open streams: their keys may have sealed before what they would seal next."""
+        """Abort all open streams after a session renewal or an expulsion.
+
+        After a renewal they might reuse a nonce, and an expelled host must not keep a stream open.
+        """
         for scope in self._under_way:
             scope.cancel()
 
     @contextmanager
     def _droppable(self) -> Iterator[None]:
-        """Let ``drop`` end what is done within. Raises WireError then."""
+        """Allow ``drop`` to cancel the block, which then raises WireError."""
         with trio.CancelScope() as scope:
             self._under_way.add(scope)
             try:
@@ -158,23 +166,26 @@ class Streams:
         raise WireError("cut-short")
 
     async def _react(self, conversation: "Conversation", session: SyncSession, message: Message) -> None:
-        """Send each answer as it is made, and take a page a few items at a time. All of 100,000 items at once would
-        hold up the loop for a second, one page of 256 for 25 ms."""
+        """Process a sync message in small parts, sending each answer as it is produced.
+
+        Processing 100,000 items at once would block the event loop for a second, and a page of 256 for 25 ms.
+        """
         for part in _parts(message):
             for answer in session.receive(part):
                 await conversation.send([answer])
             self._gossip.pump()
             await trio.lowlevel.checkpoint()
 
-    # --- this host opens ------------------------------------------------------------------------------------
+    # --- outgoing streams -----------------------------------------------------------------------------------
     async def sync(self, peer: HostId, address: Address) -> None:
-        """Compare everything with ``peer`` and report to the node."""
+        """Run a full sync with ``peer`` and report the outcome to the node."""
         ok = False
         try:
             if self._answered[peer] > 0:
-                return  # their sync settles it; if not, the next digest shows that
+                return  # the peer's sync covers both hosts; if it fails, the next digest shows that
             async with self._open(peer, address) as conversation:
-                self._opened.add(peer)  # only now: where we cannot connect, their stream is the only one
+                # Only once connected: if we cannot connect, the peer's sync must proceed.
+                self._opened.add(peer)
                 session = self._session(conversation)
                 await conversation.send(session.open())
                 await self._run_sync(conversation, session)
@@ -189,7 +200,7 @@ class Streams:
             self._gossip.pump()
 
     async def fetch(self, peer: HostId, address: Address, keys: Sequence[Key]) -> None:
-        """Ask for items that no datagram can carry."""
+        """Fetch items that are too large for a datagram."""
         try:
             async with self._open(peer, address) as conversation:
                 await conversation.send([*wants(keys), Done()])
@@ -205,7 +216,7 @@ class Streams:
             log.info(what, peer=peer.hex(), error=_words(error), seldom=True)
 
     async def probe(self, peer: HostId, address: Address, nonce: int) -> None:
-        """Try whether ``peer`` answers over TCP, since it did not over UDP."""
+        """Probe ``peer`` over TCP after it failed to answer over UDP."""
         try:
             with trio.fail_after(STREAM_CONNECT_S):
                 async with self._open(peer, address) as conversation:
@@ -217,11 +228,13 @@ class Streams:
                                 self._gossip.pump()
                                 return
         except FAILURES:
-            return  # no answer is an answer: the probe round goes on to suspicion
+            return  # without an answer, the probe round goes on to suspect the peer
 
     async def query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
-        """Ask ``peer`` something for an operator. Raises one of FAILURES; a peer of a version that knows no queries never
-        answers."""
+        """Send ``peer`` a query on behalf of an operator, and return the replies.
+
+        Raises one of FAILURES. A peer whose version does not support queries never answers.
+        """
         parts: list[Reply] = []
         async with self._open(peer, address) as conversation:
             await conversation.send([query])
@@ -254,7 +267,7 @@ class Streams:
 
 
 class Conversation:
-    """Messages over one channel over one TCP stream."""
+    """Sends and receives messages through an encrypted channel on a TCP stream."""
 
     def __init__(self, stream: trio.SocketStream, channel: Channel) -> None:
         self._stream = stream
@@ -280,25 +293,27 @@ class Conversation:
             await self._flush()
 
     async def finish(self) -> None:
-        """End our direction, so that the peer can tell an end from a cut."""
+        """Close our direction, so that the peer can distinguish a clean end from a truncated stream."""
         self._channel.finish()
         await self._flush()
 
     async def messages(self) -> AsyncGenerator[Message, None]:
-        """Yield the peer's messages until it ends its direction. Raises WireError on a cut."""
+        """Yield the peer's messages until it closes its direction. Raises WireError on truncation."""
         while True:
             while self._blobs:
                 for message in decode_messages(self._blobs.popleft()):
                     yield message
             if self._channel.closed_cleanly:
                 return
-            with trio.fail_after(SYNC_TIMEOUT_S):  # a whole message: a byte now and then is no progress
+            with trio.fail_after(SYNC_TIMEOUT_S):  # per message, so that a trickle of bytes times out
                 while not (self._blobs or self._channel.closed_cleanly):
                     await self._read()
 
     async def establish(self) -> None:
-        """Finish the handshake within STREAM_CONNECT_S, however often a byte comes, so that strangers do not fill
-        STREAMS_INBOUND."""
+        """Complete the handshake within a total of STREAM_CONNECT_S.
+
+        The deadline keeps slow, unauthenticated clients from using up STREAMS_INBOUND.
+        """
         if self._channel.established:
             return
         with trio.fail_after(STREAM_CONNECT_S):
@@ -321,7 +336,7 @@ class Conversation:
 
 
 def _parts(message: Message) -> Iterator[Message]:
-    """Cut a page of items into parts of ITEMS_AT_ONCE."""
+    """Split a page of items into parts of at most ITEMS_AT_ONCE."""
     if not isinstance(message, News):
         yield message
         return
@@ -330,5 +345,5 @@ def _parts(message: Message) -> Iterator[Message]:
 
 
 def _words(error: BaseException) -> str:
-    """Return an error as one phrase."""
+    """Return a short description of an error."""
     return str(getattr(error, "reason", "") or getattr(error, "strerror", "") or type(error).__name__)

@@ -1,5 +1,8 @@
-"""Keeps this host's end of the encrypted networks' tunnel right, within each of the reconciler's steps. It is there before
-any device or row that needs it, and goes after them."""
+"""Reconciles this host's end of the WireGuard tunnel that carries encrypted networks.
+
+It runs within each reconciler step. The tunnel is created before the devices and FDB entries that need it,
+and removed after them.
+"""
 
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -14,9 +17,11 @@ from meshd.plan.tunnel import Tunnel
 
 
 class Tunnels:
-    """``wanted``: what there should be, given the networks of endpoints whose records are still to come. It is called on
-    the loop's thread, all other methods on the kernel's. ``trouble``: what the kernel refused last. ``by``: whose
-    WireGuard it is. ``unanswered``: keys of hosts that this one, behind NAT, has called in vain for some minutes."""
+    """Creates, repairs and removes the tunnel.
+
+    ``wanted`` returns the desired tunnel, given the networks of endpoints that have no record yet. It is
+    called on the event loop's thread, and all methods on the kernel thread.
+    """
 
     def __init__(
         self,
@@ -26,21 +31,24 @@ class Tunnels:
         wanted: Callable[[Iterable[NetworkId]], Tunnel | None],
     ) -> None:
         self.wanted = wanted
-        self.trouble: KernelError | None = None
-        self.by: Kind = ""
+        self.trouble: KernelError | None = None  # the last error from the kernel
+        self.by: Kind = ""  # the WireGuard implementation in use
+        # Keys of peers that have not answered this host, which is behind NAT, for some minutes.
         self.unanswered: frozenset[bytes] = frozenset()
         self.barrier_fault = ""
-        """Why the routing barrier does not hold; "" while it does."""
+        """Why the routing barrier is not effective, or "" if it is."""
         self._told_at = 0.0
         self._kernel = kernel
         self._name, self._address = names.tunnel(me), tunnel.address(cluster, me)
         self._sink = names.sink(me)
         self._told: Tunnel | None = None
-        self._left = True  # by an earlier daemon, perhaps
+        self._left = True  # whether a tunnel may exist; an earlier daemon may have left one
 
     def ensure(self, want: Tunnel | None, *, deletions: bool, look: bool = False) -> Sequence[Named]:
-        """Put right what there should be, after a change or, with ``look``, in any case. Return what had been changed by
-        others."""
+        """Bring the tunnel to the state ``want`` if that has changed or, with ``look``, unconditionally.
+
+        Returns the objects that another program had changed.
+        """
         if want is None:
             self.trouble, self.unanswered, self.by, self.barrier_fault = None, frozenset(), "", ""
         if want is None or (want == self._told and not look):
@@ -73,7 +81,7 @@ class Tunnels:
             self.barrier_fault = error.what
 
     def drop(self, want: Tunnel | None, *, deletions: bool) -> None:
-        """Take it down where nothing needs it any more. What this daemon did not make waits for ``deletions``."""
+        """Remove the tunnel if it is no longer needed. An earlier daemon's tunnel requires ``deletions``."""
         if want is not None or not self._left or not (deletions or self._told):
             return
         try:
@@ -84,5 +92,5 @@ class Tunnels:
         self._told, self._left, self.trouble = None, False, None
 
     def findings(self, want: Tunnel) -> list[Finding]:
-        """Compare for people. Raises KernelError."""
+        """Return the differences between the tunnel and ``want``, for diagnosis. Raises KernelError."""
         return [*tunnel.findings(want, self._kernel.look(want))]

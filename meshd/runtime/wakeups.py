@@ -1,4 +1,7 @@
-"""When to do periodic work: as the next probe begins, which wakes this process anyway. A wake-up costs more than the work."""
+"""Aligns periodic work with gossip probes, which wake the process anyway.
+
+A separate wake-up would cost more than the work itself.
+"""
 
 import math
 
@@ -10,13 +13,13 @@ _PHASE: trio.lowlevel.RunVar[float] = trio.lowlevel.RunVar("phase", 0.0)
 
 
 def follow_probes(starts: float) -> None:
-    """Take the time of the next probe, inf where nobody is probed. Others follow a period apart."""
+    """Record the time of the next probe, or inf if there is none. Later probes follow a period apart."""
     if math.isfinite(starts):
         _PHASE.set(starts % PROBE_PERIOD_S)
 
 
 def after(seconds: float) -> float:
-    """Return when to wake in about ``seconds``, by trio's clock: up to half a period sooner or later."""
+    """Return the probe time nearest to ``seconds`` from now, on trio's clock (within half a period)."""
     phase = _PHASE.get()
     periods = round((trio.current_time() + seconds - phase) / PROBE_PERIOD_S)
     return phase + periods * PROBE_PERIOD_S

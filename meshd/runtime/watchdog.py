@@ -1,8 +1,8 @@
-"""Feeds the service manager's watchdog (sd_watchdog_enabled(3)), but only while every loop that the daemon rests on
-goes round.
+"""Feeds the service manager's watchdog (sd_watchdog_enabled(3)) while all essential loops make progress.
 
-A loop reports each round, and waits no longer than ``every_s`` between two. One that is stuck, in a kernel call that
-does not return for example, reports nothing."""
+Each loop reports every iteration, and sleeps at most ``every_s`` between two. A loop that is stuck, for
+example in a kernel call that never returns, stops reporting.
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -14,31 +14,33 @@ from meshd.errors import ConfigError
 
 log = structlog.get_logger()
 
-WATCHDOG_FEED_SHARE = 1 / 4  # of the manager's period: twice as often as sd_watchdog_enabled(3) advises
-WATCHDOG_ROUND_SHARE = 1 / 8  # of the period: how often an idle loop goes round
-WATCHDOG_PATIENCE = {  # in periods: a loop that has not gone round for so long has stalled
+WATCHDOG_FEED_SHARE = 1 / 4  # of the watchdog period: twice as often as sd_watchdog_enabled(3) advises
+WATCHDOG_ROUND_SHARE = 1 / 8  # of the watchdog period: how often an idle loop reports
+WATCHDOG_PATIENCE = {  # watchdog periods without a report after which a loop counts as stalled
     "gossip": 0.5,
     "api": 0.5,
     "cni": 0.5,
     "docker": 0.5,
-    "netlink": 3.0,  # of 30 s (the unit's): one nft may take NFT_TIMEOUT_S, one netlink answer NETLINK_REPLY_S
+    # The unit's period is 30 s; nft may take NFT_TIMEOUT_S, and a netlink reply NETLINK_REPLY_S.
+    "netlink": 3.0,
 }
 
 
 class Loop:
-    """One loop. ``every_s``: it goes round at least so often, in seconds; inf where nobody watches."""
+    """The heartbeat of one loop, which must report at least once in ``every_s`` seconds (inf if unwatched).
+    """
 
     def __init__(self, every_s: float = math.inf) -> None:
         self.every_s = every_s
         self.last = 0.0  # trio.current_time()
 
     def goes_round(self) -> None:
-        """Report one round."""
+        """Report one iteration."""
         self.last = trio.current_time()
 
 
 def period_of(environ: Mapping[str, str], pid: int) -> float:
-    """Return the seconds after which the manager ends an unfed daemon, inf where it does not. Raises ConfigError."""
+    """Return the watchdog period in seconds, or inf if there is no watchdog. Raises ConfigError."""
     if environ.get("WATCHDOG_PID", str(pid)) != str(pid):
         return math.inf
     text = environ.get("WATCHDOG_USEC", "")
@@ -50,7 +52,7 @@ def period_of(environ: Mapping[str, str], pid: int) -> float:
 
 
 class Watchdog:
-    """Watches the loops that ``loop`` was called for: without Docker there is none of Docker's."""
+    """Watches the loops registered with ``loop``. Docker's loop, for example, exists only with Docker."""
 
     def __init__(self, period_s: float = math.inf) -> None:
         self.period_s = period_s
@@ -58,11 +60,11 @@ class Watchdog:
         self._stalled: list[str] = []
 
     def loop(self, name: str) -> Loop:
-        """Return the loop of that name, one of WATCHDOG_PATIENCE."""
+        """Register and return the loop called ``name``, which must be a key of WATCHDOG_PATIENCE."""
         return self._loops.setdefault(name, Loop(self.period_s * WATCHDOG_ROUND_SHARE))
 
     def stalled(self, now: float) -> list[str]:
-        """Return the loops that have not gone round for longer than their share of the period."""
+        """Return the loops that have not reported within their WATCHDOG_PATIENCE."""
         return [
             name
             for name, loop in self._loops.items()
@@ -70,11 +72,11 @@ class Watchdog:
         ]
 
     async def run(self, feed: Callable[[str], object], food: str) -> None:
-        """Feed for ever, or return at once where nobody watches."""
+        """Feed the watchdog until cancelled. Returns at once if there is no watchdog."""
         if math.isinf(self.period_s):
             return
         for loop in self._loops.values():
-            loop.goes_round()  # from now on
+            loop.goes_round()  # start counting now
         while True:
             stalled = self.stalled(trio.current_time())
             if not stalled:

@@ -1,7 +1,8 @@
-"""A thread that does blocking work for the loop, one job after the other in the order of the calls.
+"""A worker thread that runs blocking jobs for the event loop, one at a time and in order.
 
-trio.to_thread.run_sync finds and names a thread anew each time and takes turns of the loop before it starts, together
-as long as a short job takes."""
+trio.to_thread.run_sync picks and renames a thread for each call and yields to the event loop before it
+starts, which together takes as long as a short job.
+"""
 
 import queue
 import threading
@@ -17,7 +18,7 @@ Args = TypeVarTuple("Args")
 
 
 class Worker:
-    """The thread begins with the first job and ends with this object. ``name`` is the thread's."""
+    """A thread called ``name``, which starts with the first job and exits when this object is collected."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -25,8 +26,10 @@ class Worker:
         self._begun = False
 
     async def run(self, function: Callable[[*Args], T], *args: *Args) -> T:
-        """Call ``function`` in the thread, after all earlier jobs; return or raise what it does. It runs to its end,
-        also when the caller is cancelled."""
+        """Call ``function`` in the thread, after all earlier jobs, and return its result or raise its error.
+
+        Once queued, the job runs to completion even if the caller is cancelled.
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         if not self._begun:
             self._begun = True
@@ -39,7 +42,7 @@ class Worker:
 
 
 class _Job(Generic[T]):
-    """A call to be made in the thread, for the task that makes this object and waits."""
+    """A call to run in the thread, on behalf of the waiting task that created this object."""
 
     def __init__(self, call: Callable[[], T]) -> None:
         self._call = call
@@ -49,7 +52,7 @@ class _Job(Generic[T]):
         self._raised: BaseException | None = None
 
     def do(self) -> None:
-        """Make the call, then wake the task if the loop still runs. Called in the thread."""
+        """Run the call, then wake the task if the event loop is still running. Called in the thread."""
         try:
             self._returned.append(self._call())
         except BaseException as error:
@@ -60,16 +63,16 @@ class _Job(Generic[T]):
             return
 
     def outcome(self) -> T:
-        """Return or raise what the call did."""
+        """Return the call's result or raise its exception."""
         if self._raised is not None:
             try:
                 raise self._raised
             finally:
-                self._raised = None  # otherwise it and its traceback keep each other alive
+                self._raised = None  # break the reference cycle through the traceback
         return self._returned[0]
 
 
 def _work(jobs: "queue.SimpleQueue[_Job[Any] | None]") -> None:
     while (job := jobs.get()) is not None:
         job.do()
-        del job  # so that its objects do not live until the next one
+        del job  # free the job's objects without waiting for the next job
