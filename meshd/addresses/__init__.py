@@ -1,1 +1,1 @@
-"""How this host comes by addresses for its endpoints: from blocks of its own, else from other hosts."""
+"""Allocates addresses for this host's endpoints, from its own blocks or by asking other hosts."""

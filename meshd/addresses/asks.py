@@ -1,7 +1,7 @@
-"""Asks other hosts for address space, subnets and confirmations of grants, and answers them when they ask.
+"""Requests address blocks, subnets and grant confirmations from other hosts, and answers their requests.
 
-Here is decided how long an answer is waited for and whose answer counts; in addresses/space.py and networks/update.py what is
-given.
+This module handles timeouts and matches answers to requests. addresses/space.py and networks/update.py decide
+which blocks and subnets are granted.
 """
 
 import contextlib
@@ -21,8 +21,8 @@ from meshd.state.addresses.grants import grant_item
 Ask = BlockAsk | SubnetAsk
 
 NAMINGS_ALONG = 2
-"""Grants that go with an answer because they name successors, the last ones: those before are old news."""
-REFUSAL_MAX_CHARS = 200  # as messages.BlockAnswer allows
+"""How many of the latest grants that appoint successors accompany an answer. Older ones are known already."""
+REFUSAL_MAX_CHARS = 200  # the limit of messages.BlockAnswer
 
 
 def _news(item: Item) -> News:
@@ -30,7 +30,7 @@ def _news(item: Item) -> News:
 
 
 async def answer_for(cluster: Cluster, asker: HostId, ask: Ask) -> BlockAnswer:
-    """Give another host what it asks for, or say why not."""
+    """Grant another host's request for a block or subnet, or return the reason for refusing it."""
     try:
         if asker == cluster.me or asker not in cluster.members:
             raise Unavailable("only another member is given addresses or subnets")
@@ -42,7 +42,7 @@ async def answer_for(cluster: Cluster, asker: HostId, ask: Ask) -> BlockAnswer:
 
 
 class Asks:
-    """One of these per daemon."""
+    """Tracks this host's pending requests and answers those of its peers. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -50,7 +50,7 @@ class Asks:
         self._awaited: list[dict[HostId, dict[bytes, Item]]] = []
         self._more_held = trio.Event()
 
-    # --- asking ---------------------------------------------------------------------------------------------
+    # --- outgoing requests ----------------------------------------------------------------------------------
     async def block(
         self,
         owner: HostId,
@@ -61,10 +61,11 @@ class Asks:
         near: int = 0,
         proof: Sequence[Item] = (),
     ) -> list[Item]:
-        """Ask ``owner`` for exactly what starts at ``exact_start``, or for any part of the subnet that ``near`` is in.
-        ``proof``: grants that make the owner one, in case it has not heard of them.
+        """Ask ``owner`` for the block at ``exact_start``, or else any block in the subnet of index ``near``.
 
-        Returns the grants, which are on disk and in the store. Raises Unavailable naming the owner and its reason.
+        ``proof`` holds the grants that make that host the owner, in case it has not received them yet.
+
+        Returns the grants, after committing them. Raises Unavailable with the owner's name and its reason.
         """
         name, exact = self._cluster.host_name(owner), exact_start is not None
         start = near if exact_start is None else exact_start
@@ -82,25 +83,28 @@ class Asks:
     async def subnet(
         self, creator: HostId, network: NetworkId, subnets: Sequence[str], gateways: Sequence[str]
     ) -> list[Item]:
-        """Ask the network's creator to add subnets. Returns the grant that adds them, which is on disk and in the store.
-        Raises Conflict with the creator's reason, Unavailable where it does not answer."""
+        """Ask the network's creator to add subnets, and return the grant that adds them once committed.
+
+        Raises Conflict with the creator's reason if it refuses, and Unavailable if it does not answer.
+        """
         name = self._cluster.host_name(creator)
         return await self._granted(
             creator,
             lambda number: SubnetAsk(number, network, tuple(subnets), tuple(gateways)),
             Unavailable(
-                f"host {name}, which adds this network's subnets, does not answer; whether the subnet was added shows once it does",
+                f"host {name}, which adds this network's subnets, does not answer; "
+                "whether the subnet was added shows once it does",
                 f"bring {name} back: only it adds subnets, so that no address is ever given twice",
             ),
             lambda why: Conflict(f"host {name}, which adds this network's subnets, refuses: {why}"),
         )
 
     async def confirmed(self, grants: Collection[bytes]) -> set[HostId]:
-        """Wait a short while until grants may be used; return the hosts that have not confirmed them."""
+        """Wait briefly for grants to be confirmed. Return the hosts that have not confirmed them."""
         return await self._cluster.holds.settled(self._cluster, grants)
 
     async def held_by(self, asked: Mapping[HostId, Sequence[Item]], within_s: float) -> list[HostId]:
-        """Ask hosts until each has these grants on disk; return those that have not said so in time."""
+        """Send grants to hosts until each has them on disk. Return the hosts that did not confirm in time."""
         awaited = {host: {item.id: item for item in items} for host, items in asked.items()}
         self._awaited.append(awaited)
         try:
@@ -125,8 +129,10 @@ class Asks:
         refused: Callable[[str], MeshdError],
         along: Sequence[Message] = (),
     ) -> list[Item]:
-        """Send ``along``, then a request with a fresh number; return the grants of the answer once they are on disk and in
-        the store. Raises ``silent`` without an answer in time, and what ``refused`` makes of a refusal."""
+        """Send the messages ``along`` and a request with a fresh id, then commit and return the grants.
+
+        Raises ``silent`` on a timeout, and ``refused(reason)`` if the host refuses.
+        """
         request = int.from_bytes(self._cluster.entropy(7), "big")
         send, receive = trio.open_memory_channel[BlockAnswer](1)
         self._open[request] = host, send
@@ -144,16 +150,16 @@ class Asks:
         await self._cluster.commit(grants)
         return grants
 
-    # --- what comes from other hosts ------------------------------------------------------------------------
+    # --- incoming messages ----------------------------------------------------------------------------------
     def answered(self, peer: HostId, answer: BlockAnswer) -> None:
-        """Take an answer, which counts if it comes from the host that was asked."""
+        """Deliver an answer to the waiting request, if it comes from the host that was asked."""
         asked = self._open.get(answer.request)
         if asked is not None and asked[0] == peer:
-            with contextlib.suppress(trio.WouldBlock):  # answered twice: the first counts
+            with contextlib.suppress(trio.WouldBlock):  # a duplicate answer is ignored
                 asked[1].send_nowait(answer)
 
     def held(self, peer: HostId, held: Held) -> None:
-        """Note which grants a host has on disk."""
+        """Record which grants a peer has on disk."""
         self._cluster.holds.heard(peer, held)
         said = {*held.grants}
         for waited in [awaited.get(peer, {}) for awaited in self._awaited]:
@@ -164,14 +170,17 @@ class Asks:
                 self._more_held = trio.Event()
 
     async def answer(self, peer: HostId, ask: Ask) -> None:
-        """Answer a host that asks for what this one owns."""
+        """Answer a peer's request for a block or subnet."""
         answer = await answer_for(self._cluster, peer, ask)
         namings = self._namings(item.id for item in answer.grants)
         self._cluster.send(peer, [*map(_news, self._last_at(answer.grants)), *namings, answer])
 
     def _last_at(self, grants: Sequence[Item]) -> Iterator[Item]:
-        """Yield the tombstone of the endpoint that last had each address that goes alone. The next endpoint with that address
-        gets its id and must be newer, and the asking host may not have heard of the tombstone yet."""
+        """Yield the tombstone of the last endpoint that used each individually granted address.
+
+        The next endpoint with that address reuses its id and needs a higher version, but the requesting host
+        may not have received the tombstone yet.
+        """
         for grant in (item.body for item in grants):
             if isinstance(grant, Grant) and grant.size == 1:
                 former = self._cluster.usage.of(grant.network).former.get(grant.start, ())
@@ -179,8 +188,10 @@ class Asks:
                 yield from sorted(filter(None, found), key=lambda item: item.version)[-1:]
 
     def _namings(self, grants: Iterable[bytes]) -> Iterator[News]:
-        """Yield the grants that last named successors in these grants' networks. Whoever is given space must ask these hosts
-        to confirm it, and may not have heard of them yet."""
+        """Yield the latest grants that appoint successors in the networks of ``grants``.
+
+        The recipient of a block must have it confirmed by the successors, and may not know them yet.
+        """
         book = self._cluster.grants
         for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:
             for grant in map(book.grant, book.namings(network)[-NAMINGS_ALONG:]):
@@ -188,16 +199,18 @@ class Asks:
                     yield _news(grant_item(grant))
 
     async def vouch(self, peer: HostId, hold: Hold) -> None:
-        """Confirm the grants that are on this host's disk, unless this host doubts its own state. A disk that refuses is not
-        logged here: it is an alarm already, and this is asked twice a second."""
+        """Confirm the requested grants that are on this host's disk, unless this host doubts its own state.
+
+        A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
+        """
         if self._cluster.doubtful:
             return
         sound = self._cluster.grants.sound
-        here = [key for key in hold.grants if sound(key)]  # what comes from here on may not be on disk yet
+        here = [key for key in hold.grants if sound(key)]  # grants that arrive later may not be on disk yet
         try:
             await self._cluster.on_disk()
         except Unavailable:
             return
-        known = tuple(key for key in here if sound(key))  # another for its space may have come
+        known = tuple(key for key in here if sound(key))  # a conflicting grant may have arrived
         if known and not self._cluster.doubtful:
             self._cluster.send(peer, [*self._namings(known), Held(known)])

@@ -1,5 +1,6 @@
-"""Has this host's grants confirmed, so that they may be used: asks the confirmers, waits, and writes down what is confirmed.
-state/addresses/confirm.py decides whose word is needed.
+"""Gets this host's grants confirmed, so that it may use them, and records the confirmations.
+
+state/addresses/confirm.py decides which hosts must confirm a grant.
 """
 
 from collections.abc import Collection
@@ -17,11 +18,11 @@ from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
 log = structlog.get_logger("meshd.holds")
 
-GATHER_S = 0.1  # nobody waits for a new grant yet: the confirmers hear of it from others first
+GATHER_S = 0.1  # delay while no attach is waiting, so that gossip can deliver the grant to its confirmers
 
 
 class Holds:
-    """One of these per daemon."""
+    """Collects confirmations of this host's grants. There is one per daemon."""
 
     def __init__(self, me: HostId, book: GrantBook) -> None:
         self._me = me
@@ -32,18 +33,18 @@ class Holds:
         self._changed = trio.Event()
 
     def watch(self, key: GrantId) -> None:
-        """Have the confirmers of a new grant asked, if it is this host's."""
+        """Start asking for confirmations of a new grant, if it is this host's."""
         self._waiting.watch(key)
         self._wake.set()
 
     def heard(self, confirmer: HostId, held: Held) -> None:
-        """Note what a host confirms."""
+        """Record the grants that a host has confirmed."""
         self._waiting.heard(confirmer, held.grants)
         self._wake.set()
         self._awaited.set()
 
     async def run(self, cluster: Cluster) -> None:
-        """Ask until all is confirmed, for ever. What is confirmed is written down, so that a restart need not ask."""
+        """Ask for missing confirmations until cancelled. Results are persisted to survive a restart."""
         while True:
             self._wake, self._awaited = trio.Event(), trio.Event()
             gone = cluster.gone()
@@ -58,7 +59,7 @@ class Holds:
                 self._changed = trio.Event()
                 try:
                     await cluster.commit([self._record(key) for key in done])
-                except MeshdError as error:  # the grants are valid, and asked about again after a restart
+                except MeshdError as error:  # the grants stay valid; a restart asks again
                     log.warning("confirmed grants not written down", error=error.what, seldom=True)
             with trio.move_on_after(HOLD_RETRY_S if self._waiting else float("inf")):
                 await self._wake.wait()
@@ -72,8 +73,10 @@ class Holds:
         return Item(Kind.CONFIRMED, key, Version(0, 0, self._me), Confirmed(grant.network))
 
     async def settled(self, cluster: Cluster, keys: Collection[GrantId]) -> set[HostId]:
-        """Wait until grants are confirmed, BLOCK_ASK_TIMEOUT_S at most and only for confirmers that are alive. Returns the
-        hosts that have not confirmed them."""
+        """Wait for grants to be confirmed, and return the hosts that have not confirmed them.
+
+        Waits at most BLOCK_ASK_TIMEOUT_S, and only while one of the missing confirmers is alive.
+        """
         missing: set[HostId] = set()
         for key in keys:
             self._waiting.follow(key)

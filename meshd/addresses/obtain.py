@@ -1,6 +1,7 @@
-"""How this host gets an address for an endpoint: from the space that it owns, else from an owner that it asks.
+"""Reserves an index for an endpoint, from this host's blocks or by requesting a block from its owner.
 
-state/addresses/allocation.py decides which address is chosen and whom to ask. This file does the waiting.
+state/addresses/allocation.py chooses the address and the host to ask. This module sends the requests and
+waits.
 """
 
 from collections.abc import Set
@@ -18,26 +19,27 @@ from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.layout import IndexSpace, Layout, Prefix
 
 BLOCK_ASKS_MAX = 4
-"""Blocks that one attach is given and loses to others before it passes over their owner."""
+"""How many blocks one attach may receive and lose to concurrent attaches before it skips their owner."""
 RANGE_TRIES = 16
-"""Random addresses of a range that are asked for one by one where this host owns none of it."""
-HOSTS_NAMED = 3  # in one line of an error
+"""How many random addresses of a range are requested, one at a time, if this host owns none of the range."""
+HOSTS_NAMED = 3  # hosts listed in one error message
 
 
 class Recipient(NamedTuple):
-    """An endpoint that addresses of a network are reserved for. ``mine``: endpoints whose addresses it may have as well."""
+    """The endpoint for which addresses are being reserved."""
 
     cluster: Cluster
     network: Item
     layout: Layout
     endpoint: EndpointId = b""
-    mine: Set[EndpointId] = frozenset()
+    mine: Set[EndpointId] = frozenset()  # endpoints whose addresses it may share
 
 
 async def reserve(to: Recipient, want: int | None = None) -> int:
-    """Reserve the index ``want``, else any of the first subnet that has a free one. Undo with ``Usage.unreserve``.
+    """Reserve the index ``want``, or else any index in the first subnet that has a free one.
 
-    Raises Unavailable naming who holds free addresses, Conflict or BadRequest.
+    Undo with ``Usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
+    addresses.
     """
     if want is not None:
         space = to.layout.space_at(want)
@@ -57,7 +59,7 @@ async def reserve(to: Recipient, want: int | None = None) -> int:
 
 
 async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
-    """Reserve one index. Its owner is asked for it, then the host that this owner gives it back to, and so on."""
+    """Reserve the index ``want``, asking its owner and then each earlier owner that it is returned to."""
     tried: set[HostId] = set()
     given: list[Item] = []
     for number in range(GRANT_DEPTH_MAX_ONE):
@@ -66,29 +68,30 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
             return found
         if isinstance(found, Unconfirmed):
             await wait(to.cluster, found)
-        elif not number:  # an owner that cannot be asked matters only while nobody has given the index
+        elif not number:  # skip unreachable owners only until a host has granted the index
             tried |= unreachable(to.cluster, space.network)
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
-            # There is one owner to ask, and its own words say best why it refuses.
+            # Only one host can grant the index, so its refusal is passed on as the error.
             tried.add(found.owners[0])
             given = await to.cluster.asks.block(found.owners[0], space.network, found.size, want, proof=given)
     return _index(_take(to, space, tried, want))
 
 
 async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
-    """Wait until own space may be used. Raises Unavailable naming the hosts that have not confirmed it."""
+    """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
     missing = sorted(map(cluster.host_name, await cluster.asks.confirmed(unconfirmed.grants)))
     if missing:
         named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
         raise Unavailable(
             f"{unconfirmed.what}: {named}, to whom it may come back, must have that on disk first",
-            f"bring {named} back, or attach on a host that has addresses already; if {missing[0]} is off for good: "
+            f"bring {named} back, or attach on a host that has addresses already; "
+            f"if {missing[0]} is off for good: "
             f"meshctl forget {missing[0]} --fenced",
         )
 
 
 async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
-    """Reserve any index of one space. Owners are asked in turn, by one attach at a time."""
+    """Reserve any index in one space. Owners are asked in turn, by one attach at a time."""
     found = _take(to, space, set())
     if isinstance(found, int):
         return found
@@ -115,17 +118,17 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                 except Unavailable:
                     given = []
                 if given and cluster.me in tried:
-                    tried.discard(cluster.me)  # the new block may be confirmed where the old ones are not
+                    tried.discard(cluster.me)  # the new block may be confirmed even if the old ones are not
                     tried.add(owner)
                 elif not given or number >= BLOCK_ASKS_MAX:
-                    tried.add(owner)  # else it is asked again, should other attaches use up the block
+                    tried.add(owner)  # otherwise ask it again if other attaches use up the block
             return _index(_take(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
             raise unconfirmed or error from None
 
 
 async def reserve_within(to: Recipient, within: Prefix) -> int:
-    """Reserve an index whose address is in ``within``, a part of a subnet. Raises BadRequest, Unavailable."""
+    """Reserve an index whose address is in the range ``within``. Raises BadRequest, Unavailable."""
     cluster = to.cluster
     first = to.layout.index_of(within.network_address.packed)
     space = None if first is None else to.layout.space_at(first)
@@ -151,8 +154,11 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
 def _take(
     to: Recipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
 ) -> int | NeedBlock | Unconfirmed:
-    """Choose an index and reserve it. Nothing is awaited in between: two attaches never get one index, and a host that
-    came to doubt its own state while it waited gives none."""
+    """Choose an index and reserve it, or return the block or confirmations that are needed first.
+
+    This is synchronous, so two attaches never get the same index, and a host that began to doubt its state
+    during an earlier wait allocates nothing.
+    """
     cluster = to.cluster
     check_gives_addresses(cluster)
     book = book_for(cluster, to.network, to.layout)
@@ -168,13 +174,13 @@ def _take(
 
 
 def _index(found: int | NeedBlock | Unconfirmed) -> int:
-    """Return the index, or give up with what is missing."""
+    """Return the index, or raise Unavailable explaining why there is none."""
     if not isinstance(found, int):
         raise Unavailable(found.what, found.hint)
     return found
 
 
 def unreachable(cluster: Cluster, network: NetworkId) -> set[HostId]:
-    """Return the owners of a network's space that are not alive, as far as is known."""
+    """Return the owners of a network's blocks that this host does not consider alive."""
     owners = {owner for owner, _ in cluster.grants.blocks(network) if owner is not None}
     return owners - set(cluster.alive())

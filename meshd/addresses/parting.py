@@ -1,7 +1,7 @@
-"""Reserves one address by itself, without the address of the other family that shares its index.
+"""Reserves a single address, without the address of the other family that shares its index.
 
-For that the index is split first: from then on its addresses are only given out one by one. This host splits it, or asks the
-host that owns it. state/addresses/singles.py has the rule; this file does the asking and waiting.
+The index must first be split, after which its addresses are only allocated individually. This host splits it,
+or asks its owner to. state/addresses/singles.py has the rules; this module sends the requests and waits.
 """
 
 from meshd.addresses import obtain
@@ -17,7 +17,7 @@ from meshd.state.addresses.singles import number, place_of, root, singles_of, sp
 
 
 async def take(to: Recipient, ip: bytes) -> None:
-    """Reserve one address by itself. Raises Conflict, Unavailable."""
+    """Reserve a single address. Raises Conflict, Unavailable."""
     cluster, network, layout = to.cluster, to.network.id, to.layout
     singles, index = singles_of(network), layout.index_of(ip)
     if is_local(to.network):
@@ -36,7 +36,7 @@ async def take(to: Recipient, ip: bytes) -> None:
 
 
 async def _own(to: Recipient, ip: bytes) -> None:
-    """Reserve an address in the space of single ones. Where it is another host's, that one is asked for it."""
+    """Reserve an address in the space of single addresses, requesting it from its owner if necessary."""
     cluster, place = to.cluster, place_of(ip)
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
@@ -55,10 +55,10 @@ async def _own(to: Recipient, ip: bytes) -> None:
 
 
 async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
-    """Have the network's creator hand on the first single address, and with it the grant that all of them follow from.
+    """Get the first single address from the network's creator, with the root grant of all single addresses.
 
-    Only the creator writes that grant: a host that hears of a grant in its name which it did not write takes its own state
-    for lost. Raises Unavailable.
+    Only the creator writes that grant, because a host that receives a grant in its name that it did not write
+    concludes that it has lost state. Raises Unavailable.
     """
     host = creator(cluster, network)
     if host is None:
@@ -72,16 +72,20 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
         name = cluster.host_name(host)
         raise Unavailable(
             f"host {name}, which made the network and hands on addresses by themselves, is not alive",
-            f"bring {name} back, or leave --ip out for one family; if it is off for good: meshctl forget {name} --fenced",
+            f"bring {name} back, or leave --ip out for one family; "
+            f"if it is off for good: meshctl forget {name} --fenced",
         )
 
 
 async def _split(to: Recipient, index: int) -> None:
-    """Have an index split, and wait until every host that may own it one day knows. An endpoint that has the whole index
-    and uses one of its addresses keeps that one.
+    """Get an index split, and wait until every host that could inherit it has stored the split.
 
-    The host that split an index may use it at once: the index goes to another host only when this one is gone for good.
-    Raises Conflict where an endpoint uses both addresses, Unavailable naming who does not answer.
+    An endpoint that holds the whole index but uses only one of its addresses keeps that address.
+
+    The host that split the index need not wait, because the index passes to another host only after this one
+    is permanently gone.
+
+    Raises Conflict if an endpoint uses both addresses, and Unavailable naming a host that does not answer.
     """
     cluster, network = to.cluster, to.network.id
     told = f"{' and '.join(map(text_ip, to.layout.ips(index)))} of network {to.layout.name}"
@@ -106,7 +110,10 @@ async def _split(to: Recipient, index: int) -> None:
 
 
 async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes]) -> None:
-    """Split an index that this host owns, or gets now. ``using``: endpoints that use one of its addresses, and which."""
+    """Split an index on this host, first obtaining it if necessary.
+
+    ``using`` maps each endpoint that uses one of the index's addresses to that address.
+    """
     cluster, network = to.cluster, to.network.id
     keeper = to._replace(endpoint=cluster.entropy(ID_BYTES))
     try:
@@ -114,17 +121,17 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
             await _own(keeper._replace(mine={id_}), ip)
         await obtain.reserve(keeper._replace(mine=to.mine | using.keys()), index)
         item = split(cluster.grants, network, index, cluster.me)
-        cluster.grants.add(item)  # before anything is awaited: nobody is given the index from now on
+        cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
         await cluster.commit([item])
     except Unavailable:
-        if split_grant(cluster.grants, network, index) is None:  # else its owner has split it
+        if split_grant(cluster.grants, network, index) is None:  # otherwise its owner has split it
             raise
     finally:
         cluster.usage.unreserve(keeper.endpoint)
 
 
 def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
-    """Return the one address of an index that an endpoint uses. Raises Conflict where it uses all."""
+    """Return the one address of an index that an endpoint uses. Raises Conflict if it uses both."""
     uses, singles = to.cluster.usage.places(id_), singles_of(to.network.id)
     ips = to.layout.ips(index)
     found = [ip for ip in ips if (singles, place_of(ip)) in uses]
@@ -135,15 +142,18 @@ def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
 
 
 async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | None:
-    """Answer a host that asks for an index of which an endpoint here uses one address: split it, and return the grant that
-    says so. None where there is no such endpoint and the index is whole. Raises Conflict, Unavailable."""
+    """Answer a request for an index of which a local endpoint uses one address, by splitting the index.
+
+    Returns the grant that records the split, or None if there is no such endpoint and the index is not split.
+    Raises Conflict, Unavailable.
+    """
     if network not in cluster.networks:
         return None
     holders, singles = cluster.usage.of(network).holders.get(index, ()), singles_of(network)
     uses_one = any(cluster.usage.uses(id_, singles) for id_ in holders)
     if not uses_one and split_grant(cluster.grants, network, index) is None:
         return None
-    async with cluster.locks.splitting(network, index):  # whoever held it has the grant on disk by now
+    async with cluster.locks.splitting(network, index):  # waits until a concurrent split is on disk
         if split_grant(cluster.grants, network, index) is None:
             item = by_id(cluster, network)
             await _split(Recipient(cluster, item, Layout.of(item)), index)
@@ -153,14 +163,16 @@ async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | 
 
 
 def creator(cluster: Cluster, network: NetworkId) -> HostId | None:
-    """Return the host that made a network; None where that is not known yet."""
+    """Return the host that created a network, or None if that is not known yet."""
     first = cluster.grants.genesis(network)
     return None if first is None else first.owner
 
 
 async def write_root(cluster: Cluster, network: NetworkId) -> Item:
-    """Write the grant that a network's single addresses follow from. For the creator, or whoever acts for it once it is
-    forgotten. Raises Unavailable."""
+    """Write the root grant of a network's single addresses.
+
+    Only the creator may call this, or its successor if the creator was forgotten. Raises Unavailable.
+    """
     item = root(cluster.grants, network)
     if item is None:
         raise Unavailable("who made the network is not known here yet")

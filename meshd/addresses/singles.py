@@ -1,8 +1,8 @@
-"""Gives an endpoint its addresses: any free ones, or those asked for.
+"""Allocates an endpoint's addresses: the requested ones, or any that are free.
 
-An index stands for one address of each family, and an endpoint holds a whole index where it can: that needs no other
-host's word, and earlier versions know by it what is in use. Addresses of different indices are had one by one
-(addresses/parting.py).
+An index stands for one address of each family. An endpoint holds a whole index where possible, because that
+needs no confirmation from other hosts, and earlier versions recognise used addresses only by their index.
+Addresses with different indices are reserved individually (addresses/parting.py).
 """
 
 import itertools
@@ -19,18 +19,19 @@ from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.singles import Allotted, number, place_of, singles_of, split_grant
 
 WITHIN_TRIES = 16
-"""Free addresses of a range that are asked for one by one, the lowest first."""
+"""How many free addresses of a range are requested one at a time, lowest first."""
 WITHIN_MAX = 1 << 16
-"""Addresses of a range that are looked at."""
+"""How many addresses of a range are examined."""
 LEFT_OVER_TRIES = 8
-"""Split indices that are tried where no whole one is left."""
+"""How many split indices are tried when no whole index is free."""
 
 
 async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False) -> Allotted:
-    """Reserve the addresses ``wanted`` (Layout.wanted) and, unless they are wanted ``alone``, one of each other family that
-    the network has. Undo with ``Usage.unreserve``.
+    """Reserve the addresses ``wanted`` (Layout.wanted), plus one of each of the network's other families.
 
-    Raises BadRequest, Conflict or Unavailable, with nothing reserved but what was before.
+    With ``alone``, no addresses are added to those wanted. Undo with ``Usage.unreserve``.
+
+    Raises BadRequest, Conflict or Unavailable, leaving the endpoint's reservations as they were.
     """
     cluster, layout, had = to.cluster, to.layout, to.cluster.usage.places(to.endpoint)
     to = to._replace(mine=to.mine | {to.endpoint})
@@ -66,14 +67,17 @@ async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = 
 
 
 def _note(to: Recipient, ip: bytes) -> None:
-    """Count an address as used by itself, as state/addresses/singles.py does for the endpoint's record."""
+    """Mark a single address as used, as state/addresses/singles.py does for an endpoint's record."""
     to.cluster.usage.reserve(singles_of(to.network.id), place_of(ip), to.endpoint)
     to.cluster.usage.reserve(to.network.id, number(to.layout, ip), to.endpoint)
 
 
 async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[bytes, ...]]:
-    """Reserve one free address of each family, given by the addresses' length: of a whole index, which is returned too, else
-    of a split one."""
+    """Reserve one free address of each family in ``lengths`` (address lengths in bytes).
+
+    Returns the index and the addresses. If no whole index is free, the addresses come from a split one, and
+    the returned index is None.
+    """
     try:
         index = await obtain.reserve(to)
         return index, tuple(ip for ip in to.layout.ips(index) if len(ip) in lengths)
@@ -90,7 +94,7 @@ async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[byte
 
 
 def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
-    """Yield free addresses of these families from split indices that may be chosen automatically."""
+    """Yield free addresses of these families from split indices in the automatic range."""
     cluster, singles = to.cluster, singles_of(to.network.id)
     use = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(to.network.id)):
@@ -103,7 +107,7 @@ def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
 
 
 async def allot_within(to: Recipient, within: Prefix) -> Allotted:
-    """Reserve an address in ``within``, a part of a subnet, and what shares its index. Raises as ``allot``."""
+    """Reserve an address in the range ``within``, and any that shares its index. Raises as ``allot``."""
     first = within.network_address
     if to.layout.index_of(first.packed) is not None:
         index = await obtain.reserve_within(to, within)
@@ -125,13 +129,13 @@ async def allot_within(to: Recipient, within: Prefix) -> Allotted:
 
 
 def who_has(cluster: Cluster, network: Item, ip: bytes) -> list[EndpointId]:
-    """Return the endpoints that have an address."""
+    """Return the endpoints that have the address ``ip``."""
     holders = cluster.usage.of(network.id).holders.get(number(Layout.of(network), ip), ())
     return [id_ for id_ in holders if (found := cluster.endpoints.get(id_)) is not None and ip in found.ips]
 
 
 def _check(to: Recipient, ip: bytes) -> None:
-    """Raise BadRequest for an address that no endpoint gets, Conflict for one that another has."""
+    """Raise BadRequest if the address is reserved, or Conflict if another endpoint has it."""
     told = f"{text_ip(ip)} of network {to.layout.name}"
     reason = to.layout.why_reserved(ip)
     if reason is not None:
@@ -142,8 +146,10 @@ def _check(to: Recipient, ip: bytes) -> None:
 
 
 async def _hold(to: Recipient, index: int) -> bool:
-    """Reserve a whole index. False where its addresses are only given one by one: the index is split, or another endpoint or
-    nobody may have one of them."""
+    """Reserve a whole index, or return False if its addresses are only available individually.
+
+    That is the case if the index is split, or if one of its addresses is reserved or in use.
+    """
     grants, network = to.cluster.grants, to.network
 
     def is_split() -> bool:
@@ -157,7 +163,7 @@ async def _hold(to: Recipient, index: int) -> bool:
     try:
         await obtain.reserve(to, index)
     except Unavailable:
-        if is_split():  # which was not known here before
+        if is_split():  # this host has just learnt of the split
             return False
         raise
     return True

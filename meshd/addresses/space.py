@@ -1,6 +1,6 @@
-"""Fetches address space before this host needs it, and hands some of its own on to hosts that ask.
+"""Prefetches address blocks for this host, and grants parts of its own blocks to hosts that ask.
 
-state/addresses/blocks.py decides what is handed on; addresses/obtain.py reserves addresses in the space.
+state/addresses/blocks.py decides which blocks are granted. addresses/obtain.py reserves addresses in them.
 """
 
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from meshd.state.addresses.singles import SingleSpace, singles_of, space_of
 
 
 def fetch_ahead(cluster: Cluster, network: Item) -> None:
-    """Fetch more space in the background where little is left, so that an attach rarely waits."""
+    """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
     if is_local(network):
         return
     if any(map(_low(cluster), Layout.of(network).spaces)):
@@ -30,9 +30,11 @@ def fetch_ahead(cluster: Cluster, network: Item) -> None:
 
 
 def fetch_first(cluster: Cluster) -> None:
-    """Fetch space in the background of each network where this host owns none, so that its first attach does not depend on
-    another host being up. Call now and then. Where an equal share for all hosts is less than an address, space goes only to
-    hosts that need it."""
+    """Fetch a block, in the background, for each network in which this host owns none. Call periodically.
+
+    The host's first attach then does not depend on another host being up. Networks too small to give every
+    host a share are skipped: their addresses go only to hosts that need them.
+    """
     hosts = len(cluster.alive())
     if hosts < 2 or cluster.draining or cluster.allocation_stopped:
         return
@@ -48,8 +50,10 @@ def _low(cluster: Cluster) -> Callable[[IndexSpace], bool]:
 
 
 async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
-    """Ask the owners that are alive, most free first, until one gives a block. Raises nothing: the attach that needs space
-    asks again, and says why there is none."""
+    """Ask the live owners, most free addresses first, until one grants a block.
+
+    Failures are ignored: an attach that needs an address asks again and reports the error.
+    """
     item = cluster.store.get(Kind.NETWORK, network_id)
     if item is None or item.dead:
         return
@@ -70,10 +74,10 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
 
 
 async def hand_on(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
-    """Hand part of this host's space on; return the grants that say so. Raises Unavailable, Conflict.
+    """Grant part of this host's space to ``asker``, and return the grants. Raises Unavailable, Conflict.
 
-    This host stops using the space before anything is awaited, and has that on disk before it answers: if the answer is
-    lost, the space is given later, but never twice.
+    This host stops using the space as soon as it is chosen, and writes the grants to disk before it answers.
+    If the answer is lost, the space arrives late, but is never granted twice.
     """
     space = await _asked(cluster, ask)
     if ask.exact and ask.size == 1 and (grant := await parting.split_for(cluster, ask.network, ask.start)):
@@ -87,12 +91,12 @@ async def hand_on(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
         cluster.grants.add(grant)
     await cluster.commit(grants)
     if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
-        return [grant_item(first), *grants]  # without the first, a host can make nothing of the others
+        return [grant_item(first), *grants]  # the other grants are useless without the root grant
     return grants
 
 
 async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
-    """Find the space of which a part is asked for. Raises Unavailable."""
+    """Return the index space that a request refers to. Raises Unavailable."""
     item = cluster.store.get(Kind.NETWORK, ask.network)
     if item is None and ask.exact and ask.size == 1:
         item = next((each for each in live(cluster) if singles_of(each.id) == ask.network), None)
@@ -109,14 +113,15 @@ async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
 
 
 def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> list[Item]:
-    if cluster.allocation_stopped:  # perhaps only since this host waited for confirmers
+    if cluster.allocation_stopped:  # it may have stopped while this host waited for confirmers
         raise Unavailable(f"{cluster.host_name(cluster.me)} gives nothing: {cluster.allocation_stopped}")
     use, alive = cluster.usage.of(ask.network), cluster.alive()
-    busy = {*use.used} if ask.exact else use.busy(cluster.now())  # one asked for by name need not rest first
+    # An explicitly requested address skips the reuse delay.
+    busy = {*use.used} if ask.exact else use.busy(cluster.now())
     if isinstance(space, SingleSpace):
         users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
-            busy.discard(ask.start)  # the asking host uses it already
+            busy.discard(ask.start)  # the requesting host already uses it
     return blocks.hand_on(
         cluster.grants, space, cluster.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, busy=busy, live=len(alive), alive=alive,
