@@ -1,1 +1,1 @@
-"""Networks: made, changed and removed."""
+"""Creating, changing and removing networks."""

@@ -1,4 +1,4 @@
-"""Networks that are written down again from the kernel (plan/recovered.py), and how they get their names back."""
+"""Rebuilds lost network records from the kernel's state (plan/recovered.py), and restores their names."""
 
 import ipaddress
 from collections.abc import Mapping
@@ -25,8 +25,11 @@ log = structlog.get_logger()
 async def adopt_networks(
     cluster: Cluster, found: Mapping[NetworkId, Network], *, alone: bool
 ) -> list[NetworkId]:
-    """Write those networks and subnets that have no record; return the networks. An overlay is written only by a host that
-    is ``alone``: with a second first grant, addresses would be given twice. Raises Unavailable (disk)."""
+    """Write records for the networks and subnets in ``found`` that have none. Return the new networks' ids.
+
+    Networks other than bridges are adopted only if this host is ``alone``, because a second root grant would
+    let addresses be assigned twice. Raises Unavailable on a disk error.
+    """
     mine = {id_: network for id_, network in found.items() if alone or network.driver == "bridge"}
     new = {
         id_: network
@@ -45,7 +48,7 @@ async def adopt_networks(
 
 
 def _may_be_default(cluster: Cluster, network: Network) -> bool:
-    """Tell whether a network is just like the bridge that the daemon makes by itself."""
+    """Return whether a network looks like the default bridge that the daemon creates."""
     if network.driver != "bridge" or network.internal or network.options or len(network.subnets) > 1:
         return False
     prefix = ipaddress.ip_network(network.subnets[0].cidr)
@@ -53,7 +56,7 @@ def _may_be_default(cluster: Cluster, network: Network) -> bool:
 
 
 async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
-    """Add the subnets that a network has in the kernel and not in its record. No other host may know the network."""
+    """Add subnets that the kernel has but the record lacks. Only for networks that no other host knows."""
     has = {subnet.cidr for subnet in cluster.networks[id_].subnets}
     lacking = [subnet for subnet in found.subnets if subnet.cidr not in has]
     families = ([subnet for subnet in lacking if (":" in subnet.cidr) == six] for six in (False, True))
@@ -69,8 +72,11 @@ async def _widen(cluster: Cluster, id_: NetworkId, found: Network) -> None:
 
 
 async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
-    """Make a network that lost its name the one that is asked for, if the request names its subnet; else return None.
-    Raises BadRequest, Conflict naming how it differs, Unavailable (disk)."""
+    """Give the requested name to an adopted network that has the requested subnet, and return it.
+
+    Returns None if there is no such network. Raises BadRequest, Conflict listing the differences from the
+    request, or Unavailable on a disk error.
+    """
     async with cluster.locks.planning:
         for id_ in networks.nameless(cluster):
             cidrs = {subnet.cidr for subnet in cluster.networks[id_].subnets}
@@ -82,7 +88,7 @@ async def give_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
 
 
 def _named(cluster: Cluster, item: Item, request: NetworkRequest) -> Item:
-    """Make the next record of an adopted network. What the kernel could not tell is taken from the request."""
+    """Build an adopted network's next record. Fields that the kernel does not store come from the request."""
     there, others = (
         networks.facts(item),
         Claims(each for each in cluster.claims.items() if each[0] != item.id),

@@ -1,4 +1,4 @@
-"""Whether this host can be on encrypted networks, and what keeps them from working."""
+"""Checks that this host supports encrypted networks, and reports problems with them."""
 
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import KernelError, Unavailable
@@ -8,7 +8,10 @@ from meshd.plan.changes.ops import SetFirewall
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.encrypted import is_encrypted
 
-REMEDY = "use a kernel that has WireGuard (modprobe wireguard), or start wireguard-go: see Encryption in docs/networks.md"
+REMEDY = (
+    "use a kernel that has WireGuard (modprobe wireguard), or start wireguard-go: "
+    "see Encryption in docs/networks.md"
+)
 
 
 async def check(cluster: Cluster, network: Network) -> None:
@@ -17,17 +20,20 @@ async def check(cluster: Cluster, network: Network) -> None:
         cluster.wireguard.kind, names.tunnel(cluster.me)
     ):
         host = cluster.host_name(cluster.me)
-        what = f"host {host} cannot be on encrypted network {network.name}: it has no WireGuard; nothing was changed"
+        what = (
+            f"host {host} cannot be on encrypted network {network.name}: it has no WireGuard; "
+            "nothing was changed"
+        )
         raise Unavailable(what, REMEDY)
 
 
 def trouble(cluster: Cluster, network: Network) -> KernelError | None:
-    """Return why a network's packets cannot leave this host, if so."""
+    """Return the tunnel error that keeps a network's packets from leaving this host, if any."""
     return cluster.reconciler.tunnel_trouble() if is_encrypted(network) else None
 
 
 def in_use(cluster: Cluster) -> bool:
-    """Tell whether this host has an endpoint on an encrypted network."""
+    """Return whether this host has an endpoint on an encrypted network."""
     here = (cluster.networks.get(id_) for id_ in cluster.endpoints.networks_of(cluster.me))
     return any(network is not None and is_encrypted(network) for network in here)
 
@@ -74,5 +80,8 @@ def _outages(cluster: Cluster) -> list[str]:
     ]
     if not found:
         return []
-    what = f"encrypted networks do not reach {text_first(found, PEERS_NAMED_MAX)}: two hosts behind NAT have no way to each other"
+    what = (
+        f"encrypted networks do not reach {text_first(found, PEERS_NAMED_MAX)}: "
+        "two hosts behind NAT have no way to each other"
+    )
     return [f"{what}; forward UDP {cluster.settings.wireguard.port} to this host"]

@@ -1,7 +1,7 @@
-"""Creates a network unless it is there already.
+"""Creates a network unless it already exists.
 
-A configuration manager asks for it on every host, again and again, and on several at once. state/networks/again.py decides what
-counts as the same network.
+Configuration management tools request the same network repeatedly, and on several hosts at once.
+state/networks/again.py decides whether an existing network matches the request.
 """
 
 import trio
@@ -15,19 +15,22 @@ from meshd.runtime.cluster import Cluster
 from meshd.state.networks.again import differences
 from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
-TWIN_S = 0.1  # a network that another host made at the same moment is known by then: news takes a few ms
-YOUNG_MS = 60_000  # one that is older has no such twin; hosts' clocks may be that far apart
+TWIN_S = 0.1  # wait for a network created concurrently on another host; updates take a few ms
+YOUNG_MS = 60_000  # older networks need no such wait; allows for clock skew between hosts
 
 
 async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Item, bool]:
-    """Return the network that is asked for, and whether it is new. Raises as networks.create_network does, and Conflict naming
-    how a network of that name differs."""
+    """Return the requested network, and whether it was newly created.
+
+    Raises the errors of networks.create_network, or Conflict listing the differences if a different network
+    has that name.
+    """
     there, new = _named(cluster, request.name), False
     if there is None:
         try:
             there, new = await networks.create_network(cluster, request), True
         except Conflict:
-            there = _named(cluster, request.name)  # somebody was faster
+            there = _named(cluster, request.name)  # a concurrent request may have created it
             if there is None:
                 adopted = await give_name(cluster, request)
                 if adopted is None:
@@ -48,13 +51,13 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
 
 
 def _may_have_twins(cluster: Cluster, there: Item) -> bool:
-    """Tell whether another host may have made a network of that name at the same moment."""
+    """Return whether another host may have created a network with the same name at the same time."""
     young = abs(cluster.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
     return young and not networks.is_local(there) and len(cluster.alive()) > 1
 
 
 async def _gave_way(cluster: Cluster, made: Item) -> bool:
-    """Remove a network that was made here, since another keeps the name; False where it has an endpoint by now."""
+    """Remove a network created here that lost its name to another. Return False if it is already in use."""
     try:
         await remove_network(cluster, made.id.hex())
     except Conflict:
@@ -63,7 +66,7 @@ async def _gave_way(cluster: Cluster, made: Item) -> bool:
 
 
 def _named(cluster: Cluster, name: str) -> Item | None:
-    """Return the network of that name that endpoints can be on; one that always exists is nobody's to make."""
+    """Return the network with this name, unless it is built in or being removed."""
     id_ = None if name in BUILTIN_NAMES else cluster.networks.named(name)
     item = None if id_ is None else networks.by_id(cluster, id_)
     return None if item is None or networks.facts(item).removing else item

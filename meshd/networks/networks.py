@@ -1,4 +1,4 @@
-"""Finds and creates networks. state/networks/request.py decides what a new one looks like."""
+"""Finds and creates networks. state/networks/request.py builds the record of a new one."""
 
 import functools
 
@@ -42,44 +42,50 @@ DEFAULT_BRIDGE = "bridge"
 UNMANAGED = {
     "none": (
         "network none is a namespace without any network: there is nothing to attach to",
-        "meshctl run none -- COMMAND starts a process so; attach its namespace to another network at any time",
+        "meshctl run none -- COMMAND starts a process so; "
+        "attach its namespace to another network at any time",
     ),
     "host": (
         "network host is this host's own namespace: a process is in it from its start or not at all",
         "meshctl run host -- COMMAND starts a process in it; to attach a namespace, name another network",
     ),
 }
-"""Networks that are only names, and why nothing can be attached to them."""
+"""Networks that exist only as names, with the error and hint for an attempt to attach to them."""
 NO_NETWORK: NetworkId = b""
 LATER = "a later version of meshd may have made it: use a host that runs one"
 NAME_AGAIN = "meshctl network create NAME, as before and with its --subnet, gives a network its name back"
-NAMELESS_MAX = 4  # in one line of an error
+NAMELESS_MAX = 4  # networks listed in one error message
 
 
 def live(cluster: Cluster) -> list[Item]:
-    """Return all live networks, the cluster's and this host's own, with the subnets that were added to them. Those that this
-    version cannot read are left out (state/networks/request.py, unreadable)."""
+    """Return all live networks, cluster-wide and local, including their added subnets.
+
+    Networks that this version cannot read are left out (``unreadable`` in state/networks/request.py).
+    """
     items = (item for kind in KINDS for item in cluster.store.live(kind))
     return [known(cluster, item) for item in items if item.id in cluster.networks]
 
 
 def count(cluster: Cluster) -> int:
-    """Count the networks that people see: the live ones, ``none`` and ``host``."""
+    """Count the networks that users see: the live ones, ``none`` and ``host``."""
     return len(UNMANAGED) + len(cluster.networks)
 
 
 def known(cluster: Cluster, item: Item) -> Item:
-    """Return a live network item with the subnets that were added to it. It is not to be committed."""
+    """Return a live network's item including its added subnets. Do not commit the result."""
     body = cluster.networks.get(item.id)
     return item if body is None or body == item.body else msgspec.structs.replace(item, body=body)
 
 
 def resolve(cluster: Cluster, name_or_id: str) -> Item:
-    """Find a network by shown name or id. Raises NotFound, Conflict, or BadRequest for ``none`` and ``host``."""
+    """Find a network by displayed name or id.
+
+    Raises NotFound, Conflict, or BadRequest for ``none`` and ``host``.
+    """
     if name_or_id in UNMANAGED:
         raise BadRequest(*UNMANAGED[name_or_id])
     named = cluster.networks.named(name_or_id)
-    if named is None and ID.fullmatch(name_or_id):  # which no network is called
+    if named is None and ID.fullmatch(name_or_id):  # no network's name can look like an id
         named = bytes.fromhex(name_or_id)
     if named is not None and named in cluster.networks:
         return by_id(cluster, named)
@@ -97,7 +103,7 @@ def resolve(cluster: Cluster, name_or_id: str) -> Item:
 
 
 def nameless(cluster: Cluster) -> list[NetworkId]:
-    """List the networks that were adopted from the kernel and have not got their names back (adopted.py)."""
+    """List the networks that were adopted from the kernel and still lack their names (adopted.py)."""
     return sorted(id_ for id_, network in cluster.networks.items() if network.name == recovered.name(id_))
 
 
@@ -109,8 +115,11 @@ def _unreadable(cluster: Cluster, name_or_id: str) -> Item | None:
 
 
 def of_endpoints(cluster: Cluster, name_or_id: str) -> NetworkId:
-    """Find the network whose endpoints are meant: NO_NETWORK for ``none`` and ``host``, which have none. One that this version
-    cannot read may have some, since a later version ran here. Raises NotFound, Conflict."""
+    """Return the id by which to select a network's endpoints, or NO_NETWORK for ``none`` and ``host``.
+
+    Networks that this version cannot read are accepted, since a later version may have attached endpoints to
+    them on this host. Raises NotFound, Conflict.
+    """
     if name_or_id in UNMANAGED:
         return NO_NETWORK
     try:
@@ -144,8 +153,10 @@ def mtu(cluster: Cluster, network: Item) -> int:
 
 
 def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
-    """Refuse a new endpoint where the network is going, where this host may give no address, or is draining. Raises
-    Conflict, Unavailable."""
+    """Reject a new endpoint if the network is being removed, allocation is stopped or the host is draining.
+
+    Raises Conflict, Unavailable.
+    """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
     check_gives_addresses(cluster)
@@ -154,7 +165,7 @@ def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
 
 
 def check_gives_addresses(cluster: Cluster) -> None:
-    """Raise Unavailable where this host may give no address."""
+    """Raise Unavailable if this host has stopped allocating addresses."""
     if cluster.allocation_stopped:
         what = f"no address can be given: {cluster.allocation_stopped}"
         raise Unavailable(what, "meshctl status says more")
@@ -166,28 +177,30 @@ def is_local(item: Item) -> bool:
 
 
 def book_for(cluster: Cluster, item: Item, layout: Layout) -> GrantBook:
-    """Return who owns which part of a network's space. A network of this host alone has no grants: all of it is this host's."""
+    """Return the grant book for a network. A local network has no grants: this host owns all of it."""
     return _all_mine(item.id, layout.end, cluster.me) if is_local(item) else cluster.grants
 
 
 @functools.lru_cache(NETWORKS_KEPT)
 def _all_mine(network: NetworkId, end: int, me: HostId) -> GrantBook:
-    """Return a book in which all of a network up to index ``end`` is this host's. It is not to be changed."""
+    """Return a book in which this host owns all indices up to ``end``. It is cached, so do not modify it."""
     book = GrantBook()
     book.add(genesis(network, end, me, ()))
     return book
 
 
 def blocks(cluster: Cluster, item: Item) -> list[BlockView]:
-    """List a network's space with owners and free addresses."""
+    """List a network's address blocks with their owners and free addresses."""
     layout = Layout.of(item)
     book = book_for(cluster, item, layout)
     return [view for space in layout.spaces for view in blocks_view(space, book, cluster.usage)]
 
 
 async def create_network(cluster: Cluster, request: NetworkRequest, *, builtin: bool = False) -> Item:
-    """Create a network, and with it the grants of an overlay's space. Raises BadRequest, Conflict or Unavailable, with nothing
-    changed."""
+    """Create a network and, unless it is local, the grants of its address space.
+
+    Raises BadRequest, Conflict or Unavailable, with nothing changed.
+    """
     async with cluster.locks.planning:
         if cluster.allocation_stopped and not builtin:
             what = f"no network can be made: {cluster.allocation_stopped}"
@@ -210,18 +223,19 @@ async def create_network(cluster: Cluster, request: NetworkRequest, *, builtin: 
                 )
         network = plan_network(
             request, network_id, creator=cluster.me, created_ms=cluster.wall_ms(), networks=cluster.claims,
-            hosts=cluster.hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin, vnis=vnis,
+            hosts=cluster.hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
+            vnis=vnis,
         )  # fmt: skip
         await encryption.check(cluster, network)
         item, *grants = first_records(cluster, network_id, network)
         await cluster.commit([item, *grants])
-    if is_local(item) and not builtin:  # the daemon makes its own before the reconciler runs
+    if is_local(item) and not builtin:  # built-in networks are created before the reconciler runs
         await cluster.reconciler.settled()
     return item
 
 
 def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> list[Item]:
-    """Make the record of a new network, and after it the grants of its space."""
+    """Return the record of a new network, followed by the initial grants of its address space."""
     item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, cluster.me), network)
     if is_local(item):
         return [item]
@@ -231,16 +245,19 @@ def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> 
 
 
 def relied_on(cluster: Cluster) -> list[HostId]:
-    """Return the hosts that may be given space or named successors: this one, and those alive that are not suspect. A host that
-    has just died is suspect for seconds, and whatever needs its word would wait until it is back. Where all others are suspect
-    this host is more likely cut off: then all of them."""
+    """Return the hosts that may receive blocks or become successors: live hosts that are not suspect.
+
+    A host that has just died is suspect for some seconds, and grants that need its confirmation would be
+    unusable until it returns. If all other hosts are suspect, it is more likely that this host is
+    partitioned, so all are returned.
+    """
     alive = cluster.alive()
     sure = [host for host in alive if host == cluster.me or cluster.members[host].state != State.SUSPECT]
     return sure if len(sure) > 1 else alive
 
 
 def _fresh_id(cluster: Cluster) -> NetworkId:
-    """Draw an id that gives new device names: these have its beginning."""
+    """Generate a network id with an unused prefix, since device names are derived from the prefix."""
     while True:
         network_id = cluster.entropy(ID_BYTES)
         start = network_id[: NAME_HEX // 2]
@@ -249,7 +266,8 @@ def _fresh_id(cluster: Cluster) -> NetworkId:
 
 
 async def ensure_default_bridge(cluster: Cluster) -> Item:
-    """Return this host's ``bridge`` network, made at its first start. Raises Unavailable: no prefix is free."""
+    """Return this host's ``bridge`` network, creating it if needed. Raises Unavailable if no subnet is free.
+    """
     for item in cluster.store.live(Kind.LOCAL_NETWORK):
         if facts(item).name == DEFAULT_BRIDGE:
             return item

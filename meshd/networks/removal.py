@@ -1,11 +1,12 @@
-"""Removes networks, without a coordinator: whoever removes one writes its tombstone.
+"""Removes networks without a coordinator: the host that removes a network writes its tombstone.
 
-A host that has an endpoint on it at that moment writes the network anew above the tombstone, marked ``removing``. It takes no new
-endpoints then, and when its last one is gone, every host that sees this writes the same tombstone. Both records follow from what
-they replace, so hosts that act at once write the same one.
+A host that still has an endpoint on the network rewrites the record with a higher version, marked
+``removing``. The network then accepts no new endpoints, and each host that sees its last endpoint disappear
+writes a new tombstone. Both records are derived from the ones they replace, so hosts that act concurrently
+write identical records.
 
-The hosts' own endpoints on a Kubernetes network do not count as users: each host releases its endpoint when it
-learns of the removal (endpoints/hostaccess.py), so a host that is down does not hold the removal up.
+The hosts' own endpoints on a Kubernetes network do not count as users: each host releases its endpoint when
+it learns of the removal (endpoints/hostaccess.py), so a host that is down does not block the removal.
 """
 
 from collections import Counter
@@ -22,13 +23,16 @@ from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.request import BUILTIN_NAMES
 
 ROUND = 1 << 32
-"""In a network's ``Version.counter`` updates count below this, and removals above it. So a removal wins over every update,
-whether the host that removes knew of it or not."""
-HOSTS_NAMED = 5  # in one line of an error
+"""In a network's ``Version.counter``, the bits below this count updates and those above count removals.
+
+A removal therefore wins over every update, even one that the removing host had not seen.
+"""
+HOSTS_NAMED = 5  # hosts listed in one error message
 
 
 async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
-    """Remove a network without endpoints. Raises Conflict naming who still uses it, NotFound, BadRequest."""
+    """Remove a network without endpoints. Raises NotFound, BadRequest, or Conflict naming hosts that use it.
+    """
     if name_or_id in BUILTIN_NAMES:
         raise BadRequest(f"network {name_or_id} cannot be removed: it always exists")
     async with cluster.locks.planning:
@@ -59,27 +63,29 @@ def _users(cluster: Cluster, network: Item, endpoints: Iterable[EndpointId]) -> 
 
 
 def _told(cluster: Cluster, using: Counter[HostId]) -> list[str]:
-    """Say which hosts use a network, most endpoints first."""
+    """Describe the hosts that use a network, those with the most endpoints first."""
     most = sorted((-count, cluster.host_name(host)) for host, count in using.items())
     told = [f"{name} ({-count})" for count, name in most[:HOSTS_NAMED]]
     return told + ([f"{len(most) - HOSTS_NAMED} more hosts"] if len(most) > HOSTS_NAMED else [])
 
 
 def _tombstone(item: Item) -> Item:
-    """Make the tombstone of a live network. It is the same whoever makes it, and above all updates made meanwhile."""
+    """Build a live network's tombstone, which is the same on every host and outranks concurrent updates."""
     version = Version(0, (item.version.counter // ROUND + 1) * ROUND, item.version.writer)
     return Item(item.kind, item.id, version, Removed(networks.facts(item).name), dead=True)
 
 
 async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
-    """Keep a network as ``removing`` where this host has an endpoint on it; tell whether it has. Call when a tombstone has
-    replaced the live item ``before``."""
+    """Restore a removed network as ``removing`` if this host has an endpoint on it. Return True if it did.
+
+    Call when a tombstone has replaced the live item ``before``.
+    """
     now = cluster.store.get(before.kind, before.id)
     if now is None or not now.dead or not isinstance(before.body, Network):
         return False
     if not _users(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
         return False
-    # Hosts that knew different updates keep different records, of which the newest stands.
+    # Hosts that had seen different updates write different records, and the newest wins.
     updates = before.version.counter % ROUND
     version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
     added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}  # see ``known``
@@ -90,7 +96,7 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
 
 
 async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
-    """Remove a network that is ``removing`` and has no endpoint left. Call when one of its endpoints is gone."""
+    """Remove a ``removing`` network that has no endpoints left. Call when one of its endpoints is deleted."""
     for item in (cluster.store.get(kind, network) for kind in networks.KINDS):
         removing = item is not None and isinstance(item.body, Network) and item.body.removing
         if item is not None and removing and not cluster.endpoints.users(network):
@@ -98,12 +104,15 @@ async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
 
 
 async def _follow_up(cluster: Cluster, item: Item) -> None:
-    """Commit a step of a removal that another host began. It is signed second-hand, so that it is withdrawn
-    with the removal if that host turns out to have been expelled."""
+    """Commit a step of a removal that another host began.
+
+    The record is signed second-hand, so that it is withdrawn together with the removal if that host turns out
+    to have been expelled.
+    """
     await cluster.commit([cluster.node.authority.vouch(item)])
 
 
 async def finish_removals(cluster: Cluster) -> None:
-    """Remove the networks that are ``removing`` and have no endpoint left. Call now and then."""
+    """Remove all ``removing`` networks that have no endpoints left. Call periodically."""
     for id_ in [id_ for id_, network in cluster.networks.items() if network.removing]:
         await on_endpoint_gone(cluster, id_)

@@ -1,8 +1,8 @@
 """Changes a network's labels, and adds subnets to it.
 
-Any host writes labels. Subnets are added by the network's creator, or a successor once the creator was forgotten; other hosts ask
-that one (state/networks/opened.py says why). What is asked for together is done or refused together, but labels may fail after
-the subnets were added (no disk).
+Any host can change labels. Only the network's creator adds subnets, or its successor if the creator was
+forgotten, and other hosts send it a request (state/networks/opened.py explains why). An update is accepted or
+rejected as a whole, except that a disk error can fail the labels after the subnets were added.
 """
 
 import msgspec
@@ -23,7 +23,7 @@ from meshd.state.networks.subnets import choose_gateways, parse_subnets
 
 
 class NetworkUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of PATCH /v1/networks/NAME. ``labels`` are added, or replace those of the same key."""
+    """The body of PATCH /v1/networks/NAME. ``labels`` are added, replacing labels with the same key."""
 
     add_subnets: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
@@ -32,10 +32,10 @@ class NetworkUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdate) -> Item:
-    """Change a network and return it. What it has already is no error.
+    """Update a network and return it. Subnets and labels that it already has are not an error.
 
-    Raises BadRequest, NotFound, Conflict (overlap, being removed, creator and successors forgotten) or Unavailable (creator not
-    reached, disk).
+    Raises BadRequest, NotFound, Conflict (subnets overlap, the network is being removed, or its creator and
+    successors were forgotten) or Unavailable (the creator is unreachable, or a disk error).
     """
     if wanted == NetworkUpdate():
         raise BadRequest("nothing to change", "name a subnet to add, or labels to set or remove")
@@ -64,13 +64,19 @@ async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdat
 
 
 def _has(network: Network, prefixes: list[Prefix], gateways: tuple[str, ...]) -> bool:
-    """Tell whether a network has these subnets already. Raises BadRequest, Conflict where they have other gateways."""
+    """Return whether the network already has these subnets.
+
+    Raises BadRequest for an invalid gateway, and Conflict if the subnets have different gateways.
+    """
     there = {subnet.cidr: subnet.gateway for subnet in network.subnets}
     if not {str(prefix) for prefix in prefixes} <= there.keys():
         return False
     for prefix, gateway in choose_gateways(prefixes, gateways).items() if gateways else ():
         if str(gateway) != there[str(prefix)]:
-            what = f"network {network.name} has subnet {prefix} already; its gateway is {there[str(prefix)]}, not {gateway}"
+            what = (
+                f"network {network.name} has subnet {prefix} already; "
+                f"its gateway is {there[str(prefix)]}, not {gateway}"
+            )
             raise Conflict(what, "a subnet keeps its gateway")
     return True
 
@@ -84,12 +90,15 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
 
 
 UPDATES_TIMED_MAX = ROUND - 2**20
-"""The highest version that the clock can give: there is room for more updates before the versions of removals."""
+"""The highest update count taken from the clock. It leaves room for more updates below ROUND."""
 
 
 def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
-    """Make the network's next record, with other ``fields``. Its version is the wall clock's, so that a host that was restored from an old disk does not
-    give one version to two records: digests would be equal where labels are not."""
+    """Build the network's next record, with ``fields`` replaced.
+
+    The version comes from the wall clock, so that a host restored from an old disk does not use one version
+    for two records. Digests would then match although the labels differ.
+    """
     now = _stored(cluster, item)
     removals, updates = divmod(now.version.counter, ROUND)
     counted = max(updates + 1, min(cluster.wall_ms() // 1000, UPDATES_TIMED_MAX))
@@ -107,8 +116,10 @@ def _stored(cluster: Cluster, item: Item) -> Item:
 async def add(
     cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...], *, alone: bool = False
 ) -> None:
-    """Add subnets, or have the network's creator do so. What this host can tell to be wrong it refuses itself. ``alone``: no
-    other host can know of a subnet, so a lost state is no reason to wait."""
+    """Add subnets, or ask the network's creator to. Requests that are invalid here are rejected locally.
+
+    ``alone`` means that no other host can know of a subnet, so lost state is no reason to wait.
+    """
     if networks.is_local(item):
         async with cluster.locks.planning:
             now = _stored(cluster, item)
@@ -136,14 +147,15 @@ async def add(
         name = cluster.host_name(opener)
         raise Unavailable(
             f"host {name}, which adds subnets to network {network}, is not alive; nothing was changed",
-            f"bring {name} back: only it adds them, so that no address is ever given twice; if it is off for good: "
+            f"bring {name} back: only it adds them, so that no address is ever given twice; "
+            "if it is off for good: "
             f"meshctl forget {name} --fenced",
         )
     await cluster.asks.subnet(opener, item.id, [str(prefix) for prefix in prefixes], gateways)
 
 
 def _opener(cluster: Cluster, last: tuple[GrantId, Grant]) -> HostId | None:
-    """Return the host that adds subnets to a network. ``last``: GrantBook.last_root."""
+    """Return the host that may add subnets to a network. ``last`` comes from GrantBook.last_root."""
     key, grant = last
     if grant.owner not in cluster.forgotten:
         return grant.owner
@@ -167,9 +179,11 @@ async def _open(
     alone: bool = False,
     asked: bool = False,
 ) -> Item:
-    """Add subnets to a network that this host created: a root grant, which is returned, and shares of the
-    space for the live hosts. A successor does so in the creator's name, and takes the space over at once.
-    ``asked``: another host wants it, so the grant is signed second-hand."""
+    """Add subnets as the network's creator, share them among the live hosts, and return their root grant.
+
+    A successor does this in the creator's name, and takes over the space at once. If another host ``asked``
+    for the subnets, the grant is signed second-hand.
+    """
     async with cluster.locks.planning:
         if cluster.allocation_stopped and not alone:
             what = f"no subnet can be added: {cluster.allocation_stopped}"
@@ -196,8 +210,11 @@ async def _open(
 
 
 async def add_for(cluster: Cluster, ask: SubnetAsk) -> Item:
-    """Add the subnets that another host asks for; return the grant that adds them. Where they are there already the first
-    answer was lost, and the same grant is returned. Raises BadRequest, Conflict, Unavailable."""
+    """Add the subnets that another host requests, and return the grant that adds them.
+
+    If they already exist, the first answer was lost, so the same grant is returned. Raises BadRequest,
+    Conflict, Unavailable.
+    """
     item = cluster.store.get(Kind.NETWORK, ask.network)
     if item is None or item.dead:
         raise Unavailable("the network is not known here, or was removed")

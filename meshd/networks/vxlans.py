@@ -1,6 +1,6 @@
-"""VXLAN devices on this host that are not this cluster's.
+"""Finds VXLAN devices on this host that do not belong to this cluster.
 
-A new network gets none of their numbers. One that is in a network's way is named to whoever attaches there.
+New networks avoid their VNIs. If such a device conflicts with a network, the attach error names it.
 """
 
 import errno
@@ -13,8 +13,10 @@ from meshd.state.networks.encrypted import is_encrypted
 
 
 async def taken(cluster: Cluster, *, encrypted: bool) -> dict[int, str]:
-    """Return the numbers of these devices, each with words for the device. ``encrypted``: of those that are in the way of
-    an encrypted network. Raises KernelError."""
+    """Return the VNIs that foreign devices use on our port, each with a description of the device.
+
+    With ``encrypted``, return those that conflict with an encrypted network. Raises KernelError.
+    """
     found = await _at_our_port(cluster, encrypted=encrypted)
     return {one.vni: f"device {one.name} of this host" for one in found}
 
@@ -27,16 +29,18 @@ async def _at_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxla
 
 
 async def explain(cluster: Cluster, network: Network, error: KernelError) -> Conflict | KernelError:
-    """Say why the kernel refused a network's VXLAN device, naming what is in the way; ``error`` if nothing is."""
+    """Return an error that names the conflict behind a rejected VXLAN device, or ``error`` if there is none.
+    """
     port, encrypted = cluster.settings.vxlan.port, is_encrypted(network)
     if error.hint:
-        return error  # it says already what to do: a stranger has the device's name
+        return error  # it already has a remedy: a foreign device has the same name
     if error.errno == errno.EEXIST:
         here = filter(None, map(cluster.networks.get, cluster.endpoints.networks_of(cluster.me)))
         rivals = [one.name for one in here if one.vni == network.vni and one != network]
         if rivals:
             return Conflict(
-                f"vni {network.vni} is network {network.name}'s and network {rivals[0]}'s, which is on this host: they were "
+                f"vni {network.vni} is network {network.name}'s and network {rivals[0]}'s, "
+                "which is on this host: they were "
                 "made where hosts did not hear each other",
                 "remove one of the two, and make it anew without --vni",
             )
