@@ -1,1 +1,1 @@
-"""Endpoints of this host: attached, published, changed and detached."""
+"""Attaching, changing and detaching this host's endpoints, and publishing their ports."""

@@ -1,13 +1,14 @@
-"""Decides when running containers are adopted whose records were lost with this host's state, or are newer than a restored one.
+"""Adopts running containers whose records are missing because this host's state was lost or restored.
 
-The kernel is read once, at the start, before the reconciler changes it (plan/recovered.py). What only this host can know is
-written at once. The rest waits until the host is in sync, since peers may have its record, with the name. Until then nothing
-is deleted and no address is given.
+The kernel is read once at start-up, before the reconciler changes it (plan/recovered.py). Records that no
+other host can have are written at once. The rest wait until this host is in sync, because a peer may have the
+original record, which includes the name. Until then, nothing is deleted and no address is allocated.
 
-A record that contradicts wins: a tombstone, or another endpoint with the address. But a tombstone in what may be a backup does
-not count. A network or subnet that other hosts may know is not written; its devices stay while its containers run.
+A contradicting record wins: a tombstone, or another endpoint with the same address. However, tombstones in a
+state that may be a backup are ignored. A network or subnet that other hosts may know is not rewritten, but
+its devices are kept while its containers run.
 
-takeover.py writes the records of one endpoint, adoptalarms.py tells the operator.
+takeover.py writes each endpoint's records, and adoptalarms.py reports to the operator.
 """
 
 from collections.abc import Iterator, Sequence
@@ -41,49 +42,55 @@ from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger()
 
-ID_START = names.NAME_HEX // 2  # bytes of an id that a device's name has
+ID_START = names.NAME_HEX // 2  # bytes of an id that appear in a device's name
 
 
 class Adoption:
-    """What a start found in the kernel and in the state, and what became of it."""
+    """The objects found in the kernel and in the state at start-up, and the progress of their adoption."""
 
     def __init__(self) -> None:
         self.waiting: dict[str, Running] = {}
-        """Endpoints that are not decided yet, by device."""
+        """Running endpoints that are not yet adopted or rejected, by device name."""
         self.networks: dict[NetworkId, Network] = {}
-        """As the kernel told them."""
+        """Networks as reconstructed from the kernel."""
         self.encrypted: set[NetworkId] = set()
         """Networks with a device in the tunnel."""
         self.knew_others = False
-        """Whether the kernel told of other hosts."""
+        """Whether the kernel's state refers to other hosts."""
         self.written: list[bytes] = []
-        """Ids of what was written without its name."""
+        """Ids of the adopted networks and endpoints, which may lack their original names."""
         self.may_be_old = False
-        """Whether the state had no copy to be compared with."""
+        """Whether the state may be a backup, because there was no boot copy to compare it with."""
         self.outdated: dict[EndpointId, Version] = {}
-        """Such a state's tombstones of what runs: they may be of an earlier container with the same address."""
+        """Versions of such a state's tombstones for running endpoints.
+
+        They are ignored, because they may belong to an earlier container with the same address.
+        """
         self.inherited: dict[EndpointId, Attachment] = {}
-        """The attachments that the state had."""
+        """The attachments that were in the state at start-up."""
 
     def waits_on(self, parent: str) -> bool:
-        """Tell whether a waiting macvlan or ipvlan is on this device."""
+        """Return whether a macvlan or ipvlan that awaits adoption has this parent."""
         return any(each.parent == parent for each in self.waiting.values())
 
 
 def lost(cluster: Cluster) -> list[EndpointId]:
-    """List endpoints that are on this host and have no attachment."""
+    """List this host's endpoints that have a record but no attachment."""
     return [e for e in cluster.endpoints.of(cluster.me) if e not in cluster.attachments]
 
 
 def undecided(cluster: Cluster) -> bool:
-    """Tell whether devices without a record may still get one, so that none may be deleted."""
+    """Return whether devices without a record may still be adopted, in which case none may be deleted."""
     on = (each.network for each in cluster.adoption.waiting.values())
     return any(id_ not in cluster.kept or id_ in cluster.networks for id_ in on) or bool(lost(cluster))
 
 
 async def at_start(cluster: Cluster) -> None:
-    """Read what runs without a record, and write what needs no other host's word. Call before the reconciler starts. Raises
-    KernelError, and Unavailable (disk), which ``adopt`` makes up for."""
+    """Find running containers without a record, and adopt those that need no information from peers.
+
+    Call before the reconciler starts. Raises KernelError, or Unavailable on a disk error, in which case
+    ``adopt`` finishes the work later.
+    """
     cluster.adoption.inherited = dict(cluster.attachments)
     cluster.locks.left.update(id_ for id_, at in cluster.attachments.items() if recovered.is_recovered(at))
     links = await cluster.reconciler.in_kernel_thread(cluster.kernel.own_links, cluster.mark)
@@ -106,7 +113,7 @@ def _is_unknown_bridge(cluster: Cluster, link: Link) -> bool:
 
 
 async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
-    """Note what the kernel tells of networks, and of these endpoints' devices."""
+    """Reconstruct the networks, and the endpoints of the devices ``strange``, from the kernel."""
     ask, kernel, adoption = cluster.reconciler.in_kernel_thread, cluster.kernel, cluster.adoption
     dump = await ask(kernel.dump, cluster.mark)
     ours = dump.ours
@@ -123,8 +130,10 @@ async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
 
 
 async def adopt(cluster: Cluster) -> None:
-    """Decide all that waited, and release endpoints of which nothing is here. Call now and then once in sync with peers.
-    Raises Unavailable (disk), KernelError."""
+    """Finish pending adoptions, and release endpoints that have no device on this host.
+
+    Call periodically once in sync with peers. Raises KernelError, or Unavailable on a disk error.
+    """
     adoption = cluster.adoption
     if adoption.waiting or adoption.networks:
         await _decide(cluster, in_sync=True)
@@ -136,13 +145,13 @@ async def adopt(cluster: Cluster) -> None:
 
 
 def adopt_no_more(cluster: Cluster) -> None:
-    """Adopt and keep nothing any more: this host leaves the cluster."""
+    """Stop adopting endpoints and preserving networks, because this host is leaving the cluster."""
     cluster.adoption.waiting.clear()
     cluster.keep((), encrypted=False)
 
 
 async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
-    """Write what can be written by now, and stop waiting for what has ended or is contradicted."""
+    """Adopt everything that can be adopted now, and drop candidates that have ended or are contradicted."""
     adoption = cluster.adoption
     alone = not adoption.knew_others and cluster.members.keys() - cluster.gone() <= {cluster.me}
     adoption.written += await adopt_networks(cluster, adoption.networks, alone=alone)
@@ -167,8 +176,8 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
 
 
 def _lacks_subnet(network: Network, found: Running) -> bool:
-    """Tell whether an endpoint is in a subnet that was added later than this record of its network."""
-    if found.parent_index or not found.ips:  # on the LAN a container may have given itself any address
+    """Return whether an endpoint is in a subnet that this record of its network does not have yet."""
+    if found.parent_index or not found.ips:  # on a LAN, a container may have given itself any address
         return False
     return not any(
         ip_address(ip) in ip_network(subnet.cidr) for ip in found.ips for subnet in network.subnets
@@ -180,7 +189,10 @@ def _has_ended(item: Item | None) -> bool:
 
 
 async def _drop_ended(cluster: Cluster) -> None:
-    """Stop waiting for containers that have ended. On an unknown network the host's own endpoint goes with the last."""
+    """Stop waiting for containers that have exited.
+
+    On an unknown network, the host's own endpoint is dropped with the last container.
+    """
     ask, waiting = cluster.reconciler.in_kernel_thread, cluster.adoption.waiting
     for each in [*waiting.values()]:
         if not each.own and await ask(cluster.kernel.far_end, each.device) is None:
@@ -192,7 +204,8 @@ async def _drop_ended(cluster: Cluster) -> None:
 
 
 async def _release_ended(cluster: Cluster) -> None:
-    """Release endpoints that have a record and no device any more: their addresses and ports may be others' by now."""
+    """Release endpoints whose device is gone, since other endpoints may now have their addresses and ports.
+    """
     ends = {id_: (names.veth(id_), 0) for id_ in lost(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
@@ -204,12 +217,12 @@ async def _release_ended(cluster: Cluster) -> None:
 
 
 def _starts(cluster: Cluster) -> set[bytes]:
-    """Return how the ids of waiting endpoints begin."""
+    """Return the id prefixes of the endpoints that await adoption."""
     return {each.id[:ID_START] for each in cluster.adoption.waiting.values()}
 
 
 def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
-    """Yield each record, dead or alive, whose id gives the device of a waiting endpoint, with that device."""
+    """Yield (device, record) for each record or tombstone whose id matches a waiting endpoint's device."""
     devices = {(each.network, each.id[:ID_START]): each.device for each in cluster.adoption.waiting.values()}
     for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
         for item in cluster.store.all(kind):
@@ -220,7 +233,7 @@ def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
 
 
 def _records(cluster: Cluster) -> dict[str, Item]:
-    """Return by device the records that count for waiting endpoints. Of two, the live one stands."""
+    """Return the applicable record of each waiting endpoint, by device. A live record beats a tombstone."""
     found: dict[str, Item] = {}
     for device, item in _candidates(cluster):
         if cluster.adoption.outdated.get(item.id) != item.version and (device not in found or not item.dead):
@@ -229,19 +242,19 @@ def _records(cluster: Cluster) -> dict[str, Item]:
 
 
 async def _settle_lost(cluster: Cluster) -> None:
-    """See to endpoints that peers know to be here, and whose devices were not in use at the start."""
+    """Adopt or release endpoints that peers place on this host, but whose devices were unused at start-up."""
     ask = cluster.reconciler.in_kernel_thread
     for id_ in lost(cluster):
         there = await ask(cluster.kernel.links_exist, [names.veth(id_)])
         body = cluster.endpoints.get(id_)
-        if body is None or (body.network in cluster.kept and not there):  # perhaps a macvlan
+        if body is None or (body.network in cluster.kept and not there):  # may be a macvlan
             continue
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
             found = Running(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, found, item_of(cluster, id_))
             continue
-        for twin in twins:  # adopted before the host that knew it was back
+        for twin in twins:  # adopted under a new id before the peer with the record returned
             await amend.rename(cluster, twin, body.name, body.aliases)
         log.info("endpoint released: nothing of it is here", endpoint=text_id(id_))
         await detach(cluster, id_)

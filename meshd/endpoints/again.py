@@ -1,6 +1,6 @@
-"""An endpoint that is attached again is returned as it is, if all that is asked for is true of it.
+"""Handles a repeated attach, which returns the existing endpoint if it matches the request.
 
-Where it has lost its device with the parent, the device is created anew.
+If the endpoint's device was deleted together with its parent interface, it is recreated.
 """
 
 from collections.abc import Iterable
@@ -19,7 +19,7 @@ from meshd.state.addresses.layout import Layout
 
 
 def same(cluster: Cluster, there: EndpointId, network: Item, wanted: Wanted) -> Attached:
-    """Return the endpoint that is there, if all that was asked for is true of it. Raises Conflict."""
+    """Return the existing endpoint ``there`` if it matches the request. Raises Conflict otherwise."""
     endpoint, attachment, request = cluster.endpoints[there], cluster.attachments[there], wanted.request
     here = f"{request.ifname} of this namespace is"
     if wanted.owner and attachment.owner != wanted.owner:
@@ -54,8 +54,10 @@ def _sorted(words: Iterable[str]) -> str:
 
 
 async def renew_device(cluster: Cluster, found: Attached) -> Attached:
-    """Create the device anew of an endpoint that lost it with its parent (plan/host/orphans.py). Its addresses
-    stay. Raises as ``attach`` does, and the endpoint stays as it was then."""
+    """Recreate the device of an endpoint that lost it with its parent interface (plan/host/orphans.py).
+
+    The endpoint keeps its addresses. Raises as ``attach`` does, leaving the endpoint unchanged.
+    """
     id_, network, endpoint = found.id, found.network, found.endpoint
     async with cluster.locks.plugging(id_), lan.place(cluster, network, None) as where:
         attachment = msgspec.structs.replace(

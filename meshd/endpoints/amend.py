@@ -1,4 +1,4 @@
-"""Changes what may change of an endpoint while it lives: its name, its aliases and the ports that it publishes."""
+"""Changes the name, aliases or published ports of an existing endpoint."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -17,12 +17,12 @@ from meshd.runtime.cluster import Cluster
 
 
 async def rename(cluster: Cluster, endpoint_id: EndpointId, name: str, aliases: tuple[str, ...]) -> None:
-    """Give an endpoint of this host another name and other aliases. Raises NotFound, Unavailable (disk)."""
+    """Set a local endpoint's name and aliases. Raises NotFound, or Unavailable on a disk error."""
     await _amend(cluster, endpoint_id, name=name, aliases=aliases)
 
 
 async def place(cluster: Cluster, endpoint_id: EndpointId, netns: str) -> None:
-    """Note which namespace an endpoint of this host went into. Raises Unavailable (disk)."""
+    """Record the namespace into which a local endpoint was moved. Raises Unavailable on a disk error."""
     item = cluster.store.get(Kind.ATTACHMENT, endpoint_id)
     if item is not None and isinstance(item.body, Attachment) and item.body.netns_path != netns:
         await cluster.commit([following(cluster, item, msgspec.structs.replace(item.body, netns_path=netns))])
@@ -31,10 +31,10 @@ async def place(cluster: Cluster, endpoint_id: EndpointId, netns: str) -> None:
 async def publish_ports(
     cluster: Cluster, endpoint_id: EndpointId, published: tuple[Publication, ...]
 ) -> None:
-    """Publish these ports of an endpoint of this host and no others. Returns once the firewall has them.
+    """Replace a local endpoint's published ports, and wait until the firewall is updated.
 
-    Raises NotFound, BadRequest, Conflict naming who has a port, Unavailable (disk) or KernelError. None is published then:
-    neither these nor those that were before.
+    Raises NotFound, BadRequest, Conflict naming the holder of a port, Unavailable on a disk error, or
+    KernelError. In that case the endpoint is left without published ports, old or new.
     """
     texts, endpoint = tuple(map(str, published)), cluster.endpoints.get(endpoint_id)
     if endpoint is not None and endpoint.published == texts:
@@ -77,7 +77,7 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
 
 
 async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
-    """Write the endpoint with other ``fields``, if they differ. Raises NotFound."""
+    """Rewrite the endpoint's record if ``fields`` change it. Raises NotFound."""
     async with cluster.locks.plugging(endpoint_id):
         item = own_item(cluster, endpoint_id)
         if item is None or not isinstance(item.body, Endpoint):

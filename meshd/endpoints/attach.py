@@ -1,9 +1,11 @@
-"""Attaches a namespace to a network, whoever asks: meshctl, a CNI runtime or Docker.
+"""Attaches a namespace to a network, on behalf of meshctl, a CNI runtime or Docker.
 
-One interface name in one namespace is one endpoint: asked for again, it is answered as it is. A new one is reserved in
-memory, then programmed into the kernel, then written to disk, then answered. Where a step fails all of it is undone.
+An endpoint is identified by its namespace and interface name, so a repeated request returns the existing one.
+A new endpoint is reserved in memory, programmed into the kernel, written to disk and then returned. If a step
+fails, all steps are rolled back.
 
-The daemon never enters a container's namespace: the caller moves the device there, or waits there until it is created.
+The daemon never enters a container's namespace. The caller either moves the device there, or waits inside the
+namespace while the device is created in it.
 """
 
 import errno
@@ -51,10 +53,10 @@ OTHER_MAC = "choose another, or leave --mac out"
 
 
 async def attach(cluster: Cluster, wanted: Wanted) -> Attached:
-    """Attach a namespace to a network, or find that it is attached just so.
+    """Attach a namespace to a network, or return the existing endpoint if it matches the request.
 
-    Raises BadRequest, NotFound, Conflict (naming the difference or who has what is asked for), Unavailable (no address, no
-    disk) or KernelError, with nothing left behind.
+    Raises BadRequest, NotFound, Conflict (naming the difference, or the holder of a requested resource),
+    Unavailable (no free address, or a disk error) or KernelError. Nothing is left behind on failure.
     """
     request = wanted.request
     if request.netns.boot_id not in ("", cluster.boot_id):
@@ -84,17 +86,17 @@ async def attach(cluster: Cluster, wanted: Wanted) -> Attached:
 
 
 class _Reserved(NamedTuple):
-    """What was chosen for a new endpoint. ``where``: its parent, if it is on the LAN."""
+    """The resources reserved for a new endpoint."""
 
     id: EndpointId
     allotted: Allotted
     mac: bytes
-    where: lan.Place | None
+    where: lan.Place | None  # the parent interface, on a macvlan or ipvlan network
     warnings: tuple[str, ...]
 
 
 async def _create(cluster: Cluster, network: Item, wanted: Wanted) -> Attached:
-    """Reserve what the endpoint gets, program the kernel and write it down. Undo all of it where a step fails."""
+    """Reserve the endpoint's resources, program the kernel and write the records. Roll back on failure."""
     async with AsyncExitStack() as until_recorded:
         reserved = await _reserve(cluster, network, wanted, until_recorded)
         new, where = _described(cluster, network, wanted, reserved), reserved.where
@@ -102,7 +104,7 @@ async def _create(cluster: Cluster, network: Item, wanted: Wanted) -> Attached:
             await hostaccess.keep(cluster, network)
             async with cluster.locks.plugging(new.id):
                 if item_of(cluster, new.id) is not None:
-                    await delete_link(cluster, new.attachment.host_if)  # perhaps left from its last time here
+                    await delete_link(cluster, new.attachment.host_if)  # may remain from an earlier attach
                 if where is None:
                     await _program(cluster, new, wanted.request.netns.pid)
                 else:
@@ -113,7 +115,7 @@ async def _create(cluster: Cluster, network: Item, wanted: Wanted) -> Attached:
             raise
         kept = await keep_if_in_use(cluster, network)
         on_lan_with_host = where is not None and networks.facts(network).host_access
-        if kept or on_lan_with_host:  # which changes the host's own devices
+        if kept or on_lan_with_host:  # both change the host's own devices
             await _check_programmed(cluster, new)
         if wanted.caller:
             cluster.locks.callers[new.id] = wanted.caller
@@ -124,7 +126,7 @@ async def _create(cluster: Cluster, network: Item, wanted: Wanted) -> Attached:
 async def _reserve(
     cluster: Cluster, network: Item, wanted: Wanted, until_recorded: AsyncExitStack
 ) -> _Reserved:
-    """Choose id, MAC and addresses, and keep them and the published ports from others."""
+    """Choose the id, MAC and addresses, and reserve them and the published ports."""
     facts, layout, earlier = networks.facts(network), Layout.of(network), wanted.reserved
     id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
@@ -154,7 +156,7 @@ async def _reserve(
 
 
 def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
-    """Raise Conflict where somebody on the network has this MAC."""
+    """Raise Conflict if the MAC is already in use on the network."""
     what = f"mac: {text_mac(mac)} is"
     if mac == names.gateway_mac(network.id):
         raise Conflict(f"{what} the gateway's of network {networks.facts(network).name}", OTHER_MAC)
@@ -168,10 +170,10 @@ def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
 
 
 def _former_id(cluster: Cluster, network: Item, allotted: Allotted) -> EndpointId | None:
-    """Return the id of the endpoint that had these addresses last, None where there was none.
+    """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
 
-    An endpoint that is asked for by its address keeps that id, so that it has the same MAC wherever it moves: whoever spoke
-    with it has the MAC in a neighbour table for up to a minute.
+    An endpoint with a fixed address reuses that id, so that it keeps its MAC when it moves. Its peers cache
+    the MAC in their neighbour tables for up to a minute.
     """
     kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
     where, index = filed(network.id, known_by(allotted))
@@ -180,14 +182,14 @@ def _former_id(cluster: Cluster, network: Item, allotted: Allotted) -> EndpointI
     last = max(found, key=lambda item: item.version, default=None)
     if last is None or has_device(cluster, last.id):
         return None
-    adopted = names.mac_in(last.id)  # perhaps one that a container asked for, which has it still
+    adopted = names.mac_in(last.id)  # may be a MAC that a container requested and still uses
     if adopted and any(cluster.endpoints[id_].mac == adopted for id_ in cluster.endpoints.on(network.id)):
         return None
     return last.id
 
 
 def _described(cluster: Cluster, network: Item, wanted: Wanted, reserved: _Reserved) -> Attached:
-    """Describe the new endpoint as its records will."""
+    """Build the new endpoint and its attachment."""
     request, id_, where = wanted.request, reserved.id, reserved.where
     endpoint = Endpoint(
         network=network.id,
@@ -224,8 +226,11 @@ def _described(cluster: Cluster, network: Item, wanted: Wanted, reserved: _Reser
 
 
 async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
-    """Create the veth pair and all else that the endpoint needs in this host's kernel, then write its records. An endpoint
-    that misses some of it would reach nobody, so it is refused. ``pid``: Netns.pid."""
+    """Create the veth pair and the endpoint's other kernel objects, then write its records.
+
+    The attach fails if the kernel rejects any of them, because the endpoint would have no connectivity.
+    ``pid`` is Netns.pid.
+    """
     attachment = new.attachment
     name = attachment.ifname if pid else attachment.peer_if
     peer = PeerSpec(name, new.endpoint.mac, networks.mtu(cluster, new.network), pid)
@@ -246,12 +251,12 @@ async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
 
 
 class _Occupied(Conflict):
-    """The caller's namespace has an interface of the name that is asked for."""
+    """The caller's namespace already has an interface with the requested name."""
 
 
 def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
-    """Say why the pair's other end could not be created in the caller's namespace, where that is the caller's to mend."""
-    # With a hint it is the host's end whose name a stranger has.
+    """Translate a failure to create the veth's container end into an error that the caller can act on."""
+    # If the error has a hint, the name conflict is with a foreign device at the host end.
     if error.errno == errno.EEXIST and not error.hint:
         where = new.attachment.netns_path or "the namespace"
         return _Occupied(f"{where} has an interface {peer.peer} already", "use another ifname")
@@ -262,9 +267,11 @@ def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdErr
 
 
 async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
-    """Delete what is called ``ifname`` in a process's namespace if it was left there by an attach that a daemon's end cut
-    short; tell whether there was any. The reconciler deletes it too, but on a host that is alone only after a minute, and
-    whoever got no answer tries again at once. Raises KernelError."""
+    """Delete ``ifname`` in a process's namespace if it is left from an attach that a daemon exit interrupted.
+
+    Returns whether anything was deleted. The reconciler would delete it too, but on a host without peers only
+    after a minute, and a caller that got no answer retries at once. Raises KernelError.
+    """
     ends = await cluster.reconciler.in_kernel_thread(cluster.kernel.ends_at, pid, ifname, cluster.mark)
     strays = [name for name in ends if not cluster.attachments.has_device(name)]
     for name in strays:
@@ -274,8 +281,10 @@ async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
 
 
 async def _check_programmed(cluster: Cluster, new: Attached) -> None:
-    """Wait for what was changed after the endpoint's records were written. Raises KernelError, with the endpoint gone again,
-    where the kernel refuses any of it."""
+    """Wait for the kernel changes that follow from the endpoint's records.
+
+    If the kernel rejects any of them, removes the endpoint and raises KernelError.
+    """
     await cluster.reconciler.settled()
     for op, error in refusals(cluster, new.network, new.attachment):
         with trio.CancelScope(shield=True):
@@ -285,8 +294,10 @@ async def _check_programmed(cluster: Cluster, new: Attached) -> None:
 
 
 def _records(cluster: Cluster, new: Attached) -> list[Item]:
-    """Make the records of a new endpoint. Raises Conflict where its network was removed or its address was attached on
-    another host meanwhile."""
+    """Build the records of a new endpoint.
+
+    Raises Conflict if its network was removed, or its address was attached on another host, in the meantime.
+    """
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
         raise Conflict(f"network {networks.facts(new.network).name} was removed meanwhile")

@@ -1,7 +1,7 @@
-"""How an endpoint of this host ends: detached, gone with its namespace, or left by an earlier boot.
+"""Removes local endpoints: on detach, when their namespace is gone, or after a reboot.
 
-Its record goes first, then its link. So its address is free, after a rest, whatever the kernel does, and the reconciler deletes
-a link that no record explains.
+The record is deleted before the link. The address is thus freed (after the reuse delay) whatever the kernel
+does, and the reconciler deletes any link that is left without a record.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,7 +25,7 @@ from meshd.state.plugged import place_of
 log = structlog.get_logger("meshd.detach")
 
 DETACHED_TOGETHER = 50
-"""Endpoints that end in one record: 10 ms of the loop."""
+"""How many endpoints are released in one journal entry, which takes 10 ms of the event loop."""
 
 
 async def detach(
@@ -35,10 +35,11 @@ async def detach(
     force: bool = False,
     ended: Callable[[], None] = lambda: None,
 ) -> bool:
-    """Detach an endpoint of this host; False where it is gone already. ``ended`` is called once its end is on disk, before its
-    link goes.
+    """Detach a local endpoint. Return False if it is already gone.
 
-    Raises Conflict for another host's endpoint, and for the host's own one unless ``force``.
+    ``ended`` is called once the tombstone is on disk, before the link is deleted.
+
+    Raises Conflict for another host's endpoint, and for the host's own endpoint unless ``force`` is set.
     """
     endpoint, attachment = cluster.endpoints.get(endpoint_id), cluster.attachments.get(endpoint_id)
     if endpoint is not None and endpoint.host != cluster.me:
@@ -54,19 +55,19 @@ async def detach(
 
 
 async def detach_all(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
-    """Detach endpoints that are attached here, the host's own too, many at a time."""
+    """Detach local endpoints in batches. The host's own endpoints are allowed."""
     for some in _turns(cluster, endpoint_ids):
         await _unplug(cluster, some)
 
 
 async def detach_all_ahead(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
-    """As ``detach_all``, but return once their ends are on disk, as ``detach_ahead`` does."""
+    """Like ``detach_all``, but return as soon as the tombstones are on disk (see ``detach_ahead``)."""
     for some in _turns(cluster, endpoint_ids):
         await _ahead(cluster, partial(_unplug, cluster, some))
 
 
 def _turns(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
-    """Yield DETACHED_TOGETHER attachments at a time, as they are by then."""
+    """Yield attachments in batches of DETACHED_TOGETHER, looking up each batch only when it is needed."""
     ids = list(endpoint_ids)
     for start in range(0, len(ids), DETACHED_TOGETHER):
         some = ids[start : start + DETACHED_TOGETHER]
@@ -76,22 +77,24 @@ def _turns(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> Iterator[dic
 async def _unplug(
     cluster: Cluster, plugged: Mapping[EndpointId, Attachment], ended: Callable[[], None] = lambda: None
 ) -> bool:
-    """End endpoints in one record, then delete their links together. Locks are taken in one order, so that two callers do not
-    wait for each other."""
+    """Release endpoints in one journal entry, then delete their links together.
+
+    Locks are acquired in sorted order to avoid deadlock.
+    """
     async with AsyncExitStack() as locks:
         for place in sorted({place_of(at.netns_cookie, at.ifname, at.owner) for at in plugged.values()}):
             await locks.enter_async_context(cluster.locks.place(place))
         for id_ in sorted(plugged):
             await locks.enter_async_context(cluster.locks.plugging(id_))
-        # While this waited, others may have detached them, and attached the same ids elsewhere.
+        # While we waited for the locks, other tasks may have detached them and reattached the same ids.
         mine = {id_: at for id_, at in plugged.items() if cluster.attachments.get(id_) == at}
         if not mine:
             return False
         gone = await release(cluster, [*mine])
         ended()
-        await cluster.reconciler.settled()  # it deletes the links of all that end at once together
+        await cluster.reconciler.settled()  # it deletes the links in one batch
         for attachment in mine.values():
-            await delete_link(cluster, attachment.host_if)  # where it has not
+            await delete_link(cluster, attachment.host_if)  # in case the reconciler has not
         if any(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()
@@ -101,13 +104,16 @@ async def _unplug(
 
 
 async def detach_ahead(cluster: Cluster, endpoint_id: EndpointId) -> bool:
-    """As ``detach``, but return once the endpoint's end is on disk: the kernel takes 20-40 ms to remove a link. Should this
-    process end before, the next one's reconciler removes it. The place in the namespace stays locked until the link is gone."""
+    """Like ``detach``, but return as soon as the tombstone is on disk.
+
+    The kernel takes 20-40 ms to delete a link. If the daemon exits first, the reconciler deletes the link
+    after the restart. The interface name in the namespace stays locked until the link is gone.
+    """
     return await _ahead(cluster, lambda ended: detach(cluster, endpoint_id, ended=ended))
 
 
 async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
-    """Run ``end`` in the background. Return what it returns, or True as soon as it calls what it is given."""
+    """Run ``end`` in the background. Return its result, or True as soon as it calls its callback."""
     send, receive = trio.open_memory_channel[bool | MeshdError](2)
 
     async def job() -> None:
@@ -122,7 +128,7 @@ async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable
                 send.send_nowait(await end(ended))
             except MeshdError as error:
                 if told.is_set():
-                    raise  # logged: whoever asked has gone
+                    raise  # the caller has returned, so the error is only logged
                 send.send_nowait(error)
 
     cluster.background(job)
@@ -133,13 +139,13 @@ async def _ahead(cluster: Cluster, end: Callable[[Callable[[], None]], Awaitable
 
 
 async def release(cluster: Cluster, endpoint_ids: Sequence[EndpointId]) -> bool:
-    """Write the end of endpoints of this host in one record; False where there was none to end."""
+    """Write the tombstones of local endpoints in one journal entry. Return False if none was live."""
     ended = [item for endpoint_id in endpoint_ids if (item := own_item(cluster, endpoint_id)) is not None]
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
         tombstones = [_tombstone(cluster, item) for item in ended]
         await cluster.commit(tombstones, [*forget, *_old_local_tombstones(cluster)])
-    # An endpoint that was written anew while its end was on its way to the disk is ended again.
+    # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
     while again := [item for old in ended if (item := own_item(cluster, old.id)) is not None]:
         await cluster.commit([_tombstone(cluster, item) for item in again])
     return bool(ended)
@@ -152,15 +158,17 @@ def _tombstone(cluster: Cluster, item: Item) -> Item:
 
 
 def _old_local_tombstones(cluster: Cluster) -> list[Key]:
-    """Return tombstones of endpoints that only this host knows, to be forgotten: how long an address rests is counted in
-    memory. Some are kept, so that this is not done each time."""
+    """Return the keys of host-local endpoint tombstones to drop, once more than TOMBSTONES_MIN exist.
+
+    They are not needed on disk, because the reuse delay of an address is tracked in memory. The threshold
+    avoids doing this at every detach.
+    """
     ended = cluster.store.ended_locals()
     return [Key(Kind.LOCAL_ENDPOINT, id_) for id_ in ended] if len(ended) > TOMBSTONES_MIN else []
 
 
 async def release_vanished(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
-    """Detach endpoints whose links vanished with their namespaces. One that is attached anew meanwhile has a link again, and
-    stays."""
+    """Detach endpoints whose links vanished with their namespaces, unless they were reattached meanwhile."""
     vanished = {endpoint_id: cluster.attachments.get(endpoint_id) for endpoint_id in endpoint_ids}
     for endpoint_id, attachment in vanished.items():
         endpoint = cluster.endpoints.get(endpoint_id)
@@ -171,7 +179,7 @@ async def release_vanished(cluster: Cluster, endpoint_ids: Iterable[EndpointId])
 
 
 async def release_other_boots(cluster: Cluster) -> int:
-    """Release what an earlier boot left, whose namespaces ended with it; return how many. Call once, at start."""
+    """Release endpoints from earlier boots, whose namespaces are gone, and count them. Call once at start."""
     left = [e for e, attachment in cluster.attachments.items() if attachment.boot_id != cluster.boot_id]
     if left:
         await release(cluster, left)

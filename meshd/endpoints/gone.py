@@ -1,7 +1,8 @@
-"""Releases endpoints whose containers are gone, as soon as somebody asks for their port, address or MAC.
+"""Releases the endpoint of a dead container as soon as its port, address or MAC is requested.
 
-Mostly that is the same service, which was killed and is started again. Where nobody asks, housekeeping releases them after
-VANISHED_GRACE_S. An endpoint that is still being created is waited for: its caller may be gone too.
+The request usually comes from the same service, restarted after being killed. Without one, housekeeping
+releases the endpoint after VANISHED_GRACE_S. If the conflicting endpoint is still being created, the request
+waits for it, because its caller may be dead too.
 """
 
 import os
@@ -18,8 +19,10 @@ T = TypeVar("T")
 
 
 async def make_way(cluster: Cluster, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Attempt something. Where endpoints are in the way whose containers are gone, release them and try again. Raises as
-    ``attempt`` does."""
+    """Call ``attempt``. If it conflicts with endpoints of dead containers, release them and retry.
+
+    Raises as ``attempt`` does.
+    """
     while True:
         try:
             return await attempt()
@@ -36,7 +39,7 @@ async def make_way(cluster: Cluster, attempt: Callable[[], Awaitable[T]]) -> T:
 
 
 async def gone(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointId]:
-    """Return those endpoints of this host whose containers are gone. Raises KernelError."""
+    """Return the local endpoints among ``holders`` whose containers are gone. Raises KernelError."""
     there = {
         id_: attachment
         for id_ in holders
@@ -53,7 +56,7 @@ async def gone(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointI
 
 
 def _is_left(cluster: Cluster, endpoint: EndpointId) -> bool:
-    """Tell whether nobody will take an endpoint's device into a container, should it still be here."""
+    """Return whether no process is left to move the endpoint's device from the host into a container."""
     caller = cluster.locks.callers.get(endpoint)
     return endpoint in cluster.locks.left or (caller is not None and not _runs(caller))
 
@@ -64,5 +67,5 @@ def _runs(pid: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:
-        pass  # another user's
+        pass  # it exists, but belongs to another user
     return True

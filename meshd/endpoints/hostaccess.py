@@ -1,8 +1,11 @@
-"""The host's own endpoint on a network that was made with --host-access or --kubernetes.
+"""Manages the host's own endpoint on networks created with --host-access or --kubernetes.
 
-It has an address and a MAC like any other, and a device of its own (plan/desired.py): on an overlay a veth pair, on a LAN
-a macvlan or ipvlan, since the kernel does not let the parent reach those on it. The host has it as long as it has another endpoint
-on the network. Whoever attaches or detaches sees to that, and housekeeping in case one of them was cut short.
+This endpoint has an address and a MAC like any other, and its own device (plan/desired.py). On an overlay
+that is a veth pair. On a LAN it is a macvlan or ipvlan, because the kernel does not let a parent interface
+reach its children.
+
+The endpoint exists as long as the host has another endpoint on the network. Attach and detach create and
+release it, and housekeeping does so if they were interrupted.
 
 On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
 NodePorts must reach pods from nodes that run none.
@@ -32,7 +35,10 @@ _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
 
 
 async def keep(cluster: Cluster, network: Item) -> None:
-    """Create or release this host's own endpoint on a network, if either is due. Raises Unavailable: no address, no disk."""
+    """Create or release the host's own endpoint on a network, as needed.
+
+    Raises Unavailable if there is no free address, or on a disk error.
+    """
     if not networks.facts(network).host_access:
         return
     async with cluster.locks.hosting(network.id):
@@ -66,7 +72,7 @@ async def follow(cluster: Cluster, network_id: NetworkId) -> None:
 
 
 async def keep_all(cluster: Cluster) -> None:
-    """Do it for every network, also where it fails on one. Raises the first error then."""
+    """Call ``follow`` for every affected network, continuing after errors, then raise the first error."""
     refused: list[MeshdError] = []
     with_access = [id_ for id_, network in cluster.networks.items() if network.host_access]
     removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
@@ -80,19 +86,19 @@ async def keep_all(cluster: Cluster) -> None:
 
 
 def left_to_drain(cluster: Cluster) -> int:
-    """Count this host's endpoints, without its own ones on Kubernetes networks, which never end."""
+    """Count this host's endpoints, except its own on Kubernetes networks, which are permanent."""
     own = (cluster.endpoints[id_] for id_ in cluster.attachments.hosts_own() if id_ in cluster.endpoints)
     return len(cluster.attachments) - sum(_is_permanent(cluster, each.network) for each in own)
 
 
 def _is_permanent(cluster: Cluster, network_id: NetworkId) -> bool:
-    """Tell whether this host needs its own endpoint on a network even without other endpoints there."""
+    """Return whether this host needs its own endpoint on a network even without other endpoints there."""
     network = cluster.networks.get(network_id)
     return network is not None and is_kubernetes(network) and not network.removing
 
 
 def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
-    """Tell whether the kernel may still hold this host's endpoint from before its state was lost (adopt.py)."""
+    """Return whether the kernel may still hold the host's endpoint from before a state loss (adopt.py)."""
     return (
         not cluster.ready
         or any(each.network == network_id for each in cluster.adoption.waiting.values())
@@ -101,7 +107,10 @@ def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
 
 
 async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
-    """Write down the present name of a device that an earlier version named otherwise. The reconciler renames it."""
+    """Record the current name of a device that an earlier version named differently.
+
+    The reconciler then renames the device.
+    """
     name = _device(network)
     told, plugged = item_of(cluster, id_), cluster.store.get(Kind.ATTACHMENT, id_)
     if told is None or plugged is None:
@@ -112,7 +121,7 @@ async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
 
 
 def _here(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
-    """Return this host's own endpoint on a network, and whether another is here or is being attached."""
+    """Return the host's own endpoint on a network, and whether any other exists here or is being attached."""
     here = cluster.endpoints.at(network_id, cluster.me)
     mine = next(iter(here & cluster.attachments.hosts_own()), None)
     others = any(id_ != mine and id_ in cluster.attachments for id_ in here)
@@ -120,18 +129,18 @@ def _here(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]
 
 
 def own_name(cluster: Cluster) -> str:
-    """Name the host's own endpoints."""
+    """Return the name of the host's own endpoints."""
     return _UNFIT.sub("-", cluster.bare_name(cluster.me))
 
 
 def _device(network: Item) -> str:
-    """Name the host's device on a network."""
+    """Return the name of the host's device on a network."""
     on_the_lan = networks.facts(network).driver in LAN_DRIVERS
     return names.shim(network.id) if on_the_lan else names.host(network.id)
 
 
 async def _create(cluster: Cluster, network: Item) -> None:
-    """Give this host an address and write it down. The reconciler creates the device."""
+    """Allocate an address for the host and write its endpoint. The reconciler creates the device."""
     id_ = fresh_endpoint_id(cluster)
     to = Recipient(cluster, network, Layout.of(network), id_)
     if networks.facts(network).driver not in LAN_DRIVERS:

@@ -39,7 +39,10 @@ async def refresh_all(cluster: Cluster) -> None:
 
 
 async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
-    """Rewrite the records of local endpoints whose parent has changed. Raises KernelError, Unavailable (disk)."""
+    """Rewrite the records of local endpoints whose parent has changed.
+
+    Raises KernelError, or Unavailable on a disk error.
+    """
     parents: dict[str, Parent] = {}
     for id_ in endpoint_ids:
         attachment, endpoint = cluster.attachments.get(id_), cluster.endpoints.get(id_)

@@ -1,8 +1,9 @@
-"""What attach and detach do on macvlan and ipvlan networks.
+"""The parts of attach and detach that are specific to macvlan and ipvlan networks.
 
-Attach checks the parent (plan/host/parents.py has the rules), creates it where it is a missing VLAN sub-interface, asks the LAN
-whether an address is free, and creates the endpoint's device. That moves into the container, where it is found by its mark
-(kernel/devices/containers.py). A sub-interface is deleted with its last user.
+Attach checks the parent interface (plan/host/parents.py has the rules), and creates it if it is a missing
+VLAN sub-interface. It then probes the LAN for address conflicts and creates the endpoint's device. After the
+device has moved into the container, it is recognised by its mark (kernel/devices/containers.py). A
+sub-interface is deleted with its last user.
 """
 
 import ipaddress
@@ -33,11 +34,11 @@ from meshd.state.networks.lan import LAN_DRIVERS, article, mode_of, parent_of, s
 
 log = structlog.get_logger("meshd.lan")
 
-PROBES = 3  # how often the LAN is asked who has an address, as PROBE_NUM of RFC 5227
-PROBE_WAIT_S = 0.1  # between two; RFC 5227 waits 1 to 2 s, since hosts may boot all at once
-PROBE_POLL_S = 0.05  # how often the answer is looked for
-SOLICITS_WAIT_S = 3.0  # a card has a link-local address 1 to 2 s after it came up (RFC 4862, 5.4.2)
-STRANGERS_MAX = 8  # addresses of others that one attach passes over
+PROBES = 3  # probes per address, like PROBE_NUM in RFC 5227
+PROBE_WAIT_S = 0.1  # between probes; RFC 5227 waits 1 to 2 s, because hosts may all boot at once
+PROBE_POLL_S = 0.05  # how often to check for a reply
+SOLICITS_WAIT_S = 3.0  # a NIC gets its link-local address 1 to 2 s after coming up (RFC 4862, 5.4.2)
+STRANGERS_MAX = 8  # how many addresses that are in use on the LAN one attach skips
 NOBODY: Mapping[EndpointId, str] = MappingProxyType({})
 LEAVING_WAIT_S = 1.0  # the devices of a deleted namespace linger while the kernel dismantles it
 LEAVING_POLL_S = 0.1
@@ -47,7 +48,7 @@ T = TypeVar("T")
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where an endpoint's device is created."""
+    """The parent interface on which an endpoint's device is created, and warnings about it."""
 
     parent: Parent
     warnings: tuple[str, ...] = ()
@@ -55,8 +56,10 @@ class Place(msgspec.Struct, frozen=True):
 
 @asynccontextmanager
 async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> AsyncIterator[Place]:
-    """Find and check the parent, and keep it while an endpoint is created there. Raises BadRequest, Conflict, Unavailable or
-    KernelError."""
+    """Find and check the parent interface, and keep it from being deleted during the attach.
+
+    Raises BadRequest, Conflict, Unavailable or KernelError.
+    """
     facts = networks.facts(network)
     if wanted_mac is not None and shares_parents_mac(facts):
         what = (
@@ -85,7 +88,7 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
 
 
 async def _parent(cluster: Cluster, network: Item) -> Parent:
-    """Read and check the parent. Where it is a VLAN sub-interface that is missing, create it first."""
+    """Read and check the parent interface, first creating it if it is a missing VLAN sub-interface."""
     facts = networks.facts(network)
     parent = await _read(cluster, parent_of(facts))
     vlan = vlan_of(parent.name) if parent.missing else None
@@ -101,7 +104,7 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
         others = [Other(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id]
         try:
             parents.check(Asked(facts, parent, others, network.id in using))
-        except Conflict as error:  # perhaps because of endpoints whose containers are gone
+        except Conflict as error:  # the conflicting endpoints may belong to dead containers
             there = cluster.attachments.on(parent.name) - lost.keys()
             raise InUse(error.what, error.hint, there) from None
     except BaseException:
@@ -114,14 +117,17 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
 
 async def _create_vlan(cluster: Cluster, network: NetworkId, name: str, carrier: Parent, number: int) -> None:
     if carrier.master and not (other := await _read(cluster, f"{carrier.master}.{number}")).missing:
-        what = f"{name} would take the frames of {other.name}, because {carrier.name} is a port of {carrier.master}"
+        what = (
+            f"{name} would take the frames of {other.name}, "
+            f"because {carrier.name} is a port of {carrier.master}"
+        )
         raise Conflict(f"{what}; nothing was changed", f"use --parent {other.name}")
     make, alias = cluster.kernel.lan.make_vlan, names.alias(cluster.mark, network)
     await cluster.reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
 
 
 async def _check_mode(cluster: Cluster, facts: Network, parent: Parent) -> None:
-    """Raise Conflict if a new ipvlan could change the mode of those that are on the parent already."""
+    """Raise Conflict if a new ipvlan could change the mode of the parent's existing ipvlans."""
 
     async def conflict() -> tuple[str, str] | None:
         found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.ipvlan_on, parent.index)
@@ -144,9 +150,11 @@ async def _lasting(find: Callable[[], Awaitable[T | None]]) -> T | None:
 
 @asynccontextmanager
 async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> AsyncIterator[Parent]:
-    """Yield the parent once it has the link-local address that probing for IPv6 addresses needs.
+    """Yield the parent once it has the link-local address that is needed to probe for IPv6 addresses.
 
-    meshd's own VLANs have no address, so that the host cannot be reached from them. They get one meanwhile."""
+    meshd's own VLANs have no address, so that the host cannot be reached through them. They get a temporary
+    one for the duration of the block.
+    """
     if not parents.has_ipv6(facts) or not _is_own_vlan(cluster, parent):
         yield await _heard(cluster, parent, facts)
         return
@@ -165,8 +173,10 @@ def _is_own_vlan(cluster: Cluster, device: Parent) -> bool:
 
 
 async def _heard(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
-    """Return the parent once the LAN can be asked for IPv6 addresses there, or as it is after SOLICITS_WAIT_S: a card that
-    has just come up cannot ask yet."""
+    """Wait up to SOLICITS_WAIT_S until the parent can send IPv6 probes, and return its current state.
+
+    A NIC that has just come up cannot send neighbour solicitations yet.
+    """
     with trio.move_on_after(SOLICITS_WAIT_S):
         while parent.solicits == "soon" and parents.has_ipv6(facts):
             await trio.sleep(PROBE_POLL_S)
@@ -182,14 +192,14 @@ async def _read(cluster: Cluster, name: str | None) -> Parent:
 
 
 async def users(cluster: Cluster, parent: str) -> list[str]:
-    """Name the networks that have endpoints of this host on a parent. Raises KernelError."""
+    """Return the names of the networks that have local endpoints on a parent. Raises KernelError."""
     return sorted(network.name for network in (await _users(cluster, parent)).values())
 
 
 async def _users(
     cluster: Cluster, parent: str, but: Mapping[EndpointId, str] = NOBODY
 ) -> dict[bytes, Network]:
-    """Return the networks that have endpoints of this host on a parent, without the endpoints ``but``."""
+    """Return the networks that have local endpoints on a parent, ignoring the endpoints in ``but``."""
     noted, unnoted = cluster.attachments.on(parent), cluster.attachments.on("")
     found: dict[bytes, Network] = {}
     for network_id in cluster.endpoints.networks_of(cluster.me):
@@ -205,9 +215,10 @@ async def _users(
 
 
 async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False) -> Allotted:
-    """Reserve addresses (singles.allot) that nobody on the LAN has. One that a stranger has is passed over and rests.
+    """Reserve addresses (singles.allot) that no other device on the LAN uses.
 
-    Raises Conflict naming the stranger's MAC where the address was asked for, KernelError where the LAN cannot be asked.
+    An address that is in use is skipped, and not tried again during the reuse delay. Raises Conflict with the
+    other device's MAC if that address was requested, and KernelError if the LAN cannot be probed.
     """
     cluster, network, endpoint = to.cluster, to.network, to.endpoint
     passed_over: list[EndpointId] = []
@@ -243,8 +254,11 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
 
 
 async def _strangers(cluster: Cluster, parent: Parent, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Return which addresses somebody has, with the MACs. The LAN is asked PROBES times; this host's own addresses are
-    looked up, since nobody else answers for them."""
+    """Return the addresses among ``ips`` that are in use on the LAN, each with its holder's MAC.
+
+    The LAN is probed PROBES times. The parent's own addresses are checked directly, since no other device
+    answers for them.
+    """
     mine = {ipaddress.ip_interface(text).ip.packed for text in parent.addresses}
     taken = {ip: parent.mac for ip in ips if ip in mine}
     if taken:
@@ -267,12 +281,12 @@ async def _strangers(cluster: Cluster, parent: Parent, ips: Sequence[bytes]) -> 
 
 
 def _any(here: Set[EndpointId], there: Set[EndpointId], but: Mapping[EndpointId, str]) -> bool:
-    """Tell whether two sets have an endpoint in common that is not among ``but``."""
+    """Return whether two sets share an endpoint that is not in ``but``."""
     return bool((here & there) - but.keys()) if but else not here.isdisjoint(there)
 
 
 async def _named_or_default(cluster: Cluster, network: Network) -> str:
-    """Return the parent of endpoints that an earlier version attached, which did not note it."""
+    """Return the parent of endpoints attached by an earlier version, which did not record it."""
     try:
         return parent_of(network) or (await _read(cluster, None)).name
     except MeshdError:
@@ -282,8 +296,10 @@ async def _named_or_default(cluster: Cluster, network: Network) -> str:
 async def create(
     cluster: Cluster, endpoint: Attached, where: Place, records: Callable[[], Sequence[Item]]
 ) -> None:
-    """Create the endpoint's device, then write its records, without which the device goes again. Raises Conflict, Unavailable,
-    KernelError."""
+    """Create the endpoint's device, then write its records. If the write fails, delete the device.
+
+    Raises Conflict, Unavailable, KernelError.
+    """
     facts, host_if = networks.facts(endpoint.network), endpoint.attachment.host_if
     device = ContainerDevice(
         name=host_if,
@@ -309,8 +325,10 @@ async def create(
 
 
 async def tend(cluster: Cluster) -> None:
-    """Create the VLAN sub-interfaces anew that went with their parent and that endpoints of this host are on, once the parent
-    is back. Call now and then."""
+    """Recreate the VLAN sub-interfaces of local endpoints once their deleted parent is back.
+
+    Call periodically.
+    """
     for network_id in cluster.endpoints.networks_of(cluster.me):
         facts = cluster.networks.get(network_id)
         parent = parent_of(facts) if facts is not None and facts.driver in LAN_DRIVERS else None
@@ -331,14 +349,18 @@ async def tend(cluster: Cluster) -> None:
 
 
 def may_be_made_for(parent: str) -> bool:
-    """Tell whether a parent may be a VLAN sub-interface that was created for endpoints. An earlier version noted no parent."""
+    """Return whether a parent may be a VLAN sub-interface that meshd created.
+
+    That includes "", because an earlier version did not record the parent.
+    """
     return not parent or vlan_of(parent) is not None
 
 
 async def sweep(cluster: Cluster) -> None:
-    """Delete the VLAN sub-interfaces that meshd created and nobody uses. Failures are retried next time.
+    """Delete unused VLAN sub-interfaces that meshd created. Failures are retried on the next call.
 
-    A VLAN stays if it has an address, is a port of a bridge, or carries another program's device."""
+    A VLAN stays if it has an address, is a port of a bridge, or carries another program's device.
+    """
     async with cluster.locks.lan:
         try:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)

@@ -1,7 +1,7 @@
-"""Limits of the kernel that are told before they are reached: ports of a bridge, and learned neighbours.
+"""Checks two kernel limits before they are hit: ports per bridge, and learned neighbour entries.
 
-Neighbours that meshd programs are permanent and not limited. The hosts of the underlay and this host's endpoints are learned
-by whoever talks to them, in tables that the whole machine shares.
+The neighbour entries that meshd programs are permanent and not limited. Entries for underlay hosts and local
+endpoints are learned dynamically, in tables that all namespaces on the machine share.
 """
 
 import socket
@@ -14,8 +14,8 @@ from meshd.model import NetworkId
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.lan import LAN_DRIVERS
 
-BRIDGE_PORTS_MAX = 1023  # BR_MAX_PORTS is 1 << BR_PORT_BITS (10), and 0 is none
-NEIGHBOURS_ALARM = 0.8  # of the kernel's gc_thresh3
+BRIDGE_PORTS_MAX = 1023  # BR_MAX_PORTS is 1 << BR_PORT_BITS (10), and port 0 is not used
+NEIGHBOURS_ALARM = 0.8  # fraction of the kernel's gc_thresh3
 
 _SYSCTL: dict[int, str] = {
     socket.AF_INET: "net.ipv4.neigh.default.gc_thresh3",
@@ -24,7 +24,7 @@ _SYSCTL: dict[int, str] = {
 
 
 def check_ports(cluster: Cluster, network: NetworkId, name: str, driver: str) -> None:
-    """Refuse an endpoint that the network's bridge has no port for. Raises Unavailable."""
+    """Raise Unavailable if the network's bridge has no free port for another endpoint."""
     if driver in LAN_DRIVERS:
         return  # no bridge, no ports
     room = BRIDGE_PORTS_MAX - (1 if driver == "overlay" else 0)  # the VXLAN device is a port too
@@ -39,7 +39,7 @@ def check_ports(cluster: Cluster, network: NetworkId, name: str, driver: str) ->
 
 
 def neighbours_needed(cluster: Cluster) -> dict[int, int]:
-    """Count by family whom this host may have to learn: other hosts, and its own endpoints."""
+    """Count the neighbour entries this host may have to learn, by family: peers and local endpoints."""
     needed = Counter(len(facts.vtep) for host, facts in cluster.hosts.items() if host != cluster.me)
     for endpoint in cluster.attachments:
         found = cluster.endpoints.get(endpoint)
@@ -50,7 +50,10 @@ def neighbours_needed(cluster: Cluster) -> dict[int, int]:
 def neighbour_trouble(
     needed: Mapping[int, int], limits: Mapping[int, NeighLimit], before: Mapping[int, NeighLimit]
 ) -> str:
-    """Say what is wrong with the kernel's limits, or "". ``before``: what they were when the daemon started."""
+    """Return a warning if the neighbour tables are too small, otherwise an empty string.
+
+    ``before`` holds the limits and counters from when the daemon started.
+    """
     for family, limit in limits.items():
         name = _SYSCTL.get(family)
         if name is None:
@@ -64,7 +67,8 @@ def neighbour_trouble(
         count = needed.get(family, 0)
         if count >= NEIGHBOURS_ALARM * limit.most:
             return (
-                f"{count} hosts and endpoints may have to be learned and the kernel keeps {limit.most} neighbours:"
+                f"{count} hosts and endpoints may have to be learned "
+                f"and the kernel keeps {limit.most} neighbours:"
                 f" raise {name} (the package's sysctl.d sets 32768)"
             )
     return ""

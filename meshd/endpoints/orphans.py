@@ -1,6 +1,7 @@
-"""Endpoints that lost their device with its parent (plan/host/orphans.py).
+"""Handles endpoints whose device was deleted together with its parent interface (plan/host/orphans.py).
 
-An operator is told of them. They are released once their namespace is gone too. Attached again, they get their device back.
+They are reported to the operator, and released once their namespace is gone too. Attaching one again
+recreates its device.
 """
 
 from collections.abc import Iterable
@@ -15,17 +16,20 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import endpoint_fields
 
 log = structlog.get_logger("meshd.orphans")
-NAMED_MAX = 5  # in one line of `status`
+NAMED_MAX = 5  # endpoints listed in one line of `status`
 
 
 class Orphans:
-    """Remembers who was told of."""
+    """Reports each orphaned endpoint once."""
 
     def __init__(self) -> None:
         self._told: set[EndpointId] = set()
 
     async def look(self, cluster: Cluster) -> str:
-        """Look once; return what an operator should see to, or "". Raises Unavailable (no disk)."""
+        """Release or report orphaned endpoints, and return a warning for the operator, or "" if none is left.
+
+        Raises Unavailable on a disk error.
+        """
         await lan.tend(cluster)
         lost = {id_: why for id_, why in cluster.reconciler.orphans().items() if id_ in cluster.attachments}
         ended = [id_ for id_ in lost if namespace_ended(cluster.attachments[id_].netns_path)]
@@ -46,14 +50,17 @@ def _said(cluster: Cluster, lost: Iterable[EndpointId], why: Iterable[str]) -> s
 
 
 def namespace_ended(path: str) -> bool:
-    """Tell whether the path is gone by which a namespace was attached. False for one in /proc, since the unit hides other
-    users' processes from the daemon, and for one that cannot be read."""
+    """Return whether the path by which a namespace was attached no longer exists.
+
+    Returns False for an unreadable path, and for a path in /proc, because the systemd unit hides other users'
+    processes from the daemon.
+    """
     if not path.startswith("/") or path.startswith("/proc/"):
         return False
     try:
         Path(path).stat()
     except (FileNotFoundError, NotADirectoryError):
         return True
-    except (OSError, ValueError):  # ValueError: a zero byte, which earlier versions took
+    except (OSError, ValueError):  # ValueError: a NUL byte, which earlier versions accepted
         pass
     return False

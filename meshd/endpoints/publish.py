@@ -1,7 +1,9 @@
-"""Checks whether an endpoint's ports can be published, and chooses free ones. In the way may be the network, another host's
-address, another endpoint, a socket of this host, or what another cluster's daemon publishes here.
+"""Checks whether an endpoint's ports can be published, and chooses free host ports.
 
-plan/publish.py reads what a publication says; plan/firewall.py makes rules of it.
+Publishing fails if the network does not support it, if the address is another host's, or if the port is taken
+by another endpoint, a socket on this host or another cluster's daemon.
+
+plan/publish.py parses publications, and plan/firewall.py turns them into rules.
 """
 
 import ipaddress
@@ -29,12 +31,12 @@ log = structlog.get_logger("meshd.publish")
 PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
-READ_AT_ONCE = 500  # ports read before the loop gets its turn: 2 ms
+READ_AT_ONCE = 500  # ports processed before yielding to the event loop: 2 ms
 OTHER_PORT = "choose another host port, or detach that endpoint"
 
 
 class Taken(Conflict):
-    """Sockets of this host have ports that are to be published. ``inodes``: which."""
+    """Sockets on this host are bound to ports that were to be published. ``inodes`` identifies them."""
 
     def __init__(self, what: str, hint: str, inodes: Sequence[int]) -> None:
         super().__init__(what, hint)
@@ -42,7 +44,7 @@ class Taken(Conflict):
 
 
 async def read(texts: Sequence[str]) -> tuple[Publication, ...]:
-    """Read what one endpoint publishes. Of thousands, the loop gets its turn in between. Raises BadRequest."""
+    """Parse an endpoint's publications, yielding to the event loop in long lists. Raises BadRequest."""
     check_count(len(texts))
     if len(texts) <= ARRAY_MAX:
         return parse_all(texts)
@@ -50,7 +52,7 @@ async def read(texts: Sequence[str]) -> tuple[Publication, ...]:
 
 
 async def _gathered(publications: Iterable[Publication]) -> tuple[Publication, ...]:
-    """Join publications into ranges as they are read. The loop gets its turn in between."""
+    """Merge publications into ranges, yielding to the event loop between batches."""
     found: list[Publication] = []
     some = iter(publications)
     while ranges := joined(itertools.islice(some, READ_AT_ONCE)):
@@ -60,7 +62,7 @@ async def _gathered(publications: Iterable[Publication]) -> tuple[Publication, .
 
 
 def unfit(facts: Network) -> BadRequest | None:
-    """Return why no port can be published on a network; None where one can."""
+    """Return the error to raise if a network does not support published ports, otherwise None."""
     what = f"published: network {facts.name} is"
     if facts.internal:
         return BadRequest(f"{what} internal: nothing leads into it", "attach to another network as well")
@@ -73,8 +75,11 @@ def unfit(facts: Network) -> BadRequest | None:
 async def check(
     cluster: Cluster, network: Item, wanted: Sequence[Publication], own_sockets: Set[int] = frozenset()
 ) -> tuple[str, ...]:
-    """Check what network and host say to the ports; return warnings, which are logged. ``own_sockets``: inodes of sockets that
-    are not in the way. Raises BadRequest, Conflict, KernelError."""
+    """Check that the ports can be published on this network and host. Log and return any warnings.
+
+    Sockets whose inodes are in ``own_sockets`` do not count as conflicts. Raises BadRequest, Conflict,
+    KernelError.
+    """
     if not wanted:
         return ()
     facts = networks.facts(network)
@@ -84,7 +89,7 @@ async def check(
     for one in wanted:
         if one.family and one.family not in served:
             raise BadRequest(f"published: {one}: network {facts.name} has no IPv{one.family} subnet")
-    if len(served) == 1:  # the other family's ports do not lead to the endpoint, so anybody may have them
+    if len(served) == 1:  # the other family's ports are not forwarded, so they cannot conflict
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
     tunnel = _tunnel(cluster)
     if _in_the_way(tunnel, _index(wanted)):
@@ -117,8 +122,11 @@ def _port(taken: Listener | Elsewhere) -> str:
 
 
 def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) -> tuple[str, ...]:
-    """Return warnings about addresses that this host does not have. They may come later, as keepalived's do. Raises BadRequest
-    for another host's address."""
+    """Return warnings about addresses that this host does not have.
+
+    They are allowed because they may appear later, as keepalived's do. Raises BadRequest for another host's
+    address.
+    """
     named = {one.address for one in wanted if one.address is not None} - local
     absent = sorted(ip for ip in named if not ipaddress.ip_address(ip).is_loopback)
     for host in cluster.alive() if absent else ():
@@ -135,19 +143,21 @@ def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) 
 
 
 class Choice(NamedTuple):
-    """A publication of one port, whose host port may be any from its own to ``last``. ``anywhere``: start at a random one, so
-    that a port which was just given up rests."""
+    """A request to publish one port on any host port in a range."""
 
-    wanted: Publication
-    last: int
-    anywhere: bool
+    wanted: Publication  # its host port is the first of the range
+    last: int  # the last host port of the range
+    anywhere: bool  # start at a random port, so that a recently released port is unlikely to be reused
 
 
 async def choose(
     cluster: Cluster, wanted: Iterable[Choice], fixed: Iterable[Publication] = ()
 ) -> tuple[Publication, ...]:
-    """Choose free ports of this host; return them as a record has them, with those that are ``fixed``. Where all that may be
-    chosen are taken, the first is returned: ``reserved`` and ``check`` say who has it. Raises BadRequest, Unavailable."""
+    """Choose free host ports, and return them together with ``fixed``, in the form that a record stores.
+
+    If a whole range is taken, its first port is returned, so that ``reserved`` or ``check`` reports the
+    holder; with ``anywhere``, Unavailable is raised instead. Also raises BadRequest.
+    """
     ask = cluster.reconciler.in_kernel_thread
     others: dict[int, list[Listener | Elsewhere]] = {}
     found: list[Listener | Elsewhere] = [_tunnel(cluster), *await ask(cluster.kernel.listeners)]
@@ -170,7 +180,7 @@ async def choose(
                 and next(cluster.published.clashing(one), None) is None
             ):
                 if choice.anywhere:
-                    begin += step + 1  # the next one lies beside it
+                    begin += step + 1  # keep the chosen ports adjacent
                 break
         else:
             if choice.anywhere:
@@ -190,7 +200,7 @@ def _index(publications: Iterable[Publication]) -> PortIndex[None]:
 
 
 def _tunnel(cluster: Cluster) -> Listener:
-    """Return the kernel's socket for VXLAN, also where the host is on no overlay yet and has none."""
+    """Return a listener for the VXLAN port, which is reserved even if the host is on no overlay yet."""
     return Listener(PROTOCOLS["udp"], (4, 6), None, cluster.settings.vxlan.port, 0)
 
 
@@ -208,7 +218,7 @@ def _takes(listener: Listener | Elsewhere, one: Publication) -> bool:
 
 @contextmanager
 def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: EndpointId) -> Iterator[None]:
-    """Keep these ports for an endpoint that is being created. Raises InUse naming who has one."""
+    """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
     coming = cluster.locks.publishing
     for one in wanted:
         for id_, other in cluster.published.clashing(one):
@@ -225,4 +235,7 @@ def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: Endpoint
 
 
 def _has(one: Publication, other: Publication, holder: str) -> str:
-    return f"published: port {one.clash(other)}/{PROTOCOL_NAMES[one.protocol]} of this host is {holder}'s already ({other})"
+    return (
+        f"published: port {one.clash(other)}/{PROTOCOL_NAMES[one.protocol]} of this host "
+        f"is {holder}'s already ({other})"
+    )

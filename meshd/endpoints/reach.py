@@ -1,8 +1,10 @@
-"""Waits until a new endpoint reaches all others on its network, so that the first packet of what starts on it is answered.
+"""Waits until a new endpoint can reach all others on its network, so that its first packet is answered.
 
-Its port on the bridge has to pass frames, and the other hosts have to know it: until then their kernels drop what it sends. A
-host that does not answer, as one of an older version, costs only the wait. `meshctl run` and `attach` wait for it. Container
-runtimes do not, since their first packets come later.
+Its bridge port must be forwarding, and the other hosts must have programmed it, because until then their
+kernels drop its packets. A host that does not answer, such as one running an older version, only causes a
+delay.
+
+`meshctl run` and `attach` use this wait. Container runtimes do not, since their first packets come later.
 """
 
 import trio
@@ -15,13 +17,16 @@ from meshd.runtime.cluster import Cluster
 from meshd.swim.members import State
 
 WAIT_S = 0.5
-RETRY_S = 0.1  # hosts are asked again after this: a datagram may be lost
-LOOK_S = 0.002  # between two looks at the own port, doubling
+RETRY_S = 0.1  # interval between requests to a host, since a datagram may be lost
+LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each time
 
 
 def away(cluster: Cluster, endpoint: EndpointId) -> list[HostId]:
-    """Return the hosts whose endpoints a new one on an overlay does not reach, because no daemon runs there to program it. Hosts
-    whose address another host has by now were set up anew, and nothing of theirs is left to reach."""
+    """Return the hosts that a new overlay endpoint cannot reach, because no daemon runs there to program it.
+
+    A host whose address now belongs to a live host was reinstalled and has no endpoints left to reach, so it
+    is omitted.
+    """
     network = cluster.endpoints[endpoint].network
     if cluster.networks[network].driver != "overlay":
         return []
@@ -35,24 +40,27 @@ def away(cluster: Cluster, endpoint: EndpointId) -> list[HostId]:
 
 
 class _Wait:
-    """What is waited for, which hosts have not said it yet, and an event for when all have."""
+    """One pending wait for an endpoint to be programmed."""
 
     def __init__(self, awaited: RowsTold, silent: set[HostId]) -> None:
-        self.awaited = awaited
-        self.silent = silent
-        self.over = trio.Event()
+        self.awaited = awaited  # the expected acknowledgement
+        self.silent = silent  # the hosts that have not sent it yet
+        self.over = trio.Event()  # set when all have
 
 
 class Reach:
-    """One of these per daemon."""
+    """Requests and sends acknowledgements that an endpoint is programmed. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._waits: list[_Wait] = []
 
     async def wait(self, endpoint: EndpointId) -> list[HostId]:
-        """Wait for WAIT_S at most; return the hosts that have not said that they know the endpoint. Only this host knows
-        one on a bridge network. Raises Conflict for another host's endpoint, KernelError."""
+        """Wait up to WAIT_S, and return the hosts that have not acknowledged the endpoint.
+
+        On a bridge network no other host is involved. Raises Conflict for another host's endpoint, and
+        KernelError.
+        """
         if endpoint not in self._cluster.attachments:
             where = self._cluster.host_name(self._cluster.endpoints[endpoint].host)
             raise Conflict(f"endpoint {text_id(endpoint)} is on host {where}", "ask there")
@@ -78,7 +86,7 @@ class Reach:
         return set(cluster.alive()) & cluster.endpoints.users(network).keys() - {cluster.me}
 
     async def _ask(self, item: Item | None, hosts: set[HostId]) -> None:
-        """Ask each host in its own turn of the loop: 1,000 at once would hold it up for 40 ms."""
+        """Send the request to each host, yielding in between: 1,000 at once would block for 40 ms."""
         if item is not None:
             for host in [*hosts]:
                 self._cluster.send(host, [News((item,)), RowsAsk(item.id, item.seq)])
@@ -88,13 +96,13 @@ class Reach:
         cluster = self._cluster
         network, port = cluster.endpoints[endpoint].network, cluster.attachments[endpoint].host_if
         bridge = names.bridge(network)
-        pause = LOOK_S  # the kernel sends no event for it
+        pause = LOOK_S  # poll, because the kernel sends no event for this
         while not await cluster.reconciler.in_kernel_thread(cluster.kernel.passes, port, bridge):
             await trio.sleep(pause)
-            pause *= 2  # or many that wait would keep the thread from doing what they wait for
+            pause *= 2  # or many pollers would starve the kernel thread of its real work
 
     def told(self, peer: HostId, told: RowsTold) -> None:
-        """Note that a host has an endpoint of ours in its kernel."""
+        """Record that a peer has programmed one of our endpoints."""
         for wait in self._waits:
             if wait.awaited == told:
                 wait.silent.discard(peer)
@@ -102,7 +110,7 @@ class Reach:
                     wait.over.set()
 
     async def asked(self, peer: HostId, ask: RowsAsk) -> None:
-        """Answer a host once its endpoint is in this kernel. Where the endpoint is not known here, do not answer."""
+        """Acknowledge a peer's endpoint once it is programmed here. Unknown endpoints get no answer."""
         item = self._cluster.store.get(Kind.ENDPOINT, ask.endpoint)
         if item is None or item.dead or (item.origin, item.seq) != (peer, ask.seq):
             return

@@ -1,4 +1,4 @@
-"""An endpoint's records in the store: finds them, draws the id of a new one, and makes the first and the next version of one."""
+"""Looks up endpoint records, generates endpoint ids, and builds the first and later versions of a record."""
 
 import msgspec
 
@@ -8,7 +8,7 @@ from meshd.runtime.cluster import Cluster
 
 
 def item_of(cluster: Cluster, endpoint_id: EndpointId) -> Item | None:
-    """Return an endpoint's item, dead or alive, of the cluster's or of this host alone."""
+    """Return an endpoint's item or tombstone, whether cluster-wide or host-local."""
     found = cluster.store.get(Kind.ENDPOINT, endpoint_id)
     return found if found is not None else cluster.store.get(Kind.LOCAL_ENDPOINT, endpoint_id)
 
@@ -21,10 +21,13 @@ def own_item(cluster: Cluster, endpoint_id: EndpointId) -> Item | None:
 
 
 def first_item(cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *, local: bool) -> Item:
-    """Make the record of a new endpoint, whose id may have a tombstone. ``local``: only this host knows its network."""
+    """Build the record of a new endpoint, superseding any tombstone with the same id.
+
+    ``local`` is true if the network exists only on this host.
+    """
     former, since = item_of(cluster, endpoint_id), endpoint.created_ms
     if former is not None:
-        since = max(since, former.version.incarnation + 1)  # above the tombstone's, whatever the clocks say
+        since = max(since, former.version.incarnation + 1)  # outrank the tombstone regardless of clocks
     version = Version(since, 0, cluster.me)
     if local:
         return Item(Kind.LOCAL_ENDPOINT, endpoint_id, version, endpoint)
@@ -34,15 +37,17 @@ def first_item(cluster: Cluster, endpoint_id: EndpointId, endpoint: Endpoint, *,
 
 
 def following(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:
-    """Make the version that follows an item of this host. A tombstone names the incarnation that it ends, so it never ends a
-    later one."""
+    """Build the next version of one of this host's items.
+
+    The incarnation stays the same, so a tombstone never deletes a later incarnation of the endpoint.
+    """
     version = item.version._replace(counter=item.version.counter + 1, writer=cluster.me)
     origin, seq = (cluster.me, cluster.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)
     return msgspec.structs.replace(item, version=version, body=body, dead=dead, origin=origin, seq=seq)
 
 
 def fresh_endpoint_id(cluster: Cluster) -> EndpointId:
-    """Draw an id that gives new device names: these have its beginning."""
+    """Generate an endpoint id with an unused prefix, since device names are derived from the prefix."""
     while True:
         endpoint_id = cluster.entropy(ID_BYTES)
         if not has_device(cluster, endpoint_id):
@@ -50,5 +55,5 @@ def fresh_endpoint_id(cluster: Cluster) -> EndpointId:
 
 
 def has_device(cluster: Cluster, endpoint_id: EndpointId) -> bool:
-    """Tell whether an endpoint of this host has a device with the name that an id gives."""
+    """Return whether a local endpoint already uses a device name derived from this id."""
     return any(map(cluster.attachments.has_device, (veth(endpoint_id), container_device(endpoint_id))))

@@ -1,4 +1,4 @@
-"""What the kernel refuses: how that is explained to whoever attaches, and links that it does not delete."""
+"""Finds and explains kernel errors during an attach, and deletes links on a best-effort basis."""
 
 import errno
 from collections.abc import Iterator
@@ -15,13 +15,14 @@ from meshd.runtime.cluster import Cluster
 log = structlog.get_logger("meshd.endpoints")
 
 IPV6_OFF_HINT = (
-    "sysctl -w net.ipv6.conf.default.disable_ipv6=0, which devices made from then on follow, and the same line in "
+    "sysctl -w net.ipv6.conf.default.disable_ipv6=0, which devices made from then on follow, "
+    "and the same line in "
     "/etc/sysctl.d; or use a network without IPv6"
 )
 
 
 def refusals(cluster: Cluster, network: Item, attachment: Attachment) -> Iterator[tuple[ops.Op, KernelError]]:
-    """Yield what the kernel has refused of what an endpoint of this host needs: its devices and its firewall elements."""
+    """Yield the rejected ops that a local endpoint needs: those for its devices and firewall elements."""
     failures = cluster.reconciler.failures()
     if not failures:
         return
@@ -36,14 +37,16 @@ def refusals(cluster: Cluster, network: Item, attachment: Attachment) -> Iterato
 
 
 def device_of(op: ops.Op) -> str | None:
-    """Name the device that an op creates or gives something local. None for others: a row that leads to another host is
-    tried again, and `diff` shows it."""
+    """Return the device that an op creates, or gives an address or local FDB entry. Otherwise return None.
+
+    A rejected entry for a remote host does not fail an attach: it is retried, and `diff` shows it.
+    """
     local = isinstance(op, ops.PutFdb) and op.value.local
     return op.device if local or isinstance(op, (ops.PutLink, ops.PutAddr)) else None
 
 
 async def explained(cluster: Cluster, network: Item, op: ops.Op, error: KernelError) -> MeshdError:
-    """Say what is in the way of a VXLAN device, and what to do on a host where IPv6 is turned off."""
+    """Add the cause or remedy to a kernel error about a VXLAN conflict or disabled IPv6."""
     if device_of(op) == names.vxlan(network.id):
         return await vxlans.explain(cluster, networks.facts(network), error)
     if isinstance(op, ops.PutAddr) and error.errno == errno.EACCES:  # net/ipv6/addrconf.c, addrconf_add_dev
@@ -52,7 +55,7 @@ async def explained(cluster: Cluster, network: Item, op: ops.Op, error: KernelEr
 
 
 async def delete_link(cluster: Cluster, name: str) -> None:
-    """Delete a link. What the kernel refuses is stale, and the reconciler tries again."""
+    """Delete a link. If that fails, log it and leave the stale link for the reconciler to retry."""
     try:
         await cluster.reconciler.in_kernel_thread(cluster.kernel.delete_link, name)
     except MeshdError as error:

@@ -1,6 +1,6 @@
-"""What an attach may ask for, and what it returns.
+"""The request and result of an attach.
 
-CNI's ADD and Docker's CreateEndpoint are turned into the same request as the body of POST /v1/endpoints.
+CNI's ADD and Docker's CreateEndpoint are converted to the same request as the body of POST /v1/endpoints.
 """
 
 import re
@@ -30,7 +30,7 @@ Ifname = Annotated[
     ),
 ]
 IFNAMES_TAKEN = (".", "..", "lo", "all", "default")
-"""Names that the kernel refuses, or that every namespace or /proc/sys/net/ipv4/conf has already."""
+"""Names that the kernel rejects, or that already exist in every namespace or in /proc/sys/net/ipv4/conf."""
 NETNS_PATH_MAX = 4096
 NetnsPath = Annotated[
     str,
@@ -41,9 +41,13 @@ _MAC = re.compile(r"[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){5}")
 
 
 class Netns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A network namespace. ``cookie``: its SO_NETNS_COOKIE, which is unique within a boot. ``boot_id``: that boot, "" for
-    this one. ``path``: for people. ``pid``: a process in the namespace that waits there for the answer, as this daemon sees
-    it: the container's end of a veth pair is then created there, under its final name."""
+    """A network namespace.
+
+    ``cookie`` is its SO_NETNS_COOKIE, which is unique within a boot. ``boot_id`` identifies that boot, and is
+    empty for the current one. ``path`` is the namespace's path, for display. ``pid`` is a process, in the
+    daemon's PID namespace, that waits in the network namespace for the response. If it is given, the
+    container's end of a veth pair is created there under its final name.
+    """
 
     cookie: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
     boot_id: Text = ""
@@ -52,7 +56,7 @@ class Netns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of POST /v1/endpoints. What is left out is chosen."""
+    """The body of POST /v1/endpoints. The daemon chooses the name, addresses and MAC if they are omitted."""
 
     network: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     netns: Netns
@@ -61,42 +65,38 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     aliases: Annotated[tuple[EndpointName, ...], msgspec.Meta(max_length=64)] = ()
     ips: Annotated[tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=2)] = ()
     mac: Annotated[str, msgspec.Meta(max_length=17)] | None = None
-    published: tuple[Text, ...] = ()  # publish.read counts them
+    published: tuple[Text, ...] = ()  # publish.read limits their number
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
     cluster_search: bool = False  # see model.Attachment
 
 
 class Wanted(NamedTuple):
-    """A request that has been checked, and what only its caller knows.
-
-    ``owner``: what a runtime calls the endpoint (model.Attachment). ``caller``: the process that will take the device into
-    the container, 0 where it is unknown. ``own_sockets``: inodes of sockets that hold the published ports for this very
-    endpoint. ``reserved``: addresses that were reserved for it earlier, which the request names.
-    """
+    """A validated attach request, with details that only the daemon's internal callers supply."""
 
     request: AttachRequest
     mac: bytes | None
     published: tuple[Publication, ...]
     allow: tuple[str, ...]
-    owner: str = ""
-    caller: int = 0
+    owner: str = ""  # the runtime's name for the endpoint (model.Attachment)
+    caller: int = 0  # the process that will move the device into the container, or 0 if unknown
+    # Inodes of sockets that hold the published ports on behalf of this endpoint.
     own_sockets: Set[int] = frozenset()
-    reserved: Reserved | None = None
+    reserved: Reserved | None = None  # an earlier reservation of the requested addresses
 
 
 class Attached(NamedTuple):
-    """An endpoint of this host, with all that the caller needs to finish it. ``created`` False: it was there before."""
+    """A local endpoint, with everything the caller needs to configure its interface."""
 
     id: EndpointId
     endpoint: Endpoint
     attachment: Attachment
     network: Item
-    created: bool = True
+    created: bool = True  # False if the endpoint already existed
     warnings: tuple[str, ...] = ()
 
 
 async def check(request: AttachRequest) -> Wanted:
-    """Read a request and check what does not depend on its network. Raises BadRequest."""
+    """Parse a request and run the checks that do not depend on its network. Raises BadRequest."""
     if request.ifname in IFNAMES_TAKEN:
         what = f"ifname: {request.ifname} cannot be an endpoint's interface"
         raise BadRequest(what, "use eth0 or the like")
@@ -106,7 +106,7 @@ async def check(request: AttachRequest) -> Wanted:
 
 
 def _parse_mac(text: str) -> bytes:
-    """Read a MAC: 6 bytes, unicast, not zero (IEEE 802, 8.2)."""
+    """Parse a MAC, which must be 6 bytes, unicast and not zero (IEEE 802, 8.2)."""
     if not _MAC.fullmatch(text):
         raise BadRequest(f"mac: {text!r} is not of the form 02:42:ac:11:00:02")
     mac = bytes.fromhex(text.replace(":", ""))

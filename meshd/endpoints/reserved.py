@@ -1,7 +1,7 @@
-"""Addresses that are reserved before their endpoint is asked for.
+"""Reserves addresses before their endpoint is requested.
 
-Docker asks its IPAM driver for an address, and a moment later the network driver for an endpoint with that address. The
-reservations are kept in memory. An address whose endpoint never comes is free again after RESERVED_S.
+Docker asks its IPAM driver for an address, and a moment later asks the network driver for an endpoint with
+that address. Reservations are kept in memory, and expire after RESERVED_S if no endpoint follows.
 """
 
 import ipaddress
@@ -21,7 +21,7 @@ from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.networks.lan import LAN_DRIVERS, parent_of
 
 RESERVED_S = 60.0
-"""The endpoint comes within milliseconds, unless dockerd was killed in between."""
+"""The endpoint is requested within milliseconds, unless dockerd was killed in between."""
 
 
 async def reserve(
@@ -32,11 +32,13 @@ async def reserve(
     within: Prefix | None = None,
     container: str = "",
 ) -> Reserved:
-    """Reserve an address of the subnet's family: ``want``, or any in ``within``, or any of the subnet and, once it is full,
-    of the network's others. ``container``: the name of the container that it is for, if known.
+    """Reserve an address of the subnet's family.
 
-    Where an address of the other family was reserved a moment ago, it is for the same endpoint, and both share an index.
-    Raises as attach does.
+    The address is ``want`` if given, else any in ``within``, else any in the subnet or, if that is full, in
+    the network's other subnets. ``container`` is the container's name, if known.
+
+    A recent reservation of the other family is taken to be for the same endpoint, and both addresses share an
+    index. Raises as attach does.
     """
     earlier = _other_half(cluster, network.id, subnet, want, within)
     if earlier is not None:
@@ -65,7 +67,7 @@ async def reserve(
 
 
 def _first(layout: Layout, subnet: Prefix) -> Layout:
-    """Put the spaces of a subnet first, and leave out those without an address of its family."""
+    """Return the layout with the subnet's spaces first, and without spaces that lack its family."""
     of_family = [s for s in layout.spaces if any(prefix.version == subnet.version for prefix in s.prefixes)]
     of_family.sort(key=lambda space: subnet not in space.prefixes)
     return msgspec.structs.replace(layout, spaces=tuple(of_family))
@@ -74,13 +76,16 @@ def _first(layout: Layout, subnet: Prefix) -> Layout:
 def _other_half(
     cluster: Cluster, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
 ) -> Reserved | None:
-    """Find the newest reservation of which Docker knows the other family's address only. Docker asks for one endpoint of a
-    network after the other, and does not give the first address back where the second was refused."""
+    """Find the newest reservation for which Docker has only requested the other family's address.
+
+    Docker handles a network's endpoints one at a time, and does not release the first address if the second
+    is refused.
+    """
     found = [
         reserved
         for reserved in cluster.locks.reserved.values()
         if reserved.network == network and subnet.version not in reserved.families
-        if want is not None or subnet.version == 6  # IPv4 is asked for first
+        if want is not None or subnet.version == 6  # Docker requests IPv4 first
         for ip in reserved.allotted.ips
         if len(ip) * 8 == subnet.max_prefixlen and want in (None, ip)
         if within is None or want is not None or ipaddress.ip_address(ip) in within
@@ -98,8 +103,11 @@ def find(cluster: Cluster, network: NetworkId, ips: Collection[bytes]) -> list[R
 
 
 async def take(cluster: Cluster, network: Item, ips: tuple[bytes, ...]) -> Reserved | None:
-    """Take out what was reserved for an endpoint that is created now. Its addresses stay reserved; those that were given out
-    one by one become one endpoint's. Raises as attach does, with all of them free again."""
+    """Remove and return the reservation for an endpoint that is now being created.
+
+    The addresses stay reserved, and separately reserved ones are merged under one endpoint. Raises as attach
+    does, after freeing all of them.
+    """
     found = find(cluster, network.id, ips)
     for reserved in found:
         del cluster.locks.reserved[reserved.endpoint]
@@ -129,8 +137,10 @@ def drop(cluster: Cluster, network: NetworkId, ip: bytes) -> None:
 
 
 def free(cluster: Cluster, network: NetworkId, endpoint: EndpointId) -> None:
-    """Undo a reservation, unless its endpoint exists by now. The VLAN sub-interface that was made to ask the LAN goes too,
-    if nobody else uses it."""
+    """Undo a reservation, unless its endpoint now exists.
+
+    A VLAN sub-interface that was created to probe the LAN is deleted too, unless it is in use.
+    """
     if endpoint in cluster.endpoints:
         return
     cluster.usage.unreserve(endpoint)
@@ -140,7 +150,7 @@ def free(cluster: Cluster, network: NetworkId, endpoint: EndpointId) -> None:
 
 
 def expire(cluster: Cluster, now: float) -> None:
-    """Free what was reserved until ``now`` at most."""
+    """Free the reservations that have expired by ``now``."""
     for reserved in list(cluster.locks.reserved.values()):
         if reserved.until <= now:
             del cluster.locks.reserved[reserved.endpoint]

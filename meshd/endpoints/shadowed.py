@@ -1,6 +1,6 @@
-"""Names sockets of this host that took a port after an endpoint had published it.
+"""Finds sockets on this host that were bound to a port after an endpoint had published it.
 
-They get nothing: the firewall sends what comes to the endpoint, also from callers on this host.
+They receive nothing, because the firewall redirects the traffic to the endpoint, even from local clients.
 """
 
 import ipaddress
@@ -17,7 +17,7 @@ _LOOPBACK_V6 = ipaddress.ip_address("::1").packed
 
 
 async def shadowed(cluster: Cluster) -> str:
-    """Say which sockets get nothing, and what does; "" where there are none. Raises KernelError."""
+    """Return a warning listing shadowed sockets and their endpoints, or "" if none. Raises KernelError."""
     if not any((found := cluster.endpoints.get(id_)) and found.published for id_ in cluster.attachments):
         return ""
     sockets = await cluster.reconciler.in_kernel_thread(cluster.kernel.listeners)
@@ -25,13 +25,14 @@ async def shadowed(cluster: Cluster) -> str:
     if not told:
         return ""
     return (
-        f"sockets of this host are behind published ports and get nothing: {text_first(told, PEERS_NAMED_MAX)}; give that "
+        "sockets of this host are behind published ports and get nothing: "
+        f"{text_first(told, PEERS_NAMED_MAX)}; give that "
         "service another port (ss -lntup names it), or attach the endpoint anew without that --publish"
     )
 
 
 def _before(cluster: Cluster, socket: Listener) -> Iterator[str]:
-    """Say which endpoints get what a socket is there for."""
+    """Yield a description of each publication that takes a socket's traffic."""
     if socket.address == _LOOPBACK_V6:
         return  # the one address that cannot be published
     family = socket.families[0] if len(socket.families) == 1 else 0
@@ -42,7 +43,7 @@ def _before(cluster: Cluster, socket: Listener) -> Iterator[str]:
         if endpoint is None or attachment is None or network is None:
             continue
         if attachment.owner and not attachment.owner.startswith("docker/"):
-            continue  # podman holds its containers' ports with sockets that are to get nothing
+            continue  # podman deliberately binds idle sockets to hold its containers' ports
         served = {6 if ":" in subnet.cidr else 4 for subnet in network.subnets}
         lost = served.intersection(socket.families, one.families())
         if lost:

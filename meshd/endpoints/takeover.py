@@ -1,4 +1,4 @@
-"""Writes the records that one running endpoint lacks, unless a record contradicts. adopt.py decides when."""
+"""Writes the missing records of one running endpoint. adopt.py decides when to do so."""
 
 import msgspec
 import structlog
@@ -17,9 +17,12 @@ log = structlog.get_logger()
 
 
 async def take_over(cluster: Cluster, found: Running, record: Item | None) -> None:
-    """Write what a running endpoint lacks. ``record``: its own, if any host has one. Raises Unavailable (disk)."""
+    """Write the missing records of a running endpoint, unless an existing record contradicts it.
+
+    ``record`` is the endpoint's record, if any host has one. Raises Unavailable on a disk error.
+    """
     if record is not None and record.dead:
-        return  # mostly a detach that was cut short
+        return  # usually an interrupted detach
     cluster.lost_state = True
     item = _anew(cluster, found) if record is None else _as_mine(cluster, record)
     if item is None:
@@ -28,13 +31,13 @@ async def take_over(cluster: Cluster, found: Running, record: Item | None) -> No
     version = Version(before.version.incarnation + 1 if before else 0, 0, cluster.me)
     plugged = Item(Kind.ATTACHMENT, item.id, version, recovered.attachment(found, item.id, cluster.boot_id))
     await cluster.commit([plugged] if item is record else [item, plugged])
-    cluster.locks.left.add(item.id)  # Docker puts its device back here, and cannot say so
+    cluster.locks.left.add(item.id)  # Docker will move the device back to the host without notifying us
     cluster.adoption.written.append(item.id)
     log.warning("endpoint taken over: only its device told where it is", endpoint=text_id(item.id))
 
 
 def _anew(cluster: Cluster, found: Running) -> Item | None:
-    """Make the record of an endpoint that nobody knows; None where its address is not its own."""
+    """Build a record for an endpoint that no host knows, or return None if it may not keep its address."""
     network, now = networks.by_id(cluster, found.network), cluster.wall_ms()
     body = recovered.endpoint(found, Layout.of(network), cluster.me, now)
     if body is None or any(who_has(cluster, network, ip) for ip in body.ips):
@@ -45,8 +48,11 @@ def _anew(cluster: Cluster, found: Running) -> Item | None:
 
 
 def _as_mine(cluster: Cluster, record: Item) -> Item | None:
-    """Return a live record as this host's. One of another host at this address is of this machine under an earlier
-    identity, and moves here. None for any other host's."""
+    """Return a live record as belonging to this host, or None if it belongs to another machine.
+
+    A record of another host with this host's address comes from an earlier identity of this machine, and is
+    moved to this host.
+    """
     body = cluster.endpoints[record.id]
     if body.host == cluster.me:
         return record
