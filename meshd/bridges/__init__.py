@@ -1,1 +1,1 @@
-"""Bridges that an operator makes on the LAN itself, and the network cards that are their ports."""
+"""LAN bridges that the operator creates, and the NICs that are their ports."""

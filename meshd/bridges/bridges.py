@@ -1,6 +1,6 @@
-"""Bridges that an operator makes for what is to be on the LAN itself: create, list, remove.
+"""Creates, lists and removes LAN bridges, which put containers and VMs directly on the LAN.
 
-The device follows from the bridge's record (plan/desired.py).
+The reconciler creates the device from the bridge's record (plan/desired.py).
 """
 
 import time
@@ -25,22 +25,22 @@ log = structlog.get_logger("meshd.bridges")
 
 
 class BridgeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/bridges."""
+    """The body of POST /v1/bridges."""
 
     name: str
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A bridge's record and device. ``others``: ports that it did not get from meshd, such as virtual machines' taps."""
+    """A bridge's record together with the state of its device."""
 
     id: bytes
     bridge: Bridge
-    card: Card
-    others: tuple[str, ...]
+    card: Card  # the bridge device
+    others: tuple[str, ...]  # ports that meshd did not add, such as the taps of virtual machines
 
 
 async def find(cluster: Cluster, name: str) -> tuple[bytes, Bridge]:
-    """Find a bridge by name. Raises NotFound; Conflict where meshd made it and has no record of it."""
+    """Find a bridge by name. Raises NotFound, or Conflict if meshd created it but has no record of it."""
     for bridge_id, bridge in cluster.bridges.items():
         if bridge.name == name:
             return bridge_id, bridge
@@ -58,13 +58,16 @@ async def look(cluster: Cluster, name: str) -> Card:
 
 
 async def brief(cluster: Cluster, name: str) -> Card:
-    """Read a device without what is on it, which costs the same among thousands. Raises KernelError."""
+    """Read a device's basic state, at a cost independent of the number of devices. Raises KernelError."""
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.brief, name)
 
 
 async def create(cluster: Cluster, request: BridgeRequest) -> tuple[Found, bool]:
-    """Make a bridge, or write the record anew of one whose record was lost. Return it, and whether its record is new: a bridge
-    that is there already is no error. Raises BadRequest, Conflict, Unavailable, KernelError, with nothing changed."""
+    """Create a bridge, or rebuild its lost record. Return the bridge and whether the record is new.
+
+    It is not an error if the bridge already exists. Raises BadRequest, Conflict, Unavailable or KernelError,
+    with nothing changed.
+    """
     rules.check_name(request.name)
     async with cluster.locks.bridging:
         for bridge_id, bridge in cluster.bridges.items():
@@ -95,7 +98,7 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[Found, bool]
 
 
 def unrecorded(cluster: Cluster, card: Card) -> bytes | None:
-    """Return the id of a bridge that this cluster's meshd made here and has no record of any more, else None."""
+    """Return the id of a bridge that this cluster's meshd created but has no record of, otherwise None."""
     if not names.is_lan_bridge(card.alias):
         return None
     bridge_id = names.alias_network(card.alias, cluster.mark)
@@ -103,8 +106,11 @@ def unrecorded(cluster: Cluster, card: Card) -> bytes | None:
 
 
 async def _take_back(cluster: Cluster, bridge_id: bytes, card: Card) -> Found:
-    """Write a bridge's record anew. The device stays as it is, since it carries the host's own addresses. The card whose MAC it
-    has is its port again, and all that is on the bridge goes back with that card."""
+    """Rebuild a bridge's record, leaving the device untouched because it carries the host's addresses.
+
+    The NIC that shares the bridge's MAC is recorded as its port. Removing that NIC later moves all of the
+    bridge's addresses and routes back to it.
+    """
     ports = [await brief(cluster, name) for name in card.ports]
     kept = tuple(
         BridgePort(port.name, port.mac, cluster.boot_id, port.index, card.index, moved_ms=boottime_ms())
@@ -118,12 +124,12 @@ async def _take_back(cluster: Cluster, bridge_id: bytes, card: Card) -> Found:
 
 
 async def owner_of(card: Card) -> Owner | None:
-    """Say which manager looks after a device, None where none does."""
+    """Return the network manager that manages a device, or None."""
     return await trio.to_thread.run_sync(managers.owner, card)
 
 
 def taken(cluster: Cluster, card: Card, owner: Owner | None) -> Conflict:
-    """Say that a device has the name, and whose it is."""
+    """Return the error for a bridge name that an existing device has, saying who owns that device."""
     what = "a bridge" if card.kind == "bridge" else f"a {card.kind} device" if card.kind else "a network card"
     if unrecorded(cluster, card) is not None:
         return Conflict(
@@ -176,13 +182,13 @@ async def remove(cluster: Cluster, name: str) -> None:
 
 
 async def every(cluster: Cluster) -> list[Found]:
-    """List bridges with their devices, by name; one that goes meanwhile is left out. Raises KernelError."""
+    """List the bridges by name, skipping any that is removed meanwhile. Raises KernelError."""
     ids = sorted(cluster.bridges, key=lambda bridge_id: cluster.bridges[bridge_id].name)
     return [await found(cluster, bridge_id) for bridge_id in ids if bridge_id in cluster.bridges]
 
 
 async def found(cluster: Cluster, bridge_id: bytes) -> Found:
-    """Look at a bridge. Raises KernelError."""
+    """Return a bridge's record with the current state of its device. Raises KernelError."""
     bridge = cluster.bridges[bridge_id]
     card = await look(cluster, bridge.name)
     ours = {port.name for port in bridge.ports}
@@ -190,19 +196,19 @@ async def found(cluster: Cluster, bridge_id: bytes) -> Found:
 
 
 async def save(cluster: Cluster, bridge_id: bytes, bridge: Bridge) -> None:
-    """Make a record durable. Raises Unavailable: nothing was changed."""
+    """Commit a bridge's record. Raises Unavailable, with nothing changed."""
     before = cluster.store.get(Kind.LOCAL_BRIDGE, bridge_id)
     counter = before.version.counter + 1 if before is not None else 0
     await cluster.commit([Item(Kind.LOCAL_BRIDGE, bridge_id, Version(0, counter, cluster.me), bridge)])
 
 
 async def forget(cluster: Cluster, bridge_id: bytes) -> None:
-    """Drop a record. Raises Unavailable: nothing was changed."""
+    """Delete a bridge's record. Raises Unavailable, with nothing changed."""
     await cluster.commit([], [Key(Kind.LOCAL_BRIDGE, bridge_id)])
 
 
 def port_state(cluster: Cluster, found_: Found, port: BridgePort) -> tuple[str, float | None]:
-    """Say how a port is, and in how many seconds it leaves again unless it is confirmed."""
+    """Return a port's state and, if it is unconfirmed, the seconds until it is rolled back."""
     if port.name not in found_.card.ports:
         return "missing", None
     if not port.deadline_ms:
@@ -211,12 +217,12 @@ def port_state(cluster: Cluster, found_: Found, port: BridgePort) -> tuple[str, 
 
 
 def publish(kind: str, cluster: Cluster, **fields: object) -> None:
-    """Log an event about a bridge's port and tell whoever watches."""
-    settled = kind in ("bridge-port-confirmed", "bridge-port-removed")  # as an operator asked
+    """Log and publish an event about a bridge port."""
+    settled = kind in ("bridge-port-confirmed", "bridge-port-removed")  # requested by the operator
     (log.info if settled else log.warning)(kind.replace("-", " "), **fields)
     cluster.events.publish(kind, **fields)
 
 
 def boottime_ms() -> int:
-    """Return milliseconds since the boot, suspension included: what a deadline on disk can count in."""
+    """Return milliseconds since boot, including suspend. Deadlines on disk use this clock."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000

@@ -1,8 +1,8 @@
-"""Keeps the recorded ports of operators' bridges.
+"""Keeps the recorded ports of LAN bridges in their bridges.
 
-A card that was taken out of its bridge or was plugged in late joins again, and addresses that a DHCP client or the boot puts on it
-are moved to the bridge. A card that another program gave to another bridge stays there. One that is taken out again and again is
-put back less often each time.
+A NIC that was removed from its bridge, or plugged in late, is added again. Addresses that a DHCP client or
+the boot configuration puts on it are moved to the bridge. A NIC that another program added to a different
+bridge is left there. Repeated repairs of the same port back off exponentially.
 """
 
 import msgspec
@@ -20,25 +20,25 @@ from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger("meshd.bridges")
 
-REST_S = 0.2  # between two looks: containers' devices come and go by the hundred
-BACKOFF_S = 1.0  # a port that was put back is left alone for this long, doubling
+REST_S = 0.2  # minimum pause between checks, since container devices come and go by the hundred
+BACKOFF_S = 1.0  # minimum time between two repairs of a port; doubles each time
 BACKOFF_MAX_S = 60.0
 
 
 class Keeper:
-    """One of these a daemon."""
+    """Watches and repairs bridge ports. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._wake = trio.Event()
-        self._waits: dict[str, tuple[float, float]] = {}  # card -> next time, and how long to wait then
+        self._waits: dict[str, tuple[float, float]] = {}  # NIC -> earliest next repair, current backoff
 
     def changed(self) -> None:
-        """Say that some device or address changed: look soon."""
+        """Schedule a check, because a device or address has changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Look at once, after every change and every RECONCILE_S, for ever."""
+        """Check the ports at once, after every change and every RECONCILE_S, until cancelled."""
         while True:
             self._wake = trio.Event()
             await self.look()
@@ -49,7 +49,7 @@ class Keeper:
                 await self._wake.wait()
 
     async def look(self) -> None:
-        """Look at every port once."""
+        """Check and repair every port once."""
         for bridge_id, bridge in [*self._cluster.bridges.items()]:
             for port in bridge.ports:
                 try:
@@ -83,7 +83,7 @@ class Keeper:
                 await self._join(bridge_id, bridge, port, card, device)
 
     def _may_repair(self, name: str) -> bool:
-        """Tell whether a port may be put right now; each time in a row takes longer to come."""
+        """Return whether a port may be repaired now, and if so increase its backoff."""
         now = trio.current_time()
         at, wait = self._waits.get(name, (0.0, 0.0))
         if now < at:
@@ -96,7 +96,7 @@ class Keeper:
     async def _join(
         self, bridge_id: bytes, bridge: Bridge, port: BridgePort, card: Card, device: Card
     ) -> None:
-        """Have a card join again. What a bridge that was deleted took along is put on the new one."""
+        """Add a NIC to its bridge again. If the bridge was recreated, restore its addresses and routes."""
         cluster = self._cluster
         same_boot = port.boot_id == cluster.boot_id
         lost = same_boot and port.bridge_index != device.index
@@ -121,16 +121,19 @@ class Keeper:
 
 
 def wrong(bridge: Bridge, card: Card) -> str:
-    """Say why a recorded port is no port of its bridge, "" where it is one."""
+    """Return why a recorded port is not in its bridge, or "" if it is."""
     if card.missing:
         return f"{card.name}, a port of bridge {bridge.name}, does not exist on this host"
     if card.master and card.master != bridge.name:
-        return f"{card.name} should be a port of bridge {bridge.name}, and another program gave it to {card.master}"
+        return (
+            f"{card.name} should be a port of bridge {bridge.name}, "
+            f"and another program gave it to {card.master}"
+        )
     return "" if card.master else f"{card.name} is no port of bridge {bridge.name} at the moment"
 
 
 async def findings(cluster: Cluster) -> list[Finding]:
-    """List recorded ports that are none, for ``diff``. Raises KernelError."""
+    """List recorded ports that are not in their bridge, for ``diff``. Raises KernelError."""
     found = []
     for bridge in [*cluster.bridges.values()]:
         for port in bridge.ports:

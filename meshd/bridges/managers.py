@@ -1,7 +1,8 @@
-"""Reads the files in which network managers say what they do with a device.
+"""Reads network managers' files to find out which of them manages a device.
 
-plan/host/managers.py knows what the files mean. One that cannot be read says nothing. Where the daemon runs in another network
-namespace than the managers (meshctl lab), the files are hidden from it, since ifindexes repeat.
+plan/host/managers.py interprets the files. Unreadable files count as empty. If the daemon runs in a different
+network namespace from the managers (meshctl lab), the files are hidden from it, because ifindexes are not
+unique across namespaces.
 """
 
 from pathlib import Path
@@ -22,7 +23,7 @@ NETDEV_FOLDERS = (
 
 
 def owner(card: Card, root: Path | None = None) -> Owner | None:
-    """Return who looks after a device, None where nobody says so. Blocks."""
+    """Return the network manager that manages a device, or None. Blocks."""
     root = root or ROOT
     found = _network_manager(card, root)
     if found is None or found.watches:
@@ -33,7 +34,7 @@ def owner(card: Card, root: Path | None = None) -> Owner | None:
 
 
 def maker(bridge: str, root: Path | None = None) -> Owner | None:
-    """Return who is to make a bridge of that name, None where nobody is. Blocks."""
+    """Return the network manager that is configured to create a bridge with this name, or None. Blocks."""
     root = root or ROOT
     for folder in NETDEV_FOLDERS:
         for file in sorted((root / folder).glob("*.netdev")):
@@ -46,8 +47,11 @@ def maker(bridge: str, root: Path | None = None) -> Owner | None:
 
 
 def _network_manager(card: Card, root: Path) -> Owner | None:
-    """Ask NetworkManager's files. What it only watches has a profile that it made and named like the device; only root
-    can read such a file, but its name says it."""
+    """Return NetworkManager's claim on a device, if any.
+
+    For a device that it only watches, it generates a profile named after the device. Only root can read that
+    file, but its name is enough.
+    """
     found = managers.network_manager(_read(root / f"run/NetworkManager/devices/{card.index}"))
     if found is None:
         return None
@@ -57,7 +61,7 @@ def _network_manager(card: Card, root: Path) -> Owner | None:
 
 
 def _interfaces(root: Path) -> list[tuple[str, str]]:
-    """Read interfaces(5) and what it takes in: paths without ``root``, and texts."""
+    """Return the path (without ``root``) and text of interfaces(5) and of each file that it includes."""
     folder = root / "etc/network"
     text = _read(folder / "interfaces")
     present = (

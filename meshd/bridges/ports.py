@@ -1,9 +1,11 @@
-"""Makes a network card a port of an operator's bridge, with all that the host has on the card.
+"""Adds a NIC to a LAN bridge, and moves the NIC's addresses and routes to the bridge.
 
-Unless that is confirmed in time the card goes back: whoever has cut himself off cannot confirm. The port's record is on disk
-before the kernel is changed. It has the deadline, as time since the boot, and what the card had. So a daemon that died finds at its
-next start what to undo; a reboot has undone it already. A confirmed port is kept by bridges/keeper.py. The kernel's part is in
-kernel/devices/portmove.py.
+The change is rolled back unless it is confirmed in time, so an operator who loses the connection gets it
+back. The port's record is written before the kernel is changed, and holds the deadline (as time since boot)
+and the NIC's original configuration. A daemon that crashed can therefore roll back at its next start. A
+reboot undoes the change by itself.
+
+bridges/keeper.py maintains confirmed ports. kernel/devices/portmove.py makes the kernel changes.
 """
 
 from collections.abc import Sequence
@@ -23,18 +25,21 @@ from meshd.runtime.cluster import Cluster
 
 CONFIRM_S = 60.0
 CONFIRM_MIN_S = 1.0
-CONFIRM_MAX_S = 3600.0  # longer than anybody waits at a console that does not answer
-DEADLINE_STEP_S = 10.0  # how often the deadline is looked at, which counts a suspension too
+CONFIRM_MAX_S = 3600.0  # longer than anyone would wait at an unresponsive console
+DEADLINE_STEP_S = 10.0  # how often the deadline is checked, in case the host was suspended
 REVERT_RETRY_S = 1.0
-STOP_S = 5.0  # of the 10 that systemd gives a stopping daemon
+STOP_S = 5.0  # out of the 10 s that systemd gives a stopping daemon
 
 ALARM, WAITS = "bridge-revert", "bridge-unconfirmed"
-REFUSED_NAMED = 3  # in one alarm
-PORTS_MAX = 64  # as many as model.Bridge may hold
+REFUSED_NAMED = 3  # kernel errors listed in one alarm
+PORTS_MAX = 64  # the limit of model.Bridge
 
 
 class PortRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/bridges/ports. ``confirm_within_s``: seconds until the card goes back by itself."""
+    """The body of POST /v1/bridges/ports.
+
+    The change is rolled back unless it is confirmed within ``confirm_within_s`` seconds.
+    """
 
     bridge: str
     interface: str
@@ -42,15 +47,15 @@ class PortRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Added(msgspec.Struct, frozen=True):
-    """The bridge with its port, and what an operator should know besides. ``new``: the card was no port of it before."""
+    """The result of adding a port: the bridge, and warnings for the operator."""
 
     found: Found
     warnings: tuple[str, ...]
-    new: bool = True
+    new: bool = True  # False if the NIC was already a port of the bridge
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """A port that nobody has confirmed yet."""
+    """A port that has not been confirmed yet."""
 
     id: bytes
     bridge: Bridge
@@ -58,12 +63,12 @@ class Pending(msgspec.Struct, frozen=True):
 
     @property
     def left_s(self) -> float:
-        """Seconds until it goes back."""
+        """Seconds until the port is rolled back."""
         return (self.port.deadline_ms - boottime_ms()) / 1000
 
 
 def pending(cluster: Cluster) -> Pending | None:
-    """Return the change that waits for confirmation: there is one at most."""
+    """Return the port that awaits confirmation, if any. There is at most one."""
     for bridge_id, bridge in cluster.bridges.items():
         for port in bridge.ports:
             if port.deadline_ms:
@@ -72,14 +77,15 @@ def pending(cluster: Cluster) -> Pending | None:
 
 
 async def add(cluster: Cluster, request: PortRequest) -> Added:
-    """Make a card a port and move what is on it to the bridge, until ``confirm`` or the deadline. One that is a port of it
-    already stays as it is, confirmed or with the deadline that it has.
+    """Add a NIC to a bridge and move its addresses and routes there, pending ``confirm``.
 
-    Raises BadRequest, NotFound, Conflict, Unavailable, KernelError: all is as it was then.
+    If the NIC is already a port of the bridge, nothing changes, including its deadline. Raises BadRequest,
+    NotFound, Conflict, Unavailable or KernelError, with nothing changed.
     """
     if not CONFIRM_MIN_S <= request.confirm_within_s <= CONFIRM_MAX_S:
         raise BadRequest(
-            f"confirm_within_s: {request.confirm_within_s:.10g} is not {CONFIRM_MIN_S:g} to {CONFIRM_MAX_S:g}",
+            f"confirm_within_s: {request.confirm_within_s:.10g} "
+            f"is not {CONFIRM_MIN_S:g} to {CONFIRM_MAX_S:g}",
             "long enough to see that the host is still reached, short enough to wait for",
         )
     async with cluster.locks.bridging:
@@ -100,7 +106,7 @@ async def add(cluster: Cluster, request: PortRequest) -> Added:
         joined = msgspec.structs.replace(
             bridge, mac=bridge.mac if bridge.ports else card.mac, ports=(*bridge.ports, port)
         )
-        with trio.CancelScope(shield=True):  # a caller that goes away leaves nothing half done
+        with trio.CancelScope(shield=True):  # finish the change even if the caller disconnects
             await save(cluster, bridge_id, joined)
             try:
                 await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.join, move(joined, port))
@@ -115,14 +121,17 @@ async def add(cluster: Cluster, request: PortRequest) -> Added:
 
 
 async def _check_may_join(cluster: Cluster, card: Card, device: Card) -> None:
-    """Raise Conflict, BadRequest or Unavailable where a card cannot become a bridge's port now."""
+    """Raise Conflict, BadRequest or Unavailable if the NIC cannot be added to the bridge now."""
     waiting = pending(cluster)
     if waiting is not None:
         what = f"{waiting.port.name} in {waiting.bridge.name} is not confirmed yet, and goes back in"
         what = f"{what} {max(0, waiting.left_s):.0f} s; nothing was changed"
         raise Conflict(what, "meshctl bridge confirm, or wait")
     if using := await lan.users(cluster, card.name):
-        what = f"{card.name} cannot be a port of {device.name}: it is the parent of endpoints of {', '.join(using)}"
+        what = (
+            f"{card.name} cannot be a port of {device.name}: "
+            f"it is the parent of endpoints of {', '.join(using)}"
+        )
         hint = f"detach them first, and have those networks made with --parent {device.name}"
         raise Conflict(f"{what}; nothing was changed", hint)
     in_kernel_thread, sharing = cluster.reconciler.in_kernel_thread, cluster.kernel.bridging.sharing
@@ -134,7 +143,10 @@ async def _check_may_join(cluster: Cluster, card: Card, device: Card) -> None:
 
 
 async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -> tuple[bytes, Bridge]:
-    """Find the bridge that a card is to join or leave. Raises NotFound; Conflict where it is somebody else's, saying whose."""
+    """Find the bridge for adding or removing a port.
+
+    Raises NotFound, or Conflict naming the owner if the bridge is not meshd's.
+    """
     try:
         return await find(cluster, name)
     except NotFound:
@@ -152,13 +164,15 @@ async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -
 
 
 def _refusal(what: str, remedy: Sequence[str]) -> Conflict:
-    """``remedy``: what to do, then lines for a file or a shell."""
+    """Build a Conflict from ``remedy``, which is a hint followed by lines for a file or a shell."""
     return Conflict(what, remedy[0], lines=remedy[1:])
 
 
 async def _managed(card: Card, device: Card) -> advice.Owner | None:
-    """Return the network manager that looks after a card. Raises Conflict where one would undo what meshd does to the card or
-    to the bridge."""
+    """Return the network manager that manages the NIC, if any.
+
+    Raises Conflict if a manager would undo meshd's changes to the NIC or the bridge.
+    """
     owner, other = await owner_of(card), await owner_of(device)
     if owner is not None and owner.watches:
         would = f"watches {card.name}, and would configure it anew once it leaves {device.name}"
@@ -174,47 +188,57 @@ async def _managed(card: Card, device: Card) -> advice.Owner | None:
 
 
 async def device_configuration(cluster: Cluster, index: int) -> rules.DeviceConfiguration:
-    """Read what the host has on a device. Raises KernelError."""
+    """Read a device's configuration, such as its addresses and routes. Raises KernelError."""
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.device_configuration, index)
 
 
 async def _port(cluster: Cluster, card: Card, device: Card, confirm_within_s: float) -> BridgePort:
-    """Make the record of a new port, with what card and bridge have. Raises Conflict where that cannot be moved."""
+    """Build a new port's record, including the current configuration of the NIC and the bridge.
+
+    Raises Conflict if the NIC's configuration cannot be moved.
+    """
     had, before = (
         await device_configuration(cluster, card.index),
         await device_configuration(cluster, device.index),
     )
     if not had.fits:
         raise Conflict(
-            f"{card.name} has {had.count} addresses and routes, more than move in one step; nothing was changed",
+            f"{card.name} has {had.count} addresses and routes, more than move in one step; "
+            "nothing was changed",
             "have a routing daemon's routes withdrawn first: it installs them anew on the bridge",
         )
     if had.advertised and not device.accept_ra:
         raise Conflict(
-            f"{card.name} has its IPv6 default route or addresses from router advertisements, which {device.name} would "
+            f"{card.name} has its IPv6 default route or addresses from router advertisements, "
+            f"which {device.name} would "
             "ignore: they would expire; nothing was changed",
             f"sysctl -w net.ipv6.conf.{device.name}.accept_ra=2, and the same line in /etc/sysctl.d",
         )
     now = boottime_ms()
     return BridgePort(
         card.name, card.mac, cluster.boot_id, card.index, device.index,
-        deadline_ms=now + round(confirm_within_s * 1000), moved_ms=now, configuration=had.packed, before=before.packed,
+        deadline_ms=now + round(confirm_within_s * 1000), moved_ms=now, configuration=had.packed,
+        before=before.packed,
     )  # fmt: skip
 
 
 def warnings(
     bridge: Bridge, card: str, had: rules.DeviceConfiguration, *, follows: bool = False
 ) -> list[str]:
-    """Say what an operator should see to, a line each. ``follows``: the card's DHCP client is known to follow it to the
-    bridge."""
+    """Return one-line warnings for the operator about a new port.
+
+    ``follows`` is true if the NIC's DHCP client is known to follow it to the bridge.
+    """
     told = [
-        f"a DHCP client looks after {ip} on {card}: have it run on {bridge.name} instead before the lease ends"
+        f"a DHCP client looks after {ip} on {card}: "
+        f"have it run on {bridge.name} instead before the lease ends"
         for ip in had.leased
         if not follows
     ]
     if had.count:
         told.append(
-            f"firewall and ip rules, sysctls and sockets that name {card} do not apply to {bridge.name}, which packets "
+            f"firewall and ip rules, sysctls and sockets that name {card} "
+            f"do not apply to {bridge.name}, which packets "
             "come by now"
         )
     if bridge.ports:
@@ -226,8 +250,11 @@ def warnings(
 
 
 def move(bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes = b"") -> Move:
-    """Describe how a port joins or leaves. ``restore``: put back what it had and has lost. ``mac``: the bridge's afterwards, if
-    not the recorded one."""
+    """Describe the kernel change that adds or removes a port.
+
+    ``restore`` also restores recorded configuration that has been lost. ``mac`` is the bridge's MAC
+    afterwards, if it differs from the recorded one.
+    """
     return Move(
         card=port.name,
         bridge=bridge.name,
@@ -246,8 +273,10 @@ def _waits(bridge: str, port: BridgePort) -> str:
 
 
 async def confirm(cluster: Cluster) -> Found:
-    """Keep the port that waits for it. Confirmed before is no error. Raises Conflict where there is none or it is too late,
-    Unavailable."""
+    """Confirm the pending port. Confirming again is not an error.
+
+    Raises Conflict if there is no such port or its deadline has passed, and Unavailable.
+    """
     async with cluster.locks.bridging:
         waiting = pending(cluster)
         if waiting is None:
@@ -262,7 +291,10 @@ async def confirm(cluster: Cluster) -> Found:
 
 
 def _confirmed_last(cluster: Cluster) -> bytes:
-    """Return the bridge whose port was confirmed last. Raises Conflict where there is none, or a port went back since."""
+    """Return the bridge whose port was confirmed last.
+
+    Raises Conflict if there is none, or if a port has been rolled back since.
+    """
     moved = [
         (port.moved_ms, bridge_id) for bridge_id, bridge in cluster.bridges.items() for port in bridge.ports
     ]
@@ -277,13 +309,16 @@ def _confirmed_last(cluster: Cluster) -> bytes:
 
 
 def with_port(bridge: Bridge, port: BridgePort) -> Bridge:
-    """Put a port's record in place of that of the same name."""
+    """Return the bridge with ``port`` replacing the port of the same name."""
     ports = tuple(port if other.name == port.name else other for other in bridge.ports)
     return msgspec.structs.replace(bridge, ports=ports)
 
 
 async def remove(cluster: Cluster, name: str, interface: str) -> None:
-    """Take a port out, with what is its on the bridge. Raises NotFound, Conflict, Unavailable, KernelError."""
+    """Remove a port, and move its addresses and routes from the bridge back to the NIC.
+
+    Raises NotFound, Conflict, Unavailable, KernelError.
+    """
     async with cluster.locks.bridging:
         bridge_id, bridge = await _named(cluster, name, interface, adding=False)
         if all(port.name != interface for port in bridge.ports):  # perhaps an alternative name
@@ -306,8 +341,11 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
 async def _take_out(
     cluster: Cluster, bridge_id: bytes, port: BridgePort, *, strict: bool = False
 ) -> Sequence[KernelError]:
-    """Have a card go back, and drop the port's record. Returns what the kernel refused; where ``strict``, the card stays a port
-    then. A reboot has undone what was not confirmed before it. Raises Unavailable, KernelError: try again."""
+    """Take a NIC out of its bridge, delete the port's record, and return any errors from the kernel.
+
+    With ``strict``, such errors leave the NIC in the bridge. An unconfirmed port from an earlier boot needs
+    no kernel change. Raises Unavailable or KernelError, after which the call can be retried.
+    """
     bridge = cluster.bridges[bridge_id]
     left = tuple(other for other in bridge.ports if other.name != port.name)
     mac = bridge.mac if bridge.mac != port.mac else left[0].mac if left else names.lan_bridge_mac(bridge_id)
@@ -328,9 +366,9 @@ async def _take_out(
 
 
 async def expire(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
-    """Wait for a port's deadline, and have it go back unless it was confirmed or removed meanwhile."""
+    """Wait for a port's deadline, then roll it back unless it was confirmed or removed."""
     while True:
-        left_ms = port.deadline_ms - boottime_ms()  # goes on while suspended, trio's clock does not
+        left_ms = port.deadline_ms - boottime_ms()  # unlike trio's clock, this advances during suspend
         if left_ms <= 0:
             break
         await trio.sleep(min(left_ms / 1000, DEADLINE_STEP_S))
@@ -338,7 +376,7 @@ async def expire(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
 
 
 async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
-    """Have an unconfirmed port go back, however often it takes."""
+    """Roll back an unconfirmed port, retrying until that succeeds."""
     while True:
         try:
             async with cluster.locks.bridging:
@@ -350,8 +388,10 @@ async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str)
 
 
 async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
-    """Have a port go back unless it was confirmed or removed. Call with ``locks.bridging`` held. Raises Unavailable,
-    KernelError: try again."""
+    """Roll back a port unless it was confirmed or removed. Call with ``locks.bridging`` held.
+
+    Raises Unavailable or KernelError, after which the call can be retried.
+    """
     bridge = cluster.bridges.get(bridge_id)
     ports = bridge.ports if bridge is not None else ()
     if not any(p.name == port.name and p.deadline_ms == port.deadline_ms for p in ports):
@@ -366,8 +406,11 @@ async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str
 
 
 async def recover(cluster: Cluster) -> None:
-    """Undo what an earlier run left unconfirmed, or go on waiting for it. Call at start, before the kernel is changed. What
-    cannot be undone now, because the disk is full for instance, is tried again while the host serves."""
+    """Roll back a port that an earlier run left unconfirmed, or resume waiting for its confirmation.
+
+    Call at start-up, before the kernel is changed. If the rollback fails, for example because the disk is
+    full, it is retried in the background.
+    """
     waiting = pending(cluster)
     if waiting is None:
         return
@@ -388,7 +431,7 @@ async def recover(cluster: Cluster) -> None:
 
 
 async def stop(cluster: Cluster) -> None:
-    """Have an unconfirmed port go back before the daemon stops: nobody would do it later."""
+    """Roll back an unconfirmed port before the daemon stops, since nothing would do so afterwards."""
     waiting, why = pending(cluster), "the daemon was stopped before anybody confirmed it"
     if waiting is not None:
         with trio.move_on_after(STOP_S):
