@@ -1,1 +1,1 @@
-"""The local socket: HTTP, routes, errors."""
+"""The HTTP API on the local socket: server, routes and errors."""

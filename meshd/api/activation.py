@@ -1,6 +1,7 @@
-"""Takes over the listening sockets that systemd's .socket units pass at start (sd_listen_fds(3)).
+"""Takes over the listening sockets that systemd's .socket units pass at start-up (sd_listen_fds(3)).
 
-They are told apart by FileDescriptorName=. Clients that connect while the daemon restarts wait instead of being refused.
+The sockets are identified by FileDescriptorName=. Because systemd keeps them open, clients that connect
+during a restart wait instead of being refused.
 """
 
 import contextlib
@@ -16,19 +17,22 @@ _VARIABLES = ("LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES")
 
 
 class Passed:
-    """The sockets that were passed. Whoever serves one takes it, and closes it in the end."""
+    """The sockets that systemd passed. A server that takes one is responsible for closing it."""
 
     def __init__(self, sockets: list[tuple[str, socket.socket]]) -> None:
         self._sockets = sockets
 
     def take(self, name: str) -> list[socket.socket]:
-        """Return the sockets passed under ``name``, non-blocking; none where no unit passes any."""
+        """Remove and return the non-blocking sockets passed under ``name``, if any."""
         taken = [sock for named, sock in self._sockets if named == name]
         self._sockets = [(named, sock) for named, sock in self._sockets if named != name]
         return taken
 
     def close(self) -> list[str]:
-        """Close what nobody has taken and return the names. Clients of those wait in vain: systemd still listens."""
+        """Close the sockets that no server has taken, and return their names.
+
+        Their clients will hang, because systemd keeps listening.
+        """
         names = sorted({named for named, _ in self._sockets})
         for _, sock in self._sockets:
             sock.close()
@@ -38,9 +42,11 @@ class Passed:
 
 @contextlib.contextmanager
 def passed(environ: MutableMapping[str, str] = os.environ, first_fd: int = FIRST_FD) -> Iterator[Passed]:
-    """Yield the sockets that were passed to this process, and close at the end what nobody took. The variables are removed, so
-    that no child takes them for its own. Raises Unavailable for what cannot be served:
-    ``dns`` is for UDP and TCP, all else for listening unix stream sockets."""
+    """Yield the sockets passed to this process, and close the unclaimed ones on exit.
+
+    The environment variables are removed, so that child processes do not inherit them. Raises Unavailable for
+    an unusable socket: ``dns`` must be UDP or TCP, and all others must be listening Unix stream sockets.
+    """
     pid, count, names = (environ.pop(name, "") for name in _VARIABLES)
     found = Passed([])
     try:
@@ -54,7 +60,7 @@ def passed(environ: MutableMapping[str, str] = os.environ, first_fd: int = FIRST
 
 
 def _adopt(fd: int, name: str) -> socket.socket:
-    """Make a socket of a descriptor. Raises Unavailable unless it listens for unix streams."""
+    """Wrap a descriptor in a socket. Raises Unavailable if it is the wrong kind of socket for ``name``."""
     try:
         os.set_inheritable(fd, False)
         sock = socket.socket(fileno=fd)

@@ -1,4 +1,4 @@
-"""Reads a request's JSON into a typed value. What is wrong is said in one line that names the field."""
+"""Decodes a request's JSON body into a typed value. Errors are one line long and name the field."""
 
 import codecs
 import re
@@ -11,7 +11,7 @@ from meshd.errors import BadRequest
 JSON_DEPTH = 16
 
 T = TypeVar("T")
-SHOWN_BYTES = 30  # of what is not as it should be
+SHOWN_BYTES = 30  # how much of an invalid body an error quotes
 
 _ESCAPED = re.compile(rb"\\.", re.DOTALL)
 _NO_NESTING = bytes(set(range(256)) - set(b'[]{}"'))
@@ -20,7 +20,8 @@ _NO_NESTING = bytes(set(range(256)) - set(b'[]{}"'))
 def decode(body: bytes, form: type[T]) -> T:
     """Decode a JSON body into ``form``. Raises BadRequest.
 
-    A byte order mark is passed over (RFC 8259, 8.1), and one of UTF-16 is followed, so that files from Windows can be sent.
+    A UTF-8 byte order mark is skipped (RFC 8259, 8.1) and a UTF-16 one is honoured, so that files written on
+    Windows can be sent.
     """
     body = body.removeprefix(codecs.BOM_UTF8)
     if not body:
@@ -38,7 +39,10 @@ def decode(body: bytes, form: type[T]) -> T:
 
 
 def convert(value: object, form: Any, where: str) -> Any:
-    """Turn what was decoded into ``form``. ``where``: its place, "" for the request itself. Raises BadRequest."""
+    """Convert a decoded value into ``form``. Raises BadRequest.
+
+    ``where`` is the value's path in the request, or "" for the request itself.
+    """
     try:
         return msgspec.convert(value, form)
     except msgspec.ValidationError as error:
@@ -48,7 +52,7 @@ def convert(value: object, form: Any, where: str) -> Any:
 
 
 def _refusal(field: str, what: str) -> BadRequest:
-    """Say what is wrong with a field. A list, an object or a text that is too long is told with its limit."""
+    """Build the error for an invalid field. If the value is too long, the error states the limit."""
     if long := re.fullmatch(r"Expected `(\w+)` of length <= (\d+)", what):
         unit, hint = ("characters", "shorten it") if long[1] == "str" else ("entries", "give fewer")
         return BadRequest(f"{field}: more than {long[2]} {unit}; nothing was changed", hint)
@@ -56,14 +60,17 @@ def _refusal(field: str, what: str) -> BadRequest:
 
 
 def _there(body: bytes, message: str) -> str:
-    """Say what stands where msgspec's "... (byte 12)" points."""
+    """Quote the body at the offset in msgspec's message "... (byte 12)"."""
     place = re.search(r"\(byte (\d+)\)", message)
     there = body[int(place[1]) :][:SHOWN_BYTES].decode(errors="replace") if place else ""
     return f": there is {there!a}" if there else ""
 
 
 def depth(body: bytes, enough: int) -> int:
-    """Return how deep arrays and objects nest, or the first depth above ``enough``. So no parser's recursion is ever tried."""
+    """Return the nesting depth of arrays and objects, stopping at the first depth above ``enough``.
+
+    Checking this first keeps deeply nested input away from the recursive parser.
+    """
     marks = _ESCAPED.sub(b"", body).translate(None, _NO_NESTING).replace(b'""', b"")
     deepest = level = 0
     for char in b"".join(marks.split(b'"')[::2]):
@@ -78,7 +85,10 @@ def depth(body: bytes, enough: int) -> int:
 
 
 def _explain(message: str, form: Any) -> tuple[str, str]:
-    """Split msgspec's "Expected `int` - at `$.mtu`" into the field and what is wrong. A pattern becomes its description."""
+    """Split msgspec's "Expected `int` - at `$.mtu`" into the field and the problem.
+
+    A regular expression in the message is replaced by the field's description.
+    """
     what, _, where = message.partition(" - at `$")
     field = where.rstrip("`").lstrip(".")
     if named := re.search(r"(unknown|required) field `([^`]*)`", what):
@@ -90,7 +100,7 @@ def _explain(message: str, form: Any) -> tuple[str, str]:
 
 
 def _description(form: Any, field: str) -> str:
-    """Return the description in a field's type, "" where there is none. ``field``: "netns.path", "aliases[1]"."""
+    """Return the description in a field's type, if any. ``field`` looks like "netns.path" or "aliases[1]"."""
     name, _, inner = field.partition("[")[0].partition(".")
     wanted = next((f.type for f in msgspec.structs.fields(form) if f.encode_name == name), None)
     if inner:

@@ -1,7 +1,8 @@
-"""One client's connection: reads its requests, within limits of size and time, and has them answered.
+"""Serves one client connection: reads requests within size and time limits, and sends the responses.
 
-h11 parses (RFC 9112). Also refused here are requests with both Content-Length and Transfer-Encoding, with a target that is not
-a plain path, or with too large a body, so that what was judged is what is executed (Docker CVE-2024-41110, CVE-2026-34040).
+h11 does the parsing (RFC 9112). This module also rejects requests that have both Content-Length and
+Transfer-Encoding, a target that is not a plain path, or an oversized body. That ensures that the request that
+was authorised is the one that is executed (Docker CVE-2024-41110, CVE-2026-34040).
 """
 
 import select
@@ -26,13 +27,13 @@ if TYPE_CHECKING:
 REQUEST_S = 10.0
 WRITE_S = 5.0
 HEADER_MAX_BYTES = 16 * 1024
-WRITE_BYTES = 64 * 1024  # to be taken within WRITE_S: a client that reads less than 13 kB/s is cut off
+WRITE_BYTES = 64 * 1024  # must be read within WRITE_S, so clients slower than 13 kB/s are dropped
 LINGER_S = 1.0
 QUERY_FIELDS = 16
 
 
 class Connection:
-    """One client. Its requests are answered one after the other while both sides want to go on."""
+    """One client connection. Requests are handled one at a time until either side closes it."""
 
     def __init__(self, server: "Server", stream: trio.SocketStream, sock: socket.socket, peer: Peer) -> None:
         self.server = server
@@ -40,7 +41,7 @@ class Connection:
         self.sock = sock
         self.peer = peer
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_MAX_BYTES)
-        self.bodiless = False  # the request was HEAD, whose answer has no body (RFC 9110, 9.3.2)
+        self.bodiless = False  # the response to HEAD has no body (RFC 9110, 9.3.2)
 
     async def run(self) -> None:
         """Serve until either side is done."""
@@ -63,13 +64,13 @@ class Connection:
             self.http.start_next_cycle()
 
     async def _serve(self, request: Request) -> None:
-        """Answer a request. Who changed something hears of it, however busy readers keep the server."""
+        """Handle a request. Only GETs can be refused as busy, so the result of a change is always sent."""
         response = await self._handled(request)
         with self.server.sending(response) if request.method == "GET" else nullcontext(response) as answer:
             await self._answer(answer)
 
     async def _handled(self, request: Request) -> Response:
-        """Run the handler. Every failure becomes an answer."""
+        """Run the handler, and turn any exception into an error response."""
         try:
             return await self.server.handle(request)
         except MeshdError as error:
@@ -82,8 +83,10 @@ class Connection:
 
     # --- reading ----------------------------------------------------------------------------------------
     async def _request(self) -> Request | None:
-        """Read one whole request. None where the client is done or was idle for too long. Raises MeshdError or
-        h11.RemoteProtocolError where the request is to be refused."""
+        """Read one complete request, or return None if the client has closed or was idle too long.
+
+        Raises MeshdError or h11.RemoteProtocolError if the request must be rejected.
+        """
         head = await self._head()
         if head is None:
             return None
@@ -117,7 +120,7 @@ class Connection:
         return event
 
     async def _body(self, head: h11.Request) -> bytes:
-        """Read a body within REQUEST_S and the server's limit of bytes."""
+        """Read the body, within REQUEST_S and the server's size limit."""
         limit = self.server.body_max_bytes
         too_large = TooLarge(f"request body larger than {limit} bytes")
         for name, value in head.headers:
@@ -136,21 +139,21 @@ class Connection:
         return bytes(body)
 
     async def _event(self, until: float) -> object:
-        """Return what the client sent next. Raises trio.TooSlowError where it does not come ``until`` then (trio's clock)."""
+        """Return the next h11 event. Raises trio.TooSlowError at the deadline ``until`` (trio's clock)."""
         while (event := self.http.next_event()) is h11.NEED_DATA:
             with trio.fail_at(until):
                 await self._fill()
         return event
 
     async def _fill(self) -> bool:
-        """Read once; False at the end of what the client sends."""
+        """Read from the socket once. Return False at EOF."""
         data = await self.stream.receive_some(config.API_READ_BYTES)
         self.http.receive_data(data)
         return bool(data)
 
     # --- answering --------------------------------------------------------------------------------------
     async def _answer(self, response: Response) -> None:
-        """Send an answer; a stream is the last one on its connection."""
+        """Send a response. The connection is closed after a streamed one."""
         headers = [("Content-Type", response.content_type), *response.headers]
         if response.stream is not None:
             await self._stream(response, response.stream, [*headers, ("Connection", "close")])
@@ -168,7 +171,7 @@ class Connection:
     async def _stream(
         self, response: Response, chunks: AsyncIterator[bytes], headers: list[tuple[str, str]]
     ) -> None:
-        """Send chunks until they end, the client goes, or the server stops."""
+        """Send chunks until they end, the client disconnects or the server stops."""
         try:
             await self._send(h11.Response(status_code=response.status, headers=headers))
             if self.bodiless:
@@ -189,8 +192,11 @@ class Connection:
                 response.done()
 
     async def _until_gone(self, scope: trio.CancelScope) -> None:
-        """Cancel ``scope`` when the client hangs up. One that only ended its sending side still reads, and the kernel reports
-        no POLLHUP for it (net/unix/af_unix.c, unix_poll)."""
+        """Cancel ``scope`` when the client hangs up.
+
+        A client that has only shut down its sending side is still reading, and the kernel reports no POLLHUP
+        for it (net/unix/af_unix.c, unix_poll).
+        """
         dropped = 0
         while dropped <= config.API_BODY_MAX_BYTES:
             try:
@@ -205,8 +211,11 @@ class Connection:
         scope.cancel()
 
     async def _refuse(self, error: MeshdError) -> None:
-        """Answer what cannot be handled, and close. What the client still sends is read for a moment: if the socket were closed
-        on unread data, its write would fail before it sees the answer."""
+        """Send an error response and end the connection.
+
+        Remaining input is read and discarded for a moment. If the socket were closed with unread data, the
+        client's write would fail before it saw the response.
+        """
         audit(self.server.log, self.peer, "request", "", trio.current_time(), error.code, error.what)
         if self.http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             response = self.server.refuse(error)
@@ -220,8 +229,10 @@ class Connection:
                 left -= len(data)
 
     async def _send(self, *events: h11.Event) -> None:
-        """Write events, each piece of them within WRITE_S. A short answer is one write. A long one is not copied, since
-        many readers share it. Raises trio.TooSlowError."""
+        """Write h11 events, allowing WRITE_S for each chunk. Raises trio.TooSlowError.
+
+        A short response is sent in one write. A long one is not copied, since many clients may share it.
+        """
         parts = [part for event in events for part in self.http.send_with_data_passthrough(event) or ()]
         for data in [b"".join(parts)] if sum(map(len, parts)) <= WRITE_BYTES else parts:
             for start in range(0, len(data), WRITE_BYTES):
@@ -247,7 +258,7 @@ def _target(target: bytes) -> tuple[str, dict[str, str]]:
 
 
 def _hung_up(sock: socket.socket) -> bool:
-    """Say whether the other end is closed, not only shut for sending."""
+    """Return whether the other end is fully closed, as opposed to shut down for sending."""
     poll = select.poll()
     poll.register(sock, 0)
     return any(mask & (select.POLLHUP | select.POLLERR) for _, mask in poll.poll(0))

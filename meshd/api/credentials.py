@@ -1,6 +1,7 @@
-"""Who is at the other end of a local connection, and what that user may do.
+"""Identifies the peer of a local connection, and decides which calls it may make.
 
-This follows from what the kernel recorded at connect(), never from anything that the client wrote (snapd CVE-2019-7304).
+The identity comes from the credentials that the kernel recorded at connect(), never from data that the client
+sent (snapd CVE-2019-7304).
 """
 
 import array
@@ -12,7 +13,10 @@ from typing import NamedTuple
 GROUPS_BYTES = 1024  # 256 groups: Python's getsockopt takes no larger buffer
 
 _SO_PEERGROUPS = 59
-"""Linux 4.13, include/uapi/asm-generic/socket.h: supplementary groups at connect(); not in Python's socket."""
+"""The peer's supplementary groups at connect() (Linux 4.13, include/uapi/asm-generic/socket.h).
+
+Python's socket module lacks this constant.
+"""
 _UCRED = struct.Struct("=iII")
 
 
@@ -26,8 +30,11 @@ class Peer(NamedTuple):
 
 
 def credentials(sock: socket.socket) -> Peer:
-    """Read who connected (unix(7): SO_PEERCRED). Raises OSError where the socket is not a connected unix one. A peer with more
-    groups than Python can read counts as being in its primary group alone."""
+    """Read the peer's credentials (unix(7): SO_PEERCRED).
+
+    A peer with more groups than Python can read is treated as having only its primary group. Raises OSError
+    if the socket is not a connected Unix socket.
+    """
     pid, uid, gid = _UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
     groups = array.array("I")
     try:
@@ -39,17 +46,17 @@ def credentials(sock: socket.socket) -> Peer:
 
 
 class Access(NamedTuple):
-    """Root and the daemon's own user may do everything, group ``readers`` may read, others may do nothing."""
+    """The access policy: root and the daemon's user may do everything, and group ``readers`` may read."""
 
     own_uid: int
     readers: int | None
 
     def may_change(self, peer: Peer) -> bool:
-        """Say whether the peer may call what needs root."""
+        """Return whether the peer may call the routes that need root."""
         return peer.uid in (0, self.own_uid)
 
     def may_read(self, peer: Peer) -> bool:
-        """Say whether the peer may call anything at all."""
+        """Return whether the peer may use the API at all."""
         return self.may_change(peer) or (
             self.readers is not None and self.readers in (peer.gid, *peer.groups)
         )

@@ -21,7 +21,7 @@ from meshd.runtime.shared import SharedBy
 
 
 class Api:
-    """Answers requests about one cluster; ``handle`` is what http.Server wants."""
+    """Handles API requests for one cluster. ``handle`` is the handler for http.Server."""
 
     def __init__(self, cluster: Cluster, access: Access, *, log: Any = None) -> None:
         self.cluster = cluster
@@ -30,7 +30,7 @@ class Api:
         self._lists = SharedBy(partial(views.endpoints, cluster))
 
     async def handle(self, request: Request) -> Response:
-        """Answer one request. Raises MeshdError, which the audit log has then."""
+        """Handle one request. Raises MeshdError. Changes and denied requests go to the audit log."""
         started = trio.current_time()
         route: Route | None = None
         try:
@@ -50,7 +50,7 @@ class Api:
         return response
 
     def _authorise(self, route: Route, request: Request) -> None:
-        """Refuse who may not. Raises Forbidden."""
+        """Raise Forbidden if the caller may not use the route."""
         peer = request.peer
         if not self.access.may_read(peer):
             raise Forbidden(
@@ -69,7 +69,7 @@ class Api:
 
 
 class _Named(msgspec.Struct):
-    """What an audit line takes from a body."""
+    """The fields of a request body that appear in the audit log."""
 
     name: Any = None
     network: Any = None
@@ -80,7 +80,7 @@ class _Named(msgspec.Struct):
 
 
 def object_of(request: Request, route: Route) -> str:
-    """Say what a change is about: the path's last segment, or from the body network, name and namespace."""
+    """Name the object of a change for the audit log, from the path's last segment or else from the body."""
     if route.variable:
         return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]
     try:
@@ -94,15 +94,18 @@ def object_of(request: Request, route: Route) -> str:
 
 
 _BY_LENGTH: dict[int, list[tuple[list[str], Route]]] = {}
-"""The routes with their patterns' segments, by how many these are."""
+"""The routes and their path segments, by number of segments."""
 for _route in ROUTES:
     _segments = _route.path.split("/")
     _BY_LENGTH.setdefault(len(_segments), []).append((_segments, _route))
 
 
 def find_route(method: str, path: str) -> tuple[Route, str]:
-    """Find the route of a request. HEAD has GET's: the connection leaves the body out (RFC 9110, 9.3.2). Raises NotFound, or
-    WrongMethod where the path has other methods."""
+    """Return a request's route and the value of its path variable.
+
+    HEAD uses GET's route, and the connection omits the body (RFC 9110, 9.3.2). Raises NotFound, or
+    WrongMethod if the path exists only with other methods.
+    """
     wanted = "GET" if method == "HEAD" else method
     segments = path.split("/")
     allowed: list[str] = []

@@ -1,4 +1,4 @@
-"""What an error looks like at the API's socket: its HTTP status, and ``{"error","hint","code"}``."""
+"""Maps errors to API responses: an HTTP status and ``{"error","hint","code"}``."""
 
 import msgspec
 
@@ -18,7 +18,7 @@ STATUS: dict[str, int] = {
     "unavailable": 503,
     "busy": 503,
 }
-"""HTTP status of an error's ``code``; codes that are not here are 500."""
+"""The HTTP status for each error ``code``. Other codes give 500."""
 
 
 class TooLarge(MeshdError):
@@ -34,7 +34,7 @@ class TimedOut(MeshdError):
 
 
 class WrongMethod(MeshdError):
-    """The path exists, but not with this method. ``allowed``: those it has. Nothing was changed."""
+    """The path exists, but only with the methods in ``allowed``. Nothing was changed."""
 
     code = "method"
 
@@ -44,7 +44,7 @@ class WrongMethod(MeshdError):
 
 
 class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The JSON of every error. ``lines``: commands or lines of a file that the hint speaks of."""
+    """The body of every error response. ``lines`` holds commands or file contents that the hint refers to."""
 
     error: str
     hint: str
@@ -53,7 +53,7 @@ class ErrorBody(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def error_response(error: MeshdError) -> Response:
-    """Make the answer that tells of an error. Each message is one line, whatever words a kernel or a peer put into it."""
+    """Build an error response. Each message is collapsed to one line, even if it quotes a kernel or peer."""
     what, hint, *lines = (" ".join(text.split()) for text in (error.what, error.hint, *error.lines))
     headers = (("Allow", ", ".join(error.allowed)),) if isinstance(error, WrongMethod) else ()
     body = msgspec.json.encode(ErrorBody(what, hint, error.code, lines)) + b"\n"

@@ -1,4 +1,4 @@
-"""What passes between the HTTP server and its handlers: one whole request, one answer, and the audit line about it."""
+"""The request and response types shared by the HTTP server and its handlers, and the audit log entry."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
@@ -13,7 +13,7 @@ NDJSON = "application/x-ndjson"
 
 
 class Request(NamedTuple):
-    """One whole request: ``path`` starts with "/", is not yet unquoted; ``query`` has each name once."""
+    """A complete request. ``path`` starts with "/" and is still percent-encoded. Query names are unique."""
 
     peer: Peer
     method: str
@@ -23,16 +23,15 @@ class Request(NamedTuple):
 
 
 class Response(msgspec.Struct, frozen=True):
-    """What to answer: ``body``, or chunks of ``stream`` until it ends or the server stops. ``done`` is
-    called once when a stream is over, whoever ended it.
-    """
+    """A handler's response."""
 
     status: int = 200
     body: bytes = b""
     content_type: str = JSON
     headers: tuple[tuple[str, str], ...] = ()
+    # If set, its chunks are sent instead of ``body``, until it ends or the server stops.
     stream: AsyncIterator[bytes] | None = None
-    done: Callable[[], None] | None = None
+    done: Callable[[], None] | None = None  # called once when the stream ends, for whatever reason
 
 
 Handler = Callable[[Request], Awaitable[Response]]
@@ -41,7 +40,9 @@ Handler = Callable[[Request], Awaitable[Response]]
 def audit(
     log: Any, peer: Peer, verb: str, what: str, started: float, result: str | int, error: str = ""
 ) -> None:
-    """Write the one line that tells of a change or a refusal: who, what, on what, outcome. ``started``: trio's clock. Never
-    a body, which may hold secrets."""
+    """Log a change or a rejected request, with its caller, verb, object and result.
+
+    ``started`` is a time on trio's clock. Bodies are never logged, because they may contain secrets.
+    """
     ms = round((trio.current_time() - started) * 1000)
     log.info("audit", uid=peer.uid, pid=peer.pid, verb=verb, object=what, result=result, error=error, ms=ms)

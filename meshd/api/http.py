@@ -1,4 +1,7 @@
-"""HTTP/1.1 over unix sockets: which connections are taken. Each is a task of its own (api/connection.py)."""
+"""An HTTP/1.1 server for Unix sockets, with connection limits.
+
+Each accepted connection runs in its own task (api/connection.py).
+"""
 
 import errno
 import socket
@@ -19,23 +22,25 @@ from meshd.api.exchange import Handler, Response
 from meshd.errors import MeshdError, Unavailable
 from meshd.runtime.watchdog import Loop
 
-API_STOP_S = 5.0  # a stopping server lets requests under way finish for this long
+API_STOP_S = 5.0  # how long a stopping server waits for requests in progress
 
 CONNECTIONS = 64
 CONNECTIONS_PER_UID = 16
-CONNECTIONS_FOR_ROOT = 16  # of all, kept for uid 0
-LONG_BYTES = 1 << 20  # a shorter answer is always sent
-SENDING_BYTES = (
-    48 << 20
-)  # while long answers under way take more, no other begins; 100,000 endpoints are 32 MiB
-ACCEPT_PAUSE_S = 0.1  # where descriptors or memory have run out
-IDLE_S = 30.0  # a connection without a request is closed after this
+CONNECTIONS_FOR_ROOT = 16  # of CONNECTIONS, reserved for uid 0
+LONG_BYTES = 1 << 20  # shorter responses are always sent
+# No new long response starts while those in progress exceed this. 100,000 endpoints take 32 MiB.
+SENDING_BYTES = 48 << 20
+ACCEPT_PAUSE_S = 0.1  # pause after running out of descriptors or memory
+IDLE_S = 30.0  # idle connections are closed after this
 
 
 def _canned(response: Response) -> bytes:
-    """Make a whole answer that needs no parser state, for a connection that is not taken."""
+    """Serialise a complete response without h11, for connections that are turned away."""
     body, form = response.body, response.content_type
-    head = f"HTTP/1.1 {response.status} \r\nContent-Type: {form}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    head = (
+        f"HTTP/1.1 {response.status} \r\nContent-Type: {form}\r\nContent-Length: {len(body)}\r\n"
+        "Connection: close\r\n\r\n"
+    )
     return head.encode() + body
 
 
@@ -53,10 +58,11 @@ _SHORTAGE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
 class Server:
-    """Serves listening unix sockets with one handler.
+    """Serves listening Unix sockets with one handler.
 
-    ``handle``: answers requests. What it raises becomes the answer that ``refuse`` makes of it; what is no MeshdError is a
-    fault of meshd's, and logged. ``admits``: whether a peer may talk at all. ``loop``: is told that connections are taken.
+    ``handle`` answers requests, and ``refuse`` turns its errors into responses. An exception that is not a
+    MeshdError is a bug in meshd, and is logged. ``admits`` decides whether a peer may send requests at all.
+    ``loop`` is the watchdog heartbeat of the accept loop.
     """
 
     def __init__(
@@ -82,16 +88,17 @@ class Server:
         self._connections = connections
         self._peer_of = peer_of
         self._taken: Counter[int] = Counter()  # connections by uid
-        self._sending: dict[object, bytes] = {}  # long answers under way, one entry for each client
+        self._sending: dict[object, bytes] = {}  # long responses in progress, one entry per client
         self._waiting: set[trio.CancelScope] = set()
-        self._silent: dict[trio.CancelScope, tuple[int, float]] = {}  # the oldest first: whose, since when
+        # Idle connections, oldest first: (uid, idle since).
+        self._silent: dict[trio.CancelScope, tuple[int, float]] = {}
 
     async def serve(
         self,
         listeners: Sequence[socket.socket],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until ``stop``, and let requests under way finish within API_STOP_S. The listening sockets stay open."""
+        """Serve until ``stop``, then give requests API_STOP_S to finish. The listeners stay open."""
         async with trio.open_nursery() as clients:
             async with trio.open_nursery() as accepting:
                 for listener in listeners:
@@ -100,15 +107,17 @@ class Server:
             clients.cancel_scope.deadline = trio.current_time() + API_STOP_S
 
     def stop(self) -> None:
-        """Take no more connections, close idle ones and end streams."""
+        """Stop accepting connections, close idle ones and end streams."""
         self.stopping = True
         for scope in tuple(self._waiting):
             scope.cancel()
 
     @contextmanager
     def sending(self, response: Response) -> Iterator[Response]:
-        """Yield the answer to a reader, or a refusal where slow clients keep too many long ones in memory. An answer that
-        several share counts once."""
+        """Yield the response, or a "busy" error if slow clients hold too many long responses in memory.
+
+        A body shared by several clients is counted once.
+        """
         if len(response.body) < LONG_BYTES:
             yield response
             return
@@ -124,7 +133,7 @@ class Server:
 
     @contextmanager
     def waiting(self, seconds: float) -> Iterator[trio.CancelScope]:
-        """Bound a wait that ``stop`` may cut short at once."""
+        """Limit a wait to ``seconds``, and let ``stop`` cancel it."""
         with trio.CancelScope(deadline=trio.current_time() + seconds) as scope:
             self._waiting.add(scope)
             if self.stopping:
@@ -136,7 +145,7 @@ class Server:
 
     @contextmanager
     def silent(self, peer: Peer) -> Iterator[trio.CancelScope]:
-        """Bound a wait for a peer's next request. It also ends where another client needs the place."""
+        """Limit the wait for a peer's next request. It also ends if another client needs the slot."""
         with self.waiting(IDLE_S) as scope:
             self._silent[scope] = (peer.uid, trio.current_time())
             try:
@@ -145,12 +154,12 @@ class Server:
                 self._silent.pop(scope, None)
 
     async def _accept(self, listener: socket.socket, clients: trio.Nursery) -> None:
-        """Take connections; nothing here waits for a client (Calico Typha CVE-2023-41378)."""
+        """Accept connections, without ever waiting for a client (Calico Typha CVE-2023-41378)."""
         while not self.stopping:
             self._loop.goes_round()
             with self.waiting(self._loop.every_s) as scope:
                 await trio.lowlevel.wait_readable(listener)
-            if scope.cancelled_caught:  # stopping, or nobody came
+            if scope.cancelled_caught:  # stopping, or timed out
                 continue
             try:
                 sock, _ = listener.accept()
@@ -177,7 +186,7 @@ class Server:
                 )
 
     def _take(self, uid: int) -> bool:
-        """Count a connection in, or return False where there is no place for it. Only the total bounds root."""
+        """Claim a connection slot, or return False if there is none. Root is limited only by the total."""
         total = self._taken.total()
         free = total < self._connections
         if uid != 0:
@@ -189,8 +198,11 @@ class Server:
         return taken
 
     def _shed(self, uid: int) -> bool:
-        """Make a place by ending the connection that has been silent for longest: one of the same user, or anybody's for root.
-        One that has just come may be about to speak, and stays. False where there is none to end."""
+        """Free a slot by closing the longest-idle connection. Return False if none can be closed.
+
+        Root may displace any user's connection, and other users only their own. A connection that has only
+        just become idle is kept, since its request may be about to arrive.
+        """
         since_at_most = trio.current_time() - config.API_HEADER_S
         for scope, (owner, since) in self._silent.items():
             if since > since_at_most:
@@ -202,7 +214,7 @@ class Server:
         return False
 
     async def _client(self, sock: socket.socket, peer: Peer) -> None:
-        """Serve one connection to its end; whatever happens here stays here."""
+        """Serve one connection until it ends. No error propagates to the server."""
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
         try:
             await Connection(self, stream, sock, peer).run()
@@ -212,16 +224,16 @@ class Server:
             trio.TooSlowError,
             h11.LocalProtocolError,
         ):
-            pass  # it hung up, or takes its answer too slowly
+            pass  # the client hung up, or reads too slowly
         except* Exception as group:
             self.log.error("api connection failed", uid=peer.uid, pid=peer.pid, exc_info=group)
         finally:
-            self._taken -= Counter((peer.uid,))  # which drops those that have none
+            self._taken -= Counter((peer.uid,))  # subtraction drops uids whose count reaches zero
             await trio.aclose_forcefully(stream)
 
 
 def _turn_away(sock: socket.socket, answer: bytes) -> None:
-    """Say no without a task and without waiting."""
+    """Send ``answer`` without blocking, and close the socket."""
     with sock:
         try:
             sock.send(answer)

@@ -1,6 +1,7 @@
-"""Has a local socket listen at its path: one that systemd passed, or one made here.
+"""Provides a server's listening Unix socket, either passed by systemd or created here.
 
-It never has wider permissions than asked for, and never replaces a socket that another process still serves.
+A created socket never has wider permissions than requested, and never replaces one that another process is
+still serving.
 """
 
 import errno
@@ -18,18 +19,18 @@ from meshd.errors import Conflict, Unavailable
 
 log = structlog.get_logger("meshd.api")
 
-BACKLOG = 1024  # connections that wait in the kernel; programs in Go do not wait where it is full
+BACKLOG = 1024  # connections queued in the kernel; Go clients fail instead of waiting if it is full
 
 
 class Standing(NamedTuple):
-    """Sockets that listen for one server. ``kept``: they are systemd's, and listen on when this process ends."""
+    """The listening sockets of one server."""
 
     path: str
     sockets: list[socket.socket]
-    kept: bool
+    kept: bool  # they belong to systemd, and keep listening after this process exits
 
     def close(self) -> None:
-        """Close them, and remove the path of one made here."""
+        """Close the sockets, and remove the path if it was created here."""
         for sock in self.sockets:
             if self.kept:
                 sock.close()
@@ -38,7 +39,10 @@ class Standing(NamedTuple):
 
 
 def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socket]) -> Standing:
-    """Return the sockets that systemd ``passed`` for a server, whose unit has path, mode and owner; else make one (``listen``)."""
+    """Return the sockets that systemd ``passed``, or else create one with ``listen``.
+
+    For passed sockets, the unit determines the path, mode and owner.
+    """
     if not passed:
         _make(Path(path).parent)
         return Standing(path, [listen(path, mode, group)], kept=False)
@@ -48,10 +52,10 @@ def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socke
 
 
 def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
-    """Listen at ``path``, non-blocking, in place of a socket at which nobody answers.
+    """Create a non-blocking listening socket at ``path``, replacing a stale one.
 
-    The socket gets its name when its mode and group are right, so that nobody else can connect before. Raises Conflict where
-    somebody answers or the path is no socket, Unavailable where the directory cannot be written.
+    It is renamed into place only once its mode and group are set, so no other user can connect early. Raises
+    Conflict if the path is in use or is not a socket, and Unavailable if the directory is not writable.
     """
     _check_free(path)
     temporary = f"{path}.{secrets.token_hex(4)}"
@@ -64,7 +68,7 @@ def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
             os.umask(old)
         try:
             if group is not None and Path(temporary).stat().st_gid != group:
-                os.chown(temporary, -1, group)  # where needed only: the unit's seccomp filter refuses it
+                os.chown(temporary, -1, group)  # only if needed: the unit's seccomp filter blocks it
             Path(temporary).chmod(mode)
             sock.listen(BACKLOG)
             Path(temporary).rename(path)
@@ -87,7 +91,7 @@ def _make(run_dir: Path) -> None:
 
 
 def remove(path: str, sock: socket.socket) -> None:
-    """Close a listening socket and take its path away, unless another socket stands there by now."""
+    """Close a listening socket and unlink its path, unless another process now listens there."""
     sock.close()
     try:
         if stat.S_ISSOCK(Path(path).lstat().st_mode) and not _answers(path):
@@ -111,6 +115,6 @@ def _check_free(path: str) -> None:
 
 
 def _answers(path: str) -> bool:
-    """Say whether somebody listens at ``path``. A full backlog (EAGAIN) is somebody too."""
+    """Return whether a process listens at ``path``. A full backlog (EAGAIN) counts as listening."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         return probe.connect_ex(path) not in (errno.ECONNREFUSED, errno.ENOENT)

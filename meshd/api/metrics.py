@@ -1,6 +1,7 @@
-"""GET /metrics: the daemon's figures in Prometheus' text format.
+"""GET /metrics: the daemon's metrics in Prometheus' text format.
 
-prometheus_client is imported when the metrics are first asked for: it brings a web server along, which costs a few megabytes.
+prometheus_client is imported on the first request, because it pulls in a web server that costs a few
+megabytes.
 """
 
 import importlib
@@ -19,13 +20,13 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 KINDS = ("link", "addr", "route", "nexthop", "fdb", "neigh", "nft")
-"""What can be repaired: objects as plan/changes/kinds.py calls them."""
+"""The kinds of kernel objects that can be repaired, as named in plan/changes/kinds.py."""
 REFUSED = "refused "
-"""What node.Node.counters' keys start with where a message was refused; the rest says why."""
+"""The prefix of the keys in node.Node.counters that count refused messages. The rest is the reason."""
 
 
 def load() -> None:
-    """Import what ``render`` needs; blocks."""
+    """Import the modules that ``render`` needs. Blocks."""
     importlib.import_module("prometheus_client")
 
 
@@ -39,7 +40,7 @@ def render(cluster: Cluster) -> bytes:
 
 
 class _Collector:
-    """What prometheus_client asks for the figures when it renders."""
+    """The collector that prometheus_client calls to get the metrics."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -51,26 +52,30 @@ class _Collector:
         cluster, figures = self._cluster, self._cluster.figures()
         core, kernel = figures.core, cluster.reconciler.counts()
         gauges = (
-            ("ready", "1: the kernel has been read and adopted, and gossip runs.", cluster.ready),
-            ("networks", "Networks known, as `meshctl network ls` lists them.", networks.count(cluster)),
-            ("endpoints", "Endpoints known, of all hosts.", len(cluster.endpoints)),
-            ("local_endpoints", "Endpoints of this host.", len(cluster.attachments)),
-            ("health_findings", "Lines of health in `meshctl status`.", len(health(cluster))),
-            ("kernel_missing", "Kernel objects that should be there and are not.", kernel["missing"]),
-            ("kernel_stale", "Kernel objects that should not be there.", kernel["stale"]),
-            ("kernel_drift", "1: the kernel differs from what it should be.", any(kernel.values())),
-            ("kernel_fights", "Kernel objects that another program changes again and again.", figures.fights),
-            ("loop_lag_seconds", "How late the loop woke last.", figures.lag_s),
-            ("loop_lag_worst_seconds", "The worst of that within a minute.", figures.lag_worst_s),
+            ("ready", "1 once the daemon has adopted the kernel's state and started gossip.", cluster.ready),
+            ("networks", "Number of networks, as listed by `meshctl network ls`.", networks.count(cluster)),
+            ("endpoints", "Number of endpoints on all hosts.", len(cluster.endpoints)),
+            ("local_endpoints", "Number of endpoints on this host.", len(cluster.attachments)),
+            ("health_findings", "Number of health warnings in `meshctl status`.", len(health(cluster))),
+            ("kernel_missing", "Number of kernel objects that should exist but do not.", kernel["missing"]),
+            ("kernel_stale", "Number of kernel objects that exist but should not.", kernel["stale"]),
+            ("kernel_drift", "1 if the kernel differs from the desired state.", any(kernel.values())),
+            (
+                "kernel_fights",
+                "Number of kernel objects that another program keeps changing.",
+                figures.fights,
+            ),
+            ("loop_lag_seconds", "Delay of the event loop's latest wake-up.", figures.lag_s),
+            ("loop_lag_worst_seconds", "Largest event loop delay in the last minute.", figures.lag_worst_s),
             ("journal_bytes", "Size of the journal on disk.", figures.journal_bytes),
             (
                 "disagreement_seconds",
-                "For how long no other host has held the same records.",
+                "Time since this host's records last matched a peer's. 0 if no peer is alive.",
                 disagreement(cluster),
             ),
             (
                 "ring_keys",
-                "Keys that this host reads: above 1 while the cluster changes its key.",
+                "Number of ring keys that this host accepts. Above 1 during a key rotation.",
                 len(cluster.node.sealer.keyring.keys),
             ),
         )
@@ -78,8 +83,8 @@ class _Collector:
             ("datagrams_sent", "Gossip datagrams sent.", figures.sent),
             ("datagrams_received", "Gossip datagrams received.", figures.received),
             ("datagrams_send_errors", "Gossip datagrams that could not be sent.", figures.send_errors),
-            ("syncs", "Comparisons by stream that were asked for.", core.get("syncs", 0)),
-            ("digest_repairs", "Comparisons by datagram that were begun.", core.get("repairs", 0)),
+            ("syncs", "Full state syncs over TCP that this host requested.", core.get("syncs", 0)),
+            ("digest_repairs", "State repairs over UDP that this host started.", core.get("repairs", 0)),
         )
         states = Counter(str(member.state) for member in cluster.members.values())
         members = {str(state): states[state] for state in State}
@@ -95,29 +100,29 @@ class _Collector:
         yield InfoMetricFamily("meshd", "Version of the daemon.", {"version": __version__})
         yield from (GaugeMetricFamily(f"meshd_{name}", text, float(value)) for name, text, value in gauges)
         yield from (CounterMetricFamily(f"meshd_{name}", text, value) for name, text, value in counters)
-        yield labelled(GaugeMetricFamily, "members", "Hosts as this one sees them.", "state", members)
-        text = "Kernel objects that somebody else had changed, put right."
+        yield labelled(GaugeMetricFamily, "members", "Number of hosts in each state.", "state", members)
+        text = "Kernel objects that meshd repaired after another program changed them."
         yield labelled(CounterMetricFamily, "repairs", text, "kind", repairs)
-        yield labelled(CounterMetricFamily, "refused", "Messages refused.", "reason", refused)
+        yield labelled(CounterMetricFamily, "refused", "Gossip messages rejected.", "reason", refused)
         text = "DNS queries that meshd answered itself or relayed."
         yield labelled(CounterMetricFamily, "dns_queries", text, "result", cluster.dns.queries)
         text = "DNS queries and connections that were refused or dropped."
         yield labelled(CounterMetricFamily, "dns_refused", text, "reason", cluster.dns.refused())
-        text = "Since when a host has been failed, in unix time."
+        text = "Unix time at which this host first saw each failed host as failed."
         yield labelled(GaugeMetricFamily, "member_failed_since_seconds", text, "host", failed_since(cluster))
-        text = "1 for each kind of alarm that `meshctl doctor` explains."
+        text = "1 for each active alarm. `meshctl doctor` explains them."
         yield labelled(GaugeMetricFamily, "alarm", text, "kind", dict.fromkeys(cluster.alarms, 1))
-        text = "Endpoints of this host on a network."
+        text = "Number of this host's endpoints on each network."
         yield labelled(GaugeMetricFamily, "network_endpoints", text, "network", endpoints_here(cluster))
 
 
 def disagreement(cluster: Cluster) -> float:
-    """Return for how long no other host has held the same records, 0 where there is no other."""
+    """Return the seconds since this host's records last matched a peer's, or 0 if no peer is alive."""
     return max(cluster.now() - cluster.node.agreed_at, 0.0) if len(cluster.alive()) > 1 else 0.0
 
 
 def failed_since(cluster: Cluster) -> dict[str, float]:
-    """Return since when each failed host has been failed, as unix time."""
+    """Return the Unix time at which each failed host was first seen as failed."""
     offset = cluster.wall_ms() / 1000 - cluster.now()
     return {cluster.host_name(host): round(offset + at, 3) for host, at in cluster.failed_since.items()}
 

@@ -1,4 +1,4 @@
-"""An opt-in TCP port for Prometheus: /metrics and /healthz, and nothing else. Who reaches it may read them."""
+"""An optional TCP port for Prometheus. It serves only /metrics and /healthz, without authentication."""
 
 import socket
 
@@ -16,11 +16,11 @@ from meshd.runtime import sockets
 from meshd.runtime.cluster import Cluster
 
 ALARM = "metrics"
-SOMEBODY = Peer(uid=65534, gid=65534, pid=0)  # nobody's ids: a remote peer has none here
+SOMEBODY = Peer(uid=65534, gid=65534, pid=0)  # a remote peer has no local ids, so use those of `nobody`
 
 
 async def serve(cluster: Cluster) -> None:
-    """Serve for ever. Where the port cannot be had, that is an alarm, and containers need their daemon all the same."""
+    """Serve until cancelled. A failure to bind only raises an alarm, since containers need the daemon."""
     at = seed.parse(cluster.settings.metrics.listen, METRICS_PORT)
     try:
         listener = sockets.bind(Address(at.host, at.port), socket.SOCK_STREAM)

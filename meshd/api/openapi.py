@@ -16,9 +16,9 @@ from meshd.api.route import Route
 Document = dict[str, Any]
 
 DESCRIPTION = """\
-Each host serves this API on the Unix socket `/run/meshd/api.sock`. The caller is identified by the socket's peer \
-credentials: root may call everything, and members of the group `meshd` may call the operations that are not marked \
-`x-needs-root`. Later versions may add fields to responses."""
+Each host serves this API on the Unix socket `/run/meshd/api.sock`. The caller is identified by the \
+socket's peer credentials: root may call everything, and members of the group `meshd` may call the \
+operations that are not marked `x-needs-root`. Later versions may add fields to responses."""
 
 
 def describe(routes: Sequence[Route]) -> Document:
@@ -81,7 +81,7 @@ def _content(media_type: str, schema: Document) -> Document:
 
 
 def _portable(schema: Any) -> Any:
-    r"""Rewrite Python's ``\A`` and ``\Z`` in patterns, which JSON Schema does not know, and unwrap docstrings."""
+    r"""Unwrap docstrings, and replace ``\A`` and ``\Z`` in patterns, which JSON Schema does not support."""
     if isinstance(schema, list):
         return [_portable(each) for each in schema]
     if not isinstance(schema, dict):

@@ -1,5 +1,4 @@
-"""``meshctl report``: what a host knows of itself and of the cluster, as texts by file name, to be sent with a question. No
-key is among them."""
+"""Collects the diagnostic files for ``meshctl report``, to attach to a bug report. They contain no keys."""
 
 from collections.abc import Sequence
 
@@ -17,7 +16,7 @@ TEXT_MAX_CHARS = 1024 * 1024
 
 
 async def texts(cluster: Cluster) -> dict[str, str]:
-    """Return this host's part. Of endpoints those that are here: the others' hosts have theirs."""
+    """Return this host's files by name. Only local endpoints are listed, since each host reports its own."""
     here = views.EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
         "status": views.status(cluster),
@@ -42,7 +41,7 @@ def _pretty(document: bytes) -> str:
 
 
 async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[str, str]]:
-    """Return the texts of these hosts by their names. Where one does not answer, that is its only text."""
+    """Return the files of these hosts, by host name. A host that does not answer gets only an error.txt."""
     found: dict[str, dict[str, str]] = {}
 
     async def one(host: HostId) -> None:

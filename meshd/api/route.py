@@ -32,7 +32,7 @@ class Made(NamedTuple, Generic[T]):
 
 
 class Content(NamedTuple):
-    """What a handler that builds its own Response puts into it."""
+    """Describes the content of a Response that a handler builds itself."""
 
     form: Any  # the type of the document, or of each line of a stream
     media_type: str = JSON
@@ -72,7 +72,7 @@ class Route(NamedTuple):
 
     @property
     def contract(self) -> "Contract":
-        """What the handler takes and returns."""
+        """The handler's request and response types."""
         return _contract(self.handler)
 
     async def answer(self, call: object, request: Request) -> Response:

@@ -1,4 +1,4 @@
-"""The routes of the HTTP API. Handlers' signatures and docstrings become its OpenAPI description (route.py)."""
+"""The routes of the HTTP API. Handlers' signatures and docstrings become OpenAPI text (route.py)."""
 
 from contextlib import ExitStack
 from typing import Annotated, Any, NamedTuple
@@ -33,7 +33,7 @@ from meshd.runtime.shared import SharedBy
 from meshd.state.lookup import hosts_meant
 from meshd.state.networks.request import NetworkRequest
 
-QUOTED_MAX_CHARS = 200  # of a caller's text that an error or the audit log repeats
+QUOTED_MAX_CHARS = 200  # limit on caller-supplied text quoted in an error or the audit log
 U64_DIGITS = 20
 NOTHING = shapes.EmptyShape()
 REMOVED = shapes.RemovedShape(removed=True)
@@ -41,7 +41,7 @@ ROTATE_EVERYWHERE = ringkeys.RotateRequest()
 
 
 class Call(NamedTuple):
-    """What a handler is given."""
+    """The context passed to a handler."""
 
     cluster: Cluster
     request: Request
@@ -53,7 +53,7 @@ class Call(NamedTuple):
         return self.request.query.get(name, str(int(default))) == "1"
 
 
-# --- this host ------------------------------------------------------------------------------------------------
+# --- this host ----------------------------------------------------------------------------------------------
 async def _get_health(call: Call) -> Annotated[Response, Content(shapes.ReadyShape, statuses=(200, 503))]:
     """Check whether the daemon has finished starting."""
     ready = call.cluster.ready
@@ -62,7 +62,7 @@ async def _get_health(call: Call) -> Annotated[Response, Content(shapes.ReadySha
 
 async def _get_metrics(call: Call) -> Annotated[Response, Content(str, "text/plain")]:
     """Get this host's metrics in Prometheus' text format."""
-    await trio.to_thread.run_sync(metrics.load)  # the first time it takes tens of milliseconds
+    await trio.to_thread.run_sync(metrics.load)  # the first import takes tens of milliseconds
     return Response(body=metrics.render(call.cluster), content_type=metrics.CONTENT_TYPE)
 
 
@@ -143,14 +143,14 @@ class _Lines:
         return _line(await anext(self._events))
 
 
-# --- members and keys -----------------------------------------------------------------------------------------
+# --- members and keys ---------------------------------------------------------------------------------------
 async def _list_members(call: Call) -> list[shapes.MemberShape]:
     """List the cluster's hosts as this host sees them."""
     return views.members(call.cluster, gone=call.switch("all", default=True))
 
 
 def _known_hosts(cluster: Cluster, name_or_id: str) -> set[HostId]:
-    """Resolve a host's name or id. Raises NotFound, since an empty list would claim that it has no endpoints."""
+    """Resolve a host's name or id. Raises NotFound, so that a typo does not look like an empty result."""
     hosts = {*cluster.members, *cluster.endpoints.hosts()}
     if meant := hosts_meant(name_or_id, {host: cluster.bare_name(host) for host in hosts}):
         return meant
@@ -222,7 +222,7 @@ async def _revoke_token(call: Call) -> invitations.ListedToken:
     return await invitations.revoke(call.cluster, call.part)
 
 
-# --- networks and endpoints -----------------------------------------------------------------------------------
+# --- networks and endpoints ---------------------------------------------------------------------------------
 async def _list_networks(call: Call) -> list[shapes.NetworkShape]:
     """List the networks."""
     return views.all_networks(call.cluster)
@@ -274,7 +274,8 @@ async def _attach(call: Call, body: AttachRequest) -> Made[shapes.AttachedShape]
     The daemon creates the interface but never enters the namespace. The caller must configure the interface
     there as `plumb` describes. `meshctl attach` does both."""
     wanted = await check(body)
-    if wanted.request.netns.pid:  # a caller that waits there; others may leave the device to another process
+    # This caller waits in the namespace; others may hand the device to another process.
+    if wanted.request.netns.pid:
         wanted = wanted._replace(caller=call.request.peer.pid)
     found = await make_way(call.cluster, lambda: attach(call.cluster, wanted))
     return Made(views.EndpointView(call.cluster).attached(found), found.created)
@@ -322,7 +323,7 @@ async def _remove_dns_record(call: Call) -> shapes.RemovedShape:
     return REMOVED
 
 
-# --- LAN bridges ----------------------------------------------------------------------------------------------
+# --- LAN bridges --------------------------------------------------------------------------------------------
 async def _list_bridges(call: Call) -> list[shapes.BridgeShape]:
     """List this host's LAN bridges."""
     return [views.bridge(call.cluster, found) for found in await bridges.every(call.cluster)]
@@ -359,7 +360,7 @@ async def _remove_bridge_port(call: Call) -> shapes.RemovedShape:
     return REMOVED
 
 
-# --- diagnosis ------------------------------------------------------------------------------------------------
+# --- diagnosis ----------------------------------------------------------------------------------------------
 async def _get_diff(call: Call) -> shapes.DiffShape:
     """Compare this host's kernel with the cluster's state."""
     return await views.diff(call.cluster)

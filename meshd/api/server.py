@@ -1,4 +1,4 @@
-"""The API's socket: where it stands, who may open it, and that it ends in order. Decides nothing about requests."""
+"""Opens the API's socket with the right permissions, and shuts its server down cleanly."""
 
 import grp
 import os
@@ -18,7 +18,7 @@ from meshd.runtime.watchdog import Loop
 
 log = structlog.get_logger("meshd.api")
 
-BODY_MAX_BYTES = 1 << 20  # an attach with PUBLISHED_PORTS_MAX ports, each by itself with an IPv6 address
+BODY_MAX_BYTES = 1 << 20  # fits an attach with PUBLISHED_PORTS_MAX separate ports, each with an IPv6 address
 
 SOCKET_NAME = "api.sock"
 SOCKET_MODE = 0o660
@@ -26,7 +26,7 @@ GROUP = "meshd"
 
 
 class ApiServer:
-    """A server and its listening sockets; ``serve`` in a task of its own, ``stop`` to end it."""
+    """The API server and its listening sockets. Run ``serve`` in its own task, and call ``stop`` to end it."""
 
     def __init__(self, standing: Standing, server: Server) -> None:
         self._standing = standing
@@ -34,7 +34,7 @@ class ApiServer:
         self._ended = trio.Event()
 
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until ``stop``; started once connections are taken."""
+        """Serve until ``stop``. The task counts as started once connections are accepted."""
         try:
             await self._server.serve(self._standing.sockets, task_status)
         finally:
@@ -42,8 +42,10 @@ class ApiServer:
             self._ended.set()
 
     async def stop(self) -> None:
-        """Take no more requests, wait for those under way (API_STOP_S at most), end streams; a socket of our own
-        goes, one of systemd's is left to it."""
+        """Stop accepting requests, end streams, and wait up to API_STOP_S for requests in progress.
+
+        A socket that the daemon created is removed. One passed by systemd stays in place.
+        """
         self._server.stop()
         await self._ended.wait()
 
@@ -51,9 +53,12 @@ class ApiServer:
 async def open_api(
     cluster: Cluster, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
 ) -> ApiServer:
-    """Listen on what systemd ``passed`` for the API, else at ``run_dir``/api.sock, for root, this daemon's own user
-    and, to read, group meshd where there is one. A run_dir that is missing is made, as where no unit does it. Raises
-    Conflict when another daemon serves there, Unavailable when it cannot be made.
+    """Listen on the sockets that systemd ``passed`` for the API, or else at ``run_dir``/api.sock.
+
+    Root and the daemon's user have full access, and the group meshd, if it exists, may read. ``run_dir`` is
+    created if it is missing, as happens without a unit.
+
+    Raises Conflict if another daemon is serving there, and Unavailable if the socket cannot be created.
     """
     readers = await trio.to_thread.run_sync(_readers)
     access = Access(os.geteuid(), readers)

@@ -1,5 +1,7 @@
-"""The JSON that users rely on; api/views.py fills it. Ids are lower-case hex, times in seconds or ``_ms``, and what was not
-measured is null.
+"""The API's JSON types, which users rely on. api/views.py fills them in.
+
+Ids are lower-case hex. Times are in seconds, or milliseconds if the name ends in ``_ms``. A value that has
+not been measured is null.
 """
 
 import msgspec
@@ -11,8 +13,11 @@ from meshd.plan.ways import Way
 
 
 class MemberShape(msgspec.Struct, frozen=True):
-    """One host as this one sees it. ``last_seen_s``: ago. ``path_mtu``: bytes of an IP packet that the path there carries.
-    ``gone``: it was forgotten, or left a while ago."""
+    """A host, as this host sees it.
+
+    ``last_seen_s`` is the number of seconds since it was last heard from. ``path_mtu`` is the size in bytes
+    of the largest IP packet that reaches it. ``gone`` is true if it was forgotten, or left a while ago.
+    """
 
     id: str
     name: str
@@ -35,7 +40,10 @@ class MemberShape(msgspec.Struct, frozen=True):
 
 
 class NetworkShape(msgspec.Struct, frozen=True):
-    """A line of ``network ls``. ``state``: "up", or "removing" while its last endpoints go."""
+    """A network, as listed by ``meshctl network ls``.
+
+    ``state`` is "up", or "removing" if the network was removed but still has endpoints.
+    """
 
     name: str
     id: str
@@ -51,7 +59,11 @@ class NetworkShape(msgspec.Struct, frozen=True):
 
 
 class BlockShape(msgspec.Struct, frozen=True):
-    """A part of a network's space, its owner's name (null: quarantined) and how many addresses in it are free."""
+    """A block of a network's addresses.
+
+    ``owner`` is the name of the host that owns it, or null if it is quarantined. ``free`` is the number of
+    free addresses in it.
+    """
 
     block: str
     owner: str | None
@@ -59,8 +71,11 @@ class BlockShape(msgspec.Struct, frozen=True):
 
 
 class NetworkDetail(NetworkShape, frozen=True):
-    """``network inspect``. ``created``: unix seconds. ``heirs``: hosts that get the addresses of forgotten ones, where those
-    that gave the addresses out are forgotten too."""
+    """A network, as shown by ``meshctl network inspect``.
+
+    ``created`` is in Unix seconds. ``heirs`` lists the network's successors: the hosts that inherit a
+    forgotten host's addresses if all their earlier owners are forgotten too.
+    """
 
     creator: str = ""
     created: float = 0.0
@@ -75,9 +90,15 @@ class NetworkDetail(NetworkShape, frozen=True):
 
 
 class EndpointShape(msgspec.Struct, frozen=True):
-    """``host``: a name, which two hosts may share. ``state``: "up"; or "stale" while its host is failed or its device is gone
-    with a network card, and then ``why`` says more. Only its own host knows the rest: ``runtime`` asked for it ("docker", "" for
-    meshctl) and calls it ``runtime_id``; ``allow`` is what it may send that its network does not allow all."""
+    """An endpoint: a container's interface on a network.
+
+    ``host`` is a host's name, which need not be unique. ``state`` is "up", or "stale" if the host has failed
+    or the device was deleted with its parent interface; ``why`` then gives the reason.
+
+    Only the endpoint's own host fills in the remaining fields. ``runtime`` is the runtime that created it,
+    such as "docker", and is empty for meshctl. ``runtime_id`` is that runtime's id for it. ``allow`` lists
+    the traffic that it may send beyond its network's defaults.
+    """
 
     id: str
     network: str
@@ -98,18 +119,27 @@ class EndpointShape(msgspec.Struct, frozen=True):
 
 
 class RouteShape(msgspec.Struct, frozen=True):
-    """A route that the caller sets. ``dst``: a prefix, or "default" for the family of ``via``. ``via`` null: the device itself
-    reaches it."""
+    """A route for the caller to add.
+
+    ``dst`` is a prefix, or "default" for the default route of the family of ``via``. If ``via`` is null, the
+    destination is on-link.
+    """
 
     dst: str
     via: str | None
 
 
 class PlumbShape(msgspec.Struct, frozen=True):
-    """What the caller does in the namespace: take ``link`` there, call it ``ifname``, and so on. ``existing``: the endpoint was
-    attached before, and where ``link`` is gone from the host's namespace all is done already. ``warnings``: for people.
-    ``ways``: the ways out for each address there, to be set where there is more than one (plan/ways.py). ``name_server``:
-    what its resolver should ask first, as it does not reach the site's; "" where it does."""
+    """Instructions for configuring the interface inside the namespace.
+
+    The caller moves ``link`` into the namespace, renames it to ``ifname`` and applies the other settings.
+    ``existing`` is true if the endpoint was already attached; if ``link`` is then no longer in the host's
+    namespace, there is nothing to do. ``warnings`` are messages for the user.
+
+    ``ways`` describes the source routing for each address in the namespace, to be applied if there is more
+    than one way out. ``name_server`` is the DNS server to put first if the container cannot reach the site's
+    resolvers, and is otherwise empty.
+    """
 
     link: str
     ifname: str
@@ -122,17 +152,17 @@ class PlumbShape(msgspec.Struct, frozen=True):
     warnings: list[str] = []
     ways: list[Way] = []
     name_server: str = ""
-    link_local: str = ""  # added like ``addresses``, so that it need not wait for duplicate address detection
+    link_local: str = ""  # added like ``addresses``, to avoid waiting for duplicate address detection
 
 
 class AttachedShape(EndpointShape, frozen=True):
-    """The answer to POST /v1/endpoints."""
+    """The response to POST /v1/endpoints."""
 
     plumb: PlumbShape
 
 
 class HostShape(msgspec.Struct, frozen=True):
-    """This host; ``address`` is where its gossip is. ``draining``: it takes no new endpoints."""
+    """This host. ``address`` is its gossip address. While ``draining``, it accepts no new endpoints."""
 
     id: str
     name: str
@@ -141,7 +171,7 @@ class HostShape(msgspec.Struct, frozen=True):
 
 
 class ClusterShape(msgspec.Struct, frozen=True):
-    """How many members are in which state."""
+    """The cluster's id, and the number of hosts in each state."""
 
     id: str
     alive: int
@@ -151,7 +181,7 @@ class ClusterShape(msgspec.Struct, frozen=True):
 
 
 class KernelShape(msgspec.Struct, frozen=True):
-    """Desired against actual, in numbers."""
+    """The number of kernel objects that differ from the desired state."""
 
     in_sync: bool
     missing: int
@@ -159,14 +189,17 @@ class KernelShape(msgspec.Struct, frozen=True):
 
 
 class KeysShape(msgspec.Struct, frozen=True):
-    """``primary``: the id of the key that this host seals with."""
+    """The gossip keys. ``primary`` is the id of the key that this host encrypts with."""
 
     primary: str
 
 
 class BridgePortShape(msgspec.Struct, frozen=True):
-    """``state``: "up"; "unconfirmed", and then it leaves the bridge again in ``seconds_left``; or "missing" while the
-    device is not there or no port."""
+    """A port of a LAN bridge.
+
+    ``state`` is "up", "unconfirmed" or "missing". An unconfirmed port is rolled back in ``seconds_left``
+    seconds. A missing port's interface does not exist or is not in the bridge.
+    """
 
     name: str
     state: str
@@ -174,8 +207,11 @@ class BridgePortShape(msgspec.Struct, frozen=True):
 
 
 class BridgeShape(msgspec.Struct, frozen=True):
-    """A line of ``bridge ls``. ``state``: "up", "down" or "missing"; ``others``: ports that meshd was not asked for,
-    such as virtual machines'. ``mtu``: bytes, its ports' smallest."""
+    """A LAN bridge, as listed by ``meshctl bridge ls``.
+
+    ``state`` is "up", "down" or "missing". ``others`` lists ports that meshd did not add, such as those of
+    virtual machines. ``mtu`` is the smallest MTU of its ports, in bytes.
+    """
 
     name: str
     id: str
@@ -188,22 +224,25 @@ class BridgeShape(msgspec.Struct, frozen=True):
 
 
 class BridgePortAdded(BridgeShape, frozen=True):
-    """The answer to POST /v1/bridges/ports. ``warnings``: what an operator should see to, a line each."""
+    """The response to POST /v1/bridges/ports. ``warnings`` are one-line messages for the operator."""
 
     warnings: list[str] = []
 
 
 class LoopShape(msgspec.Struct, frozen=True):
-    """How late the daemon's loop woke: the last time, and at worst within a minute."""
+    """How late the daemon's event loop woke up: most recently, and at worst in the last minute."""
 
     lag_ms: float
     lag_worst_ms: float
 
 
 class OffloadShape(msgspec.Struct, frozen=True):
-    """A device that overlay packets leave by. ``computes``: whether the ``card`` or the ``kernel`` computes checksums.
-    ``features``: those that are on, as ``ethtool -k`` calls them. ``result`` of trying it: ``right``, ``wrong`` or ``untested``;
-    ``detail``: with whom, or why not."""
+    """The checksum offload of an interface that sends overlay packets.
+
+    ``computes`` says whether the ``card`` or the ``kernel`` computes checksums. ``features`` lists the
+    enabled offloads, as ``ethtool -k`` names them. ``result`` is the outcome of a test: ``right``, ``wrong``
+    or ``untested``. ``detail`` names the peer that was used, or says why there was no test.
+    """
 
     device: str
     driver: str
@@ -214,8 +253,12 @@ class OffloadShape(msgspec.Struct, frozen=True):
 
 
 class StatusShape(msgspec.Struct, frozen=True):
-    """``status``. Equal digests mean equal state; ``health``: what an operator should see to, a line each.
-    ``encryption``: whose WireGuard encrypts networks that are on this host, "kernel" or "wireguard-go"; "" where none is."""
+    """The summary shown by ``meshctl status``.
+
+    Hosts with the same ``digest`` have the same state. ``health`` lists one-line warnings for the operator.
+    ``encryption`` is the WireGuard implementation in use, "kernel" or "wireguard-go", and is empty if this
+    host is on no encrypted network.
+    """
 
     ready: bool
     host: HostShape
@@ -233,7 +276,7 @@ class StatusShape(msgspec.Struct, frozen=True):
 
 
 class DiffShape(msgspec.Struct, frozen=True):
-    """``diff``: desired against kernel; ``foreign`` does not count."""
+    """The differences between the desired state and the kernel. ``foreign`` does not affect ``in_sync``."""
 
     in_sync: bool
     missing: list[Finding]
@@ -242,8 +285,12 @@ class DiffShape(msgspec.Struct, frozen=True):
 
 
 class TokenShape(msgspec.Struct, frozen=True):
-    """What a new host joins with. ``key`` is ``KEYID:BASE64``; ``v6``: the cluster's v6 pools, if set. ``operator``,
-    ``secret``: as in storage/founding.py."""
+    """The contents of a join token.
+
+    ``key`` has the form ``KEYID:BASE64``. ``v6`` lists the cluster's IPv6 pools, if set. ``operator`` is the
+    operator's public key, and ``former`` lists earlier ones. ``secret`` is the cluster's secret, and may be
+    empty if it can be derived from ``key``.
+    """
 
     seeds: list[str]
     key: str
@@ -260,34 +307,37 @@ class VersionShape(msgspec.Struct, frozen=True):
 
 
 class ReadyShape(msgspec.Struct, frozen=True):
-    """The API answers, the kernel has been read and adopted, and gossip runs."""
+    """Whether the daemon has started: it has adopted the kernel's state, and the API and gossip run."""
 
     ready: bool
 
 
 class RecordShape(msgspec.Struct, frozen=True):
-    """A name that was given to addresses by hand."""
+    """A static DNS record."""
 
     name: str
     addresses: list[str]
 
 
 class RemovedShape(msgspec.Struct, frozen=True):
-    """``removed`` False: it was gone already."""
+    """The result of a removal. ``removed`` is false if the object was already gone."""
 
     removed: bool
 
 
 class ReachedShape(msgspec.Struct, frozen=True):
-    """``silent``: hosts that have not said in time that their kernels know the endpoint. ``away``: suspect and failed ones, whose
-    endpoints it does not reach before their daemon is back."""
+    """The hosts that have not programmed a new endpoint.
+
+    ``silent`` lists live hosts that did not acknowledge it in time. ``away`` lists suspect and failed hosts,
+    whose endpoints it cannot reach until their daemon is back.
+    """
 
     silent: list[str]
     away: list[str]
 
 
 class ForgottenShape(msgspec.Struct, frozen=True):
-    """The answer to forget: the host, and who gets its addresses."""
+    """The host that was forgotten, and the hosts that receive its address blocks."""
 
     id: str
     name: str
@@ -295,7 +345,7 @@ class ForgottenShape(msgspec.Struct, frozen=True):
 
 
 class ExpelledShape(ForgottenShape, frozen=True):
-    """The answer to expel."""
+    """The result of expelling a host."""
 
     staying: list[Staying] = []  # the hosts that get the new ring key
     not_upgraded: list[str] = []  # those of them whose version does not enforce rolls
@@ -303,7 +353,7 @@ class ExpelledShape(ForgottenShape, frozen=True):
 
 
 class DrainShape(msgspec.Struct, frozen=True):
-    """The answer to drain and undrain. ``endpoints``: how many are still on this host."""
+    """The result of a drain or undrain. ``endpoints`` is the number of endpoints still on this host."""
 
     draining: bool
     endpoints: int
@@ -317,4 +367,4 @@ class EventShape(msgspec.Struct, frozen=True):
 
 
 class EmptyShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Nothing to say, and nothing to ask."""
+    """An empty object."""

@@ -1,4 +1,4 @@
-"""Shows the cluster's state in the API's shapes."""
+"""Converts the cluster's state to the API's JSON types (shapes.py)."""
 
 import functools
 import heapq
@@ -43,14 +43,14 @@ from meshd.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of
 from meshd.swim.members import Member, State
 from meshd.wire.keys import RingKey, cluster_secret, format_key
 
-LISTED_AT_ONCE = 250  # endpoints shown before the loop gets its turn: 2 ms
-SORTED_AT_ONCE = 2000  # the same for sorting them
-LEFT_SHOWN_S = 60.0  # a host that left is shown for this long, to whoever waits to see it leave
-RUNTIME_ID_AT = 2  # in the words of Attachment.owner: RUNTIME/NETWORK/ID, perhaps with more behind
+LISTED_AT_ONCE = 250  # endpoints encoded before yielding to the event loop: 2 ms
+SORTED_AT_ONCE = 2000  # endpoints sorted before yielding
+LEFT_SHOWN_S = 60.0  # how long a host that left stays listed, so that users can see it leave
+RUNTIME_ID_AT = 2  # position of the id in Attachment.owner, which starts with RUNTIME/NETWORK/ID
 
 
 def member(cluster: Cluster, found: Member, away: Set[HostId]) -> shapes.MemberShape:
-    """Show one member. ``away``: those that have left or were forgotten."""
+    """Describe one member. ``away`` holds the hosts that have left or were forgotten."""
     now, mine = cluster.now(), found.id == cluster.me
     seen = 0.0 if mine else None if found.last_seen is None else round(max(0.0, now - found.last_seen), 3)
     return shapes.MemberShape(
@@ -77,7 +77,7 @@ def member(cluster: Cluster, found: Member, away: Set[HostId]) -> shapes.MemberS
 
 
 def members(cluster: Cluster, *, gone: bool = True) -> list[shapes.MemberShape]:
-    """Show the members by name, then id: all, or without those that are gone."""
+    """List the members by name, then id. Hosts that are gone are included only with ``gone``."""
     ordered = sorted(cluster.members.values(), key=lambda m: (m.facts.name, m.id))
     away = cluster.gone()
     shown = [member(cluster, found, away) for found in ordered]
@@ -85,7 +85,7 @@ def members(cluster: Cluster, *, gone: bool = True) -> list[shapes.MemberShape]:
 
 
 def status(cluster: Cluster) -> shapes.StatusShape:
-    """Show this host, the cluster and the kernel in short."""
+    """Summarise this host, the cluster and the kernel."""
     me = cluster.members[cluster.me]
     states = Counter(found.state for found in cluster.members.values())
     counts = cluster.reconciler.counts()
@@ -118,21 +118,21 @@ def _offload(cluster: Cluster) -> list[shapes.OffloadShape]:
 
 
 def all_networks(cluster: Cluster) -> list[shapes.NetworkShape]:
-    """Show all networks, ``none`` and ``host`` first, then by name."""
+    """List all networks: ``none`` and ``host`` first, then the rest by name."""
     fixed = [shapes.NetworkShape(*_unmanaged(name)) for name in networks.UNMANAGED]
     found = [shapes.NetworkShape(*_network(cluster, item)) for item in networks.live(cluster)]
     return fixed + sorted(found, key=lambda shape: shape.name)
 
 
 def named_network(cluster: Cluster, name_or_id: str) -> shapes.NetworkDetail:
-    """Show all of one network. Raises NotFound, Conflict."""
+    """Describe a network in detail, given its name or id. Raises NotFound, Conflict."""
     if name_or_id in networks.UNMANAGED:
         return shapes.NetworkDetail(*_unmanaged(name_or_id))
     return network(cluster, networks.resolve(cluster, name_or_id))
 
 
 def network(cluster: Cluster, item: Item) -> shapes.NetworkDetail:
-    """Show all of one network."""
+    """Describe a network in detail."""
     body = networks.facts(item)
     gone = cluster.gone()
     blocks = [
@@ -160,12 +160,12 @@ NetworkFields = tuple[str, str, str, str, int, list[str], list[str], int, bool, 
 
 
 def _unmanaged(name: str) -> NetworkFields:
-    """Give shapes.NetworkShape's fields for a network that is only a name."""
+    """Return the fields of shapes.NetworkShape for ``none`` or ``host``."""
     return (name, "", name, "host", 0, [], [], 0, name == "none", 0, "up")
 
 
 def _network(cluster: Cluster, item: Item) -> NetworkFields:
-    """Give shapes.NetworkShape's fields, in its order."""
+    """Return the fields of shapes.NetworkShape, in order."""
     body = networks.facts(item)
     return (
         cluster.networks.shown(item.id) or body.name,
@@ -183,26 +183,26 @@ def _network(cluster: Cluster, item: Item) -> NetworkFields:
 
 
 class EndpointView:
-    """Shows endpoints. Looks up once what many have in common, so make a new one for each answer."""
+    """Describes endpoints. It caches host and network lookups, so create one per response."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._layouts: dict[NetworkId, Layout] = {}  # of the networks that were asked for
+        self._layouts: dict[NetworkId, Layout] = {}  # filled on demand
         self._networks: dict[NetworkId, tuple[str, str]] = {}  # name, id
         self._hosts: dict[HostId, tuple[str, str, str]] = {}  # name, id, why its endpoints are stale
         self._orphans = cluster.reconciler.orphans()
 
     def show(self, endpoint_id: EndpointId, endpoint: Endpoint) -> shapes.EndpointShape:
-        """Show one endpoint."""
+        """Describe one endpoint."""
         return shapes.EndpointShape(*self._fields(endpoint_id, endpoint))
 
     def order(self, endpoint_id: EndpointId, endpoint: Endpoint) -> bytes:
-        """Return what a list of endpoints is sorted by: network, name and id. Bytes compare faster than tuples."""
+        """Return the sort key (network, name, id), as bytes because they compare faster than tuples."""
         network, _ = self._networks.get(endpoint.network) or self._network(endpoint.network)
         return f"{network}\0{endpoint.name}\0".encode() + endpoint_id
 
     def attached(self, found: Attached) -> shapes.AttachedShape:
-        """Show an endpoint of this host with what the caller has to do."""
+        """Describe a local endpoint, with instructions for configuring its interface."""
         return shapes.AttachedShape(*self._fields(found.id, found.endpoint), plumb=self._plumb(found))
 
     def _fields(
@@ -210,7 +210,7 @@ class EndpointView:
     ) -> tuple[
         str, str, str, str, list[str], list[str], str, str, str, list[str], str, str, str, str, str, list[str]
     ]:
-        """Give shapes.EndpointShape's fields, in its order."""
+        """Return the fields of shapes.EndpointShape, in order."""
         host, host_id, failed = self._hosts.get(endpoint.host) or self._host(endpoint.host)
         network, network_id = self._networks.get(endpoint.network) or self._network(endpoint.network)
         why = self._orphans.get(endpoint_id, failed)
@@ -246,7 +246,7 @@ class EndpointView:
         return found
 
     def _ips(self, endpoint: Endpoint) -> list[str]:
-        """Give the addresses with the prefix length of their subnet; of a network not heard of yet, its own."""
+        """Return the addresses with their prefix lengths, or as /32 and /128 if the network is unknown."""
         layout = self._layouts.get(endpoint.network)
         if layout is None:
             try:
@@ -257,7 +257,7 @@ class EndpointView:
         return [f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in endpoint.ips]
 
     def _plumb(self, found: Attached) -> shapes.PlumbShape:
-        """Say what the caller has to do."""
+        """Return the instructions for configuring the interface."""
         body = networks.facts(found.network)
         return shapes.PlumbShape(
             link=found.attachment.peer_if,
@@ -275,7 +275,7 @@ class EndpointView:
         )
 
     def _ways(self, found: Attached) -> Iterator[Way]:
-        """Give the ways out of every address in the endpoint's namespace, its own first."""
+        """Yield the source routing for every address in the endpoint's namespace, its own first."""
         attachments, attachment = self._cluster.attachments, found.attachment
         there = attachments.within(attachment.boot_id, attachment.netns_cookie)
         ids = (found.id, *(other for other in there if other != found.id))
@@ -288,7 +288,7 @@ class EndpointView:
 
 
 def _runtime(attachment: Attachment) -> tuple[str, str]:
-    """Say which runtime asked for an endpoint and by which id it knows it (Attachment.owner)."""
+    """Return the runtime that created an endpoint, and the runtime's id for it (Attachment.owner)."""
     words = attachment.owner.split("/")
     return (words[0], words[RUNTIME_ID_AT]) if len(words) > RUNTIME_ID_AT else ("", "")
 
@@ -297,8 +297,10 @@ _prefix = functools.lru_cache(NETWORKS_KEPT)(ip_network)
 
 
 def routes_inside(network: Network, endpoint: Endpoint) -> list[shapes.RouteShape]:
-    """Return the routes to what the device itself reaches: the network's other subnets, and the name server where there is no
-    default route to find it by."""
+    """Return the on-link routes: to the network's other subnets, and to the name server.
+
+    The name server needs a route only if the network provides no default route.
+    """
     of = [_prefix(subnet.cidr) for subnet in network.subnets]
     if network.driver not in LAN_DRIVERS and not leads_out(network):
         of += map(_prefix, NAME_SERVERS)
@@ -312,12 +314,15 @@ def routes_inside(network: Network, endpoint: Endpoint) -> list[shapes.RouteShap
 
 
 def default_routes(network: Network, endpoint: Endpoint) -> list[shapes.RouteShape]:
-    """Return the default routes by a network, none where it is made with default-route=no."""
+    """Return the default routes through a network, or none if it has default-route=no."""
     return _outward(network, endpoint) if leads_out(network) else []
 
 
 def name_server(network: Network, endpoint: Endpoint) -> str:
-    """Return the name server that an endpoint is to be told of; "" where the site's resolvers do, which are all IPv4 as a rule."""
+    """Return the name server to configure in the container, or "" if it can reach the site's resolvers.
+
+    Those are usually IPv4 only.
+    """
     v4, v6 = NAME_SERVERS
     has_v4 = any(len(ip) == 4 for ip in endpoint.ips)
     if network.driver in LAN_DRIVERS or (has_v4 and leads_out(network)):
@@ -326,14 +331,17 @@ def name_server(network: Network, endpoint: Endpoint) -> str:
 
 
 def _link_local(network: Network, endpoint: Endpoint) -> str:
-    """Return the link-local address to configure, or "". Devices on a LAN may share a MAC, so the kernel picks theirs."""
+    """Return the link-local address to configure, or "" for none.
+
+    Devices on a LAN may share a MAC, so the kernel picks theirs.
+    """
     if network.driver in LAN_DRIVERS or all(len(ip) == 4 for ip in endpoint.ips):
         return ""
     return f"{text_ip(link_local(endpoint.mac))}/64"
 
 
 def _outward(network: Network, endpoint: Endpoint) -> list[shapes.RouteShape]:
-    """Return the default routes that a network could give. Where there is no ARP they have no gateway."""
+    """Return the default routes that a network could provide. In modes without ARP they have no gateway."""
     if network.internal:
         return []
     if network.driver in LAN_DRIVERS and mode_of(network) in ROUTED_MODES:
@@ -354,15 +362,15 @@ def _gateways(network: Network, endpoint: Endpoint) -> Iterator[tuple[int, str |
 
 
 class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
-    """Which endpoints a caller wants to see; None is any. ``boot_id``: None is this boot where a namespace is named."""
+    """Selects endpoints for a listing. A field that is None matches every endpoint."""
 
     network: bytes | None = None
     hosts: frozenset[HostId] | None = None
     netns_cookie: int | None = None
-    boot_id: str | None = None
+    boot_id: str | None = None  # defaults to the current boot if ``netns_cookie`` is set
 
     def select(self, cluster: Cluster) -> Iterator[EndpointId]:
-        """Yield these endpoints. Only those that an index finds are looked at."""
+        """Yield the matching endpoints, using an index where possible."""
         found: Iterable[EndpointId] = cluster.endpoints
         wanted_boot = self.boot_id
         if self.netns_cookie is not None and wanted_boot is None:
@@ -372,7 +380,7 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
         elif self.network is not None:
             found = cluster.endpoints.on(self.network)
         if wanted_boot is None and self.hosts is None:
-            yield from found  # the index has said it all
+            yield from found  # no further filter to apply
             return
         for endpoint_id in found:
             endpoint, attachment = cluster.endpoints[endpoint_id], cluster.attachments.get(endpoint_id)
@@ -387,14 +395,17 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def endpoints(cluster: Cluster, wanted: EndpointFilter) -> bytes:
-    """Show endpoints as a line of JSON: a list by network, name and id. There may be 100,000, so the loop gets its turn after
-    each LISTED_AT_ONCE. One that goes meanwhile is not shown."""
+    """Return the endpoints as one line of JSON: a list sorted by network, name and id.
+
+    There may be 100,000, so this yields to the event loop after every LISTED_AT_ONCE. Endpoints that are
+    removed meanwhile are left out.
+    """
     view, there = EndpointView(cluster), cluster.endpoints
     runs: list[list[bytes]] = []
     for ids in _slices([*wanted.select(cluster)], SORTED_AT_ONCE):
         runs.append(sorted([view.order(id_, one) for id_ in ids if (one := there.get(id_)) is not None]))
         await trio.lowlevel.checkpoint()
-    text = io.BytesIO()  # hands its buffer out without a copy
+    text = io.BytesIO()  # returns its buffer without copying
     text.write(b"[")
     for keys in _slices(heapq.merge(*runs), LISTED_AT_ONCE):
         ids = [key[-ID_BYTES:] for key in keys]
@@ -413,17 +424,17 @@ def _slices(keys: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
 
 
 def records(cluster: Cluster) -> list[shapes.RecordShape]:
-    """Show the names that were given by hand."""
+    """List the static DNS records."""
     return [record(cluster, name) for name in sorted(cluster.records)]
 
 
 def record(cluster: Cluster, name: str) -> shapes.RecordShape:
-    """Show one of them."""
+    """Describe one static DNS record."""
     return shapes.RecordShape(name, sorted(map(text_ip, cluster.records.get(name, ()))))
 
 
 def bridge(cluster: Cluster, found: Found) -> shapes.BridgeShape:
-    """Show a bridge that an operator made."""
+    """Describe a LAN bridge."""
     card = found.card
     return shapes.BridgeShape(
         name=found.bridge.name,
@@ -441,29 +452,29 @@ def bridge(cluster: Cluster, found: Found) -> shapes.BridgeShape:
 
 
 def port_added(cluster: Cluster, added: Added) -> shapes.BridgePortAdded:
-    """Show a bridge with a new port."""
+    """Describe a bridge to which a port was just added."""
     shown = msgspec.structs.asdict(bridge(cluster, added.found))
     return shapes.BridgePortAdded(**shown, warnings=list(added.warnings))
 
 
 async def diff(cluster: Cluster) -> shapes.DiffShape:
-    """Show what desired and actual kernel state differ in, with the ports that bridges lack. Raises KernelError."""
+    """Compare the desired state with the kernel, including missing bridge ports. Raises KernelError."""
     found = await cluster.reconciler.diff()
     findings = {**found, "missing": [*found["missing"], *await keeper.findings(cluster)]}
     return shapes.DiffShape(not findings["missing"] and not findings["stale"], **findings)
 
 
 def token(cluster: Cluster) -> shapes.TokenShape:
-    """Show what a new host joins with: a secret."""
+    """Return the contents of the shared join token, which is a secret."""
     seeds = [str(address) for address in cluster.seeds()]
-    key = cluster.node.ring.key  # the newest: the one that this host still sends with admits nobody
+    key = cluster.node.ring.key  # the newest key; an older one that is still used for sending admits no host
     secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
     v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
     return shapes.TokenShape(seeds, format_key(key), v6, cluster.operator.hex(), secret, former)
 
 
 def invitation(cluster: Cluster, key: RingKey) -> shapes.TokenShape:
-    """Show what the hosts that this one invited join with: a secret. Only this host knows of it."""
+    """Return the contents of a secret invitation token. Only this host knows it, so it is the only seed."""
     shown = token(cluster)
     return msgspec.structs.replace(
         shown, seeds=shown.seeds[:1], key=format_key(key), secret=cluster.secret.hex()
