@@ -266,8 +266,7 @@ def _fresh_id(cluster: Cluster) -> NetworkId:
 
 
 async def ensure_default_bridge(cluster: Cluster) -> Item:
-    """Return this host's ``bridge`` network, creating it if needed. Raises Unavailable if no subnet is free.
-    """
+    """Return this host's ``bridge`` network, creating it if needed. Raises Unavailable if no subnet is free."""
     for item in cluster.store.live(Kind.LOCAL_NETWORK):
         if facts(item).name == DEFAULT_BRIDGE:
             return item

@@ -1,8 +1,11 @@
-"""What this host knows and may do, in one object for all features: the store, the views derived from it, and the one
-way to change it (``commit``: disk first, then everybody).
+"""The Cluster object, which holds this host's view of the cluster and is shared by all features.
 
-Every change to the store comes through ``on_event`` once, whoever made it. There, and nowhere else, views, journal,
-reconciler and event bus are kept in step. What features do about it is in meshd/reactions.py."""
+It contains the store and the views (lookup tables) derived from it. Features change the store only through
+``commit``, which writes to disk before it notifies peers.
+
+Every change to the store, local or remote, passes through ``on_event`` exactly once. That is the only place
+that updates the views, journal, reconciler and event bus. The features' reactions are in meshd/reactions.py.
+"""
 
 import hashlib
 import time
@@ -88,44 +91,45 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 CLONED = "cloned"
-TWIN_SILENT_S = 10.0  # another daemon with this identity that runs is heard every second or two
+TWIN_SILENT_S = 10.0  # a running daemon with the same identity is heard every second or two
 STOPS_ALLOCATION = ("rolled-back", CLONED, "forgotten")
-"""Alarms under which this host might give away what it gave away before."""
+"""Alarms that stop allocation, because this host might hand out the same addresses twice."""
 
 CONFLICTS = (CLONED, "rival-networks", "rival-lan-networks", "namesakes", "shared-address")
-"""Alarms that are published as an event of kind ``conflict``: two where there may be only one."""
+"""Alarms about a duplicate of something that must be unique. They are published as ``conflict`` events."""
 
 ENDS = {"relearnt": "rolled-back", "reinstated": "forgotten"}
-"""Alarm -> the alarm that it ends."""
+"""Maps each all-clear alarm to the alarm that it clears."""
 
-OPERATOR_SPREADS_S = 5.0  # until the other hosts know that this one trusts another operator's key
+OPERATOR_SPREADS_S = 5.0  # time for the other hosts to learn that this host trusts a new operator key
 
-SHORT_ID = 8  # hex digits of an id, as lists show them
+SHORT_ID = 8  # hex digits of an id shown in listings
 
 
 class Figures(msgspec.Struct, frozen=True):
-    """What this daemon has counted since it started. ``core``: node.Node.counters; ``repairs``: repaired kernel objects
-    by kind; ``fights``: objects that another program changes again and again; ``lag_s``, ``lag_worst_s``: how late the
-    loop woke last, and at worst within LAG_WINDOW_S."""
+    """Counters since this daemon started."""
 
     sent: int
     received: int
     send_errors: int
-    core: Mapping[str, int]
-    repairs: Mapping[str, int]
-    fights: int
+    core: Mapping[str, int]  # node.Node.counters
+    repairs: Mapping[str, int]  # repaired kernel objects, by kind
+    fights: int  # kernel objects that another program keeps changing
     journal_bytes: int
-    lag_s: float
-    lag_worst_s: float
+    lag_s: float  # how late the event loop last woke up
+    lag_worst_s: float  # the largest lag within LAG_WINDOW_S
 
 
 class Cluster:
-    """One host's view of the cluster. ``react``: what features do when something happens (reactions.react)."""
+    """One host's view of the cluster.
+
+    ``react`` is called with each event so that the features can respond (reactions.react).
+    """
 
     gossip: Gossip
     streams: Streams
     reconciler: Reconciler
-    # The features that remember something from one event to the next; reactions.equip makes them.
+    # Features that keep state between events. reactions.equip creates them.
     adoption: "Adoption"
     asks: "Asks"
     holds: "Holds"
@@ -166,10 +170,10 @@ class Cluster:
         self.boot_id = boot_id
         self.secret = secret
         self.operator = operator
-        """The operator's public key, which this host obeys; b"" for none."""
+        """The operator's public key that this host trusts, or b"" if there is none."""
         self.former_operators: tuple[bytes, ...] = ()
-        """Earlier operator keys whose expulsions it still accepts."""
-        self.started_at = self.operator_since = float("inf")  # until ``adopt``
+        """Earlier operator keys whose expulsions this host still accepts."""
+        self.started_at = self.operator_since = float("inf")  # set by ``adopt``
         self.mark = mark
         self.kernel = kernel
         self._react = react
@@ -177,32 +181,32 @@ class Cluster:
         self.events = EventBus(time.time)
         self.eventlog = EventLog(self)
         self.alarms: dict[str, str] = {}
-        self._stopped: dict[str, str] = {}  # why no address may be given: the alarm's kind, its text
+        self._stopped: dict[str, str] = {}  # why allocation is stopped: alarm kind -> text
         self.aged: frozenset[HostId] = frozenset()
         self.failed_since: dict[HostId, float] = {}
-        """Since when hosts have been failed, as far as that was looked at (age_rows)."""
+        """When ``age_rows`` first saw each failed host as failed."""
         self.lag = Lag()
         self._disk = disk
         self._gossip_port = gossip_port
         self._durable: set[tuple[Key, Version]] = set()
         self._sequence = store.own_sequence(me)
         self.voided: dict[EndpointId, Item] = {}
-        """Endpoints attached here that were written below the floor that this host had before it was rolled back."""
+        """Locally attached endpoints that are void under the floor this host had before a rollback."""
         self._nursery: trio.Nursery | None = None
         self.locks = Locks()
         self._own_vtep = b""
         self.forwarding: Forwarding | None = None
         self.ready = False
         self.lost_state = False
-        """Whether this daemon has learnt that its state lacked something."""
+        """Whether this daemon has learnt that its state was incomplete."""
         self.kept: frozenset[NetworkId] = frozenset()
-        """Networks without a record on which containers run (``keep``)."""
+        """Networks that have running containers but no record (see ``keep``)."""
         self._keeps_tunnel = False
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
 
     def _make_views(self) -> None:
-        """Make the empty views; ``_derive`` fills them."""
+        """Create the empty views, which ``_derive`` fills."""
         self.grants = GrantBook()
         self.usage = Usage()
         self.networks = Catalog()
@@ -213,30 +217,30 @@ class Cluster:
         self.published = Published()
         self.bridges: dict[bytes, Bridge] = {}
         self.records: dict[str, tuple[bytes, ...]] = {}
-        """Addresses by the names that an operator gave them."""
+        """DNS records added by the operator: name -> addresses."""
         self.forgotten: dict[HostId, Forgotten] = {}
         self._forgotten_at = float("-inf")
-        self._bearers: dict[str, HostId | None] | None = None  # None: to be worked out anew
+        self._bearers: dict[str, HostId | None] | None = None  # None if it must be recomputed
 
     # --- starting -------------------------------------------------------------------------------------------
     def adopt(self, now: float) -> None:
-        """Derive all views from what the store holds; call once, before the first event."""
+        """Build all views from the store. Call once, before the first event."""
         self.started_at = self.operator_since = now
         for item in self.store.everything():
             self._derive(Change(item.key, item, None), now)
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Let events start tasks in ``nursery`` from now on."""
+        """Set the nursery in which event handlers start their tasks."""
         self._nursery = nursery
 
     @property
     def node(self) -> Node:
-        """The core."""
+        """The I/O-free gossip core."""
         return self.gossip.node
 
     @property
     def cluster_id(self) -> bytes:
-        """A public id of the cluster that all its hosts share, 16 bytes."""
+        """The cluster's public 16-byte id, which is the same on all hosts."""
         return cluster_id(self.secret)
 
     @property
@@ -246,36 +250,42 @@ class Cluster:
 
     @property
     def allocation_stopped(self) -> str:
-        """Why this host may give no address, "" where it may: it leaves, its identity was cloned, or its state was lost
-        and it has not yet learnt from its peers what it gave away (Node.in_sync)."""
+        """The reason why this host must not allocate addresses, or "" if it may.
+
+        Allocation stops when the host is leaving, when its identity was cloned, and when it has lost state
+        and not yet learnt from its peers which addresses it handed out (Node.in_sync).
+        """
         return next(iter(self._stopped.values()), "")
 
     def stop_allocation(self, kind: str, why: str) -> None:
-        """Give no address until ``resume_allocation`` of the same kind."""
+        """Stop allocating addresses until ``resume_allocation`` is called with the same ``kind``."""
         self._stopped[kind] = why
 
     def resume_allocation(self, kind: str) -> None:
-        """Give addresses again, unless something else stands against it."""
+        """Remove one reason for stopping allocation. Allocation resumes when none is left."""
         self._stopped.pop(kind, None)
 
     @property
     def doubtful(self) -> bool:
-        """Whether this host has reason to doubt its own state, so that what it has on disk proves nothing to others."""
+        """Whether this host's state may be wrong, so that peers must not rely on its disk."""
         return any(kind in self._stopped for kind in STOPS_ALLOCATION)
 
     @property
     def knows_what_was_left(self) -> bool:
-        """Whether a living peer, if there is one, has held just what this host holds since a host was last forgotten.
-        That news is flooded, and overtakes grants that this host missed while it was cut off."""
+        """Whether this host has been in sync with a live peer since a host was last forgotten.
+
+        Also true if there is no live peer. The record of a forgotten host is flooded, so it can arrive before
+        grants that this host missed while it was partitioned.
+        """
         return self.node.agreed_at > self._forgotten_at or self.alive() == [self.me]
 
     @property
     def paths(self) -> Mapping[HostId, NetworkPath]:
-        """What the path to each living host carries, as far as it was measured."""
+        """The path MTU results for each live host that has been measured."""
         return self.node.paths
 
     def background(self, job: Callable[..., Awaitable[object]], *args: object) -> None:
-        """Run a job that nobody waits for. Its errors are logged, not fatal."""
+        """Run a job in the background. A MeshdError from it is logged and does not stop the daemon."""
 
         async def guarded() -> None:
             try:
@@ -286,11 +296,11 @@ class Cluster:
         self.spawn(guarded)
 
     def checksums(self) -> tuple[Sequence[Device], str, str]:
-        """Return the devices that overlay packets leave by, whether their checksums arrive right, and how that was found."""
+        """Return the overlay's egress devices, the outcome of their checksum check, and its details."""
         return self.offload.devices, self.offload.outcome, self.offload.detail(self.host_name)
 
     def figures(self) -> Figures:
-        """Return what has been counted since the start."""
+        """Return the counters since the daemon started."""
         return Figures(
             sent=self.gossip.sent,
             received=self.gossip.received,
@@ -304,7 +314,7 @@ class Cluster:
         )
 
     def seeds(self) -> list[Address]:
-        """Return addresses by which a new host can join: this host's, then up to two others'."""
+        """Return addresses through which a new host can join: this host's, then up to two live peers'."""
         here = Address.unpack(self.members[self.me].facts.address, self._gossip_port)
         others = [m.address for m in self.members.values() if m.state == "alive" and m.id != self.me]
         return [here, *others[:2]]
@@ -319,11 +329,11 @@ class Cluster:
         return self.gossip.now()
 
     def wall_ms(self) -> int:
-        """Unix milliseconds, for what people read and for incarnations."""
+        """Return Unix time in milliseconds, for display and for incarnations."""
         return time.time_ns() // 1_000_000
 
     def view(self) -> View:
-        """Return what desired kernel state is computed from. The mappings are live."""
+        """Return the input from which the desired kernel state is computed. Its mappings are not copies."""
         return View(
             me=self.me,
             cluster=self.mark,
@@ -347,8 +357,10 @@ class Cluster:
             self._dirty(None)
 
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
-        """Return what there should be of the tunnel of encrypted networks: None where no such network is on this host.
-        ``coming``: networks whose first endpoint here has no record yet."""
+        """Return the desired state of the WireGuard tunnel, or None if no encrypted network is in use here.
+
+        ``coming`` lists networks whose first local endpoint has no record yet.
+        """
         here = {*self.endpoints.networks_of(self.me), *coming}
         encrypted = [id_ for id_ in here if id_ in self.networks and is_encrypted(self.networks[id_])]
         if not encrypted and not self._keeps_tunnel:
@@ -359,14 +371,19 @@ class Cluster:
         return tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called)
 
     def keep(self, networks: Iterable[NetworkId], *, encrypted: bool) -> None:
-        """Leave the devices of these networks alone, and no others. ``encrypted``: one of them needs the tunnel."""
+        """Set the networks whose devices must be preserved although they have no record.
+
+        ``encrypted`` is true if one of them needs the tunnel.
+        """
         before, self.kept, self._keeps_tunnel = self.kept, frozenset(networks), encrypted
         for network in before ^ self.kept:
             self._dirty(network)
 
     def own_vtep(self, packed: bytes) -> None:
-        """Note the address that this host's own kernel has. Behind NAT its record has another, by which the others
-        reach it."""
+        """Set this host's VTEP to its local address.
+
+        Behind NAT, the host's record has a different address: the one at which peers reach it.
+        """
         if packed == self._own_vtep:
             return
         self._own_vtep = packed
@@ -375,7 +392,7 @@ class Cluster:
             self._dirty(None)
 
     def use(self, settings: Settings) -> None:
-        """Use other settings from now on, as far as they can change at runtime (hosts/reload.py has the list)."""
+        """Apply new settings. hosts/reload.py lists those that can change at run time."""
         before, self.settings = self.settings, settings
         if before.firewall != settings.firewall:
             self._dirty(None)
@@ -383,12 +400,16 @@ class Cluster:
 
     # --- changing -------------------------------------------------------------------------------------------
     async def commit(self, items: Sequence[Item], forget: Sequence[Key] = ()) -> None:
-        """Make items durable, then put them in the store and tell everybody. Local keys in ``forget`` are dropped in
-        the same record. Raises Unavailable when the disk refuses; nothing has changed then. It runs to its end also
-        when the caller is cancelled, since what is on disk must be in the store."""
+        """Write items to disk, then put them in the store and broadcast them.
+
+        The local keys in ``forget`` are dropped in the same journal entry. The commit completes even if the
+        caller is cancelled, because the store must match the disk.
+
+        Raises Unavailable if the write fails, in which case nothing has changed.
+        """
         items = [self.node.authority.sign(item) if carries_authority(item) else item for item in items]
         for item in items:
-            decode_item(encode_item(item), local=True)  # peers refuse a datagram for one field out of bounds
+            decode_item(encode_item(item), local=True)  # peers drop a datagram if any field is out of range
 
         def put() -> None:
             for key in forget:
@@ -401,34 +422,37 @@ class Cluster:
             await self._disk.commit([*items, *forget], put)
 
     async def on_disk(self) -> None:
-        """Return once everything noted before is on disk. Raises Unavailable."""
+        """Wait until all queued journal entries are on disk. Raises Unavailable."""
         await self._disk.commit(())
 
     def _put(self, items: Sequence[Item]) -> None:
-        """Put items that are on disk already."""
+        """Put items that are already on disk into the store."""
         self._durable |= {(item.key, item.version) for item in items}
         self.node.put(items, self.now())
         self.gossip.pump()
-        self._durable.clear()  # items that were not newer made no event
+        self._durable.clear()  # items that were not newer produced no event
 
     def next_seq(self) -> int:
-        """Return the number of this host's next ENDPOINT write, which is never used twice."""
+        """Return the sequence number for this host's next ENDPOINT write. Numbers are never reused."""
         self._sequence = max(self._sequence, self.store.own_sequence(self.me)) + 1
         return self._sequence
 
     async def collect_tombstones(self) -> None:
-        """Take the next step towards dropping this host's tombstones, if that is worth it (Store.collect)."""
+        """Take the next step towards dropping this host's tombstones, if worthwhile (Store.collect)."""
         items = self.store.collect(self.me)
         if items:
-            self._sequence = max(self._sequence, *(item.seq for item in items))  # these are used now
+            self._sequence = max(self._sequence, *(item.seq for item in items))  # never reuse these
             await self.commit(items)
 
     async def revive(self) -> None:
-        """Write endpoints anew that are attached here and that this host's own floor has made void, unless its peers
-        know newer records. Call once in sync with them."""
+        """Rewrite the records of locally attached endpoints that this host's own floor has voided.
+
+        Endpoints for which peers had a newer record are skipped. Call once this host is in sync with its
+        peers.
+        """
         for endpoint_id, item in list(self.voided.items()):
             if self.store.get(Kind.ENDPOINT, endpoint_id) is not None:
-                pass  # as its peers say
+                pass  # the peers' record wins
             elif endpoint_id in self.attachments:
                 version = item.version._replace(counter=item.version.counter + 1)
                 await self.commit([msgspec.structs.replace(item, version=version, seq=self.next_seq())])
@@ -437,8 +461,11 @@ class Cluster:
             del self.voided[endpoint_id]
 
     def age_rows(self) -> None:
-        """Stop wanting the rows of hosts that have been failed for [gossip] failed_rows_age_h, and want those of hosts
-        that are back. Call periodically, and when a verdict changes."""
+        """Update the set of hosts whose FDB and neighbour entries have expired.
+
+        The entries expire once a host has been failed for [gossip] failed_rows_age_h, and are restored when
+        it returns. Call periodically, and whenever a member's state changes.
+        """
         now = self.now()
         failed = [member.id for member in self.members.values() if member.state == State.FAILED]
         self.failed_since = failed_since(self.failed_since, failed, now)
@@ -459,7 +486,7 @@ class Cluster:
         self.gossip.pump()
 
     def gone(self) -> set[HostId]:
-        """Return the hosts that have left for good, or were forgotten."""
+        """Return the hosts that have left the cluster or were forgotten."""
         left = {member.id for member in self.members.values() if member.state == State.LEFT}
         return self.forgotten.keys() | left
 
@@ -468,15 +495,18 @@ class Cluster:
         return sorted({self.me, *self.node.swim.alive_ids()})
 
     def host_name(self, host: HostId) -> str:
-        """Return what to call a host in a sentence or a command: its name, or the start of its id where another host is
-        meant by that name (swim.members.bearers) or none is known."""
+        """Return an unambiguous name for a host, for use in messages and commands.
+
+        This is a prefix of the host's id if its name is unknown or refers to another host
+        (swim.members.bearers).
+        """
         if self._bearers is None:
             self._bearers = bearers(self.members.values(), self.gone())
         name = self.bare_name(host)
         return name if self._bearers.get(name, host) == host else text_id(host)[:SHORT_ID]
 
     def bare_name(self, host: HostId) -> str:
-        """Return the name that a host gives itself, which others may have too."""
+        """Return the host's own name, which need not be unique."""
         facts = self.hosts.get(host)
         if facts is not None:
             return facts.name
@@ -485,7 +515,7 @@ class Cluster:
 
     # --- events ---------------------------------------------------------------------------------------------
     def on_event(self, event: NodeEvent) -> None:
-        """Take one event of the core, then let features act on it."""
+        """Handle one event from the gossip core, then pass it to the features."""
         if isinstance(event, Changed):
             self._changed(event)
         elif isinstance(event, Alarm):
@@ -500,7 +530,7 @@ class Cluster:
         self._react(self, event)
 
     def alarm(self, kind: str, text: str) -> None:
-        """Show an operator something once: in ``status``, in the log and as an event."""
+        """Raise an alarm: show it in ``status``, log it and publish an event. Repeats are ignored."""
         if kind in STOPS_ALLOCATION:
             self._stopped[kind] = text
         self.lost_state |= kind == "rolled-back"
@@ -515,13 +545,13 @@ class Cluster:
         self.events.publish("conflict" if kind in CONFLICTS else "alarm", alarm=kind, text=text)
 
     def calm(self, kind: str) -> None:
-        """End an alarm."""
+        """Clear an alarm."""
         if self.alarms.pop(kind, None) is not None:
             self._stopped.pop(kind, None)
             log.info("alarm over", kind=kind)
 
     def look_for_twin(self) -> None:
-        """Go on once another daemon with this host's identity is gone. Call periodically."""
+        """Clear the clone alarm once the other daemon with this identity is silent. Call periodically."""
         if CLONED in self.alarms and self._twin_silent_s > CLONE_QUIET_S:
             why = "another daemon had this host's identity: what it gave away is not known here yet"
             self.node.distrust(why, self.now())
@@ -533,7 +563,7 @@ class Cluster:
         return self.now() - self.node.swim.twin_heard_at
 
     def spawn(self, function: Callable[..., Awaitable[None]], *args: object) -> None:
-        """Start a task that must not fail until the daemon stops: an error ends the daemon."""
+        """Start a task in the daemon's nursery. An exception from it stops the daemon."""
         if self._nursery is not None:
             self._nursery.start_soon(function, *args)
 
@@ -541,7 +571,7 @@ class Cluster:
         change = event.change
         item = change.item
         if item is None:
-            pass  # void by a floor, from which a restart learns it too
+            pass  # voided by a floor; a restart derives that from the floor, so nothing is written
         elif (item.key, item.version) in self._durable:
             self._durable.discard((item.key, item.version))
         else:
@@ -553,29 +583,34 @@ class Cluster:
             self._voided(before)
 
     def _voided(self, item: Item) -> None:
-        """Keep the address of an endpoint attached here until ``revive``, after a floor that this host had forgotten
-        has made its record void."""
+        """Reserve a locally attached endpoint's address until ``revive`` is called.
+
+        The endpoint's record was voided by a floor that this host had lost.
+        """
         if isinstance(item.body, Endpoint) and item.id in self.attachments:
             self.voided[item.id] = item
             self.usage.keep(item.id, item.body)
 
     async def uphold_facts(self) -> None:
-        """Publish this host's record again where others hold another one, as after its disk refused or was lost. Not
-        while a clone runs: the two would move each other's address, on all hosts, for ever."""
+        """Republish this host's record if peers have a different one, as after a disk error or state loss.
+
+        This is skipped while a clone is running, because the two daemons would keep overwriting each other's
+        address on all hosts.
+        """
         if CLONED not in self.alarms or self._twin_silent_s > TWIN_SILENT_S:
             await self.publish_facts(self.own_facts)
 
     own_facts: HostFacts
 
     async def obey(self, operator: bytes, former: tuple[bytes, ...] = ()) -> None:
-        """Obey the operator with this public key from now on, also after restarts. Raises Unavailable (disk)."""
+        """Trust this operator public key, also across restarts. Raises Unavailable on a disk error."""
         if operator != self.operator:
             self.operator_since = self.now() + OPERATOR_SPREADS_S
         self.operator, self.former_operators = operator, former
         await self.publish_facts(self.own_facts)
 
     async def drain(self, draining: bool) -> None:
-        """Take no new endpoints, or take them again, also after restarts. Raises Unavailable (disk)."""
+        """Start or stop draining this host, also across restarts. Raises Unavailable on a disk error."""
         changes = draining != self.draining
         await self.publish_facts(self.own_facts, draining)
         if changes:
@@ -583,13 +618,16 @@ class Cluster:
 
     @property
     def draining(self) -> bool:
-        """Whether this host takes no new endpoints, by the operator's order."""
+        """Whether the operator has drained this host, so that it accepts no new endpoints."""
         facts = self.hosts.get(self.me)
         return facts is not None and facts.draining
 
     async def publish_facts(self, facts: HostFacts, draining: bool | None = None) -> None:
-        """Publish this host's record if it has changed. The floor is never lowered. ``draining`` None leaves that as it
-        is, and fields of a newer version stay. Raises Unavailable (disk)."""
+        """Publish this host's record if it has changed.
+
+        The floor is never lowered, and fields written by a newer version are preserved. If ``draining`` is
+        None, the current value is kept. Raises Unavailable on a disk error.
+        """
         held = self.store.get(Kind.HOST, self.me)
         floor = max(facts.floor, self.store.floor(self.me))
         draining = self.draining if draining is None else draining
@@ -601,14 +639,14 @@ class Cluster:
         )  # fmt: skip
         if held is not None and held.body == self.own_facts and held.version.writer == self.me:
             return
-        # the wall time, so that a host that lost its disk does not write another record under an old version
+        # Use the wall clock, so that a host that lost its disk does not reuse a version for another record.
         counter = max(held.version.counter + 1 if held is not None else 0, self.wall_ms())
-        # the floor comes first, so that a host that lost its disk, and with it the floor, does not lower it
+        # The floor is the most significant part, so that a host that lost its disk cannot lower the floor.
         version = Version(max(held.version.incarnation if held is not None else 0, floor), counter, self.me)
         await self.commit([Item(Kind.HOST, self.me, version, self.own_facts)])
 
     def _derive(self, change: Change, now: float) -> None:
-        """Bring the views in step with one change of the store."""
+        """Update the views for one change to the store."""
         kind, item_id = change.key
         item = change.item
         body = item.body if item is not None and not item.dead else None
@@ -617,7 +655,7 @@ class Cluster:
         elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
             self.usage.forget(item_id, now)
         match kind:
-            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # first, since a start derives 100,000 of them
+            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # first, since start-up may process 100,000 of these
                 self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
             case Kind.GRANT if item is not None:
                 self.grants.add(item)
@@ -656,8 +694,10 @@ class Cluster:
                 self._dirty(item_id)
 
     def _follow_host(self, host: HostId, item: Item | None = None) -> None:
-        """Use a host's record, by default the one in the store, unless the host is forgotten or not
-        admitted."""
+        """Update ``hosts`` from a host's record, leaving out hosts that are forgotten or not admitted.
+
+        ``item`` defaults to the record in the store.
+        """
         item = item or self.store.get(Kind.HOST, host)
         out = host != self.me and (host in self.forgotten or host in self.store.shut_out)
         facts = None if out or item is None else item.body
@@ -681,8 +721,10 @@ class Cluster:
                 self._dirty(network, id_)
 
     def _known(self, network_id: NetworkId, network: Network) -> Network | None:
-        """Return a network with the subnets that grants have added; None where its record cannot be understood, which
-        is kept and passed on all the same."""
+        """Return the network including the subnets that grants have added.
+
+        Returns None if this version does not understand the record. It is still stored and forwarded.
+        """
         known = with_opened(network, self.grants.opened(network_id))
         why = unreadable(network_id, known)
         if why:
@@ -690,10 +732,10 @@ class Cluster:
         return None if why else known
 
     def _relaid(self, network_id: NetworkId) -> None:
-        """Update a network's subnets: a grant that opens one has come, or what it waited for."""
+        """Update a network's subnets after a change to a grant that adds one, or that an addition needs."""
         item = self.store.get(Kind.NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
-            return  # the network's own change is still to come, and will see the grant
+            return  # the network's record will pick up the grant when it is processed
         network = self._known(network_id, item.body)
         if network is not None and network != self.networks.get(network_id):
             self.networks[network_id] = self.claims[network_id] = network
@@ -712,7 +754,7 @@ def cluster_id(secret: bytes) -> bytes:
 
 
 def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int] | None:
-    """Return what plan/ reads of a host's facts."""
+    """Return the fields of a host's record that plan/ depends on."""
     return None if facts is None else (facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port)
 
 

@@ -321,8 +321,7 @@ class Reconciler:
         return self._orphans
 
     def failures(self) -> dict[Op, KernelError]:
-        """Return the ops that the kernel has rejected since the last full comparison. The next retries them.
-        """
+        """Return the ops that the kernel has rejected since the last full comparison. The next retries them."""
         return self._failed
 
     def counts(self) -> dict[str, int]:
@@ -351,8 +350,7 @@ class Reconciler:
         return None if self._tunnels is None else self._tunnels.wanted(coming)
 
     async def _listen(self) -> None:
-        """Handle kernel events: repair a changed FDB or neighbour entry at once, else schedule a comparison.
-        """
+        """Handle kernel events: repair a changed FDB or neighbour entry at once, else schedule a comparison."""
         async for event in self._events:
             now = trio.current_time()
             self._others_rows |= isinstance(event, Overrun) or (event.what == "fdb" and not event.mine)
