@@ -26,7 +26,7 @@ GROUP = "meshd"
 
 
 class ApiServer:
-    """The API server and its listening sockets. Run ``serve`` in its own task, and call ``stop`` to end it."""
+    """The API server and its listening sockets. Run ``serve`` in a task, and call ``stop`` to end it."""
 
     def __init__(self, standing: Standing, server: Server) -> None:
         self._standing = standing

@@ -204,7 +204,7 @@ async def _drop_ended(cluster: Cluster) -> None:
 
 
 async def _release_ended(cluster: Cluster) -> None:
-    """Release endpoints whose device is gone, since other endpoints may now have their addresses and ports."""
+    """Release endpoints whose device is gone, since others may now have their addresses and ports."""
     ends = {id_: (names.veth(id_), 0) for id_ in lost(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0

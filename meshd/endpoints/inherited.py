@@ -1,7 +1,7 @@
 """Keeps the records of ipvlan and passthru endpoints in step with their parent.
 
-Such an endpoint has its parent's MAC, which an operator or a bond's failover may change. In ipvlan modes l3 and
-l3s its record also names the parent's addresses, through which other hosts route to it."""
+Such an endpoint has its parent's MAC, which an operator or a bond's failover may change. In ipvlan modes l3
+and l3s its record also names the parent's addresses, through which other hosts route to it."""
 
 from collections.abc import Iterable
 

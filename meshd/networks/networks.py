@@ -42,8 +42,10 @@ DEFAULT_BRIDGE = "bridge"
 UNMANAGED = {
     "none": (
         "network none is a namespace without any network: there is nothing to attach to",
-        "meshctl run none -- COMMAND starts a process so; "
-        "attach its namespace to another network at any time",
+        (
+            "meshctl run none -- COMMAND starts a process so; "
+            "attach its namespace to another network at any time"
+        ),
     ),
     "host": (
         "network host is this host's own namespace: a process is in it from its start or not at all",
@@ -266,7 +268,7 @@ def _fresh_id(cluster: Cluster) -> NetworkId:
 
 
 async def ensure_default_bridge(cluster: Cluster) -> Item:
-    """Return this host's ``bridge`` network, creating it if needed. Raises Unavailable if no subnet is free."""
+    """Return this host's ``bridge`` network, created if needed. Raises Unavailable if no subnet is free."""
     for item in cluster.store.live(Kind.LOCAL_NETWORK):
         if facts(item).name == DEFAULT_BRIDGE:
             return item

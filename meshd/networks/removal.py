@@ -31,7 +31,7 @@ HOSTS_NAMED = 5  # hosts listed in one error message
 
 
 async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
-    """Remove a network without endpoints. Raises NotFound, BadRequest, or Conflict naming hosts that use it."""
+    """Remove a network without endpoints. Raises NotFound, BadRequest, or Conflict naming its users."""
     if name_or_id in BUILTIN_NAMES:
         raise BadRequest(f"network {name_or_id} cannot be removed: it always exists")
     async with cluster.locks.planning:

@@ -29,7 +29,7 @@ async def _at_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxla
 
 
 async def explain(cluster: Cluster, network: Network, error: KernelError) -> Conflict | KernelError:
-    """Return an error that names the conflict behind a rejected VXLAN device, or ``error`` if there is none."""
+    """Return an error naming the conflict behind a rejected VXLAN device, or ``error`` if there is none."""
     port, encrypted = cluster.settings.vxlan.port, is_encrypted(network)
     if error.hint:
         return error  # it already has a remedy: a foreign device has the same name

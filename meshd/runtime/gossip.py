@@ -221,7 +221,7 @@ class Gossip:
             wakeups.follow_probes(self.node.swim.next_probe)
 
     def _arm(self) -> None:
-        """Set the timer to the node's deadline or the next periodic wake-up, unless it has already expired."""
+        """Set the timer to the node's deadline or the next periodic wake-up, unless it has expired."""
         now, armed = self.now(), self._timer.deadline
         if armed > now:
             due = max(now, min(self.node.deadline(), self._loop.last + self._every_s))

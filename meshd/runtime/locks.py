@@ -94,7 +94,7 @@ class Locks:
 
     @asynccontextmanager
     async def asking(self, network: NetworkId) -> AsyncIterator[None]:
-        """Serialise requests for address blocks in a network, since one block also serves the waiting tasks."""
+        """Serialise requests for address blocks in a network, since one block also serves the waiters."""
         async with _alone(self._asking, network):
             yield
 

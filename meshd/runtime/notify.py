@@ -9,7 +9,7 @@ NOTIFY_AGAIN_S = 0.5  # retry interval while the service manager's socket is ful
 
 
 def notify(*lines: str) -> bool:
-    """Send ``KEY=VALUE`` lines to the service manager without blocking. Return False if its socket is full."""
+    """Send ``KEY=VALUE`` lines to the service manager without blocking. Return False if it is busy."""
     path = os.environ.get("NOTIFY_SOCKET", "")
     if not path:
         return True

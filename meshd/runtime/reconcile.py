@@ -321,7 +321,7 @@ class Reconciler:
         return self._orphans
 
     def failures(self) -> dict[Op, KernelError]:
-        """Return the ops that the kernel has rejected since the last full comparison. The next retries them."""
+        """Return the ops that the kernel rejected since the last comparison. The next one retries them."""
         return self._failed
 
     def counts(self) -> dict[str, int]:
@@ -350,7 +350,7 @@ class Reconciler:
         return None if self._tunnels is None else self._tunnels.wanted(coming)
 
     async def _listen(self) -> None:
-        """Handle kernel events: repair a changed FDB or neighbour entry at once, else schedule a comparison."""
+        """Repair a changed FDB or neighbour entry at once, and schedule a comparison for other events."""
         async for event in self._events:
             now = trio.current_time()
             self._others_rows |= isinstance(event, Overrun) or (event.what == "fdb" and not event.mine)

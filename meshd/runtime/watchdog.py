@@ -27,7 +27,7 @@ WATCHDOG_PATIENCE = {  # watchdog periods without a report after which a loop co
 
 
 class Loop:
-    """The heartbeat of one loop, which must report at least once in ``every_s`` seconds (inf if unwatched)."""
+    """The heartbeat of one loop, which must report within ``every_s`` seconds (inf if unwatched)."""
 
     def __init__(self, every_s: float = math.inf) -> None:
         self.every_s = every_s
