@@ -23,6 +23,9 @@ INSIDE = Path("/srv/meshd")
 PACKAGES = ("mount", "wireguard-go", "wireguard-tools", "busybox-static")
 """mount is for debian13-enter. Tests need the others, which ``make test`` installs with large container runtimes."""
 
+SETUP = ".ci/setup || { dpkg --configure --pending; apt-get install --yes --fix-broken; .ci/setup; }"
+"""The second attempt recovers from a failed download, or from an earlier run that was interrupted."""
+
 NETWORK_FILES = ("/etc/hosts", "/etc/resolv.conf", "/etc/ssl/certs/ca-certificates.crt")
 """Copied into the root folder, so that its apt reaches the mirror as this machine's does."""
 
@@ -45,7 +48,7 @@ def run(command: Sequence[str], scratch: Path) -> int:
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy.unlink(missing_ok=True)  # an absolute symlink would lead out of the root folder
             shutil.copy(file, copy)
-        call(*enter, ".ci/setup", env=variables | proxies)
+        call(*enter, "sh", "-c", SETUP, env=variables | proxies | {"DEBIAN_FRONTEND": "noninteractive"})
     return subprocess.run([*enter, *command], env=variables, stdin=subprocess.DEVNULL, check=False).returncode
 
 
