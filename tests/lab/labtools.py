@@ -100,6 +100,8 @@ RELEASED = "564cdd5"
 
 def unpack_released(folder: Path, *trees: str, commit: str = RELEASED) -> None:
     """Write the released version's ``trees``, all where none is named, into a folder."""
+    if shutil.which("git") is None:
+        pytest.skip(f"needs git, to check out {commit}")
     root = Path(__file__).parents[2]
     made = subprocess.run(
         ["git", "-c", f"safe.directory={root}", "-C", root, "archive", commit, *trees],
