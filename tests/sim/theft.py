@@ -73,7 +73,7 @@ class Theft:
         honest = [
             self.rotate, self.make_token, self.join, self.create_network, self.remove_network,
             self.expel, self.expel,
-            self.replace_operator, self.trust, self.restart, self.back_up, self.restore,
+            self.replace_operator, self.trust_another, self.restart, self.back_up, self.restore,
             self.partition, self.partition,
         ]  # fmt: skip
         stolen = [
@@ -233,14 +233,23 @@ class Theft:
             [host, *with_host], [thief.machine, *(each for each in others if each not in with_host)]
         )
 
-    def trust(self, host, key=None, also=()):
-        key = key or self.random.choice([*self.codes])
+    def trust(self, host, key, also=()):
         host.former = expulsion.former_operators(
             host.node, CLUSTER, [*host.former, *also, host.operator], key
         )
         host.operator = key
         self.trusted_since[host.n] = self.world.now + HOUSEKEEPING_S
         self.world.write(host)
+
+    def trust_another(self, host):
+        """Run `key trust` with any key that was made, or with a wrong one, and often restart afterwards."""
+        right = host.operator
+        self.trust(host, self.random.choice([*self.codes, self.random.randbytes(32)]))
+        if self.random.random() < 0.5:
+            self.restart(host)
+            self.wait(0.3)
+        if host.operator not in self.codes:
+            self.trust(host, right)
 
     def new_operator(self, host):
         code = Ed25519PrivateKey.from_private_bytes(self.random.randbytes(32))
