@@ -116,12 +116,6 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
 
 
 async def _create_vlan(cluster: Cluster, network: NetworkId, name: str, carrier: Parent, number: int) -> None:
-    if carrier.master and not (other := await _read(cluster, f"{carrier.master}.{number}")).missing:
-        what = (
-            f"{name} would take the frames of {other.name}, "
-            f"because {carrier.name} is a port of {carrier.master}"
-        )
-        raise Conflict(f"{what}; nothing was changed", f"use --parent {other.name}")
     make, alias = cluster.kernel.lan.make_vlan, names.alias(cluster.mark, network)
     await cluster.reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
 

@@ -113,6 +113,7 @@ class Lan:
 
         Raises the same errors as ``make_container_device``.
         """
+        parents.check_new_vlan(self._netlink, name, parent, number)
         try:
             return self._make(name, "vlan", lanlinks.new_vlan(name, parent, number), alias, up=True)
         except KernelError as error:

@@ -5,7 +5,7 @@ import socket
 from collections.abc import Collection, Sequence
 from typing import Literal
 
-from meshd.errors import Unavailable
+from meshd.errors import Conflict, Unavailable
 from meshd.kernel.devices import lanlinks, linkdump
 from meshd.kernel.devices.bridging import described
 from meshd.kernel.netlink import netlink
@@ -57,15 +57,32 @@ def _is_stable(address: addresses.Seen) -> bool:
 
 
 def _find(devices: Collection[linkdump.Seen], name: str) -> linkdump.Seen | None:
-    """Find a device by name or alternative name. ``eth0.10`` finds VLAN 10 of eth0 under any name."""
+    """Find a device by name or alternative name. If enp3s0 is eth0, ``enp3s0.10`` also finds eth0.10."""
     if found := linkdump.find(devices, name):
         return found
     vlan = vlan_of(name)
     lower = _find(devices, vlan[0]) if vlan else None
-    if vlan is None or lower is None:
-        return None
-    on_lower = (seen for seen in devices if seen.peer == lower.ifindex and not seen.elsewhere)
-    return next((seen for seen in on_lower if lanlinks.vlan_id(seen) == vlan[1]), None)
+    found = _vlan_on(devices, lower.ifindex, vlan[1]) if vlan and lower else None
+    return found if found and vlan_of(found.name) else None
+
+
+def check_new_vlan(link: netlink.Netlink, name: str, parent: int, number: int) -> None:
+    """Raise Conflict if the interface ``parent``, or its bridge or bond, has this VLAN under any name."""
+    devices = linkdump.read(link)
+    if other := _vlan_on(devices, parent, number):
+        what = f"parent {name} exists on this host as {other.name}; nothing was changed"
+        raise Conflict(
+            what, f"use --parent {other.name}, or: ip link property add dev {other.name} altname {name}"
+        )
+    master = next((seen.master for seen in devices if seen.ifindex == parent), 0)
+    if master and (other := _vlan_on(devices, master, number)):
+        what = f"{name} would take the frames of {other.name}, the same VLAN on its bridge or bond"
+        raise Conflict(f"{what}; nothing was changed", f"use --parent {other.name}")
+
+
+def _vlan_on(devices: Collection[linkdump.Seen], lower: int, number: int) -> linkdump.Seen | None:
+    on_lower = (seen for seen in devices if seen.peer == lower and not seen.elsewhere)
+    return next((seen for seen in on_lower if lanlinks.vlan_id(seen) == number), None)
 
 
 def _solicits(held: Sequence[addresses.Seen]) -> Literal["yes", "soon", "no"]:

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from meshd.errors import KernelError
+from meshd.errors import Conflict, KernelError
 from meshd.kernel.devices import nsids
 from meshd.kernel.devices.lan import ContainerDevice
 from meshd.kernel.namespace import Namespace
@@ -130,8 +130,17 @@ def test_a_vlan_is_found_by_its_id_under_any_name(host):
         "link add link eth0 name provider type vlan protocol 802.1ad id 11",
         "link add link wire name other type vlan id 12",
     )
-    assert [host.lan.parent(name).name for name in ("eth0.10", "enp3s0.10")] == ["storage", "storage"]
-    assert all(host.lan.parent(name).missing for name in ("eth0.11", "eth0.12"))
+    assert all(host.lan.parent(f"eth0.{number}").missing for number in (10, 11, 12))
+    with pytest.raises(Conflict, match="exists on this host as storage"):
+        host.lan.make_vlan("eth0.10", host.index, 10, "meshd:1")
+    host.ip("link set storage name eth0.10")
+    assert host.lan.parent("enp3s0.10").name == "eth0.10"
+    host.ip(
+        "link add br0 type bridge", "link set eth0 master br0", "link add link br0 name dmz type vlan id 13"
+    )
+    with pytest.raises(Conflict, match="would take the frames of dmz"):
+        host.lan.make_vlan("eth0.13", host.index, 13, "meshd:1")
+    host.lan.make_vlan("eth0.11", host.index, 11, "meshd:1")
 
 
 @vlan

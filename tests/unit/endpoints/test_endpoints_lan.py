@@ -342,15 +342,6 @@ async def test_a_vlan_sub_interface_stays_while_another_programs_device_is_on_it
     assert cluster.kernel.links == {}
 
 
-async def test_no_vlan_is_created_on_a_port_whose_bridge_has_that_vlan(autojump_clock):
-    cluster = lab()
-    cluster.kernel.lan.devices = {"eth0": replace(ETH, master="br0"), "br0.10": replace(ETH, name="vlan10")}
-    await make(cluster, parent="eth0.10")
-    with pytest.raises(Conflict, match=r"eth0\.10 would take the frames of vlan10"):
-        await attach(cluster, ask())
-    assert cluster.kernel.links == {}
-
-
 @pytest.mark.parametrize(
     ("upper", "words"),
     [(Upper("ipvlan", "theirs", "l2"), "ipvlan theirs in mode l2"), (Upper("ipvlan"), "meshd cannot see")],
