@@ -1,5 +1,8 @@
-"""meshd: the daemon's command line. Exit codes: 0 stopped as asked, 1 failed, 2 the configuration is wrong, 10 this
-host left the cluster, or was forgotten (systemd does not start it again then)."""
+"""The daemon's command line.
+
+Exit codes: 0 after a requested stop, 1 on failure, 2 for an invalid configuration, and 10 if this host left
+the cluster or was forgotten. After 10, systemd does not restart the daemon.
+"""
 
 import argparse
 import gc
@@ -15,17 +18,17 @@ from meshd.text import escaped
 
 DEFAULT_CONFIG = "/etc/meshd/meshd.toml"
 EXIT_LEFT = 10  # RestartPreventExitStatus= in systemd/meshd.service
-EXIT_READER_GONE = 141  # 128 + SIGPIPE, as shells have it
+EXIT_READER_GONE = 141  # 128 + SIGPIPE, as in shells
 
 
 class Parser(argparse.ArgumentParser):
-    """argparse, whose complaints are two lines like all of ours."""
+    """An argument parser that reports errors in meshd's two-line format."""
 
     def error(self, message: str) -> NoReturn:
-        """Say what is wrong with the command line and end."""
+        """Print a usage error and exit."""
         sys.exit(_say(ConfigError(message, "meshd --help"), 2))
 
-    def _print_message(self, message: str, _file: Any = None) -> None:  # of --help and --version
+    def _print_message(self, message: str, _file: Any = None) -> None:  # used by --help and --version
         _write(message, sys.stdout)
 
 
@@ -41,7 +44,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--version", action="version", version=f"meshd {__version__}")
     parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)  # docker/namesender.py
     options = parser.parse_args(argv)
-    if not options.config:  # mostly an empty variable in a script; as a path it would be the current folder
+    if not options.config:  # usually an unset variable in a script; it would mean the current directory
         parser.error("argument --config: must not be empty")
     try:
         settings = config.parse(files.read_operators(Path(options.config)), options.config)
@@ -50,13 +53,13 @@ def main(argv: list[str] | None = None) -> int:
             _write(f"{escaped(options.config)}: ok\n", sys.stdout)
             return 0
         if options.docker_names:
-            from meshd.docker import namesender  # without all that the daemon needs
+            from meshd.docker import namesender  # avoids importing the whole daemon
 
             namesender.main(settings.docker.socket)
             return 0
-        gc.disable()  # an import makes hardly any garbage, and looking for it took a sixth of the start
+        gc.disable()  # imports create little garbage, yet collecting took a sixth of start-up
         fips.check()  # before the import, which already computes hashes
-        from meshd import daemon  # a check of the configuration needs none of it
+        from meshd import daemon  # imported late, because --check does not need it
 
         gc.enable()
         if daemon.main(settings, Path(options.config)):
@@ -71,7 +74,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _check_keys(keyring: Path) -> None:
-    """Read the keyring and cluster.toml, if they exist: a configuration may be checked before they are written."""
+    """Validate the keyring and cluster.toml. They may be missing, so that --check works before setup."""
     from meshd.storage import founding
     from meshd.wire.keys import parse_keyring
 
@@ -88,15 +91,18 @@ def _say(error: MeshdError, code: int) -> int:
 
 
 def _write(text: str, stream: TextIO | None) -> None:
-    """Write to a stream that its reader may have closed: then this process ends, but for a lost error, whose status
-    says enough. What the character set of the stream lacks goes as its escape."""
+    """Write to stdout or stderr, escaping characters that the stream's encoding lacks.
+
+    If stdout cannot be written, the process exits. A failure on stderr is ignored, because the exit status
+    still reports the error.
+    """
     if stream is None:
         return
     try:
         stream.write(text.encode(stream.encoding, "backslashreplace").decode(stream.encoding))
         stream.flush()
     except OSError as error:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # or Python tries once more at its end
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # or Python flushes again at exit
         if stream is sys.stdout:
             gone = isinstance(error, BrokenPipeError)
             what = f"standard output cannot be written: {error.strerror}"

@@ -1,7 +1,7 @@
-"""Settings, and numbers that several modules share.
+"""The settings, and constants that several modules share.
 
-Settings are what the operator's file says: configs/meshd.toml documents each key, ``parse`` checks them. A number that one
-module uses stands there, above its use.
+configs/meshd.toml documents each setting, and ``parse`` validates them. A constant that only one module uses
+is defined in that module.
 """
 
 import ipaddress
@@ -16,16 +16,16 @@ from meshd.errors import ConfigError
 from meshd.seed import parse as parse_seed
 
 # --- membership (swim/) ---------------------------------------------------------------------------------
-PROBE_PERIOD_S = 1.0  # SWIM's protocol period; memberlist's value for a LAN, so that figures compare
-RESTART_MAX_S = 60.0  # the longest announced restart that a receiver believes
+PROBE_PERIOD_S = 1.0  # SWIM's protocol period; memberlist's LAN value, so figures are comparable
+RESTART_MAX_S = 60.0  # the longest announced restart that a receiver accepts
 INCARNATION_MAX = 2**53  # higher claims are ignored; unix milliseconds reach it in the year 287396
 
-# --- news (spread/) -------------------------------------------------------------------------------------
+# --- updates (spread/) ----------------------------------------------------------------------------------
 ITEM_MAX_BYTES = 64 * 1024
 SYNC_TIMEOUT_S = 30.0  # a stream without progress for this long is dropped
 
 # --- path MTU (node/pathmtu.py) -------------------------------------------------------------------------
-MTU_HOSTS_NAMED = 5  # in one line of an alarm, and lines of such alarms in `status`
+MTU_HOSTS_NAMED = 5  # most hosts named in one alarm line, and most such lines in `status`
 
 # --- wire (wire/) ---------------------------------------------------------------------------------------
 DATAGRAM_MAX_BYTES = 1232  # UDP payload: IPv6's minimum MTU 1280 - 40 - 8
@@ -33,19 +33,19 @@ HEADER_BYTES = 24
 TAG_BYTES = 16
 PLAINTEXT_MAX_BYTES = DATAGRAM_MAX_BYTES - HEADER_BYTES - TAG_BYTES
 STREAM_RECORD_BYTES = 16 * 1024
-# a run of messages in a stream: the largest item as News, or 1,024 stamps
+# one batch of messages in a stream: the largest record in a News message, or 1,024 stamps
 STREAM_BLOB_MAX_BYTES = ITEM_MAX_BYTES + 4096
 ARRAY_MAX = 1024  # elements of any array: stamps, keys, published ports
 
 # --- state and addresses (state/) -------------------------------------------------------------------------
 BLOCK_SHARE = 8
-HOLD_RETRY_S = 0.5  # between two questions to one witness: a few round trips and two fdatasyncs
-HOLD_IDS_MAX = 16  # grants asked about at a time, which go along with 150 bytes each
-COOLDOWN_S = 120.0  # a released address rests this long if any other is free
+HOLD_RETRY_S = 0.5  # between requests to one confirmer: a few round trips and two fdatasyncs
+HOLD_IDS_MAX = 16  # grants per confirmation request; each is sent along and takes 150 bytes
+COOLDOWN_S = 120.0  # a released address is not reused for this long, unless no other is free
 BLOCK_ASK_TIMEOUT_S = 2.0
-GRANT_DEPTH_MAX = 2  # the first grant has 0, one dealt or handed on 1, one handed on again 2
-GRANT_DEPTH_MAX_ONE = 64  # of one address whose block's owner has left and cannot take it back
-# own endpoint tombstones before the floor is raised; above, when they outnumber the living
+GRANT_DEPTH_MAX = 2  # the first grant has depth 0, and each transfer adds 1
+GRANT_DEPTH_MAX_ONE = 64  # for a single address whose block's owner has left and cannot take it back
+# A host raises its floor once it has this many endpoint tombstones and they outnumber its live endpoints.
 TOMBSTONES_MIN = 64
 VNI_MAX = 2**24 - 1
 BRIDGE_PREFIX_V4 = 24
@@ -63,52 +63,52 @@ UNUSABLE = tuple(
         ("ff00::/8", "multicast addresses"),
     )
 )
-"""What no endpoint can have as its address."""
-MTU_DEFAULT = 1500  # Ethernet's, where no host has published its underlay's
-MTU_MIN_V4 = 576  # RFC 791: what every host must be able to receive
+"""Ranges from which no endpoint can have an address."""
+MTU_DEFAULT = 1500  # Ethernet's MTU, used if no host has published its underlay MTU
+MTU_MIN_V4 = 576  # RFC 791: the size that every host must be able to receive
 MTU_MIN_V6 = 1280  # RFC 8200, section 5
-SUBNETS_MAX = 16  # of one network; each has its root grant, and its route in every container
+SUBNETS_MAX = 16  # per network; each has a root grant, and a route in every container
 
 # --- kernel (kernel/, runtime/reconcile.py) ---------------------------------------------------------------
-NETLINK_BATCH = 500  # rows a sendmsg: 5,000 was 5 times slower at 100,000 rows
-NETLINK_BATCH_BYTES = 128 * 1024  # of one sendmsg: below the default send buffer (208 KiB) with its overhead
-RECONCILE_S = 30.0  # a full comparison comes this often without any event
-EVENT_SETTLE_S = 0.02  # for a burst of kernel events to end before a comparison: most of a repair's time
-# After a full comparison, and after a look at the underlay, nothing is read anew for this many times as long as it took,
-# unless an event asks for it: a tenth of a percent of a core each. The kernel's dump of a bridge's rows grows with their
-# square, 0.1 s for 66,000 and 2 s for 200,000, since each buffer skips all rows before.
+NETLINK_BATCH = 500  # entries per sendmsg; 5,000 was 5 times slower at 100,000 entries
+NETLINK_BATCH_BYTES = 128 * 1024  # per sendmsg; with overhead, still below the default send buffer (208 KiB)
+RECONCILE_S = 30.0  # interval between full comparisons when there are no events
+EVENT_SETTLE_S = 0.02  # lets a burst of kernel events end before a comparison; most of a repair's time
+# After a full comparison or an underlay check, wait this many times its duration before the next one, unless
+# an event triggers it. That limits each to 0.1 % of a core. Dumping a bridge's FDB takes quadratic time (0.1
+# s for 66,000 entries, 2 s for 200,000), because the kernel skips over all earlier entries for each buffer.
 RECONCILE_REST = 1000.0
-COMPARE_REST = 4.0  # after a full comparison, rest this many times as long: at most a fifth of a core
+COMPARE_REST = 4.0  # minimum pause after a full comparison, as a multiple of it: at most 20 % of a core
 VANISHED_GRACE_S = 30.0  # an endpoint whose link is gone is released after this
-# RFC 7348; kernel objects of clusters on other ports have it in their names (plan/names.py)
+# RFC 7348. A cluster on another port has that port in the names of its kernel objects (plan/names.py).
 VXLAN_PORT = 4789
 GOSSIP_PORT = 7947  # 7946 is Swarm's and serf's
 METRICS_PORT = 9947
-WIREGUARD_PORT = 17947  # of encrypted networks; 51820 is often that of a host's own WireGuard
-PUBLISHED_PORTS_MAX = 16_384  # of one endpoint, a media server's: each is an element of a map
+WIREGUARD_PORT = 17947  # for encrypted networks; a host's own WireGuard often uses 51820
+PUBLISHED_PORTS_MAX = 16_384  # per endpoint, enough for a media server; each is an nftables map element
 VXLAN_OVERHEAD_V4 = 50
 VXLAN_OVERHEAD_V6 = 70
 ROUTE_PROTOCOL = 109  # marks our addresses and routes
 
 
-PEERS_NAMED_MAX = 4  # hosts, or names that several have, in one line of `status`
-SOLITUDE_TOLD_S = 300.0  # a host that hears no other for this long warns: a server's reboot takes minutes
+PEERS_NAMED_MAX = 4  # most hosts, or duplicate names, in one line of `status`
+SOLITUDE_TOLD_S = 300.0  # warn after hearing no other host for this long; a server's reboot takes minutes
 
 UNDERLAY_CHECK_S = 30.0  # how often the underlay's address, MTU and routes are read without any event
-LEAVE_ASK_S = 0.5  # between two questions to those who get a leaving host's addresses
+LEAVE_ASK_S = 0.5  # between requests to the hosts that inherit a leaving host's addresses
 
 
 # --- this process (daemon.py) ----------------------------------------------------------------------------
 
 # --- the local socket (api/) ----------------------------------------------------------------------------
-API_BODY_MAX_BYTES = 64 * 1024  # where a socket has no limit of its own
+API_BODY_MAX_BYTES = 64 * 1024  # default for sockets without a limit of their own
 API_HEADER_S = 2.0
-SUN_PATH_BYTES = 98  # of a socket's path: unix(7)'s 107 less 9, for the name it has until its mode is right
+SUN_PATH_BYTES = 98  # unix(7) allows 107; the temporary name used until chmod needs 9 more
 API_READ_BYTES = 16 * 1024
-CNI_BODY_MAX_BYTES = 6 << 20  # what the executable reads (4 MiB) and what it saw in a namespace
+CNI_BODY_MAX_BYTES = 6 << 20  # the executable's input (4 MiB) plus its report on the namespace
 
 
-NAME_MAX_CHARS = 63  # of a host's, a network's and an endpoint's name: a DNS label
+NAME_MAX_CHARS = 63  # for host, network and endpoint names: the length of a DNS label
 
 # --- settings ---------------------------------------------------------------------------------------------
 HOST_NAME = rf"[A-Za-z0-9][A-Za-z0-9.-]{{0,{NAME_MAX_CHARS - 1}}}"
@@ -206,7 +206,10 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def parse(text: str, source: str) -> Settings:
-    """Parse TOML text. Raises ConfigError, one line: file, key, what is wrong, what is allowed."""
+    """Parse and validate the configuration.
+
+    Raises ConfigError with one line that names the file, the key, the problem and the allowed values.
+    """
     said = toml.read(text, source)
     for key, words in CHOICES.items():
         table, _, name = key.partition(".")
@@ -225,11 +228,11 @@ FORMS = {
     r"^Expected `str.*got `(int|float|bool)`": "write it in quotes",
     r"^Expected `array`, got `str`": "write it in brackets",
 }
-"""What to do about values of another type."""
+"""Hints for values of the wrong type, by pattern of msgspec's error message."""
 
 
 def _spell(table: object, name: str, words: Sequence[str]) -> None:
-    """Have a setting that takes one of a few words in small letters: WARNING is warning, and so is Warn."""
+    """Normalise a setting with a fixed set of values: "WARNING" and "Warn" both become "warning"."""
     value = table.get(name) if isinstance(table, dict) else None
     if isinstance(table, dict) and isinstance(value, str):
         word = {"warn": "warning"}.get(value.lower(), value.lower())
@@ -262,7 +265,7 @@ def _known_keys(key: str) -> str:
 
 
 def _check_values(settings: Settings, source: str) -> None:
-    """Check what types cannot say: addresses and prefixes."""
+    """Validate the values that types cannot check: names, paths, ports, addresses and prefixes."""
     name = settings.host.name
     if name is not None and not re.fullmatch(HOST_NAME, name):
         raise ConfigError(
@@ -323,14 +326,17 @@ def _check_values(settings: Settings, source: str) -> None:
 
 
 def _check_addresses(gossip: GossipSettings, source: str) -> None:
-    """Check where this host is said to be and by whom it joins: all of it is of one family."""
+    """Validate the bind, advertise and seed addresses, and check that their families are compatible."""
     bind = gossip.bind
-    bound = None  # with an interface's name the daemon finds the family that the seeds have
+    bound = None  # if bind names an interface, the daemon picks the family of the seeds
     if bind is not None and not is_interface(bind):
         hint = "see `ip address` for those this host has, or leave it out"
         bound = _host_address(bind, source, "gossip.bind", hint).version
     if (advertise := gossip.advertise) is not None:
-        hint = "set it to the address at which the other hosts reach this one, or leave it out: it is that of gossip.bind then"
+        hint = (
+            "set it to the address at which the other hosts reach this one, or leave it out: "
+            "it is that of gossip.bind then"
+        )
         told = _host_address(advertise, source, "gossip.advertise", hint).version
         if bound not in (None, told):
             raise ConfigError(
@@ -350,16 +356,20 @@ def _check_addresses(gossip: GossipSettings, source: str) -> None:
     if bound is not None and family not in (0, bound):
         key = "gossip.bind" if gossip.advertise is None else "gossip.advertise"
         raise ConfigError(
-            f"{source}: gossip.seeds: all are IPv{family} addresses, and {key} is not: no host is reached by both",
+            f"{source}: gossip.seeds: all are IPv{family} addresses, and {key} is not: "
+            "no host is reached by both",
             f"set {key} to this host's IPv{family} address, or leave it out",
         )
 
 
 def own_name(settings: Settings, hostname: str, source: str) -> str:
-    """Return what members call this host: the name that is set, or else the machine's, with an underscore too. Raises
-    ConfigError where that is none."""
+    """Return this host's name in the cluster: the configured name, or else the machine's hostname.
+
+    Unlike a configured name, the hostname may contain an underscore. Raises ConfigError if it is empty or not
+    printable.
+    """
     name = settings.host.name or hostname[:NAME_MAX_CHARS]
-    if not name or not name.isprintable():  # bytes that are no text are not printable, either
+    if not name or not name.isprintable():  # also rejects undecodable bytes
         raise ConfigError(
             f"{source}: host.name: not set, and this machine's hostname {hostname!a} is none",
             "set it, or give the machine one: hostnamectl hostname NAME",
@@ -368,14 +378,16 @@ def own_name(settings: Settings, hostname: str, source: str) -> str:
 
 
 def is_interface(text: str) -> bool:
-    """Tell whether a text can only be an interface's name: an address has no letters, or colons between them."""
+    """Return whether ``text`` must be an interface name: it has a letter (unlike IPv4) and no colon."""
     fits = re.fullmatch(r"[^\s/:]{1,127}", text)  # an alternative name may be this long
     return fits is not None and re.search("[A-Za-z]", text) is not None
 
 
 def seeds_family(seeds: tuple[str, ...]) -> int:
-    """Return the family, 4 or 6, that all seeds are of: a host has one, and reaches no other. 0 where there are none, or
-    of both, or names."""
+    """Return the address family (4 or 6) of the seeds, or 0 if there are none, a mix, or names.
+
+    A host gossips over one family and cannot reach seeds of the other.
+    """
     families = {parse_seed(seed, GOSSIP_PORT).family for seed in seeds}
     return families.pop() if len(families) == 1 else 0
 
@@ -383,7 +395,7 @@ def seeds_family(seeds: tuple[str, ...]) -> int:
 def _host_address(
     text: str, source: str, key: str, hint: str
 ) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Read an address that a host is to be reached at."""
+    """Parse an address at which other hosts can reach a host. Raises ConfigError."""
     ip = _address(text, source, key)
     if ip.is_unspecified or ip.is_multicast:
         raise ConfigError(f"{source}: {key}: {ip} is no address that a host is reached at", hint)

@@ -1,7 +1,7 @@
-"""The composition root: builds every part from the settings, runs them in one nursery, stops them in order.
+"""Builds the daemon's parts from the settings, runs them in one nursery, and stops them in order.
 
-Start is recovery: load, adopt what the kernel holds, serve, then reconcile additive
-first. There is no clean-shutdown step that correctness needs.
+Every start is a recovery: load the state, adopt the kernel's objects, serve, and then reconcile, with
+additions before deletions. Correctness never depends on a clean shutdown.
 """
 
 import contextlib
@@ -44,27 +44,32 @@ from meshd.storage import identity
 
 log = structlog.get_logger()
 
-# a stopping daemon announces this: systemd restarts it within RestartSec and its start
+# The downtime that a stopping daemon announces to its peers. It covers systemd's RestartSec plus start-up.
 RESTART_ANNOUNCED_S = 30.0
-# new objects before a young collection (1-2 ms), of these before a middle one (5 ms), of these before a full one:
-# 50 ms at 100,000 endpoints, since it does not look into records (model.py)
+# Allocations per young collection (1-2 ms), young collections per middle one (5 ms), and middle collections
+# per full one. A full one takes only 50 ms at 100,000 endpoints, because records are not tracked (model.py).
 GC_THRESHOLDS = (10_000, 2, 500)
 
-# just over a probe's period, which is up to nine times as long on a host that doubts its own health
+# Just over the probe period. On a host that doubts its own health, that period is up to nine times as long.
 WOKEN_S = 1.1 * PROBE_PERIOD_S
 
-LEAVE_LINGER_S = 1.0  # a leaving daemon stays this long so that the news spreads
-# how long a worker thread keeps the loop waiting after each system call; Python's 5 ms add up to 50 and more
+LEAVE_LINGER_S = 1.0  # after leaving, the daemon runs this long so that the update spreads
+# How long a worker thread can hold the GIL after each system call of the event loop. With Python's default of
+# 5 ms, the delays add up to 50 ms and more.
 SWITCH_INTERVAL_S = 0.001
 
 M_MMAP_THRESHOLD = -3  # mallopt(3)
 MAPPED_MIN_BYTES = 1024 * 1024
-"""Blocks from this size go back to the system once they are freed. glibc raises it by itself with each that is freed; what a
-comparison of 100,000 endpoints' rows has used, 50 MB, would stay."""
+"""Allocations of at least this size are returned to the system when freed. Unless the threshold is set, glibc
+raises it as such blocks are freed, and would keep the 50 MB used to compare 100,000 endpoints' entries.
+"""
 
 
 def main(settings: Settings, source: Path) -> bool:
-    """Run until SIGTERM, SIGINT or leave; True for leave. Raises MeshdError for what an operator must mend."""
+    """Run the daemon until SIGTERM, SIGINT or leave, and return True if the host left the cluster.
+
+    Raises MeshdError for problems that the operator must fix.
+    """
     logging.configure(settings.log)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
     gc.set_threshold(*GC_THRESHOLDS)
@@ -85,12 +90,12 @@ async def _run(settings: Settings, source: Path) -> bool:
         namespace = Namespace(settings.vxlan.port)
         stack.callback(namespace.close)
         watch = stack.enter_context(namespace.watch())
-        namespace.read_ahead()  # 2 s of the kernel's at 100,000 endpoints, while the state is loaded
+        namespace.read_ahead()  # takes the kernel 2 s at 100,000 endpoints, so overlap it with loading
         host = startup.load(settings, stack)
         place = await startup.find_place(settings, host, namespace, stack)
         host = await startup.apart_from_twin(settings, host, place, stack)
         cluster, writer, keeper = startup.connect(settings, source, host, place, namespace, watch, watchdog)
-        gc.freeze()  # what was loaded stays for good
+        gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
         startup.tell_of_state(cluster, host)
         facts = ownaddress.host_facts(cluster, place.underlay)
         await _serve(cluster, writer, keeper, facts, passed, watchdog)
@@ -120,7 +125,7 @@ async def _serve(
         await _despite_disk(adopt.at_start, cluster)
         await housekeeping.ensure_bridge(cluster)
         await _despite_disk(detach.release_other_boots, cluster)
-        await lan.sweep(cluster)  # what an attach made that was cut short
+        await lan.sweep(cluster)  # delete devices left by interrupted attaches
         await ports.recover(cluster)
         binding.keep_all_aux(cluster)
         api = await server.open_api(cluster, run_dir, passed.take("api"), watchdog.loop("api"))
@@ -154,25 +159,25 @@ async def _serve(
             endpoints=len(cluster.attachments),
         )
         await notify_surely("READY=1", status_line(cluster))
-        nursery.start_soon(cluster.dns.run, dns)  # queries wait, and 100,000 names take a quarter of a second
+        nursery.start_soon(cluster.dns.run, dns)  # last: indexing 100,000 names takes 0.25 s; queries queue
         nursery.start_soon(watchdog.run, notify, "WATCHDOG=1")
         nursery.start_soon(keep_told, cluster)
         await _until_stopped(cluster)
         notify("STOPPING=1")
         await api.stop()
-        await ports.stop(cluster)  # only now: until then a card may join a bridge
+        await ports.stop(cluster)  # only after the API has stopped, which can still add a NIC to a bridge
         if plugin is not None:
             await plugin.stop()
         await cni_server.stop()
         with trio.move_on_after(LEAVE_LINGER_S):
             await writer.flush()
-        if not cluster.dns.waits:  # nobody answers until the next start: the site's resolvers do
+        if not cluster.dns.waits:  # no socket queues queries until the next start, so stop redirecting them
             await cluster.reconciler.in_kernel_thread(cluster.kernel.names.clear)
         nursery.cancel_scope.cancel()
 
 
 async def _gossip(cluster: Cluster) -> None:
-    """Gossip for ever. Its timer also measures the loop's lag, and has the clocks looked at."""
+    """Run the gossip loop. Its timer also measures event loop lag and checks the clocks."""
     clocks = rollback.Watch(cluster, rollback.Clocks())
 
     def woken(late: float) -> None:
@@ -183,7 +188,10 @@ async def _gossip(cluster: Cluster) -> None:
 
 
 async def _despite_disk(step: Callable[..., Awaitable[object]], *args: object) -> None:
-    """Take a step that writes; a host whose disk is full serves what it has, and its housekeeping makes up for it."""
+    """Run a start-up step that writes to disk, and only log it if the disk is unavailable.
+
+    A host with a full disk still serves its existing state. Housekeeping repeats the step later.
+    """
     try:
         await step(*args)
     except Unavailable as error:
@@ -191,7 +199,7 @@ async def _despite_disk(step: Callable[..., Awaitable[object]], *args: object) -
 
 
 def _docker(cluster: Cluster, passed: Passed, watchdog: Watchdog) -> DockerServer | None:
-    """Make the server of Docker's plugin socket, unless the configuration turns it off."""
+    """Create the server for Docker's plugin socket, unless the configuration disables it."""
     path = cluster.settings.host.docker_plugin_socket
     if not path:
         return None
@@ -209,7 +217,7 @@ NO_DOCKER = "no-docker"
 
 
 async def _until_stopped(cluster: Cluster) -> None:
-    """Wait for SIGTERM, SIGINT or leave. The data plane is left as it is; only leave has emptied it."""
+    """Wait for SIGTERM, SIGINT or leave. A signal leaves the data plane in place; leave has removed it."""
 
     async def signalled(scope: trio.CancelScope) -> None:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
@@ -226,12 +234,12 @@ async def _until_stopped(cluster: Cluster) -> None:
         nursery.start_soon(signalled, nursery.cancel_scope)
         await cluster.left.wait()
         await cluster.reconciler.settled()
-        await trio.sleep(LEAVE_LINGER_S)  # whoever asks whether it was heard gets an answer
+        await trio.sleep(LEAVE_LINGER_S)  # stay to answer peers that are still waiting for a confirmation
         nursery.cancel_scope.cancel()
 
 
 async def _hup(cluster: Cluster) -> None:
-    """Reload, and tell the service manager that asked (sd_notify(3))."""
+    """Reload the configuration and report progress to the service manager (sd_notify(3))."""
     notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
     try:
         await reload(cluster)
@@ -242,7 +250,7 @@ async def _hup(cluster: Cluster) -> None:
 
 @contextlib.contextmanager
 def _errors_one_by_one() -> Iterator[None]:
-    """Unwrap an exception group that holds one MeshdError, for the one line that main prints."""
+    """Unwrap the first MeshdError from an exception group, so that main can print it as one line."""
     try:
         yield
     except BaseExceptionGroup as group:

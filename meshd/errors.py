@@ -1,30 +1,26 @@
-"""Whose fault an error is.
+"""meshd's exception classes, organised by who is at fault.
 
-Every error that can reach a person says four things: what is wrong, whose fault it is, what was left
-unchanged and what to do next. The class says whose fault; ``what`` says what is wrong and what was left
-unchanged; ``hint`` says what to do. No class here knows HTTP or exit codes: ``api/errors.py`` maps ``code``.
+Every error that can reach a user states the problem, who is at fault, what was left unchanged, and what to do
+next. The class gives the fault, ``what`` the problem and its effect, and ``hint`` the next step. The classes
+know nothing of HTTP or exit codes; ``api/errors.py`` maps ``code`` to a status.
 """
 
 from collections.abc import Iterable, Sequence
 
 
 class MeshdError(Exception):
-    """Base of every error that meshd itself raises on purpose.
+    """Base class of all errors that meshd raises deliberately."""
 
-    ``what``: one line for a person, without a trailing full stop.
-    ``hint``: what to do next, or ``""``; ``lines``: commands or lines of a file that it speaks of.
-    ``code``: a stable word for programs, kebab-case.
-    """
-
+    # A stable, kebab-case identifier for programs.
     code = "failed"
 
     def __init__(
         self, what: str, hint: str = "", *, code: str | None = None, lines: Sequence[str] = ()
     ) -> None:
         super().__init__(what)
-        self.what = what
-        self.hint = hint
-        self.lines = lines
+        self.what = what  # a one-line description, without a trailing full stop
+        self.hint = hint  # the suggested next step, or ""
+        self.lines = lines  # commands or file lines that the hint refers to
         if code is not None:
             self.code = code
 
@@ -42,13 +38,13 @@ class NotFound(MeshdError):
 
 
 class Conflict(MeshdError):
-    """The request contradicts what already exists. Nothing was changed."""
+    """The request conflicts with existing state. Nothing was changed."""
 
     code = "conflict"
 
 
 class InUse(Conflict):
-    """What the caller asked for is endpoints' already. ``holders``: their ids. Nothing was changed."""
+    """Endpoints already use the requested resource; ``holders`` has their ids. Nothing was changed."""
 
     def __init__(self, what: str, hint: str, holders: Iterable[bytes]) -> None:
         super().__init__(what, hint)
@@ -56,7 +52,7 @@ class InUse(Conflict):
 
 
 class Unavailable(MeshdError):
-    """The request is sound but cannot be met now (space, peers, disk). Nothing was changed; retry later."""
+    """The request is valid but cannot be met now (space, peers, disk). Nothing was changed; retry later."""
 
     code = "unavailable"
 
@@ -68,7 +64,7 @@ class Forbidden(MeshdError):
 
 
 class ConfigError(MeshdError):
-    """The operator's file is wrong: file, key, what is wrong, what is allowed. Exit code 2."""
+    """A configuration file is invalid. The daemon exits with code 2."""
 
     code = "config"
 
@@ -80,26 +76,23 @@ class Expelled(MeshdError):
 
 
 class PeerError(MeshdError):
-    """A peer sent something that cannot be right. The message is dropped and counted, never obeyed."""
+    """A peer sent an invalid message. It is dropped and counted."""
 
     code = "peer"
 
 
 class StateError(MeshdError):
-    """What is on disk cannot be read as it should be. The file is kept for inspection, never overwritten."""
+    """A state file is unreadable or corrupt. It is kept for inspection, never overwritten."""
 
     code = "state"
 
 
 class KernelError(MeshdError):
-    """The kernel refused, in its own words.
-
-    ``errno``: positive errno. ``words``: the kernel's extended acknowledgement or strerror.
-    """
+    """The kernel rejected a request."""
 
     code = "kernel"
 
     def __init__(self, what: str, hint: str = "", *, errno: int = 0, words: str = "") -> None:
         super().__init__(f"{what}: {words}" if words else what, hint)
-        self.errno = errno
-        self.words = words
+        self.errno = errno  # positive
+        self.words = words  # the kernel's extended acknowledgement, or strerror

@@ -1,7 +1,8 @@
-"""Housekeeping: what nobody asks for but must happen every HOUSEKEEPING_S. Endpoints whose link or caller went away are released,
-removed networks finished, tombstones collected, and alarms raised for what comes near a limit.
+"""Periodic jobs that run every HOUSEKEEPING_S.
 
-Decides the order and what an error of one round means (the next one tries again). Each task's own rule is in its module.
+They release endpoints whose interface or caller has disappeared, finish removing networks, collect
+tombstones, and raise alarms when a limit is near. This module only orders the jobs; their logic is in their
+own modules. A job that fails is retried in the next round.
 """
 
 import time
@@ -35,24 +36,25 @@ from meshd.state.networks.rivals import Rivals, lan_rivals, rivals
 log = structlog.get_logger()
 
 RIVALS_NAMED_MAX = 4  # pairs of networks, in one line of `status`
-HOUSEKEEPING_S = 5.0  # how often vanished links and tombstones are looked at
+HOUSEKEEPING_S = 5.0  # minimum interval between rounds
 
 DISK, NO_BRIDGE, PARENT_GONE, NEIGHBOURS = "disk", "no-bridge", "parent-gone", "neighbours"
 RIVALS, EXPOSED, NAMESAKES, ALONE = "rival-networks", "exposed-secrets", "namesakes", "alone"
 LAN_RIVALS, REPLACED, SHADOWED = "rival-lan-networks", "replaced-hosts", "shadowed-sockets"
 SHUT = "forward-chain"
-"""The alarms raised and taken back here."""
+"""The alarms that this module raises and clears."""
 
 Life = tuple[EndpointId, int]
-"""An endpoint and when it was made: one that is restarted with its address has the id that it had."""
+"""An endpoint id with its creation time. The id alone is reused if a container restarts with its address."""
 
 REST, REST_AT_MOST_S = 1000.0, 30.0
-"""After each round, rest so many times the processor time that it took. A round looks at every network and endpoint: every
-HOUSEKEEPING_S, 1,000 of them would take a hundredth of a core for ever."""
+"""After each round, sleep for REST times the CPU time that it used, up to REST_AT_MOST_S. A round visits
+every network and endpoint, so with 1,000 of them a fixed interval would constantly use 1 % of a core.
+"""
 
 
 async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Awaitable[None]]) -> None:
-    """Keep house for ever. ``catch_up`` does what callers left to be done while the daemon was away."""
+    """Run the periodic jobs for ever. ``catch_up`` handles requests queued while the daemon was down."""
     checked = cluster.now()
     limits_first: dict[int, NeighLimit] = {}
     moved: set[Life] = set()
@@ -107,7 +109,7 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
             if now - checked >= UNDERLAY_CHECK_S:
                 checked = now
                 await _check_limits(cluster, limits_first)
-            await hostaccess.keep_all(cluster)  # last: without a free address it fails, each time
+            await hostaccess.keep_all(cluster)  # last, because it fails every round if no address is free
         except MeshdError as error:
             log.warning("housekeeping", error=error.what, seldom=True)
         cluster.mtu.look(cluster)
@@ -115,15 +117,18 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
 
 
 def rest_after(used: float) -> float:
-    """Return for how long to rest after a round that took so many seconds of the processor."""
+    """Return the pause after a round that used ``used`` seconds of CPU time."""
     return max(HOUSEKEEPING_S, min(REST * used, REST_AT_MOST_S))
 
 
 def _tell_of_disk(cluster: Cluster, writer: DiskWriter) -> None:
-    """Raise or take back the alarm about the disk, and have it tried again."""
+    """Raise or clear the disk alarm. While the disk is failing, make the writer retry."""
     if writer.trouble:
         where = cluster.settings.host.state_dir
-        text = f"the state cannot be written to {where}: {writer.trouble}; until it can, nothing new is made here"
+        text = (
+            f"the state cannot be written to {where}: {writer.trouble}; "
+            "until it can, nothing new is made here"
+        )
         cluster.alarm(DISK, text)
         writer.look_again()
     else:
@@ -131,7 +136,7 @@ def _tell_of_disk(cluster: Cluster, writer: DiskWriter) -> None:
 
 
 def _tell(cluster: Cluster, kind: str, said: str) -> None:
-    """Raise or take back an alarm: "" is that there is nothing to say."""
+    """Raise an alarm with the text ``said``, or clear it if the text is empty."""
     if said:
         cluster.alarm(kind, said)
     else:
@@ -139,7 +144,7 @@ def _tell(cluster: Cluster, kind: str, said: str) -> None:
 
 
 def shut(failures: Mapping[Op, MeshdError]) -> str:
-    """Say of a chain of others that it drops what is forwarded, and takes no accepts of ours; "" where none does."""
+    """Describe a foreign chain that drops forwarded packets and refused our accept rules, or return ""."""
     found = [(op, error) for op, error in failures.items() if isinstance(op, PutForwardAccepts)]
     for op, error in found[:1]:
         more = f" (meshctl diff has {len(found) - 1} more)" if len(found) > 1 else ""
@@ -148,7 +153,7 @@ def shut(failures: Mapping[Op, MeshdError]) -> str:
 
 
 def tell_rivals(cluster: Cluster) -> None:
-    """Raise or take back the alarms about networks that stand in each other's way."""
+    """Raise or clear the alarms about conflicting networks."""
     apart = _named(cluster, rivals(cluster.networks))
     remedy = "remove one of two, and make it anew without --subnet and --vni"
     _tell(cluster, RIVALS, apart and f"networks that no host can be on both of: {apart}; {remedy}")
@@ -165,8 +170,11 @@ def _named(cluster: Cluster, found: Sequence[Rivals]) -> str:
 
 
 async def ensure_bridge(cluster: Cluster) -> None:
-    """Make the default bridge where there is none. A pool without a free prefix (the host routes all of it, say)
-    keeps nothing else from working, and may be free again later."""
+    """Create the default bridge network if it is missing.
+
+    If the pool has no free prefix (for example, the host routes all of it), only raise an alarm: everything
+    else still works, and a prefix may become free later.
+    """
     try:
         await networks.ensure_default_bridge(cluster)
     except Unavailable as error:
@@ -176,8 +184,10 @@ async def ensure_bridge(cluster: Cluster) -> None:
 
 
 async def _check_limits(cluster: Cluster, first: dict[int, NeighLimit]) -> None:
-    """Raise or take back the alarms about the kernel's neighbour tables and the host's sockets. ``first`` keeps what was read
-    first."""
+    """Raise or clear the alarms about the kernel's neighbour table limits and shadowed host sockets.
+
+    The first call stores the limits that it reads in ``first``.
+    """
     now = await cluster.reconciler.in_kernel_thread(cluster.kernel.neighbour_limits)
     if not first:
         first.update(now)
@@ -187,9 +197,11 @@ async def _check_limits(cluster: Cluster, first: dict[int, NeighLimit]) -> None:
 
 
 async def never_moved(cluster: Cluster, moved: set[Life], since: dict[Life, float]) -> list[EndpointId]:
-    """List endpoints whose caller went away between our answer and moving the peer: it is still in our namespace.
-    ``moved`` remembers those whose peer has been seen to be gone, so that each is asked for only until then; ``since``
-    when each was first looked at, since what an endpoint says of its age is the wall clock's, which may jump."""
+    """List endpoints whose caller disappeared without moving the veth peer out of the host's namespace.
+
+    ``moved`` remembers the endpoints whose peer has left, so they are not checked again. ``since`` holds the
+    time at which each endpoint was first seen; its own creation time is from the wall clock, which may jump.
+    """
     now = cluster.now()
     cluster.locks.left &= cluster.attachments.keys()
     for gone in cluster.locks.callers.keys() - cluster.attachments.keys():

@@ -1,7 +1,7 @@
-"""Log entries in the journal's own form, so that ``journalctl MESHD_EVENT=audit MESHD_VERB=attach`` finds them; the line
-that people read has the same values. By the Native Journal Protocol (systemd.io, systemd-journald.service(8)).
+"""Sends structured log entries to journald, using its native protocol (systemd-journald.service(8)).
 
-Must not know what is logged.
+Each value becomes a field, so ``journalctl MESHD_EVENT=audit MESHD_VERB=attach`` finds the entry. The
+readable message repeats the values. This module knows nothing about specific events.
 """
 
 import contextlib
@@ -15,17 +15,20 @@ from typing import Any
 SOCKET = "/run/systemd/journal/socket"
 IDENTIFIER = "meshd"
 PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "exception": 3, "critical": 2}
-"""Of a level, as syslog(3) counts."""
+"""The syslog(3) priority of each log level."""
 
 
 class Entry(bytes):
-    """One datagram to the journal. ``line``: what it shows."""
+    """One datagram for the journal. ``line`` is its readable message."""
 
     line: str
 
 
 def connect(environment: Mapping[str, str]) -> socket.socket | None:
-    """Return a socket to the journal where standard error leads there (systemd.exec(5), $JOURNAL_STREAM), or None."""
+    """Return a socket to the journal if stderr is connected to it ($JOURNAL_STREAM), or else None.
+
+    See systemd.exec(5).
+    """
     if not environment.get("JOURNAL_STREAM"):
         return None
     status = os.fstat(sys.stderr.fileno())
@@ -41,8 +44,7 @@ def connect(environment: Mapping[str, str]) -> socket.socket | None:
 
 
 def entry(event: Mapping[str, Any]) -> Entry:
-    """Return an entry of structlog's ``event``, "event" and "level" being its name and weight. The time is the
-    journal's."""
+    """Convert a structlog event to a journal entry. The journal adds the timestamp."""
     values = {key: value for key, value in event.items() if key not in ("event", "level", "timestamp")}
     said = str(event.get("event", ""))
     line = " ".join(
@@ -61,8 +63,7 @@ def entry(event: Mapping[str, Any]) -> Entry:
 
 
 def send(sock: socket.socket, made: Entry) -> None:
-    """Send an entry; what the journal does not take (one too large for a datagram, or while its queue is full) goes to
-    standard error as a line."""
+    """Send an entry, or print it to stderr if it is too large for a datagram or the queue is full."""
     try:
         sock.send(made, socket.MSG_DONTWAIT)
     except OSError:

@@ -1,5 +1,4 @@
-"""How the daemon logs: structured, to standard error: console on a terminal, the journal's own fields where it leads
-to the journal, JSON otherwise."""
+"""Structured logging to stderr: console format on a terminal, native fields under journald, else JSON."""
 
 import contextlib
 import logging
@@ -19,17 +18,19 @@ _LEVELS = logging.getLevelNamesMapping()
 
 
 class _Output:
-    """What every line passes: what is below the level, or was said a moment ago, is dropped, the rest is written in the
-    format. Level and format may change while loggers that were handed out go on being used."""
+    """Filters, formats and writes every log line.
+
+    The level and format are kept here so that a reload also affects loggers that already exist.
+    """
 
     def __init__(self) -> None:
         self.level = logging.INFO
         self.render: structlog.typing.Processor = structlog.processors.JSONRenderer()
         self.journal: socket.socket | None = None
-        self._said: dict[str, float] = {}  # lines marked ``seldom``, and when each was last let pass
+        self._said: dict[str, float] = {}  # when each line marked ``seldom`` was last written
 
     def use(self, settings: LogSettings) -> None:
-        """Log as ``settings`` say from now on."""
+        """Apply the level and format in ``settings``."""
         self.level = _LEVELS[settings.level.upper()]
         terminal = sys.stderr.isatty()
         if settings.format == "auto" and self.journal is None:
@@ -46,7 +47,7 @@ class _Output:
     def drop(
         self, logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
     ) -> structlog.typing.EventDict:
-        """Let a line pass that the level lets pass."""
+        """Drop lines below the configured level."""
         if _LEVELS.get(method.upper(), logging.CRITICAL) < self.level:
             raise structlog.DropEvent
         return line
@@ -54,8 +55,10 @@ class _Output:
     def hold_back(
         self, logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
     ) -> structlog.typing.EventDict:
-        """Let a line marked ``seldom=True`` pass once in SELDOM_S: it is of something that is tried every few seconds,
-        and as long as it fails there is nothing new to say."""
+        """Write a line marked ``seldom=True`` at most once per SELDOM_S.
+
+        Such lines come from operations that are retried every few seconds and keep failing in the same way.
+        """
         if line.pop("seldom", False):
             now, text = time.monotonic(), repr(line)
             self._said = {said: at for said, at in self._said.items() if now - at < SELDOM_S}
@@ -67,12 +70,14 @@ class _Output:
     def write(
         self, logger: structlog.typing.WrappedLogger, method: str, line: structlog.typing.EventDict
     ) -> structlog.typing.ProcessorReturnValue:
-        """Give a line its form."""
+        """Render a line in the configured format."""
         return self.render(logger, method, line)
 
     def msg(self, made: str | journald.Entry) -> None:
-        """Put out what ``write`` returned: this object is the logger below all others. A line that nobody takes (the log is
-        a file on a full disk, or a pipe whose reader has gone) is lost: whoever logs is in the middle of something."""
+        """Output a rendered line. structlog uses this object as its underlying logger.
+
+        If the write fails (full disk, closed pipe), the line is lost: logging must not interrupt the caller.
+        """
         if isinstance(made, journald.Entry) and self.journal is not None:
             journald.send(self.journal, made)
         else:
@@ -83,8 +88,10 @@ class _Output:
 
 
 def _visible(line: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """Put escapes for what is not printable in names that clients and peers gave: no terminal must obey it. A traceback
-    keeps its lines."""
+    """Escape unprintable characters, so that names from clients and peers cannot control a terminal.
+
+    Tracebacks keep their line breaks.
+    """
     return {
         key: "\n".join(map(escaped, value.split("\n") if key == "exception" else [value]))
         if isinstance(value, str)
@@ -97,7 +104,7 @@ _output = _Output()
 
 
 def configure(settings: LogSettings) -> None:
-    """Set structlog up for this process, or, called again, have it follow changed settings."""
+    """Set up structlog for this process. Later calls apply changed settings."""
     _output.use(settings)
     if structlog.is_configured():
         return

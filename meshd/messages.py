@@ -25,15 +25,17 @@ MemberState = Annotated[int, msgspec.Meta(ge=0, le=3)]
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
-    """How the sender sees the receiver: what a wrongly accused host needs to refute (SWIM 4.2; buddy system,
-    Lifeguard IV-C)."""
+    """The sender's view of the receiver, which lets a wrongly suspected host refute the suspicion.
+
+    See SWIM 4.2 and the buddy system in Lifeguard IV-C.
+    """
 
     incarnation: U64
     state: MemberState
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Are you there? (SWIM 3.1). ``nonce`` comes back in the Ack; ``digest`` covers all replicated state."""
+    """A direct probe (SWIM 3.1). The Ack echoes ``nonce``; ``digest`` covers all replicated state."""
 
     nonce: U64
     digest: Digest
@@ -41,7 +43,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """I am. Answers Ping, or is relayed by a helper for PingReq."""
+    """The answer to a Ping, sent directly or relayed by the helper of a PingReq."""
 
     nonce: U64
     digest: Digest
@@ -49,26 +51,26 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Ask ``target`` for me (SWIM 3.1). The helper relays the Ack with ``nonce``, or sends Nack in time."""
+    """Asks a helper to probe ``target`` (SWIM 3.1). It relays the Ack, or sends a Nack in time."""
 
     nonce: U64
     target: Id16
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """I am here but the target did not answer me (Lifeguard IV-A): the accuser itself is well connected."""
+    """The target did not answer the helper. Shows that the prober's own network works (Lifeguard IV-A)."""
 
     nonce: U64
 
 
 class IndirectAck(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The helper's word that the target of PingReq ``nonce`` answered it."""
+    """The helper's report that the target of PingReq ``nonce`` answered."""
 
     nonce: U64
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """``accuser`` suspects ``accused`` at ``incarnation``. Flooded; not in the digest, since it passes."""
+    """``accuser`` suspects ``accused`` at ``incarnation``. Flooded; not in the digest, as it expires."""
 
     accused: Id16
     incarnation: U64
@@ -86,7 +88,7 @@ class Restarting(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class News(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Items, as they are. Forwarded on first receipt to ring neighbours (spread/rings.py)."""
+    """Record updates. Each is forwarded to the ring neighbours on first receipt (spread/rings.py)."""
 
     items: Annotated[tuple[Item, ...], msgspec.Meta(max_length=MAX_ITEMS_PER_MESSAGE)]
 
@@ -100,7 +102,7 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Announce(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Items too large for a datagram: whoever lacks one asks for it by stream."""
+    """Announces records that are too large for a datagram. A host that lacks one fetches it over a stream."""
 
     stamps: Annotated[tuple[Stamp, ...], msgspec.Meta(max_length=MAX_KEYS_PER_MESSAGE)]
 
@@ -115,8 +117,9 @@ class Buckets(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class Stamps(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Repair, step 2: what the sender holds in each of these buckets (indices at ``count`` buckets), complete
-    for those buckets."""
+    """Repair, step 2: all of the sender's stamps in ``buckets``, which are indices among ``count``
+    buckets.
+    """
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_BUCKETS)]
     buckets: Annotated[tuple[U32, ...], msgspec.Meta(max_length=MAX_KEYS_PER_MESSAGE)]
@@ -124,7 +127,7 @@ class Stamps(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """Repair, step 3: send me these. The answer is News (in a stream: then Done)."""
+    """Repair, step 3: requests these records. The answer is News, followed in a stream by Done."""
 
     keys: Annotated[
         tuple[tuple[Annotated[int, msgspec.Meta(ge=0, le=31)], Id16], ...],
@@ -133,8 +136,11 @@ class Want(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
 
 class BlockAsk(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """Hand me part of your space in ``network``: ``size`` indices of the space that ``start`` is in, or exactly
-    ``[start, start+size)`` when ``exact``. Answered by BlockAnswer."""
+    """Requests part of the receiver's address space in ``network``. Answered by BlockAnswer.
+
+    With ``exact``, the request is for ``[start, start+size)``. Otherwise it is for any ``size`` indices of
+    the space that contains ``start``.
+    """
 
     request: U64
     network: Id16
@@ -144,7 +150,7 @@ class BlockAsk(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class BlockAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """The grants handed on (durable at the donor before this is sent), or why not: ``refusal`` is one line."""
+    """The transferred grants, already on the donor's disk, or a one-line ``refusal``."""
 
     request: U64
     grants: Annotated[tuple[Item, ...], msgspec.Meta(max_length=16)]
@@ -152,8 +158,10 @@ class BlockAnswer(msgspec.Struct, frozen=True, array_like=True, tag=14):
 
 
 class SubnetAsk(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """Add these subnets (CIDR text, v4 first; and gateways for them) to ``network``, which you made. Answered by
-    BlockAnswer with the grant that opens them."""
+    """Asks the creator of ``network`` to add subnets (CIDR text, IPv4 first) with their gateways.
+
+    Answered by a BlockAnswer with the grant that adds them.
+    """
 
     request: U64
     network: Id16
@@ -162,28 +170,34 @@ class SubnetAsk(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class Hold(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Do you have these grants on disk, and know of no other for their space? Asked by their owner, who sends them along
-    as News. Answered by Held once it is so, else not at all (state/addresses/confirm.py)."""
+    """Asks a confirmer whether it has these grants on disk and knows no conflicting grant.
+
+    The owner sends the grants along as News. The confirmer answers Held once both are true, and otherwise
+    stays silent (state/addresses/confirm.py).
+    """
 
     grants: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=HOLD_IDS_MAX)]
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """I have these grants on disk."""
+    """Confirms that the sender has these grants on disk."""
 
     grants: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=HOLD_IDS_MAX)]
 
 
 class RowsAsk(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """Is this endpoint of mine, as written under ``seq``, in your kernel? Sent along with it as News; answered by RowsTold
-    once it is so, else not at all (endpoints/reach.py)."""
+    """Asks whether the receiver has programmed the sender's endpoint, as of write number ``seq``.
+
+    The endpoint record is sent along as News. The receiver answers RowsTold once the entries are in its
+    kernel, and otherwise stays silent (endpoints/reach.py).
+    """
 
     endpoint: Id16
     seq: U64
 
 
 class RowsTold(msgspec.Struct, frozen=True, array_like=True, tag=25):
-    """This endpoint of yours is in my kernel."""
+    """Confirms that the sender has programmed the receiver's endpoint into its kernel."""
 
     endpoint: Id16
     seq: U64
@@ -197,7 +211,7 @@ class SyncOpen(msgspec.Struct, frozen=True, array_like=True, tag=15):
 
 
 class StreamPing(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """First message of a stream: the fallback probe where UDP does not answer."""
+    """First message of a stream: the fallback probe for a host that does not answer over UDP."""
 
     nonce: U64
 
@@ -210,15 +224,17 @@ class StreamPong(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """First message of a stream: a question of an operator at another host, by the ``name`` of who answers it there
-    (hosts/queries.py). ``body``: JSON. Answered by Reply."""
+    """First message of a stream: an operator's query from another host. Answered by Reply.
+
+    ``name`` selects the handler (hosts/queries.py), and ``body`` is JSON.
+    """
 
     name: Annotated[str, msgspec.Meta(max_length=32)]
     body: Annotated[bytes, msgspec.Meta(max_length=QUERY_MAX_BYTES)]
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, tag=27):
-    """The answer to a Query: JSON, or why there is none. ``more``: it goes on in the next Reply."""
+    """The JSON answer to a Query, or an error. If ``more`` is set, the body continues in the next Reply."""
 
     body: Annotated[bytes, msgspec.Meta(max_length=QUERY_MAX_BYTES)]
     error: Annotated[str, msgspec.Meta(max_length=500)] = ""
@@ -230,8 +246,10 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
 
 class MtuProbe(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    """Alone in its datagram, which ``padding`` makes as large as the path is asked to carry; the one message whose
-    datagram may exceed DATAGRAM_MAX_BYTES. Sent with fragmentation forbidden; answered by MtuAck."""
+    """Tests the path MTU. Sent alone in a datagram with fragmentation forbidden, and answered by MtuAck.
+
+    ``padding`` fills the datagram to the size under test. Only this message may exceed DATAGRAM_MAX_BYTES.
+    """
 
     nonce: U64
     padding: Annotated[bytes, msgspec.Meta(max_length=65535)]
@@ -244,9 +262,9 @@ class MtuAck(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 
 Message = (
-    Ping | Ack | PingReq | Nack | IndirectAck | Suspect | Restarting | News | Announce | Buckets | Stamps | Want
-    | BlockAsk | BlockAnswer | SyncOpen | StreamPing | StreamPong | Done | MtuProbe | MtuAck | SubnetAsk
-    | Hold | Held | RowsAsk | RowsTold | Query | Reply
+    Ping | Ack | PingReq | Nack | IndirectAck | Suspect | Restarting | News | Announce | Buckets | Stamps
+    | Want | BlockAsk | BlockAnswer | SyncOpen | StreamPing | StreamPong | Done | MtuProbe | MtuAck
+    | SubnetAsk | Hold | Held | RowsAsk | RowsTold | Query | Reply
 )  # fmt: skip
 
 MESSAGE_TYPES: tuple[type[Message], ...] = (

@@ -1,12 +1,12 @@
-"""The values that all parts share: identities, replicated items and their bodies. No behaviour beyond
-what a value can say about itself; no I/O, no clock.
+"""The shared data types: ids, replicated records (``Item``) and their bodies. No I/O and no clock.
 
-Everything the cluster agrees on is one map of *items*, Key -> (version, body). The higher version wins,
-whoever brings it (state/store.py); an item that is ``dead`` is a tombstone. Membership is in the same map
-(kind MEMBER), so that it is covered by the same digest as everything that depends on it (moby #53437).
+All cluster state is one map of records, Key -> (version, body). The higher version wins, whichever host sends
+it (state/store.py). A ``dead`` record is a tombstone. Membership is in the same map (kind MEMBER), so one
+digest covers it and everything that depends on it (compare moby #53437).
 
-``gc=False``: values that are frozen and hold only values cannot be part of a cycle, and there are 100,000s of them.
-Looked at by the collector they would hold up the loop for 0.1-0.4 s each time (tests/bench/bench_scale.py).
+Most structs set ``gc=False``. They are frozen and hold only plain values, so they cannot form cycles. There
+are hundreds of thousands of them, and tracking them would stall the event loop for 0.1-0.4 s per collection
+(tests/bench/bench_scale.py).
 """
 
 import enum
@@ -66,7 +66,7 @@ class Rng(Protocol):
         ...
 
 
-ADDRESSES_KEPT = 4096  # of hosts, which each datagram and each round of housekeeping ask for
+ADDRESSES_KEPT = 4096  # cache size for host addresses, which every datagram and housekeeping round converts
 
 
 @functools.lru_cache(ADDRESSES_KEPT)
@@ -96,31 +96,33 @@ class Address(NamedTuple):
 
 
 class Kind(enum.IntEnum):
-    """What an item is about. Numbers are on the wire and on disk: never reuse one.
+    """The type of a record. The numbers are on the wire and on disk, so never reuse one.
 
-    Kinds from LOCAL_NETWORK up are this host's own: journalled, never gossiped, not in the digest. One that is not here
-    is a newer host's: its items are merged by version, kept and passed on like all others, and obeyed by nobody.
+    Kinds from LOCAL_NETWORK up are host-local: they are journalled, but not gossiped or included in the
+    digest. An unknown kind comes from a newer host. Such records are merged by version, stored and forwarded
+    like any other, but have no effect here.
     """
 
     MEMBER = 1  # id: host id; version (incarnation, rank, session)
-    HOST = 2  # id: host id; what a host says of itself that outlives its boots; version (floor, counter, host id)
+    HOST = 2  # id: host id; facts that persist across restarts; version (floor, counter, host id)
     NETWORK = 3  # id: network id; tombstones are permanent
     ENDPOINT = 4  # id: endpoint id; version (endpoint incarnation, counter, writer)
     GRANT = 5  # id: hash of the grant; immutable, never dead
-    FORGOTTEN = 6  # id: host id, under which no host comes back; never dead
+    FORGOTTEN = 6  # id: host id, which can never rejoin; never dead
     RECORD = 7  # id: hash of name and address; a name that an operator gave to an address
-    RING_KEY = 8  # id: 16 zero bytes; which ring key is the cluster's; version (expulsions, unix ms, maker); never dead
+    # id: 16 zero bytes; identifies the current ring key; version (expulsions, unix ms, creator); never dead
+    RING_KEY = 8
     ROLL = 9  # id: hash of its content; the hosts and records that stay after an expulsion; never dead
     ADMISSION = 10  # id: host id; a member let this host in; never dead
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on one
     ATTACHMENT = 34  # id: endpoint id; which namespace and link a local endpoint has
     LOCAL_BRIDGE = 35  # a bridge that an operator made for the LAN, and its ports
-    DOCKER_NETWORK = 36  # id: hash of Docker's own id; which network a Docker network of this host is
-    CONFIRMED = 37  # id: grant id; all confirmers of a grant of this host's have it
-    INVITATION = 38  # id: hash of its secret; lets hosts in that this host invited
+    DOCKER_NETWORK = 36  # id: hash of Docker's network id; maps a Docker network to a meshd network
+    CONFIRMED = 37  # id: grant id; every confirmer has stored this grant of this host
+    INVITATION = 38  # id: hash of its secret; a join token that this host issued
     TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
-    NOTICED = 40  # id: host id; when this host learnt that that one was forgotten
+    NOTICED = 40  # id: host id; when this host learnt that the other was forgotten
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -131,7 +133,7 @@ count."""
 
 
 class Key(NamedTuple):
-    """What an item is filed under."""
+    """The key of a record in the store."""
 
     kind: int
     id: bytes
@@ -146,8 +148,9 @@ class Version(NamedTuple):
 
 
 MOVED = 1 << 32
-"""``Version.counter`` of an ENDPOINT item starts here where another host had the endpoint before: its tombstone stays for
-good, since the floor of the host that wrote it says nothing of what others wrote (state/store.py)."""
+"""The initial ``Version.counter`` of an ENDPOINT record that another host owned before. Its tombstone is kept
+permanently, because the writer's floor does not void other hosts' records (state/store.py).
+"""
 
 
 class Rank(enum.IntEnum):
@@ -159,18 +162,19 @@ class Rank(enum.IntEnum):
 
 
 class Extensible(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The body of an item. ``rest``: fields that a newer version has put at its end, in order. Whoever changes another
-    field of a body (msgspec.structs.replace) keeps them; only one that is made anew has none.
-    """
+    """Base class of record bodies, which newer versions may extend."""
 
+    # Unknown trailing fields from a newer version, in order. msgspec.structs.replace preserves them; a newly
+    # built body has none.
     rest: tuple[Any, ...] = ()
 
 
 class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
-    """What a host says of itself for one boot. Failed and left claims carry the facts of the incarnation
-    they are about, so that who never heard it alive still knows whom the claim accuses. So does each suspicion, in one
-    datagram: they stay small. ``key``: public half of the host's own key, by which it is given new ring keys (node/ringkeys.py);
-    b"" from versions that cannot take one.
+    """A host's description of itself, valid for one run of its daemon.
+
+    Claims that a host failed or left carry the facts of that incarnation, so that a receiver that never saw
+    the host alive can identify it. Suspicions carry them too and must fit in one datagram, so keep this
+    small.
     """
 
     name: Name
@@ -178,33 +182,34 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     port: Port
     session: Id16
     software: Short = ""
+    # The public host key, used to send it new ring keys (node/ringkeys.py). b"" from versions without one.
     key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     signer: PublicKey = b""  # verifies its proofs; b"" from versions that sign nothing
 
 
 class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
-    """What a host says of itself that outlives its boots. Written by that host alone. What a later version adds stays
-    when an earlier one is put back; what is true only while that version runs belongs into MemberFacts.
+    """A host's description of itself that persists across restarts. Only that host writes it.
 
-    ``vtep``: address its VXLAN traffic comes from. ``underlay_mtu``: bytes, of the link that address is on.
-    ``floor``: every ENDPOINT item with this origin and a sequence at or below it is void (state/store.py).
-    ``routes``: prefixes that the host routes itself, so that no pool is laid over them. ``draining``: it takes no new
-    endpoints. ``card``: the device that its address is on. ``hardware``: that device's own address, or that of the card it
-    stands on, by which a machine is known again after its disk was set up anew; b"" where it has none. ``operator``: the
-    operator's public key, which the host trusts to expel others. ``tunnel``: its public WireGuard key, and ``tunnel_port`` the UDP port
-    that others reach it at.
+    Fields added by a later version survive a rollback. A fact that is true only while that version runs
+    therefore belongs in MemberFacts.
     """
 
     name: Name
-    vtep: PackedIp
+    vtep: PackedIp  # source address of its VXLAN traffic
     vxlan_port: Port
+    # In bytes, of the interface that has the VTEP address.
     underlay_mtu: Annotated[int, msgspec.Meta(ge=0, le=65535)]
+    # ENDPOINT records from this host with a sequence number at or below the floor are void (state/store.py).
     floor: U64 = 0
+    # Prefixes that the host already routes. Subnets taken from a pool avoid them.
     routes: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
-    draining: bool = False
-    card: Short = ""
+    draining: bool = False  # the host accepts no new endpoints
+    card: Short = ""  # the interface that has its address
+    # The MAC of that interface or its underlying NIC, or b"". It identifies a machine after a reinstall.
     hardware: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    # The operator's public key. The host accepts expulsions signed with it.
     operator: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    # Its public WireGuard key, and the UDP port at which other hosts reach the tunnel.
     tunnel: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     tunnel_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
     # operator keys that it trusted before, and whose expulsions it still accepts
@@ -212,27 +217,24 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Subnet(msgspec.Struct, frozen=True, array_like=True):
-    """One address range of a network: CIDR text and the gateway's address text (same on every host). ``start``: the
-    index that its own address stands for; the address of an index is as far from it (state/addresses/layout.py).
-    """
+    """One address range of a network."""
 
     cidr: Short
-    gateway: Short
+    gateway: Short  # the same address on every host
+    # The index of the subnet's network address. Other indices are offsets from it
+    # (state/addresses/layout.py).
     start: U64 = 0
 
 
 class Network(Extensible, frozen=True, array_like=True):
-    """A network as the cluster knows it. ``vni`` is 0 for networks without VXLAN. ``mtu`` in bytes is what
-    containers get. ``subnets``: those it was made with; later ones come by a grant that ``opens`` them.
-    ``host_access``: each host with an endpoint is one itself. ``broadcast``: broadcast and multicast frames reach
-    all its endpoints.
-    """
+    """A network's cluster-wide record."""
 
     name: Name
     driver: Annotated[str, msgspec.Meta(max_length=16)]
+    # The initial subnets. Later ones are added by a grant with ``opens``.
     subnets: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=16)]
-    vni: U32 = 0
-    mtu: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    vni: U32 = 0  # 0 for networks without VXLAN
+    mtu: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0  # of the containers' interfaces, in bytes
     internal: bool = False
     creator: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
@@ -243,55 +245,57 @@ class Network(Extensible, frozen=True, array_like=True):
         dict[Short, Annotated[str, msgspec.Meta(max_length=1024)]], msgspec.Meta(max_length=64)
     ] = {}
     removing: bool = False
-    host_access: bool = False
-    broadcast: bool = False
+    host_access: bool = False  # each host with an endpoint on the network also gets one for itself
+    broadcast: bool = False  # broadcast and multicast frames reach all endpoints
     proof: Proof = b""
 
 
 class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
-    """A container's or process's network interface. ``index`` is its allocation in the network's index
-    space; ``ips`` (packed, v4 before v6) follow from it. ``mac`` is 6 bytes.
-    ``apart``: where they do not all follow from ``index``, what stands for each of them (state/addresses/singles.py).
-    """
+    """The network interface of a container or process."""
 
     network: Id16
     host: Id16
     name: Name
-    index: U64
+    index: U64  # its allocation in the network's index space
+    # Derived from ``index``; IPv4 before IPv6.
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
     mac: Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
     ifname: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
     aliases: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     created_ms: U64 = 0
+    # One index per address, if they do not all derive from ``index`` (state/addresses/singles.py).
     apart: Annotated[tuple[U64, ...], msgspec.Meta(max_length=8)] = ()
     # ipvlan l3 and l3s: the parent's addresses with prefix length, which other hosts use as gateways
     next_hops: Annotated[tuple[Short, ...], msgspec.Meta(max_length=8)] = ()
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):
-    """What a dead ENDPOINT item still says: which allocation it gave up, so that the address can cool; or by which single
-    address it is known again (state/addresses/singles.py)."""
+    """The body of an endpoint's tombstone.
+
+    ``index`` is the released allocation, which is not reused during the cooldown. It can also be the single
+    address by which a returning endpoint is recognised (state/addresses/singles.py).
+    """
 
     network: Id16
     index: U64
 
 
 class Removed(Extensible, frozen=True, array_like=True, gc=False):
-    """What a dead NETWORK item still says: the name it had. Several hosts may write it at once under one
-    version, so nothing is added in which they could disagree."""
+    """The body of a network's tombstone.
+
+    Several hosts may write it concurrently with the same version, so it must have no field on which they
+    could disagree.
+    """
 
     name: Name
     proof: Proof = b""
 
 
 class Grant(Extensible, frozen=True, array_like=True, gc=False):
-    """Who owns a block of a network's index space: ``[start, start + size)`` (state/addresses/grants.py).
+    """Assigns the block ``[start, start + size)`` of a network's indices (state/addresses/grants.py).
 
-    ``parent``: hash of the grant by which ``donor`` owns the space this is cut from; 16 zero bytes for the
-    genesis grant, whose donor and owner are the network's creator and whose ``successors`` (at most two) are named once.
-    ``opens``: subnets (at most one a family) that this grant adds to its network, and their space with them; its
-    parent is the genesis grant or the one that opened the subnet before (state/networks/opened.py).
+    In a network's first (genesis) grant, both donor and owner are the network's creator.
     """
 
     network: Id16
@@ -299,20 +303,24 @@ class Grant(Extensible, frozen=True, array_like=True, gc=False):
     size: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
     owner: Id16
     donor: Id16
+    # Hash of the grant by which ``donor`` owns the enclosing space. 16 zero bytes in the genesis grant.
     parent: Id16
+    # Named once, in the genesis grant.
     successors: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=2)] = ()
+    # Subnets, at most one per family, that this grant adds to the network along with their index space. Its
+    # parent is then the genesis grant or the grant that added the previous subnet (state/networks/opened.py).
     opens: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=2)] = ()
     proof: Proof = b""  # only with ``opens``
 
 
 class Forgotten(Extensible, frozen=True, array_like=True, gc=False):
-    """A host that an operator said is off for good: the ``name`` it had, the host ``by`` which that was said, and when
-    (unix ms). ``number`` and ``signature`` where it was expelled: how many hosts were, with it, and the operator's
-    signature of that (wire/hostkeys.py)."""
+    """Records that an operator removed a host permanently."""
 
     name: Name
-    by: Name
-    at_ms: U64 = 0
+    by: Name  # the host on which the operator ran the command
+    at_ms: U64 = 0  # unix milliseconds
+    # Only for an expulsion: the number of expulsions including this one, and the operator's signature
+    # (wire/hostkeys.py).
     number: U64 = 0
     signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
     roll: Annotated[bytes, msgspec.Meta(max_length=16)] = b""  # id of the expulsion's roll, if it has one
@@ -342,15 +350,13 @@ class Admission(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
-    """Which ring key is the cluster's: its id, and ``check``, a hash of it. Hosts ask each other for the key itself.
-
-    ``without``: hash of the expelled hosts that its maker knew of; where another host knows more, a new key is due.
-    ``expelled``, ``signature``: the expulsion that ``Version.incarnation`` counts, since that must not be made up.
-    """
+    """Identifies the cluster's current ring key. Hosts request the key itself from each other."""
 
     key_id: Annotated[int, msgspec.Meta(ge=0, le=65535)]
-    check: Annotated[bytes, msgspec.Meta(max_length=16)]
+    check: Annotated[bytes, msgspec.Meta(max_length=16)]  # hash of the key
+    # Hash of the expelled hosts that the key's creator knew. If another host knows more, a new key is due.
     without: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    # The expulsion that ``Version.incarnation`` counts, and its signature, so the count cannot be forged.
     expelled: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
     # hash of the rolls that its maker knew; b"" from versions without rolls
@@ -359,78 +365,79 @@ class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Record(Extensible, frozen=True, array_like=True, gc=False):
-    """An address that containers find by a name, given by hand. ``name``: in small letters, without the last dot."""
+    """A DNS record that an operator added."""
 
-    name: Short
+    name: Short  # lower case, without the trailing dot
     ip: PackedIp
     proof: Proof = b""
 
 
 class Attachment(Extensible, frozen=True, array_like=True, gc=False):
-    """Where a local endpoint is plugged in. Never leaves this host.
-
-    ``netns_cookie`` (SO_NETNS_COOKIE) and ``boot_id`` name the namespace beyond doubt; ``netns_path`` is what
-    the caller called it. ``host_if`` stays in the host's namespace, ``peer_if`` is what the caller moves.
-    A cookie of HOST_NETNS is the host's own namespace: the endpoint is the host itself, and ``peer_if`` stays there.
-    ``parent``, ``parent_index``: the device and its ifindex that a macvlan or ipvlan was made on; "" and 0 for others.
-    ``owner``: what the runtime that asked calls it, "cni/NETWORK/CONTAINER/IFNAME", or "" for meshctl's.
-    "docker/NETWORK/ENDPOINT" are Docker's ids: it moves the peer itself, so that the cookie is UNKNOWN_NETNS, and
-    ``netns_path`` is "docker:" and what it calls the namespace.
-    ``allow``: what it may send besides its own packets, words of state/networks/allowed.py.
-    """
+    """The namespace and devices of a local endpoint. Never leaves this host."""
 
     boot_id: Short
+    # SO_NETNS_COOKIE, which together with ``boot_id`` identifies the namespace. HOST_NETNS means that the
+    # endpoint is the host itself, and ``peer_if`` is not moved. Docker moves the peer itself, so its
+    # endpoints have UNKNOWN_NETNS.
     netns_cookie: U64
+    # The caller's name for the namespace. For Docker, it has the prefix "docker:".
     netns_path: Annotated[str, msgspec.Meta(max_length=4096)]
     ifname: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+    # ``host_if`` stays in the host's namespace, and the caller moves ``peer_if``.
     host_if: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
     peer_if: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+    # The runtime's key: "cni/NETWORK/CONTAINER/IFNAME", "docker/NETWORK/ENDPOINT" with Docker's ids, or ""
+    # for meshctl.
     owner: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    # Name and ifindex of a macvlan's or ipvlan's parent; "" and 0 for other drivers.
     parent: Annotated[str, msgspec.Meta(max_length=15)] = ""
     parent_index: U32 = 0
+    # Exceptions to the rule that it may send only from its own addresses (state/networks/allowed.py).
     allow: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)] = ()
     cluster_search: bool = False  # its resolv.conf has the cluster's domain first in the search list
 
 
 class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A network card that is a port of an operator's bridge.
-
-    ``boot_id``, ``index``, ``bridge_index``: the boot and the ifindexes that ``configuration`` and ``before`` speak of: what the card had, and
-    what the bridge had, before the card joined, as netlink messages (kernel/devices/configuration.py). ``deadline_ms``: without
-    confirmation the card leaves again then, milliseconds of CLOCK_BOOTTIME; 0 once confirmed.
-    """
+    """A NIC that is a port of a LAN bridge."""
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
     mac: Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
+    # The boot and the ifindexes to which ``configuration`` and ``before`` refer.
     boot_id: Short
     index: U32
     bridge_index: U32 = 0
+    # Unless confirmed, the NIC leaves the bridge at this time (CLOCK_BOOTTIME). 0 once confirmed.
     deadline_ms: U64 = 0
     moved_ms: U64 = 0  # CLOCK_BOOTTIME: lifetimes in ``configuration`` count from then
+    # The NIC's (``configuration``) and the bridge's (``before``) configuration before the NIC joined, as
+    # netlink messages (kernel/devices/configuration.py).
     configuration: bytes = b""
     before: bytes = b""
 
 
 class Bridge(Extensible, frozen=True, array_like=True, gc=False):
-    """A bridge that an operator made, for containers and machines that are to be on the LAN itself. Never leaves
-    this host. ``mac``: what it has now, its first port's or its own."""
+    """An operator's bridge that puts containers and VMs directly on the LAN. Never leaves this host."""
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
+    # The current MAC: the first port's, or the bridge's own.
     mac: Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
     created_ms: U64 = 0
     ports: Annotated[tuple[BridgePort, ...], msgspec.Meta(max_length=64)] = ()
 
 
 class Invitation(Extensible, frozen=True, array_like=True, gc=False):
-    """A token that this host made for one host (``once``) or for some time (``expires_ms``, unix ms; 0 for ever). Its key
-    opens nothing but the question for the ring key. ``admitted``: the hosts that came by it. Never leaves this host."""
+    """A single-use or expiring join token that this host issued. Never leaves this host.
+
+    Its key can only be used to request the ring key.
+    """
 
     key_id: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     secret: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
-    once: bool = False
-    expires_ms: U64 = 0
+    once: bool = False  # admits only one host
+    expires_ms: U64 = 0  # unix milliseconds; 0 for no expiry
+    # The hosts that joined with it.
     admitted: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=1024)] = ()
-    # hash of the ring key under which it was made, and with which it ends; b"" from earlier versions
+    # Hash of the ring key at its creation; rotating that key invalidates it. b"" from earlier versions.
     ring: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
     revoked: bool = False
@@ -451,7 +458,7 @@ class Takeover(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Confirmed(Extensible, frozen=True, array_like=True, gc=False):
-    """A grant of this host's in ``network`` may be used (state/addresses/confirm.py). Never leaves this host."""
+    """Marks one of this host's grants as usable (state/addresses/confirm.py). Never leaves this host."""
 
     network: Id16
 
@@ -461,31 +468,30 @@ HOST_NETNS = 0
 
 
 class Opaque(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The body of a kind that this version does not know: as it came, msgpack."""
+    """The body of a record of unknown kind, as the msgpack bytes that were received."""
 
     packed: bytes
 
 
 UNKNOWN_NETNS = 2**63 - 1
-"""``Attachment.netns_cookie`` where only the caller knows the namespace: the kernel counts them up from 1."""
+"""``Attachment.netns_cookie`` if only the caller knows the namespace. Real cookies count up from 1."""
 
 
 class DockerNetwork(Extensible, frozen=True, array_like=True, gc=False):
-    """Which network a Docker network is. Never leaves this host: each engine has ids of its own.
-
-    ``docker_id``: Docker's. ``network``: ours, named by ``name``; b"" where it is the one that has ``subnets``, which
-    is made anew from ``request`` (JSON of the request for it) when it is missing. ``subnets``: as Docker has them.
-    ``aux``: what stands for the addresses ``aux_ips`` of ``network`` (state/addresses/singles.py) that Docker keeps for what is no
-    container (--aux-address). ``ours``: its addresses are given by our IPAM driver, and not by Docker's own.
-    """
+    """Maps a Docker network to a meshd network. Never leaves this host, as each engine has its own ids."""
 
     docker_id: Short
+    # Id of the meshd network called ``name``. If b"", the network is the one that has ``subnets``.
     network: Annotated[bytes, msgspec.Meta(max_length=16)]
     name: Name
+    # The subnets as Docker knows them.
     subnets: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=8)]
+    # The JSON request from which a network identified by its subnets is recreated if it is missing.
     request: Annotated[str, msgspec.Meta(max_length=16384)] = ""
+    # The indices of ``aux_ips`` (state/addresses/singles.py).
     aux: Annotated[tuple[U64, ...], msgspec.Meta(max_length=256)] = ()
-    ours: bool = True
+    ours: bool = True  # meshd's IPAM driver assigns the addresses, not Docker's own
+    # Addresses that Docker reserves for uses other than containers (--aux-address).
     aux_ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=256)] = ()
 
 
@@ -543,28 +549,27 @@ DEAD_BODY: dict[int, type] = {
     Kind.LOCAL_NETWORK: Removed,
     Kind.LOCAL_ENDPOINT: Released,
 }
-"""Body type of a dead item, by kind; a kind that is not here (bar ATTACHMENT, without body) is never dead: LOCAL_BRIDGE
-is forgotten at once."""
+"""Body type of a tombstone, by kind. ATTACHMENT tombstones have no body. Other kinds have no tombstones; a
+LOCAL_BRIDGE record is simply deleted.
+"""
 
 
 class Item(msgspec.Struct, frozen=True, gc=False):
-    """One versioned record.
-
-    ``origin`` and ``seq``: for ENDPOINT items the host that wrote it and that host's write number, which its
-    floor is compared with; 16 zero bytes and 0 for other kinds.
-    """
+    """One versioned record."""
 
     kind: int
     id: bytes
     version: Version
     body: Body
     dead: bool = False
+    # For ENDPOINT records: the host that wrote it, and that host's write number, which is compared with its
+    # floor. Zero for other kinds.
     origin: bytes = bytes(ID_BYTES)
     seq: int = 0
 
     @property
     def key(self) -> Key:
-        """What the item is filed under."""
+        """The record's key in the store."""
         return Key(self.kind, self.id)
 
 
@@ -577,7 +582,7 @@ def carries_authority(item: Item) -> bool:
 
 
 def text_id(value: bytes) -> str:
-    """Show an id as people and JSON see it: lower-case hex."""
+    """Format an id for users and JSON, as lower-case hex."""
     return value.hex()
 
 
@@ -588,12 +593,12 @@ def text_mac(mac: bytes) -> str:
 
 def text_ip(packed: bytes) -> str:
     """Show 4 or 16 bytes as an address."""
-    if len(packed) == 4:  # 20 times as fast, and every endpoint's event says it
+    if len(packed) == 4:  # 20 times faster, which matters because every endpoint event has an address
         return "{}.{}.{}.{}".format(*packed)
     return str(ipaddress.ip_address(packed))
 
 
 def text_first(found: Sequence[T], most: int, show: Callable[[T], str] = str) -> str:
-    """Show the first ``most`` of what was found, and how many more there are."""
+    """Format the first ``most`` elements as a list, followed by the number of remaining ones."""
     more = len(found) - most
     return ", ".join(map(show, found[:most])) + (f" and {more} more" if more > 0 else "")

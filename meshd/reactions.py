@@ -1,4 +1,4 @@
-"""What this host does when something happens: the one place where events of the core meet the features."""
+"""Dispatches the gossip core's events to the features."""
 
 import structlog
 
@@ -41,7 +41,7 @@ log = structlog.get_logger()
 
 
 def equip(cluster: Cluster) -> None:
-    """Give a cluster the features that remember something from one event to the next."""
+    """Create the cluster's stateful features."""
     cluster.holds = Holds(cluster.me, cluster.grants)
     cluster.adoption = Adoption()
     cluster.asks = Asks(cluster)
@@ -53,7 +53,7 @@ def equip(cluster: Cluster) -> None:
 
 
 def react(cluster: Cluster, event: NodeEvent) -> None:
-    """Have each feature do its part. The cluster has taken the event in already."""
+    """Pass an event to the features that handle it. The cluster has already applied the event."""
     match event:
         case Changed():
             _changed(cluster, event)
@@ -104,7 +104,7 @@ def react(cluster: Cluster, event: NodeEvent) -> None:
 
 
 def _changed(cluster: Cluster, event: Changed) -> None:
-    """Act on a record that came, changed or went."""
+    """React to a record that was added, changed or deleted."""
     change = event.change
     item = change.item if change.item is not None and not change.item.dead else None
     before = change.before if change.before is not None and not change.before.dead else None
@@ -132,7 +132,7 @@ def _changed(cluster: Cluster, event: Changed) -> None:
 
 
 async def _endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
-    """Finish a network that waited for its last endpoint; else see to the host's own access to it."""
+    """Finish removing a network that waited for its last endpoint, or else update host access to it."""
     await on_endpoint_gone(cluster, network)
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:

@@ -1,4 +1,4 @@
-"""What one of ``[gossip] seeds`` says: where a host of the cluster is, by its address or by a name. Looks nothing up."""
+"""Parses an entry of ``[gossip] seeds``: the address or name of a host. Does no DNS look-ups."""
 
 import ipaddress
 import re
@@ -12,7 +12,7 @@ _NUMBER = re.compile(r"[0-9]+|0[xX][0-9A-Fa-f]*", re.ASCII)
 
 
 class Seed(NamedTuple):
-    """``host``: an address without brackets, or a name."""
+    """A parsed seed. ``host`` is a name, or an address without brackets."""
 
     host: str
     port: int
@@ -24,7 +24,10 @@ class Seed(NamedTuple):
 
 
 def parse(text: str, port: int) -> Seed:
-    """Read HOST or HOST:PORT. ``port``: where none is named. Raises ValueError, in words that follow the text."""
+    """Parse HOST or HOST:PORT, with ``port`` as the default.
+
+    Raises ValueError with a message that is worded to follow the quoted text.
+    """
     if text.count(":") > 1 and not text.startswith("["):  # its last group would be taken for the port
         raise ValueError("has no brackets around its address, e.g. [2001:db8::2]:7947")
     found = _PARTS.fullmatch(text)
@@ -47,6 +50,9 @@ def parse(text: str, port: int) -> Seed:
 
 
 def _is_name(host: str) -> bool:
-    """Tell a name from an address: what ends in a number is one, if an odd one, to every resolver (RFC 3696, section 2)."""
+    """Return whether ``host`` is a name. Resolvers treat text that ends in a number as an address.
+
+    See RFC 3696, section 2.
+    """
     last = host.rstrip(".").rpartition(".")[2]
     return _NAME.fullmatch(host) is not None and _NUMBER.fullmatch(last) is None

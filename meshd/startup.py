@@ -1,6 +1,7 @@
-"""How a daemon comes to be what it was: state, identity, address and sockets, and the cluster object that holds them.
+"""Start-up: loads the state and identity, binds the sockets, and builds the cluster object.
 
-A start is a recovery, whatever ended the daemon before. The kernel is read and adopted later (runtime/reconcile.py).
+Every start is a recovery, however the previous daemon ended. The kernel's objects are read and adopted later
+(runtime/reconcile.py).
 """
 
 import contextlib
@@ -55,7 +56,7 @@ log = structlog.get_logger()
 
 
 class Host(NamedTuple):
-    """What this host was when its last daemon ended."""
+    """This host's identity, keys and state, as loaded from disk."""
 
     who: Identity
     ring: keys.Keyring
@@ -66,7 +67,7 @@ class Host(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where this host is in the network, and its sockets there."""
+    """This host's underlay address, seeds and bound sockets."""
 
     underlay: Underlay
     bound: Address
@@ -76,7 +77,10 @@ class Place(NamedTuple):
 
 
 def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
-    """Read keys, identity and state. Raises StateError, ConfigError; Expelled where this host was forgotten."""
+    """Load the keys, identity and state.
+
+    Raises StateError or ConfigError, or Expelled if this host was forgotten.
+    """
     state_dir, run_dir = Path(settings.host.state_dir), Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
     left = BootCopy.left_in(run_dir)
@@ -101,11 +105,11 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
 async def find_place(
     settings: Settings, host: Host, namespace: Namespace, stack: contextlib.ExitStack
 ) -> Place:
-    """Find out at which address this host is, and take its ports there. Raises ConfigError, KernelError."""
+    """Choose this host's address and bind the gossip ports. Raises ConfigError or KernelError."""
     me, store = host.who.host, host.store
     seeds = Seeds(settings.gossip.seeds)
     if not any(item.id != me for item in store.all(Kind.MEMBER)):
-        await seeds.look(FIRST_S)  # which address this host is at depends on them
+        await seeds.look(FIRST_S)  # the choice of address depends on the seeds
     want = ownaddress.wanted(store, me, settings.gossip.bind, seeds.addresses)
     mark = names.cluster_mark(cluster_id(host.who.secret))
     underlay = ownaddress.at_start(namespace, want, ownaddress.own_facts(store, me), mark)
@@ -117,7 +121,7 @@ async def find_place(
 
 
 async def apart_from_twin(settings: Settings, host: Host, place: Place, stack: contextlib.ExitStack) -> Host:
-    """Begin as a host of its own where this disk is a copy of that of a host that runs."""
+    """Switch to a new identity and empty state if this disk is a copy of a running host's disk."""
     published = ownaddress.published(settings, place.bound)
     there = twins.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
     if there is None or not await twins.answers(place.udp, host.who.host, host.ring, there):
@@ -141,7 +145,7 @@ def connect(
     watch: Watch,
     watchdog: Watchdog,
 ) -> tuple[Cluster, DiskWriter, Keeper]:
-    """Make the cluster object and all that it drives. Nothing runs yet."""
+    """Build the cluster object and its parts, without starting them."""
     who, journal, bound = host.who, host.journal, place.bound
     writer = DiskWriter(journal)
     writer.keep_reserve()
@@ -168,8 +172,9 @@ def connect(
     now = trio.current_time()
     trust = Trust(who.key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
     node = Node(
-        me=who.host, facts=facts, incarnation=time.time_ns() // 1_000_000, store=host.store, keyring=host.ring,
-        trust=trust, entropy=os.urandom, rng=Random(os.urandom(16)), now=now, wall_offset_s=time.time() - now,
+        me=who.host, facts=facts, incarnation=time.time_ns() // 1_000_000, store=host.store,
+        keyring=host.ring, trust=trust, entropy=os.urandom, rng=Random(os.urandom(16)), now=now,
+        wall_offset_s=time.time() - now,
         seeds=place.seeds.addresses,
     )  # fmt: skip
     if (token := standing.read_token(Path(settings.gossip.keyring))) is not None:
@@ -190,13 +195,18 @@ def connect(
 
     def repaired(ops: Sequence[Op]) -> None:
         cluster.eventlog.repaired(op.named for op in ops)
-        keeper.changed()  # a bridge made anew lacks its ports
+        keeper.changed()  # a recreated bridge has no ports
 
     cluster.reconciler = Reconciler(
         namespace, watch, cluster.view,
-        deletions_allowed=lambda: node.in_sync(cluster.now()) and not cluster.voided and not undecided(cluster), on_repair=repaired,
-        on_fight=cluster.eventlog.fought_over, on_others=others, on_unrecorded=partial(cut_off, cluster), on_forward_accepts=cluster.eventlog.passed_through,
-        on_tunnel_repair=cluster.eventlog.repaired, tunnels=Tunnels(cluster.wireguard, who.host, cluster.mark, cluster.tunnel), loop=watchdog.loop("netlink"),
+        deletions_allowed=lambda: (
+            node.in_sync(cluster.now()) and not cluster.voided and not undecided(cluster)
+        ),
+        on_repair=repaired, on_fight=cluster.eventlog.fought_over, on_others=others,
+        on_unrecorded=partial(cut_off, cluster), on_forward_accepts=cluster.eventlog.passed_through,
+        on_tunnel_repair=cluster.eventlog.repaired,
+        tunnels=Tunnels(cluster.wireguard, who.host, cluster.mark, cluster.tunnel),
+        loop=watchdog.loop("netlink"),
     )  # fmt: skip
     cluster.own_vtep(bound.packed)
     cluster.adopt(now)
@@ -205,7 +215,7 @@ def connect(
 
 
 def tell_of_state(cluster: Cluster, host: Host) -> None:
-    """Say what was lost or restored of this host's state, and have the node doubt what is left of it."""
+    """Report lost, restored or cloned state. After a loss, make the node distrust the remaining state."""
     who, journal, now = host.who, host.journal, cluster.now()
     for note in journal.notes:
         log.warning("state", note=note)
@@ -217,10 +227,14 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:
-        anew = f"; for a new host instead, whose containers may lose their names: {twins.how_to_begin_anew(cluster.settings)}"
+        anew = (
+            "; for a new host instead, whose containers may lose their names: "
+            f"{twins.how_to_begin_anew(cluster.settings)}"
+        )
         cluster.alarm(
             "state-restored",
-            f"the state in {journal.directory} was replaced by the copy that meshd keeps until a reboot: {journal.restored}; "
+            f"the state in {journal.directory} was replaced by the copy that meshd keeps until a reboot: "
+            f"{journal.restored}; "
             f"nothing was lost; look after that disk{anew if journal.restored == restore.EMPTY else ''}",
         )
     if who.cloned:
@@ -230,7 +244,7 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
 
 
 def _check_not_forgotten(store: Store, me: HostId, state_dir: Path) -> None:
-    """Raise Expelled where this host, as far as it knows, is no part of the cluster any more."""
+    """Raise Expelled if the stored state says that this host was forgotten."""
     item = store.get(Kind.FORGOTTEN, me)
     if item is not None and isinstance(item.body, Forgotten):
         raise Expelled(
@@ -241,7 +255,7 @@ def _check_not_forgotten(store: Store, me: HostId, state_dir: Path) -> None:
 
 
 def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
-    """Return the live keyring of state_dir; the first start makes it from the operator's file."""
+    """Return the live keyring in ``state_dir``. The first start copies it from the operator's file."""
     live = state_dir / "keyring"
     kept = files.read(live)
     if kept is not None:
@@ -265,7 +279,7 @@ def _channel(node: Node, peer: HostId | None) -> Channel:
 
 
 def read(path: str) -> str:
-    """Return a small file's text, "" where there is none."""
+    """Return a small file's text, or "" if it cannot be read."""
     try:
         return Path(path).read_text().strip()
     except OSError:
@@ -273,10 +287,10 @@ def read(path: str) -> str:
 
 
 def boot_id() -> str:
-    """Return what tells this boot from all others."""
+    """Return the kernel's unique id for this boot."""
     return read("/proc/sys/kernel/random/boot_id")
 
 
 def machine_id() -> str:
-    """Return what tells this machine from one that has a copy of its disk."""
+    """Return the machine id, which is used to detect a disk that was copied to another machine."""
     return read("/etc/machine-id")

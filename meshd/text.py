@@ -1,18 +1,19 @@
-"""Text as editors save it and people paste it: the encoding of a file, characters that only look like those of ASCII, and
-those that no terminal may obey. Knows no format.
-"""
+"""Helpers for edited or pasted text: file encodings, lookalikes of ASCII, and control characters."""
 
 import json
 import re
 import unicodedata
 
 ALSO = {"\u2212": "-", "\u3001": ",", "\u3002": "."}
-"""Lookalikes that Unicode's categories do not tell."""
+"""Lookalikes that their Unicode category does not identify."""
 
 
 def decode(raw: bytes) -> str:
-    """Return the text of a file: UTF-8, or the UTF-16 or UTF-32 that Windows saves. A byte order mark is no part of it, and
-    every line end is a newline. Raises ValueError, which names the line, where it is not text."""
+    """Decode a file in UTF-8, or in the UTF-16 or UTF-32 that Windows saves.
+
+    Strips the byte order mark and normalises line endings. Raises ValueError, naming the line, for invalid
+    text.
+    """
     encoding = json.detect_encoding(raw)  # by the byte order mark, or by where the zero bytes are
     try:
         return re.sub("\r\n?", "\n", raw.decode(encoding))
@@ -24,8 +25,10 @@ def decode(raw: bytes) -> str:
 
 
 def lookalike(character: str) -> str | None:
-    """Return the ASCII that was probably meant by a character: "" for one that cannot be seen. None where it is ASCII, or
-    nobody takes it for that."""
+    """Return the ASCII character that was probably meant, or "" for an invisible character.
+
+    Returns None if the character is ASCII or does not resemble any ASCII character.
+    """
     if character.isascii():
         return None
     category, name = unicodedata.category(character), unicodedata.name(character, "")
@@ -39,12 +42,12 @@ def lookalike(character: str) -> str | None:
 
 
 def plain(text: str) -> str:
-    """Return ``text`` with the ASCII that was meant: for formats that have nothing else."""
+    """Replace lookalikes with ASCII. Use this only for formats that are pure ASCII."""
     return "".join(c if (meant := lookalike(c)) is None else meant for c in text)
 
 
 def first_lookalike(text: str) -> str:
-    """Name the first character of ``text`` that only looks right, and what to write; "" where there is none."""
+    """Describe the first lookalike character in ``text`` and its replacement, or return ""."""
     for character in text:
         meant = lookalike(character)
         if meant is not None:
@@ -55,7 +58,7 @@ def first_lookalike(text: str) -> str:
 
 
 def escaped(text: str) -> str:
-    """Return ``text`` in one line, with escapes for what is not printable."""
+    """Return ``text`` on one line, with unprintable characters escaped."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

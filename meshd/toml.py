@@ -1,4 +1,4 @@
-"""TOML as people write it: to plain values, or to one line that says where it is wrong and what to write. Knows no setting."""
+"""Parses TOML, with one-line errors that give the position and a fix. Knows nothing about settings."""
 
 import re
 import tomllib
@@ -10,9 +10,9 @@ from meshd.text import first_lookalike
 
 SHOWN_CHARS = 20
 QUOTES = 'text is in straight quotes: name = "host1"; numbers, true and false are not'
-KEY_PARTS_MAX = 32  # tomllib's time grows with their square: 2 s for 30,000
+KEY_PARTS_MAX = 32  # tomllib takes quadratic time in the number of parts: 2 s for 30,000
 _PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
-INLINE_PARTS_MAX = 128  # after a brace or comma, which may be a comment's: no DNS name has so many
+INLINE_PARTS_MAX = 128  # after a brace or comma, which may be in a comment; no DNS name has this many
 _TOO_DEEP = re.compile(
     rf"^[ \t]*+\[{{0,2}}(?:{_PART}\.){{{KEY_PARTS_MAX}}}|[{{,](?:{_PART}\.){{{INLINE_PARTS_MAX}}}",
     re.MULTILINE,
@@ -20,14 +20,14 @@ _TOO_DEEP = re.compile(
 
 
 def read(text: str, source: str) -> dict[str, Any]:
-    """Return what TOML text says. Raises ConfigError."""
+    """Parse TOML text. Raises ConfigError."""
     if deep := _TOO_DEEP.search(text):
         line = text.count("\n", 0, deep.start()) + 1
         raise ConfigError(f"{source}: line {line}: a key has more than {KEY_PARTS_MAX} parts")
     try:
         found = tomllib.loads(text + "\n")  # or an error in the last line is "at end of document"
         blemished = next(_blemished(found), "")
-    except (ValueError, RecursionError) as error:  # the former also of a number with thousands of digits
+    except (ValueError, RecursionError) as error:  # a number with thousands of digits also raises ValueError
         there = _there(text, str(error))
         hint = QUOTES if "Invalid value" in str(error) and "U+" not in there else ""
         raise ConfigError(f"{source}: not TOML: {error}{there}", hint) from None
@@ -37,7 +37,7 @@ def read(text: str, source: str) -> dict[str, Any]:
 
 
 def _there(text: str, message: str) -> str:
-    """Say what stands where a TOML error points: a character that only looks right may be elsewhere in that line."""
+    """Quote the text at a TOML error's position, or name a lookalike character anywhere in that line."""
     place = re.search(r"at line (\d+), column (\d+)", message)
     if not place:
         return ""
@@ -48,7 +48,7 @@ def _there(text: str, message: str) -> str:
 
 
 def _blemished(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
-    """Name each text in ``value`` that has a blemish, with its key."""
+    """Report strings in ``value`` that have lookalike characters or stray spaces, with their keys."""
     if isinstance(value, dict):
         for name, inner in value.items():
             yield from _blemished(inner, (*key, name))
@@ -60,7 +60,7 @@ def _blemished(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
 
 
 def _blemish(value: str) -> str:
-    """Name what makes a value another one than it looks like. A path may hold whatever can be seen."""
+    """Describe a lookalike character or stray space, or return "". Paths may have any visible character."""
     is_path = value.startswith("/")
     odd = first_lookalike("".join(c for c in value if not (is_path and c.isprintable())))
     return odd or ("white space around it: leave that out" if value != value.strip() else "")

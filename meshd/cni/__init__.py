@@ -1,1 +1,1 @@
-"""CNI: the plugin's operations, its configuration, and how the executable and the daemon talk."""
+"""The daemon's side of CNI: the operations, their configuration, and the protocol to the executable."""

@@ -1,7 +1,8 @@
-"""Gives an adopted endpoint (endpoints/adopt.py) back to the CNI runtime whose container has it.
+"""Returns an adopted endpoint (endpoints/adopt.py) to the CNI runtime whose container has it.
 
-The runtime's name for it was lost. What the executable sees in the namespace tells which one it is. prevResult would not:
-a later container may have the same address and MAC."""
+The runtime's key for the endpoint was lost, so it is identified by the interface that the executable sees in
+the namespace. prevResult is not enough, because a later container may have the same address and MAC.
+"""
 
 import msgspec
 
@@ -17,11 +18,13 @@ from meshd.runtime.cluster import Cluster
 
 
 def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
-    """List the adopted endpoints that no runtime has claimed, and that may be on a configuration's network."""
+    """List the adopted endpoints that no runtime has claimed, and that may be on a configuration's
+    network.
+    """
     endpoints, attachments = cluster.endpoints, cluster.attachments
     adopted = [
         id_
-        for id_ in cluster.locks.left  # they are all among these few
+        for id_ in cluster.locks.left  # a small set that includes all adopted endpoints
         if id_ in endpoints and id_ in attachments and is_recovered(attachments[id_])
     ]
     if not adopted:
@@ -34,8 +37,11 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
 
 
 async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
-    """Return the endpoints whose records this daemon found at its start, and whose containers run. In a backup such a record
-    may name an earlier container: one that asked for its address since then has the same device. Raises KernelError."""
+    """Return the endpoints whose records were loaded at start and whose containers are still running.
+
+    A record from a backup may name an earlier container, because a later one that requested the same address
+    has the same device. Raises KernelError.
+    """
     inherited = cluster.adoption.inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
     ends = {at.host_if: at.parent_index for at in same.values()}
@@ -44,8 +50,10 @@ async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
 
 
 async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, path: str) -> None:
-    """Make the adopted endpoint ``owner``'s that is the interface in the caller's namespace, if there is one. ``path``:
-    of that namespace. Raises Unavailable (disk)."""
+    """If the interface in the caller's namespace is an adopted endpoint, assign it to ``owner``.
+
+    ``path`` is the path of that namespace. Raises Unavailable (disk).
+    """
     seen = inside.seen(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}
     for id_ in unclaimed(cluster, config):

@@ -1,7 +1,8 @@
-"""What a CNI runtime may say: environment, network configuration, runtimeConfig, CNI_ARGS and args.cni. Each has its rule
-and the specification's error code (SPEC.md 1.1.0, CONVENTIONS.md). An ADD becomes an attach request here.
+"""Parses a CNI runtime's input, and turns an ADD into an attach request.
 
-Runtimes spell keys differently: containerd's CRI says HostPort, podman hostPort, Cloud Foundry host_port.
+The input is the environment, the network configuration, runtimeConfig, CNI_ARGS and args.cni. Invalid input
+gets the specification's error code (SPEC.md 1.1.0, CONVENTIONS.md). Runtimes spell keys differently:
+containerd's CRI sends HostPort, podman hostPort, and Cloud Foundry host_port.
 """
 
 import enum
@@ -18,13 +19,13 @@ from meshd.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
 from meshd.errors import MeshdError
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
-"""A configuration without cniVersion is of the first."""
+"""The supported versions. A configuration without cniVersion is treated as the first."""
 SINCE = {"CHECK": "0.4.0", "GC": "1.1.0", "STATUS": "1.1.0"}
 """Operation -> the first version that has it."""
 
 
 class Code(enum.IntEnum):
-    """Why a request is refused. Codes from 100 are our own, the others the specification's."""
+    """CNI error codes. Those from 100 are meshd's own, and the others are the specification's."""
 
     INCOMPATIBLE = 1
     UNSUPPORTED = 2
@@ -36,15 +37,15 @@ class Code(enum.IntEnum):
     AGAIN = 11
     UNAVAILABLE = 50
     LIMITED = 51
-    KERNEL = 100  # it refused
-    CONFLICT = 101  # with what there is
-    FAULT = 102  # in meshd
-    DIFFERENT = 103  # CHECK found another state than there should be
+    KERNEL = 100  # the kernel refused a change
+    CONFLICT = 101  # the request conflicts with existing state
+    FAULT = 102  # a bug in meshd
+    DIFFERENT = 103  # CHECK found an unexpected state
 
 
-JSON_DEPTH = 32  # a delegated configuration with its prevResult
-NAME_MAX_CHARS = 255  # of a container's id or a configuration's name: both are in one journal record
-SHOWN_CHARS = 80  # of what was said, in an error
+JSON_DEPTH = 32  # enough for a delegated configuration with its prevResult
+NAME_MAX_CHARS = 255  # for a container id or configuration name; both go into one journal record
+SHOWN_CHARS = 80  # of the input quoted in an error
 CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 IFNAME = re.compile(r"[A-Za-z0-9_.-]{1,15}")
 KEYS = (*keys.WRITTEN_BY_OPERATORS, *keys.WRITTEN_BY_RUNTIMES)
@@ -55,7 +56,7 @@ NETAVARK = "meshd/netavark"
 
 
 class CniRefusal(MeshdError):
-    """An error with a code of CNI's."""
+    """An error with a CNI error code."""
 
     def __init__(self, number: Code, what: str, hint: str = "") -> None:
         super().__init__(what, hint)
@@ -66,7 +67,7 @@ Texts = Annotated[tuple[Annotated[str, msgspec.Meta(max_length=255)], ...], msgs
 
 
 class PortMapping(msgspec.Struct, frozen=True):
-    """Keys in lower case. ``hostport`` 0 asks for nothing."""
+    """A port mapping, with its keys in lower case. It is ignored if ``hostport`` is 0."""
 
     hostport: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     containerport: Annotated[int, msgspec.Meta(ge=1, le=65535)]
@@ -74,7 +75,7 @@ class PortMapping(msgspec.Struct, frozen=True):
     hostip: str = ""
 
     def text(self) -> str:
-        """Write it as --publish does."""
+        """Format the mapping as a --publish argument."""
         ip = f"[{self.hostip}]:" if ":" in self.hostip else f"{self.hostip}:" if self.hostip else ""
         return f"{ip}{self.hostport}:{self.containerport}/{self.protocol.lower() or 'tcp'}"
 
@@ -131,7 +132,7 @@ class Netavark(msgspec.Struct, frozen=True):
 
 
 class Wish(msgspec.Struct, frozen=True):
-    """What an ADD asks for."""
+    """A parsed ADD request."""
 
     request: AttachRequest
     dns: Dns
@@ -143,7 +144,7 @@ class Wish(msgspec.Struct, frozen=True):
 
 
 class Config(msgspec.Struct, frozen=True):
-    """A network configuration that is in order. ``name``: the list's; ``raw``: all of it."""
+    """A validated network configuration. ``name`` is the list's name, and ``raw`` the whole JSON."""
 
     version: str
     name: str
@@ -152,7 +153,7 @@ class Config(msgspec.Struct, frozen=True):
 
 
 def read_config(text: bytes, command: str) -> Config:
-    """Read standard input. Raises CniRefusal."""
+    """Parse and validate the network configuration from stdin. Raises CniRefusal."""
     try:
         if depth(text, JSON_DEPTH) > JSON_DEPTH:
             raise CniRefusal(Code.INVALID, f"the network configuration is nested deeper than {JSON_DEPTH}")
@@ -175,7 +176,7 @@ def read_config(text: bytes, command: str) -> Config:
     network = raw.get("network", name)
     if not isinstance(network, str) or not network:
         raise CniRefusal(Code.INVALID, f"network: {shown(network)} is not a network's name")
-    if command != "DEL":  # an endpoint can be detached whatever the configuration says by now
+    if command != "DEL":  # DEL must work even if the configuration has become invalid
         _supported(raw)
     return Config(version, name, network, raw)
 
@@ -206,7 +207,7 @@ def _unknown_keys(raw: Mapping[str, Any]) -> list[str]:
 
 
 def shown(value: object) -> str:
-    """Show what was said, briefly."""
+    """Format an input value for an error message, truncating it if it is long."""
     text = repr(value) if isinstance(value, str) else msgspec.json.encode(value).decode()
     return text if len(text) <= SHOWN_CHARS else text[:SHOWN_CHARS] + "..."
 
@@ -229,7 +230,10 @@ def ifname(environment: Mapping[str, str]) -> str:
 
 
 def arguments(environment: Mapping[str, str]) -> dict[str, str]:
-    """Read CNI_ARGS: "KEY=VALUE;...". Raises CniRefusal, also for an unknown key unless IgnoreUnknown is set."""
+    """Parse CNI_ARGS ("KEY=VALUE;...").
+
+    Raises CniRefusal if it is malformed, or has an unknown key without IgnoreUnknown.
+    """
     found: dict[str, str] = {}
     for pair in filter(None, environment.get("CNI_ARGS", "").split(";")):
         key, equals, value = pair.partition("=")
@@ -245,8 +249,11 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, container: str = "") -> Wish:
-    """Return what an ADD asks for. Where something is said twice, runtimeConfig comes first, then args.cni, then CNI_ARGS
-    (CONVENTIONS.md: a plugin that understands args must ignore the equivalent of CNI_ARGS). Raises CniRefusal."""
+    """Parse an ADD request. Raises CniRefusal.
+
+    runtimeConfig takes precedence over args.cni, and that over CNI_ARGS. (CONVENTIONS.md requires a plugin
+    that understands args to ignore the equivalent in CNI_ARGS.)
+    """
     runtime = _object(config.raw.get("runtimeConfig"), "runtimeConfig")
     conventions = _object(config.raw.get("args"), "args")
     said, task = _object(conventions.get("cni"), "args.cni"), mesos.read(conventions)
@@ -267,7 +274,7 @@ def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, con
         "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
         "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
         "published": tuple(dict.fromkeys(ports)),
-        "allow": config.raw.get("allow") or (),  # from the configuration alone: args may be a pod's own words
+        "allow": config.raw.get("allow") or (),  # only from the configuration, because a pod may control args
     }
     podman = config.raw.get(NETAVARK)
     return Wish(
@@ -275,14 +282,14 @@ def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, con
         dns=_dns(config.raw.get("dns"), runtime.get("dns")),
         bandwidth=convert(lower(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
         netavark=None if podman is None else convert(podman, Netavark, NETAVARK),
-        is_podman_4=isinstance(runtime.get("aliases"), dict),  # no other runtime files them by network
+        is_podman_4=isinstance(runtime.get("aliases"), dict),  # no other runtime groups aliases by network
         needs_ipv6=task.needs_ipv6,
         warnings=tuple(_without_effect(config, runtime, aliases)),
     )
 
 
 def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]) -> Iterator[str]:
-    """Yield a warning for each part of a request that meshd cannot honour, but that must not stop a container."""
+    """Yield a warning for each part of a request that meshd ignores rather than fail the container."""
     for alias in aliases:
         if not names.is_name(alias):
             yield f"alias {shown(alias)} is left out: a name has 1 to 63 letters, digits, '_', '.' and '-'"
@@ -293,8 +300,11 @@ def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterabl
 
 
 def valid(config: Config) -> set[tuple[str, str]]:
-    """Return what GC is to keep, as (container id, ifname). Raises CniRefusal where the list is missing: everything would
-    be deleted. null is an empty list of Go's, as CRI-O sends it for a network without pods."""
+    """Return the attachments that GC must keep, as (container id, ifname).
+
+    Raises CniRefusal if the list is missing, since everything would be deleted. null is Go's empty list,
+    which CRI-O sends for a network without pods.
+    """
     if VALID not in config.raw:
         raise CniRefusal(Code.INVALID, f"{VALID}: missing; nothing was freed")
     said = config.raw[VALID]
@@ -303,7 +313,7 @@ def valid(config: Config) -> set[tuple[str, str]]:
 
 
 def lower(value: Any) -> Any:
-    """Turn all keys into lower case, and leave out nulls, as Go writes lists that are not set."""
+    """Lower-case all keys recursively, and drop nulls, which Go writes for unset lists."""
     if isinstance(value, dict):
         return {str(key).lower(): lower(inner) for key, inner in value.items() if inner is not None}
     return [lower(inner) for inner in value] if isinstance(value, list) else value
@@ -341,7 +351,7 @@ def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
 
 
 def _ports(said: object, where: str) -> list[str]:
-    """Read a list of port mappings, and write them as --publish does."""
+    """Parse a list of port mappings into --publish arguments."""
     mappings = [] if said is None else lower(said)
     for mapping in mappings if isinstance(mappings, list) else ():
         for key in ("host_port", "container_port", "host_ip"):
@@ -351,7 +361,7 @@ def _ports(said: object, where: str) -> list[str]:
 
 
 def _dns(static: object, runtime: object) -> Dns:
-    """Take the runtime's word for the container's DNS, else the configuration's."""
+    """Return the DNS settings from runtimeConfig, or else from the configuration."""
     if runtime:
         found = convert(lower(runtime), RuntimeDns, "runtimeConfig.dns")
         return Dns(nameservers=found.servers, search=found.searches, options=found.options)
@@ -360,7 +370,7 @@ def _dns(static: object, runtime: object) -> Dns:
 
 
 def _address(text: str) -> str:
-    """Take an address with or without a prefix length: the network knows its own. Raises CniRefusal."""
+    """Parse an address and drop any prefix length, which the network determines. Raises CniRefusal."""
     try:
         return str(ipaddress.ip_interface(text.strip()).ip)
     except ValueError:

@@ -1,7 +1,7 @@
-"""Tells an operator's mistakes in a network configuration from keys that a runtime added.
+"""Distinguishes an operator's mistakes in a network configuration from keys that a runtime added.
 
-Runtimes add keys without marking them (Cloud Foundry's `metadata`, Multus' `deviceID`), so an unknown key
-alone is no error. It is one if it resembles a key of meshd's, or if it is a well-known network setting.
+Runtimes add keys without marking them (Cloud Foundry's `metadata`, Multus' `deviceID`), so an unknown key is
+an error only if it resembles one of meshd's keys or is a well-known network setting.
 """
 
 import difflib
@@ -37,5 +37,5 @@ def resembled(key: str, known: Iterable[str]) -> str | None:
 
 
 def is_extension(key: str) -> bool:
-    """Tell whether a key is marked as somebody else's, like "cni.dev/...", "x-note" or "_comment"."""
+    """Return whether a key is marked as an extension, like "cni.dev/...", "x-note" or "_comment"."""
     return "/" in key or key.startswith(("x-", "_"))

@@ -39,7 +39,7 @@ class Labels(msgspec.Struct, frozen=True):
 
 
 class NetworkInfo(msgspec.Struct, frozen=True):
-    """What a task asks of one network. It is empty for other runtimes."""
+    """A task's request for one network. It is empty for other runtimes."""
 
     ip_addresses: tuple[Address, ...] = ()
     port_mappings: tuple[dict[str, Any], ...] = ()

@@ -1,4 +1,4 @@
-"""Derives an endpoint's name and aliases from what each runtime says about a container."""
+"""Derives an endpoint's name and aliases from each runtime's description of a container."""
 
 import hashlib
 import re
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from meshd.state import pods
 
 NAME_MAX_CHARS = 63
-RANDOM_ID = re.compile(r"[0-9a-f]{12}$")  # the end of a container id that no person chose
+RANDOM_ID = re.compile(r"[0-9a-f]{12}$")  # the end of a generated container id
 
 
 def names_of(args: Mapping[str, str], container: str) -> tuple[str | None, tuple[str, ...]]:
@@ -22,7 +22,7 @@ def names_of(args: Mapping[str, str], container: str) -> tuple[str | None, tuple
 
 
 def is_name(text: str) -> bool:
-    """Tell whether an endpoint can have this name or alias."""
+    """Return whether an endpoint can have this name or alias."""
     return 0 < len(text) <= NAME_MAX_CHARS and _cleaned(text) == text
 
 

@@ -1,8 +1,8 @@
-"""What each CNI operation does (SPEC.md 1.1.0), on the socket where the executable hands over what the runtime said.
+"""Implements the CNI operations (SPEC.md 1.1.0) for the requests that the executable forwards.
 
-ADD and DEL end in the same attach and detach as meshctl's. DEL and GC find an endpoint by (configuration, container,
-interface), which this host has on disk: they need neither the namespace nor prevResult. Where that name was lost,
-DEL and CHECK go by the namespace (adopted.py).
+ADD and DEL use the same attach and detach as meshctl. DEL and GC find an endpoint by the key (configuration,
+container, interface), which is stored on this host, so they need neither the namespace nor prevResult. If
+that key was lost, DEL and CHECK identify the endpoint by its namespace (adopted.py).
 """
 
 import ipaddress
@@ -61,7 +61,7 @@ CODES: tuple[tuple[type[MeshdError], Code], ...] = (
 
 
 class Cni:
-    """Answers the executable for one cluster. ``run_dir``: where it leaves what it could not tell."""
+    """Answers the CNI executable. ``run_dir`` holds the requests that it queued while the daemon was down."""
 
     def __init__(self, cluster: Cluster, run_dir: Path, *, log: Any = None) -> None:
         self.cluster = cluster
@@ -71,7 +71,7 @@ class Cni:
         self.log = log if log is not None else _log
 
     async def handle(self, request: Request) -> Response:
-        """Answer one request. Raises MeshdError for what is no request of the executable's."""
+        """Answer one request. Raises MeshdError if it is not in the executable's format."""
         if (request.method, request.path) != ("POST", "/cni"):
             raise NotFound("no such path: this socket is for the CNI executable", "see /opt/cni/bin/meshd")
         call = msgspec.structs.replace(records.read(request.body), pid=request.peer.pid)
@@ -86,8 +86,10 @@ class Cni:
         return Response(body=body, content_type=BINARY)
 
     async def catch_up(self) -> None:
-        """Do what was asked for while no daemon ran, in that order and before anything that is asked for now: a late DEL
-        must not end what a later ADD made."""
+        """Process the requests queued while the daemon was down, oldest first.
+
+        This runs before every new request, so that a delayed DEL cannot remove the endpoint of a later ADD.
+        """
         async with self._catching_up:
             for path, body in records.queued(self.run_dir):
                 try:
@@ -103,7 +105,7 @@ class Cni:
                 path.unlink(missing_ok=True)
 
     async def _outcome(self, call: CniCall) -> tuple[int, str, bytes]:
-        """Return code (0: done), error and answer of a request."""
+        """Run a request, and return its error code (0 for success), error message and response."""
         try:
             return 0, "", await self.answer(call)
         except MeshdError as refused:
@@ -117,7 +119,7 @@ class Cni:
             return int(Code.FAULT), repr(fault), body
 
     async def answer(self, call: CniCall) -> bytes:
-        """Do what a request says. Raises MeshdError."""
+        """Run the requested operation. Raises MeshdError."""
         command = call.environment.get("CNI_COMMAND", "")
         operation = OPERATIONS.get(command)
         if operation is None:
@@ -130,7 +132,7 @@ class Cni:
             return await operation(self.cluster, call, config)
         owner = owner_of(call, config)
         if command == "DEL" and owner in self._adding:
-            self._adding[owner].cancel()  # the runtime has given it up
+            self._adding[owner].cancel()  # the runtime has abandoned that ADD
         async with self.cluster.locks.call(str(owner)):
             if command == "DEL":
                 return await operation(self.cluster, call, config)
@@ -151,7 +153,7 @@ def code_of(error: MeshdError) -> int:
 
 
 class Owner(NamedTuple):
-    """A runtime's name for an endpoint. No part has a "/" or is empty."""
+    """A runtime's key for an endpoint. No part is empty or contains "/"."""
 
     network: str
     container: str
@@ -168,7 +170,7 @@ def owned(cluster: Cluster) -> dict[Owner, EndpointId]:
 
 
 def find(cluster: Cluster, owner: Owner) -> EndpointId | None:
-    """Return the endpoint of that name."""
+    """Return the endpoint with this key, or None."""
     return next(iter(cluster.attachments.owned(str(owner))), None)
 
 
@@ -183,7 +185,7 @@ def _siblings(cluster: Cluster, owner: Owner, cookie: int) -> list[EndpointId]:
 
 
 def owner_of(call: CniCall, config: Config) -> Owner:
-    """Return the runtime's name for an endpoint. Raises CniRefusal."""
+    """Return the runtime's key for the endpoint in a call. Raises CniRefusal."""
     return Owner(config.name, container(call.environment), ifname(call.environment))
 
 
@@ -193,14 +195,14 @@ def _netns_path(call: CniCall) -> str:
 
 
 async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> EndpointId | None:
-    """Return the endpoint that a call means, which may be an adopted one. Raises CniRefusal, Unavailable (disk)."""
+    """Find a call's endpoint, claiming an adopted one if needed. Raises CniRefusal, Unavailable (disk)."""
     owner = owner_of(call, config)
     if call.link and find(cluster, owner) is None:
         await adopted.claim(cluster, call, config, str(owner), _netns_path(call))
     return find(cluster, owner)
 
 
-# --- ADD ------------------------------------------------------------------------------------------------------
+# --- ADD ------------------------------------------------------------------------------------------------
 async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
@@ -210,11 +212,11 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     await inherited.refresh(cluster, [*cluster.attachments.owned(str(owner))])
     there = find(cluster, owner)
     if there is not None and not await _is_here(cluster, there, seen, call.cookie):
-        # The container has another namespace by now, or an ADD was cut off before its link got there.
+        # The container has a new namespace, or an ADD was interrupted before it moved the link.
         await detach(cluster, there)
         there = None
     if there is None and seen.ifindex:
-        async with cluster.locks.place((call.cookie, owner.ifname)):  # a detach that is under way ends first
+        async with cluster.locks.place((call.cookie, owner.ifname)):  # wait for a detach in progress
             if call.pid:
                 await clear_strays(cluster, call.pid, owner.ifname)
         if call.turn == 1:
@@ -262,8 +264,8 @@ def _check_network(network: Network, asked: Wish) -> None:
     if asked.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
         raise CniRefusal(
             Code.UNSUPPORTED,
-            f"runtimeConfig.bandwidth.ingressRate: {asked.bandwidth.ingressrate}: an endpoint on the LAN itself has no "
-            "end on this host",
+            f"runtimeConfig.bandwidth.ingressRate: {asked.bandwidth.ingressrate}: "
+            "an endpoint on the LAN itself has no end on this host",
             "limit it at the switch, or use an overlay or bridge network",
         )
     if asked.needs_ipv6 and not any(":" in subnet.cidr for subnet in network.subnets):
@@ -272,7 +274,7 @@ def _check_network(network: Network, asked: Wish) -> None:
 
 
 async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.Seen, cookie: int) -> bool:
-    """Tell whether an endpoint is the interface that was seen in the namespace, or its link waits on this host."""
+    """Return whether an endpoint is the interface seen in the namespace, or its link is still on the host."""
     endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
     if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, cluster.boot_id):
         return False
@@ -282,11 +284,13 @@ async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.Seen, cookie:
 
 
 def _default_metric(found: Attached, asked: Wish) -> tuple[int | None, bool]:
-    """Return the metric of an endpoint's default routes, and whether it makes them the container's way out."""
+    """Return the metric of an endpoint's default routes, and whether they are the container's
+    primary ones.
+    """
     podman, ifname = asked.netavark, found.attachment.ifname
     if podman is not None and podman.metric is not None:
         return max(podman.metric, 1), False  # IPv6 would turn 0 into 1024
-    # Ports that this network cannot publish arrive by another one, and the replies must leave by that one.
+    # Ports that this network cannot publish arrive through another one, and replies must leave there too.
     ports_elsewhere = asked.request.published and publish.unfit(networks.facts(found.network))
     if ifname != routes.PRIMARY or ports_elsewhere:
         return routes.secondary_metric(ifname), False
@@ -296,9 +300,9 @@ def _default_metric(found: Attached, asked: Wish) -> tuple[int | None, bool]:
 def _plumbing(
     cluster: Cluster, call: CniCall, found: Attached, seen: inside.Seen, asked: Wish, former: Sequence[Way]
 ) -> tuple[list[inside.Step], Given]:
-    """Return what the executable is to do in the namespace, and what there is once that is done.
+    """Return the steps for the executable to run in the namespace, and the resulting configuration.
 
-    `former` are the container's ways out before ports were moved between its endpoints.
+    `former` is the container's source routing before ports were moved between its endpoints.
     """
     plumb, host_if = EndpointView(cluster).attached(found).plumb, found.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
@@ -309,7 +313,7 @@ def _plumbing(
         for each in (asked.netavark.routes if asked.netavark else ())
     ]
     ranked += static
-    # Replies of a container with several ways out use the interface's own table, which needs them too.
+    # With source routing, replies use the interface's own table, so it needs the static routes too.
     own_ways = [way for way in plumb.ways if way.ifname == plumb.ifname]
     copies = [route._replace(table=way.table) for way in own_ways[:1] for route in static]
     created_there = found.created and call.pid and host_if != plumb.link
@@ -320,9 +324,9 @@ def _plumbing(
         moved=bool(seen.ifindex or created_there),
     )  # fmt: skip
     steps += routes.delete_stale_rules(former, plumb.ways)
-    # Unless this interface is the way out, another network's default route may still be added in front of it.
+    # Unless this is the primary interface, another network may later add a preferred default route.
     ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
-    if not ways and asked.is_podman_4:  # its bridge plugin goes in front of any metric
+    if not ways and asked.is_podman_4:  # its bridge plugin's route takes priority over any metric
         ways = inside.ways_out(plumb.ifname, routes.below_own_routes(own_ways), ranked, seen, always=True)
     steps += ways
     limits = asked.bandwidth
@@ -342,7 +346,7 @@ def _plumbing(
     return steps, given
 
 
-# --- DEL, GC --------------------------------------------------------------------------------------------------
+# --- DEL, GC --------------------------------------------------------------------------------------------
 async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     id_ = await _find_or_claim(cluster, call, config)
     if id_ is not None:
@@ -356,15 +360,15 @@ async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
 
 
 def _of_config(cluster: Cluster, config: Config) -> dict[tuple[str, str], EndpointId]:
-    """Return the endpoints that were asked for by a configuration, by container and ifname."""
+    """Return the endpoints that a configuration attached, by container and ifname."""
     return {(of.container, of.ifname): id_ for of, id_ in owned(cluster).items() if of.network == config.name}
 
 
 async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
-    kept = await trio.to_thread.run_sync(valid, config)  # of 10,000 containers: the loop goes on meanwhile
+    kept = await trio.to_thread.run_sync(valid, config)  # in a thread: it may list 10,000 containers
     unknown = kept - _of_config(cluster, config).keys()  # their records were lost
     spared = await adopted.in_use_since_start(cluster) if unknown else set()
-    # Listed again: endpoints may have come and gone while the kernel was asked.
+    # List again, because endpoints may have changed during the kernel query.
     stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
     try:
         await detach_all_ahead(cluster, stale)
@@ -374,7 +378,7 @@ async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
-# --- CHECK, STATUS --------------------------------------------------------------------------------------------
+# --- CHECK, STATUS --------------------------------------------------------------------------------------
 async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     owner = owner_of(call, config)
     await cluster.reconciler.settled()
@@ -402,7 +406,7 @@ async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
 
 
 def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointId) -> list[str]:
-    """Say how an endpoint differs from what is in its namespace and from what ADD answered."""
+    """List the differences between an endpoint's record, its namespace and the result of ADD."""
     endpoint = cluster.endpoints[id_]
     shown = EndpointView(cluster).show(id_, endpoint)
     seen = inside.seen(call.link, call.addresses, call.routes)
@@ -433,13 +437,15 @@ def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointI
 
 
 ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
-"""Stands for an endpoint that is still to come: it needs what all on its network need."""
+"""A placeholder for a future endpoint. It needs only the kernel objects shared by its whole network."""
 
 
 async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
-    """Say whether the network works here. On any error kubelet takes the whole node for not ready, and all its pods are
-    evicted after five minutes. So what only keeps new containers away (a host that drains, a network that is full) is no
-    error here: ADD tells it."""
+    """Report whether the network works on this host.
+
+    On any error, kubelet marks the whole node as not ready, and its pods are evicted after five minutes. So
+    conditions that only block new containers (a draining host, a full network) are left for ADD to report.
+    """
     if not cluster.ready:
         raise CniRefusal(Code.UNAVAILABLE, "meshd is starting", "try again in a second")
     try:

@@ -1,7 +1,7 @@
-"""The format in which the CNI executable (cli/meshcni/plugin.py) and the daemon talk.
+"""The protocol between the CNI executable (cli/meshcni/plugin.py) and the daemon.
 
-A record is a byte that says what it is, four bytes of length (big-endian) and the value. It is not JSON because loading a JSON
-writer takes the executable too long.
+A record is a tag byte, a four-byte big-endian length, and the value. JSON is not used because importing an
+encoder would slow the executable's start.
 """
 
 import os
@@ -19,32 +19,31 @@ from meshd.kernel.devices.inside import Step
 log = structlog.get_logger("meshd.cni")
 
 QUEUE = "cni-del"
-"""The folder in run_dir where the executable leaves a DEL that no daemon takes. It is on tmpfs, since the end of the boot
-ends all attachments."""
+"""The directory in run_dir where the executable queues a DEL while the daemon is down. It is on tmpfs,
+because a reboot ends all attachments anyway.
+"""
 PROTOCOL = b"1"
 _HEAD = struct.Struct(">cI")
-_STEP = struct.Struct(">HHH")  # where the interface's number goes, where the namespace's, length of the words
+_STEP = struct.Struct(">HHH")  # offsets for the ifindex and the namespace, and length of the description
 _KNOWN = b"VECTKLARS"
 
 
 class CniCall(msgspec.Struct, frozen=True):
-    """A request. ``environment``: CNI_* without CNI_PATH. ``config``: standard input. Only ADD and CHECK have the rest:
+    """A request from the executable."""
 
-    ``turn``: 1, or 2 when asked to look again. ``cookie``: the namespace's. ``link`` (empty: there is no such interface),
-    ``addresses``, ``routes``: the kernel's answers in the namespace. ``pid``: the executable's, which waits in the namespace; 0
-    where it sees other processes than the daemon. ``looks``: it can tell whether sockets are held for this container;
-    ``sockets``: inodes of those that are."""
-
-    environment: Mapping[str, str]
-    config: bytes
-    turn: int = 1
-    cookie: int = 0
+    environment: Mapping[str, str]  # CNI_*, except CNI_PATH
+    config: bytes  # the executable's stdin
+    # The remaining fields are set only if the executable inspected the namespace, as for ADD and CHECK.
+    turn: int = 1  # 2 if the daemon asked it to inspect the namespace again
+    cookie: int = 0  # of the namespace
+    # Netlink replies from inside the namespace. ``link`` is empty if the interface does not exist.
     link: bytes = b""
     addresses: bytes = b""
     routes: bytes = b""
+    # The executable, which waits inside the namespace. 0 if it is in another PID namespace than the daemon.
     pid: int = 0
-    looks: bool = False
-    sockets: Set[int] = frozenset()
+    looks: bool = False  # it can check whether sockets are held for this container
+    sockets: Set[int] = frozenset()  # inodes of the sockets that are
 
 
 def _records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -92,8 +91,11 @@ def _write(records: Iterable[tuple[bytes, bytes]]) -> bytes:
 def done(
     output: bytes = b"", steps: Iterable[Step] = (), *, created: bool = True, warnings: Iterable[str] = ()
 ) -> bytes:
-    """Answer with what goes to standard output once all ``steps`` are taken. ``created``: where a step fails, the executable has
-    the endpoint deleted. ``warnings`` go to standard error; an older executable skips them."""
+    """Build a success response. The executable runs ``steps`` and then prints ``output`` to stdout.
+
+    If a step fails and ``created`` is set, the executable has the endpoint deleted. ``warnings`` go to
+    stderr; an older executable skips them.
+    """
     existed = [] if created else [(b"n", b"")]
     lines = [(b"w", _line(warning).encode()) for warning in warnings]
     return _write([*existed, *map(_step, steps), *lines, (b"O", output)])
@@ -105,13 +107,16 @@ def refused(code: int, what: str, hint: str) -> bytes:
 
 
 def look_again() -> bytes:
-    """Ask for a look into the namespace. To an ADD: the interface that was seen is being deleted. To a DEL, which does not
-    look at first: the interface may be an adopted endpoint."""
+    """Ask the executable to inspect the namespace and repeat its request.
+
+    For ADD, the interface that it saw is being deleted. For DEL, which does not inspect the namespace at
+    first, the interface may be an adopted endpoint.
+    """
     return _write([(b"a", b"")])
 
 
 def whose(inodes: Iterable[int]) -> bytes:
-    """Ask which of these sockets, which have ports that are to be published, are held for this container."""
+    """Ask which of these sockets, which occupy ports to be published, are held for this container."""
     return _write([(b"s", b",".join(b"%d" % inode for inode in inodes))])
 
 

@@ -1,7 +1,7 @@
-"""The result of an ADD in each version's form, and what CHECK looks for in it.
+"""Builds the result of an ADD in each version's format, and reads it back for CHECK.
 
-It stands behind that of earlier plugins in the chain (SPEC.md 1.1.0, section 5; 0.4.0 and 0.3.1: "Result").
-Versions 0.1.0 and 0.2.0 have no chains and no interfaces, only `ip4`, `ip6` and `dns`.
+The result is appended to that of earlier plugins in the chain (SPEC.md 1.1.0, section 5; 0.4.0 and 0.3.1:
+"Result"). Versions 0.1.0 and 0.2.0 have no chains and no interfaces, only `ip4`, `ip6` and `dns`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,7 +19,7 @@ LEGACY_VERSIONS = ("0.1.0", "0.2.0")
 
 
 class Interface(msgspec.Struct, frozen=True):
-    """One interface; ``sandbox`` "" is the host's namespace, ``mac`` "" not said."""
+    """One interface. An empty ``sandbox`` means the host's namespace, and an empty ``mac`` is omitted."""
 
     name: str
     mac: str = ""
@@ -28,16 +28,17 @@ class Interface(msgspec.Struct, frozen=True):
 
 
 class Given(msgspec.Struct, frozen=True):
-    """What meshd created. ``ips``: (text with prefix length, gateway or ""), all of the last interface."""
+    """The configuration that meshd gave a container."""
 
     interfaces: Sequence[Interface]
+    # Of the last interface: (address with prefix length, gateway or "").
     ips: Sequence[tuple[str, str]]
     routes: Sequence[Route]
     dns: Dns
 
 
 def previous(config: Config) -> dict[str, Any]:
-    """Return prevResult, {} where there is none. Raises CniRefusal where it has another form than a result."""
+    """Return prevResult, or {} if there is none. Raises CniRefusal if it is malformed."""
     found = config.raw.get("prevResult")
     if found is None:
         return {}
@@ -53,7 +54,7 @@ def previous(config: Config) -> dict[str, Any]:
 
 
 def result(config: Config, given: Given) -> bytes:
-    """Write the result: what came before ours, then ours; other keys of prevResult are passed through."""
+    """Encode the result: the entries of prevResult, then meshd's. Other keys are passed through."""
     dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
     if config.version in LEGACY_VERSIONS:
         return msgspec.json.encode({"cniVersion": config.version, **_by_family(given), "dns": dns}) + b"\n"
@@ -111,8 +112,10 @@ def _route(route: Route, *, with_priority: bool) -> dict[str, Any]:
 
 
 def says(before: Mapping[str, Any], sandbox: str, ifname: str) -> tuple[str, set[str], set[tuple[str, str]]]:
-    """Return what a result says of an interface in a container: MAC, addresses with prefix length; and the default routes of the
-    whole namespace as (dst, gateway)."""
+    """Extract an interface's MAC and addresses, and the namespace's default routes, from a result.
+
+    The addresses include the prefix length, and the routes are (dst, gateway).
+    """
     found = lower(dict(before))
     mac, numbers = "", set()
     for number, one in enumerate(found.get("interfaces") or ()):

@@ -1,7 +1,7 @@
 """A container's routes, and the metric of its default routes.
 
 podman sets up a container's networks in random order, so the metric follows from the interface name and not
-from the routes that exist already: eth0 is the way out, and eth1, eth2 and so on take over in that order.
+from the existing routes: eth0 is the primary interface, and eth1, eth2 and so on take over in that order.
 """
 
 import ipaddress
@@ -45,7 +45,7 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
 
 
 def below_own_routes(ways: Sequence[Way]) -> list[Way]:
-    """Return ways that override only default routes, for a container that may never get a second network."""
+    """Return source routing that overrides only default routes, as a second network may never come."""
     return [
         msgspec.structs.replace(way, rules=[rule for rule in way.rules if rule.priority != SERVERS])
         for way in ways
@@ -60,7 +60,7 @@ def rank(ifname: str) -> int:
 
 
 def secondary_metric(ifname: str) -> int:
-    """Return the metric for an interface that is not meant to be the way out."""
+    """Return the default route metric for an interface other than the primary one."""
     return SECONDARY_METRIC + rank(ifname)
 
 

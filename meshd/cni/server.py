@@ -25,8 +25,11 @@ CNI_SOCKET_MODE = 0o600
 async def open_cni(
     cluster: Cluster, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Loop | None = None
 ) -> tuple[ApiServer, Cni]:
-    """Listen on what systemd ``passed`` for CNI, else at ``run_dir``/cni.sock, for root alone: who asks for an endpoint
-    names a namespace, and is believed. Raises as ``open_api`` does."""
+    """Listen on the CNI socket that systemd ``passed``, or else at ``run_dir``/cni.sock.
+
+    Only root may connect, because the daemon trusts the namespace that a caller names. Raises the errors of
+    ``open_api``.
+    """
     standing = stand(str(run_dir / CNI_SOCKET_NAME), CNI_SOCKET_MODE, None, passed)
     try:
         (run_dir / QUEUE).mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -1,1 +1,1 @@
-"""What is wrong, and where: checks of this host and of others."""
+"""Diagnosis of this host and others: doctor, trace and ping."""

@@ -1,7 +1,8 @@
-"""``meshctl doctor``: one line for each thing that must be right on a host, with what to do where it is not.
+"""``meshctl doctor``: checks a host and suggests a remedy for each problem.
 
-Much is watched all the time: the alarms that `status` shows are sorted into checks here (``WATCHED``). The rest is looked at
-when somebody asks (``LOOKED_AT``)."""
+Most conditions are monitored continuously, and their alarms are grouped into checks here (``WATCHED``). The
+other checks run on request (``LOOKED_AT``).
+"""
 
 import re
 import shutil
@@ -24,7 +25,7 @@ from meshd.swim.members import State
 OK, WARN, FAIL, ABSENT = "ok", "warn", "fail", "absent"
 NAMED_MAX = 5
 CLOCKS_ASKED = 8
-CLOCK_OFF_S = 2.0  # nothing goes wrong with it, but events of two hosts cannot be put in order
+CLOCK_OFF_S = 2.0  # a larger offset is harmless, but makes two hosts' events hard to order
 AGREED_S = 60.0  # digests are compared every second or two
 ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
@@ -32,15 +33,20 @@ LAG_S = 1.0
 COMMAND = re.compile(
     r"\b(?:meshctl|systemctl|sysctl|chmod|ethtool|rm|ip6?tables\S*|nft|ip) [^:;,()]*[^:;,() ]"
 )
-"""What can be pasted, in an alarm's text."""
+"""Matches a command in an alarm's text that the operator can paste."""
 
 FIREWALL_COMMANDS = re.compile(r"(?<=: )(?:firewall-cmd|ufw|nft|ip6?tables\S*) (?:-|allow|').*")
-"""These end an alarm's text. There may be several, and they may contain colons and semicolons."""
+"""Matches firewall commands. They end an alarm's text, may be several, and may contain colons and
+semicolons.
+"""
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One line. ``state``: ok, warn, fail, or absent for what this kernel does not have. ``remedy``: a command, or "".
-    ``host``: "" for this one."""
+    """The result of one check.
+
+    ``state`` is ok, warn, fail, or absent for a feature that the kernel lacks. ``remedy`` is a command, or
+    empty. ``host`` is empty for the local host.
+    """
 
     check: str
     state: str
@@ -65,14 +71,14 @@ WATCHED: dict[str, tuple[str, ...]] = {
     "settings": ("restart-needed", "metrics"),
     "Docker": ("no-docker",),
 }
-"""Check -> the alarms that are about it."""
+"""The alarm kinds that belong to each check."""
 
 FATAL = frozenset({"underlay", "cloned", "rolled-back", "disk", "forgotten", "invitation"})
-"""Alarms with which the host cannot do its work."""
+"""Alarms that mean that the host cannot do its work."""
 
 
 def watched(cluster: Cluster) -> Iterator[Finding]:
-    """Sort what `status` shows into checks. What belongs to none is a check of its own."""
+    """Group the warnings of `status` into checks. Those without a check are reported under "health"."""
     missing = encryption.missing_barriers(cluster)
     told = set(missing)
     yield from (said("encryption", FAIL, text) for text in missing)
@@ -88,13 +94,13 @@ def watched(cluster: Cluster) -> Iterator[Finding]:
 
 
 def said(check: str, state: str, text: str) -> Finding:
-    """Make a line of an alarm's text, with the first command in it as remedy."""
+    """Turn an alarm's text into a finding, with the first command in the text as its remedy."""
     found = FIREWALL_COMMANDS.search(text) or COMMAND.search(text)
     return Finding(check, state, text, found[0] if found else "")
 
 
 def hosts(cluster: Cluster) -> Finding:
-    """Look at who is there."""
+    """Check for failed hosts."""
     failed = sorted(cluster.host_name(m.id) for m in cluster.members.values() if m.state == State.FAILED)
     alive = len(cluster.alive())
     if failed:
@@ -104,7 +110,7 @@ def hosts(cluster: Cluster) -> Finding:
 
 
 def agreement(cluster: Cluster) -> Finding:
-    """Look at whether others hold the same records."""
+    """Check that this host's digest recently matched another host's."""
     since = cluster.now() - cluster.node.agreed_at
     if len(cluster.alive()) == 1:
         return Finding("agreement", OK, "no other host is alive to disagree")
@@ -115,7 +121,7 @@ def agreement(cluster: Cluster) -> Finding:
 
 
 def versions(cluster: Cluster) -> Finding:
-    """Look at whether all hosts run one version."""
+    """Check that all live hosts run the same version."""
     others = {m.facts.software for m in cluster.members.values() if m.state == State.ALIVE} - {
         __version__,
         "",
@@ -132,14 +138,14 @@ def versions(cluster: Cluster) -> Finding:
 
 
 def operator_key(cluster: Cluster) -> Finding:
-    """Look at whether a stolen host could be thrown out."""
+    """Check that there is an operator key, which is needed to expel a stolen host."""
     if cluster.operator:
         return Finding("operator's key", OK, cluster.operator.hex()[:16])
     return Finding("operator's key", WARN, "there is none: no host can be expelled", "meshctl key operator")
 
 
 def kernel(cluster: Cluster) -> Finding:
-    """Look at whether the kernel has what it should."""
+    """Check that the kernel matches the desired state."""
     counts = {what: count for what, count in cluster.reconciler.counts().items() if count}
     if counts:
         shown = ", ".join(f"{count} {what}" for what, count in counts.items())
@@ -148,7 +154,7 @@ def kernel(cluster: Cluster) -> Finding:
 
 
 def room(cluster: Cluster) -> Finding:
-    """Look at the room on the state's disk."""
+    """Check the free space on the disk of the state directory."""
     folder = Path(cluster.settings.host.state_dir)
     try:
         free = shutil.disk_usage(folder).free
@@ -161,7 +167,7 @@ def room(cluster: Cluster) -> Finding:
 
 
 def loop(cluster: Cluster) -> Finding:
-    """Look at how late the daemon does its work."""
+    """Check the event loop's lag."""
     worst = cluster.figures().lag_worst_s
     state = OK if worst < LAG_S else WARN
     return Finding("daemon", state, f"at worst {worst * 1000:.0f} ms late within a minute")
@@ -173,7 +179,7 @@ LOOKED_AT: tuple[Callable[[Cluster], Finding], ...] = (
 
 
 async def clocks(cluster: Cluster) -> Finding:
-    """Compare this host's clock with some others'."""
+    """Compare this host's clock with those of up to CLOCKS_ASKED other hosts."""
     others = [host for host in cluster.alive() if host != cluster.me][:CLOCKS_ASKED]
     off: dict[str, float] = {}
 
@@ -201,7 +207,7 @@ async def clocks(cluster: Cluster) -> Finding:
 
 
 async def examine(cluster: Cluster) -> list[Finding]:
-    """Go through all checks of this host."""
+    """Run all checks on this host, and return the worst findings first."""
     found = [look(cluster) for look in LOOKED_AT]
     found += [await clocks(cluster), *watched(cluster)]
     found += [
@@ -217,7 +223,7 @@ async def examine(cluster: Cluster) -> list[Finding]:
 
 
 async def examine_all(cluster: Cluster, wanted: Sequence[HostId]) -> list[Finding]:
-    """Have each of these hosts go through its checks."""
+    """Run the checks on each of the ``wanted`` hosts."""
     found: dict[HostId, list[Finding]] = {}
 
     async def one(host: HostId) -> None:

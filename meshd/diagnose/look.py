@@ -1,7 +1,9 @@
-"""What one host knows and sees of a path, asked by itself or by another host (hosts/queries.py): path.Facts.
+"""Collects one host's evidence about a path (path.Facts), locally or for a peer (hosts/queries.py).
 
-Where nothing comes back, both hosts first watch (``begin``), then both send probes (``look``), then both tell what they saw
-(``end``). So that a probe did not arrive is certain, however late one of them was."""
+If the path does not work, both hosts start watching packets (``begin``), then send probes (``look``), then
+report the packets they saw (``end``). With separate phases, an unseen probe was really lost, however slow
+either host was.
+"""
 
 import re
 import socket
@@ -25,11 +27,11 @@ from meshd.state.networks.encrypted import is_encrypted
 
 log = structlog.get_logger("meshd.trace")
 
-WATCHED_S = 20.0  # a watch that nobody ends any more ends by itself
-PROBES, PROBE_EVERY_S = 8, 0.1  # meanwhile FROM's own probes go on, one in 0.2 s
+WATCHED_S = 20.0  # a watch expires after this long if its caller never ends it
+PROBES, PROBE_EVERY_S = 8, 0.1  # FROM also keeps sending its own probes, one every 0.2 s
 MEASURED_TRIES = 140
-MEASURED_EVERY_S = 0.05  # a path that carries everything is known after a round trip, others after seconds
-ANSWER_S = 3.5  # the kernel gives up to find a neighbour after 3 s
+MEASURED_EVERY_S = 0.05  # a full-size path is measured in one round trip; a narrower one takes seconds
+ANSWER_S = 3.5  # the kernel gives up resolving a neighbour after 3 s
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75  # linux/in.h, linux/in6.h
 SO_BINDTODEVICE = 25  # asm-generic/socket.h
 
@@ -37,22 +39,21 @@ WatchName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{8})?$")]
 
 
 class Question(msgspec.Struct, frozen=True):
-    """``ends``: FROM and TO. ``network``: the id in hex, "" where the hosts share none. ``watch``: its name, "" while nothing is
-    wrong yet. ``port``: TCP, 0 for any. ``internal``: the network has no gateway, so that the host does not reach TO."""
+    """Describes the path that a host is asked to examine."""
 
-    ends: tuple[End, End]
-    network: HexId
-    watch: WatchName = ""
-    port: int = 0
-    internal: bool = False
+    ends: tuple[End, End]  # FROM and TO
+    network: HexId  # "" if the hosts share no network
+    watch: WatchName = ""  # name of the packet watch; "" if no fault is being traced
+    port: int = 0  # TCP port, or 0 for any
+    internal: bool = False  # the network has no gateway, so the host cannot reach TO
 
     def other(self, me: HostId) -> End:
-        """Return the end that is not on this host, FROM where both are."""
+        """Return the end that is not on this host, or FROM if both are."""
         return next((end for end in self.ends if end.host != me.hex()), self.ends[0])
 
 
 async def begin(cluster: Cluster, asked: Question) -> bool:
-    """Watch the packets of the path from now on. False where the kernel or nft refuses, and then less is known."""
+    """Start watching the path's packets. Return False if the kernel or nft refuses."""
     packets = cluster.kernel.packets
     try:
         await cluster.reconciler.in_kernel_thread(packets.begin, asked.watch, flows(cluster, asked))
@@ -72,14 +73,17 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
 
 
 async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
-    """End the watch and tell what it saw."""
+    """End the watch and return its observations, by flow."""
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
     return {flow: Seen(sight.stages, sight.dropped) for flow, sight in found.items()}
 
 
 def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
-    """Return what to watch, by direction: "out" from FROM to TO, "back" the other way. In the tunnel, "bare", "gossip", and
-    "sealed" for the packets of an encrypted tunnel."""
+    """Return the packet matches to watch, by flow name.
+
+    "out" is from FROM to TO and "back" is the reverse, both inside VXLAN. The variants are "bare" (not
+    encapsulated), "gossip", and "sealed" (the WireGuard packets of an encrypted network).
+    """
     found: dict[str, list[str]] = {}
     source, target = asked.ends
     for word, sender, receiver in (("out", source, target), ("back", target, source)):
@@ -94,7 +98,7 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
 
 
 def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]:
-    """Return the other host's address, this host's port and the other's, for gossip and for an encrypted tunnel."""
+    """Return (remote address, local port, remote port) for gossip and for the encrypted tunnel, if any."""
     other = bytes.fromhex(asked.other(cluster.me).host)
     address = cluster.node.address_of(other)
     if address is None or other == cluster.me:
@@ -108,8 +112,10 @@ def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]
 
 
 async def look(cluster: Cluster, asked: Question) -> Facts:
-    """Collect what is known here; while there is a watch, also look for what is wrong, and send probes. What cannot be found
-    out is left out."""
+    """Collect this host's facts about the path, omitting any that cannot be determined.
+
+    During a watch, also list missing kernel objects and send probes.
+    """
     target = asked.ends[1]
     other = asked.other(cluster.me).host
     found: dict[str, Any] = {
@@ -135,7 +141,7 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
 
 
 def _is_here(cluster: Cluster, end: End) -> bool:
-    """Tell whether an end is a container on a bridge of this host."""
+    """Return whether an end is a container on one of this host's bridges."""
     id_ = bytes.fromhex(end.id)
     endpoint, at = cluster.endpoints.get(id_), cluster.attachments.get(id_)
     if endpoint is None or at is None or not end.ip or not at.host_if.startswith(names.VETH):
@@ -152,7 +158,7 @@ def _versions(cluster: Cluster, asked: Question) -> Iterator[tuple[str, tuple[in
 
 
 async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]:
-    """Look at the ends' interfaces, as far as they are in containers of this host."""
+    """Inspect the interfaces of the ends that are containers on this host."""
     found: dict[str, Interface] = {}
     for each in asked.ends:
         at = cluster.attachments.get(bytes.fromhex(each.id))
@@ -161,13 +167,13 @@ async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
         if there is not None:
             found[each.id] = Interface(True, there.name, there.up, there.ips)
-        elif at.host_if.startswith(names.VETH):  # a container device may only not have been looked for yet
+        elif at.host_if.startswith(names.VETH):  # a macvlan or ipvlan may just not have been located yet
             found[each.id] = Interface(False)
     return found
 
 
 async def _rows(cluster: Cluster, asked: Question) -> tuple[str, ...]:
-    """Return what the kernel lacks of what this path needs, as `meshctl diff` says it."""
+    """List the missing kernel objects that this path needs, in the format of `meshctl diff`."""
     network = bytes.fromhex(asked.network)
     devices = {names.bridge(network), names.vxlan(network)}
     words = {f"dev {device}" for device in devices}
@@ -194,7 +200,7 @@ _WORD = re.compile(r"[\w:.]+")
 
 
 async def _carried(cluster: Cluster, host: HostId) -> int:
-    """Measure the largest packet that the path to a host carries; 0 where that does not answer."""
+    """Measure the path MTU to a host. Return 0 if the host does not answer."""
     node = cluster.node
     node.measure_path(host, cluster.now())
     cluster.gossip.pump()
@@ -206,9 +212,11 @@ async def _carried(cluster: Cluster, host: HostId) -> int:
 
 
 async def _send_probes(cluster: Cluster, asked: Question) -> None:
-    """Send UDP packets from the end here to the other one's host, in the name of the end here, as its own would go through the
-    tunnel. What they meet on the way is seen; the other end's container does not get them, since its host's bridge does not
-    know this bridge's MAC."""
+    """Send UDP probes through the tunnel, with the local end's address as their source.
+
+    They take the same path as the container's own packets, and the watch records their fate. They never reach
+    the remote container, because the remote bridge does not know this bridge's MAC.
+    """
     source, target = asked.ends if _is_here(cluster, asked.ends[0]) else reversed(asked.ends)
     crosses = _is_here(cluster, source) and target.host not in ("", source.host)
     for _ in range(PROBES):
@@ -219,7 +227,7 @@ async def _send_probes(cluster: Cluster, asked: Question) -> None:
 
 
 def _as(ip: str, device: str) -> socket.socket:
-    """Open a UDP socket that sends in the name of a container's address, by a device. Raises OSError."""
+    """Open a UDP socket that sends through ``device`` from a container's address. Raises OSError."""
     v6 = ":" in ip
     sock = socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
@@ -234,7 +242,7 @@ def _as(ip: str, device: str) -> socket.socket:
 
 
 async def answered(ip: str, port: int) -> Answer:
-    """Ask a container of this host by TCP. Without a port, any sign of life will do."""
+    """Probe a local container over TCP. If ``port`` is 0, a refused connection also counts as an answer."""
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     with trio.socket.socket(family, socket.SOCK_STREAM) as sock:
         try:
@@ -250,7 +258,7 @@ async def answered(ip: str, port: int) -> Answer:
 
 
 def _asked(body: bytes) -> Question:
-    """Read another host's question. Raises BadRequest."""
+    """Decode another host's request. Raises BadRequest."""
     try:
         asked = msgspec.json.decode(body, type=Question)
         for end in asked.ends:

@@ -1,7 +1,8 @@
-"""The judgement of `meshctl trace` and `meshctl ping`: what both hosts know goes in, steps and a verdict come out. No I/O:
-look.py collects what goes in.
+"""Turns both hosts' evidence into the steps and verdict of `meshctl trace` and `meshctl ping`.
 
-Steps are in the order of a packet's way. The first wrong one is the verdict, so each says only what it knows for certain."""
+No I/O; look.py collects the evidence. Steps are in the order in which a packet travels. The first failed step
+becomes the verdict, so a step reports a failure only if it is certain.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -18,7 +19,10 @@ OWN_TABLE = re.compile(rf" of table \w+ {MARK}(-\d+)?$")
 
 
 class Step(msgspec.Struct, frozen=True):
-    """One line. ``host``: where it was looked at, or "". ``remedy``: what to do where it is wrong."""
+    """One step of the diagnosis.
+
+    ``host`` is the host that was examined, or empty. ``remedy`` says how to fix a failed step.
+    """
 
     step: str
     state: State
@@ -28,7 +32,10 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The answer. ``verdict``: one sentence. ``rtt_ms``, ``path_mtu``: only of a ping."""
+    """The result of a trace or ping.
+
+    ``verdict`` is a one-sentence summary. ``rtt_ms`` and ``path_mtu`` are set only for a ping.
+    """
 
     ok: bool
     verdict: str
@@ -42,8 +49,11 @@ HexId = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?$")]
 
 
 class End(msgspec.Struct, frozen=True):
-    """One end of a path. ``id``, ``host``: hex, "" for an address that is no endpoint's. ``host_name``, ``host_state``: as
-    `members` shows them, or "forgotten"."""
+    """One end of a path.
+
+    ``id`` and ``host`` are hex ids, empty if no endpoint has the address. ``host_name`` and ``host_state``
+    are as in `meshctl members`; the state can also be "forgotten".
+    """
 
     name: str
     ip: str
@@ -55,79 +65,78 @@ class End(msgspec.Struct, frozen=True):
 
 
 class Interface(msgspec.Struct, frozen=True):
-    """An endpoint's interface. ``there``: its device is. ``ips``: the addresses that it has."""
+    """The observed state of an endpoint's interface."""
 
-    there: bool
+    there: bool  # the device exists
     name: str = ""
     up: bool = False
     ips: tuple[str, ...] = ()
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What became of probes on one host: see kernel/firewall/packetwatch.py, Sight."""
+    """The fate of the probes on one host. See Sight in kernel/firewall/packetwatch.py."""
 
     stages: frozenset[str] = frozenset()
     dropped: str = ""
 
 
 Answer = Literal["", "answered", "refused", "silent", "unreachable"]
-"""What came back: "refused" is a port without listener, "unreachable" that the sender's kernel knows no way."""
+"""A probe's result. "refused": nothing listens on the port. "unreachable": the sender has no route."""
 
 
 class Facts(msgspec.Struct, frozen=True):
-    """What one host knows. ``versions``: of each end's record here, by its id. ``interfaces``: of the ends on this host.
-    ``rows``: what its kernel lacks for this path. ``carried``: bytes of the largest packet on the way to the other host, 0 where
-    not measured. ``answer``: what TO answers this host, where it is here. ``seen``: by direction and kind (``look.flows``). ``checksums``: what is wrong with those of the host's network cards."""
+    """One host's evidence about a path."""
 
-    versions: dict[str, tuple[int, int]] = {}
-    interfaces: dict[str, Interface] = {}
-    rows: tuple[str, ...] = ()
-    carried: int = 0
-    answer: Answer = ""
-    seen: dict[str, Seen] = {}
-    checksums: str = ""
+    versions: dict[str, tuple[int, int]] = {}  # this host's version of each end's record, by endpoint id
+    interfaces: dict[str, Interface] = {}  # of the ends on this host
+    rows: tuple[str, ...] = ()  # missing kernel objects that the path needs
+    carried: int = 0  # path MTU to the other host in bytes; 0 if not measured
+    answer: Answer = ""  # TO's response to this host, if TO is local
+    seen: dict[str, Seen] = {}  # by flow name (``look.flows``)
+    checksums: str = ""  # the checksum offload problem of this host's NICs, if any
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """Why a host tells nothing, and what to do."""
+    """The reason why a host did not answer, and the remedy."""
 
     why: str
     remedy: str = ""
 
 
 class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a probe from FROM's own namespace got. ``full``: whether a packet of the interface's MTU was answered too, None where
-    that says nothing."""
+    """The result of a probe sent from the source's own namespace.
+
+    ``full`` says whether a packet as large as the interface's MTU was also answered. It is null if that test
+    was inconclusive.
+    """
 
     answer: Literal["answered", "refused", "silent", "unreachable"]
     full: bool | None = None
 
     @property
     def well(self) -> bool:
-        """Whether nothing is wrong."""
+        """Whether the probe succeeded."""
         return self.answer == "answered" and self.full is not False
 
 
 class Path(msgspec.Struct, frozen=True):
-    """Both ends, FROM first, and all that is known. ``network``, ``mtu``, ``overhead``: the name, the containers' MTU, and what
-    a tunnel adds; ``overhead`` 0 without tunnel. ``port``: TCP, 0 for a ping. ``barred``: why the networks' rules let nothing
-    through, and what to do. ``facts``: by host id. ``reply``: None where FROM could not be entered. ``wireguard_port``: of an encrypted network's tunnel, else 0."""
+    """The two ends of a path, and all evidence about it."""
 
     source: End
     target: End
-    network: str
-    mtu: int
-    overhead: int
-    port: int = 0
-    barred: tuple[str, str] | None = None
-    facts: Mapping[str, Facts | Silence] = {}
-    reply: Reply | None = None
+    network: str  # its name
+    mtu: int  # of the containers
+    overhead: int  # bytes that the tunnel adds; 0 without a tunnel
+    port: int = 0  # TCP port, or 0 for a ping
+    barred: tuple[str, str] | None = None  # reason and remedy, if network isolation forbids the path
+    facts: Mapping[str, Facts | Silence] = {}  # by host id
+    reply: Reply | None = None  # None if FROM's namespace could not be entered
     gossip_port: int = 7947
     vxlan_port: int = 4789
-    wireguard_port: int = 0
+    wireguard_port: int = 0  # 0 unless the network is encrypted
 
     def of(self, end: End) -> Facts:
-        """Return what an end's host knows; nothing where it does not answer."""
+        """Return the facts from an end's host, or empty facts if it did not answer."""
         found = self.facts.get(end.host)
         return found if isinstance(found, Facts) else Facts()
 
@@ -151,7 +160,8 @@ def judge(path: Path) -> Verdict:
         steps += [*_silent_daemons(path, "unknown"), *_reply(path)]
     else:
         checks: tuple[Callable[[Path], Iterator[Step]], ...] = (
-            _from_interface, _records, _rows, _way_there, _to_interface, _service, _way_back, _widths, _checksums,
+            _from_interface, _records, _rows, _way_there, _to_interface, _service, _way_back, _widths,
+            _checksums,
         )  # fmt: skip
         steps += [step for check in checks for step in check(path)]
         steps += [*_silent_daemons(path, "wrong"), *_reply(path)]
@@ -162,7 +172,11 @@ def judge(path: Path) -> Verdict:
 
 
 def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
-    """Judge what is between two hosts, and whether ``endpoint``, TO, answers its own. The ends are only examples else."""
+    """Judge the path between two hosts.
+
+    With ``endpoint``, also judge whether TO answers its own host. Otherwise the ends are only sample
+    endpoints, and the steps name their hosts instead.
+    """
     if not endpoint:
         ends = (path.source, path.target)
         hosts = (msgspec.structs.replace(end, name=end.host_name) for end in ends)
@@ -204,10 +218,13 @@ def _ends(path: Path) -> Iterator[Step]:
 
 
 def _membership(path: Path) -> Iterator[Step]:
-    """Name hosts that are no members any more: the others drop what they send."""
+    """Report hosts that are no longer members, since the other hosts drop their packets."""
     for end in (path.source, path.target):
         if end.host_state in AWAY:
-            what = f"{end.host_name} is no member of the cluster any more: it {'was forgotten or expelled' if end.host_state == 'forgotten' else 'left'}"
+            what = (
+                f"{end.host_name} is no member of the cluster any more: "
+                f"it {'was forgotten or expelled' if end.host_state == 'forgotten' else 'left'}"
+            )
             yield Step("member", "wrong", what, end.host_name, f"on {end.host_name}: meshctl join TOKEN")
 
 
@@ -241,7 +258,7 @@ def _interface(path: Path, end: End) -> Iterator[Step]:
 
 
 def _records(path: Path) -> Iterator[Step]:
-    """Compare what the two hosts hold of both ends. An endpoint's own host knows best."""
+    """Compare both hosts' records of the two ends. An endpoint's own host is authoritative."""
     if not path.target.host or path.source.host == path.target.host:
         return
     right = True
@@ -326,7 +343,7 @@ def _dropped(seen: Seen | None, at: End, what: str, accept: str = "these packets
 
 
 def _hidden(at: End, chain: str, dropped: str) -> Step:
-    """Name a drop that nftables does not tell of."""
+    """Report a drop that no nftables rule accounts for."""
     what = f"{at.host_name} drops {dropped} by a firewall that is not nftables"
     return Step(
         "firewall", "wrong", what, at.host_name, f"look for the rule there: iptables-legacy -S {chain}"
@@ -348,7 +365,7 @@ def _outward(path: Path, what: str) -> Iterator[Step]:
 
 
 def _widths(path: Path) -> Iterator[Step]:
-    """Compare what the path carries with what the network's packets need."""
+    """Compare the path MTU with the size of the network's encapsulated packets."""
     if not path.tunnelled:
         return
     needed = path.mtu + path.overhead
@@ -371,7 +388,7 @@ def _checksums(path: Path) -> Iterator[Step]:
 
 
 def _service(path: Path) -> Iterator[Step]:
-    """Judge what TO answers its own host, or FROM."""
+    """Judge TO's response to its own host, or to FROM."""
     end, answer = path.target, path.of(path.target).answer
     refused = "refused" in (answer, path.reply.answer if path.reply else "")
     if path.port and refused:
@@ -387,7 +404,11 @@ def _service(path: Path) -> Iterator[Step]:
 
 
 def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
-    """Name the hosts whose daemon tells nothing. Traffic goes on without it, so it is wrong only where nothing else is."""
+    """Report hosts whose daemon did not answer.
+
+    Traffic flows without the daemon, so these steps come late and are the verdict only if no other fault was
+    found.
+    """
     for end in {end.host: end for end in (path.source, path.target)}.values():
         found = path.facts.get(end.host)
         if isinstance(found, Silence):

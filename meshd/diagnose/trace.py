@@ -1,4 +1,7 @@
-"""`meshctl trace` and `meshctl ping`: finds who is meant, has the hosts concerned look (look.py), and has path.py judge."""
+"""Runs `meshctl trace` and `meshctl ping`: resolves the ends, queries their hosts, judges the path.
+
+look.py collects the evidence, and path.py judges it.
+"""
 
 from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
@@ -19,7 +22,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.state.lookup import ID_PREFIX_MIN_CHARS, hosts_meant
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs
 
-LOOKED_AT_ONCE = 5000  # endpoints compared with a name before the loop gets its turn: 2 ms
+LOOKED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop: 2 ms
 NAMED_MAX = 4
 WATCH_ID_BYTES = 4
 CONNECT_S = 1.0
@@ -30,8 +33,11 @@ T = TypeVar("T")
 class TraceRequest(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"source": "from", "target": "to"}
 ):
-    """Which path is wanted. ``from``: an endpoint; ``to``: one, or an address. ``port``: TCP, 0 for a ping. ``reply``: what a
-    probe from FROM's own namespace got, which only root there can send."""
+    """The path to trace.
+
+    ``from`` is an endpoint, and ``to`` is an endpoint or an address. ``port`` is a TCP port, or 0 for a ping.
+    ``reply`` is the result of a probe from the source's own namespace, which only root on that host can send.
+    """
 
     source: str
     target: str
@@ -40,13 +46,16 @@ class TraceRequest(
 
 
 class PingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``to``: a host or an endpoint."""
+    """The target of a ping. ``to`` is a host or an endpoint."""
 
     to: str
 
 
 class Ends(msgspec.Struct, frozen=True):
-    """Who is meant. ``here``: FROM is on this host. ``mtu``: of its interface."""
+    """The resolved ends of a path.
+
+    ``here`` is true if the source is on this host. ``mtu`` is the MTU of the source's interface.
+    """
 
     source: End
     target: End
@@ -55,7 +64,7 @@ class Ends(msgspec.Struct, frozen=True):
 
 
 class _Found(msgspec.Struct, frozen=True):
-    """Who is meant, and FROM's network."""
+    """The resolved ends of a path, with FROM's network."""
 
     source: End
     target: End
@@ -64,7 +73,7 @@ class _Found(msgspec.Struct, frozen=True):
 
 
 async def ends(cluster: Cluster, source: str, target: str) -> Ends:
-    """Find who is meant. Raises NotFound, Conflict."""
+    """Resolve the names of a path's two ends. Raises NotFound, Conflict."""
     found = await _find(cluster, source, target)
     return Ends(
         found.source, found.target, found.source.host == cluster.me.hex(), networks.mtu(cluster, found.item)
@@ -72,7 +81,7 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
 
 
 async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
-    """Find out what is wrong between two ends. Raises NotFound, Conflict."""
+    """Diagnose the path between two ends. Raises NotFound, Conflict."""
     found = await _find(cluster, request.source, request.target)
     path = msgspec.structs.replace(
         _path(cluster, found.source, found.target, found.item),
@@ -87,7 +96,7 @@ async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
 
 
 async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
-    """Find out what is between this host and another, or an endpoint's. Raises NotFound, Conflict, BadRequest."""
+    """Diagnose the path from this host to a host or an endpoint. Raises NotFound, Conflict, BadRequest."""
     endpoint: EndpointId | None = None
     hosts = hosts_meant(request.to, {host: cluster.bare_name(host) for host in cluster.members})
     if not hosts:
@@ -106,7 +115,7 @@ async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
 
 
 def _between(cluster: Cluster, host: HostId, endpoint: EndpointId | None) -> tuple[End, End, Item | None]:
-    """Choose an endpoint on each host, both on one overlay, between which the tunnel can be tried."""
+    """Choose an endpoint on each host, both on the same overlay, so that the tunnel can be tested."""
     on = cluster.endpoints
     shared = on.networks_of(cluster.me) & on.networks_of(host) if host != cluster.me else set()
     if endpoint is not None:
@@ -144,13 +153,13 @@ def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path
     )
 
 
-# --- who is meant ---------------------------------------------------------------------------------------------------
+# --- resolving the ends ---------------------------------------------------------------------------------
 
 
 async def _find(cluster: Cluster, source: str, target: str) -> _Found:
     """Find both ends; of several with one name, prefer those that share a network, then this host's."""
     sources, targets = await _meant(cluster, source), await _meant(cluster, target)
-    sources = [id_ for id_ in sources if id_ in cluster.endpoints]  # the second search took time too
+    sources = [id_ for id_ in sources if id_ in cluster.endpoints]  # some may be gone after the second search
     if not sources:
         raise NotFound(f"no endpoint {source[:80]!r}", "meshctl endpoint ls lists them")
     on = cluster.endpoints
@@ -170,7 +179,7 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
 
 
 async def _meant(cluster: Cluster, text: str) -> list[EndpointId]:
-    """Return the endpoints that have this id; else this name, alias or address; else an id that begins so."""
+    """Find endpoints by full id, or else by name, alias or address, or else by id prefix."""
     ip, start = _ip(text), text.lower()
     whole: list[EndpointId] = []
     named: list[EndpointId] = []
@@ -192,7 +201,7 @@ def _local_first(cluster: Cluster, replicas: Sequence[EndpointId]) -> Sequence[E
 
 
 def _only(cluster: Cluster, text: str, found: Sequence[EndpointId]) -> EndpointId:
-    """Return the one that was found. Raises NotFound, Conflict."""
+    """Return the only endpoint in ``found``. Raises NotFound, Conflict."""
     if not found:
         raise NotFound(
             f"no host or endpoint {text[:80]!r}", "meshctl members and meshctl endpoint ls list them"
@@ -201,7 +210,10 @@ def _only(cluster: Cluster, text: str, found: Sequence[EndpointId]) -> EndpointI
 
         def show(id_: EndpointId) -> str:
             endpoint = cluster.endpoints[id_]
-            return f"{text_id(id_)[:8]} on {cluster.networks.shown(endpoint.network)}, {cluster.host_name(endpoint.host)}"
+            return (
+                f"{text_id(id_)[:8]} on {cluster.networks.shown(endpoint.network)}, "
+                f"{cluster.host_name(endpoint.host)}"
+            )
 
         raise Conflict(
             f"{text[:80]} means {len(found)} endpoints: {text_first(found, NAMED_MAX, show)}", "give the id"
@@ -210,7 +222,7 @@ def _only(cluster: Cluster, text: str, found: Sequence[EndpointId]) -> EndpointI
 
 
 def _ip(text: str) -> bytes | None:
-    """Return the address that a text is, packed, None where it is none."""
+    """Return ``text`` as a packed address, or None if it is not an address."""
     try:
         return ip_address(text).packed
     except ValueError:
@@ -220,7 +232,7 @@ def _ip(text: str) -> bytes | None:
 def _pair(
     cluster: Cluster, source: EndpointId, target: EndpointId, ip: bytes | None = None
 ) -> tuple[End, End]:
-    """Describe two endpoints by addresses of one family: that of ``ip`` where one is wanted."""
+    """Describe two endpoints using a common address family, or the family of ``ip`` if given."""
     common = {len(each) for each in cluster.endpoints[source].ips} & {
         len(each) for each in cluster.endpoints[target].ips
     }
@@ -229,29 +241,30 @@ def _pair(
 
 
 def _end(cluster: Cluster, id_: EndpointId, family: int = 0) -> End:
-    """Describe an endpoint. ``family``: bytes of the address that is wanted, 0 for the first."""
+    """Describe an endpoint. ``family`` selects the address by its length in bytes; 0 takes the first."""
     endpoint = cluster.endpoints[id_]
     ip = next(
         (each for each in endpoint.ips if len(each) == family), endpoint.ips[0] if endpoint.ips else b""
     )
     at = _host_end(cluster, endpoint.host)
     return msgspec.structs.replace(
-        at, name=endpoint.name or text_id(id_)[:8], ip=text_ip(ip) if ip else "", id=text_id(id_), mac=text_mac(endpoint.mac)
+        at, name=endpoint.name or text_id(id_)[:8], ip=text_ip(ip) if ip else "", id=text_id(id_),
+        mac=text_mac(endpoint.mac),
     )  # fmt: skip
 
 
 def _host_end(cluster: Cluster, host: HostId) -> End:
-    """Describe a host without endpoint."""
+    """Describe an end that is a host, not an endpoint."""
     member, name = cluster.members.get(host), cluster.host_name(host)
     state = "forgotten" if host in cluster.forgotten else "unknown" if member is None else str(member.state)
     return End(name, "", host=text_id(host), host_name=name, host_state=state)
 
 
-# --- what networks forbid -------------------------------------------------------------------------------------------
+# --- network isolation ----------------------------------------------------------------------------------
 
 
 def _barred(cluster: Cluster, source: EndpointId, target: EndpointId) -> tuple[str, str] | None:
-    """Say why no packet passes between two endpoints, and what to do; None where they may."""
+    """Return the reason and remedy if two endpoints are isolated from each other, or else None."""
     one, other = cluster.endpoints[source], cluster.endpoints[target]
     mine, theirs = (cluster.networks.shown(each.network) or text_id(each.network) for each in (one, other))
     if one.network != other.network:
@@ -264,7 +277,7 @@ def _barred(cluster: Cluster, source: EndpointId, target: EndpointId) -> tuple[s
 
 
 def _barred_outside(cluster: Cluster, source: EndpointId, ip: bytes) -> tuple[str, str] | None:
-    """Say why an address is not reached that no endpoint has."""
+    """Return the reason and remedy if ``source`` cannot reach ``ip``, which is not an endpoint's."""
     endpoint = cluster.endpoints[source]
     network = cluster.networks.get(endpoint.network)
     name, address = cluster.networks.shown(endpoint.network), ip_address(ip)
@@ -278,15 +291,15 @@ def _barred_outside(cluster: Cluster, source: EndpointId, ip: bytes) -> tuple[st
 
 
 def _is_ours(network: Network | None) -> bool:
-    """Tell whether only endpoints have addresses on a network; a LAN has others' too."""
+    """Return whether all addresses on a network belong to endpoints. A LAN also has other machines."""
     return network is not None and network.driver in BRIDGED_DRIVERS
 
 
-# --- what the hosts say ---------------------------------------------------------------------------------------------
+# --- querying the hosts ---------------------------------------------------------------------------------
 
 
 async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search: bool) -> Path:
-    """Add what the hosts concerned know; with ``search`` also what becomes of packets."""
+    """Add both hosts' facts to the path. With ``search``, also trace packets."""
     asked = look.Question(
         (path.source, path.target),
         "" if item is None else text_id(item.id),
@@ -297,7 +310,10 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
 
 
 async def _ask_all(cluster: Cluster, asked: look.Question, *, search: bool) -> dict[str, Facts | Silence]:
-    """Have both hosts look; with ``search`` for what becomes of packets too. Each part ends on both before the next begins."""
+    """Collect both hosts' facts. With ``search``, also trace packets.
+
+    Each phase ends on both hosts before the next one begins.
+    """
     hosts = [*dict.fromkeys(end.host for end in asked.ends if end.host)]
     found: dict[str, Facts | Silence] = {}
     if search:
@@ -316,7 +332,7 @@ async def _ask_all(cluster: Cluster, asked: look.Question, *, search: bool) -> d
 async def _each(
     cluster: Cluster, hosts: Sequence[str], name: str, asked: look.Question, shape: type[T]
 ) -> dict[str, T | Silence]:
-    """Ask hosts at once; return each one's answer, or why there is none."""
+    """Query the hosts concurrently. Return each one's answer, or the reason why it gave none."""
     found: dict[str, T | Silence] = {}
 
     async def one(host: str) -> None:
@@ -333,7 +349,7 @@ async def _each(
 
 
 async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
-    """Say why a host's daemon takes no connection, None where it does."""
+    """Explain why a host's daemon accepts no connection, or return None if it does."""
     address, name = cluster.node.address_of(host), cluster.host_name(host)
     if address is None or host == cluster.me:
         return None

@@ -1,4 +1,4 @@
-"""Answers queries from the cluster's current state, and tells who sent a query."""
+"""Answers queries from the cluster's current state, and identifies the sender of a query."""
 
 import trio
 
@@ -135,13 +135,13 @@ class Directory:
         return Client(networks, all(cluster.networks[id_].internal for id_ in networks), namespace, search)
 
     def _searches_first(self, attachment: Attachment) -> bool:
-        """Tell whether a container may ask for web.corp.example before it asks for web."""
+        """Return whether a container may query web.corp.example before it queries web."""
         if attachment.owner.startswith("docker/"):
             return self._resolvers.sets_ndots  # otherwise Docker sets ndots:0
         return not attachment.cluster_search
 
     def may_reach(self, source: str, server: str) -> bool:
-        """Tell whether meshd's firewall lets a container send to a server, which may be a container too."""
+        """Return whether meshd's firewall lets a container reach a server, which may be a container too."""
         if (source, server) not in self._reachable:
             self._charge(0)
             client, ip = self.client(source), Address(server, 0).packed

@@ -44,7 +44,7 @@ class Question(NamedTuple):
 
 
 def is_request(packet: bytes) -> bool:
-    """Tell whether a packet is a request. Replying to a response could start an endless exchange."""
+    """Return whether a packet is a request. Replying to a response could start an endless exchange."""
     return len(packet) >= _HEADER.size and not packet[2] & RESPONSE >> 8
 
 

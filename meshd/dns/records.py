@@ -1,4 +1,4 @@
-"""Names that an operator gives to addresses by hand, for all containers of the cluster: `meshctl dns`."""
+"""DNS records that an operator adds with `meshctl dns`. All containers in the cluster see them."""
 
 import hashlib
 import ipaddress
@@ -14,7 +14,7 @@ from meshd.runtime.cluster import Cluster
 
 LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 NAME_MAX = 200
-"""Letters: the whole name with our domain has 253 at the most."""
+"""In characters. With the cluster's domain appended, a name must not exceed 253."""
 
 
 class RecordRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -25,8 +25,10 @@ class RecordRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
-    """Give a name to an address. Returns the name as it is kept, and whether it is new. Raises BadRequest, Unavailable
-    (disk)."""
+    """Add a DNS record. Return the normalised name, and whether the record is new.
+
+    Raises BadRequest, Unavailable (disk).
+    """
     name, ip = read_name(request.name), read_address(request.address)
     item = cluster.store.get(Kind.RECORD, _id(name, ip))
     new = item is None or item.dead
@@ -36,7 +38,7 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
 
 
 async def remove(cluster: Cluster, said: str, address: str | None = None) -> None:
-    """Take a name from one address, or from all. Raises BadRequest, NotFound, Unavailable (disk)."""
+    """Remove a name's record for one address, or for all. Raises BadRequest, NotFound, Unavailable (disk)."""
     name = read_name(said)
     ip = None if address is None else read_address(address)
     of_name = [
@@ -56,7 +58,7 @@ async def remove(cluster: Cluster, said: str, address: str | None = None) -> Non
 
 
 def read_name(text: str) -> str:
-    """Read a name as it is kept. Raises BadRequest."""
+    """Validate a name, and return it in lower case without the cluster's domain. Raises BadRequest."""
     name = text.lower().rstrip(".").removesuffix(f".{DOMAIN}")
     if len(name) > NAME_MAX or not all(map(LABEL.fullmatch, name.split("."))):
         raise BadRequest(
@@ -67,7 +69,7 @@ def read_name(text: str) -> str:
 
 
 def read_address(text: str) -> bytes:
-    """Read an address. Raises BadRequest."""
+    """Parse an address and return it packed. Raises BadRequest."""
     try:
         return ipaddress.ip_address(text).packed
     except ValueError:

@@ -118,7 +118,7 @@ class Relay:
                 self._busy = trio.Event()
 
     def _ask_next(self, query: _Query, now: float) -> None:
-        """Send the query to its next server. If no server is left to answer, tell the client."""
+        """Send the query to its next server. If no server is left, report the failure to the client."""
         while query.servers:
             try:
                 sock = _send(query.packet, query.servers.pop(), self._epoll)

@@ -27,7 +27,7 @@ REMEMBERED_MAX = 32  # resolvers, and as many search domains
 
 
 class HostResolvers:
-    """What this host's containers may have in their resolv.conf."""
+    """The resolvers and search domains that this host's containers may have in their resolv.conf."""
 
     def __init__(self) -> None:
         self.own: list[str] = []  # the resolvers that the host itself uses now, in order
@@ -76,7 +76,7 @@ def servers(words: Iterable[str]) -> list[str]:
 
 
 def _is_routable(server: str) -> bool:
-    """Tell whether a container's query to this address passes through the host."""
+    """Return whether a container's query to this address passes through the host."""
     ip = ipaddress.ip_address(server.partition("%")[0])
     on_link = ip.version == 6 and ip.is_link_local  # IPv4 link-local resolvers are routed, in clouds
     return not (ip.is_loopback or ip.is_unspecified or ip.is_multicast or on_link)

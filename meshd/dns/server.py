@@ -103,7 +103,7 @@ class Resolver:
                 nursery.start_soon(_beat, sock.family, sock.getsockname()[0])
 
     def _route(self, flows: Flows, protocol: int, local: Any, peer: Any) -> Route:
-        """Choose the servers for a query that is not the cluster's."""
+        """Choose the servers for a query that is not for a cluster name."""
         flow = flows.find(protocol, local, peer)
         if flow is None or flow.server not in self.redirected:  # it was sent to meshd itself
             return Route(self._upstream or self._resolvers.own)

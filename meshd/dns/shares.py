@@ -10,7 +10,7 @@ PATIENCE_S = 2.5
 
 
 class Shares(Generic[T]):
-    """One client may take every slot while nobody else needs one. Then the largest holder gives way."""
+    """A client may take every slot while no other needs one. Then the largest holder gives way."""
 
     def __init__(self, slots: int, evict: Callable[[T], None]) -> None:
         self._free, self._evict = slots, evict

@@ -100,7 +100,7 @@ class Zone:
         return []
 
     def _exists(self, name: str, client: Client) -> bool:
-        """Tell whether a short name has records or names below it. NXDOMAIN denies both (RFC 8020)."""
+        """Return whether a short name has records or names below it. NXDOMAIN denies both (RFC 8020)."""
         if not name or name in self._record_names or self._holders(name, client):
             return True
         return any(
@@ -143,6 +143,6 @@ _prefix = functools.lru_cache(4096)(ipaddress.ip_network)
 
 
 def contains(network: Network, ip: bytes) -> bool:
-    """Tell whether a packed address lies in one of a network's subnets."""
+    """Return whether a packed address lies in one of a network's subnets."""
     address = ipaddress.ip_address(ip)
     return any(address in _prefix(subnet.cidr) for subnet in network.subnets)

@@ -1,8 +1,11 @@
-"""Which network a Docker network is. Docker says so only when it creates the network, so this is kept on this host's disk.
+"""Maps Docker networks to meshd networks.
 
-With ``-o network=NAME`` it is that network. Else it is the one that has the same subnets, on whichever host it was made, and a
-new one is made where there is none. If two hosts make one at the same moment, both use the one with the lower id as soon as
-they know of both. Docker is never called here: it waits for the answer.
+Docker sends a network's options only when it creates the network, so the mapping is stored on this host's
+disk. With ``-o network=NAME``, the Docker network maps to that network. Otherwise it maps to the network with
+the same subnets, which is created if no host has done so yet. If two hosts create one concurrently, both use
+the one with the lower id once they know of both.
+
+This module never calls Docker, because Docker is blocked waiting for the answer.
 """
 
 import ipaddress
@@ -29,7 +32,7 @@ OWNER = "docker"
 
 
 def owner(docker_network: str, docker_endpoint: str = "") -> str:
-    """Return what Docker calls an endpoint (Attachment.owner), or how that begins for a whole network."""
+    """Return the Attachment.owner of a Docker endpoint, or the prefix shared by a network's endpoints."""
     return f"{OWNER}/{docker_network}/{docker_endpoint}"
 
 
@@ -43,17 +46,23 @@ def _key(docker_id: str) -> Key:
 
 
 def bound(cluster: Cluster, docker_id: str) -> DockerNetwork | None:
-    """Return the record of a Docker network, None where this host has none."""
+    """Return this host's record of a Docker network, or None."""
     item = cluster.store.get(*_key(docker_id))
     return item.body if item is not None and isinstance(item.body, DockerNetwork) else None
 
 
 def network_of(cluster: Cluster, docker_id: str) -> Item | None:
-    """Return the network that a Docker network is. None where it was made for Docker and has to be made anew. Raises NotFound
-    where this host has no record of it, or somebody removed it."""
+    """Return the network that a Docker network maps to, or None if it must be recreated.
+
+    Only networks that were created for Docker are recreated. Raises NotFound if this host has no record of
+    the Docker network, or if a network chosen by name was removed.
+    """
     binding = bound(cluster, docker_id)
     if binding is None:
-        what = f"meshd knows no Docker network {docker_id[:SHORT_ID]}: its state on this host is younger than that network"
+        what = (
+            f"meshd knows no Docker network {docker_id[:SHORT_ID]}: "
+            "its state on this host is younger than that network"
+        )
         raise NotFound(what, f"docker network rm {docker_id[:SHORT_ID]}, then create it anew")
     if binding.request:
         return _made_for(cluster, binding)
@@ -69,14 +78,16 @@ def network_of(cluster: Cluster, docker_id: str) -> Item | None:
 
 
 def _fits(item: Item, subnets: Sequence[Subnet]) -> bool:
-    """Tell whether a network has these subnets and, where Docker has one, these gateways."""
+    """Return whether a network has these subnets, with the same gateways where Docker specifies any."""
     there = {subnet.cidr: subnet.gateway for subnet in networks.facts(item).subnets}
     return all(subnet.cidr in there and subnet.gateway in ("", there[subnet.cidr]) for subnet in subnets)
 
 
 async def ensure(cluster: Cluster, docker_id: str) -> Item:
-    """Return the network that a Docker network is, and make it anew where that is due. Raises as ``network_of`` and
-    networks.create_network do."""
+    """Return the network that a Docker network maps to, recreating it if necessary.
+
+    Raises the errors of ``network_of`` and networks.create_network.
+    """
     item = network_of(cluster, docker_id)
     if item is not None:
         return item
@@ -90,7 +101,7 @@ async def ensure(cluster: Cluster, docker_id: str) -> Item:
 
 
 def _asked(binding: DockerNetwork) -> NetworkRequest:
-    """Return the request that a network was made from. Raises Conflict where a later version wrote it."""
+    """Return the stored request for creating the network. Raises Conflict if a later version wrote it."""
     try:
         return msgspec.json.decode(binding.request, type=NetworkRequest)
     except msgspec.ValidationError as error:
@@ -100,8 +111,10 @@ def _asked(binding: DockerNetwork) -> NetworkRequest:
 
 
 async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
-    """Return the network that has a subnet, and make it anew where that is due; None where there is none. Raises as ``ensure``
-    does."""
+    """Return the network that has a subnet, recreating it if necessary, or None if there is none.
+
+    Raises the errors of ``ensure``.
+    """
     for kept in cluster.store.live(Kind.DOCKER_NETWORK):
         body = kept.body
         if isinstance(body, DockerNetwork) and body.request and cidr in [s.cidr for s in body.subnets]:
@@ -110,28 +123,33 @@ async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
 
 
 def with_subnets(cluster: Cluster, cidrs: Sequence[str]) -> Item | None:
-    """Find the network that has these subnets, perhaps among others. Raises Conflict where networks on different parents have
-    them: Docker does not say which LAN it means."""
+    """Find the network that has these subnets, possibly among others.
+
+    Raises Conflict if networks on different parents match, because Docker does not say which LAN it means.
+    """
     found = _all_with(cluster, cidrs)
     if len({parent_of(networks.facts(item)) for item in found}) > 1:
         names = sorted(networks.facts(item).name for item in found)
         raise Conflict(
             f"networks {' and '.join(names)} have subnet {cidrs[0]}; nothing was made",
-            f"meshctl docker create {names[0]} says which; by hand: -o network={names[0]} --ipam-opt network={names[0]}",
+            f"meshctl docker create {names[0]} says which; "
+            f"by hand: -o network={names[0]} --ipam-opt network={names[0]}",
         )
     return found[0] if found else None
 
 
 def _made_for(cluster: Cluster, binding: DockerNetwork) -> Item | None:
-    """Find the network that was made or found for a Docker network."""
+    """Find the network that matches a Docker network's subnets and parent."""
     parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
     found = _all_with(cluster, [subnet.cidr for subnet in binding.subnets])
     return next((item for item in found if parent_of(networks.facts(item)) == parent), None)
 
 
 def _all_with(cluster: Cluster, cidrs: Sequence[str]) -> list[Item]:
-    """List the networks that have these subnets: those with endpoints on this host first, then by id. There may be several
-    where hosts did not hear each other."""
+    """List the networks that have these subnets: those with local endpoints first, then by id.
+
+    There can be several if hosts created them during a partition.
+    """
     found = [
         item
         for item in networks.live(cluster)
@@ -141,8 +159,10 @@ def _all_with(cluster: Cluster, cidrs: Sequence[str]) -> list[Item]:
 
 
 async def bind(cluster: Cluster, wanted: Wanted) -> Item:
-    """Find or make the network that a new Docker network is, and write that down. Asked for again is no error. Raises
-    BadRequest, NotFound, Conflict or Unavailable, with nothing changed."""
+    """Find or create the network for a new Docker network, and store the mapping. Idempotent.
+
+    Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
+    """
     async with cluster.locks.docker:
         item = _already(cluster, wanted.docker_id)
         if item is not None:
@@ -173,8 +193,10 @@ async def bind(cluster: Cluster, wanted: Wanted) -> Item:
 
 
 async def bind_again(cluster: Cluster, docker_id: str, ip: str) -> None:
-    """Where the record of a Docker network was lost, make it the one network that a container's address is of. Raises
-    BadRequest, Unavailable (disk)."""
+    """Rebuild the lost record of a Docker network, if exactly one network contains the address ``ip``.
+
+    Raises BadRequest, Unavailable (disk).
+    """
     if not ip or bound(cluster, docker_id) is not None:
         return
     address = parse_address(ip)
@@ -218,7 +240,7 @@ async def _keep(cluster: Cluster, wanted: Wanted, item: Item, request: str) -> N
 
 
 def keep_aux(cluster: Cluster, binding: DockerNetwork) -> None:
-    """Reserve the addresses that Docker keeps for something that is no container (--aux-address)."""
+    """Reserve the addresses that Docker keeps for uses other than containers (--aux-address)."""
     item = _already(cluster, binding.docker_id)
     if item is None:
         return
@@ -231,7 +253,7 @@ def keep_aux(cluster: Cluster, binding: DockerNetwork) -> None:
 
 
 def keep_all_aux(cluster: Cluster) -> None:
-    """Reserve them for every Docker network. Call once, at start."""
+    """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
     for item in cluster.store.live(Kind.DOCKER_NETWORK):
         if isinstance(item.body, DockerNetwork):
             keep_aux(cluster, item.body)
@@ -242,8 +264,11 @@ def _aux_id(docker_id: str, index: int) -> bytes:
 
 
 async def unbind(cluster: Cluster, docker_id: str) -> None:
-    """Forget a Docker network and detach what Docker has left on it. A network that was made for Docker is removed, unless it
-    has endpoints on other hosts. Raises Unavailable (disk)."""
+    """Delete the record of a Docker network, and detach any endpoints that Docker left on it.
+
+    A network that was created for Docker is removed too, unless it has endpoints on other hosts. Raises
+    Unavailable (disk).
+    """
     async with cluster.locks.docker:
         binding = bound(cluster, docker_id)
         if binding is None:
@@ -259,7 +284,7 @@ async def unbind(cluster: Cluster, docker_id: str) -> None:
 
 
 def _is_used(cluster: Cluster, item: Item) -> bool:
-    """Tell whether a Docker network of this host is this one."""
+    """Return whether any Docker network on this host maps to this network."""
     return any(
         isinstance(each.body, DockerNetwork) and _already(cluster, each.body.docker_id) == item
         for each in cluster.store.live(Kind.DOCKER_NETWORK)
@@ -267,12 +292,14 @@ def _is_used(cluster: Cluster, item: Item) -> bool:
 
 
 async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
-    """Remove the network that was made for Docker, here or on another host. Where that host's engine still has it, it is made
-    anew with its next container."""
+    """Remove the network if it was created for Docker, by this host or another.
+
+    If another host's engine still has the Docker network, its next container recreates the network.
+    """
     item = _made_for(cluster, binding)
     if item is None or LABEL not in networks.facts(item).labels or _is_used(cluster, item):
         return
     try:
         await remove_network(cluster, item.id.hex())
     except MeshdError:
-        return  # it has endpoints on other hosts, and goes with the last engine's
+        return  # it has endpoints on other hosts; the last engine to delete it removes it

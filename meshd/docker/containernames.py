@@ -1,10 +1,11 @@
-"""Names Docker's endpoints after their containers, whose names Docker does not tell a network driver.
+"""Names Docker's endpoints after their containers. Docker does not pass these names to a network driver.
 
 Docker 29 passes the container's name to the IPAM driver (ipam.py), but neither aliases nor later renames.
 
-Who may use the engine's socket is root, so the daemon, which many hosts talk to, may not. A program of its own reads the names
-(namesender.py): systemd starts it once the daemon connects to its socket, which is when the first endpoint of Docker's comes.
-With [docker] names the daemon reads them itself. Never does a driver's call wait for the engine: it waits for the driver.
+Access to the engine's socket is equivalent to root, so the network-facing daemon does not have it. A separate
+program reads the names (namesender.py). systemd starts it when the daemon connects to its socket, which
+happens at the first Docker endpoint. With [docker] names, the daemon reads the names itself. A driver call
+never waits for the engine, because the engine is waiting for the driver.
 """
 
 import contextlib
@@ -36,12 +37,12 @@ ALARM = "docker-names"
 
 
 def is_dockers(attachment: Attachment) -> bool:
-    """Tell whether an endpoint is Docker's."""
+    """Return whether an endpoint belongs to Docker."""
     return attachment.owner.startswith(f"{OWNER}/")
 
 
 class ContainerNames:
-    """One of these per daemon. ``wanted``: set once there is an endpoint of Docker's."""
+    """Keeps endpoint names in step with Docker. ``wanted`` is set once a Docker endpoint exists."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -49,7 +50,7 @@ class ContainerNames:
         self.dns_warning = DnsWarning(cluster)
 
     async def run(self) -> None:
-        """Follow the names for ever, also while the engine is away."""
+        """Follow the container names for ever, reconnecting if the engine is down."""
         if any(map(is_dockers, self._cluster.attachments.values())):
             self.wanted.set()
         await self.wanted.wait()
@@ -69,12 +70,13 @@ class ContainerNames:
             await trio.sleep_until(wakeups.after(RETRY_S))
 
     def _trouble(self, error: Exception) -> None:
-        """Raise an alarm where the socket may not be used. An engine that is away comes back by itself."""
+        """Raise an alarm if access to the socket is denied. Other errors are temporary and only logged."""
         settings = self._cluster.settings.docker
         if settings.names and isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM):
             self._cluster.alarm(
                 ALARM,
-                f"container names are not read: {settings.socket}: {error.strerror}; set [docker] names = false, or let the "
+                f"container names are not read: {settings.socket}: {error.strerror}; "
+                "set [docker] names = false, or let the "
                 "daemon's user be in that socket's group (systemctl edit meshd: SupplementaryGroups=docker)",
             )
         else:
@@ -106,7 +108,10 @@ def _source(settings: Settings) -> AsyncGenerator[list[Called], None]:
 
 
 async def _heard(path: Path) -> AsyncGenerator[list[Called], None]:
-    """Yield what namesender.py sends, until it ends. Raises OSError, trio.BrokenResourceError, msgspec.DecodeError."""
+    """Yield the names that namesender.py sends, until it closes the connection.
+
+    Raises OSError, trio.BrokenResourceError, msgspec.DecodeError.
+    """
     async with await trio.open_unix_socket(str(path)) as stream:
         rest = b""
         while len(rest) <= LINE_MAX_BYTES and (some := await stream.receive_some(API_READ_BYTES)):

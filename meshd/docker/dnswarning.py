@@ -15,7 +15,8 @@ log = structlog.get_logger("meshd.docker")
 FIRST_AFFECTED = 28
 ALARM = "docker-dns"
 REMEDY = (
-    'add "dns": ["RESOLVER"] to /etc/docker/daemon.json and restart Docker, or use docker run --dns RESOLVER; '
+    'add "dns": ["RESOLVER"] to /etc/docker/daemon.json and restart Docker, '
+    "or use docker run --dns RESOLVER; "
     "RESOLVER is a name server of this host"
 )
 
@@ -37,7 +38,7 @@ class DnsWarning:
         self._logged.setdefault(endpoint, False)
 
     def review(self) -> None:
-        """Log new cases, and raise or end the alarm."""
+        """Log new cases, and raise or clear the alarm."""
         endpoints = self._cluster.endpoints
         self._logged = {id_: logged for id_, logged in self._logged.items() if id_ in endpoints}
         if self._version < FIRST_AFFECTED or not self._logged:

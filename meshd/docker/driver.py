@@ -1,8 +1,11 @@
-"""Docker's NetworkDriver calls. Answers come from this host's own state. Docker is never asked: it waits for the answer.
+"""Docker's NetworkDriver calls.
 
-The calls of one container's life (dockerd 20.10 to 29): CreateEndpoint, Join, ProgramExternalConnectivity, EndpointOperInfo
-now and then; at its end RevokeExternalConnectivity, Leave (dockerd puts the container's end of the veth pair back into the
-host's namespace), DeleteEndpoint. Each of the last three may never come, and any may come twice.
+They are answered from this host's state and never call Docker, which is blocked waiting for the answer.
+
+When a container starts, dockerd (20.10 to 29) calls CreateEndpoint, Join and ProgramExternalConnectivity, and
+later occasionally EndpointOperInfo. When it stops, dockerd calls RevokeExternalConnectivity, Leave (and moves
+the container's end of the veth pair back to the host's namespace), and DeleteEndpoint. Each of the last three
+may never arrive, and any call may arrive twice.
 """
 
 import ipaddress
@@ -31,30 +34,30 @@ from meshd.state.networks.docker import SHORT_ID, Wanted
 from meshd.state.networks.lan import LAN_DRIVERS
 from meshd.state.networks.subnets import parse_prefix
 
-ADDRESS_SPACE = "meshd"  # the only one: addresses are unique in the cluster whoever asks
+ADDRESS_SPACE = "meshd"  # the only one, because addresses are unique across the cluster
 ANY_POOLS = ("0.0.0.0/0", "::/0")
-"""What Docker's ``--ipam-driver null`` gives: no address of its own."""
+"""The pools that Docker passes with ``--ipam-driver null``, which assigns no addresses."""
 
 PREFIX = "eth"
 ENDPOINT_OPTIONS = ("name", "alias", "allow")
-"""What ``--driver-opt`` of an endpoint may say."""
+"""The keys accepted in an endpoint's ``--driver-opt``."""
 
 
 async def activate(cluster: Cluster, _ask: cnm.Nothing) -> dict[str, object]:
-    """Say what this plugin is. dockerd asks when it starts, so what was reserved for the one before it is free."""
+    """List the plugin's drivers. dockerd calls this at start, so its earlier reservations are freed."""
     reserved.expire(cluster, math.inf)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
 async def not_in_swarm(_cluster: Cluster, _ask: cnm.Nothing) -> cnm.Nothing:
-    """Refuse what only Swarm's managers ask, of drivers with scope global."""
+    """Refuse the calls that only Swarm managers make, to drivers with global scope."""
     what = "meshd's networks have scope local: Swarm does not manage them"
     raise BadRequest(what, "docker network create on each engine, with the same -o network=NAME")
 
 
 # --- networks -----------------------------------------------------------------------------------------------
 async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> cnm.Nothing:
-    """Decide which network this Docker network is, once and for all."""
+    """Map a new Docker network permanently to a meshd network."""
     await docker.bind(cluster, _wanted(ask))
     if cnm.IPV4 in (ask.Options or {}):
         cluster.container_names.dns_warning.docker_is(28)
@@ -80,19 +83,19 @@ def _wanted(ask: cnm.CreateNetwork) -> Wanted:
 
 
 def _bare(text: str) -> str:
-    """Leave the prefix length of an address out."""
+    """Strip the prefix length from an address."""
     return text.partition("/")[0]
 
 
 async def delete_network(cluster: Cluster, ask: cnm.OfNetwork) -> cnm.Nothing:
-    """Forget a Docker network; one that is not known is gone already."""
+    """Delete a Docker network's mapping. An unknown network counts as already deleted."""
     await docker.unbind(cluster, ask.NetworkID)
     return cnm.Nothing()
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
 async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made:
-    """Attach a container that starts or is connected."""
+    """Attach a container that is starting or being connected to the network."""
     given = ask.Interface or cnm.Addresses()
     await docker.bind_again(cluster, ask.NetworkID, _bare(given.Address or given.AddressIPv6))
     network = await docker.ensure(cluster, ask.NetworkID)
@@ -106,7 +109,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
     }
     options = _options(ask)
     if docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID) not in cluster.endpoints:
-        said |= options  # else it is asked for again, and may have got another name meanwhile
+        said |= options  # not for a repeated call: the endpoint may have been renamed since
     wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
     ips = layout.wanted(wanted.request.ips)
     await _replace(cluster, network, ips, ask)
@@ -123,7 +126,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
             reserved.free(cluster, network.id, kept.endpoint)
     _check_resolvers(cluster, found, ask)
     has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
-    # Docker sets the MAC that it is told on the device, and the kernel refuses that for an ipvlan.
+    # Docker sets the returned MAC on the device, and the kernel refuses that for an ipvlan.
     fixed_mac = networks.facts(network).driver == "ipvlan"
     return cnm.Made(
         cnm.Addresses(
@@ -137,14 +140,14 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
 def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint) -> None:
     """Warn if the container will not find the cluster's names."""
     network, warning = networks.facts(found.network), cluster.container_names.dns_warning
-    # Docker never shows the resolvers for an internal network, and those of a LAN are not meshd's business.
+    # Docker never shows the resolvers for an internal network, and meshd serves no names on a LAN.
     if not (network.internal or network.driver in LAN_DRIVERS or (ask.Options or {}).get(cnm.DNS_SERVERS)):
         warning.inherits_resolvers(found.id)
     warning.review()
 
 
 def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
-    """Read the endpoint's name, aliases and what it is allowed to send from --driver-opt. Raises BadRequest."""
+    """Read the endpoint's name, aliases and allowed traffic from --driver-opt. Raises BadRequest."""
     if (ask.Options or {}).get(cnm.IFNAME):
         what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
         raise BadRequest(what, "leave it out (in Compose: interface_name)")
@@ -154,7 +157,7 @@ def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
 
 
 def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str]) -> dict[str, Any]:
-    """Return the options that Docker's user gave, without Docker's own labels. Raises BadRequest for an unknown one."""
+    """Return the user's options, without Docker's own labels. Raises BadRequest for an unknown option."""
     options = {key: value for key, value in (said or {}).items() if not key.startswith(cnm.DOCKERS_OWN)}
     for key in sorted(options.keys() - set(known)):
         raise BadRequest(f"{flag} {key[:80]} means nothing to meshd", f"known: {', '.join(known)}")
@@ -162,7 +165,7 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
 
 
 async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: cnm.CreateEndpoint) -> None:
-    """Detach endpoints of the same Docker network that have these addresses: dockerd was killed and has forgotten them."""
+    """Detach this Docker network's endpoints that hold these addresses: a killed dockerd forgot them."""
     others = docker.owner(ask.NetworkID)
     mine = docker.owner(ask.NetworkID, ask.EndpointID)
     for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(cluster, network, ip)):
@@ -172,32 +175,39 @@ async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: c
 
 
 def _explained(cluster: Cluster, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
-    """Say more where it is Docker's own IPAM that gave the address."""
+    """Add an explanation to an address conflict if Docker's own IPAM assigned the address."""
     binding = docker.bound(cluster, ask.NetworkID)
     if binding is None or binding.ours or "in use" not in error.what:
         return error
     return InUse(
-        f"{error.what}, and Docker's own IPAM, which counts the addresses of this engine alone, gave it again",
+        f"{error.what}, and Docker's own IPAM, which counts the addresses of this engine alone, "
+        "gave it again",
         "create the Docker network with --ipam-driver meshd, or with another --ip-range on each engine",
         error.holders,
     )
 
 
 async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
-    """Detach. Answered once that is on disk: removing the link takes the kernel tens of milliseconds."""
+    """Detach an endpoint.
+
+    Returns once the change is on disk, because deleting the link takes the kernel tens of milliseconds.
+    """
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
         return cnm.Nothing() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
     await detach_ahead(cluster, id_)
-    # Only now: where detaching fails Docker forgets the endpoint, and housekeeping detaches it.
+    # Only after success: if detaching fails, Docker forgets the endpoint and housekeeping must detach it.
     cluster.locks.left.discard(id_)
     cluster.container_names.dns_warning.review()
     return cnm.Nothing()
 
 
 async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
-    """Release endpoints that Docker may know by an id that was lost, if it has put their devices back; tell whether there
-    were any. Adopted ones have no id of Docker's. Those of a restored backup may have an earlier container's."""
+    """Release endpoints with a lost Docker id whose device Docker has moved back to the host.
+
+    Adopted endpoints have no Docker id, and those from a restored backup may have an earlier container's.
+    Returns whether any was released.
+    """
     mine, inherited = docker.owner(docker_network), cluster.adoption.inherited
     peers = {
         at.peer_if: id_
@@ -210,7 +220,7 @@ async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
 
 
 async def oper_info(cluster: Cluster, ask: cnm.OfEndpoint) -> dict[str, object]:
-    """Say what meshd calls the endpoint and its network."""
+    """Return meshd's id for the endpoint, and the name of its network."""
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     endpoint = cluster.endpoints.get(id_) if id_ is not None else None
     if id_ is None or endpoint is None:
@@ -220,7 +230,7 @@ async def oper_info(cluster: Cluster, ask: cnm.OfEndpoint) -> dict[str, object]:
 
 
 async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
-    """Say which device dockerd is to move into the container, and the container's routes."""
+    """Return the device that dockerd must move into the container, and the container's routes."""
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     await amend.place(cluster, id_, f"docker:{ask.SandboxKey}")
@@ -254,7 +264,10 @@ def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
 
 
 def _routes_there(cluster: Cluster, id_: EndpointId) -> set[str]:
-    """Return what the container's other endpoints have a route to: Docker starts no container that gets one twice."""
+    """Return the destinations that the container's other endpoints already route.
+
+    Docker refuses to start a container that is given the same route twice.
+    """
     others = cluster.attachments.beside(cluster.attachments[id_]) - {id_}
     return {
         route.dst
@@ -274,8 +287,10 @@ def live_endpoint(cluster: Cluster, docker_network: str, docker_endpoint: str) -
 
 
 async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
-    """Note that the container's device comes back to this namespace. Where DeleteEndpoint never follows, housekeeping finds
-    it there."""
+    """Note that the container's device returns to the host's namespace.
+
+    If DeleteEndpoint never follows, housekeeping finds the device there and releases the endpoint.
+    """
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is not None:
         cluster.locks.left.add(id_)

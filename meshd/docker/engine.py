@@ -1,7 +1,7 @@
-"""Asks Docker's engine what its containers are called, and follows what changes of it.
+"""Reads container names from the Docker engine, and follows changes to them.
 
-Only GET requests are made, and only names, endpoint ids and the version are passed on: what the engine shows of a container has
-its secrets too.
+It makes only GET requests, and passes on only names, endpoint ids and the engine's version, because a
+container's description also contains its secrets.
 """
 
 import contextlib
@@ -25,15 +25,15 @@ ALIASES_MAX = 64  # as in model.Endpoint
 
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
-SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # the header in each answer
+SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # the Server header of each response
 FILTERS = '{"type":["network","container"],"event":["connect","start","rename"]}'
 
 
 class Called(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What an endpoint's container is called. ``endpoint``: Docker's id; ``name``: "" where the endpoint keeps its own."""
+    """The name and aliases of an endpoint's container."""
 
-    endpoint: str
-    name: str = ""
+    endpoint: str  # Docker's id
+    name: str = ""  # "" if the endpoint keeps its current name
     aliases: tuple[str, ...] = ()
     docker: int = 0  # the engine's major version, 0 if unknown
 
@@ -43,9 +43,8 @@ class Plugged(msgspec.Struct, frozen=True):
 
     EndpointID: str = ""
     Aliases: list[str] | None = None
-    DNSNames: list[str] | None = (
-        None  # from Docker 25 on; later engines list the hostname and short id only here
-    )
+    # From Docker 25 on. Later engines list the hostname and short id only here.
+    DNSNames: list[str] | None = None
     DriverOpts: dict[str, str] | None = None
 
 
@@ -63,13 +62,13 @@ class Container(msgspec.Struct, frozen=True):
 
 
 class Listed(msgspec.Struct, frozen=True):
-    """A line of GET /containers/json."""
+    """One element of GET /containers/json."""
 
     Id: str
 
 
 class Subject(msgspec.Struct, frozen=True):
-    """Whom an event is about."""
+    """The object that an event concerns."""
 
     ID: str = ""
     Attributes: dict[str, str] = {}
@@ -88,15 +87,18 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Refused(Exception):
-    """The engine does not answer as it should."""
+    """The engine sent an error or an unexpected response."""
 
 
 UNANSWERED = (OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceError, msgspec.DecodeError)
 
 
 async def follow(path: str) -> AsyncGenerator[list[Called], None]:
-    """Yield [] once the engine answers, then the endpoints of each container that runs, then those of each that starts, is
-    connected or renamed, until the stream of events ends. Raises UNANSWERED, trio.TooSlowError."""
+    """Yield the names of each container's endpoints, until the engine's event stream ends.
+
+    Yields [] once the engine answers, then a list for each running container, and then one whenever a
+    container is started, connected or renamed. Raises UNANSWERED, trio.TooSlowError.
+    """
     async with _Exchange(path) as events:
         version = await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
@@ -110,7 +112,7 @@ async def follow(path: str) -> AsyncGenerator[list[Called], None]:
 
 
 async def _look(path: str, container: str, version: int) -> list[Called]:
-    """Ask about a container; [] where it has gone meanwhile or the engine does not answer about it."""
+    """Inspect a container. Return [] if it no longer exists or the engine does not answer."""
     try:
         found = await _get(path, f"/containers/{quote(container, safe='')}/json", Container)
     except Refused:
@@ -123,7 +125,7 @@ async def _look(path: str, container: str, version: int) -> list[Called]:
 
 
 def _called(name: str, plugged: Plugged, version: int) -> Called:
-    """Name an endpoint after its container, unless --driver-opt gave it another name. What cannot be a name is left out."""
+    """Name an endpoint after its container, unless --driver-opt named it. Invalid names are skipped."""
     options = plugged.DriverOpts or {}
     told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]
     aliases = [alias for alias in dict.fromkeys(told) if NAME.fullmatch(alias) and alias != name]
@@ -139,8 +141,10 @@ async def _get(path: str, what: str, form: type[T]) -> T:
 
 
 class _Exchange:
-    """One request to the engine over a connection of its own. Raises OSError, Refused, h11.RemoteProtocolError,
-    trio.BrokenResourceError."""
+    """One request to the engine, on its own connection.
+
+    Raises OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceError.
+    """
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -154,7 +158,7 @@ class _Exchange:
         await trio.aclose_forcefully(self._stream)
 
     async def ask(self, path: str) -> int:
-        """Send the request and read the head of the answer. Return the engine's major version, 0 if unknown."""
+        """Send the request and read the headers. Return the engine's major version, or 0 if unknown."""
         headers = [("Host", "docker"), ("Connection", "close")]
         request = self._http.send(h11.Request(method="GET", target=path, headers=headers))
         with trio.fail_after(ANSWER_S):
@@ -166,7 +170,7 @@ class _Exchange:
         return int(version[1]) if version else 0
 
     async def body(self) -> bytes:
-        """Read the whole answer."""
+        """Read the whole response body."""
         found = bytearray()
         while isinstance(event := await self._event(), h11.Data):
             found += event.data
@@ -175,7 +179,7 @@ class _Exchange:
         return bytes(found)
 
     async def lines(self) -> AsyncGenerator[bytes, None]:
-        """Yield the answer line by line as it comes."""
+        """Yield the lines of the response body as they arrive."""
         rest = b""
         while isinstance(event := await self._event(), h11.Data):
             *whole, rest = (rest + bytes(event.data)).split(b"\n")

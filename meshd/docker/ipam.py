@@ -1,8 +1,10 @@
-"""Docker's IpamDriver calls. A pool is one subnet of a network. Its addresses are those that attach gives out, so they are
-unique in the cluster whichever engine asks.
+"""Docker's IpamDriver calls.
 
-Nothing is kept of a pool, since its id says everything: ``NETWORK|SUBNET|RANGE``. NETWORK is in hex, or empty for the network
-that has the subnet: Docker asks for the pool before it creates the network.
+A pool is one subnet of a network. Its addresses come from the same allocator as those of attach, so they are
+unique across all engines in the cluster.
+
+Pools are not stored, because the id holds everything: ``NETWORK|SUBNET|RANGE``. NETWORK is a hex id, or empty
+to mean the network that has the subnet, since Docker requests the pool before it creates the network.
 """
 
 import ipaddress
@@ -29,7 +31,7 @@ from meshd.state.networks.subnets import parse_prefix
 
 
 class Pool(NamedTuple):
-    """What a pool's id says. ``network``: b"" where it follows from the subnet."""
+    """A parsed pool id. ``network`` is b"" if the subnet identifies the network."""
 
     network: bytes
     subnet: Prefix
@@ -40,7 +42,7 @@ class Pool(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Pool":
-        """Read a pool's id. Raises BadRequest."""
+        """Parse a pool id. Raises BadRequest."""
         network, _, rest = text.partition("|")
         subnet, _, part = rest.partition("|")
         try:
@@ -50,15 +52,18 @@ class Pool(NamedTuple):
             raise BadRequest(f"no pool of meshd's has the id {text[:80]!r}") from None
 
     async def item(self, cluster: Cluster) -> Item | None:
-        """Return the network, made anew if it was made for Docker and has gone; None where none has the subnet yet. Raises
-        NotFound where it was removed."""
+        """Return the pool's network, or None if no network has the subnet yet.
+
+        A missing network that was created for Docker is recreated. Raises NotFound if another network was
+        removed.
+        """
         if not self.network:
             return await binding.ensure_subnet(cluster, str(self.subnet))
         return networks.by_id(cluster, self.network)
 
 
 async def request_pool(cluster: Cluster, ask: cnm.RequestPool) -> cnm.PoolGiven:
-    """Say which subnet a Docker network has: that of a network that exists, the one asked for, or a free one."""
+    """Choose a Docker network's subnet: an existing network's, the requested one, or a free one."""
     name = own_options(ask.Options, "ipam-opt", ("network",)).get("network")
     wanted = parse_prefix(ask.Pool, "subnet") if ask.Pool else None
     part = parse_prefix(ask.SubPool, "ip-range") if ask.SubPool else None
@@ -68,7 +73,9 @@ async def request_pool(cluster: Cluster, ask: cnm.RequestPool) -> cnm.PoolGiven:
     else:
         subnet = wanted or _free(cluster, ask.V6)
         found = binding.with_subnets(cluster, [str(subnet)])
-    if part is not None and (part.version != subnet.version or not part.subnet_of(subnet)):  # type: ignore[arg-type]
+    if part is not None and (
+        part.version != subnet.version or not part.subnet_of(subnet)  # type: ignore[arg-type]
+    ):
         raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "it must lie in it")
     network = found.id if found is not None and name is not None else b""
     data = {} if found is None else {cnm.GATEWAY: f"{_gateway(found, subnet)}/{subnet.prefixlen}"}
@@ -76,7 +83,7 @@ async def request_pool(cluster: Cluster, ask: cnm.RequestPool) -> cnm.PoolGiven:
 
 
 def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
-    """Return the subnet of a network that is wanted, or the first of a family. Raises BadRequest, Conflict."""
+    """Return the network's ``wanted`` subnet, or its first of a family. Raises BadRequest, Conflict."""
     name, subnets = networks.facts(item).name, [subnet.prefix for subnet in Layout.of(item).subnets]
     if wanted in subnets:
         return wanted
@@ -93,7 +100,7 @@ def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
 
 
 def _free(cluster: Cluster, v6: bool) -> Prefix:
-    """Draw a prefix that nobody uses. Raises Unavailable."""
+    """Pick a random unused prefix. Raises Unavailable."""
     taken = taken_prefixes(cluster.claims, cluster.hosts.values())
     pools, draw = cluster.settings.pools, cluster.entropy(ID_BYTES)
     if v6:
@@ -106,7 +113,7 @@ def _gateway(item: Item, subnet: Prefix) -> str:
 
 
 async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str, object]:
-    """Give an address: the gateway's, or one for the endpoint that is asked for in a moment."""
+    """Return the gateway's address, or reserve an address for the CreateEndpoint call that follows."""
     pool = Pool.parse(ask.PoolID)
     wanted = _wanted(ask.Address, pool.subnet)
     gateway = (ask.Options or {}).get(cnm.REQUEST_TYPE) == cnm.GATEWAY
@@ -118,7 +125,7 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     length = pool.subnet.prefixlen
     if gateway:
         given = _as_gateway(item, pool.subnet, wanted)
-    elif item is None:  # --aux-address of a network that is made in a moment, which leaves it out
+    elif item is None:  # --aux-address of a network that is about to be created and will exclude it
         if wanted is None:
             hint = "docker network rm this one, and create it anew"
             raise NotFound(f"no network has subnet {pool.subnet}", hint)
@@ -134,7 +141,7 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
         )
         ip = next(ip for ip in found.allotted.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
-        length = Layout.of(item).length_of(ip)  # of another subnet than the pool's, where that one is full
+        length = Layout.of(item).length_of(ip)  # if the pool is full, the address is from another subnet
     return {"Address": f"{given}/{length}", "Data": {}}
 
 
@@ -157,7 +164,7 @@ def _wanted(text: str, subnet: Prefix) -> Ip | None:
 
 
 def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
-    """Return the gateway; of a network that is not made yet, the one wanted or the first address."""
+    """Return the gateway. For a network that does not exist yet, use ``wanted`` or the first address."""
     if item is None:
         return wanted or subnet.network_address + 1
     there = parse_address(_gateway(item, subnet))
@@ -168,8 +175,11 @@ def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
 
 
 async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
-    """Detach an endpoint of Docker's that has the address and that Docker has forgotten, because dockerd was killed or meshd
-    was away: its link went with its container, or was put back."""
+    """Detach a stale Docker endpoint that holds the address ``ip``.
+
+    Docker forgets an endpoint without deleting it if dockerd was killed or meshd was down. The endpoint is
+    stale if its link disappeared with the container, or was moved back to the host.
+    """
     for id_ in who_has(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
@@ -178,15 +188,17 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
             continue
         link = attachment.host_if
         if link.startswith(names.CONTAINER_DEVICE) and id_ not in cluster.locks.left:
-            continue  # it is in the container's namespace, where it cannot be looked for so quickly
+            continue  # the device is in the container's namespace, which is too slow to search
         there = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [link])
         if link not in there or id_ in cluster.locks.left:
             await detach(cluster, id_, force=True)
 
 
 async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> cnm.Nothing:
-    """Free an address, and detach the endpoint that still has it: Docker deletes the endpoint first. An address without a
-    pool was chosen by our network driver, and went with its endpoint."""
+    """Free an address, and detach any endpoint that still has it, since Docker deletes endpoints first.
+
+    An address without a pool was chosen by meshd's network driver and was freed with its endpoint.
+    """
     if not ask.PoolID:
         return cnm.Nothing()
     pool = Pool.parse(ask.PoolID)

@@ -1,8 +1,8 @@
-"""The program of meshd-docker-names@.service: tells the daemon what Docker's containers are called.
+"""The program behind meshd-docker-names@.service, which sends Docker's container names to the daemon.
 
-It runs as root, since nobody less may ask the engine, and listens to nobody: it writes a line of JSON for each container and
-ends with its connection. SupplementaryGroups=docker for the daemon would be less code, but make the daemon root, and its unit
-would not start on hosts without that group.
+It runs as root, because querying the engine needs that, and it accepts no input. It writes one line of JSON
+per container and exits when its connection closes. SupplementaryGroups=docker for the daemon would need less
+code, but would make the daemon equivalent to root, and its unit would not start on hosts without that group.
 """
 
 import contextlib
@@ -17,12 +17,12 @@ RETRY_S = 5.0
 
 
 def main(engines: str) -> None:
-    """Send the names of the engine at that socket to whoever is at standard input, until he is gone."""
+    """Send the names from the engine socket ``engines`` to the socket on stdin, until that closes."""
     trio.run(send, engines, socket.socket(fileno=0))
 
 
 async def send(engines: str, to: socket.socket) -> None:
-    """Do it on any connected socket, which is closed at the end."""
+    """Send the names to the connected socket ``to``, and close it at the end."""
     async with (
         trio.SocketStream(trio.socket.from_stdlib_socket(to)) as stream,
         trio.open_nursery() as nursery,
@@ -39,5 +39,5 @@ async def send(engines: str, to: socket.socket) -> None:
 async def _until_gone(stream: trio.SocketStream, scope: trio.CancelScope) -> None:
     with contextlib.suppress(trio.BrokenResourceError):
         while await stream.receive_some(1):
-            pass  # nobody tells it anything
+            pass  # input is ignored
     scope.cancel()

@@ -1,5 +1,7 @@
-"""What each method of Docker's plugin protocol does, who may call it, and how a refusal reaches Docker's user: as one
-sentence with status 200, since dockerd puts the method's name before any other answer.
+"""Dispatches and authorises the methods of Docker's plugin protocol.
+
+An error is returned as one sentence with status 200, because dockerd prefixes any other response with the
+method's name.
 """
 
 from collections.abc import Awaitable, Callable
@@ -19,16 +21,15 @@ from meshd.errors import Conflict, Forbidden, MeshdError
 from meshd.runtime.cluster import Cluster
 
 NO_METHOD = "404 page not found"
-"""The words by which dockerd knows that a plugin does without a method."""
+"""dockerd takes this text to mean that a plugin does not implement a method."""
 
 
 class Method(NamedTuple):
-    """``form``: the request; Nothing: its body is not read. ``verb``: what the audit line calls it; "" where nothing
-    changes."""
+    """One method of the protocol."""
 
-    form: type[msgspec.Struct]
+    form: type[msgspec.Struct]  # the request type; with Nothing, the body is not read
     call: Callable[[Cluster, Any], Awaitable[object]]
-    verb: str = ""
+    verb: str = ""  # the action in the audit log; "" if successful calls are not logged
 
 
 def _always(answer: dict[str, Any]) -> Method:
@@ -40,7 +41,8 @@ def _always(answer: dict[str, Any]) -> Method:
 
 METHODS: dict[str, Method] = {
     "/Plugin.Activate": Method(cnm.Nothing, driver.activate),
-    # With scope "global" Docker would keep the networks in Swarm's store, which refuses drivers like this one.
+    # With scope "global" Docker would keep the networks in Swarm's store, which refuses drivers like this
+    # one.
     "/NetworkDriver.GetCapabilities": _always({"Scope": "local", "ConnectivityScope": "global"}),
     "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
     "/NetworkDriver.DeleteNetwork": Method(cnm.OfNetwork, driver.delete_network, "docker-network-remove"),
@@ -51,7 +53,7 @@ METHODS: dict[str, Method] = {
     "/NetworkDriver.Leave": Method(cnm.OfEndpoint, driver.leave),
     "/NetworkDriver.ProgramExternalConnectivity": Method(cnm.External, ports.program, "docker-publish"),
     "/NetworkDriver.RevokeExternalConnectivity": Method(cnm.OfEndpoint, ports.revoke, "docker-unpublish"),
-    "/NetworkDriver.DiscoverNew": _always({}),  # gossip knows which hosts there are
+    "/NetworkDriver.DiscoverNew": _always({}),  # hosts are discovered by gossip
     "/NetworkDriver.DiscoverDelete": _always({}),
     "/NetworkDriver.AllocateNetwork": Method(cnm.Nothing, driver.not_in_swarm),
     "/NetworkDriver.FreeNetwork": Method(cnm.Nothing, driver.not_in_swarm),
@@ -60,7 +62,7 @@ METHODS: dict[str, Method] = {
         {"LocalDefaultAddressSpace": driver.ADDRESS_SPACE, "GlobalDefaultAddressSpace": driver.ADDRESS_SPACE}
     ),
     "/IpamDriver.RequestPool": Method(cnm.RequestPool, ipam.request_pool),
-    "/IpamDriver.ReleasePool": _always({}),  # nothing is kept of pools
+    "/IpamDriver.ReleasePool": _always({}),  # pools are not stored
     "/IpamDriver.RequestAddress": Method(cnm.RequestAddress, ipam.request_address, "docker-address"),
     "/IpamDriver.ReleaseAddress": Method(cnm.ReleaseAddress, ipam.release_address),
 }
@@ -69,15 +71,18 @@ POOL_ASKED_MAX = 3
 
 
 class PoolsAsked:
-    """Notices that Docker asks for a pool over and over. Without --subnet it wants one that overlaps no route and no name server
-    of the host, and asks until it gets one: for ever, where the network that is named has another."""
+    """Detects Docker requesting the same pool in an endless loop.
+
+    Without --subnet, Docker repeats the request until it gets a pool that overlaps none of the host's routes
+    or name servers. That never happens if the named network's subnet does overlap.
+    """
 
     def __init__(self) -> None:
         self._last: tuple[object, object] | None = None
         self._times = 0
 
     def answered(self, ask: object, answer: object) -> None:
-        """Note a call and its answer. Raises Conflict instead of the same pool once more."""
+        """Record a call and its answer. Raises Conflict when the same pool is requested too often."""
         self._times = self._times + 1 if self._last == (ask, answer) else 1
         self._last = (ask, answer)
         if not isinstance(ask, cnm.RequestPool) or ask.Pool or self._times < POOL_ASKED_MAX:
@@ -86,14 +91,14 @@ class PoolsAsked:
         pool = answer.Pool if isinstance(answer, cnm.PoolGiven) else ""
         network = (ask.Options or {}).get("network")
         raise Conflict(
-            f"subnet {pool} overlaps a route or name server that this host has, the network's own perhaps, and Docker takes such "
-            "a subnet only where it is named",
+            f"subnet {pool} overlaps a route or name server that this host has, the network's own perhaps, "
+            "and Docker takes such a subnet only where it is named",
             f"{f'meshctl docker create {network} names it, or ' if network else ''}add --subnet {pool}",
         )
 
 
 class CnmApi:
-    """Answers dockerd; ``handle`` is what http.Server wants."""
+    """Answers dockerd. ``handle`` is the request handler for http.Server."""
 
     def __init__(self, cluster: Cluster, access: Access, *, log: Any = None) -> None:
         self.cluster = cluster
@@ -102,7 +107,7 @@ class CnmApi:
         self.log = log if log is not None else structlog.get_logger("meshd.cnm")
 
     async def handle(self, request: Request) -> Response:
-        """Answer one call; every refusal is an answer too."""
+        """Answer one call. Errors are returned as responses."""
         started = trio.current_time()
         method = METHODS.get(request.path)
         if method is None:
@@ -130,7 +135,7 @@ PATH_MAX_CHARS = 80
 
 
 class _Named(msgspec.Struct):
-    """What an audit line takes from a body."""
+    """The fields of a request that go into the audit log."""
 
     NetworkID: Any = ""
     EndpointID: Any = ""
@@ -148,7 +153,7 @@ def _object_of(body: bytes) -> str:
 
 
 def refuse(error: MeshdError) -> Response:
-    """Make the answer that tells Docker's user of an error: what is wrong, and what to do."""
+    """Build the response that shows an error and its hint to Docker's user."""
     sentence = f"{error.what}; {error.hint}" if error.hint else error.what
     return _refusal(" ".join(sentence.split()))
 

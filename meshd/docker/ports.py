@@ -19,7 +19,7 @@ from meshd.model import EndpointId
 from meshd.plan.publish import Publication, check_count, readable
 from meshd.runtime.cluster import Cluster
 
-PORTS = (49153, 65535)  # what -P and -p PORT draw a host port from: Docker's own range
+PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
 
 
 async def program(cluster: Cluster, ask: cnm.External) -> cnm.Nothing:
@@ -44,7 +44,7 @@ async def program(cluster: Cluster, ask: cnm.External) -> cnm.Nothing:
 
 
 async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
-    """Stop publishing on this endpoint. If the container has a second gateway, that one takes the ports over."""
+    """Stop publishing on this endpoint. If the container has a second gateway, the ports move there."""
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
         return cnm.UNCHANGED

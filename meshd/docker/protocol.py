@@ -1,7 +1,7 @@
-"""The JSON of Docker's plugin protocol: what dockerd posts to a NetworkDriver and an IpamDriver, and what it reads of
-the answers (moby: libnetwork/drivers/remote/api, ipams/remote/api). Field names are the protocol's.
+"""The JSON requests and responses of Docker's NetworkDriver and IpamDriver protocols.
 
-Go writes null for what is empty. Fields that are not here are ignored.
+Field names follow moby (libnetwork/drivers/remote/api, ipams/remote/api). Go encodes empty maps and lists as
+null. Unknown fields are ignored.
 """
 
 from typing import Annotated, Any
@@ -22,23 +22,23 @@ Labels = Annotated[dict[str, Any], msgspec.Meta(max_length=256)]
 
 
 class Nothing(msgspec.Struct, frozen=True):
-    """A request whose body is not read, or an answer that says only that it went well."""
+    """A request whose body is not read, or an empty success response."""
 
 
-UNCHANGED = Nothing()  # the answer where there was nothing to do
+UNCHANGED = Nothing()  # the response when there was nothing to do
 
 
 class PoolData(msgspec.Struct, frozen=True):
-    """IPAMData: ``Gateway`` and ``AuxAddresses`` with prefix length. ``AddressSpace``: whose addresses they are."""
+    """Docker's IPAMData. ``Gateway`` and ``AuxAddresses`` include the prefix length."""
 
     Pool: Text = ""
     Gateway: Text = ""
-    AddressSpace: Text = ""
+    AddressSpace: Text = ""  # identifies the IPAM driver that assigns the addresses
     AuxAddresses: Strings | None = None
 
 
 class CreateNetwork(msgspec.Struct, frozen=True):
-    """``Options``: labels of Docker's own, -o options beneath GENERIC."""
+    """``Options`` holds Docker's own labels, with the user's -o options nested under GENERIC."""
 
     NetworkID: DockerId
     Options: Labels | None = None
@@ -47,13 +47,13 @@ class CreateNetwork(msgspec.Struct, frozen=True):
 
 
 class OfNetwork(msgspec.Struct, frozen=True):
-    """DeleteNetwork and the like."""
+    """A request that only names a network, such as DeleteNetwork."""
 
     NetworkID: DockerId
 
 
 class Addresses(msgspec.Struct, frozen=True):
-    """Addresses with prefix length; "" where nothing was decided yet."""
+    """An interface's MAC and its addresses with prefix length. "" means not yet assigned."""
 
     Address: Text = ""
     AddressIPv6: Text = ""
@@ -61,7 +61,7 @@ class Addresses(msgspec.Struct, frozen=True):
 
 
 class CreateEndpoint(msgspec.Struct, frozen=True):
-    """``Options``: labels of Docker's own, --driver-opt flat among them."""
+    """``Options`` holds Docker's own labels and the user's --driver-opt keys, side by side."""
 
     NetworkID: DockerId
     EndpointID: DockerId
@@ -70,14 +70,14 @@ class CreateEndpoint(msgspec.Struct, frozen=True):
 
 
 class OfEndpoint(msgspec.Struct, frozen=True):
-    """DeleteEndpoint and the like."""
+    """A request that only names an endpoint, such as DeleteEndpoint."""
 
     NetworkID: DockerId
     EndpointID: DockerId
 
 
 class Join(msgspec.Struct, frozen=True):
-    """``SandboxKey``: the namespace's path, in dockerd's own mount namespace."""
+    """``SandboxKey`` is the network namespace's path, as seen in dockerd's mount namespace."""
 
     NetworkID: DockerId
     EndpointID: DockerId
@@ -85,14 +85,14 @@ class Join(msgspec.Struct, frozen=True):
 
 
 class Binding(msgspec.Struct, frozen=True):
-    """One -p of a container. ``Proto``: IP's number; ``HostPort`` 0: any, else the first of those up to
-    ``HostPortEnd`` that is free; ``HostIP`` "": all of this host's."""
+    """One -p option of a container."""
 
-    Proto: Annotated[int, msgspec.Meta(ge=0, le=255)]
+    Proto: Annotated[int, msgspec.Meta(ge=0, le=255)]  # the IP protocol number
     Port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+    # 0 means any port. Otherwise, the first free port from HostPort to HostPortEnd is used.
     HostPort: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
     HostPortEnd: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
-    HostIP: Text = ""
+    HostIP: Text = ""  # "" for all of this host's addresses
 
 
 class External(msgspec.Struct, frozen=True):
@@ -104,17 +104,17 @@ class External(msgspec.Struct, frozen=True):
 
 
 class RequestPool(msgspec.Struct, frozen=True):
-    """``Pool``: --subnet, ``SubPool``: --ip-range, ``Options``: --ipam-opt; ``V6`` tells what a free choice is of."""
+    """A request for a subnet."""
 
     AddressSpace: Text = ""
-    Pool: Text = ""
-    SubPool: Text = ""
-    Options: Strings | None = None
-    V6: bool = False
+    Pool: Text = ""  # --subnet
+    SubPool: Text = ""  # --ip-range
+    Options: Strings | None = None  # --ipam-opt
+    V6: bool = False  # the family, if the driver chooses the subnet
 
 
 class RequestAddress(msgspec.Struct, frozen=True):
-    """``Address``: the one that is wanted, or ""."""
+    """A request for a specific ``Address``, or for any if that is ""."""
 
     PoolID: Text
     Address: Text = ""
@@ -122,7 +122,7 @@ class RequestAddress(msgspec.Struct, frozen=True):
 
 
 class ReleaseAddress(msgspec.Struct, frozen=True):
-    """``Address``: without prefix length."""
+    """A request to free ``Address``, which has no prefix length."""
 
     PoolID: Text
     Address: Text
@@ -140,24 +140,26 @@ IFNAME = "com.docker.network.endpoint.ifname"
 GATEWAY = "com.docker.network.gateway"
 REQUEST_TYPE = "RequestAddressType"
 DOCKERS_OWN = "com.docker."
-"""Keys of Options that dockerd itself writes begin so (moby: libnetwork/netlabel)."""
+"""The prefix of the option keys that dockerd itself writes (moby: libnetwork/netlabel)."""
 
 
 class Made(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to CreateEndpoint; a field that the request had is an error to Docker."""
+    """The response to CreateEndpoint. Docker rejects it if it sets a field that the request had set."""
 
     Interface: Addresses
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """``SrcName``: what dockerd moves; it is called ``DstPrefix`` and a number there."""
+    """The device ``SrcName`` that dockerd moves into the container and renames ``DstPrefix`` plus a
+    number.
+    """
 
     SrcName: str
     DstPrefix: str
 
 
 class StaticRoute(msgspec.Struct, frozen=True, omit_defaults=True):
-    """``RouteType`` 0: by way of ``NextHop``; 1: on the device itself."""
+    """A route through ``NextHop`` (``RouteType`` 0), or directly on the device (1)."""
 
     Destination: str
     RouteType: int = 0
@@ -165,17 +167,18 @@ class StaticRoute(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Joined(msgspec.Struct, frozen=True, omit_defaults=True):
-    """``DisableGatewayService``: no second network behind the user's back where this one has no way out."""
+    """The response to Join."""
 
     InterfaceName: Moved
     Gateway: str = ""
     GatewayIPv6: str = ""
     StaticRoutes: tuple[StaticRoute, ...] = ()
+    # Stops Docker from silently adding a second network if this one has no gateway.
     DisableGatewayService: bool = False
 
 
 class PoolGiven(msgspec.Struct, frozen=True):
-    """``Data``: the gateway, where it is decided already."""
+    """The response to RequestPool. ``Data`` holds the gateway, if the network already has one."""
 
     PoolID: str
     Pool: str
@@ -183,7 +186,7 @@ class PoolGiven(msgspec.Struct, frozen=True):
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """What Docker shows its user: a network driver's ``Err``, an IPAM driver's ``Error``."""
+    """An error for Docker's user. Docker reads ``Err`` from network drivers and ``Error`` from IPAM."""
 
     Err: str
     Error: str

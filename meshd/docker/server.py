@@ -1,4 +1,4 @@
-"""Docker's plugin socket: when it can be served, and by whom it may be opened."""
+"""Serves Docker's plugin socket, which only root and the daemon's user may open."""
 
 import os
 import socket
@@ -19,15 +19,18 @@ from meshd.runtime.watchdog import Loop
 
 log = structlog.get_logger("meshd.api")
 
-BODY_MAX_BYTES = 8 << 20  # PUBLISHED_PORTS_MAX ports, each told twice at up to 200 bytes
-CONNECTIONS = 512  # after a boot dockerd starts 128 containers a core at once
-RETRY_S = 30.0  # how often the folder of Docker's plugins is looked for
+BODY_MAX_BYTES = 8 << 20  # PUBLISHED_PORTS_MAX ports, each listed twice at up to 200 bytes
+CONNECTIONS = 512  # after a boot, dockerd starts 128 containers per core at once
+RETRY_S = 30.0  # between checks for Docker's plugin directory
 
 DOCKER_MODE = 0o600
 
 
 class DockerServer:
-    """Docker's plugin socket; ``run`` in a task of its own. ``troubled``: is told why the socket cannot be served, "" once it is."""
+    """The server for Docker's plugin socket. Start ``run`` in its own task.
+
+    ``troubled`` is called with the reason if the socket cannot be served, and with "" once it is served.
+    """
 
     def __init__(
         self,
@@ -50,8 +53,10 @@ class DockerServer:
         self._serving: ApiServer | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve on what systemd passed, else at ``path`` as soon as Docker has made its folder. Started when it serves, or cannot
-        yet."""
+        """Serve on the socket from systemd, or else at ``path`` once Docker has created its directory.
+
+        The task counts as started when it is serving, or has found that it cannot serve yet.
+        """
         standing = self._stand()
         if standing is None:
             task_status.started()
@@ -67,12 +72,12 @@ class DockerServer:
         await self._serving.serve(task_status)
 
     def _stand(self) -> Standing | None:
-        """Listen, or say why that fails. None then, and where there is no folder: this host has no Docker."""
+        """Start listening. Return None after reporting a failure, or if Docker's directory is missing."""
         try:
             if not self._passed and not Path(self._path).parent.is_dir():
                 return None
             standing = stand(self._path, DOCKER_MODE, None, self._passed)
-        except (MeshdError, PermissionError) as error:  # /run/docker is root's alone where dockerd made it
+        except (MeshdError, PermissionError) as error:  # if dockerd created /run/docker, only root may use it
             why = error.what if isinstance(error, MeshdError) else f"{self._path}: {error.strerror}"
             self._troubled(f"Docker's plugin socket is not served: {why}")
             return None
@@ -80,7 +85,7 @@ class DockerServer:
         return standing
 
     async def stop(self) -> None:
-        """Take no more requests and wait for those under way, API_STOP_S at most."""
+        """Stop accepting requests, and wait up to API_STOP_S for those in progress."""
         self._stopping.set()
         if self._serving is not None:
             await self._serving.stop()
