@@ -89,7 +89,7 @@ def watched(cluster: Cluster) -> Iterator[Finding]:
         told |= {text for _, text in raised}
         yield from (said(check, FAIL if kind in FATAL else WARN, text) for kind, text in raised)
         if not raised:
-            yield Finding(check, OK, "nothing known against it")
+            yield Finding(check, OK, "no problem found")
     yield from (said("health", WARN, text) for text in health(cluster) if text not in told)
 
 

@@ -48,11 +48,7 @@ async def remove(cluster: Cluster, said: str, address: str | None = None) -> Non
     ]
     meant = [_next(cluster, item, body, dead=True) for item, body in of_name if ip in (None, body.ip)]
     if not meant:
-        what = (
-            f"the name {name} has no address {address}"
-            if of_name
-            else f"no address has the name {name} by hand"
-        )
+        what = f"the name {name} has no address {address}" if of_name else f"there is no static name {name}"
         raise NotFound(what, "meshctl dns ls lists them")
     await cluster.commit(meant)
 

@@ -169,7 +169,7 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
     if member.id in cluster.forgotten:
         return member, transferred(cluster, member.id)
     if member.state in ("alive", "suspect"):
-        hint = "a host that runs goes by itself: meshctl leave, on it"
+        hint = "to remove a running host, run on it: meshctl leave"
         raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
     if not request.fenced:
         what = f"host {name}: its addresses go to others, who use them though it may still run; nothing was changed"

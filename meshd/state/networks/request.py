@@ -74,7 +74,7 @@ endpoints is blocked. The other options are described in their own modules in th
 WHY_NOT_ASKED = {
     "host access": (
         "its host reaches its endpoints anyway",
-        "the kernel keeps a host and its own endpoints apart, but on macvlan in mode bridge or vepa",
+        "the kernel separates a host from its endpoints, except on ipvlan and in macvlan modes bridge and vepa",
     ),
     "broadcast": ("its frames for all reach all anyway", "the LAN carries what it carries"),
 }
@@ -306,7 +306,9 @@ def _check_kubernetes(request: NetworkRequest) -> None:
 
 def _check_flags(request: NetworkRequest) -> None:
     if request.driver != "overlay" and request.vni is not None:
-        raise BadRequest(f"a {request.driver} network has no vni", "leave --vni out, or use -d overlay")
+        raise BadRequest(
+            f"{article(request.driver)} network has no vni", "leave --vni out, or use -d overlay"
+        )
     shim = request.driver in LAN_DRIVERS and (request.mode or MODES[request.driver][0]) in SHIM_MODES
     if request.driver != "overlay" and ((request.host_access and not shim) or request.broadcast):
         asked = "host access" if request.host_access and not shim else "broadcast"
