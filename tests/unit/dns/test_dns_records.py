@@ -31,7 +31,7 @@ async def test_a_name_is_given_taken_and_given_again_on_every_host():
 
 async def test_what_has_no_such_name_is_said():
     (host,) = World().hosts
-    with pytest.raises(NotFound, match="no address has the name db"):
+    with pytest.raises(NotFound, match="there is no static name db"):
         await remove(host, "db")
     await add(host, RecordRequest("db", "2001:db8::1"))
     with pytest.raises(NotFound, match=r"db has no address 192\.0\.2\.1"):
