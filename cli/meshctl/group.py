@@ -96,7 +96,7 @@ def accept_output(command: click.Command) -> click.Command:
         kind = click.Choice(FORMATS)
         command.params.append(
             click.Option(
-                ["-o", "--output"], type=kind, expose_value=False, callback=_set_output, help="Format."
+                ["-o", "--output"], type=kind, expose_value=False, callback=_set_output, help="Output format."
             )
         )
         command.params.append(

@@ -95,22 +95,24 @@ class Listing:
         heads = ", ".join(column.head.lower() for column in self.columns)
         for option in (
             click.option(
-                "--sort", metavar="COLUMN", help="Order by a column; with - before it, the last first."
+                "--sort", metavar="COLUMN", help="Sort by this column. Prefix it with - for descending order."
             ),
             click.option(
                 "--format",
                 "template",
                 metavar="TEMPLATE",
-                help=f"As Docker's: '{{{{.{self.quiet}}}}}', 'table ...' or json. Columns: {heads}.",
+                help=f"Docker-style output template: '{{{{.{self.quiet}}}}}', 'table ...' or json. "
+                f"Columns: {heads}.",
             ),
             click.option(
                 "--filter",
                 "filters",
                 metavar="COLUMN=VALUE",
                 multiple=True,
-                help="Only where a column is this; of a name or id a part will do. Repeatable.",
+                help="Show only entries whose COLUMN equals VALUE. "
+                "Names and ids also match in part. Repeatable.",
             ),
-            click.option("-q", "--quiet", is_flag=True, help=f"Only the column {self.quiet}."),
+            click.option("-q", "--quiet", is_flag=True, help=f"Print only the {self.quiet} column."),
         ):
             run = option(run)
         return click.pass_obj(run)

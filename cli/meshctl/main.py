@@ -16,45 +16,45 @@ DEFAULT_SOCKET = "/run/meshd/api.sock"
 GC_THRESHOLD = 1_000_000  # allocations before the first collection: none while 100,000 endpoints are read
 
 COMMANDS: dict[str, tuple[str, str]] = {
-    "install": ("setup.install", "Install units and settings for a meshd that pip installed."),
-    "uninstall": ("setup.uninstall", "Remove what install wrote."),
-    "init": ("setup.join", "Make this host the first of a cluster."),
-    "token": ("commands.token", "Make, list and revoke the tokens that hosts join with."),
-    "join": ("setup.join", "Make this host a member of a cluster."),
-    "status": ("commands.status", "Whether all is well, or what to do."),
-    "members": ("commands.cluster", "The cluster's hosts as this one sees them."),
-    "config": ("commands.config", "The settings in force, and where each came from."),
-    "reload": ("commands.lifecycle", "Have the daemon read its configuration anew."),
-    "drain": ("commands.lifecycle", "Let this host take no new endpoints."),
-    "undrain": ("commands.lifecycle", "Let this host take new endpoints again."),
-    "leave": ("commands.lifecycle", "Take this host out of the cluster."),
-    "forget": ("commands.lifecycle", "Give up a host that is off for good."),
-    "expel": ("commands.key", "Throw out a host that is not trusted any more."),
-    "key": ("commands.key", "The key that all hosts share, and the operator's."),
-    "network": ("commands.network", "Create, list, inspect, change and remove networks."),
-    "attach": ("commands.attach", "Give a network namespace an endpoint on a network."),
-    "detach": ("commands.attach", "Remove an endpoint."),
-    "run": ("commands.run", "Run a command in a fresh namespace on a network."),
-    "docker": ("commands.docker", "Make Docker networks of the cluster's networks."),
-    "endpoint": ("commands.endpoint", "List and inspect endpoints."),
-    "dns": ("commands.dns", "Names for addresses that are no container's."),
-    "bridge": ("commands.bridge", "Bridges to the LAN, and their ports."),
-    "doctor": ("commands.doctor", "Check this host, or all, line by line."),
-    "top": ("commands.watch", "What this host's endpoints send and receive, live."),
-    "capture": ("commands.watch", "The packets of an endpoint or a network."),
-    "report": ("commands.doctor", "Write one file to send with a question."),
-    "map": ("commands.map", "Write or serve the cluster as a web page."),
-    "trace": ("commands.trace", "What is wrong between two endpoints, and where."),
-    "ping": ("commands.trace", "What is between this host and another."),
-    "diff": ("commands.cluster", "Compare desired against kernel state."),
-    "events": ("commands.events", "What happened lately; --follow for what happens."),
-    "metrics": ("commands.cluster", "The daemon's counters, in Prometheus' text format."),
+    "install": ("setup.install", "Install the systemd units for a meshd installed with pip."),
+    "uninstall": ("setup.uninstall", "Remove the files that install wrote."),
+    "init": ("setup.join", "Create a cluster, with this host as its first member."),
+    "token": ("commands.token", "Create, list and revoke join tokens."),
+    "join": ("setup.join", "Join this host to a cluster."),
+    "status": ("commands.status", "Show the health of this host and the cluster."),
+    "members": ("commands.cluster", "List the cluster's hosts."),
+    "config": ("commands.config", "Show the daemon's current settings."),
+    "reload": ("commands.lifecycle", "Reload the daemon's configuration file."),
+    "drain": ("commands.lifecycle", "Stop accepting new endpoints on this host."),
+    "undrain": ("commands.lifecycle", "Accept new endpoints on this host again."),
+    "leave": ("commands.lifecycle", "Remove this host from the cluster."),
+    "forget": ("commands.lifecycle", "Remove a host that is permanently off."),
+    "expel": ("commands.key", "Remove an untrusted host and replace the ring key."),
+    "key": ("commands.key", "Manage the ring key and the operator code."),
+    "network": ("commands.network", "Create, list, inspect, update and remove networks."),
+    "attach": ("commands.attach", "Attach a network namespace to a network."),
+    "detach": ("commands.attach", "Detach a network namespace from a network."),
+    "run": ("commands.run", "Run a command in a new namespace attached to a network."),
+    "docker": ("commands.docker", "Make the cluster's networks available to Docker."),
+    "endpoint": ("commands.endpoint", "List and inspect endpoints (containers' interfaces)."),
+    "dns": ("commands.dns", "Manage custom DNS names and the host's DNS setup."),
+    "bridge": ("commands.bridge", "Manage LAN bridges and their ports."),
+    "doctor": ("commands.doctor", "Check hosts for problems and suggest fixes."),
+    "top": ("commands.watch", "Show live traffic rates of this host's endpoints."),
+    "capture": ("commands.watch", "Capture the packets of an endpoint or a network."),
+    "report": ("commands.doctor", "Write a diagnostic archive for a bug report."),
+    "map": ("commands.map", "Show the cluster as a web page."),
+    "trace": ("commands.trace", "Diagnose the path between two endpoints."),
+    "ping": ("commands.trace", "Test the connection from this host to another."),
+    "diff": ("commands.cluster", "Compare the kernel's state with the desired state."),
+    "events": ("commands.events", "Show recent events, or follow new ones."),
+    "metrics": ("commands.cluster", "Print the daemon's metrics in Prometheus format."),
     "completion": ("commands.completion", "Print the completion script for a shell."),
-    "cni": ("commands.cni", "The plugin for container runtimes that speak CNI."),
-    "netavark": ("commands.netavark", "The plugin for podman 5 and later."),
-    "lab": ("lab.commands", "Hosts in namespaces on this machine."),
-    "help": ("commands.help", "Show the help of a command."),
-    "version": ("commands.cluster", "Versions of meshctl and of the daemon."),
+    "cni": ("commands.cni", "Install the CNI plugin for container runtimes."),
+    "netavark": ("commands.netavark", "Install the netavark plugin for podman 5 and later."),
+    "lab": ("lab.commands", "Run a test cluster on this machine."),
+    "help": ("commands.help", "Show help for a command."),
+    "version": ("commands.cluster", "Show the versions of meshctl and the daemon."),
 }
 """Command -> the module that defines it under the same name, and its line in ``--help``."""
 
@@ -69,19 +69,19 @@ COMMANDS: dict[str, tuple[str, str]] = {
     show_envvar=True,
     default=DEFAULT_SOCKET,
     show_default=True,
-    help="The daemon's API.",
+    help="Path of the daemon's API socket.",
 )
 @click.option(
-    "-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help="Format."
+    "-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help="Output format."
 )
 @click.option("--json", "as_json", is_flag=True, help=JSON_HELP)
 @click.version_option(__version__, message="meshctl %(version)s")
 @click.pass_context
 def cli(ctx: click.Context, socket: str, output: Format, as_json: bool) -> None:
-    """Networks for containers and processes across hosts, without a central store.
+    """Manage meshd, which connects containers and processes across hosts without a central store.
 
-    Exit status: 0 done, 1 refused or failed, 2 wrong usage, 3 daemon not reachable. Errors are lines "error: ..." and
-    "hint: ..." on standard error.
+    The exit status is 0 on success, 1 if the request was refused or failed, 2 for incorrect usage, and 3 if
+    the daemon is unreachable. Errors are printed to standard error as "error: ..." and "hint: ..." lines.
     """
     if not socket:
         raise WrongUsage("--socket: must not be empty", "meshctl --help")

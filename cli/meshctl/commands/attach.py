@@ -41,7 +41,8 @@ def endpoint_options(command: F) -> F:
             multiple=True,
             metavar="WHAT",
             callback=lambda _context, _option, given: given or None,  # older daemons have no such field
-            help="Let it send more than its own packets: forwarding, router-advertisements, dhcp-server.",
+            help="Allow traffic that is blocked by default: forwarding, "
+            "router-advertisements or dhcp-server. Repeatable.",
         ),
         click.option(
             "-p",
@@ -50,19 +51,36 @@ def endpoint_options(command: F) -> F:
             type=PUBLICATION,
             multiple=True,
             metavar="[IP:]HOSTPORT:PORT[/PROTO]",
-            help="Forward a port or range of this host.",
+            help="Forward a port or port range of this host to the endpoint. Repeatable.",
         ),
         click.option(
             "--ifname",
             type=IFNAME,
             default="eth0",
             callback=_unless_default,
-            help="Interface name. If the default is taken, the next free ethN is used.  [default: eth0]",
+            help="Interface name inside the namespace. If the default is taken, "
+            "the next free ethN is used.  [default: eth0]",
         ),
-        click.option("--mac", type=MAC, help="MAC address."),
-        click.option("--ip", "ips", type=IP, multiple=True, help="Address in a subnet; one of each family."),
-        click.option("--alias", "aliases", type=WORD, multiple=True, help="Further name; repeatable."),
-        click.option("--name", type=WORD, help="Name on the network.  [default: from the endpoint's id]"),
+        click.option("--mac", type=MAC, help="MAC address of the interface."),
+        click.option(
+            "--ip",
+            "ips",
+            type=IP,
+            multiple=True,
+            help="Use this address from the network's subnet. At most one per IP family.",
+        ),
+        click.option(
+            "--alias",
+            "aliases",
+            type=WORD,
+            multiple=True,
+            help="Additional DNS name for the endpoint. Repeatable.",
+        ),
+        click.option(
+            "--name",
+            type=WORD,
+            help="Name of the endpoint, also used in DNS.  [default: derived from the endpoint's id]",
+        ),
     ):
         command = option(command)
     return command
@@ -70,8 +88,10 @@ def endpoint_options(command: F) -> F:
 
 def namespace_options(command: F) -> F:
     """Add --netns and --pid."""
-    pid = click.option("--pid", type=click.IntRange(min=1), metavar="PID", help="This process's namespace.")
-    text = "This namespace; a name is one under /run/netns."
+    pid = click.option(
+        "--pid", type=click.IntRange(min=1), metavar="PID", help="Use the network namespace of this process."
+    )
+    text = "Use this network namespace: a path, or a name in /run/netns."
     netns = click.option("--netns", type=WORD, metavar="PATH|NAME", help=text)
     return netns(pid(command))
 
@@ -84,9 +104,10 @@ def namespace_options(command: F) -> F:
 def attach(
     invocation: Invocation, /, network: str, netns: str | None, pid: int | None, **wanted: Any
 ) -> None:
-    """Give a network namespace an endpoint on NETWORK (default: bridge).
+    """Attach a network namespace to NETWORK (default: bridge).
 
-    Attaching what is attached already changes nothing and prints the same endpoint.
+    This creates an endpoint: an interface in the namespace, with addresses on the network. If the namespace
+    is already attached, nothing changes and the existing endpoint is printed.
     """
     _exactly_one("attach", netns=netns, pid=pid)
     with opened(path_of(netns, pid)) as namespace:
@@ -99,13 +120,16 @@ def attach(
 @click.argument("network", type=NETWORK)
 @namespace_options
 @click.option(
-    "--endpoint", type=ENDPOINT, metavar="ID|NAME", help="An endpoint's id, the start of it, or its name."
+    "--endpoint", type=ENDPOINT, metavar="ID|NAME", help="Select the endpoint by id, id prefix or name."
 )
 @click.pass_obj
 def detach(
     invocation: Invocation, network: str, netns: str | None, pid: int | None, endpoint: str | None
 ) -> None:
-    """Remove a namespace's endpoint on NETWORK. What is gone already is no error."""
+    """Detach a network namespace from NETWORK.
+
+    This removes its endpoint. It is not an error if the namespace is already detached.
+    """
     _exactly_one("detach", netns=netns, pid=pid, endpoint=endpoint)
     client = Client(invocation.socket)
     if endpoint is not None:
@@ -173,7 +197,8 @@ def _wait_until_reached(client: Client, endpoint: str) -> None:
         away = client.get("endpoints", "reached", endpoint).get("away")
         if away:
             warn(
-                f"meshd does not answer on {printable(away)}: endpoints there are not reached from this one until it does "
+                f"meshd does not answer on {printable(away)}: "
+                "endpoints there are not reached from this one until it does "
                 "(meshctl members)"
             )
 

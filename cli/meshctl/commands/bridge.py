@@ -32,14 +32,14 @@ BRIDGES = Listing(
 
 @click.group(cls=Group)
 def bridge() -> None:
-    """Bridges to the LAN, for virtual machines and macvlan networks."""
+    """Manage LAN bridges, which connect virtual machines and macvlan networks to the physical network."""
 
 
 @bridge.command()
 @click.argument("name", type=IFNAME)
 @click.pass_obj
 def create(invocation: Invocation, name: str) -> None:
-    """Make the bridge NAME on this host, without ports."""
+    """Create the bridge NAME on this host, without ports."""
     status, made = Client(invocation.socket).post("bridges", body={"name": name})
     if status == HTTPStatus.OK:
         note(f"bridge {name} exists already")
@@ -49,7 +49,7 @@ def create(invocation: Invocation, name: str) -> None:
 @bridge.command("ls")
 @BRIDGES.command
 def list_bridges(invocation: Invocation) -> list[Record]:
-    """List the bridges that meshd made on this host, with their ports."""
+    """List meshd's LAN bridges on this host and their ports."""
     found: list[Record] = Client(invocation.socket).get("bridges")
     return found
 
@@ -65,7 +65,7 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
 
 @bridge.group(cls=Group)
 def port() -> None:
-    """Move a network card into a bridge or out of it."""
+    """Add a host interface to a bridge, or remove it."""
 
 
 @port.command()
@@ -77,13 +77,13 @@ def port() -> None:
     type=DURATION,
     default="60s",
     show_default=True,
-    help="Undo it after this time, unless `meshctl bridge confirm` comes first.",
+    help="Roll the change back unless `meshctl bridge confirm` is run within this time.",
 )
 @click.pass_obj
 def add(invocation: Invocation, bridge: str, interface: str, within_s: float) -> None:
-    """Make the card IF a port of BRIDGE.
+    """Add the host interface IF to BRIDGE as a port.
 
-    The bridge gets the card's MAC, addresses and routes, and connections go on.
+    The bridge takes over the interface's MAC, addresses and routes. Open connections are not interrupted.
     """
     wanted = {"bridge": bridge, "interface": interface, "confirm_within_s": within_s}
     status, made = Client(invocation.socket).post("bridges", "ports", body=wanted)
@@ -103,9 +103,9 @@ def add(invocation: Invocation, bridge: str, interface: str, within_s: float) ->
 @click.argument("interface", metavar="IF", type=WORD)
 @click.pass_obj
 def remove(invocation: Invocation, bridge: str, interface: str) -> None:
-    """Take the card IF out of BRIDGE.
+    """Remove the host interface IF from BRIDGE.
 
-    It gets its addresses and routes back, and connections go on.
+    The interface regains its addresses and routes. Open connections are not interrupted.
     """
     answer = removed(lambda: Client(invocation.socket).delete("bridges", "ports", interface, bridge=bridge))
     invocation.emit(answer, list)
@@ -114,9 +114,9 @@ def remove(invocation: Invocation, bridge: str, interface: str) -> None:
 @bridge.command()
 @click.pass_obj
 def confirm(invocation: Invocation) -> None:
-    """Keep the port that was added last.
+    """Confirm the last added port, so that it is not rolled back.
 
-    Confirm when this host is still reachable through it.
+    Run this once you have checked that the host is still reachable.
     """
     client = Client(invocation.socket)
     ports = [port for each in client.get("bridges") for port in each.get("ports") or []]

@@ -44,12 +44,12 @@ MEMBERS = Listing(
 @click.command()
 @MEMBERS.command
 @click.option(
-    "--all", "-a", "all_", is_flag=True, help="Also those that have left, or were forgotten or expelled."
+    "--all", "-a", "all_", is_flag=True, help="Include hosts that have left or were forgotten or expelled."
 )
 def members(invocation: Invocation, all_: bool) -> list[Record]:
-    """List the cluster's hosts as this one sees them.
+    """List the cluster's hosts and their state, as seen from this host.
 
-    One that leaves is shown for another minute.
+    A host that has left stays in the list for one minute.
     """
     return [each for each in Client(invocation.socket).get("members") if all_ or not each.get("gone")]
 
@@ -64,9 +64,10 @@ def socket_address(host: str | None, port: int | None) -> str | None:
 @click.command()
 @click.pass_context
 def diff(ctx: click.Context) -> None:
-    """Compare desired against kernel state.
+    """Compare this host's kernel state with the desired state.
 
-    Exits 0 when they are equal, 1 when something is missing or stale. Foreign objects do not count.
+    The exit status is 0 if they match, and 1 if a kernel object is missing or stale. Foreign objects, which
+    belong to other programs, are listed but do not affect the exit status.
     """
     invocation: Invocation = ctx.obj
     found = Client(invocation.socket).get("diff")
@@ -90,9 +91,10 @@ def _finding_row(kind: str, finding: object) -> list[object]:
 @click.command()
 @click.pass_obj
 def metrics(invocation: Invocation) -> None:
-    """Show the daemon's counters in Prometheus' text format, as GET /metrics on its socket does.
+    """Print the daemon's metrics in the Prometheus text format.
 
-    With -o json: a list of {"name","labels","value"}.
+    The output is the same as that of GET /metrics on the daemon's socket. With -o json, it is a list of
+    objects with the keys "name", "labels" and "value".
     """
     text = Client(invocation.socket).text("/metrics")
     samples = [_sample(found) for line in text.splitlines() if (found := SAMPLE.fullmatch(line))]
@@ -111,7 +113,7 @@ def _sample(found: re.Match[str]) -> dict[str, Any]:
 @click.command()
 @click.pass_obj
 def version(invocation: Invocation) -> None:
-    """Show the versions of meshctl and of the daemon."""
+    """Show the versions of meshctl and the daemon."""
     try:
         daemon = Client(invocation.socket).get("version").get("version")
     except Unreachable:

@@ -35,7 +35,7 @@ here. A program in an argument is run at once, so the first line's argument read
 
 @click.group(cls=Group)
 def cni() -> None:
-    """The plugin for container runtimes that speak CNI."""
+    """Install the CNI plugin for container runtimes."""
 
 
 def directory_option(default: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -44,15 +44,15 @@ def directory_option(default: str, text: str) -> Callable[[Callable[..., Any]], 
 
 
 @cni.command()
-@directory_option("/opt/cni/bin", "Where the runtime looks for plugins.")
-@click.option("--network", type=NETWORK, help="Also write a configuration file for this network.")
-@click.option("--conf-dir", type=FOLDER, help=f"Where to write that file.  [default: {CONF_DIR}]")
+@directory_option("/opt/cni/bin", "Directory in which the runtime looks for plugins.")
+@click.option("--network", type=NETWORK, help="Also write a CNI configuration file for this network.")
+@click.option("--conf-dir", type=FOLDER, help=f"Directory for the configuration file.  [default: {CONF_DIR}]")
 @click.pass_obj
 def install(invocation: Invocation, directory: Path, network: str | None, conf_dir: Path | None) -> None:
-    """Install the CNI executable meshd, in place of an older one.
+    """Install or upgrade the CNI plugin, an executable named meshd.
 
-    With --network the runtime attaches its containers to that network. If it is a Kubernetes pod network, the
-    kernel module br_netfilter is loaded too, now and at every boot.
+    With --network, also configure the runtime to attach its containers to that network. If it is a Kubernetes
+    pod network, the kernel module br_netfilter is loaded too, now and at every boot.
     """
     if network is None:
         if conf_dir is not None:

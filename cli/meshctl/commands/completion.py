@@ -16,7 +16,8 @@ SHELLS = {kind.name: kind for kind in (BashComplete, ZshComplete, FishComplete)}
 def completion(ctx: click.Context, invocation: Invocation, shell: str) -> None:
     """Print the completion script for a shell.
 
-    For this session: source <(meshctl completion bash). The Debian package brings all three for everyone.
+    To enable completion in the current bash shell, run `source <(meshctl completion bash)`. The Debian
+    package installs the scripts for bash, zsh and fish system-wide.
     """
     kind = SHELLS[shell](ctx.find_root().command, {}, "meshctl", VARIABLE)
     # not kind.source(): for bash, that runs bash to look at its version

@@ -32,10 +32,10 @@ SETTINGS = Listing(
 @click.command()
 @SETTINGS.command
 def config(invocation: Invocation) -> list[Record]:
-    """Show the settings in force, and whether each is the default or from a file.
+    """Show the daemon's current settings, and whether each is a default or comes from a file.
 
-    WAITING is what the file says now and meshd does not use yet: that needs `meshctl reload` or a restart. With -o wide,
-    CHANGE says which of the two each setting needs.
+    The WAITING column shows values that were changed in the file but are not in effect yet. They need
+    `meshctl reload` or a restart. With -o wide, the CHANGE column shows which of the two each setting needs.
     """
     found: list[Record] = Client(invocation.socket).get("settings")
     return found

@@ -30,13 +30,17 @@ HARMLESS = "this host finds all other names as before"
 
 @click.group(cls=Group)
 def dns() -> None:
-    """Names that all containers of the cluster find, for addresses that are no container's."""
+    """Manage custom DNS names and the host's DNS setup.
+
+    A custom name lets all containers in the cluster look up an address that is not a container's, such as a
+    server on the LAN. Containers get their own names automatically.
+    """
 
 
 @dns.command("ls")
 @NAMES.command
 def list_names(invocation: Invocation) -> list[Record]:
-    """List the names that were given by hand."""
+    """List the custom DNS names."""
     found: list[Record] = Client(invocation.socket).get("dns")
     return found
 
@@ -46,7 +50,10 @@ def list_names(invocation: Invocation) -> list[Record]:
 @click.argument("address", type=WORD)
 @click.pass_obj
 def add(invocation: Invocation, name: str, address: str) -> None:
-    """Have containers find ADDRESS by NAME. A name may have several addresses."""
+    """Add a DNS name that resolves to ADDRESS in all containers.
+
+    To give NAME several addresses, run the command once for each.
+    """
     status, made = Client(invocation.socket).post("dns", body={"name": name, "address": address})
     if status == HTTPStatus.OK:
         note(f"{name} leads to {address} already")
@@ -58,7 +65,7 @@ def add(invocation: Invocation, name: str, address: str) -> None:
 @click.argument("address", type=WORD, required=False)
 @click.pass_obj
 def rm(invocation: Invocation, name: str, address: str | None) -> None:
-    """Take NAME from ADDRESS, or from all that have it."""
+    """Remove a custom DNS name, or one of its addresses."""
     which = {"address": address} if address else {}
     answer = removed(lambda: Client(invocation.socket).delete("dns", name, **which))
     invocation.emit(answer, list)
@@ -67,9 +74,10 @@ def rm(invocation: Invocation, name: str, address: str | None) -> None:
 @dns.command()
 @click.pass_obj
 def host(invocation: Invocation) -> None:
-    """Have this host itself find containers by NAME.mesh.internal.
+    """Let this host resolve container names as NAME.mesh.internal.
 
-    It tells systemd-resolved, as the unit does at each start, and changes nothing where that does not run.
+    This configures systemd-resolved, and changes nothing if systemd-resolved is not running. meshd's systemd
+    unit runs this command at every start.
     """
     runs = systemd.is_active(RESOLVED)
     if runs:

@@ -21,19 +21,19 @@ BUILT_IN = ("bridge", "none", "host")
 
 @click.group(cls=Group)
 def docker() -> None:
-    """Make Docker networks of the cluster's networks."""
+    """Make the cluster's networks available to Docker."""
 
 
 @docker.command()
 @click.argument("network", type=NETWORK)
-@click.option("--host", type=WORD, metavar="URL", help="The engine, as for docker --host.")
-@click.option("--name", type=WORD, help="What Docker is to call it.  [default: NETWORK]")
+@click.option("--host", type=WORD, metavar="URL", help="Docker engine to connect to, as in docker --host.")
+@click.option("--name", type=WORD, help="Name of the network in Docker.  [default: NETWORK]")
 @click.pass_obj
 def create(invocation: Invocation, network: str, host: str | None, name: str | None) -> None:
-    """Make NETWORK known to this host's Docker engine.
+    """Create a Docker network for NETWORK on this host.
 
-    Do this on each host whose containers are to be on NETWORK: docker run --network NETWORK. If Docker knows it already,
-    that is no error.
+    Run this on every host that will have containers on NETWORK, and then start them with `docker run
+    --network NETWORK`. It is not an error if Docker already has the network.
     """
     found = Client(invocation.socket).get("networks", network)
     command = command_line(found, host, name)

@@ -29,13 +29,14 @@ COMMAND_S = 10.0
 
 
 @click.command()
-@click.option("--host", type=MEMBER, help="Ask this host's daemon: a name or an id.")
-@click.option("--all", "everywhere", is_flag=True, help="Ask all hosts' daemons.")
+@click.option("--host", type=MEMBER, help="Check this host (a name or id) instead of the local one.")
+@click.option("--all", "everywhere", is_flag=True, help="Check all hosts.")
 @click.pass_context
 def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
-    """Check this host, line by line: what is wrong comes first, with a command that helps.
+    """Check this host for problems and suggest fixes.
 
-    With --all, the checks that passed are only counted; -o wide lists them too. The exit status is 1 if a check fails.
+    Each check is shown on one line. Problems come first, with a command that helps to fix them. With --all,
+    passed checks are only counted, unless you add -o wide. The exit status is 1 if a check fails.
     """
     invocation: Invocation = context.obj
     found = Client(invocation.socket).get("doctor", host=host, all=int(everywhere))
@@ -83,12 +84,15 @@ def _lines(found: list[dict[str, Any]], *, with_hosts: bool) -> list[str]:
 
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--all", "everywhere", is_flag=True, help="With what all other hosts' daemons know.")
+@click.option(
+    "--all", "everywhere", is_flag=True, help="Include reports from the daemons of all other hosts."
+)
 @click.pass_obj
 def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
-    """Write FILE, an archive to send with a question: state, events, kernel and journal of this host.
+    """Write a diagnostic archive to FILE, to attach to a bug report.
 
-    No key is in it; names and addresses are.
+    The archive (tar.gz) contains this host's state, events, kernel network configuration and meshd's log. It
+    includes names and addresses, but no keys.
     """
     found = Client(invocation.socket).get("report", all=int(everywhere))
     own = found.setdefault(Client(invocation.socket).get("status")["host"]["name"], {})

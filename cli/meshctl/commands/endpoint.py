@@ -44,13 +44,16 @@ PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state")  # all that the n
 
 @click.group(cls=Group)
 def endpoint() -> None:
-    """List and inspect endpoints."""
+    """List and inspect endpoints.
+
+    An endpoint is one container's interface on one network.
+    """
 
 
 @endpoint.command("ls")
 @ENDPOINTS.command
-@click.option("--network", type=NETWORK, help="Only those on this network.")
-@click.option("--host", type=MEMBER, help="Only those on this host.")
+@click.option("--network", type=NETWORK, help="Show only endpoints on this network.")
+@click.option("--host", type=MEMBER, help="Show only endpoints on this host.")
 def list_endpoints(invocation: Invocation, network: str | None, host: str | None) -> list[Record]:
     """List the endpoints of all hosts."""
     options = click.get_current_context().params
@@ -64,7 +67,7 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
 @several.names("ids", ENDPOINT, metavar="ID|NAME...")
 @click.pass_context
 def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
-    """Show endpoints, each by its id, the start of it, or its name."""
+    """Show details of endpoints, given by id, id prefix or name."""
     there = Client(ctx.obj.socket).get("endpoints")
     several.for_each(ctx, ids, lambda wanted: named(there, wanted), lines)
 

@@ -47,11 +47,11 @@ EVENTS = Listing(
 
 @click.command()
 @EVENTS.options
-@click.option("--follow", "-f", is_flag=True, help="Go on with what happens from now on.")
+@click.option("--follow", "-f", is_flag=True, help="Keep running and print new events as they occur.")
 def events(invocation: Invocation, choice: Choice, follow: bool) -> None:
-    """Show what happened lately, one event a line.
+    """Show the daemon's recent events, one per line.
 
-    With --follow it waits for a daemon that restarts, up to a minute.
+    If the daemon stops during --follow, the command waits up to a minute for it to restart.
     """
     client = Client(invocation.socket)
     if follow:

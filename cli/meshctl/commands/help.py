@@ -10,7 +10,7 @@ from meshctl.output import Invocation
 @click.argument("words", nargs=-1, metavar="[COMMAND]...")
 @click.pass_context
 def help(ctx: click.Context, words: tuple[str, ...]) -> None:  # noqa: A001  # main.py looks it up by name
-    """Show the help of a command, for example: meshctl help network create."""
+    """Show help for a command, for example `meshctl help network create`."""
     shown = ctx.find_root()
     for word in words:
         if not isinstance(shown.command, click.Group):

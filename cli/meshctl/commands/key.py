@@ -20,19 +20,28 @@ KEYS = Listing(Column("KEY", "id"), Column("STATE", "state"), Column("HOSTS", "h
 WEAKER = "only the expelled identity is refused, and the machine can return under another one"
 
 leave_out = click.option(
-    "--leave-out", is_flag=True, help="Also where hosts cannot take a new key: these must join anew."
+    "--leave-out",
+    is_flag=True,
+    help="Proceed even if some hosts cannot receive the new key. They must join again.",
 )
 
 
 @click.group(cls=Group)
 def key() -> None:
-    """The key that all hosts share, and whom they obey when one is to be expelled."""
+    """Manage the ring key and the operator code.
+
+    The ring key is the secret that all hosts of the cluster share. The operator code is required to expel a
+    host.
+    """
 
 
 @key.command("list")
 @KEYS.command
 def list_keys(invocation: Invocation) -> list[Record]:
-    """List the keys that this host reads, and how many hosts send with each."""
+    """List the ring keys that this host accepts.
+
+    The HOSTS column shows how many hosts encrypt their messages with each key.
+    """
     found: list[Record] = Client(invocation.socket).get("keys")
     return found
 
@@ -41,21 +50,22 @@ def list_keys(invocation: Invocation) -> list[Record]:
 @leave_out
 @click.pass_obj
 def rotate(invocation: Invocation, leave_out: bool) -> None:
-    """Give the cluster a new key, without a pause. Hosts that are off get it when they are back.
+    """Replace the cluster's ring key without downtime.
 
-    All earlier tokens end. The hosts that joined with them stay members.
+    Hosts that are off receive the new key when they return. All existing tokens become invalid, but hosts
+    that joined with them remain members.
     """
     _, found = Client(invocation.socket).post("keys", "rotate", body={"leave_out": leave_out})
     invocation.emit(found, lambda: KEYS.lines(invocation, found))
 
 
 @key.command()
-@click.option("--replace", is_flag=True, help="The former code is lost: make another one.")
+@click.option("--replace", is_flag=True, help="Replace the existing code, for example because it was lost.")
 @click.pass_obj
 def operator(invocation: Invocation, replace: bool) -> None:
-    """Make the operator's key, without which no host is expelled.
+    """Create the operator code, which is required to expel a host.
 
-    `meshctl init` makes one. This is for clusters that began without, and where the code is lost.
+    `meshctl init` already creates a code. Use this command if the cluster has none, or if the code is lost.
     """
     client = Client(invocation.socket)
     present = client.get("operator")
@@ -83,7 +93,10 @@ def operator(invocation: Invocation, replace: bool) -> None:
 @click.argument("key", type=WORD)
 @click.pass_obj
 def trust(invocation: Invocation, key: str) -> None:
-    """Have this host obey the operator with the public KEY, which `meshctl key operator` printed."""
+    """Make this host trust a new operator code.
+
+    KEY is the code's public key, as printed by `meshctl key operator`.
+    """
     _, found = Client(invocation.socket).post("operator", body={"key": key.lower(), "replace": True})
     invocation.emit(found, lambda: [f"this host obeys the operator with the key {found.get('key')}"])
 
@@ -100,11 +113,13 @@ def trust(invocation: Invocation, key: str) -> None:
 @leave_out
 @click.pass_obj
 def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
-    """Throw HOST (a name, an id or the start of one) out of the cluster: stolen, sold, or not trusted any more.
+    """Remove a stolen, sold or otherwise untrusted host from the cluster.
 
-    It lists the hosts that will get the new key, then asks for the operator's code, which `meshctl init`
-    printed. Within seconds every other host refuses HOST. Its endpoints are removed, its addresses go to
-    other hosts, and all earlier tokens end.
+    HOST is a name, an id or an id prefix. The command lists the hosts that will get a new ring key, and then
+    asks for the operator code, which `meshctl init` printed.
+
+    Within seconds, every other host refuses HOST. Its endpoints are removed, its address blocks are
+    transferred to other hosts, and all existing tokens become invalid.
     """
     client = Client(invocation.socket)
     draft = client.get("expel", host, without=" ".join(without) or None)

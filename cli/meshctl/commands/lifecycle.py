@@ -19,9 +19,10 @@ UNITS_SOCKET = "/run/meshd/api.sock"  # of the daemon that systemd starts
 @click.command()
 @click.pass_obj
 def reload(invocation: Invocation) -> None:
-    """Have the daemon read its configuration anew.
+    """Reload the daemon's configuration file.
 
-    What can be used at once is; the rest is named, and used after a restart. A file that is wrong changes nothing.
+    Settings that can change at run time take effect immediately. The others are listed, and take effect after
+    a restart. If the file is invalid, nothing changes.
     """
     _, found = Client(invocation.socket).post("reload")
     invocation.emit(found, lambda: _reload_lines(found))
@@ -43,9 +44,10 @@ def _change(change: dict[str, Any]) -> str:
 @click.command()
 @click.pass_obj
 def drain(invocation: Invocation) -> None:
-    """Let this host take no new endpoints.
+    """Stop accepting new endpoints on this host.
 
-    Those it has stay, and it stays a member; a restart does not change that. `meshctl undrain` ends it.
+    Existing endpoints keep working, and the host remains a member. It stays drained, even across restarts,
+    until you run `meshctl undrain`.
     """
     found = _set_draining(Client(invocation.socket), True)
     line = f"this host takes no new endpoints; {found.get('endpoints')} still here (meshctl endpoint ls)"
@@ -55,7 +57,7 @@ def drain(invocation: Invocation) -> None:
 @click.command()
 @click.pass_obj
 def undrain(invocation: Invocation) -> None:
-    """Let this host take new endpoints again."""
+    """Accept new endpoints on this host again, after `meshctl drain`."""
     found = _set_draining(Client(invocation.socket), False)
     invocation.emit(found, lambda: ["this host takes new endpoints"])
 
@@ -70,9 +72,9 @@ def _set_draining(client: Client, wanted: bool) -> Any:
 @click.command()
 @click.pass_obj
 def leave(invocation: Invocation) -> None:
-    """Take this host out of the cluster.
+    """Remove this host from the cluster.
 
-    Its endpoints are removed, its addresses go to other hosts, and its daemon stops.
+    Its endpoints are removed, its address blocks are transferred to other hosts, and its daemon stops.
     """
     try:
         with progress("leaving the cluster"):
@@ -105,13 +107,15 @@ def _handed(each: dict[str, Any]) -> str:
 
 @click.command()
 @click.argument("host", type=MEMBER)
-@click.option("--fenced", is_flag=True, help="Confirm that the host is off and stays so.")
+@click.option("--fenced", is_flag=True, help="Confirm that the host is off and will stay off.")
 @click.pass_obj
 def forget(invocation: Invocation, host: str, fenced: bool) -> None:
-    """Give up HOST (a name, an id or the start of one), which is off for good.
+    """Remove a host that is permanently off from the cluster.
 
-    Its endpoints go and its addresses go to others, who use them at once: a host that still ran would have the same
-    ones. It cannot come back as what it was; with an empty state_dir it joins as a new host.
+    HOST is a name, an id or an id prefix. Its endpoints are removed, and other hosts reuse its addresses
+    immediately. If HOST were still running, addresses would be assigned twice.
+
+    A forgotten host cannot return with its old identity. To join it as a new host, empty its state_dir first.
     """
     _, found = Client(invocation.socket).post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(found, lambda: _forget_lines(found))

@@ -36,13 +36,14 @@ REQUEST_S = 10.0  # for a browser to say what it wants
     is_flag=False,
     flag_value="127.0.0.1:0",
     metavar="[ADDRESS:PORT]",
-    help="Serve the page live until Ctrl-C, on a free port of 127.0.0.1 if none is given.",
+    help="Serve a live page until Ctrl-C. Without an address, a free port on 127.0.0.1 is used.",
 )
 @click.pass_obj
 def map(invocation: Invocation, file: Path | None, serve: tuple[str, int] | None) -> None:  # noqa: A001
-    """Show hosts, networks, endpoints and what is wrong as a web page.
+    """Show the cluster's hosts, networks, endpoints and problems as a web page.
 
-    Writes it to FILE, or serves it live. Whoever has the file or the URL sees all names and addresses.
+    The page is written to FILE, or served live with --serve. Anyone who has the file or the URL can see all
+    names and addresses.
     """
     if (file is None) == (serve is None):
         raise WrongUsage("give either FILE or --serve", "meshctl map cluster.html")

@@ -31,16 +31,17 @@ CONTAINER_OPTIONS = ("allow", "metric")  # of `podman run --network NAME:KEY=VAL
 
 @click.group(cls=Group)
 def netavark() -> None:
-    """The plugin for podman 5 and later."""
+    """Install the netavark plugin for podman 5 and later."""
 
 
 @netavark.command()
 @directory_option(
-    "/usr/local/lib/netavark", "Where netavark looks for plugins (containers.conf, netavark_plugin_dirs)."
+    "/usr/local/lib/netavark",
+    "Directory in which netavark looks for plugins (netavark_plugin_dirs in containers.conf).",
 )
 @click.pass_obj
 def install(invocation: Invocation, directory: Path) -> None:
-    """Install the netavark plugin meshd, in place of an older one."""
+    """Install or upgrade meshd's netavark plugin."""
     script = f'#!/bin/sh\nexec {shlex.join(own_command())} netavark plugin "$@"\n'
     install_plugin(invocation, script.encode(), directory)
 
@@ -57,7 +58,7 @@ def own_command() -> list[str]:
 @click.pass_obj
 @click.pass_context
 def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> None:
-    """Do what netavark asks for: JSON on standard input and output."""
+    """Handle a request from netavark, with JSON on standard input and output."""
     try:
         asked = json.load(sys.stdin) if verb != "info" else {}
         match verb:

@@ -31,49 +31,83 @@ NETWORKS = Listing(
 DRIVER = click.Choice(DRIVERS)
 MTU = click.IntRange(1, 65535)
 VNI = click.IntRange(1, 2**24 - 1)
-MODES = "macvlan: bridge, private, vepa, passthru; ipvlan: l2, l3, l3s."
+MODES = "Mode for macvlan (bridge, private, vepa, passthru) or ipvlan (l2, l3, l3s)."
 OPTIONS = (
-    "Driver option: allow, check-subnet, default-route, encrypted, isolate-ports, kubernetes, routed, vip "
-    "(docs/networks.md)."
+    "Set a driver option: allow, check-subnet, default-route, encrypted, isolate-ports, kubernetes, "
+    "routed or vip (see docs/networks.md). Repeatable."
 )
-ADD_SUBNET = "More addresses; twice for an IPv4 and an IPv6 subnet that go together."
+ADD_SUBNET = "Add a subnet. On a dual-stack network, give it twice: for IPv4 and for IPv6."
 
 
 @click.group(cls=Group, roots={"connect": "attach", "disconnect": "detach"})
 def network() -> None:
-    """Create, list, inspect, change and remove networks.
+    """Create, list, inspect, update and remove networks.
 
-    `network connect` is `meshctl attach`, `network disconnect` is `meshctl detach`.
+    `network connect` is an alias of `meshctl attach`, and `network disconnect` of `meshctl detach`.
     """
 
 
 @network.command()
 @click.argument("name", type=WORD)
-@click.option("-d", "--driver", type=DRIVER, default="overlay", show_default=True, help="Kind of network.")
+@click.option("-d", "--driver", type=DRIVER, default="overlay", show_default=True, help="Network driver.")
 @click.option(
-    "--subnet", "subnets", type=CIDR, multiple=True, help="Addresses; repeatable.  [default: drawn]"
+    "--subnet",
+    "subnets",
+    type=CIDR,
+    multiple=True,
+    help="Subnet of the network, chosen automatically if omitted. Repeatable.  [default: drawn]",
 )
-@click.option("--gateway", "gateways", type=IP, multiple=True, help="The gateway's address in a subnet.")
-@click.option("--ip-range", type=CIDR, multiple=True, help="Draw addresses from here; --ip may name others.")
-@click.option("--exclude", type=IP, multiple=True, help="Never give out this address; repeatable.")
+@click.option(
+    "--gateway", "gateways", type=IP, multiple=True, help="Gateway address. At most one per subnet."
+)
+@click.option(
+    "--ip-range",
+    type=CIDR,
+    multiple=True,
+    help="Assign addresses automatically only from this range. "
+    "An endpoint can still request another with --ip.",
+)
+@click.option("--exclude", type=IP, multiple=True, help="Never assign this address. Repeatable.")
 @click.option("--ipv6", is_flag=True, help="Add an IPv6 subnet.")
-@click.option("--internal", is_flag=True, help="No way out of the network.")
-@click.option("--host-access", is_flag=True, help="Each host with an endpoint gets an address there itself.")
-@click.option("--broadcast", is_flag=True, help="Carry broadcast and multicast to all endpoints.")
-@click.option("--encrypted", is_flag=True, help="Encrypt traffic between hosts by WireGuard.")
-@click.option("--kubernetes", is_flag=True, help="Make it a Kubernetes pod network (docs/kubernetes.md).")
-@click.option("--mtu", type=MTU, metavar="BYTES", help="Size of a packet.  [default: what fits the underlay]")
-@click.option("--vni", type=VNI, metavar="ID", help="VXLAN network identifier.  [default: drawn]")
-@click.option("--parent", type=WORD, metavar="IF", help="LAN interface.  [default: the default route's]")
+@click.option("--internal", is_flag=True, help="Give the network no route to the outside.")
+@click.option(
+    "--host-access",
+    is_flag=True,
+    help="Give each host that has an endpoint on the network its own address on it.",
+)
+@click.option("--broadcast", is_flag=True, help="Forward broadcast and multicast traffic between hosts.")
+@click.option("--encrypted", is_flag=True, help="Encrypt traffic between hosts with WireGuard.")
+@click.option("--kubernetes", is_flag=True, help="Create a Kubernetes pod network (see docs/kubernetes.md).")
+@click.option(
+    "--mtu",
+    type=MTU,
+    metavar="BYTES",
+    help="Maximum packet size.  [default: the largest that fits the physical network]",
+)
+@click.option(
+    "--vni",
+    type=VNI,
+    metavar="ID",
+    help="VXLAN network identifier, chosen automatically if omitted.  [default: drawn]",
+)
+@click.option(
+    "--parent",
+    type=WORD,
+    metavar="IF",
+    help="Host interface for a macvlan or ipvlan network.  [default: that of the default route]",
+)
 @click.option("--mode", type=WORD, metavar="MODE", help=MODES)
 @click.option("--opt", "options", type=KEY_VALUE, multiple=True, help=OPTIONS)
-@click.option("--label", "labels", type=KEY_VALUE, multiple=True, help="A label; repeatable.")
+@click.option("--label", "labels", type=KEY_VALUE, multiple=True, help="Set a label. Repeatable.")
 @click.pass_obj
 def create(invocation: Invocation, /, **wanted: Any) -> None:
     """Create the network NAME.
 
-    It is an overlay for the cluster, a bridge on this host, or the LAN itself (macvlan, ipvlan). If it exists as asked,
-    that is no error. If it differs, the error names the difference.
+    An overlay network spans all hosts, and a bridge network exists only on this host. A macvlan or ipvlan
+    network puts containers directly on the LAN.
+
+    If the network already exists with the same settings, the command succeeds. If its settings differ, the
+    error names the difference.
     """
     switched_on = {flag: "yes" for flag in ("encrypted", "kubernetes") if wanted.pop(flag)}
     wanted.update(options={**dict(wanted["options"]), **switched_on}, labels=dict(wanted["labels"]))
@@ -84,7 +118,10 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     if status == HTTPStatus.OK:
         note(f"network {wanted['name']} exists already, as asked")
     if wanted["driver"] in ON_THE_LAN and not wanted["host_access"]:
-        what = f"a host and its own endpoints on {wanted['name']} do not reach each other: the kernel keeps them apart"
+        what = (
+            f"a host and its own endpoints on {wanted['name']} do not reach each other: "
+            "the kernel keeps them apart"
+        )
         can_have_access = wanted.get("mode") not in ("private", "passthru")
         warn(f"{what}; --host-access gives each host a device of its own there" if can_have_access else what)
     invocation.emit(made, lambda: NETWORKS.lines(invocation, [made]))
@@ -93,7 +130,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
 @network.command("ls")
 @NETWORKS.command
 def list_networks(invocation: Invocation) -> list[Record]:
-    """List the networks that this host knows."""
+    """List the networks known to this host."""
     found: list[Record] = Client(invocation.socket).get("networks")
     return found
 
@@ -102,7 +139,7 @@ def list_networks(invocation: Invocation) -> list[Record]:
 @several.names("names", NETWORK)
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
-    """Show networks, and who owns their blocks of addresses."""
+    """Show details of networks, including their address blocks."""
     client = Client(ctx.obj.socket)
     several.for_each(ctx, names, lambda name: client.get("networks", name), _inspect_lines)
 
@@ -110,7 +147,7 @@ def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
 @network.command()
 @click.argument("name", type=NETWORK)
 @click.option("--add-subnet", "add_subnets", type=CIDR, multiple=True, help=ADD_SUBNET)
-@click.option("--gateway", "gateways", type=IP, multiple=True, help="The gateway's address in a new subnet.")
+@click.option("--gateway", "gateways", type=IP, multiple=True, help="Gateway address of an added subnet.")
 @click.option("--label", "labels", type=KEY_VALUE, multiple=True, help="Set a label.")
 @click.option("--label-rm", "remove_labels", metavar="KEY", multiple=True, help="Remove a label.")
 @click.pass_obj
@@ -127,7 +164,10 @@ def update(invocation: Invocation, /, name: str, **wanted: Any) -> None:
 @several.names("names", NETWORK)
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
-    """Remove networks that have no endpoints. One that is gone already is no error."""
+    """Remove networks that have no endpoints.
+
+    It is not an error if a network does not exist.
+    """
     client = Client(ctx.obj.socket)
     several.for_each(ctx, names, lambda name: removed(lambda: client.delete("networks", name)), lambda _: [])
 

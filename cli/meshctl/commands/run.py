@@ -22,7 +22,8 @@ from meshctl.report import say
 COMMAND_LINE = "meshctl.commands.run:argv"
 WITHOUT_ENDPOINT = {
     "none": "on network none a process has its loopback alone, nothing that others could reach",
-    "host": "on network host a process has this host's own interfaces, addresses and ports: it listens on a port "
+    "host": "on network host a process has this host's own interfaces, addresses and ports: "
+    "it listens on a port "
     "itself, and nothing stands between that could be published or named",
 }
 
@@ -61,10 +62,13 @@ class RunCommand(click.Command):
 @endpoint_options
 @click.pass_context
 def run(ctx: click.Context, /, network: str, **wanted: Any) -> None:
-    """Run COMMAND in a fresh network namespace on NETWORK (default: bridge), and exit with its status.
+    """Run COMMAND in a new network namespace attached to NETWORK (default: bridge).
 
-    To leave NETWORK out, write -- before COMMAND. The namespace has no name and ends with the command; so does its
-    endpoint. On "none" it has its loopback alone, up; on "host" COMMAND runs in this host's own namespace.
+    The namespace is unnamed. It and its endpoint are removed when COMMAND exits, and meshctl exits with
+    COMMAND's status. If you omit NETWORK, put -- before COMMAND.
+
+    On the network "none", the namespace has only a loopback interface. On "host", COMMAND runs in this host's
+    own namespace.
     """
     if network in WITHOUT_ENDPOINT:
         _refuse_endpoint_options(ctx, network, wanted)

@@ -15,12 +15,13 @@ SHOWN = 5  # hosts named in a line
 
 
 @click.command()
-@click.option("--verbose", "-v", is_flag=True, help="All that this host knows of itself.")
+@click.option("--verbose", "-v", is_flag=True, help="Show this host's full status.")
 @click.pass_obj
 def status(invocation: Invocation, verbose: bool) -> None:
-    """Say in a line that all is well with this host and its cluster, or what is wrong and what to do.
+    """Show the health of this host and the cluster.
 
-    The exit status is 0 in either case.
+    Prints one line if all is well. Otherwise, it lists each problem and how to fix it. The exit status is 0
+    in both cases.
     """
     client = Client(invocation.socket)
     found = client.get("status")
@@ -108,7 +109,10 @@ def _offload(device: dict[str, Any]) -> str:
     if device.get("result") == "untested":
         return f"untested: {device.get('device')}"
     driver = f" ({device['driver']})" if device.get("driver") else ""
-    return f"{device.get('result')}: {device.get('device')}{driver}, computed by the {device.get('computes')}; {device.get('detail')}"
+    return (
+        f"{device.get('result')}: {device.get('device')}{driver}, computed by the {device.get('computes')}; "
+        f"{device.get('detail')}"
+    )
 
 
 def _lag(loop: dict[str, Any]) -> str:

@@ -31,15 +31,20 @@ TOKENS = Listing(
 
 
 @click.group(cls=Group, invoke_without_command=True)
-@click.option("--once", is_flag=True, help="Make a token that admits one host.")
-@click.option("--expires", type=DURATION, metavar="TIME", help="Make a token for this time: 30m, 1h, 24h.")
+@click.option("--once", is_flag=True, help="Create a token that only one host can use.")
+@click.option(
+    "--expires",
+    type=DURATION,
+    metavar="TIME",
+    help="Create a token that expires after this time, such as 30m or 24h.",
+)
 @click.pass_context
 def token(ctx: click.Context, once: bool, expires: float | None) -> None:
-    """Print a token with which further hosts join. It is a secret.
+    """Print a token that lets other hosts join the cluster. Keep it secret.
 
-    Without options this is the shared token, which contains the cluster's key. With --once or --expires the
-    token has a key of its own, and this host must be running when others join with it. Every token ends at
-    the next key rotation or expulsion.
+    Without options, this prints the shared token, which contains the ring key. With --once or --expires, the
+    token has its own key, and this host must be running when another host joins with it. Rotating the ring
+    key or expelling a host invalidates all tokens.
     """
     own_key = once or expires is not None
     if ctx.invoked_subcommand is not None:
@@ -60,9 +65,9 @@ def token(ctx: click.Context, once: bool, expires: float | None) -> None:
 
 @token.command("ls")
 @TOKENS.command
-@click.option("--all", "-a", "all_", is_flag=True, help="Also tokens that have ended recently.")
+@click.option("--all", "-a", "all_", is_flag=True, help="Include tokens that recently became invalid.")
 def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
-    """List the tokens that admit hosts, whichever member made them. Their keys are not shown."""
+    """List the valid tokens of all members, without their keys."""
     found = Client(invocation.socket).get("tokens")
     if found["unanswered"]:
         warn(f"tokens made on {printable(found['unanswered'])} are not listed: unreachable, or not upgraded")
@@ -73,9 +78,10 @@ def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
 @click.argument("id_", metavar="ID")
 @click.pass_obj
 def revoke(invocation: Invocation, id_: str) -> None:
-    """End a token that was made with --once or --expires. ID is from `meshctl token ls`, or the token itself.
+    """Revoke a token that was created with --once or --expires.
 
-    Hosts that have joined with it stay members. To end the shared token, run `meshctl key rotate`.
+    ID is an id from `meshctl token ls`, or the token itself. Hosts that joined with the token remain members.
+    To invalidate the shared token, run `meshctl key rotate`.
     """
     wanted = _id_of(decode(id_)) if PREFIX in id_.lower() else id_.lower()
     if len(wanted) != ID_DIGITS or not wanted.isalnum():

@@ -21,13 +21,13 @@ STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?"}
 @click.command()
 @click.argument("source", type=ENDPOINT, metavar="FROM")
 @click.argument("target", type=ENDPOINT, metavar="TO")
-@click.option("--port", type=click.IntRange(1, 65535), help="TCP port that must answer.")
+@click.option("--port", type=click.IntRange(1, 65535), help="Check that this TCP port accepts connections.")
 @click.pass_context
 def trace(ctx: click.Context, source: str, target: str, port: int | None) -> None:
-    """Say what is wrong between an endpoint and another one, or an address.
+    """Diagnose the path from an endpoint to another endpoint or an address.
 
-    FROM and TO are names, ids or addresses. As root on FROM's host it also tries the path from there. Exits 0 where the path
-    is fine, 1 where something is wrong.
+    FROM and TO are names, ids or addresses. When run as root on FROM's host, the command also sends test
+    packets from FROM. The exit status is 0 if the path works, and 1 if there is a problem.
     """
     client = Client(ctx.obj.socket)
     ends = client.get("trace", **{"from": source, "to": target})
@@ -50,9 +50,10 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None) -> Non
 @click.argument("to", type=Name("members", "endpoints"), metavar="HOST|ENDPOINT")
 @click.pass_context
 def ping(ctx: click.Context, to: str) -> None:
-    """Say what is between this host and another, or an endpoint's: round trip, MTU, and UDP in both directions.
+    """Test the connection from this host to another host.
 
-    Exits 0 where all is fine, 1 where something is wrong.
+    This checks the round-trip time, the MTU, and UDP in both directions. If you name an endpoint, its host is
+    tested. The exit status is 0 if all checks pass, and 1 if there is a problem.
     """
     _show(ctx, Client(ctx.obj.socket).post("ping", body={"to": to})[1])
 

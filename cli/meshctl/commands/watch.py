@@ -39,9 +39,11 @@ RATES = ("rx_bytes", "tx_bytes", "rx_packets", "tx_packets")
 @click.argument("expression", nargs=-1)
 @click.pass_obj
 def capture(invocation: Invocation, what: str, file: str | None, expression: tuple[str, ...]) -> None:
-    """Show the packets of an endpoint on this host, or of a network between hosts, as tcpdump does.
+    """Capture the packets of an endpoint or a network with tcpdump.
 
-    EXPRESSION is tcpdump's filter: `meshctl capture web tcp port 80`. Needs tcpdump, and root.
+    An endpoint must be on this host. For an overlay network, the capture shows the traffic between this host
+    and the others. EXPRESSION is a tcpdump filter, as in `meshctl capture web tcp port 80`. Requires tcpdump
+    and root.
     """
     device = _device(Client(invocation.socket), what)
     program = shutil.which("tcpdump", path=f"{os.environ.get('PATH', os.defpath)}:{SBIN}")
@@ -71,21 +73,30 @@ def _device(client: Client, what: str) -> str:
     if not (NET / device).exists():
         raise Failed(
             f"endpoint {what} has no device in this host's namespace",
-            f"it is on host {endpoint['host']}; one on a macvlan or ipvlan network has its device in the container alone",
+            f"it is on host {endpoint['host']}; "
+            "one on a macvlan or ipvlan network has its device in the container alone",
         )
     return device
 
 
 @click.command()
 @click.option(
-    "--every", type=DURATION, default="2s", show_default=True, metavar="TIME", help="Between two looks."
+    "--every",
+    type=DURATION,
+    default="2s",
+    show_default=True,
+    metavar="TIME",
+    help="Interval between updates.",
 )
-@click.option("--times", type=click.IntRange(1), help="Looks before it ends.  [default: until q or Ctrl-C]")
+@click.option(
+    "--times", type=click.IntRange(1), help="Exit after this many updates.  [default: run until q or Ctrl-C]"
+)
 @click.pass_obj
 def top(invocation: Invocation, every: float, times: int | None) -> None:
-    """Show what this host's endpoints send and receive, and how the daemon keeps up.
+    """Show live traffic rates of this host's endpoints, and the daemon's health.
 
-    The busiest come first. Rates are the container's: what it receives is IN.
+    The busiest endpoints come first. Rates are from the container's point of view: IN is the traffic that it
+    receives.
     """
     client = Client(invocation.socket)
     before, at = _counters(), time.monotonic()

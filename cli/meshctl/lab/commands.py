@@ -21,30 +21,47 @@ from meshctl.table import table
 
 DIRECTORY = Folder(file_okay=False, resolve_path=True, path_type=Path)
 directory_option = click.option(
-    "--dir", "directory", type=DIRECTORY, default=DEFAULT_DIR, show_default=True, help="The lab's folder."
+    "--dir",
+    "directory",
+    type=DIRECTORY,
+    default=DEFAULT_DIR,
+    show_default=True,
+    help="Directory for the lab's files.",
 )
 
 
 @click.group(cls=Group)
 def lab() -> None:
-    """Hosts in namespaces on this machine, with real daemons, to try things."""
+    """Run a lab: a test cluster on this machine.
+
+    Each host of a lab is a set of namespaces that runs a real daemon.
+    """
 
 
 @lab.command()
 @click.option(
-    "--hosts", type=click.IntRange(1, HOSTS_MAX), metavar="N", default=3, show_default=True, help="Number."
+    "--hosts",
+    type=click.IntRange(1, HOSTS_MAX),
+    metavar="N",
+    default=3,
+    show_default=True,
+    help="Number of hosts.",
 )
-@click.option("--bare", is_flag=True, help="In no cluster yet: for `meshctl init` and `join` by hand.")
 @click.option(
-    "--docker", "with_docker", is_flag=True, help="Run a Docker engine on each host, with the image busybox."
+    "--bare",
+    is_flag=True,
+    help="Do not form a cluster, so that you can run `meshctl init` and `join` yourself.",
+)
+@click.option(
+    "--docker", "with_docker", is_flag=True, help="Run a Docker engine on each host, with a busybox image."
 )
 @directory_option
 @click.pass_obj
 def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, directory: Path) -> None:
-    """Bring up a cluster of hosts on one LAN.
+    """Start a lab: a cluster of hosts on one virtual LAN.
 
-    Each host has /etc, /opt, /usr and /var as this machine has them now, and keeps its changes to itself. If the lab is up
-    already, daemons that do not run are started.
+    Each host sees this machine's /etc, /opt, /usr and /var, but its changes to them are private. If the lab
+    is already up, any stopped daemons are started.
     """
     if with_docker:
         docker.check()
@@ -70,7 +87,7 @@ def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, direct
 @directory_option
 @click.pass_obj
 def status(invocation: Invocation, directory: Path) -> None:
-    """Show the hosts of the lab."""
+    """List the lab's hosts."""
     _print(invocation, directory)
 
 
@@ -79,7 +96,10 @@ def status(invocation: Invocation, directory: Path) -> None:
 @click.argument("host")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def execute(directory: Path, host: str, command: tuple[str, ...]) -> None:
-    """Run COMMAND on HOST, with MESHD_SOCKET set to its daemon. Its exit status is the command's."""
+    """Run COMMAND on a lab host.
+
+    MESHD_SOCKET is set to the socket of HOST's daemon. The exit status is that of COMMAND.
+    """
     chosen = Lab.load(directory).host(host)
     words = command[1:] if command[0] == "--" else command  # click leaves the "--" where it ignores options
     if not words:
@@ -107,7 +127,7 @@ def kill(invocation: Invocation, directory: Path, host: str) -> None:
 @click.argument("host")
 @click.pass_obj
 def start(invocation: Invocation, directory: Path, host: str) -> None:
-    """Start HOST's daemon again and wait until it is ready."""
+    """Start HOST's daemon and wait until it is ready."""
     chosen = Lab.load(directory).host(host)
     with progress(f"starting meshd on {host}"):
         chosen.start()
@@ -118,7 +138,10 @@ def start(invocation: Invocation, directory: Path, host: str) -> None:
 @directory_option
 @click.pass_obj
 def down(invocation: Invocation, directory: Path) -> None:
-    """Stop the daemons and remove everything the lab made. No lab is no error."""
+    """Stop the daemons and remove everything that the lab created.
+
+    It is not an error if no lab is up.
+    """
     there = (directory / "lab.json").exists()
     if there:
         with progress("taking the lab down"):

@@ -52,7 +52,8 @@ root_option = click.option(
     type=click.Path(file_okay=False, exists=True, path_type=Path),
     default=Path("/"),
     show_default=True,
-    help="Another system's root, an image for example: only files are written.",
+    help="Root directory of the target system, such as an image. Under any root but /, "
+    "only files are changed.",
 )
 
 
@@ -60,9 +61,10 @@ root_option = click.option(
 @root_option
 @click.pass_obj
 def install(invocation: Invocation, root: Path) -> None:
-    """Install units and settings for a meshd that pip installed.
+    """Install the systemd units for a meshd that was installed with pip.
 
-    The daemon's user, its folders, sysctl and module settings too. Starts nothing; a second time it brings all up to date.
+    This also creates the daemon's user and directories, and installs sysctl and kernel module settings. It
+    does not start the daemon. Run it again after an upgrade to update the files.
     """
     scripts = Path(sysconfig.get_path("scripts"))
     _check(scripts, root)
@@ -74,7 +76,8 @@ def install(invocation: Invocation, root: Path) -> None:
         _apply()
     lines = [
         f"wrote {len(written)} files, most below /{LIBRARY}, for {scripts}/meshd",
-        "next: meshctl init (first host) or meshctl join TOKEN; where meshd runs already: systemctl restart meshd",
+        "next: meshctl init (first host) or meshctl join TOKEN; where meshd runs already: "
+        "systemctl restart meshd",
     ]
     if renamed:
         lines.insert(0, f"pip lists it as {distribution.NAME} now, and no more as {distribution.FORMER}")

@@ -34,11 +34,17 @@ LOOK_EVERY_S = 0.2
 STARTING_STATUS = 503  # the daemon answers and is not ready yet
 OTHER_OPERATOR = "the cluster's key is signed by an operator's key"  # begins a line of the daemon's health
 
-ADVERTISE_HELP = "Behind NAT: the address that leads to this host from the others.  [default: that of --bind]"
-BIND_HELP = "This host's address for the other hosts, or its interface.  [default: the one that reaches them]"
+ADVERTISE_HELP = (
+    "Address at which other hosts reach this one, if it is behind NAT.  [default: the --bind address]"
+)
+BIND_HELP = "Local address or interface for traffic to other hosts.  [default: chosen from the routing table]"
 OPTIONS = (
     click.option(
-        "--config-dir", type=FOLDER, default=CONFIG_DIR, show_default=True, help="For meshd.toml and keyring."
+        "--config-dir",
+        type=FOLDER,
+        default=CONFIG_DIR,
+        show_default=True,
+        help="Directory for meshd.toml and the keyring.",
     ),
     click.option("--advertise", type=IP, help=ADVERTISE_HELP),
     click.option("--bind", type=BIND, help=BIND_HELP),
@@ -55,13 +61,21 @@ def host_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.command()
 @host_options
-@click.option("--port", type=PORT, metavar="PORT", help=f"Gossip's port.  [default: {GOSSIP_PORT}]")
+@click.option(
+    "--port",
+    type=PORT,
+    metavar="PORT",
+    help=f"UDP and TCP port for gossip between hosts.  [default: {GOSSIP_PORT}]",
+)
 @click.pass_obj
 def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: str | None) -> None:
-    """Make this host the first of a cluster.
+    """Create a cluster, with this host as its first member.
 
-    Writes meshd.toml and a keyring with a fresh key, starts the daemon where systemd runs, and prints what further
-    hosts join with. Existing files are never replaced: on the host that did this already it only does what is left to do.
+    The command writes meshd.toml and a keyring with a new ring key, and starts the daemon if systemd is
+    running. It prints the command that joins other hosts, and the operator code, which you need to expel a
+    host.
+
+    It is safe to run again: existing files are never replaced, and only unfinished steps are done.
     """
     if port == VXLAN_PORT:
         raise WrongUsage(f"--port: {port} is the port of the overlay's own traffic", "meshctl init --help")
@@ -103,7 +117,8 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     "--token-file",
     type=click.File(),
     metavar="FILE",
-    help="Read the token from FILE, or from standard input if FILE is -. That keeps it out of the process list.",
+    help="Read the token from FILE, or from standard input if FILE is -. "
+    "This keeps it out of the process list.",
 )
 @host_options
 @click.pass_obj
@@ -115,11 +130,13 @@ def join(
     config_dir: Path,
     **own: str | None,
 ) -> None:
-    """Make this host a member of TOKEN's cluster; "-" reads TOKEN from standard input, up to an empty line.
+    """Join this host to the cluster that issued TOKEN.
 
-    Writes meshd.toml and the keyring, starts the daemon where systemd runs, and waits until another member is
-    seen. On a host that is set up for that cluster already, it replaces the token and keeps the configuration
-    and the state.
+    The command writes meshd.toml and the keyring, starts the daemon if systemd is running, and waits until it
+    sees another member. If this host is already set up for that cluster, only the token is replaced; the
+    configuration and state are kept.
+
+    If TOKEN is "-", it is read from standard input, up to the first empty line.
     """
     if bool(token) == (token_file is not None):
         what = "TOKEN and --token-file exclude each other" if token else "missing argument: TOKEN"
@@ -184,7 +201,8 @@ def _check_advertise(advertise: str | None, *others: str) -> None:
         raise WrongUsage(what, "name the address that leads to this one")
     if all(ip.version != ipaddress.ip_address(other).version for other in others):
         raise WrongUsage(
-            f"--advertise: {advertise} is IPv{ip.version}, and {others[0]} is not: no host is reached by both",
+            f"--advertise: {advertise} is IPv{ip.version}, and {others[0]} is not: "
+            "no host is reached by both",
             "name an address of that family",
         )
 
@@ -214,7 +232,8 @@ def _warn_of_others(own: Chosen, directory: Path) -> None:
         public = ", a public address, and only networks with --encrypted are encrypted" if is_public else ""
         warn(
             f"the other hosts are to reach this one at {own.address} ({own.interface}){public}; it has "
-            f"{', '.join(own.others)} too: to be there instead, set [gossip] bind in {directory.absolute() / 'meshd.toml'} "
+            f"{', '.join(own.others)} too: to be there instead, "
+            f"set [gossip] bind in {directory.absolute() / 'meshd.toml'} "
             "to that interface, restart meshd, and pass on what `meshctl token` prints"
         )
 
@@ -308,7 +327,9 @@ def _wait_for_others(client: Client, given: Token, started: bool, existing: Pres
             return alive
         if time.monotonic() >= until:
             raise Failed(
-                f"no other member was seen within {SEEN_WITHIN_S:.0f} s; the files are written and meshd keeps trying",
-                f"check that UDP and TCP to {', '.join(given.seeds)} are open both ways and that the token is not of an older key",
+                f"no other member was seen within {SEEN_WITHIN_S:.0f} s; "
+                "the files are written and meshd keeps trying",
+                f"check that UDP and TCP to {', '.join(given.seeds)} are open both ways and that the token "
+                "is not of an older key",
             )
         time.sleep(LOOK_EVERY_S)

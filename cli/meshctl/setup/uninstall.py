@@ -40,14 +40,15 @@ STATE = (
 @click.option(
     "--purge",
     is_flag=True,
-    help="Also remove settings, key, state, the daemon's user and what is in the kernel. Endpoints are cut off.",
+    help="Also remove the configuration, keys, state, the daemon's user and its kernel objects. "
+    "This disconnects all endpoints on this host.",
 )
 @click.pass_obj
 def uninstall(invocation: Invocation, root: Path, purge: bool) -> None:
-    """Remove what `meshctl install` wrote, and stop the daemon.
+    """Stop the daemon and remove the files that `meshctl install` wrote.
 
-    Settings and state stay, and so does what is in the kernel, unless --purge says otherwise: `meshctl leave` before, for a
-    host that goes for good.
+    The configuration, state and kernel objects are kept unless you give --purge. To remove a host
+    permanently, run `meshctl leave` first.
     """
     here = root == Path("/")
     if purge or not any((root / place).exists() for place in PLACES.values()):
