@@ -1,1 +1,1 @@
-"""The CNI executable. ``plugin.py`` is a script of one file: `meshctl cni install` copies it."""
+"""The CNI executable. ``plugin.py`` is a self-contained script, which `meshctl cni install` installs."""

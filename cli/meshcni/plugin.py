@@ -1,13 +1,14 @@
 #!/usr/bin/python3 -IS
-# The CNI plugin meshd. It passes the runtime's request to the daemon, and applies the answer in the container's
-# namespace, which the daemon never enters. The daemon (meshd/cni/operations.py) checks the request, packs every netlink
-# message and writes the output.
+# meshd's CNI plugin. It passes the runtime's request to the daemon, and applies the response in the
+# container's namespace, which the daemon never enters. The daemon (meshd/cni/operations.py) validates the
+# request, packs every netlink message and produces the output.
 #
-# It runs once for each ADD and DEL, and most of that time is Python's start: 7 ms so, 20 with socket and json. So it
-# imports only modules written in C, and none from a path that others could write to (-I -S).
+# The plugin runs once for each ADD and DEL, and Python's start-up dominates its run time: 7 ms as it is, or
+# 20 ms with socket and json. So it imports only modules written in C, and none from a path that other users
+# could write to (-I -S).
 """The CNI executable; ``main`` runs it."""
 
-import _json  # json without its Python half takes a tenth of the time
+import _json  # json's C module, which imports in a tenth of the time
 import _socket
 import fcntl
 import posix
@@ -23,12 +24,12 @@ if TYPE_CHECKING:
 SOCKET = "/run/meshd/cni.sock"
 __version__ = "0.1.0"  # the same as meshctl's, which cannot be imported here
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
-PROTOCOL = b"1"  # of the records; meshd/cni/records.py
+PROTOCOL = b"1"  # version of the record format in meshd/cni/records.py
 INPUT_MAX_BYTES = 4 << 20  # a GC that lists 10,000 containers twice is 2 MB
 ANSWER_S = 60.0
-LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8  # of C's long, two of which are a struct timeval
+LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8  # size of a C long; a struct timeval is two of them
 START, LOOK = "start it: systemctl start meshd", "look for an error in: journalctl -u meshd -n 20"
-SHOWN_CHARS = 30  # of a wrong value, in an error
+SHOWN_CHARS = 30  # how much of an invalid value an error message shows
 QUEUE = "cni-del"  # a folder beside the socket, for requests that did not reach the daemon
 
 UNKNOWN_CONTAINER, ENVIRONMENT, IO, DECODING = 3, 4, 5, 6  # error codes of the specification
@@ -40,14 +41,14 @@ IFF_UP, IFLA_ADDRESS, IFA_ADDRESS, RTA_GATEWAY, MAIN_TABLE = 1, 1, 1, 5, 254
 
 
 class Fail(Exception):
-    """An error for the runtime: ``code`` of the specification, a sentence, and what to do."""
+    """An error to report to the runtime: a CNI error ``code``, a message, and details or a remedy."""
 
     def __init__(self, code: int, msg: str, details: str = "") -> None:
         self.code, self.msg, self.details = code, msg, details
 
 
 class Silent(Exception):
-    """The daemon gave no answer. ``asked``: it may have taken the request all the same."""
+    """The daemon did not answer. If ``asked`` is true, it may still have carried out the request."""
 
     def __init__(self, msg: str, details: str, asked: bool) -> None:
         self.msg, self.details, self.asked = msg, details, asked
@@ -62,11 +63,12 @@ class Reading:
 
 
 def main() -> int:
-    """Do what CNI_COMMAND says; return the exit status."""
+    """Run the operation in CNI_COMMAND and return the exit status."""
     if not any(name in posix.environ for name in (b"CNI_COMMAND", b"CNI_CONTAINERID")):
         # Like the reference plugins. Nomad takes the first version number in this text.
         tell(
-            f"CNI meshd plugin v{__version__}\nCNI protocol versions supported: {', '.join(VERSIONS)}".encode()
+            f"CNI meshd plugin v{__version__}\n"
+            f"CNI protocol versions supported: {', '.join(VERSIONS)}".encode()
         )
         return 0
     config, output, status = {}, b"", 0
@@ -86,13 +88,13 @@ def main() -> int:
     try:
         while output:
             output = output[posix.write(1, output) :]
-    except OSError:  # the runtime has gone; a DEL ends what it does not know of
+    except OSError:  # the runtime has closed the pipe; a later DEL cleans up the endpoint
         return 1
     return status
 
 
 def tell(line: bytes) -> None:
-    """Write a line to standard error, if anybody reads it."""
+    """Write a line to standard error, ignoring failures."""
     try:  # noqa: SIM105 - contextlib is written in Python
         posix.write(2, line + b"\n")
     except OSError:
@@ -100,7 +102,7 @@ def tell(line: bytes) -> None:
 
 
 def read_input() -> bytes:
-    """Read the network configuration. Raises Fail where it is too large."""
+    """Read the network configuration from standard input. Raises Fail if it is too large."""
     found = b""
     while len(found) <= INPUT_MAX_BYTES:
         piece = posix.read(0, 1 << 16)
@@ -111,28 +113,28 @@ def read_input() -> bytes:
 
 
 def utf8(raw: bytes) -> bytes:
-    """Return text in UTF-8 and without a byte order mark: what Windows saves has one."""
+    """Convert text to UTF-8 without a byte order mark, which files saved on Windows have."""
     if raw[:2] in (b"\xff\xfe", b"\xfe\xff"):
         raw = raw.decode("utf-16", "replace").encode()
     return raw[3:] if raw[:3] == b"\xef\xbb\xbf" else raw
 
 
 def parse(raw: bytes) -> "dict[str, Any]":
-    """Read the configuration. Raises Fail."""
+    """Parse the configuration. Raises Fail."""
     try:
         text = raw.decode().strip(" \t\r\n")
         found, end = _json.make_scanner(Reading)(text, 0)  # type: ignore[arg-type]
         if end == len(text) and type(found) is dict:
             return found
     except (ValueError, StopIteration, RecursionError, SystemError):
-        pass  # SystemError: the scanner wants to raise what the half of json that is not loaded has
+        pass  # the scanner raises SystemError because json's own exception class is not loaded
     what = "the network configuration on standard input is not a JSON object"
     raise Fail(DECODING, what, mistake(raw) if raw else "it is empty")
 
 
 def mistake(raw: bytes) -> str:
-    """Return why text is no JSON object."""
-    import json  # no container waits for this one
+    """Explain why ``raw`` is not a JSON object."""
+    import json  # slow to import, but only needed after an error
 
     try:
         found = json.loads(raw)
@@ -148,14 +150,14 @@ def mistake(raw: bytes) -> str:
 
 
 def error_result(config: "dict[str, Any]", error: Fail) -> bytes:
-    """Make the error result (specification, section 5)."""
+    """Build the error result (CNI specification, section 5)."""
     version, quote = config.get("cniVersion"), _json.encode_basestring_ascii
     text = f'"cniVersion":{quote(version if version in VERSIONS else VERSIONS[-1])},"code":{error.code}'
     text += f',"msg":{quote(error.msg)}' + (f',"details":{quote(error.details)}' if error.details else "")
     return f"{{{text}}}\n".encode()
 
 
-# --- operations -----------------------------------------------------------------------------------------------
+# --- operations ---------------------------------------------------------------------------------------------
 def version(config: "dict[str, Any]", _raw: bytes) -> bytes:
     """Return the supported versions; needs no daemon."""
     quote = _json.encode_basestring_ascii
@@ -167,11 +169,14 @@ def version(config: "dict[str, Any]", _raw: bytes) -> bytes:
 
 
 def add(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Attach, and configure the interface. Wait while a former interface is on its way out of the namespace."""
+    """Attach the container and configure its interface.
+
+    If an earlier interface is still being removed from the namespace, wait for that first.
+    """
     path = socket_of(config)
     here = netlink()
     namespace, inside, cookie = enter()
-    fcntl.flock(namespace, fcntl.LOCK_EX)  # an ADD after the other in one container; until this process ends
+    fcntl.flock(namespace, fcntl.LOCK_EX)  # serialises the ADDs of one container; held until we exit
     turn, own = b"1", b""
     for _ in range(3):
         try:
@@ -196,10 +201,11 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def own_sockets(asked: bytes) -> bytes:
-    """Return which of these sockets (inodes, by commas) podman holds to reserve the container's ports.
+    """Return which of these sockets (comma-separated inodes) podman holds to reserve the container's ports.
 
     The holder is conmon, which has the container's id among its arguments. From podman 5.3 on it is at first
-    the podman process that runs this plugin. No other ancestor counts: sshd and systemd hold ports of their own.
+    the podman process that runs this plugin. No other ancestor counts: sshd and systemd hold ports of their
+    own.
     """
     container, callers = posix.environ.get(b"CNI_CONTAINERID", b""), podman_ancestors()
     found: set[bytes] = set()
@@ -249,10 +255,11 @@ def open_sockets(process: bytes) -> "Iterator[bytes]":
 
 
 def plumb(wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, namespace: int) -> str:
-    """Send the daemon's netlink messages; return what was refused, or ""."""
+    """Send the daemon's netlink messages to the kernel. Return an error message, or "" on success."""
     index = 0
     for tag, value in wanted:
-        # h: on the host; i: inside; t: inside, and may be refused; d: turn IPv6 on; g: announce addresses
+        # h: send on the host. i: send in the container. t: like i, but may fail. d: enable IPv6. g: announce
+        # addresses.
         if tag not in b"hitdg":
             continue
         words, message = step(value, namespace, index)
@@ -293,7 +300,10 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]:
-    """Say how the namespace differs from the result of its ADD. Raises what reading a malformed result raises."""
+    """List the differences between the namespace and the result of its ADD.
+
+    A malformed result raises a built-in exception such as KeyError.
+    """
     name = posix.environ[b"CNI_IFNAME"].decode()
     listed = result["interfaces"]
     place = [each.get("name") == name and bool(each.get("sandbox")) for each in listed].index(True)
@@ -327,7 +337,7 @@ def packed_ip(text: str) -> bytes:
 
 
 def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Detach. Always a success: a request that does not reach the daemon is left in a file for it."""
+    """Detach the container. If the daemon is unreachable, queue the request in a file and report success."""
     path = socket_of(config)
     try:
         answer = ask(path, request(raw))
@@ -340,7 +350,7 @@ def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def look_if_there() -> "list[Record]":
-    """Return the namespace's cookie and what is in it; nothing where it is gone or not named."""
+    """Return the namespace's cookie and contents, or [] if it no longer exists or CNI_NETNS is unset."""
     try:
         _, inside, cookie = enter()
         return [(b"K", cookie), *look(inside)]
@@ -349,7 +359,7 @@ def look_if_there() -> "list[Record]":
 
 
 def gc(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Detach everything that is not listed."""
+    """Remove all attachments that the runtime does not list as valid."""
     return plain(socket_of(config), request(raw), AGAIN)
 
 
@@ -359,7 +369,7 @@ def ready(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def plain(path: str, records: "list[Record]", silent: int) -> bytes:
-    """Return the daemon's answer, which is all there is to do. ``silent``: the error code where there is none."""
+    """Send a request and return its output. ``silent`` is the error code if the daemon does not answer."""
     try:
         return output_of(ask(path, records))
     except Silent as error:
@@ -370,7 +380,7 @@ COMMANDS = {"ADD": add, "DEL": delete, "CHECK": check, "GC": gc, "STATUS": ready
 
 
 def undo(path: str, raw: bytes) -> None:
-    """Take back an ADD, now or by a file for later."""
+    """Undo an ADD with a DEL, which is queued if the daemon does not answer."""
     request_ = request(raw, b"DEL")
     try:
         ask(path, request_)
@@ -379,8 +389,10 @@ def undo(path: str, raw: bytes) -> None:
 
 
 def queue(path: str, body: bytes) -> None:
-    """Leave a request where the daemon finds it. Root writes into a folder of the daemon's user here, so it follows no
-    link that this user could have made."""
+    """Write a request to the queue directory, for the daemon to process later.
+
+    Root writes into a directory that the daemon's user owns, so it must not follow symlinks.
+    """
     import time
 
     folder = path.rpartition("/")[0]
@@ -405,7 +417,7 @@ def queue(path: str, body: bytes) -> None:
     posix.fsync(inside)
 
 
-# --- the daemon -----------------------------------------------------------------------------------------------
+# --- the daemon ---------------------------------------------------------------------------------------------
 def socket_of(config: "dict[str, Any]") -> str:
     """Return the daemon's socket. Raises Fail."""
     path = config.get("socket", SOCKET)
@@ -433,7 +445,8 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
     sent = False
     try:
-        # While the socket's queue is full, connect waits with a timeout of the kernel's; with one of Python's it fails.
+        # If the listen backlog is full, connect() waits under SO_SNDTIMEO. Under a Python timeout it would
+        # fail immediately.
         wait = number(int(ANSWER_S), LONG_BYTES) + bytes(LONG_BYTES)
         sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_SNDTIMEO, wait)
         sock.connect(path)
@@ -443,14 +456,14 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
         try:  # noqa: SIM105 - contextlib is written in Python
             sock.sendall(f"{head}\r\n\r\n".encode() + body)
         except BrokenPipeError:
-            pass  # the daemon hung up, and may have answered why
+            pass  # the daemon closed the connection, but may have sent an error response first
         answer = b""
         try:
             while piece := sock.recv(1 << 16):
                 answer += piece
         except ConnectionResetError:
             if not answer:
-                raise  # otherwise it answered without reading all
+                raise  # otherwise the daemon responded without reading the whole request
     except (BlockingIOError, TimeoutError):
         what = "did not answer" if sent else "is busy: it took no request"
         raise Silent(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
@@ -466,7 +479,7 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
 
 
 def unpack(body: bytes) -> "list[Record]":
-    """Take records apart; a whole answer ends with "."."""
+    """Split a body into records. A complete response ends with a "." record."""
     found = []
     while len(body) >= 5:
         end = 5 + int.from_bytes(body[1:5], "big")
@@ -476,7 +489,7 @@ def unpack(body: bytes) -> "list[Record]":
 
 
 def output_of(records: "list[Record]") -> bytes:
-    """Return what goes to standard output. Raises Fail where the daemon refused."""
+    """Return the data for standard output, and print any warnings. Raises Fail if the daemon refused."""
     for tag, value in records:
         if tag == b"F":
             code, msg, details = value.decode().split("\0")
@@ -488,15 +501,18 @@ def output_of(records: "list[Record]") -> bytes:
     return b""
 
 
-# --- the namespace --------------------------------------------------------------------------------------------
+# --- the namespace ------------------------------------------------------------------------------------------
 def enter() -> tuple[int, _socket.socket, bytes]:
-    """Enter the container's namespace for good. Return it, a netlink socket in it, and its cookie. Raises Fail."""
+    """Enter the container's namespace permanently. Raises Fail.
+
+    Returns the namespace's descriptor, a netlink socket inside it, and its cookie.
+    """
     path = posix.environ.get(b"CNI_NETNS", b"")
     if not path:
         raise Fail(ENVIRONMENT, "CNI_NETNS: not set", "it is the path of the container's network namespace")
     shown = path.decode(errors="replace")
     try:
-        looked = posix.open(path, posix.O_PATH | posix.O_CLOEXEC)  # a device or FIFO is not opened
+        looked = posix.open(path, posix.O_PATH | posix.O_CLOEXEC)  # O_PATH avoids opening a device or FIFO
         seen, own = posix.fstat(looked), posix.stat("/proc/self/ns/net")
         if seen.st_dev != own.st_dev:
             raise Fail(ENVIRONMENT, f"CNI_NETNS: {shown} is not a network namespace")
@@ -513,7 +529,7 @@ def enter() -> tuple[int, _socket.socket, bytes]:
 
 
 def setns(namespace: int, shown: str) -> None:
-    """Enter a network namespace; Python has it from 3.12 on."""
+    """Enter a network namespace. Before Python 3.12, which has setns, call libc directly."""
     if hasattr(posix, "setns"):
         posix.setns(namespace, CLONE_NEWNET)
         return
@@ -526,7 +542,7 @@ def setns(namespace: int, shown: str) -> None:
 
 
 def netlink() -> _socket.socket:
-    """Open a socket for the namespace that this process is in."""
+    """Open a netlink socket in the current namespace."""
     sock = _socket.socket(_socket.AF_NETLINK, _socket.SOCK_RAW | _socket.SOCK_CLOEXEC, 0)
     sock.setsockopt(SOL_NETLINK, NETLINK_EXT_ACK, 1)
     sock.setsockopt(SOL_NETLINK, NETLINK_CAP_ACK, 1)
@@ -534,7 +550,7 @@ def netlink() -> _socket.socket:
 
 
 def number(value: int, size: int = 4) -> bytes:
-    """Pack a number as the kernel does."""
+    """Pack an integer in host byte order."""
     return value.to_bytes(size, sys.byteorder)
 
 
@@ -544,7 +560,7 @@ def message(kind: int, flags: int, body: bytes) -> bytes:
 
 
 def look(there: _socket.socket) -> "Iterator[Record]":
-    """Yield the interface (or nothing), the addresses and the routes in the namespace, as the kernel packs them."""
+    """Yield the raw netlink replies for the interface (empty if missing), the addresses and the routes."""
     name = posix.environ.get(b"CNI_IFNAME", b"")
     named = number(5 + len(name), 2) + number(IFLA_IFNAME, 2) + name + bytes(4 - len(name) % 4)
     there.send(message(RTM_GETLINK, 1, bytes(16) + named))
@@ -566,10 +582,10 @@ def look(there: _socket.socket) -> "Iterator[Record]":
 
 
 def entries(dump: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, bytes]]]":
-    """Yield the fixed head and the attributes of each link, address or route in an answer of the kernel."""
+    """Yield the fixed header and the attributes of each link, address or route in a netlink reply."""
     while len(dump) >= 16:
         length = max(int.from_bytes(dump[:4], sys.byteorder), 16)
-        if int.from_bytes(dump[4:6], sys.byteorder) >= 16:  # below are control messages
+        if int.from_bytes(dump[4:6], sys.byteorder) >= 16:  # lower types are control messages
             rest, attributes = dump[16 + head_bytes : length], {}
             while len(rest) >= 4:
                 size = max(int.from_bytes(rest[:2], sys.byteorder), 4)
@@ -580,7 +596,7 @@ def entries(dump: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, by
 
 
 def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
-    """Put the ifindex and the namespace into a message of the daemon's. Return its description, and it."""
+    """Fill the ifindex and namespace into a message from the daemon. Return its description and bytes."""
     words_end = 6 + int.from_bytes(record[4:6], "big")
     words, packed = record[6:words_end].decode(), record[words_end:]
     for place, value in ((record[:2], index), (record[2:4], namespace)):

@@ -1,3 +1,3 @@
-"""meshctl: the command. Knows the daemon only by its socket."""
+"""The command-line tool. It talks to the daemon only through the daemon's socket."""
 
 __version__ = "0.1.0"

@@ -1,5 +1,8 @@
-"""Where meshctl starts. Imports take most of a short command's time, so Ctrl-C must end it quietly during these too.
-That is why everything but this handler is imported in ``main``."""
+"""The entry point of meshctl.
+
+Imports take most of a short command's run time, and Ctrl-C must exit quietly during them too. So ``main``
+installs a SIGINT handler before it imports the rest.
+"""
 
 import os
 import signal
@@ -11,9 +14,10 @@ from meshctl.errors import EXIT_INTERRUPTED
 def main() -> None:
     """Run meshctl on sys.argv and exit."""
     previous = signal.getsignal(signal.SIGINT)
-    if previous is signal.default_int_handler:  # otherwise the caller has SIGINT ignored
+    if previous is signal.default_int_handler:  # otherwise our parent wants SIGINT ignored
         signal.signal(signal.SIGINT, lambda *_: os._exit(EXIT_INTERRUPTED))
-    sys.modules["ssl"] = None  # type: ignore[assignment]  # http.client does without it, a tenth of a command's time
+    # http.client works without ssl, whose import would take a tenth of a command's run time.
+    sys.modules["ssl"] = None  # type: ignore[assignment]
     from meshctl.main import main as command
 
     signal.signal(signal.SIGINT, previous)

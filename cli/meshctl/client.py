@@ -1,7 +1,8 @@
-"""HTTP/1.1 over the daemon's unix socket, and the errors that come of it. Knows no route.
+"""An HTTP/1.1 client for the daemon's Unix socket. It knows nothing about specific routes.
 
-http.client takes about 15 ms of the 90 that a whole command may take. A parser of our own would save them and would
-have to be trusted."""
+http.client costs about 15 ms of a command's 90 ms budget. Our own parser would save that time, but would be
+less well tested.
+"""
 
 import errno
 import http.client
@@ -17,9 +18,10 @@ from urllib.parse import quote, urlencode
 from meshctl.errors import Failed, Unreachable, reason
 from meshctl.progress import progress
 
-ANSWER_S = 30.0  # the daemon gives up on its peers and its disk well before
-EVENT_MAX_BYTES = 1024 * 1024  # a longer line is not one of the daemon's
-LONG_BYTES = 4 * 1024 * 1024  # msgspec reads a longer answer in half the time, which pays for its import
+ANSWER_S = 30.0  # the daemon's own timeouts for peers and disk are much shorter
+EVENT_MAX_BYTES = 1024 * 1024  # the daemon never sends a longer line
+# Larger responses are parsed by msgspec, which halves the time and so makes up for its import.
+LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 SAFE_METHODS = ("GET", "HEAD")
@@ -47,24 +49,28 @@ class _UnixConnection(http.client.HTTPConnection):
 
     def connect(self) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        # While the socket's queue is full, connect waits with a timeout of the kernel's; with one of Python's it fails.
+        # If the listen backlog is full, connect() waits under SO_SNDTIMEO. Under a Python timeout it would
+        # fail immediately.
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, TIMEVAL.pack(int(ANSWER_S), 0))
         self.sock.connect(self.path)
         self.sock.settimeout(ANSWER_S)
 
 
 class Client:
-    """One daemon. Each call is a connection of its own."""
+    """A client for one daemon. Each call opens a new connection."""
 
     def __init__(self, path: str) -> None:
         self.path = path
 
     def get(self, *segments: str, **query: str | int | None) -> Any:
-        """GET /v1/SEGMENTS and return the JSON document. None leaves a query parameter out."""
+        """GET /v1/SEGMENTS and return the JSON document. Query parameters that are None are omitted."""
         return self._ask("GET", segments, query)[1]
 
     def get_keys(self, keys: Sequence[str], *segments: str, **query: str | int | None) -> Any:
-        """GET a list of records. Of a long one only ``keys`` are read, which takes less than half the time."""
+        """GET a list of records.
+
+        For a large response, decode only ``keys``, which more than halves the time.
+        """
         return self._document(self._exchange("GET", target(segments, query), None)[1], keys)
 
     def post(self, *segments: str, body: Mapping[str, Any] | None = None) -> tuple[int, Any]:
@@ -80,11 +86,11 @@ class Client:
         return self._ask("DELETE", segments, query)[1]
 
     def text(self, path: str) -> str:
-        """GET a page that is not JSON. Raises as ``get``."""
+        """GET a path and return the response as text. Raises the same errors as ``get``."""
         return self._exchange("GET", path, None)[1].decode(errors="replace")
 
     def lines(self, *segments: str, **query: str | int | None) -> Iterator[Any]:
-        """GET a stream of JSON documents, one a line, and yield each as it comes; waits for ever between them."""
+        """GET a stream of JSON lines and yield each document as it arrives, with no timeout between them."""
         connection = self._send("GET", target(segments, query), None)
         try:
             response = connection.getresponse()
@@ -101,8 +107,10 @@ class Client:
             connection.close()
 
     def shares_pids(self) -> bool:
-        """Return whether the daemon, or the service manager that made its socket, is in this process's PID namespace.
-        Only then can a process be named to it by its id. Raises Unreachable."""
+        """Return whether the daemon is in our PID namespace, so that a pid means the same to both.
+
+        Under socket activation, this checks the service manager that created the socket. Raises Unreachable.
+        """
         connection = self._connected()
         try:
             credentials = connection.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, UCRED.size)
@@ -125,7 +133,10 @@ class Client:
         return status, self._document(raw)
 
     def _exchange(self, method: str, path: str, body: Mapping[str, Any] | None) -> tuple[int, bytes]:
-        """Return status and body. Raises Failed where the daemon refuses, Unreachable where it does not answer."""
+        """Send a request and return the response's status and body.
+
+        Raises Failed if the daemon refuses the request, and Unreachable if it does not answer.
+        """
         connection = self._send(method, path, body)
         try:
             with progress("waiting for meshd"):
@@ -149,7 +160,7 @@ class Client:
         try:
             connection.request(method, path, payload, headers)
         except BrokenPipeError:
-            pass  # the daemon hung up, and may have answered why
+            pass  # the daemon closed the connection, but may have sent an error response first
         except OSError as error:
             connection.close()
             raise self._broken(error, method) from None
@@ -165,7 +176,7 @@ class Client:
         return connection
 
     def _not_connected(self, error: OSError) -> Unreachable:
-        if error.errno == errno.EAGAIN:  # the socket's queue stayed full
+        if error.errno == errno.EAGAIN:  # the listen backlog stayed full
             what = f"meshd at {self.path} is busy: it took no connection within {ANSWER_S:.0f} s"
             return Unreachable(what, f"try again; if it stays so, {LOOK}")
         what = f"meshd is not reachable at {self.path}"
@@ -178,10 +189,10 @@ class Client:
         return Unreachable(f"{what}: {reason(error)}", hint)
 
     def _broken(self, error: Exception, method: str) -> Unreachable:
-        """Make the error for a connection that ended before the answer."""
+        """Build the error for a connection that failed before the response was complete."""
         unsure = "it may have been done all the same: look before you try again"
         hint = "" if method in SAFE_METHODS else unsure
-        # systemd holds the socket, so a client of a daemon that cannot start waits until this timeout
+        # systemd keeps the socket open, so this timeout also occurs if the daemon cannot start.
         if isinstance(error, TimeoutError):
             what = f"meshd at {self.path} did not answer within {ANSWER_S:.0f} s"
             return Unreachable(what, f"{LOOK}\n{hint}".rstrip())
@@ -203,7 +214,7 @@ class Client:
 
 
 def _mode(path: str) -> int | None:
-    """Return the type of what is at ``path`` (S_IFSOCK, ...), 0 where nothing is, None where we may not look."""
+    """Return the file type of ``path`` (S_IFSOCK, ...), 0 if it is missing, or None if stat() fails."""
     try:
         return stat.S_IFMT(os.stat(path).st_mode)
     except OSError as error:
@@ -211,14 +222,14 @@ def _mode(path: str) -> int | None:
 
 
 def target(segments: tuple[str, ...], query: Mapping[str, str | int | None]) -> str:
-    """Return the request target. Names in ``segments`` are quoted, so that none can lead to another route."""
+    """Build the request target. Segments are quoted, so that a name cannot select a different route."""
     path = "/v1/" + "/".join(quote(segment, safe="") for segment in segments)
     asked = urlencode({name: value for name, value in query.items() if value is not None})
     return f"{path}?{asked}" if asked else path
 
 
 def refusal(status: int, document: Any) -> Failed:
-    """Make the error of the daemon's ``{"error","hint","code"}``."""
+    """Convert the daemon's error response, ``{"error","hint","code"}``, to an exception."""
     answer = document if isinstance(document, dict) else {}
     what = str(answer.get("error") or f"meshd answered with status {status}")
     lines = answer.get("lines")

@@ -1,4 +1,4 @@
-"""How a command can fail, and with which exit status. report.py writes the lines for each failure."""
+"""The errors that a command can raise, and their exit statuses. report.py prints them."""
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -7,8 +7,11 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT, as in shells
 
 
 class CommandError(Exception):
-    """Base of every failure that meshctl reports on purpose. ``what``: one line, lower case, without a full stop: what
-    is wrong and what was left unchanged. ``hint``: what to do next, or ""."""
+    """Base class of all expected failures.
+
+    ``what`` says what is wrong and what was left unchanged, in one lower-case line without a full stop.
+    ``hint`` says what to do next, and may be empty.
+    """
 
     exit_status = EXIT_FAILED
 
@@ -19,8 +22,11 @@ class CommandError(Exception):
 
 
 class Failed(CommandError):
-    """The daemon, the kernel or this host's files refused, or it did not work. ``code`` and ``status`` are the daemon's
-    (``"not-found"``, 404) where the daemon refused, otherwise "" and 0."""
+    """An operation failed, or was refused by the daemon, the kernel or the file system.
+
+    If the daemon refused it, ``code`` and ``status`` come from its response (``"not-found"``, 404). Otherwise
+    they are "" and 0.
+    """
 
     def __init__(self, what: str, hint: str = "", *, code: str = "", status: int = 0) -> None:
         super().__init__(what, hint)
@@ -29,7 +35,7 @@ class Failed(CommandError):
 
 
 class WrongUsage(CommandError):
-    """The command line itself is wrong. Nothing was tried."""
+    """The command line is invalid, so nothing was attempted."""
 
     exit_status = EXIT_USAGE
 
@@ -41,6 +47,6 @@ class Unreachable(CommandError):
 
 
 def reason(error: OSError) -> str:
-    """Return the system's own words for ``error``, in lower case as our messages are."""
+    """Return the system's message for ``error``, starting in lower case like our own messages."""
     words = error.strerror or str(error) or type(error).__name__
     return words if words[1:2].isupper() else words[:1].lower() + words[1:]

@@ -1,4 +1,4 @@
-"""Command groups: commands that are imported only when called, hints for mistyped ones, ``-o`` after subcommands."""
+"""Command groups with lazy imports, suggestions for mistyped commands, and ``-o`` after a subcommand."""
 
 import importlib
 from collections.abc import Mapping, Sequence
@@ -12,12 +12,14 @@ from meshctl.report import near, report
 
 JSON_HELP = "Same as -o json."
 SAME = {"list": "ls", "ls": "list", "delete": "rm", "remove": "rm"}
-"""Words that people type -> the word that a command of this meaning has here. Help shows the latter alone."""
+"""Alias -> command name. Aliases are not listed in the help."""
 
 
 class Group(click.Group):
-    """A click group that answers an unknown command with the nearest known one, and shows its help where none is given.
-    ``roots``: further words, for commands of the root group."""
+    """A click group that suggests the closest command for a typo, and shows its help if run without one.
+
+    ``roots`` maps aliases within this group to commands of the root group.
+    """
 
     def __init__(self, *args: Any, roots: Mapping[str, str] | None = None, **kwargs: Any) -> None:
         kwargs["no_args_is_help"] = False  # click's exit status for it differs between its versions
@@ -25,14 +27,14 @@ class Group(click.Group):
         self.roots = roots or {}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the group's own options. Without any word, show help and end with 0, as docker and kubectl do."""
+        """Parse the group's options. Without arguments, show the help and exit 0, like docker and kubectl."""
         if not (args or ctx.resilient_parsing or self.invoke_without_command):
             click.echo(ctx.get_help())
             ctx.exit()
         return super().parse_args(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Return the command of this name, or of another word for it, or None."""
+        """Return the command with this name or alias, or None."""
         root = ctx.find_root()
         if cmd_name in self.roots and isinstance(root.command, click.Group):
             return root.command.get_command(root, self.roots[cmd_name])
@@ -41,7 +43,7 @@ class Group(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that ``args`` starts with. Raises WrongUsage where there is none."""
+        """Find the command that ``args`` starts with. Raises WrongUsage if there is none."""
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
             meant = near(args[0], self.list_commands(ctx))
             hint = f"did you mean {ctx.command_path} {meant}?" if meant else f"{ctx.command_path} --help"
@@ -50,7 +52,10 @@ class Group(click.Group):
 
 
 class LazyGroup(Group):
-    """The root group. ``table`` maps a command to its module and its help, so that ``--help`` imports no command."""
+    """The root group, which imports a command only when it is used.
+
+    ``table`` maps each command to its module and summary, so that ``--help`` needs no imports.
+    """
 
     def __init__(self, *args: Any, table: Mapping[str, tuple[str, str]], **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -76,7 +81,7 @@ class LazyGroup(Group):
     def main(
         self, args: Sequence[str] | None = None, prog_name: str | None = None, *_: Any, **extra: Any
     ) -> NoReturn:
-        """Run one command line and exit with its status. Every failure is reported by report.py, none by click."""
+        """Run one command line and exit with its status. report.py reports all failures, instead of click."""
         extra.pop("standalone_mode", None)
         try:
             status = super().main(args, prog_name or self.name, standalone_mode=False, **extra)
@@ -86,7 +91,10 @@ class LazyGroup(Group):
 
 
 def accept_output(command: click.Command) -> click.Command:
-    """Give ``command``, or every command of a group, the ``-o`` and ``--json`` options, once. Returns ``command``."""
+    """Add ``-o`` and ``--json`` to a command, or to all commands of a group, and return ``command``.
+
+    Calling it again has no effect.
+    """
     if isinstance(command, click.Group):
         for inner in command.commands.values():
             accept_output(inner)

@@ -1,5 +1,8 @@
-"""How every list is shown. A command describes its columns once, in a Listing. The options that choose rows and columns
-are the same for all lists, and name columns by their headings."""
+"""Formatting, filtering and sorting for all commands that print a list.
+
+A command describes its columns once, in a Listing. All lists have the same options, which refer to columns by
+their headings.
+"""
 
 import functools
 import re
@@ -14,48 +17,46 @@ from meshctl.output import Invocation
 from meshctl.table import Safe, printable, table
 
 Record = dict[str, Any]
-IN_PART = ("NAME", "ID")  # columns of which --filter takes a part, as Docker's does
+IN_PART = ("NAME", "ID")  # columns in which --filter also matches a part of the value, as in Docker
 FIELD = re.compile(r"{{\s*\.(\w+)\s*}}")
 DIGITS = re.compile(r"(\d+)")
 
 
 class Column(NamedTuple):
-    """``value``: the key of a record, or what makes the cell of one. ``wide``: shown with -o wide alone. ``cut``: shortened
-    where the table is wider than the terminal."""
+    """One column of a list."""
 
     head: str
-    value: str | Callable[[Record], object]
-    wide: bool = False
-    cut: bool = False
+    value: str | Callable[[Record], object]  # a key of the record, or a function that computes the cell
+    wide: bool = False  # shown only with -o wide
+    cut: bool = False  # may be shortened if the table is wider than the terminal
 
     def of(self, record: Record) -> object:
-        """Return this column's cell, not yet as text."""
+        """Return this column's unformatted value for a record."""
         return record.get(self.value) if isinstance(self.value, str) else self.value(record)
 
     def of_all(self, records: Iterable[Record]) -> list[object]:
-        """Return its cell of each record: without a call for each, since there may be 100,000."""
+        """Return this column's value for every record. Avoids calling ``of`` for each of up to 100,000."""
         value = self.value
         return [record.get(value) for record in records] if isinstance(value, str) else [*map(value, records)]
 
 
 class Choice(NamedTuple):
-    """What the options of a list say: which records, in which order (None: as they come), and how each is written (None: in a
-    table)."""
+    """The effect of a list command's --filter, --sort, --format and --quiet options."""
 
-    wanted: Callable[[Record], bool]
-    order: Callable[[list[Record]], list[Record]] | None
-    write: Callable[[Iterable[Record]], list[str]] | None
+    wanted: Callable[[Record], bool]  # whether to show a record
+    order: Callable[[list[Record]], list[Record]] | None  # sorts the records; None keeps their order
+    write: Callable[[Iterable[Record]], list[str]] | None  # formats the records; None means a table
 
 
 class Listing:
-    """The columns of one kind of record. ``quiet``: the heading of what -q prints."""
+    """The columns of one kind of record. ``quiet`` is the heading of the column that -q prints."""
 
     def __init__(self, *columns: Column, quiet: str = "NAME") -> None:
         self.columns = columns
         self.quiet = quiet
 
     def command(self, function: Callable[..., list[Record]]) -> Callable[..., None]:
-        """Make a command that prints the records which ``function`` returns, and give it the options of all lists."""
+        """Turn a function that returns records into a command that prints them and takes the list options."""
 
         @functools.wraps(function)
         def run(invocation: Invocation, /, *, choice: Choice, **rest: Any) -> None:
@@ -69,7 +70,7 @@ class Listing:
         return self.options(run)
 
     def options(self, function: Callable[..., None]) -> Callable[..., None]:
-        """Add the options of all lists to a command, which gets what they say as ``choice``."""
+        """Add the list options to a command, which receives them as the argument ``choice``."""
 
         @functools.wraps(function)
         def run(
@@ -118,8 +119,7 @@ class Listing:
         return click.pass_obj(run)
 
     def lines(self, invocation: Invocation, records: Sequence[Record]) -> list[str]:
-        """Return a table: with -o wide all of it, otherwise the columns that most questions are about, no wider than the
-        terminal."""
+        """Format records as a table that fits the terminal. With -o wide, show all columns in full."""
         wide = invocation.output == "wide"
         shown = [column for column in self.columns if wide or not column.wide]
         return table(
@@ -131,7 +131,7 @@ class Listing:
         )
 
     def column(self, name: str, option: str) -> Column:
-        """Return the column with this heading, in any case. Raises WrongUsage."""
+        """Return the column with this heading, ignoring case. Raises WrongUsage."""
         for column in self.columns:
             if column.head == name.upper():
                 return column
@@ -139,8 +139,10 @@ class Listing:
         raise WrongUsage(f"{option}: there is no column {name!r}", f"there are {heads}")
 
     def filter(self, wanted: Sequence[str]) -> Callable[[Record], bool]:
-        """Return what tells whether a record is wanted: of several values for one column it has one, and that for each column
-        named. Raises WrongUsage."""
+        """Build a predicate from the --filter options. Raises WrongUsage.
+
+        A record must match in every column that is named. Several values for one column are alternatives.
+        """
         values: dict[Column, list[str]] = {}
         for text in wanted:
             name, equals, value = text.partition("=")
@@ -157,7 +159,7 @@ class Listing:
         return holds if values else lambda _: True
 
     def order(self, name: str) -> Callable[[list[Record]], list[Record]]:
-        """Return what sorts records by a column, host2 before host10. Raises WrongUsage."""
+        """Return a function that sorts records by a column, with host2 before host10. Raises WrongUsage."""
         column = self.column(name.removeprefix("-"), "--sort")
 
         def key(record: Record) -> list[str | int]:
@@ -167,7 +169,7 @@ class Listing:
         return lambda records: sorted(records, key=key, reverse=name.startswith("-"))
 
     def template(self, text: str) -> Callable[[Iterable[Record]], list[str]]:
-        """Return what writes records by a template of Docker's simplest form. Raises WrongUsage."""
+        """Return a function that formats records with a simple Docker-style template. Raises WrongUsage."""
         as_table = text.startswith("table ")
         text = text.removeprefix("table ").replace(r"\t", "\t").replace(r"\n", "\n")
         literal, names = FIELD.split(text)[::2], FIELD.findall(text)

@@ -1,7 +1,8 @@
-"""The command table of meshctl: which module holds which command.
+"""The root command, and the table that maps each subcommand to its module.
 
-Only click and this table are imported before the command is known. People and health checks run `meshctl members` all
-the time, and click alone takes half of its time."""
+Only click and this table are imported until the subcommand is known. Start-up time matters because people and
+health checks run `meshctl members` often, and importing click already takes half of that command's time.
+"""
 
 import gc
 
@@ -13,7 +14,8 @@ from meshctl.group import JSON_HELP, LazyGroup
 from meshctl.output import FORMATS, Format, Invocation
 
 DEFAULT_SOCKET = "/run/meshd/api.sock"
-GC_THRESHOLD = 1_000_000  # allocations before the first collection: none while 100,000 endpoints are read
+# Allocations before the first garbage collection. High enough to read 100,000 endpoints without one.
+GC_THRESHOLD = 1_000_000
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "install": ("setup.install", "Install the systemd units for a meshd installed with pip."),
@@ -56,7 +58,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "help": ("commands.help", "Show help for a command."),
     "version": ("commands.cluster", "Show the versions of meshctl and the daemon."),
 }
-"""Command -> the module that defines it under the same name, and its line in ``--help``."""
+"""Command name -> (module that defines a function of that name, summary for ``--help``)."""
 
 
 @click.command(

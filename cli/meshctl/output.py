@@ -1,4 +1,4 @@
-"""What goes to standard output: one JSON document with ``-o json`` (one a line for a stream), otherwise lines for people."""
+"""Writes to standard output: text, or JSON with ``-o json`` (one document per line for streams)."""
 
 import json
 import os
@@ -9,19 +9,22 @@ from typing import Any, Literal
 from meshctl.errors import Failed, reason
 from meshctl.table import Safe, escaped
 
-Format = Literal["table", "wide", "json"]  # wide: a table with all columns, of lists
+Format = Literal["table", "wide", "json"]  # "wide" shows all columns of a list
 FORMATS: tuple[Format, ...] = ("table", "wide", "json")
 
 
 class Invocation:
-    """The options that hold for the whole command line. It is click's ``ctx.obj``."""
+    """The global options of a command line. Stored as click's ``ctx.obj``."""
 
     def __init__(self, socket: str, output: Format = "table") -> None:
         self.socket = socket
         self.output = output
 
     def emit(self, document: Any, lines: Callable[[], Iterable[str]]) -> None:
-        """Print ``document`` as JSON, or ``lines()`` without what a terminal would obey. Raises as ``write``."""
+        """Print ``document`` as JSON, or ``lines()`` with control characters escaped.
+
+        Raises like ``write``.
+        """
         if self.output == "json":
             text = json.dumps(document)
         else:
@@ -31,12 +34,14 @@ class Invocation:
 
 
 class ReaderGone(Exception):
-    """The other end of the pipe on standard output was closed, as `meshctl events | head` does. It is no error."""
+    """The reader closed the pipe on standard output, as in `meshctl events | head`. This is not an error."""
 
 
 def write(text: str) -> None:
-    """Write and flush, with escapes for characters that the terminal's encoding does not have. Raises Failed where
-    standard output cannot take it, ReaderGone where nobody reads it any more."""
+    """Write to standard output and flush, escaping characters that its encoding lacks.
+
+    Raises ReaderGone if the pipe's reader has exited, and Failed if the write fails for another reason.
+    """
     if sys.stdout is None:  # closed by the caller: `meshctl members >&-`
         raise Failed("standard output cannot be written: it is closed")
     encoding = sys.stdout.encoding
@@ -44,7 +49,7 @@ def write(text: str) -> None:
         sys.stdout.write(text.encode(encoding, "backslashreplace").decode(encoding))
         sys.stdout.flush()
     except OSError as error:
-        # so that the interpreter does not flush the rest to the broken descriptor at exit
+        # Redirect to /dev/null, or Python would flush its buffer to the broken descriptor at exit.
         null = os.open(os.devnull, os.O_WRONLY)
         os.dup2(null, sys.stdout.fileno())
         os.close(null)

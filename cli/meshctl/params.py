@@ -1,4 +1,4 @@
-"""What the values on a command line must look like. This is syntax only: the daemon knows which addresses a network has."""
+"""Parameter types for the command line. They check only syntax; the daemon validates the rest."""
 
 import re
 from collections.abc import Callable
@@ -17,7 +17,7 @@ PUBLISH = re.compile(
     r"((\[[0-9a-fA-F:.]+\]|[0-9.]+):)?[0-9]{1,5}(-[0-9]{1,5})?:[0-9]{1,5}(-[0-9]{1,5})?(/(?i:tcp|udp|sctp))?"
 )
 LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)")
-NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # a shell inserts a completion as it is
+NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # the shell does not quote the completions that it inserts
 UNITS_S = {"s": 1, "m": 60, "h": 3600}
 ON_THE_LAN = ("macvlan", "ipvlan")
 DRIVERS = ("overlay", "bridge", *ON_THE_LAN)
@@ -29,14 +29,14 @@ else:
 
 
 class Value(_ParamType):
-    """A parameter type that is one function: ``parse`` raises ValueError with what is wrong."""
+    """A parameter type defined by a function. ``parse`` raises ValueError with a message for the user."""
 
     def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
         self.name = name
         self.parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the parsed value, or fail with wrong usage."""
+        """Return the parsed value, or raise a usage error."""
         try:
             return self.parse(value)
         except ValueError as error:
@@ -44,7 +44,10 @@ class Value(_ParamType):
 
 
 class Name(Value):
-    """The name of something in the cluster. The shell completes it from the daemon's lists at ``routes``."""
+    """The name of an object in the cluster.
+
+    Shell completion fetches the candidates from the API ``routes``.
+    """
 
     def __init__(self, *routes: str) -> None:
         super().__init__("name", _word)
@@ -69,17 +72,20 @@ class Name(Value):
 
 
 class Folder(click.Path):
-    """A folder's path. An empty one is mostly an empty variable in a script, and never means the current folder."""
+    """A directory path.
+
+    An empty string is rejected, because it usually comes from an unset shell variable.
+    """
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the path; wrong usage where it is empty."""
+        """Return the path, or raise a usage error if it is empty."""
         if value == "":
             self.fail("must not be empty", param, ctx)
         return super().convert(value, param, ctx)
 
 
 def _utf8(value: str) -> str:
-    """Return ``value``. Raises ValueError for bytes that the daemon's JSON could not carry."""
+    """Return ``value``. Raises ValueError if it is not valid UTF-8, which JSON requires."""
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -88,7 +94,7 @@ def _utf8(value: str) -> str:
 
 
 def _word(value: str) -> str:
-    """Check a name. An empty one would lead to another route of the daemon's."""
+    """Validate a name. An empty name in a URL would select a different API route."""
     if not value:
         raise ValueError("must not be empty")
     if TYPOGRAPHIC.search(value):
@@ -116,7 +122,7 @@ def _ip(value: str) -> str:
 
 
 def _cidr(value: str) -> str:
-    """Return a prefix in its shortest form. Where it is wrong, the error names the one that was probably meant."""
+    """Return a CIDR prefix in its shortest form. If it is invalid, the error suggests a correction."""
     import ipaddress
 
     try:
@@ -149,7 +155,7 @@ def _ifname(value: str, limit: int = IFNAME_BYTES) -> str:
 
 
 def _duration(value: str) -> float:
-    """Return the seconds of 60s, 5m, 1h or a bare number."""
+    """Parse a duration such as 60s, 5m or 1h into seconds. A bare number means seconds."""
     found = LENGTH_OF_TIME.fullmatch(value)
     if not found:
         raise ValueError(f"{value!r} is not a time, e.g. 60s, 5m or 1h")
@@ -157,7 +163,7 @@ def _duration(value: str) -> float:
 
 
 def _listener(value: str) -> tuple[str, int]:
-    """Return the address and the port of ADDRESS:PORT, with an IPv6 address in brackets. Port 0 is a free one."""
+    """Parse ADDRESS:PORT, with an IPv6 address in brackets. Port 0 means any free port."""
     import ipaddress
     from urllib.parse import urlsplit
 
@@ -179,7 +185,7 @@ def _publication(value: str) -> str:
 
 
 def _key_value(value: str) -> tuple[str, str]:
-    """Split ``KEY=VALUE``. ``KEY`` alone has an empty value, as Docker takes ``--opt encrypted``."""
+    """Split ``KEY=VALUE``. A bare ``KEY`` has an empty value, as in Docker's ``--opt encrypted``."""
     key, _, rest = value.partition("=")
     if not key:
         raise ValueError(f"{value!r} is not KEY=VALUE")

@@ -1,4 +1,4 @@
-"""Tells a person at a terminal what takes longer than a second, on standard error, and takes the line back at the end."""
+"""Shows a temporary progress line on standard error for operations that take more than a second."""
 
 import contextlib
 import sys
@@ -15,7 +15,10 @@ _telling = threading.Lock()
 
 @contextlib.contextmanager
 def progress(what: str) -> Iterator[None]:
-    """Show ``what`` and for how long it has lasted. Within another progress it shows nothing: that one tells more."""
+    """Show ``what`` and the elapsed time while the block runs, if standard error is a terminal.
+
+    A nested call shows nothing, because the outer message is more informative.
+    """
     if not terminal.shows(sys.stderr) or not _telling.acquire(blocking=False):
         yield
         return

@@ -1,6 +1,7 @@
-"""Turns any failure of a command into ``error: WHAT``, ``hint: WHAT TO DO`` and an exit status.
+"""Turns a command's failure into ``error:`` and ``hint:`` lines and an exit status.
 
-click's own messages differ between its versions and take three lines; these are the same everywhere."""
+click's own error messages take three lines and differ between versions, so they are reworded here.
+"""
 
 import re
 import sys
@@ -15,15 +16,15 @@ from meshctl.table import escaped
 
 EXIT_READER_GONE = 141  # 128 + SIGPIPE
 TYPOGRAPHIC = re.compile(r"[\u00a0\u00ad\u2000-\u201f\u2060\u2212\ufeff\uff01-\uff5e]")
-"""Quotes, hyphens, spaces and letters that editors and web pages write in place of the plain ones, and invisible ones."""
+"""Invisible characters, and the lookalike quotes, hyphens, spaces and letters that come with pasted text."""
 
 
 def report(error: BaseException) -> int:
-    """Write the lines for ``error`` to standard error; return the exit status. Re-raises what is a bug."""
+    """Print ``error`` to standard error and return the exit status. Re-raises unexpected exceptions."""
     match error:
         case (
             ReaderGone() | SystemExit(code=1)
-        ):  # click exits with 1 where nobody reads its help; no command does
+        ):  # only click raises SystemExit(1), when it writes help to a closed pipe
             return EXIT_READER_GONE
         case click.Abort() | KeyboardInterrupt():
             return EXIT_INTERRUPTED
@@ -36,31 +37,34 @@ def report(error: BaseException) -> int:
         case click.ClickException():
             say(error.format_message())
             return EXIT_FAILED
-        case OSError():  # one that no command foresaw
+        case OSError():  # not handled by the command itself
             say(f"{error.filename}: {reason(error)}" if error.filename else reason(error))
             return EXIT_FAILED
     raise error
 
 
 def say(what: str, hint: str = "") -> None:
-    """Write an error and its hint to standard error. Each line of a hint is a hint of its own: some are to be copied."""
+    """Print an error and its hint to standard error.
+
+    Each line of the hint is printed as a separate hint, so that commands in it can be copied.
+    """
     _write("error", what)
     for line in hint.split("\n") if hint else ():
         _write("hint", line)
 
 
 def warn(what: str) -> None:
-    """Write a warning: the command worked, but not as well as it may seem."""
+    """Print a warning: the command succeeded, but there is a problem that the user should know about."""
     _write("warning", what)
 
 
 def note(what: str) -> None:
-    """Write a note: there was nothing to do, since all is as asked."""
+    """Print a note, for example that there was nothing to do."""
     _write("note", what)
 
 
 def removed(delete: Callable[[], Any]) -> Any:
-    """Return the daemon's answer to a removal. What is gone already is a note, not an error."""
+    """Call ``delete`` and return the daemon's response. If the object does not exist, only print a note."""
     try:
         return delete()
     except Failed as error:
@@ -79,8 +83,8 @@ def _write(kind: str, text: str) -> None:
 
 
 def near(word: str, known: list[str]) -> str:
-    """Return the one of ``known`` that ``word`` was probably meant to be, or ""."""
-    from difflib import get_close_matches  # only a mistake pays for this import
+    """Return the entry of ``known`` that is most similar to ``word``, or "" if none is close."""
+    from difflib import get_close_matches  # imported only after a typo, to keep start-up fast
 
     return next(iter(get_close_matches(word, known, n=1)), "")
 
@@ -103,10 +107,13 @@ def _what(error: click.UsageError) -> str:
 
 
 def _hint(error: click.UsageError) -> str:
-    if error.ctx is None:  # click's parser does not say in which command an option lacks its value
+    if error.ctx is None:  # click gives no context when an option is missing its value
         return "meshctl --help, or --help after the command"
     if odd := TYPOGRAPHIC.search(error.message):
-        return f"type it anew: U+{ord(odd[0]):04X} came with what was copied, and is no plain quote, hyphen or space"
+        return (
+            f"type it anew: U+{ord(odd[0]):04X} came with what was copied, and is no plain quote, "
+            "hyphen or space"
+        )
     if isinstance(error, click.NoSuchOption):
         known = [name for param in error.ctx.command.get_params(error.ctx) for name in param.opts]
         if meant := near(error.option_name, known):

@@ -1,4 +1,4 @@
-"""Commands that take several names: each is done, whatever becomes of the others."""
+"""Helpers for commands that take several names, and carry on if one of them fails."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -15,7 +15,7 @@ Answer = Any
 def names(
     word: str, kind: Value = WORD, metavar: str = "NAME..."
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add the argument ``word``: one name or more."""
+    """Add an argument called ``word`` that takes one or more names."""
     return click.argument(word, type=kind, nargs=-1, required=True, metavar=metavar)
 
 
@@ -25,8 +25,11 @@ def for_each(
     do: Callable[[str], Answer],
     lines: Callable[[Answer], Iterable[str]],
 ) -> None:
-    """Do one thing for each name, print the answers, and end the command. In JSON the answer about one name is the document,
-    and those about several are a list. Where any fails, the exit status is that of its error."""
+    """Call ``do`` for each name, print the results, and exit.
+
+    The JSON output is a single document for one name, and a list for several. If any call fails, the exit
+    status is that of its error.
+    """
     answers, status = [], 0
     for name in given:
         try:
@@ -40,7 +43,7 @@ def for_each(
 
 
 def _apart(blocks: Iterable[Iterable[str]]) -> list[str]:
-    """Return the lines of all, with an empty one between two."""
+    """Join blocks of lines, with an empty line between blocks."""
     together: list[str] = []
     for block in blocks:
         shown = list(block)

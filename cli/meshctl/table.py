@@ -1,7 +1,8 @@
-"""Aligned columns for people. Knows nothing of what it prints.
+"""Formats arbitrary values as aligned columns.
 
-What peers and daemons send may hold control characters; a terminal must never obey them, so whatever is not printable
-is shown as its escape."""
+Text from peers and daemons may contain control characters, which a terminal must never interpret. All
+unprintable characters are therefore shown as escapes.
+"""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -9,24 +10,28 @@ from typing import cast
 
 GAP = "  "
 ELLIPSIS = ".."
-SHORTEST = 8  # characters that are left of a shortened cell
+SHORTEST = 8  # minimum width of a shortened cell
 RED, YELLOW, PLAIN = "\x1b[31m", "\x1b[33m", "\x1b[0m"
 COLOURS = {
     **dict.fromkeys(("failed", "fail", "missing"), RED),
     **dict.fromkeys(("suspect", "stale", "unconfirmed", "warn"), YELLOW),
 }
-"""Words of a column STATE that have a colour on a terminal."""
+"""Values of the STATE column that are coloured on a terminal."""
 
 
 class Safe(str):
-    """Text in which users' own is escaped already, and the rest is meant: colours, and what --format says."""
+    """Text that must not be escaped again.
+
+    Its user-supplied parts are already escaped. Any remaining control characters are intended: they are
+    colours, or come from the --format template.
+    """
 
     __slots__ = ()
 
 
 def printable(value: object) -> str:
-    """Return one printable line: None as ``-``, booleans as yes and no, sequences joined by commas."""
-    if isinstance(value, str):  # first, since most cells of a long table are
+    """Format a value on one line: None as ``-``, booleans as yes or no, and sequences joined by commas."""
+    if isinstance(value, str):  # checked first because most cells are strings
         return escaped(value) if value else "-"
     if isinstance(value, (list, tuple)):
         return printable(value[0]) if len(value) == 1 else ",".join(map(printable, value)) or "-"
@@ -47,12 +52,12 @@ def escaped(text: str) -> str:
 
 
 def measure(value: float | None, unit: str) -> str | None:
-    """Return a figure with one decimal place and its unit."""
+    """Format a number with one decimal place and its unit."""
     return None if value is None else f"{value:.1f} {unit}"
 
 
 def moment(unix_seconds: float | None, *, local: bool = False) -> str:
-    """Return UTC to the millisecond, e.g. 2026-01-31T12:00:00.250Z, or ``local`` time, e.g. 2026-01-31 13:00:00."""
+    """Format a timestamp as UTC (2026-01-31T12:00:00.250Z) or as ``local`` time (2026-01-31 13:00:00)."""
     if unix_seconds is None:
         return "-"
     if local:
@@ -70,9 +75,12 @@ def table(
     cut: Sequence[int] = (),
     coloured: bool = False,
 ) -> list[str]:
-    """Return the lines of a table: ``head`` first, then ``rows``; columns as wide as their widest cell. Where they are
-    wider than ``width`` (0: no bound), lists are shown by their first part, and then the columns at the places ``cut``
-    are shortened. Widths count characters, not terminal cells: host and network names are ASCII."""
+    """Format ``head`` and ``rows`` as a table, with each column as wide as its widest cell.
+
+    If the table is wider than ``width`` (0 means no limit), lists are reduced to their first element. If that
+    is not enough, the columns whose indices are in ``cut`` are shortened. Widths count characters, not
+    terminal cells, which is enough because host and network names are ASCII.
+    """
     cells = [*zip(head, *rows, strict=True)]
     columns = [*map(_printable, cells)]
     widths = [max(map(len, column)) for column in columns]
@@ -97,12 +105,15 @@ def table(
 
 
 def _first(cell: object) -> object:
-    """Return what stands for a cell where there is little room: of a list the first part."""
+    """Reduce a list to its first element and an ellipsis. Other cells are returned unchanged."""
     return [cell[0], ELLIPSIS] if isinstance(cell, list) and len(cell) > 1 else cell
 
 
 def _share(widths: Sequence[int], room: int) -> int:
-    """Return the width that the widest columns get so that all have room: narrow ones stay as they are."""
+    """Return the maximum column width at which all columns fit in ``room``.
+
+    Narrower columns are unaffected.
+    """
     left = len(widths)
     for each in sorted(widths):
         if each * left > room:
@@ -112,7 +123,7 @@ def _share(widths: Sequence[int], room: int) -> int:
 
 
 def shortened(text: str, most: int) -> str:
-    """Return ``text`` without its middle where it is longer than ``most``: names differ at either end."""
+    """Shorten ``text`` to ``most`` characters by cutting out the middle, since names differ at their ends."""
     if len(text) <= most:
         return text
     end = (most - len(ELLIPSIS)) // 2
@@ -120,20 +131,23 @@ def shortened(text: str, most: int) -> str:
 
 
 def coloured_state(line: str, start: int, state: str) -> str:
-    """Return a printable line with the colour of ``state``, which stands at ``start``. Most states have none."""
+    """Colour the word ``state``, at offset ``start`` of an already escaped line.
+
+    Most states have no colour.
+    """
     colour = COLOURS.get(state)
     end = start + len(state)
     return Safe(f"{line[:start]}{colour}{state}{PLAIN}{line[end:]}") if colour else line
 
 
 def _printable(column: tuple[object, ...]) -> Sequence[str]:
-    """Return a column's cells as ``printable`` does: at once where all are plain words, as most of 100,000 are."""
+    """Apply ``printable`` to a column, with a fast path for large columns of printable strings."""
     words = cast("tuple[str, ...]", column)
     try:
         if "" not in words and "".join(words).isprintable():
             return words
     except TypeError:
-        pass  # some are no words
+        pass  # some cells are not strings
     return [*map(printable, column)]
 
 

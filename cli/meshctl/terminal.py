@@ -1,4 +1,4 @@
-"""What standard output and standard error are: a person's terminal, or a pipe or file of a program's."""
+"""Detects whether the standard streams are terminals, and reads key presses."""
 
 import os
 import sys
@@ -9,12 +9,12 @@ USUAL_WIDTH = 80
 
 
 def shows(stream: TextIO | None) -> bool:
-    """Return whether a person reads ``stream`` on a terminal."""
+    """Return whether ``stream`` is a terminal."""
     return stream is not None and stream.isatty()
 
 
 def width() -> int:
-    """Return how many characters a line of standard output has room for; 0 where it is no terminal: no bound."""
+    """Return the terminal's width, or 0 (no limit) if standard output is not a terminal."""
     if not shows(sys.stdout):
         return 0
     said = os.environ.get("COLUMNS", "")
@@ -27,12 +27,12 @@ def width() -> int:
 
 
 def colours() -> bool:
-    """Return whether standard output takes colours, and whoever reads it wants them (no-color.org)."""
+    """Return whether standard output supports colours and the user has not disabled them (no-color.org)."""
     return shows(sys.stdout) and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def pressed(key: str, *, within_s: float) -> bool:
-    """Wait for a key on the terminal, and return False if the time ran out. Without a terminal, just sleep."""
+    """Wait for a key press, and return False on timeout. Without a terminal, just sleep."""
     import select
     import termios
     import tty
@@ -44,7 +44,7 @@ def pressed(key: str, *, within_s: float) -> bool:
         try:
             while select.select([fd], [], [], max(0, deadline - time.monotonic()))[0]:
                 typed = os.read(fd, 64)
-                if not typed or key.encode() in typed:  # nothing: the terminal was closed
+                if not typed or key.encode() in typed:  # an empty read means that the terminal was closed
                     return True
         finally:
             termios.tcsetattr(fd, termios.TCSANOW, before)
@@ -53,7 +53,7 @@ def pressed(key: str, *, within_s: float) -> bool:
 
 
 def _in_foreground(fd: int) -> bool:
-    """Tell whether this process may read a terminal. A background job would be stopped by SIGTTOU."""
+    """Return whether this process may use the terminal. A background job would be stopped by SIGTTOU."""
     try:
         return os.tcgetpgrp(fd) == os.getpgrp()
     except OSError:  # not this process's controlling terminal, so there is no job control

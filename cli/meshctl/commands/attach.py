@@ -1,4 +1,4 @@
-"""attach and detach: one endpoint of one network for one namespace. Nothing is left of an attach that failed."""
+"""``meshctl attach`` and ``detach``. A failed attach is rolled back."""
 
 import contextlib
 import itertools
@@ -23,8 +23,8 @@ from meshctl.table import printable
 
 DEFAULT_NETWORK = "bridge"
 CREATED = 201
-NETWORK_ID_MIN_CHARS = 4  # the shortest start of an id that the daemon takes for a network
-ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # or the start of one
+NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon accepts
+ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -33,7 +33,7 @@ def _unless_default(ctx: click.Context, param: click.Parameter, value: str) -> s
 
 
 def endpoint_options(command: F) -> F:
-    """Add the options for the endpoint that attach and run make."""
+    """Add the endpoint options that attach and run share."""
     for option in (
         click.option(
             "--allow",
@@ -142,8 +142,10 @@ def detach(
 
 
 def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[str, Any]) -> dict[str, Any]:
-    """Attach a namespace and configure its interface; return the daemon's answer. On failure, and on a signal that ends this
-    process, a new endpoint is removed again."""
+    """Attach a namespace, configure its interface, and return the daemon's response.
+
+    On failure or on a terminating signal, a newly created endpoint is removed again.
+    """
     body = {"network": network, **{key: value for key, value in wanted.items() if value is not None}}
     if "ifname" not in body:
         body["ifname"] = _default_ifname(client, namespace, network)
@@ -151,9 +153,8 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
     status = 0
     with signals_raised() as interrupts:
         try:
-            with (
-                interrupts.deferred()
-            ):  # an answer lost to a signal would leave an endpoint that nobody knows
+            # If a signal made us miss the response, we would not know which endpoint to remove.
+            with interrupts.deferred():
                 status, made = _ask(client, namespace, body)
             plumb(made["plumb"], namespace)
             _wait_until_reached(client, made["id"])
@@ -167,8 +168,10 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
 
 
 def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
-    """Return eth0 if it is free. Otherwise reuse the ethN that is on ``network`` already, so that repeating an
-    attach changes nothing, or take the next free one."""
+    """Choose the interface name: eth0 if it is free, otherwise the next free ethN.
+
+    If an ethN is already on ``network``, it is reused, so that repeating an attach changes nothing.
+    """
     taken = {name for _, name in inside(namespace.fd, namespace.path, socket.if_nameindex)}
     if "eth0" in taken:
         attached = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
@@ -178,8 +181,11 @@ def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
 
 
 def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-    """Ask the daemon from a thread inside the namespace, where it then makes the link's end. Moving the end there takes
-    the kernel 8-15 ms, and is done only where the daemon cannot know the thread."""
+    """Send the attach request from a thread inside the namespace.
+
+    The daemon then creates the container's interface directly in that thread's namespace. Moving it there
+    afterwards takes the kernel 8-15 ms, and is only needed if the daemon is in another PID namespace.
+    """
 
     def ask() -> tuple[int, dict[str, Any]]:
         where = {"cookie": namespace.cookie, "path": namespace.path}
@@ -191,8 +197,10 @@ def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[in
 
 
 def _wait_until_reached(client: Client, endpoint: str) -> None:
-    """Wait until other hosts have the endpoint in their kernels, so that its first packet is not lost. The daemon does
-    not wait long for them, and an error here stops nobody."""
+    """Wait until the other hosts have programmed the endpoint, so that its first packet is not lost.
+
+    The daemon limits the wait, and errors are ignored.
+    """
     with contextlib.suppress(CommandError):
         away = client.get("endpoints", "reached", endpoint).get("away")
         if away:
@@ -204,7 +212,7 @@ def _wait_until_reached(client: Client, endpoint: str) -> None:
 
 
 def remove_endpoint(client: Client, endpoint: str) -> bool:
-    """Remove an endpoint by its id; return whether it was there."""
+    """Remove an endpoint by its id, and return whether it existed."""
     try:
         return bool(client.delete("endpoints", endpoint).get("removed", True))
     except Failed as error:
@@ -214,7 +222,7 @@ def remove_endpoint(client: Client, endpoint: str) -> bool:
 
 
 def is_gone(error: Failed) -> bool:
-    """Return whether a refusal means that what was named does not exist."""
+    """Return whether an error means that the requested object does not exist."""
     return error.code == "not-found" or error.status == 404
 
 
@@ -238,8 +246,10 @@ def _undo(client: Client, network: str, endpoint: str, error: BaseException) -> 
 
 
 def _by_name(client: Client, network: str, wanted: str) -> list[str]:
-    """Return the id of the endpoint that ``wanted`` means on ``network``, or nothing for an id that is gone. Raises
-    Failed for a name that no endpoint has, and where the endpoint is on another network."""
+    """Look up an endpoint on ``network`` and return its id in a list, or [] if ``wanted`` is an unknown id.
+
+    Raises Failed if ``wanted`` is an unknown name, or if the endpoint is on another network.
+    """
     everywhere = client.get("endpoints")
     try:
         return [str(endpoints.named([each for each in everywhere if _is_on(each, network)], wanted)["id"])]
@@ -259,14 +269,17 @@ def _by_name(client: Client, network: str, wanted: str) -> list[str]:
 
 
 def _is_on(endpoint: dict[str, Any], network: str) -> bool:
-    """Return whether an endpoint is on the network of this name, of this id, or of an id that starts so."""
+    """Return whether an endpoint is on ``network``, which is a name, an id or an id prefix."""
     by_id = str(endpoint.get("network_id")).startswith(network.lower())
     return endpoint.get("network") == network or (by_id and len(network) >= NETWORK_ID_MIN_CHARS)
 
 
 def in_namespace(client: Client, network: str, path: str) -> list[str]:
-    """Return the ids of the namespace's endpoints on ``network``. There are none where namespace or network are gone:
-    the daemon removes what was in a namespace that ended."""
+    """Return the ids of the namespace's endpoints on ``network``.
+
+    The list is empty if the network or the namespace no longer exists. The daemon removes the endpoints of a
+    deleted namespace by itself.
+    """
     try:
         with opened(path) as namespace:
             found = client.get("endpoints", network=network, netns_cookie=namespace.cookie)

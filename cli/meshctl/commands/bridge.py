@@ -1,4 +1,4 @@
-"""``meshctl bridge``: bridges that join virtual machines to the LAN, and the network cards that are their ports."""
+"""``meshctl bridge``: LAN bridges for virtual machines, with the host's NICs as ports."""
 
 from http import HTTPStatus
 

@@ -1,4 +1,4 @@
-"""The commands that ask one question and print the answer: members, diff, metrics, version."""
+"""Commands that send one request and print the response: members, diff, metrics and version."""
 
 import re
 from typing import Any

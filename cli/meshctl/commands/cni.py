@@ -1,4 +1,4 @@
-"""``meshctl cni``: puts the CNI executable (meshcni/plugin.py) where runtimes look for it."""
+"""``meshctl cni``: installs the CNI executable (meshcni/plugin.py) in the runtime's plugin directory."""
 
 import importlib.util
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from meshctl.setup import files
 
 NAME = "meshd"
 CONF_DIR = "/etc/cni/net.d"
-PYTHON = "/usr/bin/python3"  # that of the executable's first line
+PYTHON = "/usr/bin/python3"  # the interpreter in the executable's shebang line
 BUILD = """
 import marshal, sys, _frozen_importlib_external as python
 text = sys.stdin.buffer.read()
@@ -26,11 +26,16 @@ sys.stdout.buffer.write(FILE.format(magic=python.MAGIC_NUMBER, size=len(code)).e
 FILE = """#!/usr/bin/python3 -IScimport sys;f=open(sys.argv[1],"rb");f.readline();exec(f.readline())
 import marshal, _frozen_importlib_external as python; code = f.read({size}); \
 exec(marshal.loads(code) if python.MAGIC_NUMBER == {magic!r} else compile(f.read(), "meshd", "exec")) \
-# Made by meshctl cni install from cli/meshcni/plugin.py: here compiled, then its text for another Python than this one.
+# Made by meshctl cni install from cli/meshcni/plugin.py: here compiled, then its text for \
+another Python than this one.
 """
-"""The executable's head. Python reads and parses a whole file before it runs its first line, which takes a millisecond
-here. A program in an argument is run at once, so the first line's argument reads the rest as needed. The kernel takes
-127 characters of a first line (256 from 5.1 on), and passes what follows the interpreter as one argument."""
+"""The header of the executable, which is followed by the compiled plugin and then its source.
+
+Python parses a whole script before it runs any of it, which takes a millisecond for the plugin. So the
+shebang line passes a small program with -c, which reads only the parts of the file that it needs. The kernel
+allows 127 characters in a shebang line (256 since Linux 5.1), and passes everything after the interpreter as
+one argument.
+"""
 
 
 @click.group(cls=Group)
@@ -39,7 +44,7 @@ def cni() -> None:
 
 
 def directory_option(default: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add --dir, where a plugin is installed."""
+    """Add the option --dir, the directory in which to install a plugin."""
     return click.option("--dir", "directory", type=FOLDER, default=default, show_default=True, help=text)
 
 
@@ -71,7 +76,7 @@ def install(invocation: Invocation, directory: Path, network: str | None, conf_d
 
 
 def install_plugin(invocation: Invocation, executable: bytes, directory: Path) -> None:
-    """Install a plugin and print where."""
+    """Install a plugin and print its path."""
     path, new = put(executable, directory)
     if not new:
         note(f"{path} is installed already")
@@ -79,7 +84,7 @@ def install_plugin(invocation: Invocation, executable: bytes, directory: Path) -
 
 
 def source() -> Path:
-    """Return the executable as it came with this package. Raises Failed."""
+    """Return the path of the plugin's source file in this package. Raises Failed."""
     found = importlib.util.find_spec("meshcni.plugin")
     if found is None or found.origin is None or not Path(found.origin).is_file():
         raise Failed("the CNI executable is not installed beside meshctl", "install the whole package meshd")
@@ -87,7 +92,7 @@ def source() -> Path:
 
 
 def build(text: Path) -> bytes:
-    """Make the executable for this machine's Python. Raises Failed."""
+    """Compile the executable for this machine's Python. Raises Failed."""
     import subprocess  # netavark's plugin imports this module for each container, and does not need it
 
     command = [PYTHON, "-IS", "-c", f"FILE = {FILE!r}\n{BUILD}"]
@@ -102,8 +107,10 @@ def build(text: Path) -> bytes:
 
 
 def put(executable: bytes, directory: Path) -> tuple[Path, bool]:
-    """Write a plugin's executable whole or not at all; a runtime that starts it meanwhile gets the old one. Returns its
-    path and whether it has changed. Raises Failed."""
+    """Write a plugin's executable atomically, and return its path and whether it changed. Raises Failed.
+
+    A runtime that starts the plugin during the write gets the old version.
+    """
     path = directory / NAME
     try:
         directory.mkdir(parents=True, exist_ok=True)

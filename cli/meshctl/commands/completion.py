@@ -1,11 +1,11 @@
-"""completion: prints the script that completes meshctl's command lines in a shell. The scripts are click's."""
+"""``meshctl completion``: prints click's completion script for a shell."""
 
 import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
 from meshctl.output import Invocation
 
-VARIABLE = "_MESHCTL_COMPLETE"  # by which click's script asks meshctl at each press of Tab
+VARIABLE = "_MESHCTL_COMPLETE"  # the script sets this variable when it runs meshctl to get completions
 SHELLS = {kind.name: kind for kind in (BashComplete, ZshComplete, FishComplete)}
 
 
@@ -20,6 +20,6 @@ def completion(ctx: click.Context, invocation: Invocation, shell: str) -> None:
     package installs the scripts for bash, zsh and fish system-wide.
     """
     kind = SHELLS[shell](ctx.find_root().command, {}, "meshctl", VARIABLE)
-    # not kind.source(): for bash, that runs bash to look at its version
+    # Avoid kind.source(), which runs bash to check its version.
     script = kind.source_template % kind.source_vars()
     invocation.emit({"shell": shell, "script": script}, script.splitlines)

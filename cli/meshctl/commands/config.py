@@ -1,4 +1,4 @@
-"""config: the daemon's settings, where each came from, and what of the file is not used yet."""
+"""``meshctl config``: the daemon's settings, their sources, and changes that are not in effect yet."""
 
 import click
 

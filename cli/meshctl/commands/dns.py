@@ -1,5 +1,7 @@
-"""``meshctl dns``: names given to addresses by hand, and containers' names for the host itself. Containers find each other
-without it."""
+"""``meshctl dns``: custom DNS names, and resolving container names on the host.
+
+Containers resolve each other's names without these commands.
+"""
 
 from contextlib import suppress
 from http import HTTPStatus
@@ -22,8 +24,8 @@ ADDRESS = "169.254.53.53"
 DEVICE, PEER = "moresolved", "mpresolved"  # network managers ignore devices that are named like meshd's
 DEVICES = Path("/sys/class/net")
 SETTINGS = {
-    "default-route": "no", "domain": "~mesh.internal", "llmnr": "no", "mdns": "no", "dnssec": "no", "dnsovertls": "no",
-    "dns": f"{ADDRESS}:7953",
+    "default-route": "no", "domain": "~mesh.internal", "llmnr": "no", "mdns": "no", "dnssec": "no",
+    "dnsovertls": "no", "dns": f"{ADDRESS}:7953",
 }  # fmt: skip
 HARMLESS = "this host finds all other names as before"
 
@@ -89,10 +91,11 @@ def host(invocation: Invocation) -> None:
 
 
 def _make_device() -> None:
-    """Create the device on which the daemon is resolved's name server, or repair it. Raises Failed.
+    """Create or repair the device on which resolved uses the daemon as its name server. Raises Failed.
 
-    resolved ignores the loopback device and devices without carrier. A veth pair always has carrier. The empty bridge
-    that earlier versions created loses it for good when udev changes its MAC address."""
+    resolved ignores the loopback device and devices without carrier. A veth pair always has carrier. The
+    empty bridge that earlier versions created loses it permanently when udev changes its MAC address.
+    """
     if not _has_carrier():
         if (DEVICES / DEVICE).exists():
             systemd.call("ip", "link", "delete", DEVICE, hint=HARMLESS)
@@ -110,8 +113,11 @@ def _has_carrier() -> bool:
 
 
 def _tell_resolved() -> None:
-    """Have systemd-resolved ask the daemon for our domain, and for nothing else: that is said first. Raises Failed; then it
-    asks what it asked before."""
+    """Make systemd-resolved send queries for our domain to the daemon.
+
+    The server is set last, after the restriction to our domain, so it never receives other queries. On
+    failure, this reverts the settings and raises Failed.
+    """
     try:
         for setting, value in SETTINGS.items():
             systemd.call("resolvectl", setting, DEVICE, value, hint=HARMLESS)

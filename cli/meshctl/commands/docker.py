@@ -1,4 +1,4 @@
-"""``meshctl docker``: makes Docker networks of the cluster's networks, by a plain ``docker network create``."""
+"""``meshctl docker``: runs ``docker network create`` with the right options for a meshd network."""
 
 import json
 import shlex
@@ -16,7 +16,7 @@ from meshctl.report import note
 from meshctl.table import printable
 
 BUILT_IN = ("bridge", "none", "host")
-"""Networks that every Docker engine has. meshd has a ``bridge`` too; its ``none`` and ``host`` are only names."""
+"""Docker's built-in networks. meshd also has a ``bridge``, but its ``none`` and ``host`` are only names."""
 
 
 @click.group(cls=Group)
@@ -56,7 +56,10 @@ def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def _existing(command: list[str], found: dict[str, Any]) -> str:
-    """Return the id of Docker's network that ``command`` would have made. Raises Failed where that is another one."""
+    """Return the id of the existing Docker network that has the name in ``command``.
+
+    Raises Failed if it differs from the network that ``command`` would have created.
+    """
     name = command[-1]
     done = _run([*command[: command.index("create")], "inspect", name])
     try:
@@ -86,8 +89,10 @@ def _existing(command: list[str], found: dict[str, Any]) -> str:
 
 
 def command_line(found: dict[str, Any], host: str | None, name: str | None) -> list[str]:
-    """Return the ``docker network create`` for a network as ``network inspect`` shows it. Raises Failed where Docker
-    has such a network of its own."""
+    """Build the ``docker network create`` command for a network, given its API representation.
+
+    Raises Failed if the name is that of one of Docker's built-in networks.
+    """
     network = str(found["name"])
     if network in ("none", "host"):
         what = f"network {network} is only a name: Docker has one of its own"
@@ -108,7 +113,7 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
 
 
 def _failed(words: str, otherwise: str) -> Failed:
-    """Make an error of Docker's words, or of ``otherwise`` where it gave none."""
+    """Build an error from Docker's message, or from ``otherwise`` if Docker printed none."""
     hint = ""
     if "plugin" in words and "not found" in words:
         hint = "meshd's plugin socket is not served, or not where this engine looks: meshctl status says why"

@@ -1,4 +1,4 @@
-"""``meshctl doctor`` and ``report``: what is wrong on a host, and one file that shows it to others."""
+"""``meshctl doctor``, which checks hosts for problems, and ``report``, which writes a diagnostic archive."""
 
 import io
 import subprocess
@@ -24,7 +24,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "routes6.txt": ("ip", "-6", "route", "show", "table", "all"),
     "rules.txt": ("ip", "rule"),
 }
-"""What the daemon, which runs no programs, does not know: file name -> who says it on this host."""
+"""File name in the report -> command that produces it. meshctl runs these because the daemon does not."""
 COMMAND_S = 10.0
 
 
@@ -67,7 +67,7 @@ def _summary(found: list[dict[str, Any]]) -> list[str]:
 
 
 def _lines(found: list[dict[str, Any]], *, with_hosts: bool) -> list[str]:
-    """Return a line for each finding, and one with its remedy."""
+    """Format each finding as a line, followed by a line with its remedy if it has one."""
     rows = [
         [*([each.get("host")] if with_hosts else []), each["state"], each["check"], each["detail"]]
         for each in found
@@ -112,7 +112,7 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
 
 
 def _plain(name: str) -> str:
-    """Return a host's word as one part of a path."""
+    """Make a name that another host sent safe to use as one path component."""
     return name.replace("/", "_").strip(".") or "_"
 
 
@@ -123,7 +123,7 @@ def _add(archive: tarfile.TarFile, name: str, content: bytes) -> None:
 
 
 def _output(command: tuple[str, ...]) -> str:
-    """Return what a command prints, or why it does not."""
+    """Run a command and return its output, or the reason why it could not be run."""
     try:
         done = subprocess.run(
             command, capture_output=True, text=True, errors="replace", check=False, timeout=COMMAND_S

@@ -1,4 +1,4 @@
-"""``meshctl endpoint``: lists endpoints, and finds one by its id, the start of it, or its name."""
+"""``meshctl endpoint``: lists endpoints, and looks them up by id, id prefix or name."""
 
 from typing import Any
 
@@ -14,12 +14,12 @@ from meshctl.params import ENDPOINT, MEMBER, NETWORK
 from meshctl.table import pairs
 
 RUNTIME_ID = 12  # characters of a container's id, as runtimes show it
-SHORT_ID = 8  # hex digits; `endpoint inspect` takes them too
-SHOWN = 5  # endpoints named in an error
+SHORT_ID = 8  # hex digits; `endpoint inspect` accepts such a prefix
+SHOWN = 5  # maximum number of endpoints listed in an error
 
 
 def _addresses(found: Record) -> list[str]:
-    return [ip.partition("/")[0] for ip in found.get("ips", ())]  # as ping takes them
+    return [ip.partition("/")[0] for ip in found.get("ips", ())]  # without the prefix length
 
 
 def _runtime(found: Record) -> str:
@@ -39,7 +39,8 @@ ENDPOINTS = Listing(
     Column("RUNTIME", _runtime, wide=True),
     quiet="ID",
 )
-PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state")  # all that the narrow table and --quiet show
+# the keys that the default table and --quiet need
+PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state")
 
 
 @click.group(cls=Group)
@@ -73,8 +74,10 @@ def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
 
 
 def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
-    """Return the endpoint that ``wanted`` means: first a whole id, then a name or alias, then the start of an id.
-    Raises Failed for none and for several."""
+    """Look up an endpoint by full id, then by name or alias, then by id prefix.
+
+    Raises Failed if there is no match or more than one.
+    """
     start = wanted.lower()
     for matching in (
         [found for found in endpoints if found.get("id") == start],
@@ -96,7 +99,7 @@ def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
 
 
 def lines(found: dict[str, Any]) -> list[str]:
-    """Return one endpoint for people."""
+    """Format an endpoint's details as text."""
     optional = ("why", "runtime", "runtime_id", "allow")
     shown = {name: value for name, value in found.items() if value or name not in optional}
     return pairs((name.replace("_", " "), value) for name, value in shown.items())

@@ -1,4 +1,4 @@
-"""events: what happened lately, and with --follow what happens, also while the daemon restarts."""
+"""``meshctl events``: prints recent events, and with --follow new ones, even across daemon restarts."""
 
 import re
 import time
@@ -16,10 +16,10 @@ from meshctl.output import Invocation
 from meshctl.report import note
 from meshctl.table import escaped, moment, printable
 
-SHORT_ID = 8  # hex digits of an id; other commands take them too
+SHORT_ID = 8  # hex digits shown of an id; other commands accept such a prefix
 ID = re.compile(r"[0-9a-f]{32}")
-REPEATED = 512  # a daemon tells whoever comes again no more events than it kept
-RESTART_S = 60.0  # a daemon that restarts is back within this time
+REPEATED = 512  # the daemon replays at most this many events to a client that reconnects
+RESTART_S = 60.0  # how long to wait for a daemon to restart
 AGAIN_S = 0.2
 STARTING_STATUS = 503
 
@@ -75,8 +75,11 @@ def _short(value: object) -> object:
 
 
 def _followed(client: Client) -> Iterator[Record]:
-    """Yield events for ever. A daemon begins with those that it has kept: whoever comes again skips what it has seen. Raises
-    Unreachable where no daemon was there, or none has come back within RESTART_S."""
+    """Yield events indefinitely, reconnecting when the stream ends.
+
+    The daemon starts each stream with its stored events, so those already seen are skipped. Raises
+    Unreachable if the daemon is not running at first, or does not return within RESTART_S.
+    """
     client.get("version")
     seen: deque[Record] = deque(maxlen=REPEATED)
     gone_since = time.monotonic()

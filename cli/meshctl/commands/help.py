@@ -1,4 +1,4 @@
-"""``meshctl help COMMAND``, which is ``meshctl COMMAND --help``."""
+"""``meshctl help COMMAND``, which is the same as ``meshctl COMMAND --help``."""
 
 import click
 

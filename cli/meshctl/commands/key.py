@@ -1,4 +1,4 @@
-"""``meshctl key`` and ``expel``: the cluster's ring key, the operator's key, and hosts that are not trusted any more."""
+"""``meshctl key`` and ``expel``: manage the ring key and the operator's key, and remove untrusted hosts."""
 
 import os
 
@@ -123,7 +123,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     """
     client = Client(invocation.socket)
     draft = client.get("expel", host, without=" ".join(without) or None)
-    if "staying" in draft:  # earlier daemons list none
+    if "staying" in draft:  # older daemons do not send this list
         _show_roll(draft)
     code = operators.asked_for(draft["operator"])
     body = {
@@ -146,7 +146,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
 
 
 def _show_roll(draft: Record) -> None:
-    """Show who gets the new key, while the operator can still stop."""
+    """Show which hosts will get the new key, while the operator can still cancel."""
     rows = [
         (
             each["name"], each["id"][:8], each["address"], each["state"], moment(each["joined"], local=True),

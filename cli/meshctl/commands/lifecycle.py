@@ -1,4 +1,4 @@
-"""The commands about a host's membership and its daemon's life: reload, drain, undrain, leave, forget."""
+"""Commands that control the daemon and a host's membership: reload, drain, undrain, leave and forget."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from meshctl.report import note
 from meshctl.setup import systemd
 from meshctl.table import printable
 
-UNITS_SOCKET = "/run/meshd/api.sock"  # of the daemon that systemd starts
+UNITS_SOCKET = "/run/meshd/api.sock"  # the socket of the daemon that systemd runs
 
 
 @click.command()
@@ -63,7 +63,7 @@ def undrain(invocation: Invocation) -> None:
 
 
 def _set_draining(client: Client, wanted: bool) -> Any:
-    """Return the daemon's answer, with a note where nothing changes."""
+    """Drain or undrain this host and return the response. Prints a note if it was already in that state."""
     if client.get("status")["host"]["draining"] == wanted:
         note("this host is draining already" if wanted else "this host is not draining")
     return client.post("drain" if wanted else "undrain")[1]
@@ -80,7 +80,7 @@ def leave(invocation: Invocation) -> None:
         with progress("leaving the cluster"):
             _, found = Client(invocation.socket).post("leave")
             if invocation.socket == UNITS_SOCKET:
-                systemd.wait_left()  # whoever joins again at once must not meet the daemon that leaves
+                systemd.wait_left()  # so that an immediate `meshctl join` does not reach the exiting daemon
     except Unreachable:
         if invocation.socket != UNITS_SOCKET or not systemd.has_left():
             raise
@@ -126,7 +126,7 @@ def _forget_lines(found: dict[str, Any]) -> list[str]:
 
 
 def handed_lines(found: dict[str, Any]) -> list[str]:
-    """Return where the addresses of a host that is gone for good go."""
+    """Describe which hosts receive the address blocks of a forgotten or expelled host."""
     blocks = found.get("blocks") or []
     away = {printable(each.get("to")): printable(each["away"]) for each in blocks if each.get("away")}
     return [

@@ -25,7 +25,7 @@ from meshctl.output import Invocation
 from meshctl.params import LISTENER
 
 ENDPOINT_FIELDS = ("id", "name", "aliases", "host_id", "network_id", "ips", "mac", "why")
-REQUEST_S = 10.0  # for a browser to say what it wants
+REQUEST_S = 10.0  # time limit for a browser to send its request
 
 
 @click.command("map")
@@ -49,7 +49,7 @@ def map(invocation: Invocation, file: Path | None, serve: tuple[str, int] | None
         raise WrongUsage("give either FILE or --serve", "meshctl map cluster.html")
     client = Client(invocation.socket)
     if serve is not None:
-        client.get("status")  # where the daemon does not answer, that is said here and not only in a browser
+        client.get("status")  # report an unreachable daemon on the terminal, not only in the browser
         _serve(invocation, client, serve)
     elif file is not None:
         content = page({part: ask(client) for part, ask in PARTS.items()}).encode()
@@ -65,7 +65,10 @@ def _now(client: Client) -> dict[str, Any]:
 
 
 def _records(client: Client) -> dict[str, Any]:
-    """Ask for what changes only when an operator or a runtime does something. Of 20,000 endpoints every field counts."""
+    """Fetch the networks and endpoints, which change only when an operator or a runtime acts.
+
+    Only the fields that the page uses are kept, because there may be 20,000 endpoints.
+    """
     endpoints = [
         {field: each[field] for field in ENDPOINT_FIELDS if each.get(field)}
         for each in client.get("endpoints")
@@ -74,7 +77,7 @@ def _records(client: Client) -> dict[str, Any]:
 
 
 def _checks(client: Client) -> dict[str, Any]:
-    """Have all hosts examined and asked for their paths. A cluster in which that fails is to be shown all the same."""
+    """Fetch all hosts' doctor results and path measurements. On failure, the page is shown without them."""
     found: dict[str, Any] = {}
     for name, query in (("doctor", {"all": 1}), ("paths", {})):
         try:
@@ -85,13 +88,13 @@ def _checks(client: Client) -> dict[str, Any]:
 
 
 PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {"now": _now, "records": _records, "checks": _checks}
-"""What the page shows, by how often it changes."""
+"""The page's data, split into parts by how often it changes."""
 
 
 def page(parts: dict[str, Any]) -> str:
-    """Return the page. Without ``parts`` it asks for them where it came from, again and again."""
+    """Render the page with ``parts`` embedded. If ``parts`` is empty, the page polls its server for them."""
     template = resources.files("meshctl.commands").joinpath("map.html").read_text("utf-8")
-    data = json.dumps(parts, separators=(",", ":")).replace("<", "\\u003c")  # so no name can end its element
+    data = json.dumps(parts, separators=(",", ":")).replace("<", "\\u003c")  # a name must not close <script>
     before, after = template.replace("@policy@", policy(template)).split("@data@")
     return before + data + after
 
@@ -107,7 +110,10 @@ def policy(template: str) -> str:
 
 
 def _serve(invocation: Invocation, client: Client, listener: tuple[str, int]) -> None:
-    """Serve the page until Ctrl-C. The socket of the daemon is not for everybody on this machine, so the URL is a secret."""
+    """Serve the page until Ctrl-C.
+
+    The URL contains a secret, because not every user of this machine may read the daemon's API.
+    """
     address, port = listener
     folder = f"/{secrets.token_urlsafe(16)}/"
     try:
@@ -123,7 +129,7 @@ def _serve(invocation: Invocation, client: Client, listener: tuple[str, int]) ->
 
 
 class _Server(socketserver.ThreadingTCPServer):
-    """Not http.server's: that one asks DNS for its own name first."""
+    """Used instead of http.server's server class, which starts with a DNS lookup of its own name."""
 
     allow_reuse_address = True
     daemon_threads = True
@@ -134,7 +140,7 @@ class _Server(socketserver.ThreadingTCPServer):
 
 
 class _Exchange(http.server.BaseHTTPRequestHandler):
-    """One request. Only GET has a method here, so all others are refused."""
+    """Handles one request. Methods other than GET are refused."""
 
     timeout = REQUEST_S
 
@@ -144,12 +150,12 @@ class _Exchange(http.server.BaseHTTPRequestHandler):
         super().__init__(*args)
 
     def handle(self) -> None:
-        """Answer, unless the browser has gone."""
+        """Handle the request, ignoring a browser that disconnects."""
         with contextlib.suppress(ConnectionError):
             super().handle()
 
     def do_GET(self) -> None:
-        """Answer with the page or a part of what it shows."""
+        """Respond with the page or with one part of its data."""
         folder, part = self.path[: len(self.folder)], self.path[len(self.folder) :]
         if not names_address(self.headers.get("Host", "")):
             self._answer(403, {"error": "open this page by an IP address or localhost"})
@@ -180,12 +186,14 @@ class _Exchange(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Keep the terminal for the URL."""
+        """Suppress request logging, so that the URL stays visible on the terminal."""
 
 
 def names_address(host: str) -> bool:
-    """Whether a Host header has an IP address or localhost. Of any other name a stranger may decide where it leads, and so have
-    a page of his read this one (DNS rebinding)."""
+    """Return whether a Host header contains an IP address or localhost.
+
+    An attacker could point any other name at this server, and read the page from their own (DNS rebinding).
+    """
     try:
         name = urlsplit(f"//{host}").hostname or ""
         return name == "localhost" or bool(ip_address(name))

@@ -1,6 +1,8 @@
-"""``meshctl netavark``: the plugin for podman 5 and later, whose networks netavark makes (its plugin-API.md).
+"""``meshctl netavark``: the plugin for netavark, the network backend of podman 5 and later.
 
-It translates between netavark's JSON and CNI's, so that the daemon handles these containers like all others."""
+It translates between netavark's JSON (see netavark's plugin-API.md) and CNI's, so that the daemon handles
+these containers like any others.
+"""
 
 import json
 import os
@@ -47,7 +49,7 @@ def install(invocation: Invocation, directory: Path) -> None:
 
 
 def own_command() -> list[str]:
-    """Return what starts this meshctl from anywhere."""
+    """Return a command line that runs this meshctl from any directory."""
     program = Path(sys.argv[0]).resolve()
     return [sys.executable, "-m", "meshctl"] if program.name == "__main__.py" else [str(program)]
 
@@ -78,7 +80,7 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
 
 
 def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
-    """Do a CNI operation in this process, which ends after it. Raises Fail, OSError."""
+    """Run a CNI operation in this process, which must exit afterwards. Raises Fail or OSError."""
     network, options = asked["network"], asked["network_options"]
     variables = {
         "CNI_COMMAND": command,
@@ -124,7 +126,7 @@ def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any
 
 
 def ports(mappings: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Write podman's port mappings as CNI's, which have one port and one protocol each."""
+    """Convert podman's port mappings to CNI's, which have one port and one protocol each."""
     for mapping in mappings:
         for protocol in (mapping.get("protocol") or "tcp").split(","):
             for offset in range(mapping.get("range") or 1):

@@ -1,4 +1,4 @@
-"""``meshctl network``: asks the daemon, which knows the rules about networks."""
+"""``meshctl network``: sends requests to the daemon, which validates them."""
 
 from http import HTTPStatus
 from typing import Any
@@ -173,7 +173,7 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
 
 
 def _inspect_lines(found: dict[str, Any]) -> list[str]:
-    shown = {**found, "created": moment(found.get("created") or None)}  # 0: it was always there
+    shown = {**found, "created": moment(found.get("created") or None)}  # 0 for a built-in network
     if "heirs" in shown:
         shown["successors"] = shown.pop("heirs")
     blocks = shown.pop("blocks", None) or []

@@ -128,7 +128,7 @@ def _create(client: Client, request: dict[str, Any]) -> Any:
 
 
 def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str]:
-    """Yield each way in which an existing network is not what was asked for."""
+    """Yield each difference between an existing network and the request."""
     for key in ("subnets", "gateways"):
         for text in request[key]:
             if text not in found[key]:

@@ -1,6 +1,7 @@
-"""run: a command in a fresh namespace on a network. The endpoint is removed again whatever became of the command.
+"""``meshctl run``: runs a command in a new namespace that is attached to a network.
 
-Standard output is the command's alone."""
+The endpoint is removed however the command ends. Only the command writes to standard output.
+"""
 
 import contextlib
 from typing import Any
@@ -29,10 +30,10 @@ WITHOUT_ENDPOINT = {
 
 
 class RunCommand(click.Command):
-    """A command that is followed by a command line of its own, which click would take options from."""
+    """A click command that ends with another program's command line, whose options click must not parse."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Keep COMMAND and its arguments; parse what is before. Raises WrongUsage where there is no COMMAND."""
+        """Set COMMAND and its arguments aside and parse the rest. Raises WrongUsage if COMMAND is missing."""
         dashes = args.index("--") if "--" in args else len(args)
         own, argv = args[:dashes], args[dashes + 1 :]
         if not ctx.resilient_parsing:
@@ -45,11 +46,11 @@ class RunCommand(click.Command):
         return super().parse_args(ctx, own)
 
     def _command_in(self, ctx: click.Context, own: list[str]) -> int:
-        """Return where COMMAND begins: at the second word that is neither an option nor the value of one."""
+        """Return the index of COMMAND, which is the second positional argument."""
         parser = self.make_parser(ctx)
-        parser.allow_interspersed_args = False  # it stops after the first such word, NETWORK
+        parser.allow_interspersed_args = False  # stop parsing at the first positional argument, NETWORK
         _, rest, _ = parser.parse_args([*own])
-        _, after, _ = parser.parse_args([*rest, "end"])  # so that there is a word to stop at
+        _, after, _ = parser.parse_args([*rest, "end"])  # "end" ensures that there is a second one
         return len(own) - len(after)
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
@@ -77,7 +78,10 @@ def run(ctx: click.Context, /, network: str, **wanted: Any) -> None:
 
 
 def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str]) -> int:
-    """Return the command's exit status: 128 + N where signal N killed it, 127 or 126 where it could not be run."""
+    """Run the command on the network and return its exit status.
+
+    The status is 128 + N if signal N killed the command, and 126 or 127 if it could not be run.
+    """
     endpoint, resolv_conf = "", None
     with contextlib.ExitStack() as held:
         with signals_raised():
@@ -108,7 +112,7 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
 
 
 def _refuse_endpoint_options(ctx: click.Context, network: str, wanted: dict[str, Any]) -> None:
-    """Raise WrongUsage for an option of an endpoint on ``none`` or ``host``, where there is none."""
+    """Raise WrongUsage if an endpoint option was given for ``none`` or ``host``, which have no endpoints."""
     for name in wanted:
         if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT):
             flag = next(p.opts[-1] for p in ctx.command.params if p.name == name)
@@ -116,8 +120,11 @@ def _refuse_endpoint_options(ctx: click.Context, network: str, wanted: dict[str,
 
 
 def _detach(client: Client, endpoint: str) -> None:
-    """Remove the endpoint, if there is one. A failure is printed and does not replace the command's status, since the
-    daemon removes what was in a namespace that ended."""
+    """Remove the endpoint, if there is one.
+
+    A failure is printed but does not change the exit status, because the daemon removes the endpoints of a
+    deleted namespace by itself.
+    """
     try:
         if endpoint:
             remove_endpoint(client, endpoint)

@@ -1,4 +1,4 @@
-"""status: whether all is well with this host and its cluster, and otherwise what is wrong and what to do."""
+"""``meshctl status``: summarises the health of this host and the cluster, with a remedy for each problem."""
 
 import shlex
 from typing import Any
@@ -11,7 +11,7 @@ from meshctl.output import Invocation
 from meshctl.table import coloured_state, measure, pairs, printable
 
 DRIFT = ("missing", "stale")
-SHOWN = 5  # hosts named in a line
+SHOWN = 5  # maximum number of hosts named in one line
 
 
 @click.command()
@@ -44,7 +44,7 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
 
 
 def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
-    """Return a line for each thing that is wrong: a word for it, what it is, and the remedy."""
+    """Return one line per problem, with its category, description and remedy."""
     lines = (
         []
         if found.get("ready")
@@ -66,7 +66,7 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
 
 
 def _failed_host(members: list[dict[str, Any]]) -> str:
-    """Return the failed host's name for a command, its id if a namesake exists, or HOST if several have failed."""
+    """Name the failed host for a command line: by id if its name is ambiguous, or HOST if several failed."""
     first, *others = [each for each in members if each.get("state") == "failed"]
     namesakes = sum(each.get("name") == first.get("name") for each in members)
     return "HOST" if others else shlex.quote(printable(first.get("name" if namesakes == 1 else "id")))

@@ -1,4 +1,4 @@
-"""``meshctl token``: makes, lists and revokes the tokens with which hosts join."""
+"""``meshctl token``: creates, lists and revokes join tokens."""
 
 import base64
 import hashlib

@@ -1,5 +1,8 @@
-"""trace and ping: what is wrong with a path, and where. The daemon judges; only root on FROM's host can send from its
-namespace, so that is done here."""
+"""``meshctl trace`` and ``ping``: diagnose a network path.
+
+The daemon does the analysis. meshctl sends the test packets, because only root can enter the source
+endpoint's namespace.
+"""
 
 import os
 from collections.abc import Iterator
@@ -33,7 +36,7 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None) -> Non
     ends = client.get("trace", **{"from": source, "to": target})
     one, other = ends["source"], ends["target"]
     body: dict[str, Any] = {"from": source, "to": target, "port": port or 0}
-    mtu = ends["mtu"] if other["id"] else 0  # beyond the cluster, hosts find out what a path carries
+    mtu = ends["mtu"] if other["id"] else 0  # outside the cluster, path MTU discovery applies
     found = None
     if ends["here"] and os.geteuid() == 0:
         with probe.namespace_of(one) as within:
@@ -66,7 +69,10 @@ def _show(ctx: click.Context, found: dict[str, Any]) -> None:
 
 
 def _lines(found: dict[str, Any]) -> Iterator[str]:
-    """Give a line for each step up to the first wrong one, then the verdict, which is that step's detail. JSON has all steps."""
+    """Yield a line for each step up to the first failed one, and then the verdict.
+
+    The verdict repeats the failed step's detail, so the table omits it. The JSON output has all steps.
+    """
     rows = [] if found.get("rtt_ms") is None else [("round trip", "ok", "", f"{found['rtt_ms']:.1f} ms")]
     for step in found["steps"]:
         wrong = step["state"] == "wrong"

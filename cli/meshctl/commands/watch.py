@@ -1,4 +1,4 @@
-"""``meshctl capture`` and ``top``: packets and rates, live."""
+"""``meshctl capture`` and ``top``: live views of packets and traffic rates."""
 
 import os
 import shutil
@@ -19,11 +19,8 @@ from meshctl.table import escaped, printable, table
 
 NET = Path("/sys/class/net")
 SBIN = "/usr/sbin:/sbin"
-ENDS, TUNNELS, BRIDGES = (
-    "mh",
-    "mv",
-    "mo",
-)  # devices' names go on with the first 8 digits of an id (docs/dataplane.md)
+# Device name prefixes, which are followed by the first 8 hex digits of an id (docs/dataplane.md).
+ENDS, TUNNELS, BRIDGES = ("mh", "mv", "mo")
 CLEAR = "\x1b[H\x1b[J"
 RATES = ("rx_bytes", "tx_bytes", "rx_packets", "tx_packets")
 
@@ -55,7 +52,7 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
 
 
 def _device(client: Client, what: str) -> str:
-    """Return the host's device that has the packets. Raises Failed."""
+    """Return the host device on which to capture a network's or endpoint's packets. Raises Failed."""
     for network in client.get("networks"):
         if what in (network["name"], network["id"]):
             found = [f"{kind}{network['id'][:8]}" for kind in (TUNNELS, BRIDGES)]
@@ -117,7 +114,7 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
 
 
 def _counters() -> dict[str, tuple[int, ...]]:
-    """Read the kernel's counters of all endpoints' devices. One that goes meanwhile is left out."""
+    """Read the kernel's counters of all endpoint devices, skipping any that disappear meanwhile."""
     found = {}
     for device in NET.glob(f"{ENDS}????????"):
         try:
@@ -133,7 +130,10 @@ def _rates(
     now: dict[str, tuple[int, ...]],
     since: float,
 ) -> list[dict[str, Any]]:
-    """Return each endpoint with what it did a second, the busiest first. The host's end receives what it sends."""
+    """Compute each endpoint's rates per second, busiest first.
+
+    The counters are those of the host's end of the veth pair, so rx is traffic that the container sent.
+    """
     found = []
     for endpoint in endpoints:
         device = f"{ENDS}{endpoint['id'][:8]}"
@@ -143,7 +143,8 @@ def _rates(
                 (new - old) / since for new, old in zip(now[device], was, strict=True)
             )
             found.append({
-                "name": endpoint["name"], "network": endpoint["network"], "in_bytes_s": received, "out_bytes_s": sent,
+                "name": endpoint["name"], "network": endpoint["network"],
+                "in_bytes_s": received, "out_bytes_s": sent,
                 "in_packets_s": received_packets, "out_packets_s": sent_packets,
             })  # fmt: skip
     return sorted(found, key=lambda each: each["in_bytes_s"] + each["out_bytes_s"], reverse=True)
@@ -167,7 +168,7 @@ def _rows(rates: list[dict[str, Any]], most: int) -> list[str]:
 
 
 def _bits(bytes_s: float) -> str:
-    """Write a rate as network people do."""
+    """Format bytes per second as bit/s, kbit/s, Mbit/s or Gbit/s."""
     rate, unit = 8 * bytes_s, "bit/s"
     for larger in ("kbit/s", "Mbit/s", "Gbit/s"):
         if round(rate) < 1000:

@@ -1,1 +1,1 @@
-"""Hosts in namespaces on this machine, and the demo on them."""
+"""The lab, a test cluster of hosts in namespaces on this machine, and the demo that runs in it."""

@@ -1,7 +1,8 @@
-"""A lab: hosts in namespaces on this machine, each with a real meshd, formed into one cluster.
+"""A lab: a cluster of hosts in namespaces on this machine, each running a real meshd.
 
-The cluster is formed with the commands of an operator: ``meshctl init``, ``token``, ``join``. lab.json is what any
-later command finds the lab by."""
+The cluster is formed with the commands that an operator would use: ``meshctl init``, ``token`` and ``join``.
+Later commands find the lab through its lab.json.
+"""
 
 import json
 import os
@@ -16,20 +17,20 @@ from meshctl.lab.files import ROOT
 from meshctl.lab.host import OPERATOR_CODE, Host
 
 DEFAULT_DIR = ROOT / "default"
-HOST_VARIABLE = "MESHD_LAB_HOST"  # the host's folder, for commands on it
-HOSTS_MAX = 200  # numbers 1..200 of 192.0.2.0/24; a machine runs out of memory before
+HOST_VARIABLE = "MESHD_LAB_HOST"  # set to the host's directory for commands that run on it
+HOSTS_MAX = 200  # addresses 1..200 of 192.0.2.0/24; a machine runs out of memory before that
 
 
 class Lab:
-    """``hosts`` on one LAN. Containers are further namespaces of this machine, for endpoints."""
+    """A set of hosts on one LAN. Containers are additional network namespaces on this machine."""
 
     def __init__(self, directory: Path, lab: str, hosts: int, underlay: int = 4) -> None:
-        os.umask(0o022)  # the daemons' user must read what is made here
+        os.umask(0o022)  # the daemons' user must be able to read the files created here
         self.dir = directory
         self.id = lab
         self.underlay = underlay
         self.lan = wires.lan_namespace(lab)
-        self.mounts: dict[Path, Path] = {}  # trees, and where daemons that start from now on find them
+        self.mounts: dict[Path, Path] = {}  # source -> mount point, for daemons started from now on
         self.hosts = [Host(self, number) for number in range(1, hosts + 1)]
 
     @classmethod
@@ -42,9 +43,12 @@ class Lab:
         mtu: int = wires.UNDERLAY_MTU,
         bare: bool = False,
     ) -> "Lab":
-        """Bring up a lab: namespaces, daemons, one cluster. On failure everything is removed again. ``underlay``: 4 or
-        6; ``mtu``: bytes that its LAN carries; ``bare``: hosts that are in no cluster yet. Raises Failed where a lab is
-        up in ``directory`` already or a step does not work."""
+        """Create the namespaces, start the daemons and form a cluster. On failure, remove everything again.
+
+        ``underlay`` is the IP version that the hosts use, 4 or 6, and ``mtu`` is the LAN's MTU. With
+        ``bare``, no cluster is formed. Raises Failed if a lab is already up in ``directory``, or if a step
+        fails.
+        """
         if os.geteuid() != 0:
             what = "a lab needs root: it makes network namespaces; nothing was made"
             raise Failed(what, "sudo meshctl lab up")
@@ -69,7 +73,7 @@ class Lab:
 
     @classmethod
     def load(cls, directory: Path = DEFAULT_DIR) -> "Lab":
-        """Find the lab that is up in ``directory``. Raises Failed where there is none."""
+        """Load the lab that is up in ``directory``. Raises Failed if there is none."""
         try:
             saved = json.loads((directory / "lab.json").read_text())
             return cls(directory, saved["id"], len(saved["hosts"]), saved["underlay"])
@@ -79,7 +83,7 @@ class Lab:
             raise Failed(f"{directory / 'lab.json'} cannot be read: {error}") from None
 
     def _save(self) -> None:
-        # pid and started: for an older meshctl that takes the lab down
+        # An older meshctl needs "pid" and "started" to take the lab down.
         hosts = [{"name": host.name, "ns": host.ns, "pid": 0, "started": 0} for host in self.hosts]
         fresh = self.dir / "lab.json.new"
         fresh.write_text(json.dumps({"id": self.id, "underlay": self.underlay, "hosts": hosts}, indent=1))
@@ -88,7 +92,7 @@ class Lab:
     def _build(self, mtu: int) -> None:
         ROOT.mkdir(mode=0o755, exist_ok=True)
         self.dir.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self._save()  # first, so that `lab down` finds whatever is made from here on
+        self._save()  # first, so that `lab down` can clean up after any later step
         for host in self.hosts:
             for tree in ("etc", "state", "run/plugins"):
                 (host.dir / tree).mkdir(parents=True)
@@ -116,8 +120,7 @@ class Lab:
             host.wait_alive(len(self.hosts))
 
     def _write_config(self, host: Host, *command: str) -> Any:
-        """Have meshctl write configuration and keyring into the folder that this host has as /etc/meshd. Return its
-        answer."""
+        """Run init or join on the directory that the host sees as /etc/meshd, and return the JSON output."""
         options = ("--name", host.name, "--bind", host.address, "--config-dir", str(host.dir / "etc"))
         done = host.meshctl("-o", "json", *command, *options)
         if done.returncode:
@@ -133,11 +136,11 @@ class Lab:
         raise Failed(f"no host {name} in this lab", f"there are {', '.join(h.name for h in self.hosts)}")
 
     def container(self, name: str) -> str:
-        """Make a namespace for a container and return its name; its path is /run/netns/NAME."""
+        """Create a namespace for a container and return its name in /run/netns."""
         return wires.make_container(self.id, name)
 
     def down(self) -> None:
-        """Stop the daemons, remove the namespaces and the folder. What is gone already is no error."""
+        """Stop the daemons, and remove the namespaces and the directory. Missing ones are ignored."""
         for host in self.hosts:
             with suppress(Failed):
                 host.kill()
@@ -149,10 +152,10 @@ class Lab:
         for name in ("lab.json", "lab.json.new", OPERATOR_CODE):
             (self.dir / name).unlink(missing_ok=True)
         with suppress(OSError):
-            self.dir.rmdir()  # only if nobody put anything else there
+            self.dir.rmdir()  # fails if the directory contains other files
 
 
 def here() -> Host | None:
-    """Return the host of a lab that this process runs on, if `meshctl lab exec` started it."""
+    """Return the lab host on which `meshctl lab exec` started this process, or None."""
     folder = os.environ.get(HOST_VARIABLE)
     return Lab.load(Path(folder).parent).host(Path(folder).name) if folder else None

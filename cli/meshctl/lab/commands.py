@@ -1,4 +1,4 @@
-"""``meshctl lab``: hosts in namespaces on this machine, with real daemons."""
+"""``meshctl lab``: a test cluster of real daemons in namespaces on this machine."""
 
 import os
 import shlex
@@ -72,7 +72,7 @@ def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, direct
                 with progress(f"starting meshd on {host.name}"):
                     host.start()
     else:
-        # signals_raised, so that Lab.up removes what it has made
+        # signals_raised lets Lab.up clean up if it is interrupted.
         with signals_raised(), progress(f"bringing up {hosts} hosts"):
             Lab.up(hosts, directory, bare=bare)
     if with_docker:

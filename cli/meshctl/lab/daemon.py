@@ -1,4 +1,4 @@
-"""Runs a real meshd in a lab as its unit does: as its own user, with CAP_NET_ADMIN alone and a read-only /etc."""
+"""Runs meshd in a lab as its unit would: as its own user, with only CAP_NET_ADMIN and a read-only /etc."""
 
 import fcntl
 import importlib.util
@@ -16,7 +16,7 @@ from meshctl.lab.files import LAB_UID, inside
 from meshctl.setup import closed
 
 NOT_ON_HOSTS = "rich"
-"""A package of the development tools. structlog would import it at each start, and on a real host it is missing."""
+"""A development package that is hidden from the daemon. Real hosts lack it, and structlog would import it."""
 
 SCRIPT = f"""
 while [ "$1" != -- ]; do
@@ -29,7 +29,7 @@ shift
 for tree in /etc /etc/meshd /proc/sys /proc/sys/net; do mount -o remount,bind,ro "$tree"; done
 exec "$@"
 """
-"""Arguments: pairs of tree and mount point, ``--``, ``closed.words``, ``--``, command. The command keeps the pid."""
+"""Arguments: pairs of source and mount point, ``--``, ``closed.words``, ``--``, and the command to exec."""
 
 PASSING = """
 import os, sys
@@ -42,15 +42,15 @@ os.execvp(sys.argv[2], sys.argv[2:])
 """
 """Arguments: descriptors to pass as systemd does (sd_listen_fds(3)), command."""
 
-FIRST_PASSED_FD = 100  # ``PASSING`` copies them to 3 and up, so none may be there already
+FIRST_PASSED_FD = 100  # keeps the descriptors clear of 3 and up, to which PASSING copies them
 
 
 @dataclass(frozen=True)
 class Manager:
-    """What a service manager gives the daemon: environment variables, and listening sockets by FileDescriptorName."""
+    """The environment and sockets that a service manager passes to the daemon."""
 
     environment: Mapping[str, str] = field(default_factory=dict)
-    sockets: Mapping[str, socket.socket] = field(default_factory=dict)
+    sockets: Mapping[str, socket.socket] = field(default_factory=dict)  # listening, by FileDescriptorName
 
 
 def start(
@@ -63,9 +63,11 @@ def start(
     package: Path | None = None,
     manager: Manager | None = None,
 ) -> subprocess.Popen[bytes]:
-    """Start a daemon on the host that the process ``keeper`` keeps, its output appended to ``log``. ``mounts``: trees
-    and where only the daemon finds them; ``package``: a folder ``meshd`` to run instead of the installed one. Raises
-    Failed where the daemon's user cannot read the code."""
+    """Start a daemon in the namespaces of the process ``keeper``, and append its output to ``log``.
+
+    ``mounts`` maps directories to mount points that only the daemon sees. ``package`` is a ``meshd``
+    directory to run instead of the installed one. Raises Failed if the daemon's user cannot read the code.
+    """
     installed = importlib.util.find_spec("meshd")
     if installed is None or not installed.submodule_search_locations:
         what = "the package meshd is not installed beside meshctl"
@@ -102,9 +104,8 @@ def _packages() -> list[Path]:
 
 
 def _command(keeper: int, host_dir: Path, config: Path, mounts: Mapping[Path, Path], code: Path) -> list[str]:
-    python = Path(
-        sys.executable
-    ).resolve()  # not the virtual environment's, of which only the packages are needed
+    # Use the base interpreter. Only the packages of the virtual environment are needed.
+    python = Path(sys.executable).resolve()
     packages = _packages()
     empty = host_dir / "empty"
     empty.mkdir(mode=0o755, exist_ok=True)
@@ -121,19 +122,19 @@ def _command(keeper: int, host_dir: Path, config: Path, mounts: Mapping[Path, Pa
 
 
 class PidFile:
-    """A file with a process's id and start time. The id alone may be another process's by now."""
+    """A file with a process's pid and start time. The start time guards against pid reuse."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
 
     def write(self, pid: int) -> None:
-        """Write a running process into the file."""
+        """Record a running process in the file."""
         fresh = self.file.with_name(f"{self.file.name}.new")
         fresh.write_text(f"{pid} {started_at(pid) or 0}\n")
         fresh.rename(self.file)
 
     def read(self) -> tuple[int, bool]:
-        """Return the process's id, or 0 without a file, and whether it still runs."""
+        """Return the pid (0 if there is no file), and whether the process is still running."""
         try:
             pid, started = map(int, self.file.read_text().split())
         except FileNotFoundError:
@@ -142,12 +143,12 @@ class PidFile:
 
 
 def started_at(pid: int) -> int | None:
-    """Return when a process started, in clock ticks after boot; None when it has ended."""
+    """Return a process's start time in clock ticks since boot, or None if it has exited."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return None
-    fields = text[text.rindex(")") + 2 :].split()  # the name before may have spaces and parentheses: proc(5)
+    fields = text[text.rindex(")") + 2 :].split()  # the name may contain spaces and parentheses: proc(5)
     return None if fields[0] in "ZX" else int(fields[19])
 
 

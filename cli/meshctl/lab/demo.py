@@ -1,6 +1,7 @@
-"""``make demo``: meshd's story on one machine, told step by step. It exits 0 only if every step held.
+"""``make demo``: a step-by-step tour of meshd on one machine. It exits 0 only if every step succeeds.
 
-Each step prints the commands as an operator would type them, the results, and how long it took."""
+Each step prints the commands as an operator would type them, their results, and how long it took.
+"""
 
 import contextlib
 import itertools
@@ -29,7 +30,7 @@ BOLD, GREEN, RED, DIM, PLAIN = "\033[1m", "\033[32m", "\033[31m", "\033[2m", "\0
 
 
 class Story:
-    """Numbered steps on standard output, in colour only on a terminal."""
+    """Prints numbered steps to standard output, in colour if it is a terminal."""
 
     def __init__(self) -> None:
         self.step_number = 0
@@ -49,7 +50,7 @@ class Story:
 
     @contextlib.contextmanager
     def step(self, title: str) -> Iterator[None]:
-        """Tell one step and how long it took."""
+        """Print a step's title, run the block, and print how long it took."""
         self.step_number += 1
         self.say(f"{self.step_number}. {title}", BOLD)
         began = time.monotonic()
@@ -62,13 +63,13 @@ def _ms_since(began: float) -> str:
 
 
 def expect(held: bool, what: str) -> None:
-    """Raise Failed with the expectation that did not hold."""
+    """Raise Failed unless ``held`` is true. ``what`` describes the expectation."""
     if not held:
         raise Failed(f"expected: {what}")
 
 
 class Demo:
-    """The steps. They share the lab and the results of the steps before."""
+    """The demo's steps, which share the lab and the results of earlier steps."""
 
     def __init__(self, story: Story, lab: Lab) -> None:
         self.story = story
@@ -84,7 +85,7 @@ class Demo:
         return host.json(*args)
 
     def attach(self, host: Host, network: str, name: str) -> None:
-        """Make a container's namespace and attach it."""
+        """Create a container's namespace and attach it."""
         self.containers[name] = self.lab.container(name)
         path = f"/run/netns/{self.containers[name]}"
         endpoint = self.meshctl(host, "attach", network, "--netns", path, "--name", name)
@@ -93,7 +94,7 @@ class Demo:
         self.story.saw(f"{name}: {', '.join(endpoint['ips'])}, {endpoint['mac']}")
 
     def ping_all(self, *names: str) -> None:
-        """Ping between every two, both ways, over IPv4 and IPv6. None may be lost, not even the first."""
+        """Ping each pair of containers in both directions, over IPv4 and IPv6. No packet may be lost."""
         pairs = [(a, b, ip) for a, b in itertools.permutations(names, 2) for ip in self.addresses[b]]
         running = [Ping(self.containers[a], ip, count=PINGS, every_ms=PING_EVERY_MS) for a, _, ip in pairs]
         results = [each.result() for each in running]
@@ -105,11 +106,11 @@ class Demo:
         self.story.saw(f"{ways}: {sent} sent, 0 lost, mean {mean:.2f} ms")
 
     def expect_none_lost(self, result: Pings, where: str) -> None:
-        """Raise Failed where a ping was lost."""
+        """Raise Failed if a ping was lost."""
         expect(result.lost == 0, f"no ping lost {where}, but {result.lost} of {result.sent} were")
 
     def expect_in_sync(self, *hosts: Host) -> None:
-        """Raise Failed where `meshctl diff` finds anything on these hosts."""
+        """Raise Failed if `meshctl diff` finds a difference on any of these hosts."""
         for host in hosts:
             host.wait_in_sync()
             expect(host.json("diff")["in_sync"], f"meshctl diff finds nothing on {host.name}")
@@ -124,7 +125,7 @@ class Demo:
         expect([m["state"] for m in found] == ["alive"] * 3, "three hosts alive")
 
     def overlay(self) -> None:
-        """Make a network over three hosts."""
+        """Create an overlay network with an endpoint on each of the three hosts."""
         self.meshctl(self.first, "network", "create", "blue", "--ipv6")
         for host in self.lab.hosts:
             host.wait_network("blue")
@@ -141,7 +142,7 @@ class Demo:
         self.expect_in_sync(*self.lab.hosts)
 
     def run_command(self) -> None:
-        """Run plain processes on the network, without a container, which know the others by name."""
+        """Run ordinary processes on the network, which reach the containers by name."""
         for name in self.containers:
             command = ("meshctl", "run", "blue", "--", "ping", "-c", "1", name)
             self.story.typed(shlex.join(command), self.third.name)
@@ -153,7 +154,7 @@ class Demo:
         self.story.saw(f"they have ended, and their endpoints are gone: {', '.join(sorted(names))} are left")
 
     def bridge(self) -> None:
-        """Make a network of one host, with the outside behind its gateway."""
+        """Create a bridge network on one host, and reach the outside through its gateway."""
         self.meshctl(self.first, "network", "create", "local", "-d", "bridge")
         gateway = self.first.json("network", "inspect", "local")["gateways"][0]
         for name in ("left", "right"):
@@ -165,7 +166,7 @@ class Demo:
             self.story.saw(f"left to {what} {ip}: {result.sent} sent, 0 lost")
 
     def repair(self) -> None:
-        """Delete kernel objects by hand, which come back."""
+        """Delete kernel objects by hand, and show that the daemon recreates them."""
         vxlan = f"mv{self.first.json('network', 'inspect', 'blue')['id'][:8]}"
         mac = str(self.endpoints["db"]["mac"])
 
@@ -179,7 +180,7 @@ class Demo:
         self.ping_all("web", "db", "cache")
 
     def repaired(self, what: str, command: tuple[str, ...], is_back: Callable[[], bool]) -> None:
-        """Delete something by hand, and wait until it is back and an event says so."""
+        """Run a command that deletes a kernel object, and wait for the repair and its event."""
 
         def repairs() -> int:
             return sum(event["kind"] == "kernel-repaired" for event in self.first.events())
@@ -195,7 +196,7 @@ class Demo:
         self.story.saw(f"{what} came back after {took}, with a kernel-repaired event")
 
     def crash(self) -> None:
-        """Kill a daemon and start it again. Traffic goes on meanwhile, and no packet is lost."""
+        """Kill a daemon and restart it, and show that containers lose no packets meanwhile."""
         pings = [
             Ping(self.containers[name], ip, every_ms=PING_EVERY_MS)
             for name in ("web", "cache")
@@ -238,7 +239,7 @@ class Demo:
         self.expect_in_sync(*self.lab.hosts)
 
     def expel(self) -> None:
-        """Throw a host out. The others refuse it, and have a key that it does not know."""
+        """Expel a host, and show that the others drop it and switch to a new key."""
         before = self.first.status()["keys"]["primary"]
         self.meshctl(self.first, "expel", self.third.name)
         mac = str(self.endpoints["cache"]["mac"])
@@ -255,7 +256,7 @@ class Demo:
         self.expect_in_sync(self.first, self.second)
 
     def down(self) -> None:
-        """Take the lab down, and look that nothing is left."""
+        """Take the lab down, and check that nothing is left."""
         self.story.typed("meshctl lab down")
         namespaces = len(self.lab.hosts) + len(self.containers) + 1  # and the LAN's
         self.lab.down()
@@ -279,7 +280,7 @@ STEPS: tuple[tuple[str, Callable[[Demo], None]], ...] = (
 
 
 def tell(story: Story) -> None:
-    """Tell the whole story. Raises CommandError where it does not hold; takes down what it made in any case."""
+    """Run all steps, and remove the lab in any case. Raises CommandError if a step fails."""
     with contextlib.ExitStack() as cleanup:
         with story.step("three hosts on this machine, each with a real meshd, become one cluster"):
             story.typed("meshctl lab up --hosts 3   # meshctl init on host1, meshctl join on the others")
@@ -299,7 +300,7 @@ def main() -> int:
     try:
         with signals_raised():
             tell(story)
-    except ReaderGone:  # `make demo | head`: the rest was not told
+    except ReaderGone:  # as in `make demo | head`; the remaining steps did not run
         return EXIT_SIGNAL + signal.SIGPIPE
     except CommandError as error:
         story.say(f"   failed: {error.what}", RED)

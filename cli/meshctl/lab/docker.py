@@ -1,7 +1,9 @@
 """Runs a Docker engine on each host of a lab (``meshctl lab up --docker``).
 
-Each engine is the first process of its own PID namespace, so its containers end with it. Its data is in the host's
-/run. A lab has no route to a registry, so the engine is given an image ``busybox`` made from this machine's own."""
+Each engine is the first process of its own PID namespace, so its containers end with it. Its data is in the
+host's /run. A lab has no route to a registry, so the engine gets a ``busybox`` image built from this
+machine's busybox.
+"""
 
 import io
 import os
@@ -34,8 +36,11 @@ export DOCKER_RAMDISK=1  # pivot_root fails if this machine runs from a ramdisk
 exec dockerd --config-file /run/docker.json --data-root /run/docker-data --storage-driver vfs \
   --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$2" --dns 169.254.53.53
 """
-"""Arguments: meshd's Python, and the name of the host's control group. As on the rest of the host, only network
-sysctls are writable. systemd-socket-activate stands in for meshd-docker-names.socket."""
+"""Arguments: meshd's Python, and the name of the host's control group.
+
+As on the rest of the host, only network sysctls are writable. systemd-socket-activate stands in for
+meshd-docker-names.socket.
+"""
 
 
 def check() -> None:

@@ -1,8 +1,10 @@
-"""The files and the name of a lab's host, which are a mount and a UTS namespace that one process keeps alive.
+"""Gives each lab host its own file system view and hostname.
 
-The host has /etc, /opt, /usr and /var as this machine has them, and keeps its changes to itself. Its /run is new, as
-after a boot, so that neither this machine's systemd nor its Docker is reached. Everything else, homes and /tmp too, is
-this machine's."""
+These are a mount and a UTS namespace, which a "keeper" process holds open. The host sees this machine's /etc,
+/opt, /usr and /var through overlays, so its changes are private. Its /run starts empty, as after a boot, so
+it cannot reach this machine's systemd or Docker. Everything else, including home directories and /tmp, is
+shared with this machine.
+"""
 
 import os
 import re
@@ -14,11 +16,11 @@ from typing import NamedTuple
 
 from meshctl.errors import Failed
 
-LAB_UID = 64747  # its user meshd: in Debian's range for rare packages, so hardly anybody has it
-ROOT = Path("/run/meshd-lab")  # open to all users, gone at the next boot
+LAB_UID = 64747  # uid of a lab host's user meshd; from a Debian range that is rarely used
+ROOT = Path("/run/meshd-lab")  # readable by all users, and removed at the next boot
 RESOLVER = Path("/etc/resolv.conf")  # often a link into /run
 OF_RUNTIMES = re.compile(r"/var/lib/(containerd|containers|docker|kubelet)/")
-"""Mounts below these are containers', which could not end while a lab held them."""
+"""Mounts under these paths belong to containers, which could not be removed while a lab held them."""
 
 KEEP = """
 name=$1 folder=$2 user=$3
@@ -85,11 +87,16 @@ mount -t sysfs sysfs /sys
 echo ready
 exec sleep infinity >/dev/null 2>&1
 """
-"""Arguments: the host's name, its folder, its user's id; mounts that are to take changes and give none; ``--``; places in the
-trees below: ``own:PLACE`` for what is mounted there, ``bind:PLACE`` for what stays this machine's.
+"""The keeper's script.
 
-/run/netns stays shared both ways, so that a namespace that ip-netns(8) names anywhere can be entered everywhere. This
-machine's network managers do not look after the host's devices. Below /proc/sys a host may only set what is the network's."""
+Its arguments are the host's name, its directory, the uid of its user meshd, the shared mounts to turn into
+slave mounts, ``--``, and paths within the overlaid trees. ``own:PATH`` is a mount of which the host gets a
+private copy, and ``bind:PATH`` stays shared with this machine.
+
+/run/netns propagates in both directions, so a namespace that ip-netns(8) creates on any host can be entered
+from all. The configuration of this machine's network managers is removed, because they do not manage the
+host's devices. In /proc/sys, only the network settings are writable.
+"""
 
 ENTER = """
 cd -- "$1" 2>/dev/null || cd /
@@ -101,14 +108,14 @@ exec "$@"
 
 
 class Mount(NamedTuple):
-    """A line of /proc/self/mountinfo. ``shared``: whether mounts below it appear elsewhere too."""
+    """A line of /proc/self/mountinfo."""
 
     place: str
-    shared: bool
+    shared: bool  # whether mounts under it propagate to other namespaces
 
 
 def mounts() -> list[Mount]:
-    """Return this machine's mounts, those below others after them."""
+    """Return this machine's mounts, parents before children."""
     found = []
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields = line.split()
@@ -119,16 +126,20 @@ def mounts() -> list[Mount]:
 
 
 def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
-    """Start the process that makes and keeps the files of host ``name``, on the devices of a network namespace.
-    ``ready`` waits for it. ``folder`` has the host's etc, state and run."""
+    """Start the keeper of host ``name`` in a network namespace. Call ``ready`` to wait for its mounts.
+
+    ``folder`` contains the host's etc, state and run directories.
+    """
     there = [mount for mount in mounts() if not mount.place.startswith("/run/netns")]
     own = [m.place for m in there if not m.place.startswith("/run/") and not OF_RUNTIMES.match(m.place)]
     if (resolver := str(RESOLVER.resolve())).startswith("/run/"):
         own.append(resolver)
     both = dict.fromkeys((ROOT, folder.parent, Path("/var/tmp")))  # noqa: S108
     return subprocess.Popen(
-        ["nsenter", f"--net=/run/netns/{namespace}", "unshare", "--mount", "--uts", "--propagation", "unchanged",
-         "sh", "-euc", KEEP, "sh", name, str(folder), str(LAB_UID), *(m.place for m in there if m.shared), "--",
+        ["nsenter", f"--net=/run/netns/{namespace}",
+         "unshare", "--mount", "--uts", "--propagation", "unchanged",
+         "sh", "-euc", KEEP, "sh", name, str(folder), str(LAB_UID),
+         *(m.place for m in there if m.shared), "--",
          *(f"own:{place}" for place in own), *(f"bind:{place}" for place in both)],
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, umask=0o022,
         start_new_session=True,  # it outlives the command that started it
@@ -136,7 +147,7 @@ def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
 
 
 def ready(keeper: subprocess.Popen[str]) -> None:
-    """Wait until the files are there. Raises Failed with the reason."""
+    """Wait until the keeper has set up its mounts. Raises Failed with its error message."""
     assert keeper.stdout is not None and keeper.stderr is not None  # noqa: S101, PT018
     with keeper.stdout, keeper.stderr:
         if not keeper.stdout.readline():
@@ -145,7 +156,7 @@ def ready(keeper: subprocess.Popen[str]) -> None:
 
 
 def enter(keeper: int, *command: str) -> list[str]:
-    """Return what runs ``command`` on the host of the process ``keeper``, in the present working directory."""
+    """Return the argv that runs ``command`` on the keeper's host, in the current working directory."""
     try:
         folder = os.getcwd()
     except FileNotFoundError:
@@ -154,13 +165,13 @@ def enter(keeper: int, *command: str) -> list[str]:
 
 
 def inside(keeper: int) -> list[str]:
-    """Return what starts a command in the host's namespaces."""
+    """Return the argv prefix that runs a command in the host's namespaces."""
     return ["nsenter", f"--target={keeper}", "--mount", "--uts", "--net", "--"]
 
 
 def end(keeper: int) -> None:
-    """End all processes on the host's files, the keeper too."""
-    # open until all have ended, so that no new mount namespace gets the same number meanwhile
+    """Kill all processes in the host's mount namespace, including the keeper."""
+    # Hold the namespace open, so that a new one cannot reuse its inode number during the loop.
     with Path(f"/proc/{keeper}/ns/mnt").open("rb") as held:
         files = os.fstat(held.fileno())
         for process in Path("/proc").glob("[0-9]*"):

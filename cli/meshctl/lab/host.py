@@ -18,17 +18,19 @@ from meshctl.lab import daemon, files, wires
 from meshctl.setup import operator
 from meshctl.setup.files import toml
 
-# Bounds for a busy machine: on an idle one each of these takes a second or less.
-START_S = 60.0  # until a daemon is ready; one that ends is told of at once
+# Timeouts for a busy machine. On an idle one, each of these steps takes a second or less.
+START_S = 60.0  # until a daemon is ready; an early exit is reported at once
 MEET_S = 60.0  # until all hosts see each other
-SETTLE_S = 25.0  # until news has arrived and the kernel follows; less than RECONCILE_S, which mends all
+# Until an update has arrived and is in the kernel. Less than RECONCILE_S, so that the periodic repair cannot
+# hide a fault.
+SETTLE_S = 25.0
 STOP_S = 30.0
-POLL_S, POLL_MAX_S = 0.02, 0.5  # the pause between two checks is a tenth of the time waited, within these
+POLL_S, POLL_MAX_S = 0.02, 0.5  # Bounds of the polling interval, which is a tenth of the time waited so far.
 OPERATOR_CODE = "operator-code"  # in the lab's folder
 
 
 class Surroundings(Protocol):
-    """What a host needs to know of its lab."""
+    """The attributes of a lab that its hosts use."""
 
     id: str
     dir: Path
@@ -37,7 +39,10 @@ class Surroundings(Protocol):
 
 
 def wait_for(what: str, seconds: float, holds: Callable[[], bool]) -> None:
-    """Return once ``holds()`` is true; a daemon that does not answer may do so later. Raises Failed after ``seconds``."""
+    """Poll until ``holds()`` is true, retrying if a daemon is unreachable.
+
+    Raises Failed after ``seconds``.
+    """
     began = time.monotonic()
     while True:
         with suppress(Unreachable):
@@ -50,7 +55,10 @@ def wait_for(what: str, seconds: float, holds: Callable[[], bool]) -> None:
 
 
 class Host:
-    """One host: ``name`` host1..hostN, ``ns`` its network namespace, ``address`` what its daemon binds."""
+    """One host of a lab.
+
+    ``name`` is host1 to hostN, ``ns`` is its network namespace, and ``address`` is its daemon's address.
+    """
 
     def __init__(self, lab: Surroundings, number: int) -> None:
         self.lab = lab
@@ -77,21 +85,21 @@ class Host:
     def alive(self) -> bool:
         """Whether the daemon runs."""
         if self._process is not None:
-            self._process.poll()  # otherwise it stays our zombie
+            self._process.poll()  # reap it, or it would remain a zombie
         return self._daemon.read()[1]
 
     def open(self) -> None:
-        """Begin to make the host's files; ``wait_open`` waits for them."""
+        """Start setting up the host's file system. ``wait_open`` waits for the result."""
         self._kept = files.keep(self.ns, self.name, self.dir)
         self._keeper.write(self._kept.pid)
 
     def wait_open(self) -> None:
-        """Wait until the files are there. Raises Failed with the reason."""
+        """Wait until the host's file system is ready. Raises Failed with the reason."""
         if self._kept is not None:
             files.ready(self._kept)
 
     def close(self) -> None:
-        """End all processes on the host's files, which end with them. Nothing to do is no error."""
+        """Kill the host's processes, if any, which also releases its mounts."""
         pid, runs = self._keeper.read()
         if runs:
             files.end(pid)
@@ -100,15 +108,17 @@ class Host:
 
     @property
     def keeper(self) -> int:
-        """The process that keeps the host's files. Raises Failed where it has ended."""
+        """The pid of the process that holds the host's namespaces. Raises Failed if it has exited."""
         pid, runs = self._keeper.read()
         if not runs:
             raise Failed(f"{self.name} is gone: the process that kept it has ended", "meshctl lab down")
         return pid
 
     def environment(self) -> dict[str, str]:
-        """Return the environment for commands on this host: its socket, meshctl on PATH, and the operator's code, which a
-        lab keeps."""
+        """Return the environment for commands on this host.
+
+        It has the daemon's socket, meshctl on PATH, and the operator code, which only a lab stores.
+        """
         path = f"{Path(sys.executable).parent}:/usr/sbin:/sbin:{os.environ.get('PATH', '/usr/bin:/bin')}"
         own = {"MESHD_SOCKET": str(self.socket), "PATH": path}
         with suppress(FileNotFoundError):
@@ -116,22 +126,22 @@ class Host:
         return {**os.environ, **own}
 
     def argv(self, *command: str) -> list[str]:
-        """Return what runs ``command`` in the host's namespaces."""
+        """Return the argv that runs ``command`` in the host's namespaces."""
         return [*files.inside(self.keeper), *command]
 
     def typed(self, *command: str) -> list[str]:
-        """Return what runs ``command`` as a person types it there, in the present working directory."""
+        """Return the argv that runs ``command`` as if typed on the host, in the current working directory."""
         return files.enter(self.keeper, *command)
 
     def run(self, *command: str, timeout: float = 60.0) -> subprocess.CompletedProcess[str]:
-        """Run a command on this host, whatever its exit status."""
+        """Run a command on this host, without checking its exit status."""
         return subprocess.run(
-            self.argv(*command), env=self.environment(), stdin=subprocess.DEVNULL, capture_output=True, text=True,
-            check=False, timeout=timeout,
+            self.argv(*command), env=self.environment(), stdin=subprocess.DEVNULL, capture_output=True,
+            text=True, check=False, timeout=timeout,
         )  # fmt: skip
 
     def meshctl(self, *args: str) -> subprocess.CompletedProcess[str]:
-        """Run ``meshctl ARGS`` on this host, whatever its exit status."""
+        """Run ``meshctl ARGS`` on this host, without checking its exit status."""
         return self.run("meshctl", *args)
 
     def json(self, *args: str) -> Any:
@@ -143,7 +153,7 @@ class Host:
         return json.loads(done.stdout)
 
     def get(self, *segments: str, **query: str) -> Any:
-        """GET /v1/SEGMENTS of this host's daemon, which is much cheaper than to start meshctl."""
+        """GET /v1/SEGMENTS from this host's daemon. This is much faster than running meshctl."""
         return Client(str(self.socket)).get(*segments, **query)
 
     def events(self) -> list[dict[str, Any]]:
@@ -155,7 +165,7 @@ class Host:
         return self.get("status")
 
     def configure(self, **tables: Mapping[str, Any]) -> None:
-        """Set keys of this host's meshd.toml, e.g. ``configure(gossip={"port": 7000})``, for its next start."""
+        """Change meshd.toml for the daemon's next start, e.g. ``configure(gossip={"port": 7000})``."""
         path = self.dir / "etc" / "meshd.toml"
         settings: dict[str, dict[str, Any]] = tomllib.loads(path.read_text())
         for table, keys in tables.items():
@@ -168,8 +178,8 @@ class Host:
         if self.alive:
             raise Failed(f"meshd already runs on {self.name}, pid {self.pid}")
         if self._process is not None:
-            self._process.wait()  # it has ended: not alive
-        daemon.give(self.dir / "etc")  # what root wrote there, as the unit has it
+            self._process.wait()  # returns at once, since the process is not alive
+        daemon.give(self.dir / "etc")  # like the unit, make files that root wrote readable
         config = self.dir / "etc" / "meshd.toml"
         self._log_start = self.log.stat().st_size if self.log.exists() else 0
         self._process = daemon.start(
@@ -202,7 +212,7 @@ class Host:
         wait_for(what, SETTLE_S, lambda: any(each["name"] == name for each in self.get("networks")))
 
     def wait_in_sync(self) -> None:
-        """Wait until `meshctl diff` finds nothing. Raises Failed with what it finds."""
+        """Wait until `meshctl diff` finds no differences. Raises Failed with its output on timeout."""
         try:
             wait_for("in sync", SETTLE_S, lambda: bool(self.get("diff")["in_sync"]))
         except Failed:
@@ -210,11 +220,11 @@ class Host:
             raise Failed(f"meshctl diff on {self.name} is not empty: {found.stdout}{found.stderr}") from None
 
     def rows(self) -> str:
-        """Return all FDB rows of this host as bridge(8) prints them."""
+        """Return this host's FDB entries as bridge(8) prints them."""
         return self.run("bridge", "fdb", "show").stdout
 
     def wait_rows(self, *macs: str, there: bool = True) -> None:
-        """Wait until there are FDB rows for all these MACs, or for none of them."""
+        """Wait until all these MACs have FDB entries or, if ``there`` is false, until none has."""
         what = f"{self.name} has {'rows' if there else 'no row'} for {', '.join(macs)}"
 
         def so() -> bool:
@@ -229,11 +239,11 @@ class Host:
         self.wait_ready()
 
     def kill(self) -> None:
-        """Kill the daemon with SIGKILL. Nothing to do is no error."""
+        """Kill the daemon with SIGKILL, if it is running."""
         self._signal(signal.SIGKILL)
 
     def stop(self) -> None:
-        """End the daemon as systemd would, with SIGTERM. The data plane stays."""
+        """Stop the daemon with SIGTERM, as systemd would. Its kernel objects stay in place."""
         self._signal(signal.SIGTERM)
 
     def _signal(self, number: signal.Signals) -> None:

@@ -1,4 +1,4 @@
-"""ping(8) from a namespace, counted, for the demo and the lab's tests."""
+"""Runs ping(8) in a namespace and counts the replies, for the demo and the lab tests."""
 
 import os
 import re
@@ -16,7 +16,7 @@ REPLY = re.compile(r"bytes from .*icmp_seq=(\d+)")
 ROUND_TRIPS = re.compile(r"= [\d.]+/([\d.]+)/")
 
 
-HALF = 1 << 15  # of the numbers that 16 bits hold
+HALF = 1 << 15  # half the range of a 16-bit sequence number
 
 
 @dataclass(frozen=True)
@@ -34,13 +34,15 @@ class Pings:
 
 
 class Ping:
-    """A ping that runs beside the caller."""
+    """A ping process that runs in the background."""
 
     def __init__(
         self, namespace: str, to: str, *, count: int = 0, every_ms: int = 10, within_s: int = 1
     ) -> None:
-        """Start. With ``count`` 0 it goes on until ``result`` is called. The last reply is awaited for about
-        ``within_s``; requests sent meanwhile do not count."""
+        """Start pinging. If ``count`` is 0, continue until ``result`` is called.
+
+        The last reply is awaited for about ``within_s``. Requests sent during that wait are not counted.
+        """
         # Without -w, ping waits only one interval for the last reply. A busy machine stretches the intervals.
         deadline_s = within_s + round(2 * count * every_ms / 1000)
         limit = ["-c", str(count), "-w", str(deadline_s)] if count else []
@@ -54,7 +56,7 @@ class Ping:
         self._count, self._within_s = count, within_s
 
     def result(self) -> Pings:
-        """Wait for the end, or bring it about, and count. Raises Failed with ping's words where it sent none."""
+        """Wait for ping to finish, or stop it, and count the packets. Raises Failed if ping could not run."""
         flowing = not self._count and self._next_reply()
         if not self._count:
             self._process.send_signal(signal.SIGINT)
@@ -70,7 +72,7 @@ class Ping:
         if self._count:
             sent, replies = min(sent, self._count), {number for number in replies if number <= self._count}
         elif flowing:
-            sent = max(replies)  # later requests were on their way at the interrupt
+            sent = max(replies)  # later requests were still in flight at the interrupt
         mean = ROUND_TRIPS.search(output)
         return Pings(sent, len(replies), float(mean[1]) if mean else 0.0)
 
@@ -86,8 +88,11 @@ class Ping:
 
 
 def answered(numbers: Iterable[int]) -> set[int]:
-    """Return which requests were answered, counted from 1. ``numbers`` are the replies' in the order of arrival, of
-    which ping shows 16 bits. A duplicate makes up for no loss."""
+    """Return the numbers of the requests that were answered, starting at 1.
+
+    ``numbers`` are the replies' 16-bit sequence numbers in order of arrival, which wrap around. Duplicates
+    count once, so they cannot hide a loss.
+    """
     found: set[int] = set()
     highest = 0
     for number in numbers:

@@ -1,7 +1,8 @@
 """The lab's network namespaces: hosts, containers and the LAN between the hosts.
 
-All names of a lab start with its id, so that whatever is left of it can be found. All addresses are documentation
-ranges (RFC 5737, RFC 3849) and exist only inside these namespaces."""
+Every namespace's name starts with the lab's id, so that leftovers can be found. All addresses are from
+documentation ranges (RFC 5737, RFC 3849) and exist only inside these namespaces.
+"""
 
 import os
 import secrets
@@ -14,7 +15,7 @@ from pathlib import Path
 from meshctl.errors import Failed
 
 UNDERLAY_MTU = 1500
-IPV6_MTU_MIN = 1280  # RFC 8200; the kernel has no IPv6 on a device with less
+IPV6_MTU_MIN = 1280  # RFC 8200; the kernel disables IPv6 on a device with a smaller MTU
 IPV6_SETTINGS = Path("/proc/sys/net/ipv6")  # missing after a boot with ipv6.disable=1
 LAN_BRIDGE = "br0"
 GATEWAY_NUMBER = 254  # the LAN bridge's address: the hosts' default route, and an "outside" to reach
@@ -46,7 +47,7 @@ def address(number: int, family: int = 4) -> str:
 
 
 def ip(*args: str) -> str:
-    """Run ``ip ARGS`` and return its output. Raises Failed with the kernel's words."""
+    """Run ``ip ARGS`` and return its output. Raises Failed with its error message."""
     done = subprocess.run(["ip", *args], capture_output=True, text=True, check=False)
     if done.returncode:
         raise Failed(f"ip {' '.join(args)}: {done.stderr.strip()}")
@@ -54,7 +55,7 @@ def ip(*args: str) -> str:
 
 
 def batch(namespace: str, commands: Iterable[str]) -> None:
-    """Run many ``ip`` commands in one process, in a namespace. Raises Failed with the kernel's words."""
+    """Run several ``ip`` commands in a namespace, in one process. Raises Failed with the error message."""
     done = subprocess.run(
         ["ip", "-n", namespace, "-batch", "-"],
         input="\n".join(commands), capture_output=True, text=True, check=False,
@@ -64,7 +65,7 @@ def batch(namespace: str, commands: Iterable[str]) -> None:
 
 
 def set_sysctls(namespace: str, values: dict[str, str]) -> None:
-    """Write settings of a namespace below /proc/sys/net; names have slashes."""
+    """Set a namespace's sysctls. The keys are paths relative to /proc/sys/net."""
     script = 'while [ $# -gt 1 ]; do echo "$2" >"/proc/sys/net/$1"; shift 2; done'
     pairs = [word for pair in values.items() for word in pair]
     done = subprocess.run(
@@ -76,7 +77,7 @@ def set_sysctls(namespace: str, values: dict[str, str]) -> None:
 
 
 def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
-    """Make the LAN and ``hosts`` namespaces on it, each with eth0, addresses, a default route and forwarding."""
+    """Create the LAN and the host namespaces, each with eth0, addresses, default routes and forwarding."""
     lan = lan_namespace(lab)
     ip("netns", "add", lan)
     ipv6 = IPV6_SETTINGS.exists()
@@ -92,7 +93,7 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
     for number in range(1, hosts + 1):
         host = host_namespace(lab, number)
         ip("netns", "add", host)
-        # what systemd/90-meshd.conf sets on a real host
+        # The settings that systemd/90-meshd.conf applies on a real host.
         settings = {"ipv4/ip_forward": "1", "ipv4/conf/all/arp_notify": "1"}
         if ipv6:
             settings |= {"ipv6/conf/all/forwarding": "1", "ipv6/conf/all/ndisc_notify": "1"}
@@ -115,7 +116,7 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
 
 
 def make_container(lab: str, name: str) -> str:
-    """Make the namespace of a container with only its loopback, and return its name."""
+    """Create a container's namespace with only a loopback interface, and return its name."""
     namespace = container_namespace(lab, name)
     ip("netns", "add", namespace)
     ip("-n", namespace, "link", "set", "lo", "up")
@@ -123,7 +124,7 @@ def make_container(lab: str, name: str) -> str:
 
 
 def remove(lab: str) -> None:
-    """Remove every namespace of a lab, and end what runs in them. What is gone already is no error."""
+    """Remove all remaining namespaces of a lab, and kill the processes in them."""
     for line in ip("netns", "list").splitlines():
         namespace = line.split()[0]
         if namespace.startswith(f"{lab}-"):

@@ -1,1 +1,1 @@
-"""Network namespaces and the devices in them, as the caller of an attach handles them."""
+"""The client's side of an attach: entering network namespaces and configuring the devices in them."""

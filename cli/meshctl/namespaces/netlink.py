@@ -1,8 +1,11 @@
-"""The few rtnetlink messages that meshctl needs, packed by hand: importing pyroute2 would take longer than all the rest
-of the command. Each call sends one message and waits for the kernel's verdict.
+"""The few rtnetlink messages that meshctl needs.
 
-Layouts: linux/netlink.h, linux/if_link.h, linux/if_addr.h, linux/rtnetlink.h, linux/fib_rules.h. Everything but
-addresses is in host byte order."""
+They are packed by hand, because importing pyroute2 would take longer than the rest of the command. Each call
+sends one message and waits for the kernel's reply.
+
+The layouts are in linux/netlink.h, linux/if_link.h, linux/if_addr.h, linux/rtnetlink.h and linux/fib_rules.h.
+Everything except addresses is in host byte order.
+"""
 
 import ipaddress
 import os
@@ -43,9 +46,8 @@ RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 0, 253
 HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence, port
 IFINFO = struct.Struct("=BxHiII")  # ifinfomsg: family, type, index, flags, change
 IFADDR = struct.Struct("=BBBBI")  # ifaddrmsg: family, prefix length, flags, scope, index
-RTMSG = struct.Struct(
-    "=BBBBBBBBI"
-)  # rtmsg: family, dst len, src len, tos, table, protocol, scope, type, flags
+# rtmsg: family, dst len, src len, tos, table, protocol, scope, type, flags
+RTMSG = struct.Struct("=BBBBBBBBI")
 ATTRIBUTE = struct.Struct("=HH")  # nlattr: length, type
 ANSWER_MAX_BYTES = 64 * 1024  # a link with all its attributes is about 2 KiB
 
@@ -60,10 +62,10 @@ class KernelRefused(Failed):
 
 
 class Link(NamedTuple):
-    """A link's ifindex and its MAC, 6 bytes, or b"" where it has none."""
+    """A link's ifindex and MAC."""
 
     ifindex: int
-    mac: bytes
+    mac: bytes  # 6 bytes, or b"" if the link has no MAC
 
 
 class DefaultRoute(NamedTuple):
@@ -74,25 +76,25 @@ class DefaultRoute(NamedTuple):
 
 
 class Interface(NamedTuple):
-    """A link of this host. ``kind``: "" for hardware; ``master``: the ifindex of its bridge or bond, or 0."""
+    """A network interface."""
 
     name: str
-    kind: str
-    master: int
+    kind: str  # "" for hardware
+    master: int  # the ifindex of its bridge or bond, or 0
     mac: bytes = b""
     alias: str = ""
 
 
 class Address(NamedTuple):
-    """An address of this host and its link's ifindex. ``stable``: neither temporary nor about to go."""
+    """An IP address and the ifindex of its link."""
 
     at: ipaddress.IPv4Interface | ipaddress.IPv6Interface
     ifindex: int
-    stable: bool
+    stable: bool  # not temporary, deprecated or tentative
 
 
 class Netlink:
-    """One socket. It speaks for the network namespace that its thread was in when it was made."""
+    """A netlink socket. It acts on the network namespace of the thread that created it."""
 
     def __init__(self) -> None:
         kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC
@@ -121,8 +123,10 @@ class Netlink:
         return Link(IFINFO.unpack_from(answer)[2], _attributes(answer[IFINFO.size :]).get(IFLA_ADDRESS, b""))
 
     def move(self, what: str, index: int, namespace_fd: int, name: str) -> None:
-        """Move a link into another namespace and name it there. If the name is taken there, the kernel may have moved
-        the link all the same."""
+        """Move a link into another namespace and rename it.
+
+        If the name is taken there, the call fails, but the kernel may already have moved the link.
+        """
         self._set(what, index, _u32(IFLA_NET_NS_FD, namespace_fd) + _name(name))
 
     def rename(self, what: str, index: int, name: str) -> None:
@@ -144,8 +148,11 @@ class Netlink:
         self._set(what, index, b"", IFF_UP)
 
     def add_address(self, what: str, index: int, cidr: str) -> None:
-        """Add an address, e.g. 10.1.0.2/20, unless it is there. IPv6 addresses are usable at once, without duplicate
-        address detection: meshd never gives one out twice."""
+        """Add an address, such as 10.1.0.2/20, unless the link already has it.
+
+        IPv6 addresses skip duplicate address detection and are usable at once, because meshd never assigns an
+        address twice.
+        """
         interface = ipaddress.ip_interface(cidr)
         family, packed = _family(interface.version), interface.ip.packed
         body = IFADDR.pack(family, interface.network.prefixlen, 0, RT_SCOPE_UNIVERSE, index)
@@ -174,14 +181,18 @@ class Netlink:
         metric: int | None = None,
         table: int = 0,
     ) -> None:
-        """Add a route (``destination``: CIDR or "default") to the main table or another. Raises KernelRefused with
-        EEXIST where there is one."""
+        """Add a route to ``table``, or to the main table. ``destination`` is a CIDR or "default".
+
+        Raises KernelRefused with EEXIST if the route exists.
+        """
         if destination == "default":
             destination = "0.0.0.0/0" if via is None or ":" not in via else "::/0"
         network = ipaddress.ip_network(destination)
         scope = RT_SCOPE_LINK if via is None and network.version == 4 else RT_SCOPE_UNIVERSE
         family = _family(network.version)
-        body = RTMSG.pack(family, network.prefixlen, 0, 0, RT_TABLE_MAIN, RTPROT_STATIC, scope, RTN_UNICAST, 0)  # fmt: skip
+        body = RTMSG.pack(
+            family, network.prefixlen, 0, 0, RT_TABLE_MAIN, RTPROT_STATIC, scope, RTN_UNICAST, 0
+        )
         if network.prefixlen:
             body += _attribute(RTA_DST, network.network_address.packed)
         if via is not None:
@@ -194,7 +205,10 @@ class Netlink:
         self._ask(what, RTM_NEWROUTE, body, NLM_F_CREATE | NLM_F_EXCL)
 
     def add_rule(self, what: str, version: int, rule: dict[str, Any]) -> None:
-        """Add a policy routing rule (``rule``: meshd/plan/ways.py). Raises KernelRefused with EEXIST where there is one."""
+        """Add a policy routing rule, in the format of meshd/plan/ways.py.
+
+        Raises KernelRefused with EEXIST if the rule exists.
+        """
         attributes = b""
         if source := rule.get("source", ""):
             attributes += _attribute(FRA_SRC, ipaddress.ip_address(source).packed)
@@ -212,7 +226,7 @@ class Netlink:
         self._ask(what, RTM_NEWRULE, head + attributes, NLM_F_CREATE | NLM_F_EXCL)
 
     def delete_rule(self, what: str, version: int, rule: dict[str, Any]) -> None:
-        """Delete a rule of this priority and table. Raises KernelRefused with ENOENT where there is none."""
+        """Delete a rule with this priority and table. Raises KernelRefused with ENOENT if there is none."""
         self._ask(what, RTM_DELRULE, _rule(version, rule, 0))
 
     def interfaces(self) -> dict[int, Interface]:
@@ -228,7 +242,7 @@ class Netlink:
         return found
 
     def addresses(self) -> list[Address]:
-        """Return all addresses that mean something beyond their link."""
+        """Return all addresses except those with link scope."""
         found: list[Address] = []
         body = IFADDR.pack(0, 0, 0, 0, 0)
         for answer in self._ask("the addresses cannot be read", RTM_GETADDR, body, NLM_F_DUMP):
@@ -242,8 +256,11 @@ class Netlink:
         return found
 
     def source(self, destination: str, index: int = 0) -> str | None:
-        """Return the address that the kernel would send from to ``destination``, by the link ``index`` if it is given.
-        Returns None where no route leads there, and where it is this host itself. Nothing is sent."""
+        """Return the source address that the kernel would use for ``destination``, without sending a packet.
+
+        ``index`` restricts the lookup to one link. Returns None if there is no route, or if the destination
+        is this host.
+        """
         to = ipaddress.ip_address(destination)
         body = RTMSG.pack(_family(to.version), to.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
         body += _attribute(RTA_DST, to.packed) + (_u32(RTA_OIF, index) if index else b"")
@@ -260,7 +277,7 @@ class Netlink:
         self._ask(what, RTM_NEWLINK, IFINFO.pack(socket.AF_UNSPEC, 0, index, flags, flags) + attributes)
 
     def _ask(self, what: str, kind: int, body: bytes, flags: int = 0) -> list[bytes]:
-        """Send one message and return the bodies of the answers. Raises KernelRefused, which begins with ``what``."""
+        """Send one message and return the reply bodies. Raises KernelRefused, prefixed with ``what``."""
         self.sequence += 1
         flags |= NLM_F_REQUEST | (0 if flags == NLM_F_DUMP else NLM_F_ACK)
         self.socket.send(HEADER.pack(HEADER.size + len(body), kind, flags, self.sequence, 0) + body)

@@ -1,9 +1,11 @@
-"""Network namespaces: opening one safely, and doing something inside.
+"""Opens network namespaces safely, and runs functions inside them.
 
-The daemon never enters a container's namespace. It knows one by its cookie, which is unique until the next boot.
+The daemon never enters a container's namespace. It identifies a namespace by its cookie, which is unique
+until the next boot.
 
-setns(2) acts on a thread, so a namespace is entered by a thread that does its work and ends; the rest of the process
-stays where it is. Python has os.setns only from 3.12 on, so setns and fstatfs are called by ctypes."""
+setns(2) affects only the calling thread, so a short-lived thread enters the namespace while the rest of the
+process stays outside. setns and fstatfs are called through ctypes, because os.setns needs Python 3.12.
+"""
 
 import contextlib
 import ctypes
@@ -25,7 +27,7 @@ CLONE_NEWNET = 0x40000000
 NSFS_MAGIC = 0x6E736673  # linux/magic.h
 NS_GET_NSTYPE = 0xB703  # linux/nsfs.h: ioctl that returns the kind of a namespace
 SO_NETNS_COOKIE = 71  # asm-generic/socket.h, Linux 5.14
-STATFS_BYTES = 256  # more than struct statfs anywhere; f_type is its first word
+STATFS_BYTES = 256  # larger than struct statfs on any platform; f_type is its first field
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -39,8 +41,11 @@ class Namespace(NamedTuple):
 
 
 def path_of(netns: str | None, pid: int | None) -> str:
-    """Return the absolute path of a namespace given by path, by its name under /run/netns, or by a process: the daemon
-    remembers it. Raises Failed where a path is relative and the working directory is gone."""
+    """Return the absolute path of a namespace, given a path, a name in /run/netns or a pid.
+
+    The path must be absolute because the daemon stores it. Raises Failed if the path is relative and the
+    working directory no longer exists.
+    """
     if pid is not None:
         return f"/proc/{pid}/ns/net"
     assert netns is not None  # noqa: S101  # the commands ask for exactly one of the two
@@ -54,8 +59,11 @@ def path_of(netns: str | None, pid: int | None) -> str:
 
 @contextlib.contextmanager
 def opened(path: str) -> Iterator[Namespace]:
-    """Open the namespace at ``path``. Raises Failed: with code "not-found" where nothing is there, and for what is no
-    network namespace, the one that this process is in, or one that the caller may not enter."""
+    """Open the network namespace at ``path``.
+
+    Raises Failed with the code "not-found" if the path does not exist. Also raises Failed if it is not a
+    network namespace, is our own namespace, or may not be entered.
+    """
     fd = _open(path)
     try:
         if os.path.samestat(os.fstat(fd), os.stat("/proc/self/ns/net")):
@@ -67,12 +75,12 @@ def opened(path: str) -> Iterator[Namespace]:
 
 
 def inside(fd: int, path: str, work: Callable[[], T]) -> T:
-    """Return ``work()``, done by a thread inside the namespace ``fd``. Raises Failed where it cannot be entered."""
+    """Call ``work`` in a thread inside the namespace ``fd``. Raises Failed if it cannot be entered."""
     results: list[T] = []
     errors: list[Exception] = []
 
     def enter_and_work() -> None:
-        # the kernel may give a signal to any thread that does not block it, even to one that is just ending
+        # The kernel may deliver a signal to any thread that does not block it, even one that is exiting.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             check(libc.setns(fd, CLONE_NEWNET))
@@ -96,13 +104,16 @@ def unshare() -> None:
 
 
 def refused(what: str, error: OSError) -> Failed:
-    """Make the error for what the kernel refused, with a hint where root could do it."""
+    """Build the error for a failed system call, with a hint if running as root would help."""
     hint = "run it as root" if isinstance(error, PermissionError) and os.geteuid() != 0 else ""
     return Failed(f"{what}: {reason(error)}", hint)
 
 
 def _open(path: str) -> int:
-    """Open what is at ``path`` if it is a network namespace. To open a device or a FIFO can have effects, or never end."""
+    """Open ``path`` if it is a network namespace.
+
+    The type is checked first, because opening a device or a FIFO can have side effects or block for ever.
+    """
     try:
         looked = os.open(path, os.O_PATH | os.O_CLOEXEC)
     except (FileNotFoundError, ProcessLookupError):
@@ -140,7 +151,7 @@ def _cookie() -> int:
 
 
 def check(result: int) -> None:
-    """Raise OSError where a call of libc failed."""
+    """Raise OSError if a libc call failed."""
     if result != 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

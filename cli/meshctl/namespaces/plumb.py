@@ -1,7 +1,7 @@
-"""The caller's half of an attach: moves the link that the daemon made into the namespace, names and configures it.
+"""The client's half of an attach: moves the new link into the namespace, renames it and configures it.
 
-The daemon decides every value. Each step looks first or can be repeated, so that the next attach completes one that was
-cut off anywhere."""
+The daemon decides every value. Each step is idempotent, so repeating an interrupted attach completes it.
+"""
 
 import contextlib
 import errno
@@ -18,8 +18,10 @@ LAN_DEVICE = "mu"  # the daemon's prefix for an endpoint's macvlan or ipvlan
 
 
 def plumb(wanted: dict[str, Any], namespace: netns.Namespace) -> None:
-    """Make the namespace's end what ``wanted``, the ``plumb`` object of POST /v1/endpoints, says. Raises Failed with
-    the kernel's words. What was done before that stays until the caller removes the endpoint."""
+    """Configure the namespace's interface from ``wanted``, the ``plumb`` object of POST /v1/endpoints.
+
+    Raises Failed with the kernel's message. Earlier steps are not undone; the caller removes the endpoint.
+    """
     with Netlink() as here, netns.inside(namespace.fd, namespace.path, Netlink) as inside:
         link = _bring_in(wanted, namespace, here, inside)
         if wanted["link"].startswith(LAN_DEVICE):
@@ -28,13 +30,13 @@ def plumb(wanted: dict[str, Any], namespace: netns.Namespace) -> None:
 
 
 def loopback_up(namespace: netns.Namespace) -> None:
-    """Set up the loopback of a namespace that gets nothing else. Raises Failed."""
+    """Bring up the loopback interface of a namespace that has no endpoint. Raises Failed."""
     with netns.inside(namespace.fd, namespace.path, Netlink) as inside:
         _loopback_up(inside)
 
 
 def _bring_in(wanted: dict[str, Any], namespace: netns.Namespace, here: Netlink, inside: Netlink) -> Link:
-    """Return the link, in the namespace and under its name there."""
+    """Move the link into the namespace and rename it, if that is still needed, and return it."""
     made, name = str(wanted["link"]), str(wanted["ifname"])
     outside, present = here.link(made), inside.link(name)
     if present is not None:
@@ -46,7 +48,7 @@ def _bring_in(wanted: dict[str, Any], namespace: netns.Namespace, here: Netlink,
         try:
             here.move(what, outside.ifindex, namespace.fd, name)
         except KernelRefused:
-            if inside.link(made) is None:  # otherwise it was moved, and only not renamed
+            if inside.link(made) is None:  # otherwise the move worked and only the rename failed
                 raise
     if (moved := inside.link(made)) is not None:
         inside.rename(what, moved.ifindex, name)
@@ -93,8 +95,11 @@ def _loopback_up(inside: Netlink) -> None:
 
 
 def _add_route(route: dict[str, Any], index: int, inside: Netlink) -> None:
-    """Add a route unless it is there. Of several networks the one attached first is the way out. Each later one's
-    default route has a higher metric, so that it takes over by itself when those before it are detached."""
+    """Add a route unless it exists.
+
+    The network that was attached first provides the default route. Each later network's default route gets a
+    higher metric, so it takes over automatically when the earlier networks are detached.
+    """
     destination, via = str(route["dst"]), route.get("via")
     what = f"the route {destination} via {via} cannot be added"
     metric = None
@@ -109,13 +114,17 @@ def _add_route(route: dict[str, Any], index: int, inside: Netlink) -> None:
 
 
 def _is_way_out(version: int, index: int, inside: Netlink) -> bool:
-    """Return whether the default route in use is by this link."""
+    """Return whether the preferred default route uses this link."""
     defaults = inside.default_routes("the default routes cannot be read", version)
     return bool(defaults) and min(defaults, key=lambda route: route.metric).ifindex == index
 
 
 def _add_way(way: dict[str, Any], inside: Netlink) -> None:
-    """Give an address a routing table of its own. Its old rules may be those of an earlier interface of the same name."""
+    """Give an address its own routing table, for source routing.
+
+    Existing rules for the table are replaced, because they may be left over from an earlier interface with
+    the same name.
+    """
     version, link = way["version"], inside.link(way["ifname"])
     if link is None:
         return
@@ -136,7 +145,7 @@ def _add_way(way: dict[str, Any], inside: Netlink) -> None:
 
 @contextlib.contextmanager
 def _ignored(*codes: int) -> Iterator[None]:
-    """Ignore refusals with these codes, which mean that nothing is left to do."""
+    """Ignore kernel errors with these codes, which mean that there is nothing to do."""
     try:
         yield
     except KernelRefused as error:

@@ -1,6 +1,8 @@
-"""Tries a path from a container's namespace: pings, or TCP's first packet. Knows no endpoint, only addresses.
+"""Tests a path between two addresses from a container's namespace, with pings or TCP connection attempts.
 
-ICMP by a raw socket: ping(8) may not be installed, and its own kind of socket is not everybody's (ping_group_range)."""
+Pings use a raw socket, because ping(8) may not be installed and ping_group_range restricts ICMP datagram
+sockets.
+"""
 
 import errno
 import glob
@@ -23,8 +25,8 @@ T = TypeVar("T")
 
 ANSWER_S = 0.4
 TRIES = 3
-AGAIN_S = 0.2  # between two probes while the daemons watch
-IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: do not fragment, whatever is known of the path
+AGAIN_S = 0.2  # interval between probes while the daemons trace them
+IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: set DF and ignore the cached path MTU
 IPV6_MTU_DISCOVER, IPV6_PMTUDISC_PROBE, IPV6_DONTFRAG = 23, 3, 62  # linux/in6.h
 ECHO_REQUEST, ECHO_REPLY, IP_HEADER, ICMP_HEADER = {4: 8, 6: 128}, {4: 0, 6: 129}, {4: 20, 6: 40}, 8
 _ECHO = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence
@@ -34,10 +36,10 @@ LAN_ALIAS = re.compile(r"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})")  # of an end
 
 
 class Within(Protocol):
-    """Does something in a namespace."""
+    """Runs a function inside a namespace."""
 
     def __call__(self, work: Callable[[], T], /) -> T:
-        """Return what ``work`` does there."""
+        """Call ``work`` in the namespace and return its result."""
         ...
 
 
@@ -84,8 +86,10 @@ def _has_interface(end: Mapping[str, str]) -> bool:
 
 
 def try_path(source: str, target: str, port: int, mtu: int) -> dict[str, Any]:
-    """Try a path in the present namespace. ``port``: TCP, 0 for pings. ``mtu``: bytes of the largest packet that must pass
-    too, 0 for any. Return what the daemon takes as ``reply``."""
+    """Test a path from the current namespace, and return the ``reply`` field for the daemon's trace request.
+
+    ``port`` is a TCP port, or 0 to use pings. Unless ``mtu`` is 0, a packet of that many bytes is tested too.
+    """
     answer = _several(lambda: _connect(source, target, port) if port else _ping(source, target, 0))
     full = None
     if (
@@ -108,7 +112,7 @@ def _several(attempt: Callable[[], str]) -> str:
 
 @contextmanager
 def going_on(within: Within, source: str, target: str, port: int) -> Iterator[None]:
-    """Send probes all the time while the body runs, so that the daemons see what becomes of them."""
+    """Send probes continuously while the block runs, so that the daemons can trace them."""
     over = threading.Event()
 
     def probe() -> None:
@@ -139,7 +143,7 @@ def _connect(source: str, target: str, port: int, wait_s: float = ANSWER_S) -> s
 
 
 def _ping(source: str, target: str, size: int, wait_s: float = ANSWER_S) -> str:
-    """Ping once. ``size``: bytes of the whole packet, which may not be fragmented; 0 for a small one."""
+    """Ping once, without fragmentation. ``size`` is the whole packet's size, or 0 for a small packet."""
     version = 6 if ":" in target else 4
     protocol = socket.IPPROTO_ICMPV6 if version == 6 else socket.IPPROTO_ICMP
     number = os.urandom(4)
@@ -167,7 +171,7 @@ def _ping(source: str, target: str, size: int, wait_s: float = ANSWER_S) -> str:
 
 
 def _echo(kind: int, ours: tuple[int, int], payload: bytes) -> bytes:
-    """Pack an echo request. Its checksum (RFC 1071) is the kernel's to fill in for IPv6."""
+    """Pack an echo request with its checksum (RFC 1071). For IPv6, the kernel overwrites the checksum."""
     packed = _ECHO.pack(kind, 0, 0, *ours) + payload + bytes(len(payload) % 2)
     total = sum(struct.unpack(f"!{len(packed) // 2}H", packed))
     total = (total & 0xFFFF) + (total >> 16)

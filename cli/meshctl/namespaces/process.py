@@ -1,5 +1,8 @@
-"""A command in a fresh network namespace. A child makes the namespace, waits until its parent has configured it, and
-then becomes the command. Signals and exit statuses pass between the two as if there were no parent."""
+"""Runs a command in a new network namespace.
+
+A child process creates the namespace, waits until the parent has configured it, and then executes the
+command. The parent forwards signals and passes on the exit status, so callers do not notice it.
+"""
 
 import contextlib
 import os
@@ -17,19 +20,19 @@ FORWARDED = (
     signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
 IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)  # an ignored signal stays ignored over exec(3)
-SI_KERNEL = 0x80  # si_code of the terminal's signals, which the whole foreground group gets, the command too
+SI_KERNEL = 0x80  # si_code of terminal signals, which the command receives directly
 EXIT_NOT_FOUND = 127  # as in shells
 EXIT_NOT_EXECUTABLE = 126
 EXIT_SIGNAL = 128  # plus the signal's number
-GO = "!"  # what the parent says before a resolv.conf, which may be none
+GO = "!"  # the parent's signal to execute the command; an optional resolv.conf follows it
 ERRNO = struct.Struct("=i")
 
 
 class Child:
-    """The forked child. Raises Failed where it cannot make a namespace."""
+    """The forked child process. The constructor raises Failed if it cannot create the namespace."""
 
     def __init__(self, argv: Sequence[str], *, fresh: bool = True) -> None:
-        """``fresh``: make a namespace, otherwise stay in this one."""
+        """Fork the child. It creates a new namespace if ``fresh`` is true, and otherwise stays in ours."""
         self.argv = list(argv)
         result_read, result_write = os.pipe()
         go_read, go_write = os.pipe()
@@ -38,7 +41,7 @@ class Child:
         self.pid = os.fork()
         if self.pid == 0:
             os.close(result_read)
-            os.close(go_write)  # so that the child sees the end of the pipe when its parent is killed
+            os.close(go_write)  # so that the child reads EOF if the parent is killed
             _be_child(self.argv, result_write, go_read, fresh=fresh)
         os.close(result_write)
         os.close(go_read)
@@ -54,14 +57,17 @@ class Child:
         return f"/proc/{self.pid}/ns/net"
 
     def abandon(self) -> None:
-        """End the child before it has become the command."""
+        """Make the child exit without executing the command."""
         os.close(self._result)
         os.close(self._go)
         os.waitpid(self.pid, 0)
 
     def run(self, resolv_conf: str | None = None) -> int:
-        """Let the child become the command and return its exit status. ``resolv_conf``: what it reads instead of this host's.
-        The caller has blocked the signals. Raises Failed with ``status`` 126 or 127 where it cannot be executed."""
+        """Let the child execute the command, and return its exit status.
+
+        ``resolv_conf`` replaces the host's resolv.conf for the command. Must be called within
+        ``signals_held``. Raises Failed with ``status`` 126 or 127 if the command cannot be executed.
+        """
         with os.fdopen(self._go, "w") as go:
             go.write(GO + (resolv_conf or ""))
         code = self._errno()
@@ -79,14 +85,17 @@ class Child:
                 os.kill(self.pid, caught.si_signo)
 
     def _errno(self) -> int:
-        """Return the errno that the child reports: 0 for success, and when exec closes the pipe."""
+        """Read the errno that the child reports. Returns 0 on success, or when exec closes the pipe."""
         raw = os.read(self._result, ERRNO.size)
         return int(ERRNO.unpack(raw)[0]) if raw else 0
 
 
 class Interrupts:
-    """A signal handler that raises SystemExit at the first signal, so that what was begun is undone. Later ones do not
-    interrupt that: timeout(1) sends two. Python runs the handler in the main thread."""
+    """A signal handler that raises SystemExit at the first signal, so that clean-up code runs.
+
+    Later signals are ignored so that they cannot interrupt the clean-up; timeout(1) sends two. Python runs
+    the handler in the main thread.
+    """
 
     def __init__(self) -> None:
         self.caught = 0
@@ -102,7 +111,7 @@ class Interrupts:
 
     @contextlib.contextmanager
     def deferred(self) -> Iterator[None]:
-        """Within it no signal interrupts; one that came acts at the end."""
+        """Postpone the effect of a signal until the end of the block."""
         self.deferring = True
         try:
             yield
@@ -114,8 +123,11 @@ class Interrupts:
 
 @contextlib.contextmanager
 def signals_raised() -> Iterator[Interrupts]:
-    """Within it, the first signal that would end this process raises SystemExit instead. An inner one is the outer one,
-    since the outer often has to finish what the inner began to undo."""
+    """Turn the first terminating signal within the block into SystemExit.
+
+    Nested calls share the outermost handler, because the outer block often has to finish the clean-up that
+    the inner one began.
+    """
     for handler in map(signal.getsignal, FORWARDED):
         if isinstance(handler, Interrupts):
             yield handler
@@ -130,15 +142,18 @@ def signals_raised() -> Iterator[Interrupts]:
 
 
 def heeded() -> list[signal.Signals]:
-    """Return those of FORWARDED that the caller did not have ignored, as nohup does with SIGHUP."""
+    """Return the signals in FORWARDED, except those inherited as ignored (like SIGHUP under nohup)."""
     return [number for number in FORWARDED if signal.getsignal(number) not in (signal.SIG_IGN, None)]
 
 
 @contextlib.contextmanager
 def signals_held() -> Iterator[None]:
-    """Within it, signals wait for Child.run to fetch them. What comes after the command's end is dropped."""
+    """Block signals so that Child.run can wait for them.
+
+    Any that arrive after the command exits are dropped.
+    """
     held = (*heeded(), signal.SIGCHLD)
-    # an inherited SIG_IGN would have the kernel reap the child
+    # With an inherited SIG_IGN, the kernel would reap the child before we get its status.
     child_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, held)
     try:
@@ -160,7 +175,7 @@ def _be_child(argv: list[str], result: int, go: int, *, fresh: bool) -> NoReturn
         os.write(result, ERRNO.pack(0))
         with os.fdopen(go) as told:
             said = told.read()
-        if said:  # else its parent has given up
+        if said:  # empty if the parent has abandoned the child
             if resolv_conf := said.removeprefix(GO):
                 resolver.mount(resolv_conf)
             for number in IGNORED_BY_PYTHON:

@@ -25,7 +25,7 @@ BEHIND = (
     Path("/run/systemd/resolve/resolv.conf"),
     Path("/run/NetworkManager/no-stub-resolv.conf"),
 )
-"""Where local resolvers write the servers that they ask."""
+"""Files in which local resolvers list their upstream servers."""
 
 CLONE_NEWNS = 0x20000  # linux/sched.h
 MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000  # linux/mount.h
@@ -70,10 +70,10 @@ def _without_local(text: str) -> list[str]:
 
 
 def mount(text: str) -> None:
-    """Show ``text`` as resolv.conf to this process and its children alone. Raises OSError."""
+    """Mount ``text`` over resolv.conf for this process and its children only. Raises OSError."""
     check(libc.unshare(CLONE_NEWNS))
-    _mount(b"none", b"/", MS_REC | MS_SLAVE)  # what is mounted here stays here
-    with tempfile.NamedTemporaryFile("w") as file:  # the mount outlives the name
+    _mount(b"none", b"/", MS_REC | MS_SLAVE)  # do not propagate our mounts to the host
+    with tempfile.NamedTemporaryFile("w") as file:  # the mount keeps the file alive after it is deleted
         file.write(text)
         file.flush()
         os.chmod(file.name, 0o644)
@@ -85,7 +85,7 @@ def _mount(source: bytes, target: bytes, flags: int) -> None:
 
 
 def _is_local(line: str) -> bool | None:
-    """Tell whether a line names a server that only the host can reach. Return None if it names no server."""
+    """Return whether a line names a server that only the host can reach, or None if it names no server."""
     words = line.replace(";", "#").partition("#")[0].split()
     if len(words) < 2 or words[0] != "nameserver":
         return None

@@ -1,4 +1,4 @@
-"""Folders that are closed to other users, such as a home, and what a command that runs as another user may read there."""
+"""Gives a command that runs as another user access to parts of a private directory, such as a home."""
 
 import stat
 from collections.abc import Iterable
@@ -18,18 +18,21 @@ done
 shift
 cd /
 """
-"""Lines of a shell script with -e, run in its own mount namespace: they hide each closed folder but for the trees that
-are needed. They take ``words(...)`` and ``--`` off the front of the arguments. From within the folder, relative paths
-still lead to its content after an empty one is mounted over it."""
+"""A shell script fragment that hides each private directory, except for the subtrees that are needed.
+
+It must run with -e in its own mount namespace, and consumes ``words(...)`` and ``--`` from the arguments. It
+changes into the directory first, because relative paths still reach the original contents after an empty
+tmpfs is mounted over it.
+"""
 
 
 def reachable(path: Path) -> bool:
-    """Return whether a user without any rights can pass every folder down to ``path`` and read it."""
+    """Return whether an unprivileged user can traverse every parent of ``path`` and read it."""
     return _open(path) and _outermost(path) is None
 
 
 def words(trees: Iterable[Path]) -> list[str]:
-    """Return ``SHOW``'s arguments: each closed folder, the trees that are needed of it, and ``/``."""
+    """Build the arguments for ``SHOW``: each private directory, followed by its needed subtrees and ``/``."""
     needed: dict[Path, list[Path]] = {}
     for tree in dict.fromkeys(each.resolve() for each in trees):
         if (closed := _outermost(tree)) is not None:
@@ -42,5 +45,5 @@ def _open(path: Path) -> bool:
 
 
 def _outermost(path: Path) -> Path | None:
-    """Return the first folder on the way down to ``path`` that others cannot pass."""
+    """Return the outermost parent of ``path`` that other users cannot traverse, or None."""
     return next((p for p in reversed(path.resolve().parents) if not p.stat().st_mode & stat.S_IXOTH), None)

@@ -1,4 +1,4 @@
-"""What `meshctl cni install --network` does besides installing the plugin.
+"""Implements the --network option of `meshctl cni install`.
 
 It writes the network configuration file and, for a Kubernetes pod network, loads br_netfilter.
 """

@@ -1,5 +1,8 @@
-"""Makes pip know this meshd once. Its distribution was called meshd before, and pip takes the two for strangers: `pip
-uninstall meshd` would delete files that both have."""
+"""Removes pip's record of the former distribution name, meshd.
+
+pip treats meshd and meshd-network as unrelated, so `pip uninstall meshd` would delete the files that they
+share.
+"""
 
 from contextlib import suppress
 from importlib import metadata
@@ -10,15 +13,18 @@ FORMER = "meshd"
 
 
 def forget_former(folder: Path) -> list[Path]:
-    """Remove from ``folder``, where pip installs modules, what only the former distribution has. Returns what went.
-    Nothing goes unless the present distribution is there too."""
+    """Remove the files that belong only to the former distribution, and return their paths.
+
+    ``folder`` is the directory in which pip installs modules. Nothing is removed unless the current
+    distribution is installed there too.
+    """
     ours = _files(NAME, folder)
     removed = sorted(_files(FORMER, folder) - ours) if ours else []
     for path in removed:
         path.unlink(missing_ok=True)
     for parent in {path.parent for path in removed}:
         with suppress(OSError):
-            parent.rmdir()  # if nothing else is in it
+            parent.rmdir()  # fails unless it is empty
     return removed
 
 

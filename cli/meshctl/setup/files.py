@@ -1,9 +1,12 @@
-"""What init and join write: the text of keyring and meshd.toml, and files on disk.
+"""Builds and writes the configuration files of init and join.
 
-Files are written whole or not at all, whatever a full disk or a kill does: each is written beside its place first.
+Each file is first written under a temporary name in the same directory, so a full disk or a kill never leaves
+a partial file.
 
-``write_new`` makes a host's configuration, all files or none, and never replaces one: it links them into place, since
-link(2) refuses to replace and rename(2) does not. ``put`` replaces what an earlier version installed."""
+``write_new`` creates all of a host's configuration files or none. It uses link(2), which unlike rename(2)
+refuses to replace an existing file. ``put`` does replace a file, such as one that an earlier version
+installed.
+"""
 
 import contextlib
 import json
@@ -21,9 +24,10 @@ if TYPE_CHECKING:
     from meshctl.setup.token import Token
 
 GOSSIP_PORT = 7947  # the daemon's default
-USER = "meshd"  # the owner of the configuration, where there is such a user
+USER = "meshd"  # owns the configuration files, if this user exists
 EXISTS_HINT = (
-    "this host is set up already: systemctl start meshd, or in a lab meshctl lab start HOST; to begin anew: meshctl leave, "
+    "this host is set up already: systemctl start meshd, or in a lab meshctl lab start HOST; "
+    "to begin anew: meshctl leave, "
     "then remove its meshd.toml, cluster.toml, keyring and state_dir (/var/lib/meshd)"
 )
 
@@ -37,8 +41,11 @@ class NewFile(NamedTuple):
 
 
 def configuration(directory: Path, token: "Token", port: int | None, /, **own: str | None) -> list[NewFile]:
-    """Return keyring, cluster.toml and meshd.toml, in this order: a configuration without a key would start nothing. ``own``: this
-    host's name, bind and advertise."""
+    """Return the files keyring, cluster.toml and meshd.toml, in the order in which to write them.
+
+    meshd.toml comes last because the daemon cannot start without a key. ``own`` has this host's name, bind
+    and advertise options.
+    """
     if not str(directory.absolute()).isprintable():
         raise WrongUsage("--config-dir: a configuration file cannot name a directory with such characters")
     tables: dict[str, dict[str, Any]] = {
@@ -55,7 +62,7 @@ def configuration(directory: Path, token: "Token", port: int | None, /, **own: s
     told = _cluster_toml(token)
     return [
         NewFile("keyring", 0o600, token.key + "\n"),
-        *([NewFile("cluster.toml", 0o600, told)] if told else []),  # earlier versions tell nothing
+        *([NewFile("cluster.toml", 0o600, told)] if told else []),  # empty for older versions' tokens
         NewFile("meshd.toml", 0o640, toml(tables)),
     ]
 
@@ -66,11 +73,12 @@ def _cluster_toml(token: "Token", seeds: list[str] | None = None) -> str:
 
 
 def write_token(keyring: Path, token: "Token") -> None:
-    """Replace the token of a host that is set up. The seeds in cluster.toml make the daemon present it
-    although it has a keyring of its own. Raises Failed."""
-    token = token._replace(
-        secret=token.cluster_secret
-    )  # valid with either keyring, if only one file is written
+    """Replace the token of a host that is already set up. Raises Failed.
+
+    The seeds in cluster.toml make the daemon present the new token even though it has its own keyring.
+    """
+    # An explicit secret is valid with both the old and the new keyring, in case only one file gets written.
+    token = token._replace(secret=token.cluster_secret)
     texts = {
         keyring.with_name("cluster.toml"): _cluster_toml(token, list(token.seeds)),
         keyring: token.key + "\n",
@@ -86,7 +94,10 @@ def write_token(keyring: Path, token: "Token") -> None:
 
 
 def toml(tables: dict[str, dict[str, Any]]) -> str:
-    """Write TOML: strings, numbers and lists of them, without None and empty tables. JSON's strings are valid there."""
+    """Format tables of strings, numbers and lists as TOML, omitting None values and empty tables.
+
+    The values are written as JSON, which for these types is valid TOML.
+    """
     written = {table: "".join(_lines(keys)) for table, keys in tables.items()}
     return "".join(f"[{table}]\n{lines}" for table, lines in written.items() if lines)
 
@@ -98,7 +109,7 @@ def _lines(keys: dict[str, Any]) -> Iterator[str]:
 
 
 def write_new(directory: Path, files: list[NewFile]) -> None:
-    """Write all ``files`` into ``directory``, which is made if it is missing. Raises Failed; then none is left."""
+    """Write all ``files`` into ``directory``, creating it if needed. On failure, undo and raise Failed."""
     made = False
     placed: list[Path] = []
     try:
@@ -119,13 +130,13 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
         if made:
             with contextlib.suppress(OSError):
                 directory.rmdir()
-        if isinstance(error, FileExistsError) and (path := error.filename2):  # only link(2) has two names
+        if isinstance(error, FileExistsError) and (path := error.filename2):  # only link(2) sets filename2
             raise Failed(f"{path} exists already; nothing was changed", EXISTS_HINT) from None
         raise not_written(directory, error, "--config-dir") from None
 
 
 def put(path: Path, content: bytes, mode: int) -> bool:
-    """Write a file in place of what is there, which stays if that fails; return whether it changed. Raises OSError."""
+    """Replace a file atomically, and return whether it changed. Raises OSError."""
     if path.is_file() and stat.S_IMODE(path.stat().st_mode) == mode and path.read_bytes() == content:
         return False
     with _draft(path, content, mode) as draft:
@@ -134,7 +145,7 @@ def put(path: Path, content: bytes, mode: int) -> bool:
 
 
 def not_written(path: Path, error: OSError, option: str) -> Failed:
-    """Make the error for a path that cannot be written, and that ``option`` chooses."""
+    """Build the error for a path that cannot be written. ``option`` is the flag that selects another path."""
     hint = (
         f"run as root, or name a directory of yours with {option}"
         if isinstance(error, PermissionError)
@@ -145,7 +156,7 @@ def not_written(path: Path, error: OSError, option: str) -> Failed:
 
 @contextlib.contextmanager
 def _draft(path: Path, content: bytes, mode: int) -> Iterator[Path]:
-    """Write the content for ``path`` to disk beside it. The file is removed afterwards unless it was renamed."""
+    """Write and sync a temporary file next to ``path``. It is removed afterwards unless it was renamed."""
     draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

@@ -1,6 +1,8 @@
-"""``meshctl install``: what systemd and the kernel read of meshd, for an installation by pip.
+"""``meshctl install``: installs the systemd units and kernel settings for a meshd installed with pip.
 
-The texts are the repository's systemd/, which come with the package. Nothing is started: ``init`` and ``join`` do that."""
+The files come from the repository's systemd/ directory, which is part of the package. The daemon is started
+later, by ``init`` or ``join``.
+"""
 
 import json
 import os
@@ -32,20 +34,21 @@ PLACES = {
     },
     "00-meshd.network": f"{LIBRARY}/systemd/network/00-meshd.network",
     "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",
-    "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",  # it reads nothing below /usr/local
+    # NetworkManager does not read /usr/local.
+    "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",
     "meshd.sysusers.conf": f"{LIBRARY}/sysusers.d/meshd.conf",
     "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (lasts)
     "meshd.modules.conf": f"{LIBRARY}/modules-load.d/meshd.conf",
     "90-meshd.conf": f"{LIBRARY}/sysctl.d/90-meshd.conf",
 }
-"""A text's name -> its place below the root."""
-ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # what the script accept-ra prints on this host
+"""File name in systemd/ -> installation path, relative to the root."""
+ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of systemd/accept-ra
 DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"  # answers while meshd is down
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
-MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # for whom there are drop-ins
-SOURCES = "WHEEL, a checkout's folder or git+URL"  # what pip is given: no index has this meshd
+MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # we install drop-ins for these
+SOURCES = "WHEEL, a checkout's folder or git+URL"  # pip's possible sources; no package index has meshd
 PROGRAM = re.compile(r"(?m)^(Exec[A-Za-z]*=[+-]*)/opt/meshd/bin/(\S+)")
-PLAIN_WORD = re.compile(r"[\w@%+=:,./-]+")  # what a unit's command line takes without quotes
+PLAIN_WORD = re.compile(r"[\w@%+=:,./-]+")  # needs no quotes in a unit's command line
 
 root_option = click.option(
     "--root",
@@ -76,8 +79,10 @@ def install(invocation: Invocation, root: Path) -> None:
         _apply()
     lines = [
         f"wrote {len(written)} files, most below /{LIBRARY}, for {scripts}/meshd",
-        "next: meshctl init (first host) or meshctl join TOKEN; where meshd runs already: "
-        "systemctl restart meshd",
+        (
+            "next: meshctl init (first host) or meshctl join TOKEN; where meshd runs already: "
+            "systemctl restart meshd"
+        ),
     ]
     if renamed:
         lines.insert(0, f"pip lists it as {distribution.NAME} now, and no more as {distribution.FORMER}")
@@ -86,20 +91,20 @@ def install(invocation: Invocation, root: Path) -> None:
 
 
 def texts() -> Path:
-    """Return the folder of the texts: beside this package where it is installed, systemd/ in a checkout."""
+    """Return the directory of the files to install: units/ in the package, or systemd/ in a checkout."""
     packed = Path(__file__).parents[1] / "units"
     return packed if packed.is_dir() else Path(__file__).parents[3] / "systemd"
 
 
 def check_package(root: Path, remedy: str) -> None:
-    """Raise Failed where a Debian package has the units: only dpkg may change these."""
+    """Raise Failed if the units were installed by the Debian package, because only dpkg may change those."""
     for place in PACKAGE_UNITS:
         if (root / place).exists():
             raise Failed(f"{root / place} is there, from a package; nothing was changed", remedy)
 
 
 def _check(scripts: Path, root: Path) -> None:
-    """Raise Failed where the unit could not run meshd, or a package has units already."""
+    """Raise Failed if the unit could not run meshd, or if the Debian package has already installed units."""
     check_package(root, "remove the package first, or use its meshctl")
     program = scripts / "meshd"
     if not program.is_file():
@@ -115,8 +120,11 @@ def _check(scripts: Path, root: Path) -> None:
 
 
 def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
-    """Write all texts, with the unit's programs in ``scripts``; return where, and whether any changed. Raises Failed. A
-    text that the operator masked by a link to /dev/null, as systemd and NetworkManager have it, stays so."""
+    """Install all files, and return their paths and whether any changed. Raises Failed.
+
+    The units are adapted to run the programs in ``scripts``. A file that the operator has masked with a
+    symlink to /dev/null, as systemd and NetworkManager allow, stays masked.
+    """
     written, new = [], False
     path = root / LIBRARY
     try:
@@ -134,7 +142,7 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             path.symlink_to(f"../{DOCKER_DOWN}")
         if root == Path("/"):
             path = root / ACCEPT_RA
-            # earlier lines stay: this may be a second run, at a moment without the default route
+            # Keep existing lines, because the default route may be missing during a later run.
             lines = {*(path.read_text().splitlines() if path.exists() else ()), *_accept_ra()}
             new |= files.put(path, "".join(f"{line}\n" for line in sorted(lines)).encode(), 0o644)
             written.append(path)
@@ -150,13 +158,13 @@ def _word(program: Path) -> str:
 
 
 def _accept_ra() -> list[str]:
-    """Return the settings without which forwarding would cost this host its IPv6 default route."""
+    """Return the sysctl settings that preserve this host's IPv6 default route when forwarding is enabled."""
     command = ["/bin/sh", str(texts() / "accept-ra")]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
 
 
 def _apply() -> None:
-    """Have systemd read and apply what was written. Raises Failed."""
+    """Make systemd load and apply the installed files. Raises Failed."""
     hint = "the files are written; once that is mended, run it again"
     systemd.call("systemd-sysusers", "meshd.conf", hint=hint)
     folders = [f"--prefix={path}" for path in ("/etc/meshd", "/var/lib/meshd", "/run/meshd")]

@@ -1,4 +1,4 @@
-"""init, token and join: how a host comes into a cluster. They write /etc/meshd and start the daemon, which does the rest."""
+"""``meshctl init`` and ``join``: write /etc/meshd and start the daemon, which then forms the cluster."""
 
 import contextlib
 import ipaddress
@@ -31,8 +31,8 @@ BOOT_COPY = "/run/meshd/state"  # an empty STATE_DIR is restored from it while c
 VXLAN_PORT = 4789  # the daemon's default, which init keeps
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
-STARTING_STATUS = 503  # the daemon answers and is not ready yet
-OTHER_OPERATOR = "the cluster's key is signed by an operator's key"  # begins a line of the daemon's health
+STARTING_STATUS = 503  # the daemon is running but not ready yet
+OTHER_OPERATOR = "the cluster's key is signed by an operator's key"  # prefix of a health warning
 
 ADVERTISE_HELP = (
     "Address at which other hosts reach this one, if it is behind NAT.  [default: the --bind address]"
@@ -96,7 +96,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         write_new(config_dir, configuration(config_dir, made._replace(seeds=()), port, **own))
         try:
             started = start(config_dir)
-        except Failed as error:  # the code is kept nowhere, so a second init cannot show it
+        except Failed as error:  # the code is not stored, so a second init cannot show it
             error.hint += "\nonce meshd runs, get an operator's code: meshctl key operator --replace"
             raise
         _warn_of_loopback(address)
@@ -170,7 +170,7 @@ def join(
 
 
 def seed(address: str, port: int | None) -> str:
-    """Write where others find a host."""
+    """Format an address and port as a seed."""
     return f"[{address}]:{port or GOSSIP_PORT}" if ":" in address else f"{address}:{port or GOSSIP_PORT}"
 
 
@@ -180,7 +180,7 @@ def ula(entropy: bytes) -> str:
 
 
 def _token_again(client: Client, existing: Present) -> Token:
-    """Return what further hosts join with: the daemon's answer, and where none runs, what the files say. Raises Failed."""
+    """Get a token from the running daemon, or else rebuild it from the configuration. Raises Failed."""
     with contextlib.suppress(Unreachable):
         answer = from_daemon(client.get("token"))
         if answer.key in existing.keys:  # otherwise another daemon has that socket
@@ -192,7 +192,7 @@ def _token_again(client: Client, existing: Present) -> Token:
 
 
 def _check_advertise(advertise: str | None, *others: str) -> None:
-    """Raise WrongUsage where ``advertise`` is no address for other hosts, or none of ``others`` is of its family."""
+    """Raise WrongUsage if ``advertise`` is unusable, or if none of ``others`` is in its IP family."""
     if advertise is None:
         return
     ip = ipaddress.ip_address(advertise)
@@ -208,8 +208,10 @@ def _check_advertise(advertise: str | None, *others: str) -> None:
 
 
 def _check_state(directory: Path, key: str) -> None:
-    """Raise Failed where the state of another cluster is left on this host: the daemon would go on with its keyring.
-    Where there is a configuration too, ``write_new`` refuses first."""
+    """Raise Failed if another cluster's state is left on this host, since the daemon would use its keyring.
+
+    If there is a configuration file too, the error is left to ``write_new``.
+    """
     if directory.absolute() != Path(CONFIG_DIR) or os.path.exists(directory / "meshd.toml"):
         return
     with contextlib.suppress(OSError):
@@ -226,7 +228,10 @@ def _warn_of_loopback(bind: str) -> None:
 
 
 def _warn_of_others(own: Chosen, directory: Path) -> None:
-    """Name the chosen address where there are others: the overlay goes by it, and one may be on a private network."""
+    """Warn if the host has other candidate addresses than the chosen one.
+
+    Overlay traffic uses the chosen address, and the operator may prefer one on a private network.
+    """
     if own.others:
         is_public = ipaddress.ip_address(own.address).is_global
         public = ", a public address, and only networks with --encrypted are encrypted" if is_public else ""
@@ -239,13 +244,16 @@ def _warn_of_others(own: Chosen, directory: Path) -> None:
 
 
 def start(directory: Path) -> bool:
-    """Start the daemon where systemd or a lab can and reads ``directory``; return whether it was started."""
+    """Start the daemon through systemd or the lab, and return whether that was possible.
+
+    Both read only the default configuration directory.
+    """
     if directory.absolute() != Path(CONFIG_DIR):
         return False
     if systemd.runs():
         systemd.start()
         return True
-    from meshctl.lab.cluster import here  # few hosts are a lab's
+    from meshctl.lab.cluster import here  # imported late because it is rarely needed
 
     if (host := here()) is None:
         return False
@@ -259,7 +267,7 @@ def _start_command(directory: Path) -> str:
 
 
 def _described(directory: Path, started: bool) -> dict[str, Any]:
-    """Return the JSON about the files; ``start`` is null where the daemon was started."""
+    """Return the JSON output that describes the files. ``start`` is null if the daemon was started."""
     return {
         "config": str(directory.absolute() / "meshd.toml"),
         "keyring": str(directory.absolute() / "keyring"),
@@ -269,7 +277,7 @@ def _described(directory: Path, started: bool) -> dict[str, Any]:
 
 
 def _lines(directory: Path, started: bool, *, new: bool) -> list[str]:
-    """Return the same for people. ``new``: the files were written now."""
+    """Return the text form of ``_described``. ``new`` is true if this run wrote the files."""
     lines = [f"wrote {directory.absolute() / 'meshd.toml'} and keyring"] if new else []
     if started:
         return [*lines, "started meshd" if new else "meshd runs"]
@@ -277,8 +285,11 @@ def _lines(directory: Path, started: bool, *, new: bool) -> list[str]:
 
 
 def _check_invited(client: Client, given: Token) -> None:
-    """Raise Failed if the token is refused. If it brought a key that only the token's operator proves, make
-    the daemon trust that operator."""
+    """Raise Failed if the cluster has refused the token.
+
+    If the ring key is signed by an operator's key that the daemon does not trust yet, make it trust the key
+    named in the token.
+    """
     for line in client.get("status").get("health") or ():
         if line.startswith("the token "):
             what, _, hint = line.partition("; ")
@@ -303,9 +314,12 @@ def _heard_since(member: dict[str, Any], since: float) -> bool:
 
 
 def _wait_for_others(client: Client, given: Token, started: bool, existing: Present | None) -> list[str]:
-    """Wait until another member is alive, and return the names of all that are. Returns [] at once where no daemon was
-    started and none answers, and where this host was in the cluster before (``existing``) and knows whom it has to wait
-    for. Raises Failed after SEEN_WITHIN_S."""
+    """Wait until another member is alive, and return the names of all live members.
+
+    Returns [] immediately if no daemon was started and none answers. It also does not wait if this host was
+    already in the cluster with this key (``existing``), and either knows other members or was the first.
+    Raises Failed after SEEN_WITHIN_S.
+    """
     until = time.monotonic() + SEEN_WITHIN_S
     while True:
         found = []

@@ -1,4 +1,4 @@
-"""The operator's key: a code of 24 letters and digits, which no host keeps, and the Ed25519 key that is made from it."""
+"""The operator code (24 letters and digits, stored on no host) and the Ed25519 key derived from it."""
 
 import base64
 import hashlib
@@ -18,7 +18,7 @@ MISREAD = str.maketrans("018", "OIB")  # base32 has none of these digits
 
 
 def new_code(entropy: bytes) -> str:
-    """Write CODE_BYTES random bytes as people copy them."""
+    """Format CODE_BYTES random bytes as a code, in groups that are easy to copy by hand."""
     letters = base64.b32encode(entropy).decode()
     return "-".join(letters[at : at + GROUP] for at in range(0, len(letters), GROUP))
 
@@ -30,14 +30,16 @@ def public_key(code: str) -> str:
 
 
 def sign(code: str, text: str) -> str:
-    """Sign what the daemon said, in hex. Raises WrongUsage."""
+    """Sign the hex-encoded ``text`` from the daemon, and return the signature in hex. Raises WrongUsage."""
     signature: bytes = _key(code).sign(bytes.fromhex(text))
     return signature.hex()
 
 
 def asked_for(operator: str) -> str:
-    """Return the code of the operator with this public key: from the environment, from a terminal, or from standard input.
-    Raises Failed where it is another operator's."""
+    """Read the operator code from the environment, the terminal or standard input.
+
+    Raises Failed if it does not match the public key ``operator``.
+    """
     code = os.environ.get(VARIABLE, "")
     if not code and sys.stdin.isatty():
         code = click.prompt("operator's code (not shown)", hide_input=True, err=True)
@@ -46,15 +48,19 @@ def asked_for(operator: str) -> str:
     if public_key(code) != operator:
         raise Failed(
             "this is not the code of the operator whom this host obeys; nothing was changed",
-            "it is the one that `meshctl init` or `meshctl key operator` printed; if it is lost: meshctl key operator --replace",
+            "it is the one that `meshctl init` or `meshctl key operator` printed; if it is lost: "
+            "meshctl key operator --replace",
         )
     return code
 
 
 def code_lines(code: str) -> list[str]:
-    """Return what people are told of a new operator's code."""
+    """Return the lines that show a new operator code to the user."""
     return [
-        "the operator's code, which `meshctl expel` asks for when a host is stolen; no host keeps it, so write it down:",
+        (
+            "the operator's code, which `meshctl expel` asks for when a host is stolen; no host keeps it, "
+            "so write it down:"
+        ),
         f"  {code}",
     ]
 

@@ -1,8 +1,9 @@
-"""At which address the other hosts reach this one: what init puts into the token, and what join checks before it writes
-anything.
+"""Determines the address at which other hosts reach this one.
 
-Without --bind the daemon chooses by the rules of meshd/plan/host/ownaddress.py. For a first host the same choice is
-made here, since the token has to name it. The kernel is asked, and no packet is sent."""
+init puts the address into the token, and join checks it before writing any files. Without --bind, the daemon
+chooses its address by the rules in meshd/plan/host/ownaddress.py. For the first host, this module makes the
+same choice, because the token must contain the address. It only queries the kernel and sends no packets.
+"""
 
 import ipaddress
 from collections.abc import Mapping, Sequence
@@ -15,29 +16,32 @@ from meshctl.setup.token import address_and_port
 
 SHOW_ADDRESSES = "this host's addresses: ip -br address"
 ELSEWHERE = ("192.0.0.8", "100::1")
-"""Addresses that no host has (RFC 7600, RFC 6666): only a default route leads there."""
+"""Addresses that no host has (RFC 7600, RFC 6666), so only a default route matches them."""
 INWARD = ("dummy", "vxlan")
-"""Kinds of links whose addresses no other host reaches."""
+"""Link kinds whose addresses other hosts cannot reach."""
 
 BIND = Value("address|interface", lambda text: (INTERFACE if is_interface(text) else IP).parse(text))
 """An address of this host, or the name of the interface that has it."""
 
 
 class Chosen(NamedTuple):
-    """This host's address and its interface. ``others``: addresses on other interfaces, where hosts may reach it too."""
+    """The address chosen for this host, and its interface."""
 
     address: str
     interface: str
-    others: list[str]
+    others: list[str]  # addresses on other interfaces, at which hosts may also reach this one
 
 
 def is_interface(text: str) -> bool:
-    """Return whether a text can only be an interface's name: an address has no letters, or colons between them."""
+    """Return whether ``text`` is an interface name. An address with letters (IPv6) always has colons too."""
     return ":" not in text and any(c.isalpha() for c in text)
 
 
 def of_first_host(bind: str | None) -> Chosen:
-    """Return where a host without peers will be. Raises Failed where that is not clear, or ``bind`` not ours."""
+    """Choose the address of a cluster's first host.
+
+    Raises Failed if there is no clear choice, or if ``bind`` does not belong to this host.
+    """
     with Netlink() as link:
         interfaces, addresses = link.interfaces(), link.addresses()
         if bind is not None and not is_interface(bind):
@@ -55,7 +59,8 @@ def of_first_host(bind: str | None) -> Chosen:
     if address is None:
         raise Failed(
             "this host's address is not clear: it has no default route, and "
-            f"{', '.join(shown[each] for each in offered) or 'no address that others could reach'}; nothing was changed",
+            f"{', '.join(shown[each] for each in offered) or 'no address that others could reach'}; "
+            "nothing was changed",
             "name the address that the other hosts reach it at, or its interface, with --bind",
         )
     index = next(each.ifindex for each in addresses if str(each.at.ip) == address)
@@ -63,7 +68,7 @@ def of_first_host(bind: str | None) -> Chosen:
 
 
 def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
-    """Raise Failed where this host, with its gossip on ``port``, cannot reach the token's hosts or be reached by them."""
+    """Raise Failed if this host and the seeds could not reach each other. ``port`` is our gossip port."""
     places = [address_and_port(seed) for seed in seeds]
     with Netlink() as link:
         addresses = link.addresses()
@@ -72,9 +77,11 @@ def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
         own = {each.at.ip for each in addresses if not each.at.is_loopback}
         if all(ip in own and number == port for ip, number in places):
             raise Failed(
-                f"the token's host is at {places[0][0]}, and so is this one: it is that host, or both have one address, as virtual "
+                f"the token's host is at {places[0][0]}, and so is this one: it is that host, "
+                "or both have one address, as virtual "
                 "machines often do on their first interface; nothing was changed",
-                "on the token's host, set [gossip] bind in /etc/meshd/meshd.toml to the interface that both share, then: "
+                "on the token's host, set [gossip] bind in /etc/meshd/meshd.toml to the interface that "
+                "both share, then: "
                 "systemctl restart meshd; meshctl token",
             )
         if not any(ip.is_loopback or ip in own or link.source(str(ip)) for ip, _ in places):
@@ -84,7 +91,7 @@ def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
 
 
 def _check_family(bind: str, families: set[int], addresses: Sequence[Address], link: Netlink) -> None:
-    """Raise Failed where ``bind`` is not this host's, or of another family than the token's hosts."""
+    """Raise Failed if ``bind`` does not belong to this host, or is of a different family than the seeds."""
     if is_interface(bind):
         own = {each.at.version for each in _on(bind, link.interfaces(), addresses, link)}
     else:
@@ -96,7 +103,7 @@ def _check_family(bind: str, families: set[int], addresses: Sequence[Address], l
 
 
 def _check_own(bind: str, addresses: Sequence[Address]) -> None:
-    """Raise Failed where others cannot reach this host at ``bind``."""
+    """Raise Failed if other hosts cannot reach this one at ``bind``."""
     ip = ipaddress.ip_address(bind)
     if ip.is_unspecified or ip.is_multicast or (ip.version == 6 and ip.is_link_local):
         what = f"--bind {bind} is no address that others can reach; nothing was changed"
@@ -108,7 +115,7 @@ def _check_own(bind: str, addresses: Sequence[Address]) -> None:
 def _on(
     name: str, interfaces: Mapping[int, Interface], addresses: Sequence[Address], link: Netlink
 ) -> list[Address]:
-    """Return the addresses of an interface and of its bridge or bond. Raises Failed where there are none."""
+    """Return the addresses of an interface and of its bridge or bond. Raises Failed if there are none."""
     found = link.link(name)
     indexes: list[int] = []
     index = found.ifindex if found else 0
@@ -123,8 +130,10 @@ def _on(
 
 
 def _source(addresses: Sequence[Address], link: Netlink, index: int = 0) -> str | None:
-    """Return the address that packets to anywhere are sent from, by the link ``index`` if it is given. Where that is a
-    temporary address, it is the stable one of the same network."""
+    """Return the default route's source address, considering only the link ``index`` if it is given.
+
+    A temporary address is replaced by the stable address in the same subnet.
+    """
     for elsewhere in ELSEWHERE:
         source = link.source(elsewhere, index)
         for found in addresses:
@@ -139,7 +148,7 @@ def _first(addresses: Sequence[Address]) -> str:
 
 
 def _leads_out(index: int, interfaces: Mapping[int, Interface]) -> bool:
-    """Return whether other hosts are behind a link. They are not behind a bridge that has only containers."""
+    """Return whether a link can lead to other hosts. A bridge with only containers as ports cannot."""
     interface = interfaces[index]
     bridged = {each.master for each in interfaces.values() if each.kind not in ("veth", "tun", "vxlan")}
     is_inner_bridge = interface.kind == "bridge" and index not in bridged

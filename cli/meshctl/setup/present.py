@@ -1,4 +1,4 @@
-"""What a host is set up as already: reads meshd.toml and the keyrings, so that init and join may be repeated."""
+"""Reads a host's existing meshd.toml and keyrings, so that init and join can be repeated."""
 
 import json
 import re
@@ -15,16 +15,15 @@ KEY = re.compile(r"^[^#]*?\b([0-9a-fA-F]{4}):\s*([A-Za-z0-9+/]{43}=)", re.M)
 
 
 class Present(NamedTuple):
-    """A host's present configuration. ``keys``: ``KEYID:BASE64`` each, the daemon's live ones before the operator's.
-    ``operator``, ``secret``: as in a token."""
+    """A host's existing configuration."""
 
     path: Path
     host: dict[str, Any]
     gossip: dict[str, Any]
     v6: tuple[str, ...]
-    keys: tuple[str, ...]
-    operator: str = ""
-    secret: str = ""
+    keys: tuple[str, ...]  # KEYID:BASE64 each; those in the state directory before the configured ones
+    operator: str = ""  # as in Token
+    secret: str = ""  # as in Token
 
     @property
     def first(self) -> bool:
@@ -42,7 +41,7 @@ class Present(NamedTuple):
         return token.cluster_secret in secrets
 
     def check(self, **asked: object) -> None:
-        """Raise Failed where a given option differs: ``name``, ``bind``, ``advertise``, ``port``."""
+        """Raise Failed if a given option (name, bind, advertise or port) differs from the configuration."""
         present = {
             "name": self.host.get("name", socket.gethostname()),
             "bind": self.gossip.get("bind"),
@@ -60,7 +59,7 @@ class Present(NamedTuple):
 
 
 def read_existing(directory: Path, state_dir: str) -> Present | None:
-    """Return what this host is set up as; None where it is not, or its files cannot be understood."""
+    """Read this host's configuration. Returns None if there is none, or if it cannot be parsed."""
     path = directory / "meshd.toml"
     try:
         document = tomllib.loads(_text(path))

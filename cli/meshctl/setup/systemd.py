@@ -1,4 +1,4 @@
-"""Calls systemd's own commands where systemd runs this machine."""
+"""Runs systemctl and other system commands."""
 
 import subprocess
 import time
@@ -9,14 +9,14 @@ from meshctl.progress import progress
 
 UNIT = "meshd"
 UNITS = ("meshd.service", "meshd.socket", "meshd-cni.socket", "meshd-docker.socket", "meshd-dns.socket")
-BOOTED = Path("/run/systemd/system")  # sd_booted(3): exists just where systemd is the init system
-EXIT_LEFT = 10  # of the daemon, as its unit knows
-LEAVING_S = 15.0  # it answers others for a second more, and flushes its disk
+BOOTED = Path("/run/systemd/system")  # exists only if systemd is the init system: sd_booted(3)
+EXIT_LEFT = 10  # the daemon's exit status after leaving; also in meshd.service
+LEAVING_S = 15.0  # a leaving daemon answers its peers for another second, then flushes to disk
 CALL_S = 120.0  # a unit's default start timeout is 90 s
 
 
 def runs() -> bool:
-    """Return whether systemd runs this machine."""
+    """Return whether systemd is this machine's init system."""
     return BOOTED.is_dir()
 
 
@@ -30,7 +30,7 @@ def is_active(unit: str) -> bool:
 
 
 def has_left() -> bool:
-    """Return whether the daemon ended because this host left its cluster, and does not run again."""
+    """Return whether the daemon is stopped because this host left its cluster."""
     return runs() and {"ActiveState=inactive", f"ExecMainStatus={EXIT_LEFT}"} <= _properties()
 
 
@@ -40,7 +40,7 @@ def _properties() -> set[str]:
 
 
 def wait_left() -> None:
-    """Wait until the daemon that was told to leave has ended, LEAVING_S at most. Nothing to wait for is no error."""
+    """Wait up to LEAVING_S for the daemon to exit after a leave. Returns at once if it is not running."""
     until = time.monotonic() + LEAVING_S
     while (
         runs()
@@ -51,7 +51,7 @@ def wait_left() -> None:
 
 
 def start() -> None:
-    """Enable and start the unit. Raises Failed with systemctl's own words."""
+    """Enable and start the unit. Raises Failed with systemctl's error message."""
     hint = f"the files are written; look with: journalctl -u {UNIT} -n 20"
     try:
         call("systemctl", "enable", "--quiet", "--now", UNIT, hint=hint)
@@ -63,7 +63,7 @@ def start() -> None:
 
 
 def call(*command: str, hint: str) -> None:
-    """Run a command. Raises Failed with its own words."""
+    """Run a command. Raises Failed with the command's error message."""
     try:
         with progress(" ".join(command)):
             done = subprocess.run(command, capture_output=True, text=True, timeout=CALL_S, check=False)

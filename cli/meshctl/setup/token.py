@@ -1,7 +1,10 @@
-"""A token is ``meshd1.`` and the base64url of compact JSON and the first 4 bytes of its SHA-256.
+"""Encodes and decodes join tokens.
 
-It carries what a host needs to find a cluster and to be let in: seeds, the primary key, and the cluster's IPv6 pools.
-Who has a token has the key, so the checksum is only against damage on the way: a lost character, a wrapped line."""
+A token is ``meshd1.`` followed by the base64url encoding of compact JSON and the first 4 bytes of that JSON's
+SHA-256. It holds everything that a host needs to find and join a cluster: seeds, the primary key and the
+cluster's IPv6 pools. Anyone with the token has the key, so the checksum only guards against accidental
+damage, such as a lost character or a wrapped line.
+"""
 
 import base64
 import binascii
@@ -20,39 +23,36 @@ from meshctl.errors import WrongUsage
 PREFIX = "meshd1."
 CHECK_BYTES = 4
 KEY_BYTES = 32
-FURTHER = ("v6", "operator", "secret", "former")  # earlier versions ignore those that they do not know
+FURTHER = ("v6", "operator", "secret", "former")  # optional fields; older versions ignore unknown ones
 HEX = re.compile(r"([0-9a-f]{64})?")
 KEY_ID = re.compile(r"[0-9a-f]{4}")
 SEEDS_MAX = 16
 TOKEN_MAX_CHARACTERS = 4096
-TEXT_MAX_BYTES = 4 * TOKEN_MAX_CHARACTERS  # with what it was copied with
+TEXT_MAX_BYTES = 4 * TOKEN_MAX_CHARACTERS  # leaves room for text that was copied with the token
 HYPHENS = {"\u2010": "-", "\u2011": "-", "\u2212": "-", "\u2013": "--", "\u2014": "--"}
 UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 AGAIN = "copy it whole, as `meshctl token` or `meshctl init` printed it"
 
 
 class Token(NamedTuple):
-    """``seeds``: ``ADDRESS:PORT`` each, IPv6 in brackets. ``key``: ``KEYID:BASE64``. ``v6``: CIDRs, may be none.
-    ``operator``: whom the hosts obey, and ``secret``: the cluster's, where ``key`` does not tell it; both in hex, or ""."""
+    """The contents of a join token."""
 
-    seeds: tuple[str, ...]
-    key: str
-    v6: tuple[str, ...] = ()
-    operator: str = ""
-    secret: str = ""
+    seeds: tuple[str, ...]  # ADDRESS:PORT each, with IPv6 addresses in brackets
+    key: str  # KEYID:BASE64
+    v6: tuple[str, ...] = ()  # the cluster's IPv6 pools, as CIDRs
+    operator: str = ""  # the operator's public key in hex, or ""
+    secret: str = ""  # the cluster's secret in hex, or "" if it is derived from ``key``
     former: tuple[str, ...] = ()  # earlier operator keys that have signed expulsions
 
     @property
     def cluster_secret(self) -> str:
-        """The cluster's secret, in hex. Without ``secret`` it follows from the key, as in
-        meshd/wire/keys.py."""
+        """The cluster's secret in hex: ``secret``, or else derived from the key as in meshd/wire/keys.py."""
         extracted = hmac.digest(bytes(KEY_BYTES), base64.b64decode(self.key.partition(":")[2]), "sha256")
         return self.secret or hmac.digest(extracted, b"meshd/1 cluster\1", "sha256").hex()
 
 
 def from_daemon(fields: dict[str, Any]) -> Token:
-    """Return the token with these fields, as the daemon or a token's JSON gives them. Earlier versions give
-    fewer."""
+    """Build a token from the daemon's response or a token's JSON. Older versions omit some fields."""
     v6, former = (tuple(fields.get(name) or ()) for name in ("v6", "former"))
     return Token(
         tuple(fields["seeds"]),
@@ -65,7 +65,7 @@ def from_daemon(fields: dict[str, Any]) -> Token:
 
 
 def encode(token: Token) -> str:
-    """Return the text. Raises ValueError for what decode would refuse."""
+    """Encode a token as text. Raises ValueError if ``decode`` would reject it."""
     _check(token)
     document: dict[str, Any] = {"seeds": token.seeds, "key": token.key}
     document |= {name: value for name in FURTHER if (value := getattr(token, name))}
@@ -74,17 +74,19 @@ def encode(token: Token) -> str:
 
 
 def read(stream: TextIO) -> Token:
-    """Read lines until they hold a token, since terminals and mail break one into several. An empty line ends the
-    input. Raises WrongUsage as ``decode`` does."""
+    """Read lines until they contain a whole token, or until an empty line.
+
+    Terminals and mail programs may break a token across lines. Raises WrongUsage like ``decode``.
+    """
     raw = b""
     while len(raw) <= TEXT_MAX_BYTES and (line := stream.buffer.readline(TEXT_MAX_BYTES)):
         raw += line
-        if raw.startswith(UTF_16):  # a file from Windows: nobody types that
+        if raw.startswith(UTF_16):  # a file saved on Windows, so it is safe to read to the end
             return decode((raw + stream.buffer.read(TEXT_MAX_BYTES)).decode("utf-16", "replace"))
         if raw.strip() and not line.strip():
             break
         if line.rstrip().endswith(b"\\") or b"meshd" not in raw.lower():
-            continue  # a command of several lines may have flags to come
+            continue  # no token yet, or a continued command that may have more flags
         with contextlib.suppress(WrongUsage):
             _find(raw.decode(errors="replace"))
             break
@@ -92,7 +94,7 @@ def read(stream: TextIO) -> Token:
 
 
 def decode(text: str) -> Token:
-    """Return the token in ``text``, which may be the whole command that it was copied with. Raises WrongUsage."""
+    """Decode the token in ``text``, which may be a whole pasted join command. Raises WrongUsage."""
     body, rest = _find(text)
     if rest.startswith("--"):
         raise WrongUsage(f"what follows the token is not read: {rest}", "give flags to this command itself")
@@ -109,27 +111,31 @@ def _find(text: str) -> tuple[bytes, str]:
     """Return the JSON of the token in ``text``, and the words that follow it. Raises WrongUsage."""
     words = _words(text)
     joined = "".join(words)
-    begins = (r"[Mm]eshd1\.(?=eyJ)", r"[Mm]eshd[0-9]+\.")  # eyJ: {" in base64; phones write a capital
+    # eyJ is {" in base64. Phones capitalise the first letter.
+    begins = (r"[Mm]eshd1\.(?=eyJ)", r"[Mm]eshd[0-9]+\.")
     start = next(filter(None, (re.search(pattern, joined) for pattern in begins)), None)
     if start is None:
         raise WrongUsage("that is not a meshd token: it does not begin with meshd1.", AGAIN)
     if start[0].lower() != PREFIX:
         raise WrongUsage(f"the token is of another version of meshd: {start[0][:-1]}", "upgrade meshd here")
     end = 0
-    for at, word in enumerate(words, start=1):  # the checksum tells which is its last
+    for at, word in enumerate(words, start=1):  # the checksum shows at which word the token ends
         end += len(word)
         encoded = joined[start.end() : end].partition(".")[0]
         if len(encoded) > TOKEN_MAX_CHARACTERS:
             break
-        for read_as in (encoded, encoded.rstrip("_-")):  # the latter where a chat's _emphasis_ came along
+        for read_as in (encoded, encoded.rstrip("_-")):  # a chat may add _emphasis_ marks
             if read_as and (body := _unsealed(read_as)) is not None:
                 return body, " ".join(words[at:])
     raise WrongUsage("the token is damaged: its checksum does not match", AGAIN)
 
 
 def _words(text: str) -> list[str]:
-    """Return the runs of characters that a token may have. Mail, chats and editors put quotes, brackets, line breaks
-    and invisible characters around and into a token, and write other hyphens."""
+    """Split ``text`` into runs of characters that can occur in a token.
+
+    Mail programs, chats and editors add quotes, brackets, line breaks and invisible characters around and
+    inside a token, and replace its hyphens with lookalikes.
+    """
     for written, meant in HYPHENS.items():
         text = text.replace(written, meant)
     return re.findall(r"[A-Za-z0-9_.-]+", unicodedata.normalize("NFKC", text))
@@ -141,19 +147,19 @@ def new_key(entropy: bytes) -> str:
 
 
 def _unsealed(encoded: str) -> bytes | None:
-    """Return what is before the checksum, or None where that is wrong."""
+    """Decode base64url and return the data before the checksum, or None if the checksum is wrong."""
     try:
         raw = base64.urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4))
     except binascii.Error:
         return None
     body, check = raw[:-CHECK_BYTES], raw[-CHECK_BYTES:]
-    # the second test: the bits that pad the last character can change without changing a byte
+    # Re-encode as well, because a change in the last character's padding bits does not affect the bytes.
     whole = check == _sum(body) and base64.urlsafe_b64encode(raw).decode().rstrip("=") == encoded
     return body if whole else None
 
 
 def _check(token: Token) -> None:
-    """Raise ValueError where seeds, key or pools are not what the daemon's configuration takes."""
+    """Raise ValueError if a field of the token would be invalid in the daemon's configuration."""
     if not 0 < len(token.seeds) <= SEEDS_MAX:
         raise ValueError(f"it must have 1 to {SEEDS_MAX} seeds")
     for seed in token.seeds:
@@ -170,7 +176,7 @@ def _check(token: Token) -> None:
 
 
 def address_and_port(seed: str) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
-    """Take a seed apart. Raises ValueError."""
+    """Split a seed into its address and port. Raises ValueError."""
     host, _, port = seed.rpartition(":")
     if not re.fullmatch(r"[1-9][0-9]{0,4}", port) or int(port) > 65535:
         raise ValueError(f"seed {seed!r} is not ADDRESS:PORT")

@@ -1,4 +1,4 @@
-"""``meshctl uninstall``: removes what ``meshctl install`` wrote, and with --purge everything else of meshd's."""
+"""``meshctl uninstall``: removes the installed files, and with --purge all other traces of meshd."""
 
 import shutil
 import subprocess
@@ -72,7 +72,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool) -> None:
 
 
 def member(client: Client) -> str:
-    """Return this host's name if other hosts count on it, otherwise "", also where no daemon answers."""
+    """Return this host's name if its cluster has other live members. Return "" if not, or on any error."""
     try:
         rows = client.get("members")
     except CommandError:
@@ -95,8 +95,11 @@ def _stop() -> None:
 
 
 def _remove(root: Path, places: Iterable[str]) -> list[Path]:
-    """Remove files and folders below ``root``; return those that were there. Raises Failed. Of a link only the link
-    goes, since it may lead out of an image; of a mount point all that is on it."""
+    """Remove files and directories under ``root``, and return those that existed. Raises Failed.
+
+    A symlink is removed without following it, because it may point outside an image. A mount point is
+    emptied.
+    """
     removed = []
     path = root
     try:
@@ -106,9 +109,8 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
                 if path.is_dir():
                     warn(f"{path} was a link: what is in {path.readlink()} is left")
                 path.unlink()
-            elif (
-                path.is_dir() and path.is_mount()
-            ):  # since Python 3.12 a file on overlayfs passes for a mount
+            # Since Python 3.12, is_mount() is also true for a file on overlayfs.
+            elif path.is_dir() and path.is_mount():
                 for inside in path.iterdir():
                     shutil.rmtree(inside) if inside.is_dir() and not inside.is_symlink() else inside.unlink()
             elif path.is_dir():
@@ -124,7 +126,7 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
 
 
 def _purge(root: Path) -> list[Path]:
-    """Remove state, settings, user and what is in the kernel; return the files and folders that went. Raises Failed."""
+    """Remove the state, configuration, user and kernel objects. Return the removed paths. Raises Failed."""
     if root != Path("/"):
         return _remove(root, STATE)
     command = ["/bin/sh", str(texts() / "forget")]

@@ -204,7 +204,7 @@ def test_the_version_is_an_option_too(meshctl):
 
 
 def test_help_names_the_variable_that_stands_for_socket(meshctl):
-    assert "[env var: MESHD_SOCKET;" in meshctl("--help").stdout
+    assert "[env var: MESHD_SOCKET;" in " ".join(meshctl("--help").stdout.split())
 
 
 def test_every_option_says_what_it_is_for():
