@@ -117,9 +117,7 @@ class Buckets(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class Stamps(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Repair, step 2: all of the sender's stamps in ``buckets``, which are indices among ``count``
-    buckets.
-    """
+    """Repair, step 2: the sender's complete stamps for ``buckets``, out of ``count`` buckets in all."""
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_BUCKETS)]
     buckets: Annotated[tuple[U32, ...], msgspec.Meta(max_length=MAX_KEYS_PER_MESSAGE)]

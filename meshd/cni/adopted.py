@@ -18,9 +18,7 @@ from meshd.runtime.cluster import Cluster
 
 
 def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
-    """List the adopted endpoints that no runtime has claimed, and that may be on a configuration's
-    network.
-    """
+    """List the unclaimed adopted endpoints that may be on a configuration's network."""
     endpoints, attachments = cluster.endpoints, cluster.attachments
     adopted = [
         id_

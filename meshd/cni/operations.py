@@ -284,9 +284,7 @@ async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.Seen, cookie:
 
 
 def _default_metric(found: Attached, asked: Wish) -> tuple[int | None, bool]:
-    """Return the metric of an endpoint's default routes, and whether they are the container's
-    primary ones.
-    """
+    """Return the metric of an endpoint's default routes, and whether they are the primary ones."""
     podman, ifname = asked.netavark, found.attachment.ifname
     if podman is not None and podman.metric is not None:
         return max(podman.metric, 1), False  # IPv6 would turn 0 into 1024

@@ -150,9 +150,7 @@ class Made(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """The device ``SrcName`` that dockerd moves into the container and renames ``DstPrefix`` plus a
-    number.
-    """
+    """The device ``SrcName``, which dockerd moves and renames to ``DstPrefix`` plus a number."""
 
     SrcName: str
     DstPrefix: str

@@ -1,1 +1,1 @@
-"""This host among the others: its address, its peers, how it leaves."""
+"""This host's place in the cluster: its address, its peers, and leaving."""

@@ -1,14 +1,18 @@
-"""Whether the checksums of overlay packets arrive right. Cards and hypervisors are known that compute those inside a tunnel
-wrong, and then pings pass while TCP and UDP do not.
+"""Detects broken checksum offload for overlay packets.
 
-A UDP packet goes from this host's own address on an overlay (--host-access) to another host's, to a port that nobody has.
-That host's kernel refuses it, but only where the checksum is right. The same packet with nothing that a card could compute
-tells a wrong checksum from a closed path: over IPv4 it has no checksum, over IPv6, which refuses such, one that this host's
-kernel computed. So it is this host's card that is tried, and over IPv4 the path up to the other's kernel too. Without such
-addresses nothing is tried: containers' kernels are left alone, and packets within one machine would not pass the card.
+Some NICs and hypervisors compute checksums inside a tunnel incorrectly. Pings then pass, but TCP and UDP do
+not.
 
-Segmentation by the card (TSO, UDP_SEGMENT) is not tried. TCP answers nothing without a connection, and nothing tells user
-space whether the card cuts UDP inside a tunnel or the kernel did so before."""
+The test sends a UDP packet from this host's own overlay address (--host-access) to a closed port on another
+host's. The remote kernel replies "port unreachable" only if the checksum is right. A control packet that
+needs no offload distinguishes a bad checksum from a blocked path. Over IPv4 it has no checksum; over IPv6,
+which requires one, this host's kernel computes it. So the test covers this host's NIC, and over IPv4 also the
+path up to the remote kernel. Without such addresses nothing is tested: meshd does not probe containers, and
+packets within one machine would not pass the NIC.
+
+Segmentation offload (TSO, UDP_SEGMENT) is not tested. TCP does not answer without a connection, and user
+space cannot see whether the NIC or the kernel segmented UDP inside a tunnel.
+"""
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Literal
@@ -21,26 +25,26 @@ from meshd.plan import names
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 
-OFFLOAD_PORT = 9  # discard (RFC 863): hardly anybody has it, and who has answers nothing
+OFFLOAD_PORT = 9  # discard (RFC 863): rarely open, and silent if it is
 
-OFFLOAD_PERIOD_S = 5.0  # between two trials, each of one host by one family: 2 packets
-OFFLOAD_TRIES = 3  # so often a packet with a checksum must fail, and one that no card touches be answered
-OFFLOAD_ANSWER_S = 0.5  # for the other kernel's refusal, which comes within a round trip
+OFFLOAD_PERIOD_S = 5.0  # between tests, each of one host and one family: 2 packets
+OFFLOAD_TRIES = 3  # how often the test packet must fail while the control packet is answered
+OFFLOAD_ANSWER_S = 0.5  # wait for "port unreachable", which takes one round trip
 OFFLOAD_HOSTS_NAMED = 4  # in one line of `status`
 
 Outcome = Literal["right", "wrong", "untested"]
 ALARM = "checksum-offload"
 FAMILIES = {4: "IPv4", 16: "IPv6"}
-"""By an address's bytes."""
+"""Family names, by address length in bytes."""
 SO_NO_CHECK = 11  # asm-generic/socket.h
 _PAYLOAD = b"meshd: are checksums right?"
 
 Way = tuple[HostId, int]
-"""A host, and the family by which it is asked."""
+"""A host and the address family to test."""
 
 
 class Offload:
-    """Tries one host after the other. ``devices``: what packets leave by, as far as it was read."""
+    """Tests the other hosts in turn. ``devices`` are the underlay's outgoing interfaces, if known."""
 
     def __init__(self) -> None:
         self.devices: Sequence[Device] = ()
@@ -48,13 +52,13 @@ class Offload:
         self._turn: dict[Way, float] = {}  # when each was tried last
 
     async def run(self, cluster: Cluster) -> None:
-        """Try one way at a time, for ever."""
+        """Test one host and family at a time, for ever."""
         while True:
             await self.look(cluster, answered)
             await trio.sleep_until(wakeups.after(OFFLOAD_PERIOD_S))
 
     async def look(self, cluster: Cluster, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]) -> None:
-        """Try the way whose turn it is, and raise or clear the alarm. ``ask``: see ``answered``."""
+        """Run the next test, and raise or clear the alarm. ``ask`` is normally ``answered``."""
         ways = dict(_ways(cluster))
         for seen in (self._found, self._turn):
             for way in seen.keys() - ways.keys():
@@ -71,12 +75,12 @@ class Offload:
 
     @property
     def outcome(self) -> Outcome:
-        """The outcome of all ways together: wrong where one is."""
+        """The overall outcome, which is "wrong" if any test was."""
         outcomes: tuple[Outcome, ...] = ("wrong", "right")
         return next((each for each in outcomes if each in self._found.values()), "untested")
 
     def detail(self, name: Callable[[HostId], str]) -> str:
-        """Say how the outcome came about."""
+        """Describe the results behind the outcome."""
         tried = {each: self._hosts(each, name) for each in ("wrong", "right", "untested")}
         if not self._found:
             return "no network with --host-access has endpoints both here and on another living host"
@@ -88,7 +92,7 @@ class Offload:
         )
 
     def _hosts(self, outcome: str, name: Callable[[HostId], str]) -> list[str]:
-        """Name the hosts with this outcome, with the family where the other one has another."""
+        """Name the hosts with this outcome, adding the family if a host's two families differ."""
         outcomes: dict[HostId, set[Outcome]] = {}
         for (host, _), found in self._found.items():
             outcomes.setdefault(host, set()).add(found)
@@ -98,7 +102,7 @@ class Offload:
 
 
 def _ways(cluster: Cluster) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
-    """Yield each living host and family with both hosts' own addresses, on an overlay where both have one."""
+    """Yield each live host and family to test, with both hosts' addresses on a shared overlay."""
     alive = set(cluster.alive()) - {cluster.me}
     for id_, network in cluster.networks.items():
         if network.driver != "overlay" or not network.host_access:
@@ -122,8 +126,11 @@ def _own_addresses(cluster: Cluster, network: NetworkId, host: HostId) -> dict[i
 async def trial(
     source: bytes, target: bytes, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]
 ) -> Outcome:
-    """Find out whether checksums arrive right. They are wrong only if they fail OFFLOAD_TRIES times while the same
-    packet with nothing to compute is answered each time, before and after."""
+    """Test whether checksums arrive intact.
+
+    They count as wrong only if the test packet fails OFFLOAD_TRIES times, while the control packet is
+    answered before and after each try.
+    """
     if await ask(source, target, True):
         return "right"
     for _ in range(OFFLOAD_TRIES):
@@ -135,9 +142,12 @@ async def trial(
 
 
 async def answered(source: bytes, target: bytes, offload: bool) -> bool:
-    """Send one packet to a host's own address on an overlay; return whether its kernel accepted it. ``offload``: the checksum
-    is left to the card, as usual. Otherwise there is none (IPv4), or the kernel computes it: it does so for what is sent in
-    pieces (ip6_output.c, __ip6_append_data), and always for pings, whose sockets are not everybody's (ping_group_range)."""
+    """Send one packet to a host's overlay address, and return whether its kernel accepted it.
+
+    With ``offload``, the NIC computes the checksum as usual. Otherwise an IPv4 packet has none, and an IPv6
+    packet is written in pieces, which makes the kernel compute it (ip6_output.c, __ip6_append_data). The
+    kernel also does so for pings, but ping sockets are restricted (ping_group_range).
+    """
     family = trio.socket.AF_INET if FAMILIES[len(source)] == "IPv4" else trio.socket.AF_INET6
     try:
         with trio.socket.socket(family, trio.socket.SOCK_DGRAM) as sock:
@@ -153,18 +163,19 @@ async def answered(source: bytes, target: bytes, offload: bool) -> bool:
                 await sock.send(_PAYLOAD[1:])
             with trio.move_on_after(OFFLOAD_ANSWER_S):
                 await sock.recv(1)
-                return True  # somebody has that port, and got it
+                return True  # a process listens on that port and received the packet
     except ConnectionRefusedError:
         return True
     except OSError:
-        return False  # the address or the route is not there yet or just going, or no descriptor is left
+        return False  # the address or route is being added or removed, or descriptors ran out
     return False
 
 
 def trouble(devices: Sequence[Device], wrong: Sequence[str]) -> str:
-    """Say what is wrong and what to do: let the kernel compute what the cards compute now."""
+    """Describe the fault and the commands that disable checksum offload."""
     off = [
-        f"ethtool -K {each.name} {' '.join(f'{name} off' for name in CHECKSUMS + TUNNELS if name in each.active)}"
+        f"ethtool -K {each.name} "
+        f"{' '.join(f'{name} off' for name in CHECKSUMS + TUNNELS if name in each.active)}"
         for each in devices
         if each.active
     ]

@@ -39,7 +39,7 @@ class Staying(msgspec.Struct, frozen=True):
 
 
 class Draft(msgspec.Struct, frozen=True):
-    """What the operator has to sign to expel ``host``. Keys and texts are in hex."""
+    """The texts that the operator must sign to expel ``host``. Keys and texts are in hex."""
 
     host: str
     id: str
@@ -53,8 +53,7 @@ class Draft(msgspec.Struct, frozen=True):
 
 
 class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/expel. Without a roll, as earlier clients send it, only the host's own identity is shut
-    out."""
+    """POST /v1/expel. Earlier clients send no roll; then only the host's own identity is shut out."""
 
     host: str
     number: Annotated[int, msgspec.Meta(ge=1, le=2**62)]
@@ -65,8 +64,10 @@ class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
-    """Return what is to be signed. ``without``: further hosts to leave off the roll. Raises NotFound,
-    Conflict."""
+    """Draft an expulsion for the operator to sign. Raises NotFound, Conflict.
+
+    ``without`` names further hosts to leave off the roll.
+    """
     member, others = _named(cluster, host), {_named(cluster, other).id for other in without}
     if not cluster.operator:
         raise Conflict(
@@ -111,9 +112,11 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
 
 
 async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
-    """Expel a host and change the ring key. Return the host, and where its address blocks go. Repeating it
-    changes nothing, unless the new roll adds something. Raises NotFound, BadRequest, Conflict,
-    Unavailable."""
+    """Expel a host and rotate the ring key. Return the host and the new owners of its address blocks.
+
+    Repeating it changes nothing, unless the new roll adds something. Raises NotFound, BadRequest, Conflict,
+    Unavailable.
+    """
     member, node = _named(cluster, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
     if not signed(cluster.operator, signature, expulsion(cluster.cluster_id, member.id, request.number)):

@@ -1,4 +1,4 @@
-"""Where the cluster's key lies open: files that others than their owner may read."""
+"""Finds secret files that users other than their owner can access."""
 
 import stat
 from collections.abc import Iterable
@@ -10,13 +10,13 @@ OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 def secrets(settings: Settings) -> list[Path]:
-    """Return the files that make a member of whoever reads them: the key, and this host's identity."""
+    """Return the files that would let their reader act as a member: the keyrings and the identity."""
     state = Path(settings.host.state_dir)
     return [Path(settings.gossip.keyring), state / "keyring", state / "identity"]
 
 
 def exposed(files: Iterable[Path]) -> str:
-    """Name those of these files that others may read or write; "" for none."""
+    """Return a warning about the files that other users can access, or ""."""
     found = []
     for file in files:
         try:
@@ -27,4 +27,7 @@ def exposed(files: Iterable[Path]) -> str:
             found.append(f"{file} (mode {mode:04o})")
     if not found:
         return ""
-    return f"others than its owner may open {', '.join(found)}: who reads that is a member of the cluster; chmod 600"
+    return (
+        f"others than its owner may open {', '.join(found)}: "
+        "who reads that is a member of the cluster; chmod 600"
+    )

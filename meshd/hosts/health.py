@@ -1,4 +1,4 @@
-"""What needs an operator's attention on this host, for `status` and for the service manager."""
+"""Collects this host's warnings, for `status` and for the service manager."""
 
 import trio
 
@@ -11,11 +11,11 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.notify import notify
 from meshd.swim.members import State
 
-STATUS_S = 5.0  # how often the service manager's line of status is written anew, where it has changed
+STATUS_S = 5.0  # between checks whether the service manager's status line has changed
 
 
 def health(cluster: Cluster) -> list[str]:
-    """Return what needs an operator's attention, a line each."""
+    """Return the problems that need an operator's attention, one line each."""
     found = [*cluster.alarms.values(), *cluster.mtu.lines(), *encryption.health(cluster)]
     if cluster.forwarding is not None:
         networks = cluster.networks

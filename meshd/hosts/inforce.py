@@ -1,4 +1,4 @@
-"""Which settings are in force, where each came from, and which ones of the file wait for a reload or a restart."""
+"""Reports the effective settings, their source, and changes that await a reload or restart."""
 
 from pathlib import Path
 from typing import Any
@@ -16,8 +16,12 @@ DEFAULT = "default"
 
 
 class Setting(msgspec.Struct, frozen=True):
-    """``key``: as ``table.key``. ``source``: "default", or the file's path. ``next``: what the file says now, or the default;
-    where that is not ``value``, it waits for a ``change``: "reload" or "restart"."""
+    """One setting.
+
+    ``key`` has the form ``table.key``. ``source`` is "default" or the file's path. ``next`` is the value now
+    in the file, or the default. If it differs from ``value``, ``change`` says what applies it: "reload" or
+    "restart".
+    """
 
     key: str
     value: Any
@@ -27,7 +31,7 @@ class Setting(msgspec.Struct, frozen=True):
 
 
 async def settings(cluster: Cluster) -> list[Setting]:
-    """Return every setting, in the order of configs/meshd.toml. Raises ConfigError where the file is wrong."""
+    """Return every setting, in the order of configs/meshd.toml. Raises ConfigError for an invalid file."""
     path = str(cluster.source)
     try:
         wanted, said = await in_thread(_read, cluster.source)
@@ -53,13 +57,13 @@ async def settings(cluster: Cluster) -> list[Setting]:
 
 
 def _read(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return all settings that the file leads to, and those that it names. Raises ConfigError."""
+    """Return the file's settings with and without defaults. Raises ConfigError."""
     text = files.read_operators(source)
     return msgspec.to_builtins(config.parse(text, str(source))), toml.read(text, str(source))
 
 
 def _found_out(cluster: Cluster) -> dict[str, str]:
-    """Return what stands for settings that nobody made."""
+    """Return the detected values of settings that are not configured."""
     me = cluster.members[cluster.me]
     told = {"host.name": me.facts.name, "gossip.advertise": me.address.host}
     return told if cluster.settings.gossip.advertise else {**told, "gossip.bind": me.address.host}

@@ -1,7 +1,8 @@
-"""Makes, lists and revokes tokens (`meshctl token`), and answers the hosts that present one.
+"""Creates, lists and revokes tokens (`meshctl token`), and answers the hosts that present one.
 
-A token for one host or for some time has a key of its own, which only the host that made it knows. So that
-host answers the newcomer, and `token ls` and `token revoke` ask every host. The rules are in node/gate.py."""
+A single-use or expiring token has its own key, which only the host that created it knows. So that host
+answers the joining host, and `token ls` and `token revoke` query every host. The rules are in node/gate.py.
+"""
 
 import contextlib
 from typing import Annotated
@@ -22,7 +23,7 @@ from meshd.wire.ringask import Answer
 
 log = structlog.get_logger()
 
-REMEMBERED_MS = 24 * 3600 * 1000  # an ended token, to say why it is refused
+REMEMBERED_MS = 24 * 3600 * 1000  # how long an invalid token is kept, to explain its refusal
 LONGEST_S = 366 * 24 * 3600
 NAMED_MAX = 5
 STATES = {
@@ -36,7 +37,11 @@ _one_at_a_time = trio.Lock()  # between reading a token's record and writing its
 
 
 class InviteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/invitations. ``once``: for one host. ``expires_s``: seconds from now; 0 for no end."""
+    """POST /v1/invitations.
+
+    ``once`` makes the token valid for one host only. ``expires_s`` is its lifetime in seconds, or 0 for no
+    expiry.
+    """
 
     once: bool = False
     expires_s: Annotated[int, msgspec.Meta(ge=0, le=LONGEST_S)] = 0
@@ -84,8 +89,7 @@ def _long_over(cluster: Cluster, item: Item, now_ms: int) -> bool:
 
 
 async def bind_earlier(cluster: Cluster) -> None:
-    """Tie the tokens that an earlier version made to the ring key. Call at the start. Raises Unavailable
-    (disk)."""
+    """Tie an earlier version's tokens to the ring key. Call at start. Raises Unavailable (disk)."""
     async with _one_at_a_time:
         if bound := cluster.node.gate.bind_earlier_tokens():
             await cluster.commit(bound)
@@ -117,7 +121,7 @@ async def listed(cluster: Cluster) -> Tokens:
 
 
 async def revoke(cluster: Cluster, id_: str) -> ListedToken:
-    """End a token, whichever host made it. Raises NotFound, Conflict, Unavailable."""
+    """Revoke a token, whichever host created it. Raises NotFound, Conflict, Unavailable."""
     if id_ == _shared_id(cluster):
         raise Conflict(
             "the shared token contains the ring key, and ends only with it; nothing was changed",
@@ -142,7 +146,7 @@ def _shared_id(cluster: Cluster) -> str:
 
 
 async def _ask_all(cluster: Cluster, name: str, question: object) -> tuple[list[ListedToken], list[str]]:
-    """Return the tokens in the answers of all living hosts, and the names of the members that gave none."""
+    """Query all live hosts. Return the tokens in their answers, and the members that did not answer."""
     found: list[ListedToken] = []
     gone = cluster.gone()
     unanswered = [

@@ -1,5 +1,8 @@
-"""How a host goes for good: by itself (``leave``), or because an operator says that it is off (``forget``), and how its
-successors take over (``take_over``). Who inherits is decided by state/addresses/successors.py."""
+"""Removes a host from the cluster permanently, and transfers its address blocks.
+
+A host leaves by itself (``leave``), or an operator declares that it is off (``forget``) and its successors
+take its blocks (``take_over``). state/addresses/successors.py decides which hosts inherit.
+"""
 
 import time
 from collections.abc import Collection, Iterable, Sequence
@@ -31,16 +34,19 @@ from meshd.swim.members import Member, State
 
 log = structlog.get_logger()
 
-LEAVE_REST_S = 30.0  # for attaches under way: one that asks a LAN and peers takes seconds
+LEAVE_REST_S = 30.0  # wait for attaches in progress; one that queries a LAN and peers takes seconds
 LEAVE_REST_STEP_S = 0.02
-LEAVE_CONFIRM_S = 5.0  # for those who get this host's address blocks to confirm them
-FORGOTTEN_LINGER_S = 30.0  # at most, for a forgotten host that is back to take down what it had
+LEAVE_CONFIRM_S = 5.0  # wait for the successors to confirm this host's address blocks
+FORGOTTEN_LINGER_S = 30.0  # the most time that a forgotten host takes to remove its kernel objects
 
 LEAVING = "leaving"
 
 
 class Handed(msgspec.Struct, frozen=True):
-    """A block of addresses that goes to another host, in names. ``away``: failed or left, where that host is not there."""
+    """An address block that is transferred to another host.
+
+    ``away`` is "failed" or "left" if the new owner is not running, and otherwise empty.
+    """
 
     network: str
     block: str
@@ -49,19 +55,21 @@ class Handed(msgspec.Struct, frozen=True):
 
 
 class Farewell(msgspec.Struct, frozen=True):
-    """What a leaving host handed on, and the hosts that did not confirm it in time."""
+    """The blocks that a leaving host transferred, and the hosts that did not confirm them in time."""
 
     handed_on: list[Handed]
     unconfirmed: list[str]
 
 
 GRANTS_ASKED = 256
-"""A host has BLOCK_ASK_TIMEOUT_S to confirm so many grants, in 16 questions."""
+"""A host has BLOCK_ASK_TIMEOUT_S to confirm this many grants, in 16 requests."""
 
 
 async def leave(cluster: Cluster) -> Farewell:
-    """Release this host's endpoints, hand its addresses on, leave the cluster and stop the daemon. Raises Unavailable
-    (disk, or an attach that does not end)."""
+    """Release this host's endpoints, transfer its addresses, leave the cluster and stop the daemon.
+
+    Raises Unavailable if the disk fails or an attach does not finish.
+    """
     async with cluster.locks.planning:
         cluster.stop_allocation(LEAVING, "this host is leaving the cluster")
         try:
@@ -81,10 +89,13 @@ async def leave(cluster: Cluster) -> Farewell:
 
 
 async def _at_rest(cluster: Cluster) -> None:
-    """Wait for the attaches under way. An endpoint that came after the others were released would stay, with an address
-    that is another host's by then. Raises Unavailable after LEAVE_REST_S."""
+    """Wait for the attaches in progress. Raises Unavailable after LEAVE_REST_S.
+
+    An endpoint created after the others were released would remain, with an address that now belongs to
+    another host.
+    """
     with trio.move_on_after(LEAVE_REST_S):
-        while not cluster.locks.at_rest:  # noqa: ASYNC110 - it ends by many ways, and once in a host's life
+        while not cluster.locks.at_rest:  # noqa: ASYNC110 - many things end it, and it runs only once
             await trio.sleep(LEAVE_REST_STEP_S)
     if not cluster.locks.at_rest:
         raise Unavailable(
@@ -100,11 +111,11 @@ def _good_bye(cluster: Cluster) -> None:
 
 
 async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
-    """End on a host that was forgotten: take down what it had once it knows everything, and leave."""
+    """Shut down this host, which was forgotten: wait until in sync, remove its kernel objects, and leave."""
     cluster.alarm("forgotten", told(forgotten))
     adopt_no_more(cluster)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
-        while not cluster.node.in_sync(cluster.now()):  # noqa: ASYNC110 - it comes about by contacts, one a second
+        while not cluster.node.in_sync(cluster.now()):  # noqa: ASYNC110 - changes with each probe
             await trio.sleep(LEAVE_ASK_S)
         cluster.reconciler.changed()
         await cluster.reconciler.settled()
@@ -112,8 +123,11 @@ async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
 
 
 async def hand_on(cluster: Cluster) -> Farewell:
-    """Hand all that this host owns to its successors, and wait up to LEAVE_CONFIRM_S until they, and whoever else
-    stands in line, confirm the grants. Raises Unavailable (disk), with nothing handed on."""
+    """Transfer all of this host's blocks to its successors.
+
+    Waits up to LEAVE_CONFIRM_S for them, and for the hosts next in line, to confirm the grants. Raises
+    Unavailable (disk), with nothing transferred.
+    """
     alive = [host for host in relied_on(cluster) if host != cluster.me]
 
     def successor(key: bytes) -> HostId | None:
@@ -133,15 +147,17 @@ async def hand_on(cluster: Cluster) -> Farewell:
 
 
 async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
-    """Write the first deed of the single addresses of these hosts' networks, so that the successors get them too."""
+    """Write the root grant for the single addresses of these hosts' networks, so successors inherit them."""
     for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
         if creator(cluster, item.id) in creators:
             await write_root(cluster, item.id)
 
 
 def _given_before(cluster: Cluster) -> list[Item]:
-    """Return this host's grants of networks where it owns nothing any more. An earlier leave was cut short, and this
-    host may be the only one that knows of them."""
+    """Return the grants that this host gave in networks where it no longer owns anything.
+
+    They are from an interrupted leave, and this host may be the only one that knows of them.
+    """
     given = [
         block.grant
         for network in _networks(cluster)
@@ -153,15 +169,18 @@ def _given_before(cluster: Cluster) -> list[Item]:
 
 
 class ForgetRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/forget. ``host``: a name or an id. ``fenced``: the operator confirms that it is off."""
+    """POST /v1/forget. ``host`` is a name or an id. ``fenced`` confirms that the host is off."""
 
     host: str
     fenced: bool = False
 
 
 async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list[Handed]]:
-    """Forget a host for good: its endpoints are void, its blocks go to its successors, and it never comes back under
-    its identity. Return it, and where its blocks go. Raises NotFound, BadRequest, Conflict, Unavailable (disk)."""
+    """Forget a host permanently. Return it and the new owners of its blocks.
+
+    Its endpoints become void, its blocks go to its successors, and it can never rejoin with the same
+    identity. Raises NotFound, BadRequest, Conflict, Unavailable (disk).
+    """
     member = named(cluster, request.host)
     name = cluster.host_name(member.id)
     if member.id == cluster.me:
@@ -172,7 +191,10 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
         hint = "to remove a running host, run on it: meshctl leave"
         raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
     if not request.fenced:
-        what = f"host {name}: its addresses go to others, who use them though it may still run; nothing was changed"
+        what = (
+            f"host {name}: its addresses go to others, who use them though it may still run; "
+            "nothing was changed"
+        )
         raise BadRequest(what, "make sure that it is off, then say so: --fenced")
     at_ms = cluster.wall_ms()
     forgotten = Forgotten(member.facts.name, cluster.bare_name(cluster.me), at_ms)
@@ -181,15 +203,17 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
 
 
 async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> list[Handed]:
-    """Commit the records that forget or expel a host. Return where its blocks go. Raises Unavailable
-    (disk)."""
+    """Commit the records that forget or expel a host, and return the transfers of its blocks.
+
+    Raises Unavailable (disk).
+    """
     givers = [member.id, *waiting_for(cluster, member.id)]
     await cluster.commit(records)
     return [handed for giver in givers for handed in transferred(cluster, giver)]
 
 
 def transferred(cluster: Cluster, giver: HostId) -> list[Handed]:
-    """Return where a forgotten host's blocks go, and what this host has taken over of them."""
+    """Return the pending transfers of a forgotten host's blocks, and those that this host has taken over."""
     due = transfers(cluster.grants, _networks(cluster), giver, lambda key: _successor(cluster, key))
     return _show(cluster, map(_grant, due)) + _taken_over(cluster, giver)
 
@@ -208,8 +232,10 @@ def waiting_for(cluster: Cluster, successor: HostId) -> list[HostId]:
 
 
 async def take_over(cluster: Cluster) -> None:
-    """Take what this host inherits from forgotten ones. Call when a host was forgotten, and periodically: a block or a
-    network may be heard of later. Raises Unavailable (disk)."""
+    """Take over the blocks that this host inherits from forgotten hosts. Raises Unavailable (disk).
+
+    Call when a host was forgotten, and periodically, because a block or network may become known later.
+    """
     if cluster.allocation_stopped or not cluster.knows_what_was_left:
         return
 
@@ -228,8 +254,10 @@ async def take_over(cluster: Cluster) -> None:
 
 
 async def hand_back(cluster: Cluster) -> None:
-    """Return the blocks that this host took over from a host whose `forget` was withdrawn, because an
-    expelled host wrote it. Call periodically. Raises Unavailable (disk)."""
+    """Give back blocks taken from a host whose `forget` was withdrawn because an expelled host wrote it.
+
+    Call periodically. Raises Unavailable (disk).
+    """
     if cluster.allocation_stopped:
         return
     owners = {
@@ -246,8 +274,11 @@ async def hand_back(cluster: Cluster) -> None:
 
 
 async def name_successors(cluster: Cluster) -> None:
-    """Name successors for networks that lack them, where that is this host's job. Each must first confirm that it has
-    every grant of the network on disk. Call periodically: hosts come and go. Raises Unavailable (disk)."""
+    """Name successors for networks that lack them, if this host is responsible for that.
+
+    Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
+    because membership changes. Raises Unavailable (disk).
+    """
     book, hosts, gone = cluster.grants, {*relied_on(cluster)}, cluster.gone()
 
     def due(network: bytes) -> Item | None:
@@ -266,7 +297,7 @@ async def name_successors(cluster: Cluster) -> None:
 
 
 async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[bytes]) -> set[HostId]:
-    """Return which of these hosts do not confirm all of these grants. One that answers bit by bit has its time."""
+    """Return the hosts that fail to confirm these grants. Each batch has its own timeout."""
     for some in range(0, len(grants), GRANTS_ASKED):
         found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
@@ -280,7 +311,7 @@ def _successor(cluster: Cluster, key: bytes) -> HostId | None:
 
 
 def _taken_over(cluster: Cluster, host: HostId) -> list[Handed]:
-    """Return what this host has taken over of a forgotten one."""
+    """Return the blocks that this host has taken over from a forgotten host."""
     mine = [
         cluster.grants.grant(block.grant)
         for network in _networks(cluster)
@@ -290,14 +321,16 @@ def _taken_over(cluster: Cluster, host: HostId) -> list[Handed]:
 
 
 def _networks(cluster: Cluster) -> list[bytes]:
-    """Return the keys of grants: the networks, and their single addresses."""
+    """Return the ids under which grants are filed: each network's, and that of its single addresses."""
     return [id_ for item in cluster.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
 
 
 def named(cluster: Cluster, host: str) -> Member:
-    """Return the member of this name, id or start of an id. Of several, not one that is forgotten already, and rather
-    one that failed than one that left, since a host that was set up anew has its predecessor's name. Raises NotFound,
-    Conflict."""
+    """Find a member by name, id or id prefix. Raises NotFound, Conflict.
+
+    A reinstalled host has the same name as its predecessor. So if several match, prefer those that are not
+    yet forgotten, and a failed host to one that left.
+    """
     meant = hosts_meant(host, {member.id: member.facts.name for member in cluster.members.values()})
     named = [cluster.members[each] for each in sorted(meant - cluster.forgotten.keys() or meant)]
     if not named:
@@ -313,7 +346,7 @@ def named(cluster: Cluster, host: str) -> Member:
 
 
 def _show(cluster: Cluster, grants: Iterable[Grant]) -> list[Handed]:
-    """Return where space goes. Neighbouring grants to one host are one line. Single addresses are left out."""
+    """Describe grants for the operator, merging adjacent ones to one host and omitting single addresses."""
     found: list[Grant] = []
     singles = {singles_of(item.id) for item in cluster.store.live(Kind.NETWORK)}
     for grant in grants:
@@ -348,7 +381,7 @@ def _grant(item: Item) -> Grant:
 
 
 def told(forgotten: Forgotten) -> str:
-    """Return what a forgotten host shows."""
+    """Return the message that a forgotten or expelled host shows."""
     when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(forgotten.at_ms // 1000))
     how = "expelled" if forgotten.number else "forgotten"
     return f"this host was {how} on {forgotten.by} at {when}: its addresses are others' now"

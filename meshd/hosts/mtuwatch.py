@@ -1,5 +1,7 @@
-"""Shows people where packets are too large for a path: in ``status`` for as long, and by the events ``mtu-mismatch``
-and ``mtu-mended``. What is wrong is decided by state/pathcheck.py."""
+"""Reports paths whose MTU is too small, in ``status`` and as events (``mtu-mismatch``, ``mtu-mended``).
+
+state/pathcheck.py finds the mismatches.
+"""
 
 import structlog
 
@@ -17,7 +19,7 @@ class MtuWatch:
         self._found: dict[str, Mismatch] = {}
 
     def look(self, cluster: Cluster) -> None:
-        """Compare anew, and publish what has begun and what has ended."""
+        """Check the paths again, and publish an event for each new or resolved mismatch."""
         paths = {host: path.mtu for host, path in cluster.paths.items()}
         alive, name = cluster.alive(), cluster.host_name
         wrong = mismatches(cluster.me, alive, cluster.hosts, cluster.networks, paths, name)

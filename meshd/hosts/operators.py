@@ -1,5 +1,7 @@
-"""Which operator's key this host trusts (`meshctl key operator`, `key trust`), and whether the others
-agree."""
+"""Manages the operator's key that this host trusts, and checks that the other hosts trust the same one.
+
+This implements `meshctl key operator` and `key trust`.
+"""
 
 from collections.abc import Iterator
 from typing import Annotated
@@ -29,14 +31,14 @@ class OperatorRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RollText(msgspec.Struct, frozen=True):
-    """What a new operator's key has to sign for a roll, in hex."""
+    """The text, in hex, that a new operator's key must sign for a roll."""
 
     id: str
     text: str
 
 
 class Operator(msgspec.Struct, frozen=True):
-    """The operator's public key that this host trusts, "" for none, and what a new key would have to sign."""
+    """The operator's public key that this host trusts (empty if none), and the texts a new key must sign."""
 
     key: str
     expelled: list[Draft]
@@ -57,8 +59,10 @@ def operator(cluster: Cluster) -> Operator:
 
 
 async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
-    """Trust an operator's key from now on. Raises Conflict if another is trusted, BadRequest, Unavailable
-    (disk)."""
+    """Trust an operator's key from now on.
+
+    Raises Conflict if another is trusted, BadRequest, Unavailable (disk).
+    """
     key = bytes.fromhex(request.key)
     if cluster.operator not in (b"", key) and not request.replace:
         raise Conflict(
@@ -92,8 +96,10 @@ def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> I
 
 
 async def learn_operator(cluster: Cluster) -> None:
-    """Trust the key that the others trust, if this host has none yet. Call when a host's record comes. Raises
-    Unavailable (disk)."""
+    """Adopt the key that the other hosts trust, if this host has none yet.
+
+    Call when a host's record arrives. Raises Unavailable (disk).
+    """
     heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
     if not cluster.operator and len(heard) == 1:
         await trust(cluster, heard.pop())
@@ -101,8 +107,7 @@ async def learn_operator(cluster: Cluster) -> None:
 
 
 async def drop_former(cluster: Cluster) -> None:
-    """Stop accepting the former keys that are no longer needed. Call periodically. Raises Unavailable
-    (disk)."""
+    """Stop accepting former keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
     former, since = cluster.former_operators, cluster.operator_since
     needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
     if needed != former:
@@ -110,7 +115,7 @@ async def drop_former(cluster: Cluster) -> None:
 
 
 def look(cluster: Cluster) -> None:
-    """Raise the alarm that living hosts trust different keys, or end it."""
+    """Raise or clear the alarm that live hosts trust different keys."""
     others: dict[bytes, list[str]] = {}
     for host in cluster.alive():
         facts = cluster.hosts.get(host)

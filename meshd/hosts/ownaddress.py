@@ -1,9 +1,9 @@
-"""Follows the address of the underlay: when it is replaced under the running daemon, the sockets move, then every peer
-is told (calico #8700: a host whose address changed never recovered).
+"""Follows changes to this host's underlay address while the daemon runs (compare calico #8700).
 
-Sockets move first, so that the news leaves by the new address. The kernel follows from the records. An address that is
-gone without another in its place changes nothing but the host's health, since it may come back; so does one that is not
-there yet when the daemon starts. Which address it is to be is decided by plan/host/ownaddress.py."""
+The sockets are rebound first, so that the announcement to the peers is sent from the new address. The kernel
+objects then follow from the records. If the address disappears without a replacement, or is missing at start,
+only an alarm is raised, since it may come back. plan/host/ownaddress.py chooses the address.
+"""
 
 import socket
 from collections.abc import Iterable
@@ -28,17 +28,20 @@ from meshd.swim.members import State
 
 log = structlog.get_logger()
 
-HOST_ROUTES_MAX = 64  # prefixes by which a host announces what it routes: as many as HostFacts may hold
-UNDERLAY_RETRY_S = 1.0  # while this host has no usable address; a default route that returns makes no event
+HOST_ROUTES_MAX = 64  # routed prefixes that a host publishes: the limit of HostFacts.routes
+UNDERLAY_RETRY_S = 1.0  # while this host has no usable address; a restored default route sends no event
 
 ALARM = "underlay"
 TWO_NETWORKS = "two-networks"
-CARD_WAIT_S = 60.0  # for a card without address: DHCP takes seconds, a switch that starts most of a minute
+CARD_WAIT_S = 60.0  # wait for a NIC's address: DHCP takes seconds, a booting switch almost a minute
 
 
 def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> Wanted:
-    """Return what is known of the address that this host is to have. Until it has reached somebody by its seeds, nobody
-    knows it by any address."""
+    """Return the criteria for choosing this host's address.
+
+    Until it has reached a peer through its seeds, its previous address does not matter, since no peer knows
+    it.
+    """
     members = {
         item.id: item.body.address
         for item in store.all(Kind.MEMBER)
@@ -61,7 +64,7 @@ def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Addres
 
 
 def published(settings: Settings, here: Address) -> Address:
-    """Return where peers reach a host that is at ``here``: behind NAT the operator has set another address."""
+    """Return the address at which peers reach this host: ``here``, or the advertised one behind NAT."""
     return Address(settings.gossip.advertise or here.host, here.port)
 
 
@@ -72,8 +75,11 @@ def own_facts(store: Store, me: HostId) -> HostFacts | None:
 
 
 def at_start(kernel: Namespace, want: Wanted, facts: HostFacts | None, mark: str) -> Underlay:
-    """Find the underlay. Where this host's address is not there yet, it is taken to be as in ``facts``, since
-    containers need their daemon all the same. Raises ConfigError where nothing is known of it, KernelError."""
+    """Find the underlay at start.
+
+    If this host's address is not configured yet, assume the one in ``facts``, since containers need the
+    daemon anyway. Raises KernelError, or ConfigError if there is no earlier address to assume.
+    """
     try:
         return kernel.underlay(want, mark)
     except ConfigError as error:
@@ -105,7 +111,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
 
 
 class OwnAddress:
-    """Watches this host's address. ``bound``: where the daemon's sockets are."""
+    """Watches this host's address. ``bound`` is the address of the daemon's sockets."""
 
     def __init__(self, cluster: Cluster, bound: Address) -> None:
         self._cluster = cluster
@@ -115,13 +121,16 @@ class OwnAddress:
         self._lost_at: float | None = None
 
     def changed(self) -> None:
-        """Look soon: some device or address has changed."""
+        """Check the underlay soon, because a device or address has changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Look now, after every change and every UNDERLAY_CHECK_S, for ever. To read thousands of routes and devices
-        takes the kernel's thread a tenth of a second and more, for which attaches wait. So a look is followed by a rest
-        of COMPARE_REST times as long, and where nothing changes of RECONCILE_REST times."""
+        """Check the underlay now, after every change and every UNDERLAY_CHECK_S, for ever.
+
+        Reading thousands of routes and devices occupies the kernel thread for 0.1 s or more, which delays
+        attaches. So each check is followed by a pause of COMPARE_REST times its duration, or RECONCILE_REST
+        times if nothing changes.
+        """
         while True:
             self._wake = trio.Event()
             began = trio.current_time()
@@ -135,7 +144,7 @@ class OwnAddress:
                 await trio.sleep(EVENT_SETTLE_S)  # an address is replaced in several steps
 
     async def _look(self) -> None:
-        """Read the underlay and follow it."""
+        """Read the underlay and apply any changes."""
         cluster = self._cluster
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         try:
@@ -168,8 +177,11 @@ class OwnAddress:
             cluster.alarm(ALARM, f"peers cannot reach this host: {underlay.device} is down or has no carrier")
 
     def _two_networks(self, underlay: Underlay) -> str:
-        """Return a warning where a peer is in a network in which this host has another address, otherwise "". This host does
-        not move there by itself, since others know it by the address that it has. With ``bind`` the operator has decided."""
+        """Return a warning if a peer is on a subnet in which this host has another address, or "".
+
+        This host does not switch to that address by itself, since peers know it by its current one. There is
+        no warning if the operator has set ``bind``.
+        """
         cluster = self._cluster
         if cluster.settings.gossip.bind is not None:
             return ""
@@ -183,14 +195,19 @@ class OwnAddress:
             return ""
         peer, here = found
         return (
-            f"{alive[peer]} is at {text_ip(peer)}, in the network of {here.card}, and this host is at {underlay.address} "
-            f"({underlay.device}): the overlay between them takes both networks; set [gossip] bind to {here.card}, or, if it is "
+            f"{alive[peer]} is at {text_ip(peer)}, in the network of {here.card}, "
+            f"and this host is at {underlay.address} "
+            f"({underlay.device}): the overlay between them takes both networks; "
+            f"set [gossip] bind to {here.card}, or, if it is "
             f"to be so, to {underlay.device}, then: systemctl restart meshd"
         )
 
     def _wanted(self) -> Wanted:
-        """Return what is known by now. The address family stays until a restart: a vxlan device has one, and while a
-        lease is renewed the IPv4 route may be gone for a moment, but IPv4 peers do not reach an IPv6 host."""
+        """Return the current criteria for choosing the underlay address.
+
+        The family is fixed until a restart. A VXLAN device has only one, and the IPv4 route may disappear
+        briefly during a lease renewal, but IPv4 peers could not reach an IPv6 host.
+        """
         cluster = self._cluster
         want = wanted(cluster.store, cluster.me, cluster.settings.gossip.bind, cluster.named_seeds.addresses)
         lost_for = 0.0 if self._lost_at is None else trio.current_time() - self._lost_at
@@ -218,7 +235,7 @@ class OwnAddress:
         cluster.own_vtep(address.packed)
 
     def _tell(self, address: Address) -> None:
-        """Tell the peers where they reach this host, if that has changed."""
+        """Announce this host's address to the peers, if it has changed."""
         if address == self._told:
             return
         cluster = self._cluster

@@ -1,4 +1,4 @@
-"""The paths between all hosts. Each measures its own, so all are asked."""
+"""Collects the round-trip time and MTU of the paths between all hosts. Each host measures its own."""
 
 from collections.abc import Sequence
 
@@ -12,17 +12,16 @@ from meshd.runtime.cluster import Cluster
 
 
 class Measured(msgspec.Struct, frozen=True, array_like=True):
-    """What a host knows of its path to another. ``tried``: the largest packet that both ends' cards take, of which ``mtu``
-    bytes come through; 0 where not measured. ``degraded``: UDP to it is lost."""
+    """One host's measurements of its path to another."""
 
     rtt_ms: float | None
-    mtu: int = 0
-    tried: int = 0
-    degraded: bool = False
+    mtu: int = 0  # the path MTU; 0 if not measured
+    tried: int = 0  # the largest packet that both hosts' NICs allow
+    degraded: bool = False  # UDP to the other host is lost
 
 
 class Flaw(msgspec.Struct, frozen=True):
-    """A path on which packets are lost: those larger than ``mtu``, or all UDP where it is 0."""
+    """A path that loses packets larger than ``mtu``, or all UDP packets if ``mtu`` is 0."""
 
     start: str = msgspec.field(name="from")
     to: str = msgspec.field()
@@ -30,8 +29,11 @@ class Flaw(msgspec.Struct, frozen=True):
 
 
 class Paths(msgspec.Struct, frozen=True):
-    """``hosts``: ids. ``rtt_ms``: a row for each, with its round trip to each; null where not measured, and for a host that
-    does not answer."""
+    """The paths between hosts.
+
+    ``hosts`` lists their ids. ``rtt_ms`` is a matrix of round-trip times in the same order. An element is
+    null if it was not measured or the host did not answer.
+    """
 
     hosts: list[str]
     rtt_ms: list[list[float | None]]

@@ -1,4 +1,4 @@
-"""What is wrong with the peers that this host sees: living hosts of one name, or nobody where there were others."""
+"""Warnings about peers: live hosts that share a name, and losing contact with all other hosts."""
 
 import shlex
 from collections.abc import Iterable, Sequence
@@ -10,8 +10,10 @@ from meshd.swim.members import Member, State
 
 
 def namesakes(members: Iterable[Member]) -> str:
-    """Name living hosts of one name, "" where there are none. A suspect one may just have been set up anew, and so may
-    one whose address another has."""
+    """Return a warning about live hosts that share a name, or "".
+
+    Suspect hosts, and hosts with the same address, are ignored because they may just have been reinstalled.
+    """
     named: dict[str, list[Member]] = {}
     for member in members:
         if member.state == State.ALIVE:
@@ -24,19 +26,20 @@ def namesakes(members: Iterable[Member]) -> str:
     if not shared:
         return ""
     return (
-        f"several hosts have one name: {text_first(shared, PEERS_NAMED_MAX)}; they are told apart by id alone: give each its own hostname, or "
+        f"several hosts have one name: {text_first(shared, PEERS_NAMED_MAX)}; "
+        "they are told apart by id alone: give each its own hostname, or "
         "[host] name, and restart meshd there"
     )
 
 
 class Solitude:
-    """Whether this host has been alone for long."""
+    """Detects that this host has been without peers for a long time."""
 
     def __init__(self) -> None:
         self._since: float | None = None
 
     def look(self, cluster: Cluster) -> str:
-        """Return a warning where this host has met none of those it knows for SOLITUDE_TOLD_S, otherwise ""."""
+        """Return a warning if no known host has been alive for SOLITUDE_TOLD_S, or else ""."""
         mine, gone = cluster.members[cluster.me], cluster.gone()
         others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]
         if not others or len(cluster.alive()) > 1:
@@ -50,8 +53,10 @@ class Solitude:
         names = text_first(sorted(cluster.host_name(member.id) for member in others), PEERS_NAMED_MAX)
         text = (
             f"none of the other hosts is heard: {names}; where they run, "
-            "look whether UDP and TCP to them are open; where all got other addresses or another port, name one as it is "
-            f"now in [gossip] seeds, then meshctl reload; where they are off for good: {forget_command(others)}"
+            "look whether UDP and TCP to them are open; "
+            "where all got other addresses or another port, name one as it is "
+            "now in [gossip] seeds, then meshctl reload; "
+            f"where they are off for good: {forget_command(others)}"
         )
         twins = [cluster.host_name(each.id) for each in others if each.facts.address == mine.facts.address]
         if twins:

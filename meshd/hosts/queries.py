@@ -1,7 +1,8 @@
-"""What an operator at one host asks of another's daemon: `doctor --host`, `trace`, `report --all`.
+"""Lets an operator on one host query another's daemon: `doctor --host`, `trace`, `report --all`.
 
-Except for `token revoke`, queries change nothing. They come by the encrypted streams between members, so
-whoever may read one host's API may read all."""
+Except for `token revoke`, queries change nothing. They use the encrypted streams between members, so any user
+who may read one host's API can read every host's.
+"""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -20,7 +21,9 @@ T = TypeVar("T")
 ANSWERED_WITHIN_S = 10.0
 
 ANSWERERS: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {}
-"""A query's name -> what makes the answer, a value that JSON can carry, from the question's JSON. It may raise MeshdError."""
+"""The handler of each query, by name. It takes the request's JSON, returns a JSON-serialisable value, and may
+raise MeshdError.
+"""
 
 
 async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
@@ -40,7 +43,7 @@ async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
 
 
 async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape: type[T]) -> T:
-    """Ask another host, or this one. Raises Unavailable with the reason in words."""
+    """Send a query to another host, or to this one. Raises Unavailable with the reason."""
     body = msgspec.json.encode(question)
     address, called = cluster.node.address_of(host), cluster.host_name(host)
     if host == cluster.me:

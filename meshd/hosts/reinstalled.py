@@ -1,10 +1,12 @@
-"""What becomes of the old identity of a host that was set up anew with an empty state_dir. It stays in everybody's
-records as failed, with the addresses that it owns.
+"""Handles the old identity of a host that was reinstalled with an empty state_dir.
 
-A host with a failed one's address, name and network card is the same machine. So the old one runs no more, and the new
-one forgets it as an operator would (leave.py), once its endpoints here are adopted or deleted. Where the card is
-another, or not known, a copy of the old disk may still run elsewhere with the same addresses. Then an operator has to
-confirm that it does not, and ``status`` has the command."""
+The old identity stays in the records as a failed host and still owns its addresses. A new host with the same
+address, name and NIC is the same machine, so the old one cannot be running. The new host then forgets it as
+an operator would (leave.py), once its local endpoints are adopted or deleted.
+
+If the NIC is different or unknown, a copy of the old disk may still be running elsewhere with the same
+addresses. An operator must then confirm that it is not, and ``status`` shows the command.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -22,11 +24,11 @@ from meshd.swim.members import PARTICIPATES, Member, State
 log = structlog.get_logger()
 
 ENDS_HERE = tuple(LINK.named(prefix)[1] for prefix in (names.VETH, names.PEER, names.CONTAINER_DEVICE))
-"""How ``diff`` names an endpoint's device."""
+"""The prefixes of endpoint devices in the output of ``diff``."""
 
 
 def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
-    """Yield each failed host whose address a living one has, with that one."""
+    """Yield (failed host, live host) for each such pair with the same address."""
     known = [*members]
     here = {member.address: member for member in known if member.state in PARTICIPATES}
     for member in known:
@@ -36,7 +38,7 @@ def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
 
 
 def same_machine(cluster: Cluster, before: Member, now: Member) -> bool:
-    """Return whether two hosts of one address are surely one machine."""
+    """Return whether two hosts with the same address are certainly the same machine."""
     was, am = cluster.hosts.get(before.id), cluster.hosts.get(now.id)
     if was is None or am is None or not am.hardware:
         return False
@@ -44,7 +46,7 @@ def same_machine(cluster: Cluster, before: Member, now: Member) -> bool:
 
 
 async def succeed(cluster: Cluster) -> None:
-    """Forget the hosts that this one has replaced. Call periodically, in sync with the others. Raises MeshdError."""
+    """Forget the hosts that this one has replaced. Call periodically while in sync. Raises MeshdError."""
     if SHARED in cluster.alarms:
         return
     found = [
@@ -63,8 +65,11 @@ async def succeed(cluster: Cluster) -> None:
 
 
 def unsettled(cluster: Cluster) -> str:
-    """Name the replaced hosts of which an operator has to confirm that they are off; "" where there are none. A host
-    that was just heard is not off, nor may be one whose address two hosts have. A host that is alone cannot tell."""
+    """Return a warning about replaced hosts that an operator must confirm are off, or "".
+
+    A host that was heard recently is not off. There is no warning while two hosts share an address, or while
+    this host is alone and cannot know.
+    """
     if SHARED in cluster.alarms or len(cluster.alive()) < 2:
         return ""
     lately = cluster.now() - HEARD_S
@@ -74,7 +79,8 @@ def unsettled(cluster: Cluster) -> str:
         if silent and not same_machine(cluster, before, now):
             name = cluster.host_name(before.id)
             found.append(
-                f"{cluster.host_name(now.id)} at {now.address.host} has taken the place of {name}, which failed and still owns "
+                f"{cluster.host_name(now.id)} at {now.address.host} has taken the place of {name}, "
+                "which failed and still owns "
                 f"addresses: if no copy of its disk runs elsewhere: meshctl forget {name} --fenced"
             )
     return text_first(sorted(found), PEERS_NAMED_MAX)

@@ -1,5 +1,7 @@
-"""What becomes of a configuration that was changed under the running daemon: which settings are used at once, and which
-after a restart. A file with errors changes nothing."""
+"""Reloads the configuration. Some settings apply at once, and the others after a restart.
+
+An invalid file changes nothing.
+"""
 
 import os
 from collections.abc import Callable, Iterator
@@ -38,11 +40,11 @@ LIVE = frozenset(
 RESTART = "restart-needed"
 
 T = TypeVar("T")
-_one_reader = trio.CapacityLimiter(1)  # so what was read later is used later
+_one_reader = trio.CapacityLimiter(1)  # so that reloads are applied in the order they were read
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """One setting whose value in the file differs from the one in use: ``key`` as ``table.key``, values as in JSON."""
+    """A setting whose value in the file differs from the one in use. ``key`` has the form ``table.key``."""
 
     key: str
     before: Any
@@ -50,7 +52,11 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class Reloaded(msgspec.Struct, frozen=True):
-    """The result of a reload. ``changed``: in use now; ``restart``: in use after a restart; ``notes``: a line each."""
+    """The result of a reload.
+
+    ``changed`` lists the settings that were applied, and ``restart`` those that need a restart. ``notes`` are
+    one-line messages for the operator.
+    """
 
     changed: list[Changed]
     restart: list[Changed]
@@ -76,12 +82,15 @@ def using(running: Settings, changes: list[Changed]) -> Settings:
 
 
 async def in_thread(read: Callable[[Path], T], source: Path) -> T:
-    """Have ``read`` parse the settings file beside the loop: a large one takes seconds, and a disk may hang."""
+    """Call ``read`` on a file in a thread, because a large file takes seconds and a disk may hang."""
     return await trio.to_thread.run_sync(read, source, abandon_on_cancel=True, limiter=_one_reader)
 
 
 async def reload(cluster: Cluster) -> Reloaded:
-    """Read the configuration and its keyring and use at once what can be. Raises ConfigError, with nothing changed."""
+    """Read the configuration and keyring, and apply the LIVE settings.
+
+    Raises ConfigError, with nothing changed.
+    """
     source = cluster.source
     wanted, seeds, named = await in_thread(_read, source)
     token = await in_thread(standing.read_token, Path(wanted.gossip.keyring))

@@ -1,5 +1,4 @@
-"""The cluster's ring key, as operators see it: which ones there are, who has them, and a new one for everybody
-(`meshctl key`). How hosts get it: node/ringkeys.py."""
+"""Lists, stores and rotates the ring keys (`meshctl key`). node/ringkeys.py distributes them."""
 
 from collections import Counter
 from collections.abc import Collection
@@ -23,14 +22,17 @@ NAMED_MAX = 5
 
 
 class RotateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/keys/rotate. ``leave_out``: also without the hosts that cannot take a new key."""
+    """POST /v1/keys/rotate. With ``leave_out``, rotate even if some hosts cannot take a new key."""
 
     leave_out: bool = False
 
 
 class ListedKey(msgspec.Struct, frozen=True):
-    """``state``: primary, which this host sends with; installed, soon the primary one; retired, read for a minute more.
-    ``hosts``: how many sent with it last."""
+    """One ring key.
+
+    ``state`` is "primary" (this host sends with it), "installed" (about to become primary) or "retired"
+    (accepted for one more minute). ``hosts`` is the number of hosts that last sent with it.
+    """
 
     id: str
     state: str
@@ -38,7 +40,7 @@ class ListedKey(msgspec.Struct, frozen=True):
 
 
 class RingFile:
-    """The ring in state_dir and in the boot's copy. One at a time writes it, and always the present one."""
+    """Stores the keyring in state_dir and the boot copy. Writes are serialised and use the latest ring."""
 
     def __init__(self, state_dir: str, ring: Keyring) -> None:
         self._path = Path(state_dir) / "keyring"
@@ -84,7 +86,7 @@ async def rotate(cluster: Cluster, request: RotateRequest) -> list[ListedKey]:
 
 
 async def change(cluster: Cluster) -> None:
-    """Make a new ring key, keep it, then tell everybody. Raises Unavailable (disk)."""
+    """Create a new ring key, store it, and then announce it. Raises Unavailable (disk)."""
     record = cluster.node.rotate(cluster.now(), cluster.wall_ms())
     cluster.gossip.pump()
     await cluster.ring_file.keep(cluster)
@@ -92,8 +94,10 @@ async def change(cluster: Cluster) -> None:
 
 
 async def change_if_due(cluster: Cluster) -> None:
-    """Make a new ring key where the present one was made by a host that did not know of all expelled ones. Call
-    periodically. Raises Unavailable (disk)."""
+    """Rotate the ring key if its creator did not know of all expulsions.
+
+    Call periodically. Raises Unavailable (disk).
+    """
     if cluster.node.ring_key_due(cluster.now()):
         log.info("a new ring key is due: the present one was made without knowing of all expelled hosts")
         await change(cluster)
@@ -111,7 +115,7 @@ def check_up_to_date(cluster: Cluster) -> None:
 
 
 def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None:
-    """Raise Conflict where a member, but for ``without``, could not take a new ring key."""
+    """Raise Conflict if any member not in ``without`` could not take a new ring key."""
     keyless = sorted(
         cluster.host_name(member.id)
         for member in cluster.members.values()
@@ -121,20 +125,22 @@ def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None
     )
     if keyless:
         raise Conflict(
-            f"{text_first(keyless, NAMED_MAX)} ran a version that cannot take a new key, and would be left out; nothing was "
+            f"{text_first(keyless, NAMED_MAX)} ran a version that cannot take a new key, "
+            "and would be left out; nothing was "
             "changed",
             "upgrade meshd there, or go on without: --leave-out",
         )
     expelled = without or cluster.node.authority.expelled
     if expelled and (distrusting := sorted(map(cluster.host_name, _distrusting(cluster) - {*without}))):
         raise Conflict(
-            f"{text_first(distrusting, NAMED_MAX)}: another operator's key is trusted there than here, so a new ring key would "
+            f"{text_first(distrusting, NAMED_MAX)}: another operator's key is trusted there than here, "
+            "so a new ring key would "
             "not be; nothing was changed",
             f"on each: meshctl key trust {cluster.operator.hex()}; or go on without: --leave-out",
         )
 
 
 def _distrusting(cluster: Cluster) -> set[HostId]:
-    """Return the living hosts that do not obey the operator whom this one obeys."""
+    """Return the live hosts that trust a different operator's key than this host."""
     hosts = {host: cluster.hosts.get(host) for host in cluster.alive()}
     return {host for host, facts in hosts.items() if facts and facts.operator != cluster.operator}

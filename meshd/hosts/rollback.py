@@ -1,8 +1,10 @@
-"""Notices by the clocks that this machine may be a virtual one that was put back to an earlier state of its memory.
+"""Detects from the clocks that this machine may be a VM that was restored from a memory snapshot.
 
-Its wall clock is set right afterwards, and so jumps against the time since boot. Most such steps are a time server's;
-then the new session has cost a few datagrams. Where no clock is set, peers refuse this host's datagrams, which
-node/core.py notices. The kernel does not pass on the hypervisor's own sign (vmgenid)."""
+After a restore the wall clock is corrected, so it jumps relative to the time since boot, and the session is
+renewed. Most such jumps come from a time server instead; then the new session only costs a few datagrams. If
+the clock is not corrected, peers reject this host's datagrams, which node/core.py detects. The kernel does
+not expose the hypervisor's own signal (vmgenid).
+"""
 
 import math
 import time
@@ -10,12 +12,12 @@ from collections.abc import Callable
 
 from meshd.runtime.cluster import Cluster
 
-STEP_S = 1.0  # a clock that is slewed gains half a millisecond in a second
-REST_S = 60.0  # between two new sessions, where a clock is set again and again
+STEP_S = 1.0  # a slewed clock gains only half a millisecond per second
+REST_S = 60.0  # minimum time between new sessions, if the clock is stepped repeatedly
 
 
 class Clocks:
-    """Compares the wall clock with the time since boot, which goes on while the machine sleeps."""
+    """Compares the wall clock with the time since boot, which includes time spent suspended."""
 
     def __init__(
         self,
@@ -26,7 +28,7 @@ class Clocks:
         self._apart = wall() - since_boot()
 
     def step(self) -> float:
-        """Return by how much the wall clock was set since the last call, 0.0 where it was not."""
+        """Return the size of the wall clock's step since the last call, or 0.0 if there was none."""
         before, self._apart = self._apart, self._wall() - self._since_boot()
         step = self._apart - before
         return step if abs(step) >= STEP_S else 0.0
@@ -40,7 +42,10 @@ class Watch:
         self._rests_until = -math.inf
 
     def look(self) -> None:
-        """Call every second, before a probe is sealed. A step during the rest is found after it."""
+        """Check the clocks. Call every second, before a probe is encrypted.
+
+        A step during the REST_S pause is detected when the pause ends.
+        """
         now = self._cluster.now()
         if now >= self._rests_until and (step := self._clocks.step()):
             self._cluster.node.renew(f"the wall clock was set by {step:+.1f} s", now)

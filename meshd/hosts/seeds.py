@@ -1,5 +1,8 @@
-"""Where [gossip] seeds are. Names are looked up again and again as long as no other host is alive, since a name may get
-its address later, or another. A resolver that hangs holds up nothing else."""
+"""Resolves the addresses of [gossip] seeds.
+
+Names are resolved repeatedly while no other host is alive, since their addresses may appear or change later.
+A resolver that hangs blocks nothing else.
+"""
 
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -21,8 +24,8 @@ FIRST_S = 3.0  # how long a start waits for names that it depends on; a resolver
 LOOKUP_S = 20.0  # glibc tries two name servers twice, 5 s each
 AGAIN_S = 10.0  # while no other host is alive
 REFRESH_S = 600.0
-THREADS = 8  # at once, those that hang included
-AT_ONCE = 64  # names; thousands of tasks that end together would hold the loop for seconds
+THREADS = 8  # concurrent look-ups, including those that hang
+AT_ONCE = 64  # names; thousands of tasks that end together would block the event loop for seconds
 
 Resolve = Callable[[str], Awaitable[Sequence[str]]]
 """Returns a name's addresses. Raises OSError."""
@@ -31,7 +34,10 @@ _threads = trio.CapacityLimiter(THREADS)
 
 
 async def resolve(name: str) -> list[str]:
-    """Ask this host's resolver; leave out loopback and link-local addresses, which its own name often has. Raises OSError."""
+    """Resolve a name with this host's resolver. Raises OSError.
+
+    Loopback and link-local addresses, which a host's own name often has, are dropped.
+    """
     found = await trio.to_thread.run_sync(
         lambda: socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM),
         abandon_on_cancel=True,
@@ -52,7 +58,7 @@ def parse_all(texts: Iterable[str]) -> Parsed:
 
 
 class Seeds:
-    """The seeds and their addresses. ``family``: 4 or 6, by which this host is reached; 0 as long as that is open."""
+    """The seeds and their addresses. ``family`` is this host's (4 or 6), or 0 until it is chosen."""
 
     def __init__(self, texts: Iterable[str], ask: Resolve = resolve) -> None:
         self._ask = ask
@@ -64,7 +70,7 @@ class Seeds:
         self.use(parse_all(texts))
 
     def use(self, seeds: Parsed) -> None:
-        """Use these seeds from now on. Known addresses of names stay."""
+        """Replace the seeds, keeping the addresses of names that are already resolved."""
         known = self._found
         self._found = {seed: own or known.get(seed, ()) for seed, own in seeds.items()}
         self._why = {seed: why for seed, why in self._why.items() if seed in self._found}
@@ -77,7 +83,7 @@ class Seeds:
         return [address for address in found if self.family in (0, _family(address))]
 
     def elsewhere(self, own: Address) -> list[str]:
-        """Name the seeds that are other hosts than this one."""
+        """List the seeds that are not this host."""
         others = [
             (seed, found)
             for seed, found in self._found.items()
@@ -89,7 +95,7 @@ class Seeds:
         ]
 
     async def look(self, at_most_s: float = LOOKUP_S) -> None:
-        """Look all names up, side by side. A name that is not found keeps its addresses: its resolver may be away."""
+        """Resolve all names concurrently. A failed name keeps its addresses, as the resolver may be down."""
         deadline, room = trio.current_time() + at_most_s, trio.Semaphore(AT_ONCE)
 
         async def look_up(seed: Seed) -> None:
@@ -115,7 +121,7 @@ class Seeds:
             self._why.pop(seed, None)
 
     def trouble(self) -> str:
-        """Name the seeds that are not found, and why; "" where all are."""
+        """Return a warning about the seeds that cannot be resolved, or ""."""
         missing = [f"{seed.host} ({why})" for seed, why in sorted(self._why.items()) if seed in self._found]
         missing += [
             f"{seed.host} (has no IPv{self.family} address, as this host has)"
@@ -125,7 +131,8 @@ class Seeds:
         if not missing:
             return ""
         return (
-            f"seeds are not found by their names: {text_first(missing, PEERS_NAMED_MAX)}; mend the name or the resolver (getent ahosts "
+            f"seeds are not found by their names: {text_first(missing, PEERS_NAMED_MAX)}; "
+            "mend the name or the resolver (getent ahosts "
             "NAME shows what it says), or write an address in [gossip] seeds, then meshctl reload"
         )
 
@@ -139,8 +146,10 @@ class Seeds:
             self._alone_since = cluster.now()
         silent = self._alone_since is not None and cluster.now() - self._alone_since >= SOLITUDE_TOLD_S
         unanswered = (
-            f"none of the seeds answers: {text_first(away, PEERS_NAMED_MAX)}; look whether meshd runs there, with the key that "
-            "this host has, and whether UDP and TCP to it are open; or name a living host in [gossip] seeds, then meshctl reload"
+            f"none of the seeds answers: {text_first(away, PEERS_NAMED_MAX)}; "
+            "look whether meshd runs there, with the key that "
+            "this host has, and whether UDP and TCP to it are open; "
+            "or name a living host in [gossip] seeds, then meshctl reload"
         )
         for kind, text in ((ALARM, self.trouble()), (UNANSWERED, unanswered if silent else "")):
             if text:
@@ -149,7 +158,7 @@ class Seeds:
                 cluster.calm(kind)
 
     async def run(self, cluster: Cluster, tell: Callable[[Sequence[Address]], None]) -> None:
-        """Look names up for ever; ``tell`` takes the addresses after each look."""
+        """Resolve the names for ever, and pass the addresses to ``tell`` after each round."""
         while True:
             self._wake = trio.Event()
             await self.look()

@@ -1,5 +1,7 @@
-"""Explains to the operator why this host is not let in, or has lost a network to an expulsion, and reads the
-new token of a repeated `meshctl join`."""
+"""Explains why this host is not admitted, or has lost a network because of an expulsion.
+
+Also reads the new token that a repeated `meshctl join` writes.
+"""
 
 import os
 from ipaddress import ip_address
@@ -18,7 +20,7 @@ from meshd.wire.ringask import Answer
 
 REFUSED = "invitation"
 STRANDED = "withdrawn-networks"
-UNANSWERED_S = 10.0  # a host that has heard nobody for this long since its start says so
+UNANSWERED_S = 10.0  # a host that has heard no peer for this long raises an alarm
 UNREADABLE_S = 60.0  # for this long, a datagram under an unknown key explains why a host is alone
 
 REJOIN = "get a new token with `meshctl token` on a member, then run here: meshctl join TOKEN"
@@ -40,7 +42,7 @@ class NewToken(NamedTuple):
 
 
 def look(cluster: Cluster) -> None:
-    """Raise the alarm that this host is not let in, or end it. Call periodically, and after a refusal."""
+    """Raise or clear the alarm that this host is not admitted. Call periodically, and after a refusal."""
     if text := _refused(cluster) or _unanswered(cluster):
         cluster.alarm(REFUSED, text)
     else:
@@ -71,8 +73,7 @@ def _refused(cluster: Cluster) -> str:
 
 
 def _unanswered(cluster: Cluster) -> str:
-    """Explain why a host is alone that should not be, if nobody can tell it: the others do not have its
-    key."""
+    """Explain why this host gets no answers. Peers that lack its key cannot send it a refusal."""
     node, now = cluster.node, cluster.now()
     if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
         return ""
@@ -93,8 +94,7 @@ def _unanswered(cluster: Cluster) -> str:
 
 
 def look_for_stranded(cluster: Cluster) -> None:
-    """Raise the alarm about endpoints of this host whose network was withdrawn, or end it. Call when in
-    sync."""
+    """Raise or clear the alarm about local endpoints whose network was withdrawn. Call when in sync."""
     networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
     gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
     endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
@@ -111,8 +111,7 @@ def look_for_stranded(cluster: Cluster) -> None:
 
 
 def read_token(keyring: Path) -> NewToken | None:
-    """Read the token that a repeated `meshctl join` has written, if there is one. Blocks. Raises
-    ConfigError."""
+    """Read the token from a repeated `meshctl join`, if there is one. Blocks. Raises ConfigError."""
     seeds = founding.read(keyring).seeds
     if not seeds or not os.access(keyring, os.F_OK):
         return None

@@ -1,8 +1,9 @@
-"""Whether another daemon has this host's identity: one disk is a copy of the other, machine-id included.
+"""Detects another daemon with this host's identity, after a disk was copied with its machine-id.
 
-A host that starts at another address than its record says first asks there. If its own identity answers, it is the
-copy, and begins as a host of its own. Two that both run already hear of each other by their records; swim/own.py
-decides which of them goes on."""
+A host that starts at a different address than its record shows first sends a HELLO to the old address. If its
+own identity answers, it is the copy, and starts as a new host. Two such daemons that are already running
+learn of each other through their records, and swim/own.py decides which one continues.
+"""
 
 import os
 import socket
@@ -23,11 +24,11 @@ from meshd.wire.opened import Greeted
 from meshd.wire.seal import Sealer
 
 TRIES = 4
-TRY_S = 0.4  # a round trip on a busy host; a host that only moved starts TRIES times this later
+TRY_S = 0.4  # a round trip on a busy host; a host that merely moved starts TRIES * TRY_S later
 
 
 def former_address(record: Item | None, here: Address) -> Address | None:
-    """Return where this host was by its own last record, if that is not ``here`` and it has not left."""
+    """Return the address in this host's last record, unless it is ``here`` or the host has left."""
     if record is None or not isinstance(record.body, MemberFacts) or record.version.counter == Rank.LEFT:
         return None
     there = Address.unpack(record.body.address, record.body.port)
@@ -35,7 +36,7 @@ def former_address(record: Item | None, here: Address) -> Address | None:
 
 
 def found(cluster: Cluster, event: Cloned) -> None:
-    """End this daemon or raise an alarm: another one with this identity was heard."""
+    """Stop this daemon or raise an alarm, because another daemon has the same identity."""
     where, state = text_ip(event.facts.address), cluster.settings.host.state_dir
     if event.yields:
         cluster.spawn(give_way, state, where)
@@ -43,32 +44,36 @@ def found(cluster: Cluster, event: Cloned) -> None:
     cluster.alarm(
         CLONED,
         f"another daemon with this host's identity runs at {where}: one disk is a copy of the other; on "
-        f"the host that is the copy: {how_to_begin_anew(cluster.settings)}; a minute later the other gives addresses again",
+        f"the host that is the copy: {how_to_begin_anew(cluster.settings)}; "
+        "a minute later the other gives addresses again",
     )
 
 
 def how_to_begin_anew(settings: Settings) -> str:
-    """Return the commands that make a new host of this one, also while it has containers."""
+    """Return the commands that give this host a new identity, even while it has containers."""
     both = f"{settings.host.state_dir} {Path(settings.host.run_dir) / 'state'}"
     return f"systemctl stop meshd; rm -r {both}; systemctl start meshd"
 
 
 async def give_way(state_dir: str, where: str) -> None:
-    """End this daemon, which is the copy of the one at ``where``. Its next start is a new host's."""
+    """Stop this daemon, which is a copy of the one at ``where``. It will restart as a new host."""
     identity.disown(Path(state_dir))
     raise StateError(
-        f"this host has the identity of the one at {where}, which was here first: one disk is a copy of the other; its "
+        f"this host has the identity of the one at {where}, which was here first: "
+        "one disk is a copy of the other; its "
         "state is set aside",
         "start meshd again, which systemd does by itself: it begins as a host of its own",
     )
 
 
 async def answers(udp: socket.socket, me: HostId, ring: Keyring, there: Address) -> bool:
-    """Ask at an address whether a daemon with this identity runs there, and have it proved: a recording would not do.
-    ``udp``: the gossip socket, which nobody reads yet."""
+    """Return whether a daemon with this identity runs at ``there``. A challenge rules out replays.
+
+    ``udp`` is the gossip socket, which nothing else reads yet.
+    """
     sealer = Sealer(me, os.urandom(16), ring, os.urandom, lambda: 0, lambda _: 0)
     for _ in range(TRIES):
-        with suppress(OSError):  # no way there: no answer
+        with suppress(OSError):  # no route counts as no answer
             udp.sendto(sealer.hello(trio.current_time()), tuple(there))
         with trio.move_on_after(TRY_S):
             while True:

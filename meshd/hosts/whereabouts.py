@@ -1,7 +1,8 @@
-"""What is wrong with the addresses of this host and others: two hosts have one, NAT changes them on the way, or they
-are of two families; and what was seen where a host answers by TCP alone. Each sentence claims only what was seen.
+"""Detects problems with hosts' addresses: duplicates, NAT, mixed families, and peers that answer only TCP.
 
-A host counts as being where its sealed datagrams come from."""
+Each warning states only facts that were observed. A host's real address is taken to be the source of its
+authenticated datagrams.
+"""
 
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Generic, TypeVar
@@ -18,23 +19,27 @@ SHARED, TRANSLATED, FAMILIES = "shared-address", "translated-address", "address-
 """Kinds of alarms."""
 
 HEARD_S = 60.0
-"""A host that was heard within this time speaks now: one that gets no answers does so every few seconds."""
+"""A host heard within this time counts as running. Even one that gets no answers sends every few seconds."""
 
 
 def families(me: Member, others: Iterable[Member]) -> str:
-    """Name hosts whose addresses are of the other family."""
+    """Return a warning about hosts that use the other address family, or ""."""
     apart = [member for member in others if len(member.facts.address) != len(me.facts.address)]
     if not apart:
         return ""
     here, there = ("IPv4", "IPv6") if len(me.facts.address) == 4 else ("IPv6", "IPv4")
     return (
-        f"this host has an {here} address and these an {there} one, so that they never meet: {_listed(apart)}; set [gossip] "
+        f"this host has an {here} address and these an {there} one, so that they never meet: "
+        f"{_listed(apart)}; set [gossip] "
         f"bind to addresses of one family; where one is off for good: {forget_command(apart)}"
     )
 
 
 def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes]) -> list[str]:
-    """Say why hosts answer by TCP alone, as far as it shows. ``seen``: this host's packed address as each last saw it."""
+    """Explain, as far as possible, why some hosts answer only over TCP.
+
+    ``seen`` is this host's packed address as each peer last saw it.
+    """
     silent = [member for member in others if member.degraded]
     astray = [member for member in silent if seen.get(member.id, me.facts.address) != me.facts.address]
     rest = [member for member in silent if member not in astray]
@@ -44,32 +49,38 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
     if astray:
         there = text_ip(seen[astray[0].id])
         lines.append(
-            f"NAT changes this host's address: it says that it is at {text_ip(me.facts.address)}, and is seen at {there} by "
-            f'{_listed(astray)}; where {there} leads to this host from there, set [gossip] advertise = "{there}", then '
+            f"NAT changes this host's address: it says that it is at {text_ip(me.facts.address)}, "
+            f"and is seen at {there} by "
+            f"{_listed(astray)}; where {there} leads to this host from there, "
+            f'set [gossip] advertise = "{there}", then '
             "meshctl reload"
         )
     if heard:
         lines.append(
-            f"datagrams to {_listed(heard)} are not answered, TCP is, and datagrams from there arrive: what this host sends by "
+            f"datagrams to {_listed(heard)} are not answered, TCP is, and datagrams from there arrive: "
+            "what this host sends by "
             "UDP is lost on the way; look at firewalls there, here and in between"
         )
     if unheard:
         lines.append(
-            f"datagrams to {_listed(unheard)} are not answered, TCP is, and none has come from there since: look whether firewalls "
+            f"datagrams to {_listed(unheard)} are not answered, TCP is, and none has come from there since: "
+            "look whether firewalls "
             "let UDP pass, both ways"
         )
     return lines
 
 
 class Lasting(Generic[T]):
-    """What was seen at two looks or more, for as long as it is seen again within HEARD_S. Once proves nothing: the news
-    of a changed address may be on its way."""
+    """Keeps observations that were made at least twice, until they have not recurred for HEARD_S.
+
+    A single observation proves nothing, because an update with a changed address may be in flight.
+    """
 
     def __init__(self) -> None:
         self._seen: dict[T, tuple[float, float]] = {}
 
     def look(self, found: Iterable[T], now: float) -> list[T]:
-        """Take what is seen now; return all that lasts."""
+        """Add the current observations, and return the lasting ones."""
         for each in found:
             self._seen[each] = self._seen.get(each, (now, now))[0], now
         self._seen = {each: times for each, times in self._seen.items() if now - times[1] <= HEARD_S}
@@ -77,14 +88,14 @@ class Lasting(Generic[T]):
 
 
 class Translated:
-    """Hosts whose datagrams come from another address than theirs."""
+    """Detects hosts whose datagrams come from an address other than their published one."""
 
     def __init__(self) -> None:
         self._looked = float("-inf")
         self._astray: Lasting[tuple[HostId, bytes, bytes]] = Lasting()
 
     def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> str:
-        """Name them. ``heard``: the source address of each host's last datagram."""
+        """Return a warning about such hosts, or "". ``heard`` has the source of each host's last datagram."""
         addresses = {member.id: member.facts.address for member in others}
         names = {member.id: member.facts.name for member in others}
         found = [
@@ -102,13 +113,14 @@ class Translated:
         if not moved:
             return ""
         return (
-            f"NAT changes addresses: {text_first(sorted(moved), PEERS_NAMED_MAX)}; there, set [gossip] advertise to the address "
+            f"NAT changes addresses: {text_first(sorted(moved), PEERS_NAMED_MAX)}; "
+            "there, set [gossip] advertise to the address "
             "that leads to it from here, then meshctl reload"
         )
 
 
 class Shared:
-    """Addresses that two hosts have."""
+    """Detects addresses that two hosts use."""
 
     def __init__(self) -> None:
         self._looked = float("-inf")
@@ -117,9 +129,11 @@ class Shared:
         self._after_me: set[HostId] = set()
 
     def look(self, me: Member, others: Collection[Member], now: float, *, settled: bool) -> str:
-        """Name hosts that speak by turns from one address, and those that have this host's own. Where a host was set up
-        anew, the old one was heard, then the new one, and that is all. ``settled``: this host knows what its peers
-        know, so that whatever comes is news."""
+        """Return a warning about hosts that alternate at one address or use this host's, or "".
+
+        A reinstall does not match, because the old host is never heard again after the new one. ``settled``
+        means that this host is in sync, so that any record it receives is really new.
+        """
         at: dict[bytes, list[Member]] = {}
         for member in others:
             at.setdefault(member.facts.address, []).append(member)
@@ -131,12 +145,13 @@ class Shared:
         if not found:
             return ""
         return (
-            f"several hosts have one address: {text_first(sorted(found), PEERS_NAMED_MAX)}; what is sent there reaches one or the "
+            f"several hosts have one address: {text_first(sorted(found), PEERS_NAMED_MAX)}; "
+            "what is sent there reaches one or the "
             "other: give each its own; where one is off for good: meshctl forget HOST --fenced"
         )
 
     def _taken(self, mine: Collection[Member], others: Collection[Member], *, settled: bool) -> list[str]:
-        """Name the hosts that began at this host's own address while it was there, which can send it nothing."""
+        """List the hosts that started at this host's address while it was running. They cannot reach it."""
         claims = {member.id: (member.incarnation, member.facts.address) for member in others}
         if self._claims is not None:
             self._after_me |= {each.id for each in mine if self._claims.get(each.id) != claims[each.id]}
@@ -152,19 +167,19 @@ def _spoke(member: Member, since: float | None) -> bool:
 
 
 def _listed(members: Iterable[Member]) -> str:
-    """Name hosts with what tells them apart."""
+    """Format hosts with their name, short id and address."""
     names = sorted(f"{m.facts.name} ({text_id(m.id)[:8]} at {text_ip(m.facts.address)})" for m in members)
     return text_first(names, PEERS_NAMED_MAX)
 
 
 class Whereabouts:
-    """All that is to be looked at periodically."""
+    """Runs all of this module's periodic checks."""
 
     def __init__(self) -> None:
         self._shared, self._translated = Shared(), Translated()
 
     def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> dict[str, str]:
-        """Return what is wrong by the alarm's kind, "" where nothing is. ``heard``, ``settled``: see above."""
+        """Return the warning for each alarm kind, or "". The arguments are as in Translated and Shared."""
         me, now, gone = cluster.members[cluster.me], cluster.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
         return {

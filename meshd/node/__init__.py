@@ -1,4 +1,4 @@
-"""One host's core: membership, news, state and sealing, without I/O."""
+"""The gossip core of one host: membership, updates, state and encryption. No I/O."""
 
 from meshd.node.authority import Trust
 from meshd.node.core import Node

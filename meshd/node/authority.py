@@ -1,8 +1,9 @@
-"""Decides which hosts are members and which records count (docs/keys.md).
+"""Decides which hosts are members and which records are valid (docs/keys.md).
 
-Before the first roll, all do. After it, a host or a record counts only if it traces back to the roll. The
-verdict follows from the records in the store alone, so all hosts reach the same one, in whatever order the
-records came."""
+Before the first roll, all are. After it, a host or record counts only if it traces back to the roll. The
+verdict depends only on the records in the store, so all hosts reach the same one, in whatever order the
+records arrived.
+"""
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
@@ -32,7 +33,7 @@ LATEST_MS = 2**62  # admissions count down from it, so that the earliest one win
 
 
 class Trust(NamedTuple):
-    """What a host is known by, and whose expulsions it accepts."""
+    """This host's credentials, and the operator keys whose expulsions it accepts."""
 
     secret: bytes  # its private host key
     cluster: bytes  # the cluster's id
@@ -61,7 +62,7 @@ class Authority:
         self.without = _hash(())
         """Hash of the expelled hosts, as in RingKeyFacts."""
 
-    # --- the operator's word --------------------------------------------------------------------------------
+    # --- records signed by the operator ---------------------------------------------------------------------
     def genuine(self, item: Item) -> bool:
         """Return whether a record that only the operator may cause has the operator's signature."""
         body, cluster = item.body, self._trust.cluster
@@ -74,8 +75,10 @@ class Authority:
         return True
 
     def is_expulsion(self, item: Item) -> bool:
-        """Return whether a record that is ``genuine``, or in the store, expels a host. It is not verified
-        again, so a change of the operator's key undoes no expulsion."""
+        """Return whether a record that is ``genuine``, or in the store, expels a host.
+
+        It is not verified again, so changing the operator's key does not undo an expulsion.
+        """
         body = item.body
         if not isinstance(body, Forgotten) or not body.number:
             return False
@@ -90,7 +93,7 @@ class Authority:
         return named <= self.rolls.keys() and expelled <= self.expelled.keys()
 
     def note(self, item: Item) -> None:
-        """Follow an item that has entered the store."""
+        """Update the verdicts for a record that has entered the store."""
         body = item.body
         if isinstance(body, Forgotten) and item.id != self._me and self.is_expulsion(item):
             self.expelled[item.id] = body
@@ -101,7 +104,7 @@ class Authority:
             self._admit(item.id, body)
 
     def review(self) -> None:
-        """Work out the members anew from all rolls and admissions. Call after a roll was noted."""
+        """Recompute the members from all rolls and admissions. Call after a roll was noted."""
         listed = {roll_id: Listed(roll) for roll_id, roll in self.rolls.items()}
         replaced = {roll_id for each in listed.values() for roll_id in each.replaces}
         self._heads = [each for roll_id, each in listed.items() if roll_id not in replaced]
@@ -139,8 +142,10 @@ class Authority:
         return self.has_key(host, facts.key) and (not facts.signer or self._counts(facts.signer))
 
     def admission(self, host: HostId, keys: Keys, by: HostId, at_ms: int, token: str = "") -> Item:
-        """Make the record that admits a host. It replaces one from before the latest roll, or without a
-        signer."""
+        """Build the record that admits a host.
+
+        It supersedes an admission from before the latest roll, or one without a signer.
+        """
         version = Version(2 * len(self.rolls) + bool(keys.signer), LATEST_MS - at_ms, self._me)
         return self.vouch(Item(Kind.ADMISSION, host, version, Admission(*keys, by, at_ms, token)))
 
@@ -166,8 +171,7 @@ class Authority:
         return self._signer.sign(item)
 
     def vouch(self, item: Item, *, safe: bool = True) -> Item:
-        """Sign a record that follows from another host's word. ``safe``: no expelled host can be that
-        other."""
+        """Sign a record on another host's word. ``safe`` means that the other cannot be an expelled host."""
         if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
@@ -176,7 +180,7 @@ class Authority:
         """Return whether a record counts."""
         if not self._heads or not carries_authority(item) or self.is_expulsion(item):
             return True
-        if isinstance(item.body, Admission):  # an earlier one admits nobody, but tells how a host came
+        if isinstance(item.body, Admission):  # an older admission admits no host, but shows how it joined
             return not self._recent(item) or self._admits(item)
         author = proofs.author(item)
         if author is None or author.stamp not in (b"", self.stamp):
@@ -196,15 +200,14 @@ class Authority:
         yield from filter(carries_authority, self._store.all(Kind.GRANT))
 
     def draw_up(self, expelled: HostId, staying: dict[HostId, Keys], salt: bytes) -> Roll | None:
-        """Make the roll for an expulsion, to be signed by the operator. Return None if it would be too
-        large."""
+        """Build the roll for an expulsion, for the operator to sign. Return None if it is too large."""
         signers = {keys.signer for keys in staying.values()}
 
         def needs_listing(item: Item) -> bool:
             if item.kind == Kind.ADMISSION or self.is_expulsion(item):
                 return False
             if item.kind == Kind.NETWORK and not item.dead and item.version.counter:
-                return True  # tells the other hosts which of its updates came later
+                return True  # shows the other hosts which of its updates came later
             author = proofs.author(item)
             return author is None or bool(author.stamp) or author.signer not in signers
 

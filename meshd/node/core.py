@@ -1,8 +1,10 @@
-"""One host's core: takes datagrams, items and time; gives datagrams, events and one deadline. No I/O.
+"""The gossip core of one host. No I/O.
 
-The driver (runtime/gossip.py, or tests/sim/world.py) keeps one invariant: after every call that takes ``now`` it drains
-``take_datagrams`` and ``take_events`` and arms one timer for ``deadline``. Who is alive is swim's decision, which item
-stands the store's, and who may speak the sealer's."""
+Its inputs are datagrams, records and the time. Its outputs are datagrams, events and one deadline. After
+every call that takes ``now``, the driver (runtime/gossip.py or tests/sim/world.py) must drain
+``take_datagrams`` and ``take_events`` and set a timer for ``deadline``. swim decides which hosts are alive,
+the store decides which record wins, and the sealer decides whose datagrams are accepted.
+"""
 
 import math
 from collections import Counter
@@ -111,25 +113,25 @@ ALONE_S = 60.0  # without peers for this long, a host trusts its own state enoug
 JOIN_SYNCS = 2  # streams that a joining host opens at once: one may be slow
 DATAGRAM_BUCKETS = 128  # their hashes of 8 bytes fit one datagram; larger tables are repaired by stream
 DATAGRAM_REPAIR_BUCKETS = 8  # more differing buckets than this are repaired by stream
-DIFFERING_CONTACTS = 2  # in a row, before repair starts: news in flight is no difference
+DIFFERING_CONTACTS = 2  # consecutive mismatches before repair starts; one may be an update in flight
 ANNOUNCE_ABOVE_BYTES = 1000  # larger items are announced and fetched by stream
 REPAIR_IDLE_S = 0.5  # at least this long between two repairs with one peer
-FLOOD_SYNC_MAX_ITEMS = 500  # items of one sync that are passed on at once; digests carry the rest further
+FLOOD_SYNC_MAX_ITEMS = 500  # records of one sync that are forwarded at once; anti-entropy spreads the rest
 STAMPS_PER_DATAGRAM = 20  # 50 bytes each
-FETCH_AGAIN_S = 3.0  # an announced item is asked for again after this
-FETCHES_REMEMBERED = 1024  # items asked for; a forgotten one is only asked for once more
-SYNCS_AT_ONCE = 8  # opened by this host: after a partition everybody differs from everybody
+FETCH_AGAIN_S = 3.0  # an announced record is requested again after this
+FETCHES_REMEMBERED = 1024  # requested records; forgetting one only causes a repeated request
+SYNCS_AT_ONCE = 8  # opened by this host; after a partition, every host differs from every other
 IP_UDP_BYTES_V4 = 28  # headers before a datagram in an IP packet
 IP_UDP_BYTES_V6 = 48
 
 _GONE = ("failed", "left")
 _SWIM_MESSAGES = (Ping, Ack, PingReq, Nack, IndirectAck, Suspect, Restarting)
 _ANSWERS = (Ack, Nack, IndirectAck, MtuAck)
-DATAGRAMS_REMEMBERED = 64  # decoded once, though every neighbour sends the same news in the same bytes
+DATAGRAMS_REMEMBERED = 64  # decoding cache: every neighbour sends the same update in the same bytes
 
 
 class Node:
-    """The core of one host for one boot, in one session unless that has to be renewed."""
+    """One host's core for one run of the daemon. It keeps one session unless that must be renewed."""
 
     def __init__(
         self,
@@ -146,8 +148,11 @@ class Node:
         wall_offset_s: float,
         seeds: Sequence[Address] = (),
     ) -> None:
-        """``store`` holds what the disk had. ``incarnation``: unix milliseconds at boot. ``wall_offset_s``: wall clock
-        minus ``now``, a hint only. ``facts.session`` must be fresh."""
+        """Create the core from ``store``, which holds the records loaded from disk.
+
+        ``incarnation`` is the start time in unix milliseconds. ``wall_offset_s`` is the wall clock minus
+        ``now``, used only as a hint. ``facts.session`` must be new.
+        """
         self.me = me
         self.store = store
         self.counters: Counter[str] = Counter()
@@ -160,12 +165,13 @@ class Node:
         self._events: list[NodeEvent] = []
         self._outbox = Outbox(now)
         self._rings = Rings(me)
-        self._fresh: dict[Key, tuple[Item, set[HostId]]] = {}  # to be passed on, and who has sent it already
+        # New records to forward, each with the hosts that have already sent it.
+        self._fresh: dict[Key, tuple[Item, set[HostId]]] = {}
         self._decoded = lru_cache(DATAGRAMS_REMEMBERED)(decode_messages)
         self._path_mtu = PathMtu(rng, self._floor)
         self._heard_from: dict[HostId, Address] = {}
         self.seen_at: dict[HostId, bytes] = {}
-        """The packed address at which each host that was asked by stream last saw this one."""
+        """This host's packed address as each peer last saw it in a stream probe."""
         self._started = now
         self._joined = False
         self._equal: set[HostId] = set()
@@ -175,7 +181,7 @@ class Node:
         self._differing = 0
         self._repaired_at: dict[HostId, float] = {}
         self._syncing: dict[HostId, float] = {}
-        self._fetching: dict[Key, tuple[Version, float]] = {}  # asked for at which version, and when
+        self._fetching: dict[Key, tuple[Version, float]] = {}  # requested version, and when
         self._relearning = False
         self.ring = RingKeys(me, trust, keyring, entropy, now)
         self.authority = Authority(me, trust, store)
@@ -190,9 +196,10 @@ class Node:
         self.heard_at = -math.inf
         """When a datagram from another host was last read."""
         self._unread_by: set[HostId] = set()
-        """Who answers by stream alone, since anybody last answered a datagram."""
+        """The peers that have answered only by stream since any peer last answered a datagram."""
         self.swim = Swim(
-            me, facts, incarnation=incarnation, rng=rng, now=now, wall_offset_s=wall_offset_s, digest=self._digest
+            me, facts, incarnation=incarnation, rng=rng, now=now, wall_offset_s=wall_offset_s,
+            digest=self._digest,
         )  # fmt: skip
         known = self._known_incarnation
         self.sealer = Sealer(me, facts.session, keyring, entropy, lambda: self.swim.incarnation, known)
@@ -211,12 +218,14 @@ class Node:
 
     # --- inputs ---------------------------------------------------------------------------------------------
     def receive(self, datagram: bytes, source: Address, now: float) -> None:
-        """Take one datagram from the network."""
+        """Process one datagram from the network."""
         self.receive_all([(datagram, source)], now)
 
     def receive_all(self, datagrams: Iterable[tuple[bytes, Address]], now: float) -> None:
-        """Take datagrams that came together, and pass their news on together. What cannot be read is counted in
-        ``counters``."""
+        """Process a batch of datagrams and forward their updates together.
+
+        Rejected datagrams are counted in ``counters``.
+        """
         for datagram, source in datagrams:
             self._open(datagram, source, now)
             self._carry(now)
@@ -262,7 +271,7 @@ class Node:
                     self._dispatch(opened.host, message, now)
 
     def tick(self, now: float) -> None:
-        """Do what is due. Call at or after ``deadline``."""
+        """Run the timers that are due. Call at or after ``deadline``."""
         if now >= self.swim.deadline():
             self.swim.tick(now)
         if now >= self._path_mtu.deadline():
@@ -273,7 +282,7 @@ class Node:
         self._settle(now)
 
     def put(self, items: Iterable[Item], now: float) -> None:
-        """Take this host's own new items, which are on disk, and tell everybody."""
+        """Merge and broadcast this host's own new records, which must already be on disk."""
         for item in items:
             self._take(self.authority.sign(item), None, now)
         self._settle(now)
@@ -285,32 +294,34 @@ class Node:
         self._settle(now)
 
     def underlay(self, mtu: int, now: float) -> None:
-        """Measure paths up to ``mtu``, which this host's underlay carries, from now on."""
+        """Set the underlay MTU, which is the upper limit for path MTU discovery."""
         self._path_mtu.underlay(mtu, now)
         self._settle(now)
 
     def measure_paths(self, now: float) -> None:
-        """Measure all paths anew: the network may have changed."""
+        """Measure all paths again, because the network may have changed."""
         self._path_mtu.measure(now)
         self._settle(now)
 
     def measure_path(self, peer: HostId, now: float) -> None:
-        """Measure the path to one host at once. ``measuring`` tells when that is done."""
+        """Measure the path to one host at once. Poll ``measuring`` for completion."""
         self._path_mtu.measure_first(peer, now)
         self._settle(now)
 
     def measuring(self, peer: HostId) -> bool:
-        """Tell whether the path to a host is still being measured."""
+        """Return whether the path to a host is still being measured."""
         return self._path_mtu.measuring(peer)
 
     def carries(self, peer: HostId) -> int:
-        """Return the largest packet that the path to a host is known to carry by now."""
+        """Return the largest packet size known so far to reach a host."""
         return self._path_mtu.carries(peer)
 
     def stream_pong(self, peer: HostId, nonce: int, now: float, seen: bytes = b"") -> None:
-        """Take the answer to the fallback probe over a stream. News by UDP does not get through then, so compare by
-        stream, by which two twins with one identity also hear of each other. ``seen``: this host's packed address as
-        the peer saw it."""
+        """Process the answer to a fallback probe over a stream.
+
+        Updates over UDP are not getting through, so also sync by stream. That is also how two daemons with
+        the same identity learn of each other. ``seen`` is this host's packed address as the peer saw it.
+        """
         if is_ip(seen):
             self.seen_at[peer] = seen
         self.swim.stream_pong(peer, nonce, now)
@@ -319,15 +330,20 @@ class Node:
         self._settle(now)
 
     def move(self, address: Address, now: float) -> None:
-        """Use ``address`` for this host's socket from now on, and tell everybody. Datagrams taken after this call leave
-        by the new socket."""
+        """Switch this host to ``address`` and announce it.
+
+        Datagrams drained after this call must be sent from the new socket.
+        """
         self.greetings.own = address
         self.swim.move(address, now)
         self._settle(now)
 
     def renew(self, why: str, now: float) -> None:
-        """Go on in a fresh session, as after a restart. This host may have been put back to an earlier state, whose
-        counters its peers have seen and no key may seal again. What was sealed and has not left is dropped."""
+        """Switch to a new session, as after a restart, and drop unsent datagrams.
+
+        This host's memory may have been rolled back to a snapshot. Its peers have then already seen its next
+        counters, and reusing them would repeat nonces.
+        """
         self._datagrams.clear()
         self._probes.clear()
         self._syncing.clear()
@@ -335,12 +351,12 @@ class Node:
         self._events.append(Renewed(why))
         self._joined = False
         self.greetings.restart(now)
-        self.greetings.join(self.swim.members, now)  # first: who has not been greeted cannot read the news
+        self.greetings.join(self.swim.members, now)  # first, so that peers can decrypt the update
         self.swim.renew(self.sealer.session, now)
         self._settle(now)
 
     def leave(self, now: float) -> None:
-        """Leave for good: everybody takes this host off its list."""
+        """Leave the cluster permanently. All hosts remove this one from their members."""
         self.swim.leave(now)
         self._settle(now)
 
@@ -350,12 +366,15 @@ class Node:
         self._settle(now)
 
     def take_fetched(self, item: Item, peer: HostId, now: float) -> None:
-        """Take one item that FetchWanted asked for."""
+        """Merge a record that was fetched for FetchWanted."""
         self._take(item, peer, now)
         self._settle(now)
 
     def sync_session(self, peer: HostId, now: Callable[[], float]) -> SyncSession:
-        """Make one side of a sync with ``peer``; items enter as they arrive. ``now`` is read for each message."""
+        """Create one side of a sync with ``peer``.
+
+        Records are merged as they arrive, and ``now`` is called for each message.
+        """
         count = 0
 
         def take(items: Iterable[Item], source: HostId) -> None:
@@ -369,7 +388,7 @@ class Node:
         return SyncSession(self.store, peer, take)
 
     def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
-        """Take the outcome of a sync that SyncWanted asked for."""
+        """Record the outcome of a sync that SyncWanted requested."""
         self._syncing.pop(peer, None)
         if ok:
             self._joined = True
@@ -381,29 +400,34 @@ class Node:
         self._settle(now)
 
     def distrust(self, why: str, now: float) -> None:
-        """Treat this host's own state as lost. It is out of sync until it has compared everything with peers anew
-        (``in_sync``). The alarm ``rolled-back`` begins that, ``relearnt`` ends it."""
+        """Treat this host's own state as lost, until it has been compared with peers again (``in_sync``).
+
+        Emits the alarm ``rolled-back`` now, and ``relearnt`` at the end.
+        """
         self._relearning, self._in_sync, self._started = True, False, now
         self._equal.clear()
         self._events.append(Alarm("rolled-back", why))
 
     # --- outputs --------------------------------------------------------------------------------------------
     def take_datagrams(self) -> list[tuple[bytes, Address]]:
-        """Drain what must be sent now, in order."""
+        """Drain the datagrams to send, in order."""
         return drain(self._datagrams)
 
     def take_probes(self) -> list[tuple[bytes, Address]]:
-        """Drain the datagrams that must not be fragmented. One that does not even leave this host counts as lost. None
-        come before ``underlay`` was called."""
+        """Drain the MTU probes, which must be sent without fragmentation.
+
+        A probe that is too large to leave this host counts as lost. There are none until ``underlay`` is
+        called.
+        """
         return drain(self._probes)
 
     @property
     def paths(self) -> Mapping[HostId, Path]:
-        """What the path to each living peer carries, as far as it was measured."""
+        """The measured path MTU to each live peer."""
         return self._path_mtu.paths
 
     def take_events(self) -> list[NodeEvent]:
-        """Drain what happened."""
+        """Drain the pending events."""
         return drain(self._events)
 
     def deadline(self) -> float:
@@ -412,7 +436,7 @@ class Node:
         return min(self.dismissal.deadline, *(part.deadline() for part in parts))
 
     def address_of(self, host: HostId) -> Address | None:
-        """Return where to reach a host: the address in its member item, otherwise where it was last heard from."""
+        """Return a host's address from its member record, or else the source of its last datagram."""
         member = self.swim.members.get(host)
         return member.address if member is not None else self._heard_from.get(host)
 
@@ -422,13 +446,16 @@ class Node:
         return self._heard_from
 
     def use_seeds(self, seeds: Sequence[Address]) -> None:
-        """Join by these addresses from now on."""
+        """Replace the seed addresses."""
         self.greetings.seeds = tuple(seeds)
 
     def in_sync(self, now: float) -> bool:
-        """Return whether this host may delete what it has no record of: its digest has equalled that of two peers, or
-        of all there are, or it has been alone for ALONE_S. Once true it stays true until ``distrust``. After that,
-        being alone counts only while nobody else is known."""
+        """Return whether this host may delete kernel objects that it has no record of.
+
+        It may once its digest has matched those of two peers (or of the only one), or it has been alone for
+        ALONE_S. The result stays true until ``distrust``. After that, being alone counts only if no other
+        member is known.
+        """
         if not self._in_sync:
             peers = [host for host in self.swim.alive_ids() if host != self.me]
             alone = not peers and now - self._started >= ALONE_S
@@ -449,7 +476,7 @@ class Node:
         self._datagrams.append((self.sealer.hello(now), address))
 
     def _greeted(self, greeted: Greeted, source: Address, now: float) -> None:
-        """Take a peer's proved session. If it is new to us, or we are new, compare everything."""
+        """Handle a peer's proved session. Sync with it if it is new, or this host is still joining."""
         self.greetings.answered(source)
         if greeted.host == self.me:
             return
@@ -462,13 +489,16 @@ class Node:
 
     # --- ring keys ------------------------------------------------------------------------------------------
     def rotate(self, now: float, wall_ms: int) -> Item:
-        """Make a new ring key and use it. The caller puts the ring of RingChanged on disk, then commits the record."""
+        """Create a new ring key and return its record.
+
+        The caller must store the ring from RingChanged on disk before it commits the record.
+        """
         item = self.ring.make(self.authority, now, wall_ms)
         self._settle(now)
         return item
 
     def ring_key_due(self, now: float) -> bool:
-        """Return whether this host is to ``rotate`` by itself (RingTalk.due)."""
+        """Return whether this host should call ``rotate`` on its own initiative (RingTalk.due)."""
         return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
@@ -476,8 +506,11 @@ class Node:
         self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
 
     def refuses(self, host: HostId, key_id: int) -> str:
-        """Return why a host that uses this ring key is not read, or "". A former key is for hosts that are
-        known already: a stranger has it from a token that the rotation has ended."""
+        """Return the reason for rejecting a host that uses this ring key, or "".
+
+        Only known hosts may use a former key. An unknown host has it from a token that the rotation
+        invalidated.
+        """
         if host in self.authority.expelled:
             return "expelled"
         if key_id == self.ring.key.id or self.ring.version == FOUNDING:
@@ -492,7 +525,7 @@ class Node:
             self._warden.used_newest_key(opened, now)
 
     def _about_ring(self, datagram: bytes, source: Address, now: float) -> None:
-        """Take a question for the ring key, or its answer. Raises WireError."""
+        """Process a request for the ring key, or an answer to one. Raises WireError."""
         reply = self.ring_talk.receive(datagram, source, now)
         if reply is None:
             return
@@ -516,7 +549,7 @@ class Node:
         self._news([host], item, own=False)
 
     def tell_at_once(self, host: HostId, item: Item, now: float) -> None:
-        """Seal one item for a host before its session is dropped, if it has one."""
+        """Send one record to a host immediately, before its session is dropped, if it has one."""
         if self.sealer.session_of(host) is not None:
             self._seal(host, join([encode_message(News((item,)))]), now)
 
@@ -592,7 +625,7 @@ class Node:
                 self.counters["refused stream message in datagram"] += 1
 
     def _announced(self, sender: HostId, message: Announce, now: float) -> None:
-        """Fetch what is announced and missing here, from the first peer that announces it: all neighbours will."""
+        """Fetch missing records from the first of the neighbours that announce them."""
         missing: list[Key] = []
         for stamp in message.stamps:
             key = Key(stamp.kind, stamp.id)
@@ -629,17 +662,20 @@ class Node:
             self._outbox.urgent(sender, encode_message(message))
 
     def _asked_for(self, theirs: Stamps) -> bool:
-        """Return whether this can answer our Buckets, since when the table may have grown once. Fewer buckets would
-        hold more of our items than datagrams are for."""
+        """Return whether these stamps can be an answer to this host's Buckets message.
+
+        The table may have doubled since then. With even fewer buckets, each would hold too many records for
+        repair by datagram.
+        """
         own, count = self.store.digests.count, theirs.count
         few = len({*theirs.buckets}) <= DATAGRAM_REPAIR_BUCKETS
         return few and not count & (count - 1) and 2 * count >= own
 
     def _take(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
-        """Merge one item. If it is newer, tell the neighbours at once."""
+        """Validate and merge one record. If it is newer, forward it to the neighbours."""
         if item.kind == Kind.MEMBER and not obeyed(item):
-            self.counters["refused wild claim"] += 1  # stored by nobody, so it burns nothing
-            self.swim.observe(item, now)  # which tells of it
+            self.counters["refused wild claim"] += 1  # never stored, so it uses up no incarnations
+            self.swim.observe(item, now)  # swim reports it
             return
         if self._warden.watches(item) and self.store.newer(item):
             accepted = self._warden.judge(item, source, now)
@@ -657,7 +693,7 @@ class Node:
                 return
             if mine.version == item.version and item.key in self._fresh:
                 self._fresh[item.key][1].add(source)
-            elif flood and mine.version > item.version:  # the sender is behind: tell it now, not by digest
+            elif flood and mine.version > item.version:  # the sender is behind: update it now
                 self._news([source], mine, own=False)
             return
         for change in changes:
@@ -681,15 +717,17 @@ class Node:
             self.distrust(f"{what}: the state was lost or rolled back", now)
 
     def _mine(self, item: Item) -> bool:
-        """Return whether this host alone can have written an item, so that its disk had it before any peer. What a
-        newer host means by an id is not known here."""
+        """Return whether only this host can have written a record, so that it was on this disk first.
+
+        Records of unknown kinds are excluded, because the meaning of their id is unknown.
+        """
         if isinstance(item.body, Opaque | Forgotten | Admission):
             return False
         donor = item.body.donor if isinstance(item.body, Grant) else None
         return self.me in (item.id, item.origin, donor)
 
     def place(self, item: Item, now: float) -> None:
-        """Update who gets news, whose session is current and whose path is measured, from a member item."""
+        """Update the gossip neighbours, current sessions and measured paths from a member record."""
         facts = item.body
         if not isinstance(facts, MemberFacts) or item.id == self.me:
             return
@@ -703,13 +741,15 @@ class Node:
             self._path_mtu.remove(item.id)
 
     def _note_underlay(self, item: Item, now: float) -> None:
-        """Take what another host's item says that its underlay carries."""
+        """Note the underlay MTU in another host's record."""
         if isinstance(item.body, HostFacts) and item.id != self.me:
             self._path_mtu.told(item.id, item.body.underlay_mtu, now)
 
     def _pass_on(self) -> None:
-        """Pass on what is new, in as few datagrams as possible: what came together goes to the same hosts, but not to
-        its senders."""
+        """Forward the new records in as few datagrams as possible.
+
+        The whole batch goes to the same hosts, except those that have already sent all of it.
+        """
         if not self._fresh:
             return
         fresh, self._fresh = self._fresh, {}
@@ -729,13 +769,16 @@ class Node:
 
     # --- digests and repair ---------------------------------------------------------------------------------
     def _digest_seen(self, peer: HostId, digest: bytes, now: float) -> None:
-        """Compare a peer's digest. Two differing contacts in a row are no news in flight: repair the difference."""
+        """Compare a peer's digest with this host's.
+
+        Two consecutive mismatches are unlikely to be updates in flight, so they start a repair.
+        """
         if digest == self.store.digest:
             self._equal.add(peer)
             self.agreed_at = now
             self._differing = 0
             self._joined = True
-            self.in_sync(now)  # who asks later may find the peer gone
+            self.in_sync(now)  # latch the result now; the peer may be gone at the next call
             return
         self._equal.discard(peer)
         self._differing += 1
@@ -761,7 +804,7 @@ class Node:
 
     # --- draining -------------------------------------------------------------------------------------------
     def _settle(self, now: float) -> None:
-        """Do what follows from the inputs, then pack what is to be sent."""
+        """Process the consequences of the inputs, then pack the outgoing datagrams."""
         if self._relearning and self.in_sync(now):
             self._relearning = False
             text = "this host has learnt what its peers, if it has any, know of its lost or rolled-back state"
@@ -781,7 +824,7 @@ class Node:
             self._seal(host, plaintext, now)
 
     def _carry(self, now: float) -> None:
-        """Pass swim's outputs on until it has none."""
+        """Process swim's outputs until there are no more."""
         while True:
             items, flood = self.swim.take_items(), self.swim.take_flood()
             sends, events = self.swim.take_sends(), self.swim.take_events()
@@ -796,15 +839,17 @@ class Node:
             for host, message in sends:
                 member = self.swim.members.get(host)
                 if isinstance(message, Ping) and member is not None and member.state == "failed":
-                    # if both sides have restarted meanwhile, only a HELLO can be read over there
+                    # if both hosts have restarted meanwhile, the peer can only read a HELLO
                     self.greetings.greet(member.address, now)
                 self._outbox.urgent(host, encode_message(message))
             for event in events:
                 self._swim_event(event, now)
 
     def _pad(self, peer: HostId, nonce: int, size: int) -> None:
-        """Make the datagram for an IP packet of ``size`` bytes. Without a session nothing is sent: pings lead to one,
-        and the probe is tried again."""
+        """Queue an MTU probe that makes an IP packet of ``size`` bytes.
+
+        Without a session nothing is sent. Pings will establish one, and the probe is retried.
+        """
         address = self.address_of(peer)
         if address is not None and self.sealer.session_of(peer) is not None:
             room = size - _headers(address) - HEADER_BYTES - TAG_BYTES
@@ -831,8 +876,11 @@ class Node:
                 self._events.append(event)  # type: ignore[arg-type]  # what is left of SwimEvent
 
     def _unread(self, peer: HostId, now: float) -> None:
-        """Note a peer that answers by stream alone. Two in a row, or all there are, hardly mean the network: they
-        refuse this session. If a new session does not help it is the network, and no further one is tried."""
+        """Note a peer that answers only by stream, and renew the session if that seems to be the cause.
+
+        If two peers in a row (or the only one) do so, they are probably rejecting this session. If a new
+        session does not help, the network is at fault and the session is not renewed again.
+        """
         self._unread_by.add(peer)
         if len(self._unread_by) == min(2, len(self.swim.alive_ids()) - 1):
             self.renew("no other host reads the datagrams of this one, and streams pass", now)

@@ -1,9 +1,10 @@
-"""Decides when a host believes that it was forgotten.
+"""Decides when a host accepts that it was forgotten.
 
-Any member can write a ``forget``, also one whose expulsion this host has missed. A forgotten host tears down
-its containers' networks and stops, which cannot be undone. So it first asks every other member, under the key
-that only the two share. A member confirms by refusing it the ring key. One that knows of the expulsion does
-not."""
+Any member can write a ``forget``, including one whose expulsion this host has missed. A forgotten host tears
+down its containers' networks and stops, which cannot be undone. So it first asks every other member for the
+ring key, under their pairwise key. A member confirms the ``forget`` by refusing. A member that knows of the
+expulsion does not refuse.
+"""
 
 import math
 from typing import TYPE_CHECKING
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 ASK_EVERY_S = 0.5
 ASKED_AT_ONCE = 128
-STALE_S = 15.0  # a report that no living member has repeated for this long was withdrawn
+STALE_S = 15.0  # a report that no live member has repeated for this long was withdrawn
 SETTLED_MS = 24 * 3600 * 1000
 """A forgotten host is still asked for this long after this host learnt of it: an expelled host may have
 forgotten first the hosts that know of its expulsion, and then this one."""
@@ -40,7 +41,7 @@ class Dismissal:
         self._asked = False
 
     def hear(self, record: Item, now: float) -> None:
-        """Take a record that says that this host was forgotten."""
+        """Note a record that says that this host was forgotten."""
         self._heard_at = now
         if self.record is None:
             self.deadline, self._first_heard_ms = now, self._node.wall_ms(now)
@@ -48,8 +49,10 @@ class Dismissal:
             self.record = record
 
     def refused(self, answer: Answer | None, by: HostId, now: float) -> None:
-        """Take a member's refusal of the ring key. After a rotation it is all that a forgotten host can
-        read."""
+        """Process a member's refusal of the ring key.
+
+        After a rotation, that is the only message that a forgotten host can read.
+        """
         members = self._node.swim.members
         if answer == Answer.FORGOTTEN and by in members:
             told = Forgotten(
@@ -68,14 +71,17 @@ class Dismissal:
         )
 
     def cancel(self) -> None:
-        """Disbelieve the record. If it still counts, it will be heard again."""
+        """Discard the record. If it is still valid, it will arrive again."""
         if self.record is not None:
             self._clear()
             self._node.emit(Alarm("reinstated", "the report that this host was forgotten is not confirmed"))
 
     def tick(self, now: float) -> None:
-        """Ask the members that have not confirmed, and accept the record once all have. The first round never
-        suffices, so that this host has time to learn of members that joined while it was off."""
+        """Ask the members that have not confirmed, and accept the record once all have.
+
+        The first round is never enough, so that this host has time to learn of members that joined while it
+        was off.
+        """
         node, record = self._node, self.record
         if record is None or not isinstance(record.body, Forgotten) or now < self.deadline:
             return
@@ -86,7 +92,7 @@ class Dismissal:
         missing = [member for member in witnesses if member.id not in self._confirmed]
         if (self._asked and not missing) or node.store.lookup(record.key) is not None:
             self._clear()
-            if record.version == FOUNDING:  # it was refused the key, so it can compare with nobody
+            if record.version == FOUNDING:  # it was refused the key, so it cannot sync with any peer
                 node.set_in_sync(True, now)
             node.merge(record, None, now, flood=False)
             return

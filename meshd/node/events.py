@@ -1,4 +1,4 @@
-"""What a Node tells its driver, besides swim's events."""
+"""The events that a Node reports to its driver, in addition to swim's."""
 
 import msgspec
 
@@ -10,7 +10,7 @@ from meshd.wire.keys import Keyring
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """The store changed. ``source``: the peer that brought it, None for this host's own doing."""
+    """The store changed. ``source`` is the peer that sent the change, or None if it is local."""
 
     change: Change
     source: HostId | None
@@ -24,7 +24,7 @@ class SyncWanted(msgspec.Struct, frozen=True):
 
 
 class FetchWanted(msgspec.Struct, frozen=True):
-    """Open a stream and ask for ``keys``, whose items no datagram can carry."""
+    """Open a stream and request ``keys``, whose records are too large for a datagram."""
 
     peer: HostId
     address: Address
@@ -40,7 +40,7 @@ class StreamProbeWanted(msgspec.Struct, frozen=True):
 
 
 class BlockAsked(msgspec.Struct, frozen=True):
-    """A peer asks for part of our space, or for a new subnet. Answer with Node.send once the grant is on disk."""
+    """A peer requests an address block or a new subnet. Answer with Node.send once the grant is on disk."""
 
     peer: HostId
     ask: BlockAsk | SubnetAsk
@@ -54,48 +54,48 @@ class BlockAnswered(msgspec.Struct, frozen=True):
 
 
 class HoldAsked(msgspec.Struct, frozen=True):
-    """A peer asks whether we have grants of its on disk."""
+    """A peer asks whether this host has its grants on disk."""
 
     peer: HostId
     hold: Hold
 
 
 class HeldTold(msgspec.Struct, frozen=True):
-    """A peer has grants of ours on disk."""
+    """A peer confirms that it has this host's grants on disk."""
 
     peer: HostId
     held: Held
 
 
 class RowsAsked(msgspec.Struct, frozen=True):
-    """A peer asks whether we have an endpoint of its in the kernel."""
+    """A peer asks whether this host has programmed its endpoint into the kernel."""
 
     peer: HostId
     ask: RowsAsk
 
 
 class RowsHeard(msgspec.Struct, frozen=True):
-    """A peer has an endpoint of ours in its kernel."""
+    """A peer confirms that it has programmed one of this host's endpoints."""
 
     peer: HostId
     told: RowsTold
 
 
 class PathChanged(msgspec.Struct, frozen=True):
-    """The path to ``peer`` carries another size, or is not known any more: look at Node.paths."""
+    """The path MTU to ``peer`` has changed or is no longer known. See Node.paths."""
 
     peer: HostId
 
 
 class RingChanged(msgspec.Struct, frozen=True):
-    """This host reads other ring keys from now on: put them on disk. ``rotated``: it also sends with another one."""
+    """The keyring has changed and must be stored. ``rotated`` is set if the primary key changed."""
 
     ring: Keyring
     rotated: bool
 
 
 class JoinAsked(msgspec.Struct, frozen=True):
-    """A host with a token asks for the ring key. Commit what Gate.applicant returns, then call Node.admit."""
+    """A host with a token requests the ring key. Commit Gate.paperwork's records, then call Node.admit."""
 
     datagram: bytes
     source: Address
@@ -118,13 +118,13 @@ class AdmissionChanged(msgspec.Struct, frozen=True):
 
 
 class Renewed(msgspec.Struct, frozen=True):
-    """This host goes on in another session. Open streams were sealed in the former one."""
+    """This host has switched to a new session. Open streams still use the previous one."""
 
     why: str
 
 
 class Alarm(msgspec.Struct, frozen=True):
-    """Something an operator must see: ``kind`` is a stable word, ``text`` a sentence."""
+    """A problem for the operator. ``kind`` is a stable identifier, and ``text`` describes it."""
 
     kind: str
     text: str

@@ -21,8 +21,11 @@ def remaining(node: Node) -> list[Member]:
 
 
 def staying(node: Node, expelled: HostId, without: Collection[HostId] = ()) -> list[Member]:
-    """Return the hosts that get the new ring key. A failed host at the expelled one's address does not: it
-    may be an earlier installation of the same machine."""
+    """Return the hosts that get the new ring key.
+
+    A failed host at the expelled host's address is excluded, as it may be an earlier installation of the same
+    machine.
+    """
     address = node.swim.members[expelled].address
     return [
         member
@@ -85,8 +88,7 @@ def signed_again(item: Item, signature: bytes, now_ms: int) -> Item:
 def former_operators(
     node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes
 ) -> tuple[bytes, ...]:
-    """Return the former keys to remember beside ``operator``. If there are too many, those in use go
-    first."""
+    """Return the former keys to remember beside ``operator``. If there are too many, prefer those in use."""
     keys = [key for key in dict.fromkeys(reversed(former)) if key not in (b"", operator)]
     if len(keys) > FORMER_MAX:
         keys.sort(key=lambda key: not _in_use(node, cluster, key))
@@ -96,9 +98,11 @@ def former_operators(
 def still_needed(
     node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes, since: float
 ) -> tuple[bytes, ...]:
-    """Return the former operator keys that this host cannot drop yet. It keeps them all until every member
-    has been heard, after ``since``, trusting ``operator``: until then one may know of an expulsion that this
-    host missed."""
+    """Return the former operator keys that this host cannot drop yet.
+
+    All are kept until every member has been heard after ``since`` and trusts ``operator``. Until then, a
+    member may know of an expulsion that this host missed.
+    """
 
     def agrees(member: Member) -> bool:
         record = node.store.get(Kind.HOST, member.id)

@@ -43,8 +43,10 @@ class Gate:
     def refusal(
         self, host: HostId, key: bytes, token: Invitation | None = None, now_ms: int = 0
     ) -> Answer | None:
-        """Return why the host with this public key does not get the ring key, or None if it does. Every
-        answer that carries a ring key is decided here. Raises NotCurrent."""
+        """Return why the host with this public key does not get the ring key, or None if it does.
+
+        Every answer that carries a ring key is decided here. Raises NotCurrent.
+        """
         authority = self._authority
         if host in authority.expelled:
             return Answer.EXPELLED
@@ -68,7 +70,7 @@ class Gate:
 
     @property
     def record_is_current(self) -> bool:
-        """Whether the cluster's ring key was made with just the expulsions and rolls that this host knows."""
+        """Whether the ring key was made with exactly the expulsions and rolls that this host knows."""
         authority, record = self._authority, self.record
         if record is None or not isinstance(record.body, RingKeyFacts):
             return not authority.expelled and not authority.rolls
@@ -76,8 +78,7 @@ class Gate:
 
     @property
     def current(self) -> bool:
-        """Whether this host has the cluster's ring key, and no host that it knows as expelled can have it
-        too."""
+        """Whether this host has the cluster's ring key, and no known expelled host can have it too."""
         record = self.record
         version = FOUNDING if record is None else record.version
         if version != self._keys.version or not self.record_is_current:
@@ -87,19 +88,22 @@ class Gate:
 
     # --- tokens ---------------------------------------------------------------------------------------------
     def token(self, key: RingKey, *, once: bool, expires_ms: int, now_ms: int) -> Item:
-        """Make the record of a token with a key of its own. It ends with the present ring key."""
+        """Build the record of a token with its own key. Rotating the ring key invalidates it."""
         body = Invitation(key.id, key.secret, once, expires_ms, (), check(self._keys.key), now_ms)
         return Item(Kind.INVITATION, token_key(key), Version(0, now_ms, self._me), body)
 
     def shared_token(self, key: RingKey) -> Item:
-        """Describe the token that contains this ring key like any other."""
+        """Build a record for the shared token, which contains this ring key."""
         return Item(
             Kind.INVITATION, token_key(key), FOUNDING, Invitation(key.id, key.secret, ring=check(key))
         )
 
     def ended(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
-        """Return why a token admits nobody any more, or None. A ``host`` that it has admitted may ask again
-        after the token has expired or is used up, since an answer can be lost."""
+        """Return why a token is no longer valid, or None.
+
+        A ``host`` that it has admitted may ask again after the token has expired or is used up, since an
+        answer can be lost.
+        """
         if token.revoked:
             return Answer.REVOKED
         if token.ring != check(self._keys.key):
@@ -111,8 +115,10 @@ class Gate:
         return Answer.USED_UP if token.once and token.admitted else None
 
     def bind_earlier_tokens(self) -> list[Item]:
-        """Return the tokens that an earlier version made, each tied to a ring key: to the present one, unless
-        the token is older than that key."""
+        """Tie the tokens from an earlier version to the current ring key, and return their new records.
+
+        A token that is older than that key becomes invalid.
+        """
         bound = []
         for item in self._store.live(Kind.INVITATION):
             if isinstance(item.body, Invitation) and not item.body.ring:
@@ -138,8 +144,10 @@ class Gate:
         return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
 
     def paperwork(self, applicant: Applicant, now_ms: int) -> list[Item]:
-        """Return the records that must be on disk before an applicant is answered, so that a token for one
-        host never admits two. Raises NotCurrent."""
+        """Return the records that must be on disk before an applicant is answered. Raises NotCurrent.
+
+        Storing them first ensures that a single-use token never admits two hosts.
+        """
         if self.judge(applicant, now_ms) is not None:
             return []
         host, key = applicant.host, applicant.question.public

@@ -1,20 +1,26 @@
-"""Whom this host greets, and when: seeds and known members until somebody is alive, later only seeds that are
-strangers, since two clusters may meet there. An unanswered HELLO is sent again a few times."""
+"""Decides which addresses this host sends a HELLO to, and when.
+
+Until a peer is alive, it greets the seeds and all known members. After that it greets only the seeds that are
+not live members, since that is how two separate clusters merge. An unanswered HELLO is retried a few times.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 
 from meshd.model import Address, HostId, Rng
 from meshd.swim.members import Member, State
 
-JOIN_RETRY_S = 1.0  # a host that knows no living peer greets its seeds this often
+JOIN_RETRY_S = 1.0  # a host without a live peer greets its seeds this often
 JOIN_TARGETS = 64  # greeted at once
-SEED_CHECK_S = 10.0  # a seed that is no living member is greeted this often
+SEED_CHECK_S = 10.0  # a seed that is not a live member is greeted this often
 HELLO_RETRY_S = 0.2  # an unanswered HELLO is sent again after this, doubling to JOIN_RETRY_S
 
 
 class Greetings:
-    """``own``: this host's address, which is never greeted. ``hello`` sends a HELLO. ``unanswered`` is called with each
-    address where nobody answered one."""
+    """The schedule of HELLOs.
+
+    ``own`` is this host's address, which is never greeted. ``hello`` sends a HELLO. ``unanswered`` is called
+    with each address that did not answer one.
+    """
 
     def __init__(
         self,
@@ -40,16 +46,16 @@ class Greetings:
         return min([self._join_at, *(at for at, _ in self._retries.values())])
 
     def restart(self, now: float) -> None:
-        """Greet everybody anew: this host has another session."""
+        """Greet all hosts again, because this host has a new session."""
         self._greeted_at.clear()
         self._first, self._join_at = True, now
 
     def hurry(self, now: float) -> None:
-        """Look soon whether anybody is alive: something has become of a member."""
+        """Check soon whether any peer is alive, because a member's state has changed."""
         self._join_at = min(self._join_at, now + JOIN_RETRY_S)
 
     def greet(self, address: Address, now: float) -> None:
-        """Greet whoever is at ``address``, unless that was done just now."""
+        """Send a HELLO to ``address``, unless one was just sent."""
         if address != self.own and now - self._greeted_at.get(address, -1e9) >= HELLO_RETRY_S:
             self._greeted_at[address] = now
             self._hello(address, now)
@@ -60,7 +66,7 @@ class Greetings:
         self._retries.pop(address, None)
 
     def tick(self, members: Mapping[HostId, Member], now: float) -> None:
-        """Do what is due."""
+        """Send the HELLOs that are due."""
         self.join(members, now)
         for address, (at, wait) in list(self._retries.items()):
             if now >= at:
@@ -73,7 +79,7 @@ class Greetings:
                     self._retries[address] = (now + wait, 2 * wait)
 
     def join(self, members: Mapping[HostId, Member], now: float) -> None:
-        """Greet seeds and known members while nobody is alive, otherwise only seeds that are no living member."""
+        """Greet seeds and known members if no peer is alive, or else only seeds that are not live members."""
         if now < self._join_at:
             return
         alive = {member.address for member in members.values() if member.state == State.ALIVE} - {self.own}

@@ -1,5 +1,8 @@
-"""What leaves in which datagram, and when. Urgent messages go at once, own news before relayed news. Both are packed
-into full datagrams and paced by bytes a second. Nothing is dropped here."""
+"""Packs outgoing messages into datagrams and paces them. Nothing is dropped.
+
+Urgent messages are sent at once. Record updates fill whole datagrams and are limited in bytes per second,
+with this host's own updates ahead of relayed ones.
+"""
 
 from collections import deque
 from collections.abc import Iterable
@@ -9,14 +12,14 @@ from meshd.messages import MAX_ITEMS_PER_MESSAGE
 from meshd.model import HostId
 from meshd.wire.codec import encode_news, join
 
-NEWS_BYTES_PER_S = 8_000_000  # own and relayed news together: 64 Mbit/s of any underlay
+NEWS_BYTES_PER_S = 8_000_000  # own and relayed updates together: 64 Mbit/s on any underlay
 NEWS_BURST_BYTES = 1_000_000  # about 800 full datagrams before pacing starts
 
 _OVERHEAD = 16  # array headers of the datagram, of News and of its items, rounded up
 
 
 class _Queue:
-    """What waits for one host."""
+    """The messages and records waiting for one host."""
 
     __slots__ = ("own", "relayed", "urgent")
 
@@ -27,7 +30,7 @@ class _Queue:
 
 
 class Outbox:
-    """Queues per host and one token bucket for all news."""
+    """A queue per host, and one token bucket for all updates."""
 
     def __init__(self, now: float) -> None:
         self._queues: dict[HostId, _Queue] = {}
@@ -53,7 +56,7 @@ class Outbox:
 
     @property
     def waiting(self) -> int:
-        """The number of items that wait for the pacing."""
+        """The number of records that pacing is holding back."""
         return sum(len(queue.own) + len(queue.relayed) for queue in self._queues.values())
 
     def deadline(self) -> float:
@@ -63,11 +66,11 @@ class Outbox:
         return self._filled_at + max(0.0, 1.0 - self._tokens) / NEWS_BYTES_PER_S + 0.001
 
     def pack(self, now: float) -> list[tuple[HostId, bytes]]:
-        """Return the plaintexts to send now. What pacing holds back stays queued."""
+        """Return the plaintexts to send now. Updates beyond the rate limit stay queued."""
         self._tokens = min(NEWS_BURST_BYTES, self._tokens + (now - self._filled_at) * NEWS_BYTES_PER_S)
         self._filled_at = now
         sent: list[tuple[HostId, bytes]] = []
-        for kind in ("own", "relayed"):  # own news of all hosts goes before anybody's relayed news
+        for kind in ("own", "relayed"):  # own updates to all hosts go before any relayed ones
             for host, queue in self._queues.items():
                 while queue.urgent or (self._tokens > 0 and getattr(queue, kind)):
                     sent.append((host, self._datagram(queue, getattr(queue, kind))))

@@ -1,9 +1,10 @@
-"""How large a packet each path carries, found out by padded probes that may not be fragmented. No I/O.
+"""Path MTU discovery, using padded probes that must not be fragmented. No I/O.
 
-A path is measured when it is new and when something about it changes: either end's underlay or address, or a reload of
-the settings. A packet as large as both underlays allow is tried first; only where that fails is the size searched for,
-downward. A host that does not even answer small probes says nothing about its path: it is down, or older than probes.
-Sizes are whole IP packets in bytes."""
+A path is measured when it is new, when either end's underlay or address changes, and on a reload. The first
+probe is as large as both underlays allow. Only if it is lost is the size searched for. If a host does not
+answer even small probes, its path stays unknown: it is down, or its version has no probes. All sizes are of
+whole IP packets, in bytes.
+"""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -15,10 +16,10 @@ from meshd.swim.outbox import drain
 
 MTU_PROBE_GAP_S = 0.1  # between the starts of two paths: 120 kbit/s at 1,500 bytes, 100 s for 1,000 hosts
 MTU_PROBE_TIMEOUT_S = 0.3  # as swim's for a direct ack
-MTU_PROBE_TRIES = 3  # of one size before it counts as lost; the size found is tried as often once more
+MTU_PROBE_TRIES = 3  # per size before it counts as lost; the smallest lost size gets a second series
 
-WIDE_AGAIN_S = 600.0  # a path that carries everything: a full-size probe costs as much as fifteen pings
-NARROW_AGAIN_S = 10.0  # a narrow or unmeasured path, whose alarm is to end soon after it is mended
+WIDE_AGAIN_S = 600.0  # recheck a full-size path; one full-size probe costs as much as fifteen pings
+NARROW_AGAIN_S = 10.0  # recheck a narrow or unmeasured path, so its alarm clears soon after a fix
 
 
 class Probe(msgspec.Struct, frozen=True):
@@ -30,7 +31,7 @@ class Probe(msgspec.Struct, frozen=True):
 
 
 class Path(msgspec.Struct, frozen=True):
-    """``mtu``: what the path to ``peer`` carries; ``tried``: the largest size that was tried."""
+    """The measured ``mtu`` of the path to ``peer``. ``tried`` is the largest size that was probed."""
 
     peer: HostId
     mtu: int
@@ -38,12 +39,12 @@ class Path(msgspec.Struct, frozen=True):
 
 
 class _Round:
-    """One measurement of one path, from the full size to an answer."""
+    """One measurement of one path, starting at the full size."""
 
     def __init__(self, target: int, floor: int, hint: int) -> None:
         self.target = target
         self.floor = floor
-        self.hint = hint  # what the path carried last time, and probably still does
+        self.hint = hint  # the previous result, which is probably still right
         self.carried = 0  # largest size answered
         self.lost = target + 1  # smallest size that was not
         self.size = target
@@ -53,14 +54,17 @@ class _Round:
         self.until = 0.0
 
     def answered(self) -> int | None:
-        """Take the answer to ``size``. Return the path's MTU if that settles it, 0 if answers contradict, otherwise None."""
+        """Note that ``size`` was answered.
+
+        Returns the path MTU if that settles it, 0 if the answers contradict each other, and otherwise None.
+        """
         if self.confirming:
             return 0
         self.carried = self.size
         return self._next()
 
     def unanswered(self) -> int | None:
-        """Take the loss of all tries of ``size``. Return as ``answered``, 0 where nothing is answered at all."""
+        """Note that all probes of ``size`` were lost. Return as ``answered``, or 0 if no size works."""
         if self.confirming:
             return self.carried
         if self.size == self.floor:
@@ -75,7 +79,7 @@ class _Round:
         if not self.carried:
             self.size = self.floor
         elif self.carried + 1 == self.lost:
-            self.size, self.confirming = self.lost, True  # once more, so that no chance loss raises an alarm
+            self.size, self.confirming = self.lost, True  # retry, so that random loss raises no alarm
         elif self.carried < self.hint < self.lost:
             self.size = self.hint
         elif self.carried == self.hint:
@@ -86,14 +90,16 @@ class _Round:
 
 
 class PathMtu:
-    """The paths from this host to its living peers. Idle until ``underlay`` is called. ``floor(host)``: bytes that
-    every path of that address family must carry."""
+    """Measures the paths from this host to its live peers. Idle until ``underlay`` is called.
+
+    ``floor(host)`` returns the minimum MTU of that host's address family.
+    """
 
     def __init__(self, rng: Rng, floor: Callable[[HostId], int]) -> None:
         self._rng = rng
         self._floor = floor
         self._mine = 0
-        self._theirs: dict[HostId, int] = {}  # what hosts say of their underlays, living or not
+        self._theirs: dict[HostId, int] = {}  # the underlay MTU that each host publishes, alive or not
         self._peers: dict[HostId, Address] = {}
         self._soon: dict[HostId, None] = {}  # to be measured before their turn, in this order
         self._turns: deque[HostId] = deque()
@@ -106,18 +112,18 @@ class PathMtu:
 
     @property
     def paths(self) -> Mapping[HostId, Path]:
-        """What is known, by peer."""
+        """The measured paths, by peer."""
         return self._paths
 
     # --- inputs ---------------------------------------------------------------------------------------------
     def underlay(self, mtu: int, now: float) -> None:
-        """Take this host's underlay MTU, and measure all paths anew if it has changed."""
+        """Set this host's underlay MTU, and measure all paths again if it has changed."""
         if mtu != self._mine:
             self._mine = mtu
             self.measure(now)
 
     def measure(self, now: float) -> None:
-        """Measure all paths anew."""
+        """Measure all paths again."""
         for peer in self._peers:
             self._hurry(peer, now)
 
@@ -128,25 +134,25 @@ class PathMtu:
             self._soon = {peer: None, **self._soon}
 
     def measuring(self, peer: HostId) -> bool:
-        """Tell whether a path is being measured, or about to be."""
+        """Return whether a path is being measured, or about to be."""
         return peer in self._soon or peer in self._rounds
 
     def carries(self, peer: HostId) -> int:
-        """Return the largest size that a path is known to carry, also in the middle of its measurement; 0 where none is."""
+        """Return the largest size known to pass, even during a measurement, or 0 if none is known."""
         found, known = self._rounds.get(peer), self._paths.get(peer)
         if found is not None and found.lost <= found.target:
             return found.carried
         return known.mtu if known is not None else 0
 
     def told(self, host: HostId, mtu: int, now: float) -> None:
-        """Take another host's underlay MTU, 0 where it does not tell."""
+        """Set another host's underlay MTU. 0 means unknown."""
         if self._theirs.get(host, 0) != mtu:
             self._theirs[host] = mtu
             if host in self._peers:
                 self._hurry(host, now)
 
     def add(self, peer: HostId, address: Address, now: float) -> None:
-        """Measure the path to a living peer soon, if it is new or has moved."""
+        """Measure the path to a live peer soon, if it is new or has moved."""
         if peer not in self._peers:
             self._turns.append(peer)
         if self._peers.get(peer) != address:
@@ -165,13 +171,13 @@ class PathMtu:
                 self._changed.append(peer)
 
     def answered(self, peer: HostId, nonce: int, now: float) -> None:
-        """Take the answer to a probe, if it is waited for."""
+        """Process the answer to a probe, if it is still expected."""
         found = self._rounds.get(peer)
         if found is not None and found.nonce == nonce:
             self._go_on(peer, found, found.answered(), now)
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Handle timeouts, and start the measurements that are due."""
         for peer, found in list(self._rounds.items()):
             if now >= found.until:
                 if found.left:
@@ -189,7 +195,7 @@ class PathMtu:
         return min([self._next_at, *self._narrow.values(), *(found.until for found in self._rounds.values())])
 
     def take_probes(self) -> list[Probe]:
-        """Drain what is to be sent."""
+        """Drain the probes to send."""
         return drain(self._probes)
 
     def take_changed(self) -> list[HostId]:
@@ -205,7 +211,7 @@ class PathMtu:
             self._next_at = min(self._next_at, now + MTU_PROBE_GAP_S)
 
     def _begin(self, now: float) -> None:
-        """Start the next path's round: first those to be measured soon, then in turn, everybody once in WIDE_AGAIN_S."""
+        """Start the next measurement: urgent paths first, then each peer in turn once per WIDE_AGAIN_S."""
         if self._soon:
             peer = next(iter(self._soon))
             del self._soon[peer]

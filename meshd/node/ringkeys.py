@@ -1,15 +1,17 @@
-"""The ring key: which one is the cluster's, since when this host sends with it, and how a host that lacks it gets it.
+"""Tracks the cluster's ring key, switches to a new one, and fetches it if this host lacks it.
 
-A record (Kind.RING_KEY) tells everybody *which* key is the cluster's, and goes the way of all news. The key
-itself goes from host to host: who lacks it asks one that has it (wire/ringask.py), and is answered under the
-key that the two have in common. So a host that was off during any number of rotations gets back by itself.
-Who is given the key is decided in gate.py.
+A gossiped record (Kind.RING_KEY) announces *which* key is current. The key itself passes from host to host: a
+host that lacks it requests it from one that has it (wire/ringask.py), and the answer is encrypted with their
+pairwise key. So a host that was off during any number of rotations recovers by itself. gate.py decides which
+hosts get the key.
 
-A new key is read at once and sent with USE_AFTER_S later, when the others have it; the former one is read for KEEP_S more.
-After an expulsion the former one is dropped at once: who is late is not understood, and asks.
+A new key is accepted at once, and used for sending after USE_AFTER_S, when the other hosts have it. The
+previous key is accepted for KEEP_S more. After an expulsion it is dropped at once, and a host that still uses
+it must request the new one.
 
-Expulsions count first in a key's version. The operator has signed that number, so an expelled host cannot make a key that
-stands above the one that was made without it."""
+The number of expulsions is the most significant part of a key's version. The operator signs that number, so
+an expelled host cannot create a key that outranks the one made without it.
+"""
 
 import hashlib
 import math
@@ -36,8 +38,8 @@ from meshd.wire.ringask import (
     seal_question,
 )
 
-USE_AFTER_S = 2.0  # from the record to sending with the key: it is everywhere by then
-KEEP_S = 60.0  # the former key is read for so long
+USE_AFTER_S = 2.0  # from the record until sending with the key; all hosts have it by then
+KEEP_S = 60.0  # the previous key is accepted for this long
 ASK_AGAIN_S = 0.25
 QUESTIONS_OPEN = 256
 QUESTION_S = 5.0
@@ -47,22 +49,22 @@ FOUNDING = Version(0, 0, bytes(ID_BYTES))
 
 
 class Reply(NamedTuple):
-    """What an answer came to."""
+    """The outcome of a key request."""
 
     answer: Answer | None  # None: it brought a key that no trusted operator has proved
-    host: HostId  # who answered; b"" for the answer to a token
+    host: HostId  # the host that answered; b"" if the request used a token
 
 
 class _Asked(NamedTuple):
-    """An open question."""
+    """A pending key request."""
 
-    key: bytes  # of its answer
+    key: bytes  # decrypts the answer
     at: float
-    host: HostId  # b"" where it was asked with a token
+    host: HostId  # b"" if the request used a token
 
 
 class RingKeys:
-    """The ring keys of one host. After each call that takes ``now``, ``ring`` may be another one."""
+    """The ring keys of one host. Any call that takes ``now`` may change the result of ``ring``."""
 
     def __init__(
         self, me: HostId, trust: Trust, ring: Keyring, entropy: Callable[[int], bytes], now: float
@@ -71,7 +73,7 @@ class RingKeys:
         self._trust = trust
         self._entropy = entropy
         self._given = Given(FOUNDING, ring.primary, bytes(ID_BYTES), b"")
-        self._others = dict.fromkeys(ring.keys[1:], math.inf)  # also read -> until when
+        self._others = dict.fromkeys(ring.keys[1:], math.inf)  # other accepted keys -> until when
         self._use_at = now
         self._publics: dict[HostId, bytes] = {}
         self._questions: OrderedDict[bytes, _Asked] = OrderedDict()
@@ -81,7 +83,7 @@ class RingKeys:
     # --- which keys -----------------------------------------------------------------------------------------
     @property
     def version(self) -> Version:
-        """Of the ring key that this host has."""
+        """The version of this host's newest ring key."""
         return self._given.version
 
     @property
@@ -90,7 +92,7 @@ class RingKeys:
         return self._given.key
 
     def ring(self, now: float) -> Keyring:
-        """Return the keys to read, the one to send with first."""
+        """Return the accepted keys, with the one for sending first."""
         self._others = {key: until for key, until in self._others.items() if until > now}
         keys = [self._given.key, *self._others]
         if now >= self._use_at:
@@ -104,7 +106,7 @@ class RingKeys:
         return min([self._ask_at, self._use_at, *self._others.values()])
 
     def keep_only(self, keys: Container[RingKey]) -> None:
-        """Stop reading all former keys but these."""
+        """Stop accepting former keys other than these."""
         self._others = {key: until for key, until in self._others.items() if key in keys}
 
     def give_way(self) -> None:
@@ -112,9 +114,11 @@ class RingKeys:
         self._given = self._given._replace(version=FOUNDING._replace(incarnation=self.version.incarnation))
 
     def can_make(self, authority: Authority) -> bool:
-        """Return whether this host knows enough of the expulsions to make a key that replaces the present
-        one. A host that is left out makes none: others that are left out would get it, and it could later
-        become the cluster's."""
+        """Return whether this host knows enough about the expulsions to create a replacement key.
+
+        A host that is left off the roll creates none: other such hosts would get it, and it could later
+        become the cluster's key.
+        """
         known = max((body.number for body in authority.expelled.values()), default=0)
         return authority.complete and authority.on_record(self._me) and known >= self._wanted.incarnation
 
@@ -146,27 +150,31 @@ class RingKeys:
         if given.version >= self._wanted:
             self._wanted, self._ask_at = given.version, math.inf
 
-    # --- what others say ------------------------------------------------------------------------------------
+    # --- other hosts' records -------------------------------------------------------------------------------
     def proved(self, version: Version, expelled: bytes, signature: bytes) -> bool:
-        """Return whether a ring key's version can be right: the operator has expelled as many hosts as it counts, and
-        later keys can stand above it."""
+        """Return whether a ring key's version is valid.
+
+        The operator must have signed its number of expulsions, and its counter must leave room for later
+        keys.
+        """
         text = expulsion(self._trust.cluster, expelled, version.incarnation)
         expelled_so_many = not version.incarnation or self._trust.signed(signature, text)
         return version.counter <= INCARNATION_MAX and expelled_so_many
 
     def told(self, version: Version, facts: RingKeyFacts, now: float) -> bool:
-        """Take the record of the cluster's ring key, which is ``proved``. Return whether this host lacks that key."""
+        """Process a ``proved`` ring key record. Return whether this host lacks that key."""
         if version <= self._given.version:
             return False
         for key in (self._given.key, *self._others):
-            if (key.id, check(key)) == (facts.key_id, facts.check):  # from disk, before its record
+            # the key was loaded from disk before its record
+            if (key.id, check(key)) == (facts.key_id, facts.check):
                 self._take(Given(version, key, facts.expelled, facts.signature), now, in_use=True)
                 return False
         self._wanted, self._ask_at = max(version, self._wanted), now + ASK_AGAIN_S
         return True
 
     def know(self, host: HostId, public: bytes) -> None:
-        """Note a host's public key. The first one stands, since a host's key never changes."""
+        """Note a host's public key. The first one is kept, since a host's key never changes."""
         if public and host != self._me:
             self._publics.setdefault(host, public)
 
@@ -175,7 +183,7 @@ class RingKeys:
         return self._publics.get(host, b"")
 
     def _pair_key(self, host: HostId, ids: tuple[HostId, HostId]) -> bytes | None:
-        """Return the key in common with ``host``; None where its own key is not known, or is no key."""
+        """Return the pairwise key for ``host``, or None if its public key is unknown or invalid."""
         try:
             return pair_key(self._trust.secret, self._publics[host], ids)
         except (KeyError, ValueError):
@@ -183,19 +191,19 @@ class RingKeys:
 
     # --- asking ---------------------------------------------------------------------------------------------
     def due_to_ask(self, now: float) -> bool:
-        """Return whether somebody is to be asked for the cluster's ring key now."""
+        """Return whether it is time to request the cluster's ring key again."""
         if now < self._ask_at:
             return False
         self._ask_at = now + ASK_AGAIN_S
         return True
 
     def ask(self, host: HostId, now: float) -> bytes | None:
-        """Make the question whether ``host`` has a newer ring key; None where its own key is not known."""
+        """Build a request for a newer ring key from ``host``, or return None if its key is unknown."""
         key = self._pair_key(host, (self._me, host))
         return None if key is None else self._question(Type.KEY_ASK, 0, _Asked(key, now, host), b"")
 
     def ask_to_join(self, token: RingKey, public: bytes, now: float) -> bytes:
-        """Make the question of a host that has a token with this key."""
+        """Build a request for the ring key that is authenticated by a token."""
         return self._question(Type.JOIN_ASK, token.id, _Asked(token.secret, now, b""), public)
 
     def _question(self, kind: Type, key_id: int, asked: _Asked, public: bytes) -> bytes:
@@ -207,7 +215,7 @@ class RingKeys:
         return seal_question(kind, key_id, asked.key, self._me, question, self._entropy(NONCE_BYTES))
 
     def answered(self, datagram: bytes, now: float) -> Reply | None:
-        """Take an answer. Return what it said, None where it brought nothing new. Raises WireError."""
+        """Process an answer. Return its outcome, or None if it changes nothing. Raises WireError."""
         asked = self._questions.get(question_of(datagram))
         if asked is None or now - asked.at > QUESTION_S:
             raise WireError("not-asked")
@@ -226,19 +234,18 @@ class RingKeys:
         return Reply(Answer(answer), asked.host)
 
     def forget_questions(self) -> None:
-        """Accept no answer to a question that is open: the host that was asked may have been expelled
-        since."""
+        """Drop all pending requests, because the hosts that were asked may have been expelled since."""
         self._questions.clear()
 
     # --- answering ------------------------------------------------------------------------------------------
     def read_question(self, host: HostId, datagram: bytes) -> tuple[bytes, Question]:
-        """Verify a host's KEY_ASK. Return the key of its answer, and the question. Raises WireError."""
+        """Verify a host's KEY_ASK. Return the key for the answer, and the request. Raises WireError."""
         if (key := self._pair_key(host, (host, self._me))) is None:
             raise WireError("no-host-key")
         return key, open_question(key, datagram)
 
     def answer(self, key: bytes, question: Question, refusal: Answer | None, now: float) -> bytes:
-        """Make the answer to a question, under ``key``. ``refusal``: the verdict of Gate.refusal."""
+        """Build the answer to a request, encrypted with ``key``. ``refusal`` is from Gate.refusal."""
         given = Given(FOUNDING, RingKey(0, bytes(SECRET_BYTES)), b"", b"")
         answer = refusal
         if answer is None:
@@ -247,5 +254,5 @@ class RingKeys:
 
 
 def check(key: RingKey) -> bytes:
-    """Return 8 bytes by which a ring key is recognised, and which say nothing of it."""
+    """Return an 8-byte hash that identifies a ring key without revealing it."""
     return hashlib.sha256(b"meshd/1 ring key" + key.secret).digest()[:8]

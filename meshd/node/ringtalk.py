@@ -1,6 +1,7 @@
-"""The exchange of ring keys with other hosts: whom this host asks and when, and how it answers.
+"""Exchanges ring keys with other hosts: chooses when and where to request one, and answers requests.
 
-Which key counts is decided in ringkeys.py, and who gets it in gate.py."""
+ringkeys.py decides which key is current, and gate.py decides which hosts get it.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,11 +19,11 @@ from meshd.wire.rate import TokenBucket
 from meshd.wire.ringask import Answer, Question, asker_of
 
 TYPES = frozenset({Type.KEY_ASK, Type.JOIN_ASK, Type.KEY_GIVE})
-QUESTIONS_PER_S = 200.0  # looked at, of all sources together: each costs 0.2 ms
-UNREADABLE_PER_S = 20.0  # datagrams under an unknown ring key that lead to a question
+QUESTIONS_PER_S = 200.0  # requests processed, across all sources; each costs 0.2 ms
+UNREADABLE_PER_S = 20.0  # datagrams under an unknown ring key that trigger a request
 ASKED_AT_ONCE = 2
-WAITING_MAX = 64  # questions that are answered once this host's key is current
-DUE_AFTER_S = 2.0  # a new ring key follows its expulsion at once; later, nobody has made one
+WAITING_MAX = 64  # requests held until this host's key is current
+DUE_AFTER_S = 2.0  # a new ring key follows an expulsion at once; after this long, no host has made one
 LOST_AFTER_S = 20.0  # a key that has a record arrives within this time, unless its maker is gone
 NEXT_MAKER_S = 10.0  # between the turns of two hosts to make a key that is due
 OFFER_EVERY_S = 1.0
@@ -37,7 +38,7 @@ class Refusal(NamedTuple):
 
 
 class _Waiting(NamedTuple):
-    """A member's question that is verified and not answered yet."""
+    """A member's verified request that has not been answered yet."""
 
     key: bytes
     question: Question
@@ -46,8 +47,11 @@ class _Waiting(NamedTuple):
 
 
 class RingTalk:
-    """``send`` takes a datagram. ``addresses`` returns where the other members are. ``brief`` is called with
-    each member that was given the key, and the version that it had."""
+    """The key exchange of one host.
+
+    ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``brief`` is called with
+    each member that was given the key, and the key version that it had before.
+    """
 
     def __init__(
         self,
@@ -86,7 +90,7 @@ class RingTalk:
         return min(self._offer_at, self._keys.deadline())
 
     def receive(self, datagram: bytes, source: Address, now: float) -> JoinAsked | Reply | None:
-        """Take a question or an answer, and return what the caller has to act on. Raises WireError."""
+        """Process a request or an answer. Return an event if the caller must act. Raises WireError."""
         if datagram[1] == Type.KEY_GIVE:
             return self._answered(datagram, now)
         if not self._questions.take(now):
@@ -98,7 +102,7 @@ class RingTalk:
         return None
 
     def settle(self, now: float) -> None:
-        """Do what waited for this host's key to become current. Call after every input."""
+        """Drop unsafe keys and answer held requests if the key is current. Call after every input."""
         basis = self._authority.without, self._authority.stamp
         known = basis == self._basis and self._safe[-1] == self._keys.key
         if (known and not self._waiting) or not self._gate.current:
@@ -111,7 +115,7 @@ class RingTalk:
                 self._answer(host, asked, now)
 
     def _drop_unsafe_keys(self, basis: tuple[bytes, bytes], now: float) -> None:
-        """Stop reading the former keys that an expelled host may have."""
+        """Stop accepting the former keys that an expelled host may have."""
         read = self._keys.ring(now).keys
         if self._basis is None or not self._authority.expelled:
             self._safe = [*read]
@@ -165,20 +169,18 @@ class RingTalk:
         return reply
 
     def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
-        """Ask for the ring key with a new token until there is an answer, although this host has a
-        keyring."""
+        """Request the ring key with a new token until a host answers, even though this host has a keyring."""
         if token not in self._keys.ring(now).keys:
             self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
 
     def told(self, item: Item, source: HostId | None, now: float) -> None:
-        """Take the record of the cluster's ring key. Whoever sent it has the key, or will have it in a moment."""
+        """Process the ring key record, and ask its sender for the key if this host lacks it."""
         lacks = isinstance(item.body, RingKeyFacts) and self._keys.told(item.version, item.body, now)
         if lacks and source is not None:
             self.ask(source, now)
 
     def tick(self, alive: Iterable[HostId], now: float) -> None:
-        """Ask some of those ``alive`` where this host still lacks the cluster's ring key, and present a new
-        token."""
+        """Ask some ``alive`` hosts for the ring key if this host still lacks it, and present a new token."""
         if self._keys.due_to_ask(now):
             peers = [host for host in alive if host in self._addresses()]
             for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
@@ -193,13 +195,13 @@ class RingTalk:
                 self._send(self._keys.ask_to_join(token, self._public, now), address)
 
     def unreadable(self, source: Address, now: float) -> None:
-        """Take note of a datagram under a ring key that is not known here."""
+        """Note a datagram under an unknown ring key, and ask its sender for the key."""
         self.last_unreadable = source, now
         if self._unreadable.take(now):
             self.ask_at(source, now)
 
     def ask_at(self, address: Address, now: float) -> None:
-        """Ask whoever is at ``address``. A host that knows nobody yet has a token's key on its ring."""
+        """Request the ring key from ``address``. A host that knows no members uses its key as a token."""
         addresses = self._addresses()
         for host in [host for host, at in addresses.items() if at == address][-ASKED_AT_ONCE:]:
             self.ask(host, now)
@@ -207,7 +209,7 @@ class RingTalk:
             self._send(self._keys.ask_to_join(self._keys.key, self._public, now), address)
 
     def ask(self, host: HostId, now: float, address: Address | None = None) -> None:
-        """Ask one member, if its own key and its address are known."""
+        """Request the ring key from one member, if its public key and address are known."""
         address = address or self._addresses().get(host)
         trusted = host not in self._authority.expelled and self._authority.has_key(
             host, self._keys.public(host)
@@ -216,16 +218,18 @@ class RingTalk:
             self._send(question, address)
 
     def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
-        """Return whether ``me`` is to make a new ring key because an expelled host may have the present one,
-        as after expulsions in two halves of a cluster. Hosts take turns by id until one has done it. Call
-        periodically."""
+        """Return whether ``me`` should replace the ring key because an expelled host may have it.
+
+        That happens after expulsions on both sides of a partition, for example. Hosts take turns by id until
+        one has done it. Call periodically.
+        """
         if self._gate.current or not (self._authority.expelled or self._keys.version.incarnation):
             self._due_since = math.inf
             return False
         self._due_since = min(self._due_since, now)
         waited_s = now - self._due_since
         if not self._keys.can_make(self._authority):
-            # The records of the expulsion behind this key do not come, so the expelled host may have made
+            # If the records of the expulsion behind this key never arrive, the expelled host may have made
             # the key.
             if waited_s >= LOST_AFTER_S:
                 self._keys.give_way()

@@ -24,7 +24,7 @@ _ITEMS_PER_PAGE = 256
 _ORDER: dict[int, int] = {Kind.ROLL: 0, Kind.ADMISSION: 1, Kind.FORGOTTEN: 2}
 
 Take = Callable[[Iterable[Item], HostId], None]
-"""Takes the received items of one message into the node."""
+"""Merges the records of one received message into the node."""
 
 
 class SyncSession:
@@ -36,7 +36,7 @@ class SyncSession:
         self._take = take
         self._opener = False
         self._phase = "open"
-        self._differing: dict[int, None] = {}  # a dict, so that a peer that repeats itself costs no more
+        self._differing: dict[int, None] = {}  # a dict, so that repeated buckets use no more memory
         self._own_count = store.digests.count  # as announced: the store may grow while this runs
         self._count = 1
         self._send: dict[Key, Item] = {}
@@ -53,7 +53,7 @@ class SyncSession:
         return SyncOpen(buckets=self._own_count, digest=self._store.digest)
 
     def receive(self, message: Message) -> Iterator[Message]:
-        """Take one message and yield the answers. Raises WireError for one that does not fit here."""
+        """Process one message and yield the answers. Raises WireError if it is out of order."""
         match self._phase, message:
             case "open", SyncOpen():
                 self._count = max(self._own_count, message.buckets)
@@ -97,8 +97,10 @@ class SyncSession:
 
 
 def pages(items: Iterable[Item]) -> Iterator[News]:
-    """Cut items into News of about two stream records each. Those that decide whether others count go
-    first."""
+    """Split records into News messages of about two stream records each.
+
+    Records that determine the validity of others go first.
+    """
     page: list[Item] = []
     size = 0
     for item in sorted(items, key=lambda item: _ORDER.get(item.kind, len(_ORDER))):

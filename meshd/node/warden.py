@@ -1,5 +1,8 @@
-"""Enforces the verdicts of authority.py on one host: admits newcomers, keeps records that do not count out of
-the store, withdraws them when a roll arrives, and shuts out the hosts that are not members."""
+"""Enforces the verdicts of authority.py on one host.
+
+It admits new hosts, keeps invalid records out of the store, withdraws them when a roll arrives, and shuts out
+hosts that are not members.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -32,7 +35,7 @@ NEWCOMERS_MAX = 1024
 
 
 class Warden:
-    """The part of a Node that decides what may enter its store, and what has to leave it."""
+    """The part of a Node that decides which records may enter its store, and which must leave it."""
 
     def __init__(self, node: "Node", trust: Trust) -> None:
         self._node = node
@@ -61,7 +64,8 @@ class Warden:
         if self._authority.rolls:
             new = member is None or not self._authority.knows(host, member.facts)
         else:
-            # nobody needs an admission yet, but `expel` will show it. To a host that is joining, all are new.
+            # No admission is needed yet, but `expel` will show it. A host that is still joining admits none,
+            # because all hosts are new to it.
             new = member is None and isinstance(opened, Greeting) and node.established
         if not new or host == node.me or not node.gate.current:
             return
@@ -72,8 +76,7 @@ class Warden:
         self.sponsor(host, now)
 
     def sponsor(self, host: HostId, now: float) -> None:
-        """Admit a host whose session has used the current key, once its own record of that session is
-        here."""
+        """Admit a host whose session used the current key, once that session's member record has arrived."""
         node, record = self._node, self._store.get(Kind.MEMBER, host)
         facts = None if record is None else record.body
         if not isinstance(facts, MemberFacts) or self._newcomers.get(host) != facts.session:
@@ -104,8 +107,10 @@ class Warden:
             self._node.tell(host, item)
 
     def seen(self, item: Item) -> Item:
-        """Return a MEMBER record as this host takes it: a host that is expelled or not admitted has left,
-        whatever others still hear of it."""
+        """Return a MEMBER record as this host interprets it.
+
+        A host that is expelled or not admitted counts as having left, whatever other hosts report.
+        """
         if item.id not in self._authority.expelled and item.id not in self._store.shut_out:
             return item
         return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
@@ -131,18 +136,21 @@ class Warden:
             self._node.place(left, now)
 
     def _note_expelled(self, item: Item, now: float) -> None:
-        """Have nothing to do any more with a host that the operator expelled."""
+        """Stop all communication with a host that the operator expelled."""
         node, body = self._node, self._authority.expelled.get(item.id)
         if body is None or item.id in node.sealer.expelled:
             return
-        node.tell_at_once(item.id, self._notice(item, body), now)  # if its daemon is honest, it ends
+        node.tell_at_once(item.id, self._notice(item, body), now)  # an honest daemon then stops
         node.sealer.expel(item.id)
         node.ring.forget_questions()
         self._mark_left(item.id, now)
 
     def _notice(self, item: Item, body: Forgotten) -> Item:
-        """Return what an expelled host is told. With the expulsion's own signature it could make a ring key
-        that outranks the new one, so it gets the signature of the roll instead."""
+        """Return the record that notifies an expelled host.
+
+        It carries the roll's signature. With the expulsion's own signature, the host could create a ring key
+        that outranks the new one.
+        """
         if not body.roll:
             return item
         roll = self._authority.rolls.get(body.roll)
@@ -163,7 +171,7 @@ class Warden:
         if isinstance(body, RingKeyFacts) and not node.ring.proved(
             item.version, body.expelled, body.signature
         ):
-            return self._refuse("ring key")  # stored by nobody: no later one could take its place
+            return self._refuse("ring key")  # never stored: no later key could replace it
         if not authority.genuine(item):
             return self._refuse("expulsion")
         if carries_authority(item) and source is not None and proofs.author(item) is None:
@@ -200,8 +208,11 @@ class Warden:
                 self._review_host(item.id, now)
 
     def _review(self, now: float, *, at_start: bool = False) -> None:
-        """Apply the rolls to all records and hosts. At a start, records without a proof stay: an earlier
-        version has run here meanwhile, and took them from members."""
+        """Apply the rolls to all records and hosts.
+
+        At start, records without a proof are kept, because an earlier version ran here meanwhile and accepted
+        them from members.
+        """
         authority = self._authority
         authority.review()
         if not authority.rolls:
@@ -222,16 +233,16 @@ class Warden:
         node = self._node
         change = self._store.withdraw(item, self._authority.stands)
         node.emit(Changed(change, None), Withdrawn(item))
-        if item.kind != Kind.ADMISSION:  # peers have what the record hid, so delete nothing before comparing
+        if item.kind != Kind.ADMISSION:  # peers have the records that it hid, so sync before deleting
             node.set_in_sync(False, now)
         left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
         if change.item is None and left is not None and left.version.counter == Rank.LEFT:
-            # `forget` has also said that the host left. It had failed, and refutes that if it runs.
+            # `forget` also marked the host as left. Mark it as failed, which it refutes if it is running.
             failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
             node.merge(msgspec.structs.replace(left, version=failed), None, now)
 
     def _revert_updates(self, item: Item, now: float) -> None:
-        """Take the updates that do not count out of a network's record that a member has updated since."""
+        """Revert invalid updates to a network's record that a member has updated since."""
         versions = [*self._store.history(item.key), item]
         known = [at for at, each in enumerate(versions) if self._authority.listed(each)]
         since = versions[known[-1] :] if known else versions

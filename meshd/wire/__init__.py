@@ -1,1 +1,1 @@
-"""Messages <-> sealed datagrams and stream records. Without I/O."""
+"""Converts messages to and from encrypted datagrams and stream records. No I/O."""

@@ -1,7 +1,9 @@
-"""Messages <-> msgpack. It checks form, not meaning.
+"""Encodes and decodes messages as msgpack, checking their form but not their meaning.
 
-A newer host's additions do no harm: messages with an unknown tag and further fields of a message are skipped, and what is new
-in an item is kept (items.py). Anything else that does not fit refuses the whole datagram, so that no half of it counts."""
+A newer host's additions are tolerated: messages with an unknown tag and extra message fields are skipped, and
+extra record fields are preserved (items.py). Any other mismatch rejects the whole datagram, so that it is
+never partly applied.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any
@@ -50,7 +52,7 @@ __all__ = [
 
 MAX_GRANTS_PER_MESSAGE = 16
 _VERSION_END = 1 << 63
-_ROOMY_BYTES = ITEM_MAX_BYTES * 3 // 4  # in less no item is too large, also with fields that were left out
+_ROOMY_BYTES = ITEM_MAX_BYTES * 3 // 4  # below this size, no record is too large even with its defaults added
 
 
 class _Answer(msgspec.Struct, frozen=True, array_like=True):
@@ -66,7 +68,7 @@ _SHAPES: dict[int, type] = {tag: shape for shape, tag in _TAGS.items()}
 
 # --- encoding -----------------------------------------------------------------------------------------------
 def encode_message(message: Message) -> bytes:
-    """Encode one message, to be put among others by ``join``."""
+    """Encode one message. ``join`` combines encoded messages."""
     if isinstance(message, News):
         return pack([_TAGS[News], [item_fields(item) for item in message.items]])
     if isinstance(message, Suspect):
@@ -86,13 +88,15 @@ def encode_news(items: Sequence[bytes]) -> bytes:
 
 
 def join(parts: Sequence[bytes]) -> bytes:
-    """Make a datagram's plaintext, or a stream's blob, of at most ARRAY_MAX encoded messages."""
+    """Combine at most ARRAY_MAX encoded messages into a datagram's plaintext or a stream's blob."""
     return array(parts)
 
 
 def encode_probe(nonce: int, size: int) -> bytes:
-    """Make the plaintext of a datagram of ``size`` bytes that holds a padded MtuProbe alone. Raises ValueError where
-    that leaves less than PROBE_PADDING_MIN_BYTES."""
+    """Build a plaintext of exactly ``size`` bytes that holds one padded MtuProbe.
+
+    Raises ValueError if the padding would be less than PROBE_PADDING_MIN_BYTES.
+    """
     padding = size - len(join([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES)))]))
     if padding < 0:
         raise ValueError(f"no padded probe has {size} bytes")
@@ -100,7 +104,7 @@ def encode_probe(nonce: int, size: int) -> bytes:
 
 
 PROBE_PADDING_MIN_BYTES = 256
-"""From here to 65,535 bytes msgpack's header of the padding has 3 bytes."""
+"""From this size up to 65,535 bytes, msgpack's header for the padding is always 3 bytes."""
 
 
 def is_probe(messages: Sequence[Message]) -> bool:
@@ -109,13 +113,13 @@ def is_probe(messages: Sequence[Message]) -> bool:
 
 
 def joined_size(parts: int, size: int) -> int:
-    """Return the size that ``join`` makes of ``parts`` messages with ``size`` bytes altogether."""
+    """Return the size of ``join``'s result for ``parts`` messages that total ``size`` bytes."""
     return len(array_header(parts)) + size
 
 
 # --- decoding -----------------------------------------------------------------------------------------------
 def decode_messages(data: bytes) -> list[Message]:
-    """Decode a datagram's plaintext or a stream's blob. Raises WireError, and then nothing of it counts."""
+    """Decode a datagram's plaintext or a stream's blob. Raises WireError if any part is invalid."""
     raw = unpack(data)
     if type(raw) is not tuple:
         raise WireError("not-messages")
@@ -132,7 +136,7 @@ def decode_messages(data: bytes) -> list[Message]:
 
 
 def _check_sizes(messages: Sequence[Message]) -> None:
-    """Refuse an item that this host could neither write to its disk nor pass on."""
+    """Reject records that are too large for this host to store or forward."""
     for message in messages:
         if isinstance(message, News):
             for item in message.items:
@@ -170,7 +174,7 @@ def _block_answer(raw: tuple[Any, ...], shape: type) -> Message:
 
 
 def _items(raw: Any, most: int) -> tuple[Item, ...]:
-    """Check an array of items."""
+    """Decode and validate an array of records."""
     if type(raw) is not tuple or len(raw) > most:
         raise WireError("bad-message", "items")
     return tuple([item_from(each, local=False) for each in raw])
@@ -188,11 +192,11 @@ _DECODE: dict[type, Callable[[tuple[Any, ...], type], Message]] = {
     Suspect: _suspect,
     BlockAnswer: _block_answer,
 }
-"""Messages with items or their bodies in them. All others are _simple."""
+"""Decoders for the messages that contain records or record bodies. All others use _simple."""
 
 _RULES: dict[type, Callable[[Any], bool]] = {
     Suspect: lambda suspect: is_ip(suspect.facts.address),
     Announce: lambda announce: _versions_fit(announce.stamps),
     Stamps: lambda stamps: _versions_fit(stamps.stamps),
 }
-"""Message type -> what its annotations cannot say."""
+"""Extra validation, by message type, that the type annotations cannot express."""

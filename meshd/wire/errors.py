@@ -1,10 +1,10 @@
-"""Why a datagram, a stream or a message was refused. ``reason`` is a key of REASONS, which /metrics shows."""
+"""Errors for rejected datagrams, streams and messages. The keys of REASONS appear in /metrics."""
 
 from meshd.errors import MeshdError, PeerError
 from meshd.model import HostId, text_id
 
 REASONS: dict[str, str] = {
-    # framing: whoever sent it need not hold a key
+    # framing: the sender may not have a key
     "short": "it is shorter than an empty sealed datagram",
     "long": "it is longer than a datagram may be that is no padded probe",
     "version": "its first byte is not this wire version",
@@ -44,12 +44,14 @@ REASONS: dict[str, str] = {
     "bad-item": "an item has wrong fields",
     "local-kind": "an item is of a kind that never leaves its host",
 }
-"""Reason -> sentence about the thing refused."""
+"""The description of each reason for rejecting input."""
 
 
 class WireError(PeerError):
-    """What came in was refused and had no effect. ``answer``: a datagram to send back to its source, or None; never
-    longer than what came in."""
+    """Input was rejected and had no effect.
+
+    ``answer`` is an optional datagram to send back to the source. It is never longer than the input.
+    """
 
     code = "wire"
 
@@ -61,7 +63,7 @@ class WireError(PeerError):
 
 
 class UnknownSession(PeerError):
-    """A host's session is not known, so nothing can be sealed to it: greet it first."""
+    """Nothing can be encrypted for a host until a greeting has established its session."""
 
     code = "unknown-session"
 

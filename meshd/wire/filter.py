@@ -1,8 +1,9 @@
-"""The classic BPF program that keeps junk out of the process: a UDP socket with it (SO_ATTACH_FILTER, which needs no
-privilege) queues only datagrams that could be for this session.
+"""A classic BPF filter that makes the gossip socket queue only datagrams that could be for this session.
 
-The kernel runs a UDP socket's filter with offset 0 at the UDP header (net/ipv4/udp.c, udp_queue_rcv_one_skb:
-sk_filter_trim_cap(sk, skb, sizeof(struct udphdr))). So the payload is at offset 8, and the length includes those 8 bytes."""
+It is attached with SO_ATTACH_FILTER, which needs no privilege. The kernel runs a UDP socket's filter with
+offset 0 at the UDP header (net/ipv4/udp.c, udp_queue_rcv_one_skb: sk_filter_trim_cap(sk, skb, sizeof(struct
+udphdr))). So the payload is at offset 8, and the length includes those 8 bytes.
+"""
 
 import struct
 from typing import NamedTuple
@@ -33,8 +34,11 @@ class Instruction(NamedTuple):
 
 
 def program(tag: bytes) -> list[Instruction]:
-    """Admit datagrams of this wire version that are long enough to be sealed, and addressed to ``tag`` (``Sealer.tag``)
-    or, as greetings are, to nobody known yet (tag 0)."""
+    """Build the filter for this session's ``tag`` (``Sealer.tag``).
+
+    It accepts datagrams of this wire version that have the minimum length and whose destination is ``tag``,
+    or 0 as in greetings.
+    """
     if len(tag) != TAG_SIZE:
         raise ValueError("a destination tag is 4 bytes")
     return [

@@ -1,12 +1,13 @@
-"""The bodies of the greetings, by which two hosts learn each other's session: HELLO, HELLO_ACK and WHO.
+"""The layouts of the greetings HELLO, HELLO_ACK and WHO, by which two hosts learn each other's session.
 
     HELLO      id 16 | session 16 | incarnation 8 | challenge 16 | zeros to the size of a HELLO_ACK
     HELLO_ACK  id 16 | session 16 | challenge 16 | incarnation known of you 8 | my incarnation 8
     WHO        nonce 12 of the datagram that could not be read
 
-A HELLO is as long as its answer and a WHO no longer than any datagram that carries a probe, so that nobody
-can use a host to multiply traffic. Bytes beyond those named are ignored, so that a newer host can add some.
-Decides layout only; wire/seal.py decides whom to believe."""
+A HELLO is as long as its answer, and a WHO is no longer than any datagram that carries a probe, so a host
+cannot be used to amplify traffic. Trailing bytes are ignored, so that a newer version can add fields.
+greeter.py decides which greetings to trust.
+"""
 
 import struct
 from typing import NamedTuple
@@ -27,7 +28,7 @@ HELLO_BODY_BYTES = _ACK.size
 
 
 class Hello(NamedTuple):
-    """A host that starts, with its session and incarnation."""
+    """A host's announcement of its session and incarnation."""
 
     host: HostId
     session: SessionId
@@ -36,7 +37,7 @@ class Hello(NamedTuple):
 
 
 class HelloAck(NamedTuple):
-    """A host's answer. ``known``: the incarnation at which it knows the asker, 0 for not at all."""
+    """The answer to a HELLO. ``known`` is the incarnation on record for the HELLO's sender, or 0."""
 
     host: HostId
     session: SessionId
@@ -72,7 +73,10 @@ def unpack_ack(body: bytes) -> HelloAck:
 def seal_greeting(
     key: RingKey, kind: Type, destination: bytes, tag: bytes, nonce: bytes, body: bytes, binding: bytes = b""
 ) -> bytes:
-    """Seal a greeting of the session with this source tag. ``binding``: what else the receiver must know to open it."""
+    """Encrypt a greeting from the session with source tag ``tag``.
+
+    ``binding`` is authenticated but not sent, so the receiver must already know it.
+    """
     header = PREFIX.pack(VERSION, kind, key.id) + destination + tag + nonce
     return header + AESGCM(hello_key(key, tag)).encrypt(nonce, body, header + binding)
 

@@ -1,8 +1,10 @@
-"""How two hosts learn each other's session: HELLO, HELLO_ACK and WHO (layouts: greet.py), and which of them to believe.
+"""The exchange of HELLO, HELLO_ACK and WHO, by which two hosts learn each other's session.
 
-A HELLO can be a recording. A HELLO_ACK echoes a fresh challenge and cannot. All are sealed under a key of the sender's
-session (keys.py, hello_key) with random nonces. Answers use the ring key of the question, not the primary one: a host
-that was off during a rotation has no other."""
+greet.py has the layouts. A HELLO may be a replay, but a HELLO_ACK cannot be, because it echoes a fresh
+challenge. All three are encrypted with random nonces under a key of the sender's session (keys.py,
+hello_key). An answer uses the request's ring key rather than the primary one, because a host that was off
+during a rotation has no other.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -29,14 +31,14 @@ from meshd.wire.rate import TokenBucket
 from meshd.wire.replay import Window
 from meshd.wire.sessions import Sessions
 
-WHO_PER_S = 20.0  # WHO answers to unreadable packets, for all sources together
-HELLO_PER_S = 500.0  # HELLOs looked at, of all sources together
+WHO_PER_S = 20.0  # WHO answers to unreadable packets, across all sources
+HELLO_PER_S = 500.0  # HELLOs processed, across all sources
 CHALLENGES_OPEN = 1024  # unanswered HELLOs; the oldest are forgotten
-CHALLENGE_S = 5.0  # a later HELLO_ACK is not believed: an answer held back must not undo what came since
+CHALLENGE_S = 5.0  # a later HELLO_ACK is rejected, so a delayed answer cannot override newer state
 
 
 class Greeter:
-    """Asks and answers for one host in one session. What it learns goes into ``sessions``."""
+    """Sends and answers greetings for one session of this host, and records peers in ``sessions``."""
 
     def __init__(
         self,
@@ -58,14 +60,14 @@ class Greeter:
         self._session_tag = source[TAG_SIZE:]
         self._binding = host + session
         self._questions: OrderedDict[bytes, float] = OrderedDict()  # open challenge -> when it was sent
-        self._unread = Window()  # counters of mine that came back in a WHO
+        self._unread = Window()  # this session's counters that a WHO has already echoed
         self._whos = TokenBucket(WHO_PER_S)
         self._hellos = TokenBucket(HELLO_PER_S)
-        self._answers = TokenBucket(HELLO_PER_S)  # apart, so that a flood of HELLOs does not block answers
+        self._answers = TokenBucket(HELLO_PER_S)  # separate, so a flood of HELLOs does not block answers
 
     # --- sending ----------------------------------------------------------------------------------------
     def hello(self, key: RingKey, now: float) -> bytes:
-        """Make a HELLO with a new challenge. An answer counts for CHALLENGE_S from ``now``."""
+        """Build a HELLO with a new challenge. An answer is accepted for CHALLENGE_S from ``now``."""
         challenge = self._entropy(CHALLENGE_BYTES)
         self._questions[challenge] = now
         if len(self._questions) > CHALLENGES_OPEN:
@@ -74,8 +76,10 @@ class Greeter:
         return self._seal(Type.HELLO, key, NOBODY, body)
 
     def who(self, key: RingKey, unread: bytes, now: float) -> bytes | None:
-        """Make the WHO that answers a DATA datagram of an unknown session: None when it would be longer than that
-        datagram, or when WHO_PER_S are out."""
+        """Build the WHO that answers a DATA datagram from an unknown session.
+
+        Returns None if it would be longer than that datagram, or exceed WHO_PER_S.
+        """
         if len(unread) < HEADER_BYTES + NONCE_BYTES + TAG_BYTES or not self._whos.take(now):
             return None
         return self._seal(Type.WHO, key, unread[SOURCE][:TAG_SIZE], unread[NONCE])
@@ -85,8 +89,10 @@ class Greeter:
 
     # --- receiving --------------------------------------------------------------------------------------
     def open(self, ring: Keyring, datagram: bytes, source: Address, now: float, sealed: int) -> Opened:
-        """Verify a datagram that is not DATA and has at least a header and a tag. ``sealed``: how many DATA datagrams
-        this session has sealed. Raises WireError."""
+        """Verify a non-DATA datagram that has at least a header and a tag. Raises WireError.
+
+        ``sealed`` is the number of DATA datagrams that this session has sent.
+        """
         match datagram[1]:
             case Type.HELLO:
                 key, body = self._decrypt(ring, datagram, NOBODY, self._hellos, now)
@@ -103,23 +109,22 @@ class Greeter:
         if hello.session == self._session:
             raise WireError("own-session")
         source = source_tags(hello.session)
-        if (
-            hello.host == self._host
-        ):  # a copy of this disk, which asks at its start whether this host is there
+        # A daemon on a copy of this disk is checking at start whether the original is running.
+        if hello.host == self._host:
             raise WireError("own-id", answer=self._ack(key, hello, 0))
         if hello.host in self._sessions.expelled:
             raise WireError("expelled")
         if self._sessions.is_retired(source):
             raise WireError("retired-session")
         known = self._known_incarnation(hello.host)
-        # An older incarnation is answered, so that a host whose clock went back can raise it and greet again. It is
-        # no candidate: its recording, with a datagram that was held back, would retire the living session.
+        # Answer an older incarnation, so that a host whose clock went back can raise it and greet again. But
+        # do not make it a candidate: a replayed HELLO plus a delayed datagram would retire the live session.
         if hello.incarnation >= known:
             self._sessions.consider(hello.host, hello.session)
         return Greeting(hello.host, hello.session, hello.incarnation, self._ack(key, hello, known))
 
     def _ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
-        """Make the answer to a HELLO. ``known``: the incarnation at which its sender is known here."""
+        """Build the answer to a HELLO. ``known`` is the incarnation on record for its sender."""
         ack = HelloAck(self._host, self._session, hello.challenge, known, self._incarnation())
         to, binding = source_tags(hello.session)[:TAG_SIZE], hello.host + hello.session
         return self._seal(Type.HELLO_ACK, key, to, pack_ack(ack), binding)

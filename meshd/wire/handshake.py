@@ -1,9 +1,11 @@
-"""The greetings at the start of a stream: 104 bytes each way, after which both ends have the same two keys.
+"""The handshake of a stream: a 104-byte greeting each way, after which both ends have the same two keys.
 
     header 24 | sealed (id 16 | session 16 | challenge 16 | 16 more) | tag 16
     the 16 more: from the initiator, the id it wants, or zeros; from the responder, the initiator's challenge
 
-Both challenges go into the keys, so a recorded greeting opens nothing. Knows nothing of records."""
+The keys depend on both challenges, so replaying a greeting gains nothing. stream.py handles the records that
+follow.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -23,7 +25,7 @@ Refuses = Callable[[HostId, int], str]
 
 
 class Agreed(NamedTuple):
-    """The other end, and the keys of the two directions. ``reply``: to be sent to it."""
+    """The result of a handshake: the peer, a key for each direction, and the ``reply`` to send."""
 
     peer: HostId
     send: bytes
@@ -32,7 +34,7 @@ class Agreed(NamedTuple):
 
 
 class Handshake:
-    """One end of the handshake. ``expect``: the only host that an initiator will talk to, or None."""
+    """One end of the handshake. If ``expect`` is set, an initiator accepts only that host."""
 
     def __init__(
         self,
@@ -59,8 +61,11 @@ class Handshake:
         return self._seal(self._keyring.primary, Type.STREAM_HELLO, self._expect or ANYBODY, b"")
 
     def read(self, greeting: bytes) -> Agreed:
-        """Verify the other end's GREETING_BYTES. An initiator may believe the result. To a responder it can be a
-        recording until a record under the agreed key verifies. Raises WireError."""
+        """Verify the other end's greeting of GREETING_BYTES. Raises WireError.
+
+        An initiator can trust the result. For a responder it may be a replay, until a record verifies under
+        the agreed key.
+        """
         if greeting[0] != VERSION:
             raise WireError("version")
         if greeting[1] != (Type.STREAM_ANSWER if self._initiates else Type.STREAM_HELLO):
@@ -81,7 +86,7 @@ class Handshake:
     def _answered(
         self, key: RingKey, host: HostId, session: SessionId, challenge: bytes, echo: bytes
     ) -> Agreed:
-        """Take the responder's greeting, which is proved by its echo of my challenge."""
+        """Accept the responder's greeting, which must echo this end's challenge."""
         if echo != self._challenge:
             raise WireError("not-asked")
         if self._expect not in (None, host):
@@ -92,7 +97,7 @@ class Handshake:
     def _asked(
         self, key: RingKey, host: HostId, session: SessionId, challenge: bytes, wanted: HostId
     ) -> Agreed:
-        """Take the initiator's greeting, and answer it under its ring key, which need not be the primary one."""
+        """Accept the initiator's greeting and answer under its ring key, which may not be the primary."""
         if wanted not in (ANYBODY, self._host):
             raise WireError("wrong-host")
         ids, sessions = (host, self._host), (session, self._session)

@@ -1,9 +1,10 @@
-"""The 24 bytes in front of every datagram and of a stream's greeting, and the tags in them.
+"""The 24-byte header of every datagram and stream greeting.
 
     version 1 | type 1 | key id 2 | destination tag 4 | source tag 4 | session tag 4 | counter 8
 
-The last 12 bytes are the GCM nonce; all 24 are authenticated. Big endian. The tags are drawn from the
-session, so they link the packets of one start of a host and say no more about it."""
+Fields are big-endian. The last 12 bytes are the GCM nonce, and all 24 are authenticated. The tags are derived
+from the session, so they link the packets of one run of a daemon but reveal nothing else about the host.
+"""
 
 import enum
 import hashlib
@@ -31,7 +32,7 @@ COUNTER_BYTES = 8
 
 
 class Type(enum.IntEnum):
-    """What follows the header. Datagrams and streams have types of their own, so that neither can pass for the other."""
+    """The type of the payload. Datagrams and streams use distinct types, so they cannot be confused."""
 
     DATA = 1
     HELLO = 2
@@ -45,9 +46,12 @@ class Type(enum.IntEnum):
 
 
 def source_tags(session: SessionId) -> bytes:
-    """Return a session's source tag (4 bytes) and session tag (4 bytes). The source tag is also the destination tag of
-    datagrams to that host, so that who cannot read a datagram can still answer its sender (WHO)."""
+    """Return a session's source tag and session tag, 4 bytes each.
+
+    The source tag is also the destination tag of datagrams to that host, so a receiver that cannot decrypt a
+    datagram can still answer its sender (WHO).
+    """
     tags = hashlib.sha256(b"meshd/1 tags" + session).digest()[:8]
-    if tags[:TAG_SIZE] == NOBODY:  # 0 means "nobody yet"
+    if tags[:TAG_SIZE] == NOBODY:  # 0 is reserved for an unknown receiver
         return b"\x00\x00\x00\x01" + tags[TAG_SIZE:]
     return tags

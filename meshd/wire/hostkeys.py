@@ -1,9 +1,11 @@
-"""The key that each host has of its own, and the operator's, which expels hosts.
+"""The per-host keys, and the operator's key that signs expulsions.
 
-A host's key is 32 random bytes, kept with its identity, an X25519 private key (RFC 7748). Two hosts that know each other's
-public halves have a secret in common that no third can know, whatever ring keys it has.
+A host key is an X25519 private key (RFC 7748): 32 random bytes, stored with the host's identity. Two hosts
+that know each other's public keys share a secret that no other host can compute, even with the ring keys.
 
-The operator's key is an Ed25519 one (RFC 8032), made from a code that is on no host. Hosts know its public half."""
+The operator's key is an Ed25519 key (RFC 8032), derived from a code that no host stores. Hosts know only the
+public key.
+"""
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -19,20 +21,25 @@ def public_key(secret: bytes) -> bytes:
 
 
 def pair_key(secret: bytes, others: bytes, ids: tuple[HostId, HostId]) -> bytes:
-    """Return the key of what one host asks another. ``others``: the public half of the other's key. ``ids``: the asker's
-    and the asked one's. Raises ValueError where ``others`` is no key."""
+    """Return the key that protects one host's requests to another.
+
+    ``others`` is the other host's public key, and ``ids`` is (requester, responder). Raises ValueError if
+    ``others`` is not a valid key.
+    """
     shared = X25519PrivateKey.from_private_bytes(secret).exchange(X25519PublicKey.from_public_bytes(others))
     return derive(shared, None, b"meshd/1 pair", ids)
 
 
 def tunnel_secret(secret: bytes) -> bytes:
-    """Return the host's private WireGuard key. It is another one, since whoever has CAP_NET_ADMIN can read it from the
-    kernel."""
+    """Derive the host's private WireGuard key.
+
+    It differs from the host key because any process with CAP_NET_ADMIN can read it from the kernel.
+    """
     return derive(secret, None, b"meshd/1 wireguard", ())
 
 
 def expulsion(cluster: bytes, host: HostId, number: int) -> bytes:
-    """Return what the operator signs to expel ``host`` from the cluster with this id, as the ``number``-th one."""
+    """Return the text that the operator signs to expel ``host``, as the cluster's ``number``-th expulsion."""
     return b"meshd/1 expel" + cluster + host + number.to_bytes(8, "big")
 
 

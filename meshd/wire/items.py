@@ -1,12 +1,13 @@
-"""Items <-> msgpack, on the wire and on disk: [kind, id, incarnation, counter, writer, dead, origin, seq, body or nil].
-Decides what is a well-formed item, nothing about what it means.
+"""Encodes and validates records as msgpack, for the wire and the disk.
 
-Types, sizes and ranges are the annotations of model.py; _RULES adds what annotations cannot say.
+The layout is [kind, id, incarnation, counter, writer, dead, origin, seq, body or nil]. Types, sizes and
+ranges come from the annotations in model.py, and _RULES adds the checks that annotations cannot express.
 
-What a newer host adds is kept, so that hosts of two versions hold the same items under the same digest: items of a kind
-that is not known (Opaque), and fields at the end of a body (Extensible.rest). So a new field goes at the end of a body,
-with a default, never into a struct inside a body and never wider than an older host takes; an item itself has no room
-for more: what stands beyond its body is ignored."""
+A newer host's additions are preserved, so that mixed versions hold the same records and have the same digest.
+That covers records of unknown kinds (Opaque) and extra fields at the end of a body (Extensible.rest). So add
+a new field at the end of a body, with a default. Never add one to a nested struct, and never widen a field
+beyond what older hosts accept. The record itself cannot be extended: elements after the body are ignored.
+"""
 
 import functools
 from collections.abc import Callable
@@ -40,7 +41,7 @@ from meshd.wire.pack import convert, pack, plain, unpack
 T = TypeVar("T")
 
 WRITER_MAX_BYTES = ID_BYTES
-SAME_KEPT = 16_384  # ids and names of interfaces
+SAME_KEPT = 16_384  # interned ids and interface names
 KIND_MAX = 255  # the journal has one byte for it
 
 
@@ -75,7 +76,7 @@ _RULES: dict[type, Callable[[Any], bool]] = {
     Endpoint: lambda endpoint: all(map(is_ip, endpoint.ips)),
     Record: lambda record: is_ip(record.ip),
 }
-"""Body type -> whether a body that fits its annotations is well-formed."""
+"""Extra validation, by body type, that the type annotations cannot express."""
 
 
 def body_fields(body: Extensible) -> list[Any]:
@@ -102,12 +103,16 @@ def item_fields(item: Item) -> list[Any]:
 
 
 def encode_item(item: Item) -> bytes:
-    """Encode one item. Raises BadRequest (code too-large) above ITEM_MAX_BYTES: what no stream carries must not get
-    into the journal either."""
+    """Encode one record.
+
+    Raises BadRequest (code too-large) above ITEM_MAX_BYTES, because a record that no stream can carry must
+    not enter the journal either.
+    """
     encoded = pack(item_fields(item))
     if len(encoded) > ITEM_MAX_BYTES:
         raise BadRequest(
-            f"the record would take {len(encoded)} bytes, more than the {ITEM_MAX_BYTES} that can be replicated;"
+            f"the record would take {len(encoded)} bytes, "
+            f"more than the {ITEM_MAX_BYTES} that can be replicated;"
             " nothing was changed",
             "use fewer or shorter labels, options, aliases or published ports",
             code="too-large",
@@ -116,7 +121,7 @@ def encode_item(item: Item) -> bytes:
 
 
 def decode_item(data: bytes, *, local: bool = False) -> Item:
-    """Decode one item. Raises WireError, also for kinds that never leave their host unless ``local``."""
+    """Decode one record. Raises WireError, also for host-local kinds unless ``local`` is set."""
     return item_from(unpack(data), local=local)
 
 
@@ -158,5 +163,5 @@ def _body(kind: int, dead: bool, raw: Any) -> Body:
 
 @functools.lru_cache(SAME_KEPT)
 def _same(value: T) -> T:
-    """Return one object for all equal values: 100,000 endpoints name the same few hosts and networks."""
+    """Intern a value, because 100,000 endpoints refer to the same few hosts and networks."""
     return value

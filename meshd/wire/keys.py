@@ -1,13 +1,15 @@
-"""The keyring as text and as values, and every key that is derived from it (HKDF-SHA256, RFC 5869).
+"""Parses and formats the keyring, and derives all keys from it (HKDF-SHA256, RFC 5869).
 
-Key schedule; a ring key is 32 random bytes, its id 16 random bits (no hash of it: an id must say nothing):
+A ring key is 32 random bytes. Its id is 16 random bits rather than a hash, so that it reveals nothing about
+the key. The key schedule:
 
     data     salt = sender's session,               info = "meshd/1 data" sender's id
     hello    salt = -,                              info = "meshd/1 hello" sender's source tag
     stream   salt = both sessions, both challenges, info = "meshd/1 stream" direction, both ids
     cluster  salt = -,                              info = "meshd/1 cluster"
 
-Knows no files and no sockets. No message or repr here shows a secret."""
+No I/O. No error message or repr in this module shows a secret.
+"""
 
 import base64
 import binascii
@@ -39,7 +41,7 @@ class RingKey(msgspec.Struct, frozen=True):
 
 
 class Keyring(msgspec.Struct, frozen=True):
-    """The keys that this host accepts. It sends with the first one, the primary."""
+    """The keys that this host accepts. It encrypts with the first one, the primary."""
 
     keys: tuple[RingKey, ...]
 
@@ -58,9 +60,11 @@ class Keyring(msgspec.Struct, frozen=True):
 
 
 def parse_keyring(text: str, source: str) -> Keyring:
-    """Parse a keyring file: one ``KEYID:BASE64`` a line, the first is primary, ``#`` starts a comment. Quotes, commas
-    and invisible characters around a pasted key are ignored. Raises ConfigError with source and line number, which
-    never quotes what it read."""
+    """Parse a keyring file with one ``KEYID:BASE64`` per line. The first key is the primary.
+
+    ``#`` starts a comment. Quotes, commas and invisible characters around a pasted key are ignored. Raises
+    ConfigError, which gives the file and line number but never quotes the content.
+    """
     keys: dict[int, int] = {}
     found: list[RingKey] = []
     for number, line in enumerate(text.splitlines(), start=1):
@@ -99,7 +103,7 @@ def _parse_line(words: str, where: str) -> RingKey:
 
 
 def format_key(key: RingKey) -> str:
-    """Return a key as the keyring file and tokens have it, without a line end. The result is a secret."""
+    """Format a key as in the keyring file and in tokens, without a newline. The result is a secret."""
     return f"{key.id:04x}:{base64.b64encode(key.secret).decode()}"
 
 
@@ -109,15 +113,20 @@ def format_keyring(ring: Keyring) -> str:
 
 
 def data_key(key: RingKey, session: SessionId, sender: HostId) -> bytes:
-    """Return the key of all datagrams that ``sender`` seals in one session. The session, 128 random bits made at each
-    start, makes nonces safe: a counter from 0 never meets a key twice, whatever happens to clock or disk."""
+    """Derive the key for all datagrams that ``sender`` encrypts in one session.
+
+    The session is 128 random bits chosen at each start, so a nonce counter that starts at 0 never repeats
+    under one key, whatever happens to the clock or the disk.
+    """
     return derive(key.secret, session, b"meshd/1 data", (sender,))
 
 
 def hello_key(key: RingKey, source_tag: bytes) -> bytes:
-    """Return the key of one session's greetings, whose header names the sender by ``source_tag`` alone. Their random
-    nonces are good for 2**32 uses of a key (NIST SP 800-38D, 8.3). Strangers can make a host send WHOs, so a key that
-    all hosts share would reach that within days."""
+    """Derive the key for one session's greetings, whose header identifies the sender only by ``source_tag``.
+
+    Random nonces are safe for 2**32 uses of a key (NIST SP 800-38D, 8.3). Outsiders can make a host send
+    WHOs, so a key shared by all hosts could reach that limit within days.
+    """
     return derive(key.secret, None, b"meshd/1 hello", (source_tag,))
 
 
@@ -127,7 +136,10 @@ def stream_keys(
     sessions: tuple[SessionId, SessionId],
     challenges: tuple[bytes, bytes],
 ) -> tuple[bytes, bytes]:
-    """Return the keys (initiator to responder, responder to initiator). Each pair is (initiator's, responder's)."""
+    """Derive the keys (initiator to responder, responder to initiator).
+
+    Each tuple argument is (initiator's, responder's).
+    """
     salt = b"".join((*sessions, *challenges))
     return (
         derive(key.secret, salt, b"meshd/1 stream initiator", ids),
@@ -136,13 +148,18 @@ def stream_keys(
 
 
 def cluster_secret(key: RingKey) -> bytes:
-    """Return 32 bytes that key the digests, from the cluster's founding key. They are kept on disk, since the digests
-    outlive that key's rotation."""
+    """Derive the 32-byte key of the digests from the cluster's first ring key.
+
+    It is stored on disk, because the digests must not change when that key is rotated.
+    """
     return derive(key.secret, None, b"meshd/1 cluster", ())
 
 
 def derive(secret: bytes, salt: bytes | None, purpose: bytes, names: Iterable[bytes]) -> bytes:
-    """Derive a key for one ``purpose``. Names have a fixed size for each, and none is another's prefix, so no two inputs
-    are equal."""
+    """Derive a key for one ``purpose``.
+
+    Each purpose has names of a fixed size, and no purpose is a prefix of another, so the inputs never
+    collide.
+    """
     info = b"".join((purpose, *names))
     return HKDF(algorithm=SHA256(), length=SECRET_BYTES, salt=salt, info=info).derive(secret)

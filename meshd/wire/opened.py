@@ -1,4 +1,4 @@
-"""What Sealer.open returns for a datagram that has verified."""
+"""The results of Sealer.open for an authenticated datagram."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from meshd.model import Address, HostId, SessionId
 
 
 class Data(msgspec.Struct, frozen=True, gc=False):
-    """``host`` sent this to me in its current session. ``first``: it has just proved that session."""
+    """A payload from ``host``'s current session. ``first`` is set if it has just proved that session."""
 
     host: HostId
     plaintext: bytes
@@ -14,27 +14,30 @@ class Data(msgspec.Struct, frozen=True, gc=False):
 
 
 class Greeting(msgspec.Struct, frozen=True):
-    """A HELLO came in. ``reply``: the HELLO_ACK to send back, no longer than the HELLO. It can be a recording, so it
-    shows only that this session of ``host`` has existed."""
+    """A received HELLO. It may be a replay, so it shows only that this session of ``host`` once existed."""
 
     host: HostId
     session: SessionId
     incarnation: int
-    reply: bytes
+    reply: bytes  # the HELLO_ACK to send back; no longer than the HELLO
 
 
 class Greeted(msgspec.Struct, frozen=True):
-    """``host`` answered my challenge, so its session is proved. ``my_incarnation_there``: the one at which it knows me,
-    0 for not at all; above mine, I have lived before. The caller has to cap both incarnations."""
+    """``host`` answered this host's challenge, which proves its session.
+
+    The caller must check both incarnations against the maximum.
+    """
 
     host: HostId
     session: SessionId
     incarnation: int
+    # The incarnation that the peer has on record for this host, or 0. If it is above the present one, it is
+    # from an earlier run.
     my_incarnation_there: int
 
 
 class Who(msgspec.Struct, frozen=True):
-    """The host at ``source`` could not read a datagram of mine: greet it. It comes once for each datagram."""
+    """The host at ``source`` could not read a datagram and must be greeted. Reported once per datagram."""
 
     source: Address
 

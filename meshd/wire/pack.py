@@ -1,5 +1,7 @@
-"""msgpack within bounds; the only importer of msgpack. Lengths and counts are checked before anything is allocated,
-nesting before anything descends."""
+"""msgpack with size and depth limits. No other module imports msgpack.
+
+Lengths and counts are checked before anything is allocated, and depth before any code recurses.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +13,7 @@ from meshd.config import ARRAY_MAX, STREAM_BLOB_MAX_BYTES
 from meshd.wire.errors import WireError
 
 MESSAGE_DEPTH = 8  # the deepest message today has 7 levels: messages, News, items, item, body, subnets
-MAP_MAX = 64  # pairs of the only maps there are: options and labels
+MAP_MAX = 64  # entries per map; the only maps are options and labels
 
 
 def pack(value: Any) -> bytes:
@@ -26,7 +28,7 @@ def plain(value: Any) -> Any:
 
 
 def array(parts: Sequence[bytes]) -> bytes:
-    """Make an array of encoded elements. Raises ValueError above ARRAY_MAX, which no receiver takes."""
+    """Build an array from encoded elements. Raises ValueError above ARRAY_MAX, which receivers reject."""
     if len(parts) > ARRAY_MAX:
         raise ValueError(f"{len(parts)} elements; at most {ARRAY_MAX} go in an array")
     return array_header(len(parts)) + b"".join(parts)
@@ -69,8 +71,11 @@ def _no_ext(code: int, data: bytes) -> Any:
 
 
 def _check_depth(value: Any) -> None:
-    """Refuse what nests deeper than MESSAGE_DEPTH. msgpack itself allows 1,024 levels, without recursion, each at most
-    a tuple of ARRAY_MAX: 8 MB, which are freed here."""
+    """Reject values nested deeper than MESSAGE_DEPTH.
+
+    msgpack itself allows 1,024 levels and does not recurse. With a tuple of ARRAY_MAX at each level that is
+    at most 8 MB, which is freed on rejection.
+    """
     level: list[Any] = [value]
     for _ in range(MESSAGE_DEPTH + 1):
         inner: list[Any] = []

@@ -4,7 +4,8 @@
 
 A proof without a stamp is *first-hand*: the signer made the decision. A proof with one is *second-hand*: the
 signer acted on another host's word, and the stamp says which rolls it knew. A proof verifies without any
-other record. Whether its signer counts is decided in node/authority.py."""
+other record. node/authority.py decides whether its signer counts.
+"""
 
 from typing import Any, NamedTuple
 
@@ -23,7 +24,7 @@ SIGNATURE_BYTES = 64
 
 
 class Author(NamedTuple):
-    """What a valid proof says."""
+    """The signer and stamp of a valid proof."""
 
     signer: bytes
     stamp: bytes  # b"" for first-hand
@@ -42,8 +43,10 @@ class Signer:
 
 
 def author(item: Item) -> Author | None:
-    """Verify an item's proof. Return None if it has none, or if the item was changed after it was signed: an
-    earlier version of meshd keeps the proof of a record that it updates."""
+    """Verify a record's proof. Return None if it has none, or was changed after it was signed.
+
+    The latter happens because an earlier version of meshd keeps the proof of a record that it updates.
+    """
     proof: bytes = getattr(item.body, "proof", b"")
     signer, stamp = proof[:KEY_BYTES], proof[KEY_BYTES:-SIGNATURE_BYTES]
     if len(stamp) not in (0, STAMP_BYTES) or not signed(signer, proof[-SIGNATURE_BYTES:], _text(item, stamp)):
@@ -52,9 +55,11 @@ def author(item: Item) -> Author | None:
 
 
 def content(item: Item) -> bytes:
-    """Encode an item without its proof, alike in all versions. Empty fields at the end of the body are left
-    out, since a later version adds them when it reads the record. Their defaults must therefore be empty
-    too."""
+    """Encode a record without its proof, identically in all versions.
+
+    Empty fields at the end of the body are omitted, since a later version adds them when it reads the record.
+    Their defaults must therefore be empty too.
+    """
     fields = item_fields(_with_proof(item, b""))
     body = fields[-1]
     while body and not body[-1]:

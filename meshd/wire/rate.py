@@ -1,8 +1,8 @@
-"""A rate limit: a token bucket of one second's burst."""
+"""A token bucket rate limiter with a burst of one second."""
 
 
 class TokenBucket:
-    """Lets ``per_s`` through each second on average, and as many at once after a quiet second."""
+    """Allows ``per_s`` events per second on average, and as many at once after an idle second."""
 
     __slots__ = ("_at", "_per_s", "_tokens")
 

@@ -1,5 +1,7 @@
-"""Which counters of one sender's session have been seen: a sliding window, as in RFC 6479 and WireGuard, held in one
-int. ``mark`` only what has verified, or a forger could close the window."""
+"""Replay protection for one session: a sliding window of counters, as in RFC 6479 and WireGuard.
+
+Call ``mark`` only for authenticated datagrams, or a forger could move the window past the real counters.
+"""
 
 REPLAY_WINDOW = 1024  # packets by which a session's datagrams may be reordered
 
@@ -16,7 +18,7 @@ class Window:
         self._seen = 0  # bit i: counter _top - i has been seen
 
     def fresh(self, counter: int) -> bool:
-        """Return whether ``counter`` (>= 0) is neither seen nor too old to tell."""
+        """Return whether ``counter`` (>= 0) is unseen and not older than the window."""
         age = self._top - counter
         return age < 0 or (age < REPLAY_WINDOW and not self._seen >> age & 1)
 
@@ -26,6 +28,6 @@ class Window:
         if step <= 0:
             self._seen |= 1 << -step
             return
-        # after a jump beyond the window start over, not to shift by as many bits as the sender likes
+        # Start over after a jump beyond the window, so that the sender cannot force a huge shift.
         self._seen = (self._seen << step & _MASK) | 1 if step < REPLAY_WINDOW else 1
         self._top = counter

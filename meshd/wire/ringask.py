@@ -1,11 +1,14 @@
-"""The datagrams by which a host gets the cluster's ring key from another one: KEY_ASK or JOIN_ASK, then KEY_GIVE.
+"""The layouts of the datagrams that transfer the ring key: KEY_ASK or JOIN_ASK, answered by KEY_GIVE.
 
-    question  header 24 | asker's id 16 | sealed: question 16, version held 32, asker's public key 32, zeros | tag 16
-    answer    header 24 | question 16   | sealed: answer 1, version 32, key id 2, key 32, expelled 16, signature 64 | tag 16
+    request  header 24 | requester's id 16 | sealed | tag 16
+             sealed: request id 16, version held 32, requester's public key 32, zeros
+    answer   header 24 | request id 16 | sealed | tag 16
+             sealed: answer 1, version 32, key id 2, key 32, expelled 16, signature 64
 
-A KEY_ASK and its answer are sealed under the key that the two hosts have in common (hostkeys.py). A JOIN_ASK and its answer
-are sealed under an invitation's key, whose id is in the header. A question is as long as its answer, so that nobody can use
-a host to multiply traffic. Decides layout only; node/gate.py decides who gets what."""
+A KEY_ASK and its answer are encrypted with the two hosts' pairwise key (hostkeys.py). A JOIN_ASK and its
+answer are encrypted with a token's key, whose id is in the request's header. A request is as long as its
+answer, so a host cannot be used to amplify traffic. node/gate.py decides which hosts get the key.
+"""
 
 import enum
 import struct
@@ -29,11 +32,11 @@ _NO_TAG = bytes(4)
 
 
 class Answer(enum.IntEnum):
-    """What becomes of a question."""
+    """The outcome of a key request."""
 
-    GIVEN = 0  # others begin to send with it in a moment
-    IN_USE = 1  # others send with it
-    USED_UP = 2  # the invitation was for one host, and another has come by it
+    GIVEN = 0  # the cluster will start sending with the key shortly
+    IN_USE = 1  # the cluster already sends with the key
+    USED_UP = 2  # the token was for one host, and another host has used it
     EXPIRED = 3
     REVOKED = 4  # earlier versions ignore this answer and the following ones
     OUTDATED = 5  # the token was made under an earlier ring key
@@ -43,15 +46,15 @@ class Answer(enum.IntEnum):
 
 
 class Question(NamedTuple):
-    """``question``: random bytes that the answer repeats. ``version``: of the ring key that the asker has."""
+    """A request for the ring key."""
 
-    question: bytes
-    version: Version
+    question: bytes  # random bytes that the answer echoes
+    version: Version  # of the requester's ring key
     public: bytes
 
 
 class Given(NamedTuple):
-    """A ring key, which is the cluster's in this ``version``. ``expelled``, ``signature``: as in RingKeyFacts."""
+    """A ring key with its version. ``expelled`` and ``signature`` are as in RingKeyFacts."""
 
     version: Version
     key: RingKey
@@ -62,34 +65,34 @@ class Given(NamedTuple):
 def seal_question(
     kind: Type, key_id: int, key: bytes, asker: HostId, question: Question, nonce: bytes
 ) -> bytes:
-    """Make a question. ``key_id``: the invitation's, otherwise 0."""
+    """Build a key request. ``key_id`` is the token's key id, or else 0."""
     text, version, public = question
     body = _QUESTION.pack(text, *version, public).ljust(_ANSWER.size, b"\0")
     return _seal(kind, key_id, key, asker, body, nonce)
 
 
 def asker_of(datagram: bytes) -> HostId:
-    """Return who says that it asks. Raises WireError for a datagram shorter than its answer."""
+    """Return the unverified id of the requester. Raises WireError if it is shorter than its answer."""
     if len(datagram) < HEADER_BYTES + ID_BYTES + _ANSWER.size + 16:
         raise WireError("short")
     return datagram[_CLEAR]
 
 
 def open_question(key: bytes, datagram: bytes) -> Question:
-    """Verify a question that ``asker_of`` has read. Raises WireError."""
+    """Verify a key request that has passed ``asker_of``. Raises WireError."""
     text, *version, public = _QUESTION.unpack_from(_open(key, datagram))
     return Question(text, Version(*version), public)
 
 
 def seal_answer(key: bytes, question: bytes, answer: Answer, given: Given, nonce: bytes) -> bytes:
-    """Make an answer."""
+    """Build the answer to a key request."""
     version, ring_key, expelled, signature = given
     body = _ANSWER.pack(answer, *version, ring_key.id, ring_key.secret, expelled, signature)
     return _seal(Type.KEY_GIVE, 0, key, question, body, nonce)
 
 
 def question_of(datagram: bytes) -> bytes:
-    """Return which question this answers."""
+    """Return the random bytes that identify the request that this datagram answers."""
     return datagram[_CLEAR]
 
 

@@ -1,7 +1,8 @@
 """The layout of a roll: the hosts and records that stay after an expulsion.
 
-A roll must fit one record, so it holds short hashes of keys and records. They are keyed with the roll's
-random salt, so that nobody can prepare a collision before the expulsion."""
+A roll must fit in one record, so it holds short hashes of keys and records. They are keyed with the roll's
+random salt, so that an attacker cannot prepare a collision before the expulsion.
+"""
 
 import hashlib
 from collections.abc import Iterable, Mapping
@@ -53,8 +54,10 @@ class Listed:
 def make(
     expelled: HostId, salt: bytes, after: Iterable[bytes], hosts: Mapping[HostId, Keys], records: list[Item]
 ) -> Roll | None:
-    """Make an unsigned roll, or return None if it would not fit a record. Tombstones are left out first:
-    losing one only brings back an unused network or name."""
+    """Build an unsigned roll, or return None if it would not fit in a record.
+
+    Tombstones are dropped first, because losing one only brings back an unused network or name.
+    """
     replaced = b"".join(sorted(after))
     entries = b"".join(
         host + _mark(salt, key) + _mark(salt, signer) for host, (key, signer) in sorted(hosts.items())
@@ -67,7 +70,7 @@ def make(
 
 
 def roll_id(roll: Roll) -> bytes:
-    """Return the hash that names a roll, whoever signed it."""
+    """Return a roll's id: a hash that does not depend on the signature."""
     fields = [roll.expelled, roll.salt, roll.after, roll.hosts, roll.records]
     return hashlib.blake2b(pack(fields), digest_size=ID_BYTES, person=b"meshd roll").digest()
 
@@ -78,7 +81,7 @@ def roll_item(roll: Roll, writer: HostId, counter: int = 0) -> Item:
 
 
 def text(cluster: bytes, expelled: HostId, roll: bytes) -> bytes:
-    """Return what the operator signs for the roll with this id."""
+    """Return the text that the operator signs for the roll with this id."""
     return b"meshd/1 roll" + cluster + expelled + roll
 
 

@@ -1,9 +1,10 @@
-"""Plaintexts <-> sealed datagrams: AES-256-GCM under keys that no two sessions share.
+"""Encrypts (seals) and decrypts (opens) datagrams with AES-256-GCM, under per-session keys.
 
-A datagram is bound to its receiver's id and present session (authenticated, not sent). So one that was recorded before
-the receiver's restart, or for another receiver, does not verify. Within a session a window refuses what was seen, and
-sessions only move forward (sessions.py). No clock and nothing on disk is needed: ``now`` is only for rate limits and
-for how long a challenge stands open."""
+A datagram is bound to its receiver's id and current session, which are authenticated but not sent. So it
+cannot be replayed to another receiver or after a restart. Within a session a sliding window rejects replays,
+and a replaced session is never accepted again (sessions.py). None of this needs a clock or a disk: ``now`` is
+used only for rate limits and to expire challenges.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable, Set
@@ -32,7 +33,7 @@ from meshd.wire.sessions import Peer, Sessions
 
 MTU_PROBE_MAX_BYTES = 65535  # a datagram with a MtuProbe alone may be as large as the underlay's MTU
 SESSION_PACKETS_MAX = 2**48  # datagrams that a session may seal: 1,300 years at 6,500 a second
-KEYS_CACHED = 1024  # AES-GCM objects of 2.5 kB each: a probe period's peers
+KEYS_CACHED = 1024  # AES-GCM objects of 2.5 kB each; enough for one probe period's peers
 
 _DATA = int(Type.DATA)
 _SMALLEST = HEADER_BYTES + TAG_BYTES
@@ -40,8 +41,11 @@ _PROBE_MAX_BYTES = MTU_PROBE_MAX_BYTES - _SMALLEST
 
 
 class Sealer:
-    """Seals and opens for one host, in one session at a time. ``session``: 16 random bytes, made at this start.
-    ``known_incarnation(host)``: 0 where it is not known; greetings of an earlier one prove nothing."""
+    """Encrypts and decrypts datagrams for one host, in one session at a time.
+
+    ``session`` is 16 random bytes chosen at this start. ``known_incarnation(host)`` returns the incarnation
+    on record, or 0. Greetings from an earlier incarnation prove nothing.
+    """
 
     def __init__(
         self,
@@ -71,20 +75,20 @@ class Sealer:
 
     @property
     def keyring(self) -> Keyring:
-        """The ring: all its keys are read, its primary one is sent with. May be replaced at any time."""
+        """The keyring. All its keys are accepted, and the primary one is used for sending."""
         return self._keyring
 
     @keyring.setter
     def keyring(self, keyring: Keyring) -> None:
-        """The ring, which may be replaced at any time. All its keys are read, the primary one is sent with."""
+        """Replace the keyring. This is allowed at any time."""
         self._keyring = keyring
-        self._aeads.clear()  # a key that left the ring must not live on here
+        self._aeads.clear()  # do not keep ciphers for keys that left the ring
         self._prefix = PREFIX.pack(VERSION, Type.DATA, keyring.primary.id)
         self._own = AESGCM(data_key(keyring.primary, self._session, self._host))
 
     # --- sessions ---------------------------------------------------------------------------------------
     def renew(self, session: SessionId) -> None:
-        """Go on in another session. What was read in the peers' sessions cannot be read again."""
+        """Switch to a new session. The peers' replay windows are kept."""
         self._session = session
         self._source = source_tags(session)
         self._tag = self._source[:TAG_SIZE]
@@ -94,16 +98,18 @@ class Sealer:
         self.keyring = self._keyring
 
     def learn(self, host: HostId, session: SessionId) -> bool:
-        """Take ``session`` as the proved, current one of ``host``, from the host's own record or a stream. The former
-        one is never accepted again. Return whether it is current now."""
+        """Make ``session`` the current one of ``host``, as proved by its own record or by a stream.
+
+        The previous session is never accepted again. Returns whether ``session`` is now current.
+        """
         return self._sessions.learn(host, session)
 
     def forget(self, host: HostId) -> None:
-        """Neither read nor write ``host`` until it comes with a new session."""
+        """Stop exchanging datagrams with ``host`` until it has a new session."""
         self._sessions.forget(host)
 
     def expel(self, host: HostId) -> None:
-        """Neither read nor write ``host`` ever again, nor greet it."""
+        """Permanently stop exchanging datagrams and greetings with ``host``."""
         self._sessions.expelled.add(host)
         self._sessions.forget(host)
 
@@ -118,14 +124,16 @@ class Sealer:
         return None if peer is None else peer.session
 
     def ring_key_of(self, host: HostId) -> int:
-        """Return the id of the ring key that ``host`` sent with last, -1 for none."""
+        """Return the id of the ring key of ``host``'s last datagram, or -1."""
         peer = self._sessions.current(host)
         return -1 if peer is None else peer.ring_key
 
     # --- sending ----------------------------------------------------------------------------------------
     def seal(self, to: HostId, plaintext: bytes, *, probe: bool = False) -> bytes:
-        """Seal at most PLAINTEXT_MAX_BYTES to ``to``, or a padded ``probe`` of whatever size IP carries. Raises
-        UnknownSession, and ValueError when it is too long."""
+        """Encrypt up to PLAINTEXT_MAX_BYTES for ``to``. A ``probe`` may be as large as IP allows.
+
+        Raises UnknownSession, or ValueError if the plaintext is too long.
+        """
         peer = self._sessions.current(to)
         if peer is None:
             raise UnknownSession(to)
@@ -140,14 +148,18 @@ class Sealer:
         return header + self._own.encrypt(header[NONCE], plaintext, header + peer.binding)
 
     def hello(self, now: float) -> bytes:
-        """Make a HELLO for any address. It names no receiver; whoever answers is in Greeted. Each challenge can be
-        answered once, within CHALLENGE_S, so make one for each address."""
+        """Build a HELLO. It names no receiver; Greeted identifies the host that answers.
+
+        Each challenge can be answered once, within CHALLENGE_S, so build a new HELLO for each address.
+        """
         return self._greeter.hello(self._keyring.primary, now)
 
     # --- receiving --------------------------------------------------------------------------------------
     def open(self, datagram: bytes, source: Address, now: float) -> Opened:
-        """Verify and decrypt one datagram from ``source``. Raises WireError, whose ``answer`` is to be sent back to
-        ``source`` where it is not None."""
+        """Verify and decrypt one datagram from ``source``.
+
+        Raises WireError. If the error has an ``answer``, the caller must send it to ``source``.
+        """
         if len(datagram) < _SMALLEST:
             raise WireError("short")
         if datagram[0] != VERSION:
@@ -162,7 +174,7 @@ class Sealer:
         if peer is None:
             raise self._stranger(datagram, now)
         counter = int.from_bytes(datagram[COUNTER], "big")
-        if not peer.window.fresh(counter):  # before decrypting: a replay is to cost little
+        if not peer.window.fresh(counter):  # before decrypting, so that replays are cheap
             raise WireError("replayed")
         if counter >= SESSION_PACKETS_MAX:
             raise WireError("counter")
@@ -174,12 +186,12 @@ class Sealer:
             raise WireError("bad-tag") from None
         peer.window.mark(counter)
         peer.ring_key = int.from_bytes(datagram[2:4], "big")
-        # The datagram is bound to my present session, so a candidate's session is no recording.
+        # The datagram is bound to this host's current session, so it proves that a candidate is no replay.
         first = not self._sessions.is_current(peer) and self._sessions.learn(peer.host, peer.session)
         return Data(peer.host, plaintext, first)
 
     def _aead(self, key_id: bytes, peer: Peer) -> AESGCM:
-        """Return the cipher of what ``peer`` seals with this ring key."""
+        """Return the cipher for ``peer``'s datagrams under this ring key."""
         aead = self._aeads.get((key_id, peer))
         if aead is None:
             aead = AESGCM(data_key(self._key(key_id), peer.session, peer.host))
@@ -197,7 +209,7 @@ class Sealer:
         return key
 
     def _stranger(self, datagram: bytes, now: float) -> WireError:
-        """Make the error for a datagram of an unknown session, with a question to its sender."""
+        """Build the error for a datagram from an unknown session, with a WHO for its sender."""
         key = self._key(datagram[2:4])
         if self._sessions.is_retired(datagram[SOURCE]):
             return WireError("retired-session")

@@ -1,9 +1,11 @@
-"""Whose datagrams are read, and to whom one can be sealed: the sessions that this host knows.
+"""Tracks the sessions of other hosts, which determine whose datagrams are accepted and sent.
 
-A session is *current* once proved: by the host's own member record, by an answer to a fresh challenge, or by a datagram
-that is bound to this host's present session. One heard in a HELLO, which can be a recording, is only a *candidate*: it
-is read, not written to. A replaced session is *retired*, and never believed again while this process lives: the window
-over counters guards one session, the retired list guards the past ones."""
+A session is *current* once it is proved: by the host's own member record, by an answer to a fresh challenge,
+or by a datagram bound to this host's current session. A session from a HELLO, which may be a replay, is only
+a *candidate*: its datagrams are accepted, but none are sent to it. A replaced session is *retired* and
+rejected for the life of this process. So the counter window stops replays within a session, and the retired
+list stops replays of past sessions.
+"""
 
 from collections import OrderedDict
 
@@ -16,19 +18,18 @@ RETIRED_SESSIONS = 65536  # replaced sessions remembered: 1,000 hosts restarting
 
 
 class Peer:
-    """One session of one host. ``source``: its 8 tag bytes; ``binding``: what datagrams to it are bound to.
-    ``ring_key``: id of the ring key of its last datagram, -1 before the first."""
+    """One session of another host."""
 
     __slots__ = ("binding", "destination", "host", "ring_key", "session", "source", "window")
 
     def __init__(self, host: HostId, session: SessionId) -> None:
         self.host = host
         self.session = session
-        self.source = source_tags(session)
+        self.source = source_tags(session)  # its source tag and session tag
         self.destination = self.source[:TAG_SIZE]
-        self.binding = host + session
+        self.binding = host + session  # authenticated with each datagram to it
         self.window = Window()
-        self.ring_key = -1
+        self.ring_key = -1  # id of the ring key of its last datagram
 
 
 class Sessions:
@@ -41,7 +42,7 @@ class Sessions:
         self._candidates: OrderedDict[bytes, Peer] = OrderedDict()
         self._retired: OrderedDict[bytes, None] = OrderedDict()
         self.expelled: set[HostId] = set()
-        """Hosts of which no session is known or learnt."""
+        """Hosts whose sessions are never accepted."""
 
     def find(self, source: bytes) -> Peer | None:
         """Return the session with these tags, if its datagrams are to be read."""
@@ -60,8 +61,11 @@ class Sessions:
         return source in self._retired
 
     def learn(self, host: HostId, session: SessionId) -> bool:
-        """Take a proved session as current and retire all others of ``host``. Return whether it is current now: a
-        retired session, or one that another host has proved, is not taken."""
+        """Make a proved session current, and retire all other sessions of ``host``.
+
+        Returns whether it is now current. A session that is retired, or that another host has proved, is
+        rejected.
+        """
         source = source_tags(session)
         old = self._current.get(host)
         if old is not None and old.session == session:
@@ -71,7 +75,7 @@ class Sessions:
             return False
         if known is not None and known.host != host and self.is_current(known):
             return False
-        # a candidate keeps its window, so that nothing is read twice
+        # a candidate keeps its window, so that no datagram is accepted twice
         peer = known if known is not None and known.host == host else Peer(host, session)
         self._candidates.pop(source, None)
         self.forget(host)
@@ -79,7 +83,7 @@ class Sessions:
         return True
 
     def consider(self, host: HostId, session: SessionId) -> None:
-        """Take a session heard in a HELLO as candidate, unless it is known or retired."""
+        """Add a session from a HELLO as a candidate, unless it is already known or retired."""
         source = source_tags(session)
         if source in self._candidates:
             self._candidates.move_to_end(source)
@@ -90,7 +94,7 @@ class Sessions:
                 del self._by_source[oldest]
 
     def forget(self, host: HostId) -> None:
-        """Retire every session of ``host``, candidates too, which may have been held back."""
+        """Retire every session of ``host``, including candidates, whose datagrams may have been delayed."""
         gone = [source for source, peer in self._candidates.items() if peer.host == host]
         for source in gone:
             del self._candidates[source]

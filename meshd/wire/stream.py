@@ -1,11 +1,14 @@
-"""One encrypted stream between two hosts, without I/O: bytes in, blobs out (a blob is one msgpack array of
-messages, wire/codec.py). After the greetings (wire/handshake.py) each direction is a row of records:
+"""An encrypted stream between two hosts. No I/O.
+
+It carries blobs, each a msgpack array of messages (wire/codec.py). After the handshake (wire/handshake.py),
+each direction is a sequence of records:
 
     length 4 | sealed (flag 1 | part of a blob) | tag 16         the length is that of what follows it
 
-Record nonces count from 0 under a key of this stream and direction, so a record lost, moved or repeated does
-not verify; an end that is not an end record is a truncation. Nothing is buffered beyond a greeting before it
-verifies, nor beyond one record after. Who connects and what is said is not decided here."""
+Nonces count from 0 under a key for this stream and direction, so a lost, reordered or repeated record fails
+to verify. A stream that closes without an end record was truncated. At most one greeting is buffered before
+it verifies, and at most one incomplete record after that.
+"""
 
 from collections.abc import Callable
 from typing import Final
@@ -26,7 +29,7 @@ _PART_BYTES = STREAM_RECORD_BYTES - _FLAG_BYTES
 _SMALLEST = _FLAG_BYTES + TAG_BYTES
 _LARGEST = STREAM_RECORD_BYTES + TAG_BYTES
 
-_MORE: Final = 0  # the blob goes on in the next record
+_MORE: Final = 0  # the blob continues in the next record
 _LAST: Final = 1  # the blob ends here
 _END: Final = 2  # nothing follows from this side
 
@@ -57,8 +60,11 @@ class _Direction:
 
 
 class Channel:
-    """One end of a stream. Pass what the socket brings to ``receive``, and write what ``outgoing`` returns after every
-    call. A WireError is final: drop the connection."""
+    """One end of a stream.
+
+    Pass received bytes to ``receive``, and after every call write the result of ``outgoing`` to the socket.
+    After a WireError, close the connection.
+    """
 
     def __init__(self, handshake: Handshake, first: bytes) -> None:
         self._handshake = handshake
@@ -72,9 +78,9 @@ class Channel:
         self._finished = False
         self._broken = False
         self.established = False
-        """The other end has shown that it holds a ring key, now and not in a recording."""
+        """The other end has proved that it holds a ring key, and is not a replay."""
         self.closed_cleanly = False
-        """The other end has sent its end record. A connection that ends before was cut."""
+        """The other end has sent its end record. A connection that closes earlier was truncated."""
 
     @classmethod
     def initiator(
@@ -85,7 +91,7 @@ class Channel:
         entropy: Callable[[int], bytes],
         expect: HostId | None,
     ) -> "Channel":
-        """Make the end that connects. ``expect``: the only host to talk to, or None for whoever answers (a seed)."""
+        """Create the connecting end. ``expect`` is the required peer, or None for any (a seed)."""
         handshake = Handshake(host, session, keyring, entropy, initiates=True, expect=expect)
         return cls(handshake, handshake.greeting())
 
@@ -98,7 +104,7 @@ class Channel:
         entropy: Callable[[int], bytes],
         refuses: Refuses | None = None,
     ) -> "Channel":
-        """Make the end that accepts, from all hosts but those that it ``refuses``."""
+        """Create the accepting end. It accepts every host unless ``refuses`` gives a reason not to."""
         handshake = Handshake(host, session, keyring, entropy, initiates=False, expect=None, refuses=refuses)
         return cls(handshake, b"")
 
@@ -109,7 +115,7 @@ class Channel:
 
     # --- sending ----------------------------------------------------------------------------------------
     def send(self, plaintext: bytes) -> None:
-        """Queue one blob, which leaves once ``established``. Raises ValueError above STREAM_BLOB_MAX_BYTES."""
+        """Queue one blob, to be sent once ``established``. Raises ValueError above STREAM_BLOB_MAX_BYTES."""
         if self._finished:
             raise ValueError("the stream is finished: nothing can be sent after it")
         if len(plaintext) > STREAM_BLOB_MAX_BYTES:
@@ -121,13 +127,13 @@ class Channel:
         self._queue(_LAST, plaintext[at:])
 
     def finish(self) -> None:
-        """End this side's direction; receiving goes on."""
+        """Close the sending direction. Receiving continues."""
         if not self._finished:
             self._finished = True
             self._queue(_END, b"")
 
     def outgoing(self) -> bytes:
-        """Take what is to be written to the socket now."""
+        """Return and clear the bytes to be written to the socket."""
         taken = bytes(self._out)
         self._out.clear()
         return taken
@@ -141,7 +147,7 @@ class Channel:
 
     # --- receiving --------------------------------------------------------------------------------------
     def receive(self, data: bytes) -> list[bytes]:
-        """Take what the socket brought; return the blobs that are complete. Raises WireError, for good."""
+        """Process received bytes and return the complete blobs. Raises WireError, which is final."""
         if self._broken:
             raise WireError("broken")
         try:
@@ -197,7 +203,7 @@ class Channel:
         return blobs
 
     def _take(self, flag: int, part: bytes) -> bytes | None:
-        """Take one record that has verified; return the blob that it completes."""
+        """Process one verified record, and return the blob that it completes, if any."""
         if self.closed_cleanly:
             raise WireError("record-order", "a record follows the end")
         if flag == _END and not part and not self._blob:
