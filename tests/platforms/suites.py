@@ -72,7 +72,9 @@ def full() -> list[Job]:
 
 def _labs_with_guest_marker() -> list[str]:
     """Return the files to collect. Collecting all of tests/lab would take minutes in a guest."""
-    files = sorted((CHECKOUT / "tests" / "lab").rglob("test_*.py"))
+    files = sorted(
+        file for tree in ("lab", "real") for file in (CHECKOUT / "tests" / tree).rglob("test_*.py")
+    )
     return [str(file.relative_to(CHECKOUT)) for file in files if "mark.guest" in file.read_text()]
 
 
