@@ -74,7 +74,7 @@ endpoints is blocked. The other options are described in their own modules in th
 WHY_NOT_ASKED = {
     "host access": (
         "its host reaches its endpoints anyway",
-        "the kernel separates a host from its endpoints, except on ipvlan and in macvlan modes bridge and vepa",
+        "the kernel separates host and endpoints, except on ipvlan and in macvlan modes bridge and vepa",
     ),
     "broadcast": ("its frames for all reach all anyway", "the LAN carries what it carries"),
 }

@@ -67,7 +67,7 @@ def test_fdb_rows_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
     keys, targets = zip(*pairs, strict=True)
     run = rowruns.put_fdb(keys, targets, INDEX)
     alike = len({(key.dev, key.where) for key in keys}) == 1 and BROADCAST not in {key.mac for key in keys}
-    one_way = all(target is targets[0] for target in targets) or (
+    one_way = all(target == targets[0] for target in targets) or (
         keys[0].where == "self" and {len(target.dst or b"") for target in targets} in ({4}, {16})
     )
     assert (run is not None) is (alike and one_way)

@@ -368,6 +368,11 @@ def test_a_bridge_whose_record_was_lost_with_the_hosts_state_is_taken_back_and_t
             session.goes_on()
     assert (master(host), carried(host, "eth0"), carried(host, "br0")) == ("", before, NOTHING)
     host.wait_alive(3)
+    # Later tests create networks here, which the host refuses until it has caught up with its peers.
+    wait_for(
+        "it trusts its state", SOON_S, lambda: host.meshctl("network", "create", "probe").returncode == 0
+    )
+    host.json("network", "rm", "probe")
 
 
 def test_a_confirmed_port_is_kept_whatever_others_do_to_it(lab3: Lab, host: Host) -> None:
@@ -416,7 +421,7 @@ BAD = [
     (("bridge", "port", "add", "br0", "lo"), "it is the loopback device"),
     (("bridge", "port", "add", "br0", "down0"), "it is down"),
     (("bridge", "port", "add", "br0", "taken0"), "it is a port of bridge br7 already"),
-    (("bridge", "port", "add", "br0", "parent0"), "it is the parent of mv0"),
+    (("bridge", "port", "add", "br0", "parent0"), "it is the parent of macvlan mv0"),
     (("bridge", "port", "add", "br0", "br7"), "it is a bridge itself"),
     (("bridge", "port", "add", "br0", "br0"), "it is a device of meshd's own"),
     (("bridge", "port", "add", "br0", "tun0"), "it is no Ethernet device"),

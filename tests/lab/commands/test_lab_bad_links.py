@@ -87,7 +87,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "an interface that is there": (f"attach red {AT} --ifname eth7", FAILED, "{ns} has an interface eth7 already"),
     "an interface that is there, on the LAN": (f"attach yard {AT} --ifname eth7", FAILED, "{ns} has an interface eth7 already"),
     "an interface that is another network's": (
-        "attach red --netns {web}", FAILED, "eth0 of this namespace is endpoint web of network bridge",
+        "attach red --netns {web} --ifname eth0", FAILED, "eth0 of this namespace is endpoint web of network bridge",
     ),
     "a multicast MAC": (f"attach red {AT} --mac 01:00:5e:00:00:01", USAGE, "--mac: '01:00:5e:00:00:01' is not an interface's address: it is multicast or all zero"),
     "the MAC of nobody": (f"attach red {AT} --mac 00:00:00:00:00:00", USAGE, "--mac: '00:00:00:00:00:00' is not an interface's address: it is multicast or all zero"),

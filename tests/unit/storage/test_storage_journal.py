@@ -58,7 +58,7 @@ def test_what_a_newer_version_wrote_is_kept_by_an_older_one_that_is_put_back(tmp
     journal = Journal(tmp_path)
     journal.load()
     newer = [
-        Item(kind, bytes([kind]) * 16, Version(0, 1, b"w"), Opaque(b"\x93\x01\x02\x03")) for kind in (9, 99)
+        Item(kind, bytes([kind]) * 16, Version(0, 1, b"w"), Opaque(b"\x93\x01\x02\x03")) for kind in (31, 99)
     ]
     body = msgspec.structs.replace(item(1).body, rest=("a field of the next version",))
     newer.append(msgspec.structs.replace(item(1), body=body))
