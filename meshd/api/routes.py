@@ -189,14 +189,14 @@ async def _trust_operator(call: Call, body: operators.OperatorRequest) -> operat
 
 
 async def _list_keys(call: Call) -> list[ringkeys.ListedKey]:
-    """List the ids and states of the gossip keys that this host holds."""
+    """List the ids and states of the ring keys that this host holds."""
     return ringkeys.listed(call.cluster)
 
 
 async def _rotate_key(
     call: Call, body: ringkeys.RotateRequest = ROTATE_EVERYWHERE
 ) -> list[ringkeys.ListedKey]:
-    """Give the cluster a new gossip key, which invalidates existing tokens."""
+    """Give the cluster a new ring key, which invalidates existing tokens."""
     return await ringkeys.rotate(call.cluster, body)
 
 

@@ -1,4 +1,4 @@
-"""``meshctl dns``: custom DNS names, and resolving container names on the host.
+"""``meshctl dns``: static DNS names, and resolving container names on the host.
 
 Containers resolve each other's names without these commands.
 """
@@ -32,7 +32,7 @@ HARMLESS = "this host finds all other names as before"
 
 @click.group(cls=Group)
 def dns() -> None:
-    """Manage custom DNS names and the host's DNS setup.
+    """Manage static DNS names and the host's DNS setup.
 
     A custom name lets all containers in the cluster look up an address that is not a container's, such as a
     server on the LAN. Containers get their own names automatically.
@@ -42,7 +42,7 @@ def dns() -> None:
 @dns.command("ls")
 @NAMES.command
 def list_names(invocation: Invocation) -> list[Record]:
-    """List the custom DNS names."""
+    """List the static DNS names."""
     found: list[Record] = Client(invocation.socket).get("dns")
     return found
 
@@ -67,7 +67,7 @@ def add(invocation: Invocation, name: str, address: str) -> None:
 @click.argument("address", type=WORD, required=False)
 @click.pass_obj
 def rm(invocation: Invocation, name: str, address: str | None) -> None:
-    """Remove a custom DNS name, or one of its addresses."""
+    """Remove a static DNS name, or one of its addresses."""
     which = {"address": address} if address else {}
     answer = removed(lambda: Client(invocation.socket).delete("dns", name, **which))
     invocation.emit(answer, list)

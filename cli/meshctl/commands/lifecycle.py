@@ -115,7 +115,8 @@ def forget(invocation: Invocation, host: str, fenced: bool) -> None:
     HOST is a name, an id or an id prefix. Its endpoints are removed, and other hosts reuse its addresses
     immediately. If HOST were still running, addresses would be assigned twice.
 
-    A forgotten host cannot return with its old identity. To join it as a new host, empty its state_dir first.
+    A forgotten host cannot return with its old identity. To join it as a new host, first remove
+    /var/lib/meshd and /run/meshd/state on it.
     """
     _, found = Client(invocation.socket).post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(found, lambda: _forget_lines(found))
