@@ -68,6 +68,11 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
             return found
         if isinstance(found, Unconfirmed):
             await wait(to.cluster, found)
+        elif found.owners[0] in to.cluster.forgotten:
+            raise Unavailable(
+                f"{found.what}, which was forgotten; the block has not been taken over yet",
+                "try again in a minute; the host that inherits it must be running",
+            )
         elif not number:  # skip unreachable owners only until a host has granted the index
             tried |= unreachable(to.cluster, space.network)
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:

@@ -4,6 +4,7 @@ The reconciler creates the device from the bridge's record (plan/desired.py).
 """
 
 import time
+from shlex import quote
 
 import msgspec
 import structlog
@@ -134,12 +135,12 @@ def taken(cluster: Cluster, card: Card, owner: Owner | None) -> Conflict:
     if unrecorded(cluster, card) is not None:
         return Conflict(
             f"{card.name} is a bridge that meshd made and has no record of any more; it was left alone",
-            f"meshctl bridge create {card.name} takes it back as it is, with its card and what is on it",
+            f"meshctl bridge create {quote(card.name)} takes it back, with its port and its addresses",
         )
     if names.is_lan_bridge(card.alias):
         return Conflict(
             f"{card.name} is a bridge that the meshd of another cluster made; it was left alone",
-            f"where that one is gone for good, `ip link set {card.name} alias ''` makes it the host's own",
+            f"if that cluster is gone, `ip link set {quote(card.name)} alias ''` makes it the host's own",
         )
     whose = f"; {advice.told(owner, card.name)}" if owner and not owner.watches else ""
     return Conflict(
@@ -163,7 +164,9 @@ async def remove(cluster: Cluster, name: str) -> None:
         ports = sorted({port.name for port in bridge.ports} | {*card.ports})
         if ports:
             own = next((port.name for port in bridge.ports), None)
-            hint = f"meshctl bridge port rm {name} {own}" if own else f"ip link set {ports[0]} nomaster"
+            hint = f"ip link set {quote(ports[0])} nomaster"
+            if own:
+                hint = f"meshctl bridge port rm {quote(name)} {quote(own)}"
             raise Conflict(f"bridge {name} has ports: {', '.join(ports)}; nothing was changed", hint)
         if using := await lan.users(cluster, name):
             what = f"bridge {name} is the parent of endpoints of {', '.join(using)}; nothing was changed"

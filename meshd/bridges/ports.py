@@ -9,6 +9,7 @@ bridges/keeper.py maintains confirmed ports. kernel/devices/portmove.py makes th
 """
 
 from collections.abc import Sequence
+from shlex import quote
 
 import msgspec
 import trio
@@ -212,7 +213,7 @@ async def _port(cluster: Cluster, card: Card, device: Card, confirm_within_s: fl
             f"{card.name} has its IPv6 default route or addresses from router advertisements, "
             f"which {device.name} would "
             "ignore: they would expire; nothing was changed",
-            f"sysctl -w net.ipv6.conf.{device.name}.accept_ra=2, and the same line in /etc/sysctl.d",
+            f"sysctl -w net.ipv6.conf.{quote(device.name)}.accept_ra=2, and the same line in /etc/sysctl.d",
         )
     now = boottime_ms()
     return BridgePort(
@@ -329,7 +330,7 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
             if interface in device.ports:
                 raise Conflict(
                     f"{interface} is no port of {name} that meshd was asked for; nothing was changed",
-                    f"ip link set {interface} nomaster",
+                    f"ip link set {quote(interface)} nomaster",
                 )
             raise NotFound(f"{interface[:64]} is no port of {name}", "meshctl bridge ls lists them")
         refused = await _take_out(cluster, bridge_id, port, strict=not port.deadline_ms)

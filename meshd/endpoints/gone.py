@@ -6,6 +6,7 @@ waits for it, because its caller may be dead too.
 """
 
 import os
+import shlex
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
@@ -14,6 +15,7 @@ from meshd.errors import InUse
 from meshd.model import HOST_NETNS, EndpointId
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.allocation import Full
+from meshd.swim.members import State
 
 T = TypeVar("T")
 
@@ -32,10 +34,22 @@ async def make_way(cluster: Cluster, attempt: Callable[[], Awaitable[T]]) -> T:
             holders = {*error.holders} if isinstance(error, InUse) else {*cluster.attachments}
             ended = await gone(cluster, holders)
             if not ended or (isinstance(error, InUse) and ended != holders):
+                if isinstance(error, InUse):
+                    error.hint += _forget_hint(cluster, holders)
                 raise
             await release_vanished(cluster, sorted(ended))
             if ended & cluster.attachments.keys():
                 raise
+
+
+def _forget_hint(cluster: Cluster, holders: Iterable[EndpointId]) -> str:
+    """Return the remedy to add to a hint if a conflicting endpoint is on a failed host, else ""."""
+    for host in sorted({cluster.endpoints[id_].host for id_ in holders if id_ in cluster.endpoints}):
+        member = cluster.members.get(host)
+        if member is not None and member.state == State.FAILED:
+            name = shlex.quote(member.facts.name)
+            return f"; its host {name} has failed, and if it is off for good: meshctl forget {name} --fenced"
+    return ""
 
 
 async def gone(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointId]:

@@ -6,6 +6,7 @@ learn of each other through their records, and swim/own.py decides which one con
 """
 
 import os
+import shlex
 import socket
 from contextlib import suppress
 from pathlib import Path
@@ -51,7 +52,7 @@ def found(cluster: Cluster, event: Cloned) -> None:
 
 def how_to_begin_anew(settings: Settings) -> str:
     """Return the commands that give this host a new identity, even while it has containers."""
-    both = f"{settings.host.state_dir} {Path(settings.host.run_dir) / 'state'}"
+    both = shlex.join([settings.host.state_dir, str(Path(settings.host.run_dir) / "state")])
     return f"systemctl stop meshd; rm -r {both}; systemctl start meshd"
 
 

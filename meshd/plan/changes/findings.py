@@ -1,6 +1,7 @@
 """Describes how the kernel differs from the desired state, for ``meshctl diff``."""
 
 from collections.abc import Iterator, Mapping
+from shlex import quote
 
 import msgspec
 
@@ -79,7 +80,7 @@ def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Na
 def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     for name in actual.links.keys() - desired.links.keys():
         lan = names.is_lan_bridge(actual.links[name].alias)
-        why = f"{WHY_LOST}: meshctl bridge create {name} takes it back" if lan else WHY_STALE
+        why = f"{WHY_LOST}: meshctl bridge create {quote(name)} takes it back" if lan else WHY_STALE
         yield kinds.LINK.named(name), why
     for kind in (*kinds.ON_DEVICES, kinds.NEXTHOP):
         for key, value in kind.of(actual).items():

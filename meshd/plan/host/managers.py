@@ -10,6 +10,7 @@ configures interfaces only at boot.
 import fnmatch
 import re
 from collections.abc import Iterable
+from shlex import quote
 
 import msgspec
 
@@ -111,7 +112,7 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
 
     The first line is a heading. The others are commands to run as root.
     """
-    lines = [f"have {owner.program} make the bridge in meshd's stead:", f"meshctl bridge rm {bridge}"]
+    lines = [f"have {owner.program} make the bridge in meshd's stead:", f"meshctl bridge rm {quote(bridge)}"]
     if owner.program == NETPLAN:
         return [
             *lines,

@@ -93,9 +93,14 @@ def test_a_forgotten_hosts_addresses_go_to_its_successor_and_it_ends_when_it_com
     second.kill()
     wait_for("host1 sees that host2 failed", 60, lambda: states(lab2)["host2"] == "failed")
     assert "--fenced" in first.meshctl("forget", "host2").stderr
+    address, heir = gone["ips"][0].partition("/")[0], f"/run/netns/{lab2.container('heir')}"
+    take_over = ("attach", "red", "--netns", heir, "--ip", address)
+    assert "meshctl forget host2 --fenced" in first.meshctl(*take_over).stderr
     total = sum(owners(first, "red").values())  # free ones: the endpoint's is not among them yet
     said = first.json("forget", "host2", "--fenced")
     assert {each["to"] for each in said["blocks"]} == {"host1"}
+    assert "bring host2 back" not in first.meshctl(*take_over).stderr
+    first.json("detach", "red", "--netns", heir)
     # host1 may never have compared notes with host2: then it trusts what it knows after a minute alone (ALONE_S)
     wait_for("host1 has it all", 90, lambda: owners(first, "red") == {"host1": total + 1})
     assert first.get("endpoints") == []
