@@ -18,6 +18,7 @@ import trio
 
 from meshd.dns import message
 from meshd.dns.directory import Directory
+from meshd.dns.pacing import Pacer
 from meshd.dns.relay import Relay, Router
 
 QUERY_MAX_BYTES = 4096
@@ -39,6 +40,7 @@ class UdpServer:
         self._directory, self._router, self._queries, self._refused = directory, router, queries, refused
         self._relay = Relay(slots, refused)
         self._epoll = select.epoll()
+        self._pacer = Pacer(self._epoll)
         self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}  # with local address and client, or ""
         self._queues: dict[str, socket.socket] = {}  # by client, least recently used first
 
@@ -53,6 +55,7 @@ class UdpServer:
                 self._watch(listener, "")
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._relay.run)
+                nursery.start_soon(self._pacer.run)
                 while True:
                     await trio.lowlevel.wait_readable(self._epoll)
                     ready = self._epoll.poll(0, BATCH // BATCH_MIN)
@@ -67,7 +70,7 @@ class UdpServer:
     def _read(self, sock: socket.socket, local: Any, client: str, most: int) -> None:
         if client in self._queues:
             self._queues[client] = self._queues.pop(client)
-        replies, answered = self._directory.replies, 0
+        replies, answered, relayed = self._directory.replies, 0, 0
         while most > 0:
             most -= 1
             try:
@@ -80,16 +83,21 @@ class UdpServer:
                     answered += 1
                 else:
                     most -= 3  # parsing and relaying take longer
-                    self._handle(sock, local, packet, peer)
+                    relayed += self._handle(sock, local, packet, peer)
             except BlockingIOError:
+                self._pacer.forget(sock)
                 break
             except OSError:
                 continue  # the client is gone
+        else:
+            if client and relayed:
+                self._pacer.relayed(sock, relayed, _drops(sock))
         self._queries["answered"] += answered
 
-    def _handle(self, sock: socket.socket, local: Any, packet: bytes, peer: Any) -> None:
+    def _handle(self, sock: socket.socket, local: Any, packet: bytes, peer: Any) -> bool:
+        """Answer, refuse or relay a query. Return whether it was relayed."""
         if not message.is_request(packet):
-            return
+            return False
         if self._directory.client(peer[0]) is None:
             self._refused["unknown-client"] += 1
         elif len(packet) > QUERY_MAX_BYTES:
@@ -103,10 +111,13 @@ class UdpServer:
             if not self._relay.join(peer, packet):
                 route = self._router(socket.IPPROTO_UDP, local, peer)
                 self._relay.start(peer, packet, route, functools.partial(self._respond, local, peer))
+            return True
+        return False
 
     def _respond(self, local: Any, peer: Any, reply: bytes) -> None:
         """Send a relayed reply. The socket on which the query arrived may be closed by now."""
         sock = self._queues.get(peer[0]) or next(s for s, at, _ in self._sockets.values() if at == local)
+        self._pacer.replied(sock)
         with contextlib.suppress(OSError):
             sock.sendto(reply, peer)
 
@@ -133,6 +144,7 @@ class UdpServer:
         self._read(*self._sockets[fd], BATCH)
         del self._sockets[fd]
         with self._queues.pop(client) as sock:
+            self._pacer.forget(sock)
             self._refused["queue-full"] += _drops(sock)
 
     def _watch(self, sock: socket.socket, client: str) -> None:
