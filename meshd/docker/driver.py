@@ -28,6 +28,7 @@ from meshd.errors import BadRequest, InUse, NotFound
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
+from meshd.plan.ways import leads_out
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.docker import SHORT_ID, Wanted
@@ -37,6 +38,9 @@ from meshd.state.networks.subnets import parse_prefix
 ADDRESS_SPACE = "meshd"  # the only one, because addresses are unique across the cluster
 ANY_POOLS = ("0.0.0.0/0", "::/0")
 """The pools that Docker passes with ``--ipam-driver null``, which assigns no addresses."""
+
+NAME_SERVER_PREFIX = "169.254.53.52/31"
+"""Covers meshd's name server. Networks without a default route use its /32, so the routes never collide."""
 
 PREFIX = "eth"
 ENDPOINT_OPTIONS = ("name", "alias", "allow")
@@ -237,21 +241,43 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     endpoint = cluster.endpoints[id_]
     network = networks.facts(networks.by_id(cluster, endpoint.network))
     gateway = {4: "", 6: ""}
-    direct = []
+    static = []
     there = _routes_there(cluster, id_)
     for route in (*routes_inside(network, endpoint), *default_routes(network, endpoint)):
         via = route.via or (_nominal_gateway(network, endpoint, route.dst) if route.dst in ANY_POOLS else "")
         if via:
             gateway[ipaddress.ip_address(via).version] = via
         elif route.dst not in there:
-            direct.append(cnm.StaticRoute(route.dst, 1))
+            static.append(cnm.StaticRoute(route.dst, 1))
+    if _routes_name_server(cluster, id_):
+        static.append(cnm.StaticRoute(NAME_SERVER_PREFIX, NextHop=gateway[4]))
     return cnm.Joined(
         cnm.Moved(cluster.attachments[id_].peer_if, PREFIX),
         Gateway=gateway[4],
         GatewayIPv6=gateway[6],
-        StaticRoutes=tuple(direct),
+        StaticRoutes=tuple(static),
         DisableGatewayService=not gateway[4],
     )
+
+
+def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
+    """Return whether this endpoint adds the route to meshd's name server through its IPv4 gateway.
+
+    The route keeps the server reachable if Docker gives the default route to another network. Only the first
+    suitable endpoint of a container adds it, and only in the cluster that serves names on this host.
+
+    The host's resolvers get no such route. It would divert all traffic for them, not only DNS queries, and
+    Docker cannot set a default route through a gateway that is itself routed, such as a LAN's router.
+    """
+    suitable = {
+        each
+        for each in {id_, *cluster.attachments.beside(cluster.attachments[id_])} & cluster.endpoints.keys()
+        if (network := cluster.networks.get(cluster.endpoints[each].network)) is not None
+        and network.driver not in LAN_DRIVERS
+        and leads_out(network)
+        and any(len(ip) == 4 for ip in cluster.endpoints[each].ips)
+    }
+    return suitable == {id_} and bool(cluster.dns.redirected)
 
 
 def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:

@@ -7,6 +7,25 @@ from realdocker import Engine
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
+from meshd.plan.names import NAME_SERVERS
+
+
+def check_names_beside_a_bridge_network(engine: Engine) -> None:
+    """A container on two meshd networks finds ``db`` although Docker's bridge has its default route."""
+    engine.host.json("network", "create", "red")
+    engine.join("red")
+    engine.well("network", "create", "--ipv6", "--subnet", "fd00:aaaa::/64", "aaa")  # Docker prefers this one
+    engine.run("both", "aaa", "--dns", NAME_SERVERS[0])
+    for network in ("red", "blue"):
+        engine.well("network", "connect", network, "both")
+    for restart in (False, True):
+        if restart:
+            engine.well("restart", "-t", "0", "both")
+        gateway = engine.networks("both")["aaa"]["Gateway"]
+        assert f"default via {gateway} " in engine.well("exec", "both", "ip", "route")
+        wait_for("db is found", 10, lambda: engine.pings("both", "db", count=1))
+    engine.well("rm", "-f", "both")
+    engine.well("network", "rm", "aaa", "red")
 
 
 @pytest.mark.conforms("docker", "network create", "run", "rm", "network rm")
@@ -47,6 +66,7 @@ def test_containers_of_two_engines_ping_each_other_and_leave_nothing(tmp_path: P
         first.well("network", "rm", "again")
         (shown,) = first.endpoints()
         assert shown["runtime_id"] == first.networks("web")["blue"]["EndpointID"]
+        check_names_beside_a_bridge_network(first)
         for engine, name in zip(engines, ("web", "db"), strict=True):
             engine.well("rm", "-f", name)
             engine.well("network", "rm", "blue")
