@@ -267,7 +267,7 @@ def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
     suitable endpoint of a container adds it, and only in the cluster that serves names on this host.
 
     The host's resolvers get no such route. It would divert all traffic for them, not only DNS queries, and
-    Docker cannot set a default route through a gateway that is itself routed, such as a LAN's router.
+    Docker would refuse to connect the container to any network whose subnet contains a resolver.
     """
     suitable = {
         each
