@@ -106,7 +106,7 @@ class Links:
                     outcome[i] = self._container_devices.delete(name)
                 continue
             if not linkdump.marked(seen):
-                outcome[i] = _foreign(name)
+                outcome[i] = name_taken(name)
                 continue
             turn.append(i)
             self._echoes.device(name, None)
@@ -141,10 +141,10 @@ class Links:
         if old not in found:
             return _gone(old)
         if not linkdump.marked(found[old]):
-            return _foreign(old)
+            return name_taken(old)
         if new in found:
             ours = linkdump.marked(found[new])
-            return _about(new, KernelError("", errno=errno.EEXIST)) if ours else _foreign(new)
+            return _about(new, KernelError("", errno=errno.EEXIST)) if ours else name_taken(new)
         index = found[old].ifindex
         named = linkwrite.change(linkwrite.named(new), index)
         (error,) = self._netlink.transact([named])
@@ -270,7 +270,7 @@ def _objection(link: Link, seen: Seen | None, parent: int) -> KernelError | None
         made_here = link.kind != "veth" or (link.peer and link.master)
         return None if made_here else _gone(link.name)
     if not linkdump.marked(seen):
-        return _foreign(link.name)
+        return name_taken(link.name)
     have = linkdump.to_link(seen, None, link.parent if seen.peer == parent else "another device")
     why = f"kind is {seen.kind or 'none'}, should be {link.kind}" if have is None else why_remake(link, have)
     if not why:
@@ -287,7 +287,8 @@ def _gone(name: str) -> KernelError:
     return KernelError(f"device {name}", errno=errno.ENODEV, words="does not exist")
 
 
-def _foreign(name: str) -> KernelError:
+def name_taken(name: str) -> KernelError:
+    """Return the error for another program's device that has one of our names."""
     return KernelError(
         f"device {name} was left alone",
         "delete or rename it, if nothing else needs it",

@@ -22,10 +22,11 @@ from collections.abc import Collection, Iterator
 from meshd.config import ROUTE_PROTOCOL
 from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump, linkwrite
+from meshd.kernel.devices.links import name_taken
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes
 from meshd.kernel.rows.hostroutes import RT_TABLE_MAIN, RTA_DST, RTA_OIF, RTA_TABLE, RTMSG, RTN_UNICAST
-from meshd.kernel.wireguard.requests import find_device, name_taken, send
+from meshd.kernel.wireguard.requests import find_device, send
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import (
     LOCAL_ROUTE,

@@ -23,13 +23,3 @@ def send(link: netlink.Netlink, requests: Sequence[bytes], ignore: int = 0) -> N
     for error in link.transact(requests):
         if error is not None and error.errno != ignore:
             raise KernelError("its device or routes", errno=error.errno, words=error.words)
-
-
-def name_taken(name: str) -> KernelError:
-    """Return the error for another program's device that has one of our names."""
-    return KernelError(
-        f"device {name} was left alone",
-        "delete or rename it, if nothing else needs it",
-        errno=errno.EEXIST,
-        words="it exists without meshd's mark",
-    )

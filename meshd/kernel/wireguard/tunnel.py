@@ -9,11 +9,12 @@ from typing import Literal
 
 from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump, linkwrite
+from meshd.kernel.devices.links import name_taken
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses
 from meshd.kernel.wireguard.barrier import Barrier
 from meshd.kernel.wireguard.messages import InKernel
-from meshd.kernel.wireguard.requests import find_device, name_taken, send
+from meshd.kernel.wireguard.requests import find_device, send
 from meshd.kernel.wireguard.userspace import InUserspace
 from meshd.plan.objects import Addr
 from meshd.plan.tunnel import ADDRESS, WITHOUT_DEVICE, Device, Seen, Steps, Tunnel
