@@ -7,6 +7,7 @@ import random
 import socket
 import struct
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -210,6 +211,11 @@ def test_conntrack_sees_all_of_a_connection_so_it_outlasts_the_daemons(lab, cont
 
 
 def test_a_hosts_whole_ruleset_loads_where_none_of_its_devices_exist(lab, containers):
+    deadline = time.monotonic() + WAIT_S  # a restarted daemon adds the DNS redirect after it is ready
+    while (
+        "meshd_names" not in lab.hosts[0].run("nft", "list", "tables").stdout and time.monotonic() < deadline
+    ):
+        time.sleep(0.1)
     saved = lab.hosts[0].run("nft", "list", "ruleset").stdout
     assert "table inet meshd_names" in saved
     rebooted = ["ip", "netns", "exec", lab.container("rebooted"), "nft", "-f", "-"]

@@ -5,6 +5,7 @@ network. No program is in there, and none is started. With real systemd: tests/r
 
 import concurrent.futures
 import ctypes
+import importlib
 import json
 import os
 import shutil
@@ -80,6 +81,7 @@ def within(tmp_path):
 @pytest.fixture
 def meshctl(meshctl, within, programs, booted, tmp_path, monkeypatch):
     public_key("A" * 24)  # imports what the thread could not find
+    importlib.import_module("meshctl.commands.token")
     shutil.copytree(TEXTS, tmp_path / TEXTS.relative_to("/"))
     make(tmp_path / "srv/bin/meshd")
     monkeypatch.setattr(sysconfig, "get_path", {"scripts": "/srv/bin"}.get)
