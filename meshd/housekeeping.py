@@ -19,10 +19,10 @@ from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.orphans import Orphans
 from meshd.endpoints.shadowed import shadowed
 from meshd.errors import MeshdError, Unavailable
-from meshd.hosts import leave, operators, reinstalled, ringkeys, standing
+from meshd.hosts import admission_checks, leave, operators, reinstalled, ringkeys
+from meshd.hosts.address_checks import Whereabouts
 from meshd.hosts.exposure import exposed, secrets
 from meshd.hosts.peers import Solitude, namesakes
-from meshd.hosts.whereabouts import Whereabouts
 from meshd.kernel.host.neighlimits import NeighLimit
 from meshd.model import HOST_NETNS, EndpointId, Network, NetworkId, text_first
 from meshd.networks import networks
@@ -31,7 +31,7 @@ from meshd.plan.changes.ops import Op, PutForwardAccepts
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.diskwriter import DiskWriter
-from meshd.state.networks.rivals import Rivals, lan_rivals, rivals
+from meshd.state.networks.conflicts import Rivals, lan_rivals, rivals
 
 log = structlog.get_logger()
 
@@ -72,7 +72,7 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
         _tell(cluster, NAMESAKES, namesakes(cluster.members.values()))
         _tell(cluster, ALONE, solitude.look(cluster))
         _tell(cluster, SHUT, shut(cluster.reconciler.failures()))
-        standing.look(cluster)
+        admission_checks.look(cluster)
         operators.look(cluster)
         settled = cluster.node.in_sync(now)
         for kind, said in whereabouts.look(cluster, cluster.node.heard_from, settled=settled).items():
@@ -101,7 +101,7 @@ async def run(cluster: Cluster, writer: DiskWriter, catch_up: Callable[[], Await
                 await reinstalled.succeed(cluster)
                 await leave.take_over(cluster)
                 await leave.hand_back(cluster)
-                standing.look_for_stranded(cluster)
+                admission_checks.look_for_stranded(cluster)
                 await leave.name_successors(cluster)
                 space.fetch_first(cluster)
             await cluster.collect_tombstones()

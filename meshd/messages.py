@@ -187,7 +187,7 @@ class RowsAsk(msgspec.Struct, frozen=True, array_like=True, tag=24):
     """Asks whether the receiver has programmed the sender's endpoint, as of write number ``seq``.
 
     The endpoint record is sent along as News. The receiver answers RowsTold once the entries are in its
-    kernel, and otherwise stays silent (endpoints/reach.py).
+    kernel, and otherwise stays silent (endpoints/propagation.py).
     """
 
     endpoint: Id16

@@ -308,7 +308,8 @@ class Grant(Extensible, frozen=True, array_like=True, gc=False):
     # Named once, in the genesis grant.
     successors: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=2)] = ()
     # Subnets, at most one per family, that this grant adds to the network along with their index space. Its
-    # parent is then the genesis grant or the grant that added the previous subnet (state/networks/opened.py).
+    # parent is then the genesis grant or the grant that added the previous subnet
+    # (state/networks/added_subnets.py).
     opens: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=2)] = ()
     proof: Proof = b""  # only with ``opens``
 

@@ -2,14 +2,14 @@
 
 import structlog
 
-from meshd.addresses.asks import Asks
+from meshd.addresses.block_requests import Asks
 from meshd.addresses.confirmations import Holds
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames, is_dockers
 from meshd.endpoints import hostaccess
 from meshd.endpoints.adopt import Adoption
-from meshd.endpoints.reach import Reach
-from meshd.hosts import invitations, leave, operators, standing, twins
+from meshd.endpoints.propagation import Reach
+from meshd.hosts import admission_checks, duplicate_id, invitations, leave, operators
 from meshd.hosts.checksums import Offload
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.model import Attachment, Endpoint, Forgotten, Key, Kind, Network, NetworkId
@@ -32,7 +32,7 @@ from meshd.node import (
     StreamProbeWanted,
     SyncWanted,
 )
-from meshd.plan.ways import leads_out
+from meshd.plan.source_routing import leads_out
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.swim import events as swim
@@ -79,8 +79,8 @@ def react(cluster: Cluster, event: NodeEvent) -> None:
             cluster.mtu.look(cluster)
         case RingChanged():
             cluster.background(cluster.ring_file.keep, cluster)
-            if standing.REFUSED in cluster.alarms:
-                standing.look(cluster)
+            if admission_checks.REFUSED in cluster.alarms:
+                admission_checks.look(cluster)
             if event.rotated and len(event.ring.keys) == 1:  # an expelled host may hold a stream open
                 cluster.streams.drop()
             if event.rotated:
@@ -88,19 +88,19 @@ def react(cluster: Cluster, event: NodeEvent) -> None:
         case JoinAsked():
             cluster.background(invitations.admit, cluster, event)
         case Refused():
-            standing.look(cluster)
+            admission_checks.look(cluster)
         case Renewed():
             cluster.streams.drop()
             cluster.eventlog.renewed(event.why)
         case swim.Cloned():
-            twins.found(cluster, event)
+            duplicate_id.found(cluster, event)
         case _:
             cluster.eventlog.membership(event)
             if isinstance(event, swim.MemberAlive | swim.MemberFailed):
                 cluster.age_rows()
                 cluster.dns.forget()
-                if standing.REFUSED in cluster.alarms:
-                    standing.look(cluster)
+                if admission_checks.REFUSED in cluster.alarms:
+                    admission_checks.look(cluster)
 
 
 def _changed(cluster: Cluster, event: Changed) -> None:

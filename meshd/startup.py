@@ -21,9 +21,9 @@ from meshd import __version__
 from meshd.bridges.keeper import Keeper
 from meshd.config import Settings, own_name
 from meshd.endpoints.adopt import undecided
-from meshd.endpoints.adoptalarms import cut_off
+from meshd.endpoints.adoption_alarms import cut_off
 from meshd.errors import ConfigError, Expelled, StateError
-from meshd.hosts import leave, ownaddress, queries, standing, twins
+from meshd.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import FIRST_S, Seeds
@@ -123,8 +123,8 @@ async def find_place(
 async def apart_from_twin(settings: Settings, host: Host, place: Place, stack: contextlib.ExitStack) -> Host:
     """Switch to a new identity and empty state if this disk is a copy of a running host's disk."""
     published = ownaddress.published(settings, place.bound)
-    there = twins.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
-    if there is None or not await twins.answers(place.udp, host.who.host, host.ring, there):
+    there = duplicate_id.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
+    if there is None or not await duplicate_id.answers(place.udp, host.who.host, host.ring, there):
         return host
     log.warning("this disk is a copy of that of a host that runs: its state is set aside", at=str(there))
     host.journal.close()
@@ -177,7 +177,7 @@ def connect(
         wall_offset_s=time.time() - now,
         seeds=place.seeds.addresses,
     )  # fmt: skip
-    if (token := standing.read_token(Path(settings.gossip.keyring))) is not None:
+    if (token := admission_checks.read_token(Path(settings.gossip.keyring))) is not None:
         node.ring_talk.offer(*token, now)
     cluster.gossip = Gossip(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
@@ -229,7 +229,7 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
     if journal.restored:
         anew = (
             "; for a new host instead, whose containers may lose their names: "
-            f"{twins.how_to_begin_anew(cluster.settings)}"
+            f"{duplicate_id.how_to_begin_anew(cluster.settings)}"
         )
         cluster.alarm(
             "state-restored",

@@ -11,7 +11,7 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 
-from meshctl.setup import closed
+from meshctl.setup import private_paths
 from meshd.runtime.worker import Worker
 from tests.platforms import marker
 
@@ -115,10 +115,10 @@ class Opened:
         """Return the command that runs our Python with ``args`` after ``become`` (setpriv and its flags)."""
         modules = f"PYTHONPATH={self.ROOT}:{self.ROOT}/cli"
         command = [*become, "env", modules, "PYTHONDONTWRITEBYTECODE=1", sys.executable, *args]
-        hidden = closed.words([Path(sys.base_prefix), *(self.ROOT / tree for tree in self.TREES)])
+        hidden = private_paths.words([Path(sys.base_prefix), *(self.ROOT / tree for tree in self.TREES)])
         if not hidden:
             return command
-        script = f'{closed.SHOW}\nexec "$@"'
+        script = f'{private_paths.SHOW}\nexec "$@"'
         alone = ["unshare", "--mount", "--propagation", "private"]
         return [*alone, "sh", "-euc", script, "sh", *hidden, "--", *command]
 

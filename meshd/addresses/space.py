@@ -5,7 +5,7 @@ state/addresses/blocks.py decides which blocks are granted. addresses/obtain.py 
 
 from collections.abc import Callable
 
-from meshd.addresses import parting
+from meshd.addresses import split
 from meshd.addresses.obtain import unreachable, wait
 from meshd.config import BLOCK_SHARE
 from meshd.errors import Unavailable
@@ -80,7 +80,7 @@ async def hand_on(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
     If the answer is lost, the space arrives late, but is never granted twice.
     """
     space = await _asked(cluster, ask)
-    if ask.exact and ask.size == 1 and (grant := await parting.split_for(cluster, ask.network, ask.start)):
+    if ask.exact and ask.size == 1 and (grant := await split.split_for(cluster, ask.network, ask.start)):
         return [grant]
     try:
         grants = _cut(cluster, space, asker, ask)
@@ -101,8 +101,8 @@ async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
     if item is None and ask.exact and ask.size == 1:
         item = next((each for each in live(cluster) if singles_of(each.id) == ask.network), None)
         if item is not None:
-            if parting.creator(cluster, item.id) == cluster.me:
-                await parting.write_root(cluster, item.id)
+            if split.creator(cluster, item.id) == cluster.me:
+                await split.write_root(cluster, item.id)
             return space_of(item.id, facts(item).name, ask.start, "the address")
     if item is None or not isinstance(item.body, Network):
         raise Unavailable("the network is not known here, or was removed")

@@ -17,7 +17,7 @@ from meshd.api.route import Route
 from meshd.api.routes import QUOTED_MAX_CHARS, ROUTES, Call
 from meshd.errors import Forbidden, MeshdError, NotFound
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.shared import SharedBy
+from meshd.runtime.singleflight import SharedBy
 
 
 class Api:

@@ -15,13 +15,13 @@ from meshd.bridges import ports as bridgeports
 from meshd.diagnose import doctor, trace
 from meshd.diagnose.path import Verdict
 from meshd.dns import records
-from meshd.endpoints import hostaccess, reach
+from meshd.endpoints import hostaccess, propagation
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, find
-from meshd.endpoints.gone import make_way
+from meshd.endpoints.reclaim import make_way
 from meshd.endpoints.request import AttachRequest, check
 from meshd.errors import BadRequest, ConfigError, NotFound
-from meshd.hosts import expel, inforce, invitations, leave, operators, paths, ringkeys
+from meshd.hosts import effective_config, expel, invitations, leave, operators, paths, ringkeys
 from meshd.hosts.reload import Reloaded, reload
 from meshd.model import HostId, text_id
 from meshd.networks import networks, update
@@ -29,7 +29,7 @@ from meshd.networks.ensure import ensure_network
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import Event, Subscription
-from meshd.runtime.shared import SharedBy
+from meshd.runtime.singleflight import SharedBy
 from meshd.state.lookup import hosts_meant
 from meshd.state.networks.request import NetworkRequest
 
@@ -81,9 +81,9 @@ async def _get_status(call: Call) -> shapes.StatusShape:
     return views.status(call.cluster)
 
 
-async def _list_settings(call: Call) -> list[inforce.Setting]:
+async def _list_settings(call: Call) -> list[effective_config.Setting]:
     """List the settings in effect, and those that wait for a reload or restart."""
-    return await inforce.settings(call.cluster)
+    return await effective_config.settings(call.cluster)
 
 
 async def _reload(call: Call, body: shapes.EmptyShape = NOTHING) -> Reloaded:
@@ -291,7 +291,7 @@ async def _wait_for_endpoint(call: Call) -> shapes.ReachedShape:
     """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
     endpoint = find(call.cluster, call.part)
     names = call.cluster.host_name
-    away = [*map(names, reach.away(call.cluster, endpoint))]  # first: it may be detached meanwhile
+    away = [*map(names, propagation.away(call.cluster, endpoint))]  # first: it may be detached meanwhile
     return shapes.ReachedShape([*map(names, await call.cluster.reach.wait(endpoint))], away)
 
 

@@ -9,7 +9,7 @@ import msgspec
 from meshd.hosts.expel import Staying
 from meshd.hosts.leave import Handed
 from meshd.plan.objects import Finding
-from meshd.plan.ways import Way
+from meshd.plan.source_routing import Way
 
 
 class MemberShape(msgspec.Struct, frozen=True):

@@ -36,7 +36,7 @@ from meshd.networks import networks
 from meshd.plan import publish
 from meshd.plan.firewall import link_local
 from meshd.plan.names import NAME_SERVERS
-from meshd.plan.ways import Way, leads_out, ways
+from meshd.plan.source_routing import Way, leads_out, ways
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import NETWORKS_KEPT, Layout
 from meshd.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of

@@ -35,14 +35,14 @@ from meshd.cni.result import Given, Interface, previous, result, says
 from meshd.endpoints import inherited, publish
 from meshd.endpoints.attach import attach, clear_strays
 from meshd.endpoints.detach import detach, detach_ahead, detach_all_ahead
-from meshd.endpoints.gone import make_way
-from meshd.endpoints.refused import refusals
+from meshd.endpoints.kernel_errors import refusals
+from meshd.endpoints.reclaim import make_way
 from meshd.endpoints.request import NETNS_PATH_MAX, Attached, Netns, check
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
 from meshd.kernel.devices import inside
 from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
 from meshd.networks import networks
-from meshd.plan.ways import Way
+from meshd.plan.source_routing import Way
 from meshd.runtime.cluster import Cluster
 from meshd.state import pods
 from meshd.state.networks.kubernetes import is_kubernetes

@@ -14,7 +14,7 @@ import msgspec
 
 from meshd.errors import BadRequest
 from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, Route, Seen, Step, pack_rule
-from meshd.plan.ways import SERVERS, Way
+from meshd.plan.source_routing import SERVERS, Way
 
 PRIMARY = "eth0"
 PODMAN_PRIMARY_METRIC = 1  # ahead of podman's own networks, which use 100 in both families

@@ -1,7 +1,7 @@
 """Turns both hosts' evidence into the steps and verdict of `meshctl trace` and `meshctl ping`.
 
-No I/O; look.py collects the evidence. Steps are in the order in which a packet travels. The first failed step
-becomes the verdict, so a step reports a failure only if it is certain.
+No I/O; evidence.py collects the evidence. Steps are in the order in which a packet travels. The first failed
+step becomes the verdict, so a step reports a failure only if it is certain.
 """
 
 import re

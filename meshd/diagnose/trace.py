@@ -1,6 +1,6 @@
 """Runs `meshctl trace` and `meshctl ping`: resolves the ends, queries their hosts, judges the path.
 
-look.py collects the evidence, and path.py judges it.
+evidence.py collects the evidence, and path.py judges it.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from typing import Annotated, TypeVar
 import msgspec
 import trio
 
-from meshd.diagnose import look
+from meshd.diagnose import evidence
 from meshd.diagnose.path import End, Facts, Path, Reply, Seen, Silence, Verdict, judge, judge_hosts
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.hosts import queries
@@ -300,7 +300,7 @@ def _is_ours(network: Network | None) -> bool:
 
 async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search: bool) -> Path:
     """Add both hosts' facts to the path. With ``search``, also trace packets."""
-    asked = look.Question(
+    asked = evidence.Question(
         (path.source, path.target),
         "" if item is None else text_id(item.id),
         port=path.port,
@@ -309,7 +309,7 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
     return msgspec.structs.replace(path, facts=await _ask_all(cluster, asked, search=search))
 
 
-async def _ask_all(cluster: Cluster, asked: look.Question, *, search: bool) -> dict[str, Facts | Silence]:
+async def _ask_all(cluster: Cluster, asked: evidence.Question, *, search: bool) -> dict[str, Facts | Silence]:
     """Collect both hosts' facts. With ``search``, also trace packets.
 
     Each phase ends on both hosts before the next one begins.
@@ -318,19 +318,19 @@ async def _ask_all(cluster: Cluster, asked: look.Question, *, search: bool) -> d
     found: dict[str, Facts | Silence] = {}
     if search:
         asked = msgspec.structs.replace(asked, watch=cluster.entropy(WATCH_ID_BYTES).hex())
-        watching = await _each(cluster, hosts, look.BEGIN, asked, bool)
+        watching = await _each(cluster, hosts, evidence.BEGIN, asked, bool)
         found |= {host: why for host, why in watching.items() if isinstance(why, Silence)}
-    found |= await _each(cluster, [host for host in hosts if host not in found], look.LOOK, asked, Facts)
+    found |= await _each(cluster, [host for host in hosts if host not in found], evidence.LOOK, asked, Facts)
     if search:
         told = [host for host in hosts if isinstance(found[host], Facts)]
-        for host, seen in (await _each(cluster, told, look.END, asked, dict[str, Seen])).items():
+        for host, seen in (await _each(cluster, told, evidence.END, asked, dict[str, Seen])).items():
             if isinstance(seen, dict):
                 found[host] = msgspec.structs.replace(found[host], seen=seen)
     return found
 
 
 async def _each(
-    cluster: Cluster, hosts: Sequence[str], name: str, asked: look.Question, shape: type[T]
+    cluster: Cluster, hosts: Sequence[str], name: str, asked: evidence.Question, shape: type[T]
 ) -> dict[str, T | Silence]:
     """Query the hosts concurrently. Return each one's answer, or the reason why it gave none."""
     found: dict[str, T | Silence] = {}

@@ -23,7 +23,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall.redirected import Flows
 from meshd.model import Address
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
-from meshd.plan.ways import leads_out
+from meshd.plan.source_routing import leads_out
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.sockets import bind

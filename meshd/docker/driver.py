@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from meshd.addresses.singles import who_has
+from meshd.addresses.per_family import who_has
 from meshd.api.body import convert, decode
 from meshd.api.views import default_routes, routes_inside
 from meshd.docker import binding as docker
@@ -28,7 +28,7 @@ from meshd.errors import BadRequest, InUse, NotFound
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
-from meshd.plan.ways import leads_out
+from meshd.plan.source_routing import leads_out
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.docker import SHORT_ID, Wanted

@@ -10,14 +10,14 @@ to mean the network that has the subnet, since Docker requests the pool before i
 import ipaddress
 from typing import NamedTuple
 
-from meshd.addresses.singles import who_has
+from meshd.addresses.per_family import who_has
 from meshd.docker import binding
 from meshd.docker import protocol as cnm
 from meshd.docker.driver import own_options
 from meshd.docker.engine import NAME
 from meshd.endpoints import reserved
 from meshd.endpoints.detach import detach, release_vanished
-from meshd.endpoints.gone import gone
+from meshd.endpoints.reclaim import gone
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import ID_BYTES, Item
 from meshd.networks import networks

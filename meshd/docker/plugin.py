@@ -16,7 +16,7 @@ from meshd.api.credentials import Access
 from meshd.api.exchange import Request, Response, audit
 from meshd.docker import driver, ipam, ports
 from meshd.docker import protocol as cnm
-from meshd.endpoints.gone import make_way
+from meshd.endpoints.reclaim import make_way
 from meshd.errors import Conflict, Forbidden, MeshdError
 from meshd.runtime.cluster import Cluster
 

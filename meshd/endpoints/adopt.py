@@ -8,7 +8,7 @@ A contradicting record wins: a tombstone, or another endpoint with the same addr
 state that may be a backup are ignored. A network or subnet that other hosts may know is not rewritten, but
 its devices are kept while its containers run.
 
-takeover.py writes each endpoint's records, and adoptalarms.py reports to the operator.
+takeover.py writes each endpoint's records, and adoption_alarms.py reports to the operator.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,7 +17,7 @@ from ipaddress import ip_address, ip_network
 import structlog
 
 from meshd.endpoints import amend
-from meshd.endpoints.adoptalarms import ADOPTING, tell_outcome, tell_waiting
+from meshd.endpoints.adoption_alarms import ADOPTING, tell_outcome, tell_waiting
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over

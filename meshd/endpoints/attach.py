@@ -16,14 +16,14 @@ from typing import NamedTuple
 import structlog
 import trio
 
-from meshd.addresses import singles, space
+from meshd.addresses import per_family, space
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import hostaccess, inherited, lan, publish
-from meshd.endpoints.again import renew_device, same
 from meshd.endpoints.detach import release
+from meshd.endpoints.kernel_errors import delete_link, device_of, explained, refusals
 from meshd.endpoints.limits import check_ports
+from meshd.endpoints.reattach import renew_device, same
 from meshd.endpoints.records import first_item, fresh_endpoint_id, has_device, item_of
-from meshd.endpoints.refused import delete_link, device_of, explained, refusals
 from meshd.endpoints.request import Attached, Wanted
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.kernel.devices.links import PeerSpec
@@ -43,9 +43,9 @@ from meshd.plan import lanroutes, names
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allotted, filed, known_by
+from meshd.state.attachments import place_of
 from meshd.state.networks import allowed
 from meshd.state.networks.lan import LAN_DRIVERS, article, is_routed
-from meshd.state.plugged import place_of
 
 log = structlog.get_logger("meshd.attach")
 
@@ -146,7 +146,7 @@ async def _reserve(
     elif where is not None:
         allotted = await lan.claim(to, ips, where.parent)
     else:
-        allotted = await singles.allot(to, ips)
+        allotted = await per_family.allot(to, ips)
     former = _former_id(cluster, network, allotted) if (earlier.named if earlier else ips) else None
     if former is not None:
         until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former))

@@ -13,14 +13,14 @@ import trio
 
 from meshd.config import TOMBSTONES_MIN
 from meshd.endpoints import lan
+from meshd.endpoints.kernel_errors import delete_link
 from meshd.endpoints.records import following, own_item
-from meshd.endpoints.refused import delete_link
 from meshd.errors import Conflict, MeshdError, NotFound
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Key, Kind, Released, text_id
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.singles import known_by
-from meshd.state.plugged import place_of
+from meshd.state.attachments import place_of
 
 log = structlog.get_logger("meshd.detach")
 

@@ -15,7 +15,7 @@ import re
 
 import msgspec
 
-from meshd.addresses import singles
+from meshd.addresses import per_family
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import inherited, lan
 from meshd.endpoints.detach import release
@@ -144,7 +144,7 @@ async def _create(cluster: Cluster, network: Item) -> None:
     id_ = fresh_endpoint_id(cluster)
     to = Recipient(cluster, network, Layout.of(network), id_)
     if networks.facts(network).driver not in LAN_DRIVERS:
-        allotted = await singles.allot(to)
+        allotted = await per_family.allot(to)
         await _write(cluster, network, id_, allotted, names.veth(id_))
         return
     async with lan.place(cluster, network, None) as where:

@@ -17,9 +17,9 @@ import msgspec
 import structlog
 import trio
 
-from meshd.addresses import singles
+from meshd.addresses import per_family
 from meshd.addresses.obtain import Recipient
-from meshd.endpoints.refused import delete_link
+from meshd.endpoints.kernel_errors import delete_link
 from meshd.endpoints.request import Attached
 from meshd.errors import BadRequest, Conflict, InUse, MeshdError
 from meshd.kernel.devices.lan import ContainerDevice
@@ -218,7 +218,7 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
     passed_over: list[EndpointId] = []
     try:
         for _ in range(STRANGERS_MAX):
-            allotted = await singles.allot(to, wanted, alone=alone)
+            allotted = await per_family.allot(to, wanted, alone=alone)
             try:
                 taken = await _strangers(cluster, parent, allotted.ips)
             except BaseException:

@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from meshd.addresses import singles, space
+from meshd.addresses import per_family, space
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import lan
 from meshd.endpoints.records import fresh_endpoint_id
@@ -54,9 +54,9 @@ async def reserve(
             async with lan.place(cluster, network, None) as where:
                 allotted = await lan.claim(to, wanted, where.parent, alone=True)
         elif within is not None and want is None:
-            allotted = await singles.allot_within(to, within)
+            allotted = await per_family.allot_within(to, within)
         else:
-            allotted = await singles.allot(to, wanted, alone=True)
+            allotted = await per_family.allot(to, wanted, alone=True)
     until, families = cluster.now() + RESERVED_S, frozenset((subnet.version,))
     made = Reserved(
         network.id, to.endpoint, allotted, until, families, named=want is not None, container=container
@@ -119,7 +119,7 @@ async def take(cluster: Cluster, network: Item, ips: tuple[bytes, ...]) -> Reser
         return first
     mine = frozenset(reserved.endpoint for reserved in found)
     try:
-        allotted = await singles.allot(Recipient(cluster, network, layout, first.endpoint, mine), ips)
+        allotted = await per_family.allot(Recipient(cluster, network, layout, first.endpoint, mine), ips)
     except BaseException:
         free(cluster, network.id, first.endpoint)
         raise

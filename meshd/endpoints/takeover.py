@@ -3,7 +3,7 @@
 import msgspec
 import structlog
 
-from meshd.addresses.singles import who_has
+from meshd.addresses.per_family import who_has
 from meshd.endpoints import hostaccess
 from meshd.endpoints.records import first_item
 from meshd.model import MOVED, Item, Kind, Version, text_id

@@ -2,7 +2,7 @@
 
 import trio
 
-from meshd.hosts.whereabouts import unanswered
+from meshd.hosts.address_checks import unanswered
 from meshd.networks import encryption
 from meshd.plan import desired
 from meshd.plan.host.forwarding import advice

@@ -18,8 +18,8 @@ from meshd.node import JoinAsked
 from meshd.node.gate import NotCurrent, amended, invitation, token_id
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import State
+from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import SECRET_BYTES, RingKey
-from meshd.wire.ringask import Answer
 
 log = structlog.get_logger()
 

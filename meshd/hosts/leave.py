@@ -11,7 +11,7 @@ import msgspec
 import structlog
 import trio
 
-from meshd.addresses.parting import creator, write_root
+from meshd.addresses.split import creator, write_root
 from meshd.config import BLOCK_ASK_TIMEOUT_S, LEAVE_ASK_S
 from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach_all

@@ -14,7 +14,7 @@ import structlog
 
 from meshd.config import PEERS_NAMED_MAX
 from meshd.hosts import leave
-from meshd.hosts.whereabouts import HEARD_S, SHARED
+from meshd.hosts.address_checks import HEARD_S, SHARED
 from meshd.model import text_first, text_id
 from meshd.plan import names
 from meshd.plan.changes.kinds import LINK

@@ -15,7 +15,7 @@ import trio
 from meshd import config
 from meshd import log as logging
 from meshd.config import Settings
-from meshd.hosts import standing
+from meshd.hosts import admission_checks
 from meshd.hosts.seeds import Parsed, parse_all
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files
@@ -93,7 +93,7 @@ async def reload(cluster: Cluster) -> Reloaded:
     """
     source = cluster.source
     wanted, seeds, named = await in_thread(_read, source)
-    token = await in_thread(standing.read_token, Path(wanted.gossip.keyring))
+    token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
     notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
     found = [*differences(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
@@ -104,7 +104,7 @@ async def reload(cluster: Cluster) -> Reloaded:
     cluster.node.use_seeds(cluster.named_seeds.addresses)
     if token is not None:
         cluster.node.ring_talk.offer(*token, cluster.now())
-        standing.look(cluster)
+        admission_checks.look(cluster)
     cluster.node.measure_paths(cluster.now())  # the network's MTU may have changed too
     cluster.gossip.pump()
     cluster.use(settings)

@@ -50,7 +50,7 @@ def dump(
 
     ``mark`` is names.cluster_mark. ``text`` is the desired ruleset, by which a restarted daemon recognises
     its own tables (nft.py). ``fdb`` yields the buffers of the FDB dump; another thread is still receiving
-    them (ahead.py), so they are consumed last. For ``expected``, see Namespace.dump.
+    them (prefetch.py), so they are consumed last. For ``expected``, see Namespace.dump.
     """
     found = Dump(ours=Kernel())
     devices = {

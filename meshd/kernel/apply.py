@@ -17,8 +17,8 @@ from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.echoes import Echoes
-from meshd.kernel.rows import addresses, rowruns, rows
+from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.rows import addresses, bulk, rows
 from meshd.kernel.rows.messages import MESSAGES, Index, RunPacker
 from meshd.plan import linklocal
 from meshd.plan.changes import kinds
@@ -40,7 +40,7 @@ from meshd.plan.changes.ops import (
     RenameLink,
     SetFirewall,
 )
-from meshd.plan.changes.tracked import doubt, made_anew
+from meshd.plan.changes.stale_flows import doubt, made_anew
 from meshd.plan.objects import Addr, FdbKey, FdbTarget
 
 RUN_ROWS = 200
@@ -238,7 +238,7 @@ class Applier:
         pack, is_fdb = cast("RunPacker", MESSAGES[kind].run), issubclass(kind, PutFdb)
         filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
 
-        def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], rowruns.Run | None]:
+        def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], bulk.Run | None]:
             some, of_some = keys[start : start + PACKED_ROWS], values[start : start + PACKED_ROWS]
             return some, of_some, pack(some, of_some, index)
 
@@ -264,7 +264,7 @@ class Applier:
             return messages.pack(keys, index)
         return messages.pack(zip(keys, [op.value for op in ops], strict=True), index)
 
-    def _note_run(self, key: FdbKey, target: FdbTarget, run: rowruns.Run, index: Index) -> None:
+    def _note_run(self, key: FdbKey, target: FdbTarget, run: bulk.Run, index: Index) -> None:
         if run.leads:
             self._echoes.runs(key.where, True, index[key.dev], run.macs, run.leads)
         else:

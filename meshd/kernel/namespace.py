@@ -11,7 +11,7 @@ from meshd.config import VXLAN_PORT
 from meshd.errors import KernelError
 from meshd.kernel import actual
 from meshd.kernel.apply import Applier, Failures
-from meshd.kernel.devices import farend, supported, vxlans
+from meshd.kernel.devices import peer_device, supported, vxlans
 from meshd.kernel.devices.bridging import Bridging
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.lan import Lan
@@ -25,10 +25,10 @@ from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.host import forwarding, neighlimits, offload, sockets, underlay
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.netlink.watch import Watch
 from meshd.kernel.rows import addresses
-from meshd.kernel.rows.ahead import Ahead
+from meshd.kernel.rows.prefetch import Ahead
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
@@ -159,9 +159,9 @@ class Namespace:
         Raises KernelError.
         """
         if not device.startswith(names.CONTAINER_DEVICE):
-            return farend.read(self._netlink, device)
+            return peer_device.read(self._netlink, device)
         where = self._container_devices.where(device)
-        return None if where is None else farend.read_at(self._netlink, *where)
+        return None if where is None else peer_device.read_at(self._netlink, *where)
 
     def passes(self, port: str, bridge: str) -> bool:
         """Return whether a bridge and its port are ready to forward frames. Raises KernelError."""

@@ -14,8 +14,8 @@ from meshd.plan import recovered
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks import encrypted
-from meshd.state.networks.again import differences
 from meshd.state.networks.claims import Claims
+from meshd.state.networks.matching import differences
 from meshd.state.networks.request import NetworkRequest, plan_network
 from meshd.state.networks.subnets import parse_subnets
 

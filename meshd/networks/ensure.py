@@ -1,7 +1,7 @@
 """Creates a network unless it already exists.
 
 Configuration management tools request the same network repeatedly, and on several hosts at once.
-state/networks/again.py decides whether an existing network matches the request.
+state/networks/matching.py decides whether an existing network matches the request.
 """
 
 import trio
@@ -12,7 +12,7 @@ from meshd.networks import networks
 from meshd.networks.adopted import give_name
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
-from meshd.state.networks.again import differences
+from meshd.state.networks.matching import differences
 from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
 TWIN_S = 0.1  # wait for a network created concurrently on another host; updates take a few ms

@@ -1,8 +1,8 @@
 """Changes a network's labels, and adds subnets to it.
 
 Any host can change labels. Only the network's creator adds subnets, or its successor if the creator was
-forgotten, and other hosts send it a request (state/networks/opened.py explains why). An update is accepted or
-rejected as a whole, except that a disk error can fail the labels after the subnets were added.
+forgotten, and other hosts send it a request (state/networks/added_subnets.py explains why). An update is
+accepted or rejected as a whole, except that a disk error can fail the labels after the subnets were added.
 """
 
 import msgspec
@@ -17,7 +17,7 @@ from meshd.state.addresses.blocks import deal
 from meshd.state.addresses.grants import GrantId, grant_item
 from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.successors import successor_of_forgotten
-from meshd.state.networks.opened import plan_opening, space_size, with_opened
+from meshd.state.networks.added_subnets import plan_opening, space_size, with_opened
 from meshd.state.networks.request import check_addable, check_labels
 from meshd.state.networks.subnets import choose_gateways, parse_subnets
 

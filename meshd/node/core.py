@@ -63,7 +63,7 @@ from meshd.model import (
     Rng,
     Version,
 )
-from meshd.node import ringtalk
+from meshd.node import key_exchange
 from meshd.node.authority import Authority, Trust
 from meshd.node.dismissal import Dismissal
 from meshd.node.events import (
@@ -86,11 +86,11 @@ from meshd.node.events import (
     SyncWanted,
 )
 from meshd.node.gate import Applicant, Gate
-from meshd.node.greetings import Greetings
+from meshd.node.hello_schedule import Greetings
+from meshd.node.key_exchange import RingTalk
 from meshd.node.outbox import Outbox
 from meshd.node.pathmtu import Path, PathMtu
 from meshd.node.ringkeys import FOUNDING, RingKeys
-from meshd.node.ringtalk import RingTalk
 from meshd.node.sync import SyncSession
 from meshd.node.warden import Warden
 from meshd.spread import repair
@@ -103,9 +103,9 @@ from meshd.swim.outbox import drain
 from meshd.wire.codec import decode_messages, encode_item, encode_message, encode_probe, is_probe, join
 from meshd.wire.errors import WireError
 from meshd.wire.items import is_ip
+from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import Keyring
 from meshd.wire.opened import Data, Greeted, Greeting, Who
-from meshd.wire.ringask import Answer
 from meshd.wire.seal import Sealer
 
 ALONE_S = 60.0  # without peers for this long, a host trusts its own state enough to delete
@@ -233,7 +233,7 @@ class Node:
 
     def _open(self, datagram: bytes, source: Address, now: float) -> None:
         try:
-            if datagram[1:2] and datagram[1] in ringtalk.TYPES:
+            if datagram[1:2] and datagram[1] in key_exchange.TYPES:
                 self._about_ring(datagram, source, now)
                 return
             opened = self.sealer.open(datagram, source, now)

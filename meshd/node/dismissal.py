@@ -14,7 +14,7 @@ from meshd.model import Forgotten, HostId, Item, Kind, Noticed, Rng, Version, te
 from meshd.node.events import Alarm
 from meshd.node.ringkeys import FOUNDING
 from meshd.swim.members import Member, State
-from meshd.wire.ringask import Answer
+from meshd.wire.key_exchange import Answer
 
 if TYPE_CHECKING:
     from meshd.node.core import Node

@@ -11,8 +11,8 @@ from meshd.node.ringkeys import FOUNDING, RingKeys, check
 from meshd.state.store import Store
 from meshd.wire.errors import WireError
 from meshd.wire.header import PREFIX
+from meshd.wire.key_exchange import Answer, Question, asker_of, open_question
 from meshd.wire.keys import RingKey
-from meshd.wire.ringask import Answer, Question, asker_of, open_question
 from meshd.wire.rolls import Keys
 
 ADMITTED_MAX = 1024  # as many as model.Invitation holds; the latest are kept

@@ -1,9 +1,9 @@
 """Tracks the cluster's ring key, switches to a new one, and fetches it if this host lacks it.
 
 A gossiped record (Kind.RING_KEY) announces *which* key is current. The key itself passes from host to host: a
-host that lacks it requests it from one that has it (wire/ringask.py), and the answer is encrypted with their
-pairwise key. So a host that was off during any number of rotations recovers by itself. gate.py decides which
-hosts get the key.
+host that lacks it requests it from one that has it (wire/key_exchange.py), and the answer is encrypted with
+their pairwise key. So a host that was off during any number of rotations recovers by itself. gate.py decides
+which hosts get the key.
 
 A new key is accepted at once, and used for sending after USE_AFTER_S, when the other hosts have it. The
 previous key is accepted for KEEP_S more. After an expulsion it is dropped at once, and a host that still uses
@@ -25,8 +25,7 @@ from meshd.node.authority import Authority, Trust
 from meshd.wire.errors import WireError
 from meshd.wire.header import NONCE_BYTES, Type
 from meshd.wire.hostkeys import expulsion, pair_key
-from meshd.wire.keys import RING_KEYS_MAX, SECRET_BYTES, Keyring, RingKey
-from meshd.wire.ringask import (
+from meshd.wire.key_exchange import (
     QUESTION_BYTES,
     Answer,
     Given,
@@ -37,6 +36,7 @@ from meshd.wire.ringask import (
     seal_answer,
     seal_question,
 )
+from meshd.wire.keys import RING_KEYS_MAX, SECRET_BYTES, Keyring, RingKey
 
 USE_AFTER_S = 2.0  # from the record until sending with the key; all hosts have it by then
 KEEP_S = 60.0  # the previous key is accepted for this long

@@ -21,8 +21,8 @@ from meshd.plan.changes import kernels
 from meshd.plan.elements import Elements
 from meshd.plan.host.bridges import lan_link
 from meshd.plan.part import Part, add_local, add_remotes
+from meshd.plan.source_routing import leads_out
 from meshd.plan.view import View
-from meshd.plan.ways import leads_out
 from meshd.state.networks import routed, vips
 from meshd.state.networks.allowed import allowed
 from meshd.state.networks.encrypted import is_encrypted

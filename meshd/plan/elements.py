@@ -115,7 +115,7 @@ SETS: dict[str, SetSpec] = {
     "vips4": SetSpec("bridge", ("ipv4_addr",)),
     "vips6": SetSpec("bridge", ("ipv6_addr",)),
 }
-"""All of meshd's sets. No rule uses ``vips4`` and ``vips6``: they mark virtual addresses for tracked.py."""
+"""All of meshd's sets. ``vips4`` and ``vips6`` are in no rule: only stale_flows.py reads them."""
 
 
 def _padded(size: int) -> int:

@@ -527,7 +527,8 @@ def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
     """Return the elements that mark a bridge port as the host's own.
 
     Such a port may also send packets that the host forwards. Its packets were tracked when they left the
-    host's stack, and br_netfilter must not track them again. The address elements are only for tracked.py.
+    host's stack, and br_netfilter must not track them again. The address elements are only for
+    stale_flows.py.
     """
     name = host_if.encode()
     own = {element("targets4" if len(ip) == 4 else "targets6", name, ip): b"" for ip in endpoint.ips}

@@ -27,7 +27,7 @@ from meshd.model import (
     text_id,
 )
 from meshd.plan import elements, names, publish, tunnel
-from meshd.plan.changes.tracked import PORT_ADDRESSES, ROUTED, doubt
+from meshd.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, doubt
 from meshd.plan.elements import element, key_fields
 from meshd.plan.objects import CONTAINER_DEVICE_KINDS, FarEnd, Kernel, Link
 from meshd.state.addresses.layout import Layout, Prefix

@@ -2,7 +2,7 @@
 
 Liveness is deliberately left out. Containers keep running when their daemon dies, and wrongly declaring a
 host failed must not drop any packets. The only exception is for hosts that have been failed for days
-(plan/aged.py).
+(plan/expiry.py).
 """
 
 from collections.abc import Iterable, Mapping

@@ -48,7 +48,7 @@ from meshd.model import (
 from meshd.node import AdmissionChanged, Alarm, Changed, Node, NodeEvent, Withdrawn
 from meshd.node.pathmtu import Path as NetworkPath
 from meshd.plan import tunnel
-from meshd.plan.aged import aged, failed_since
+from meshd.plan.expiry import aged, failed_since
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.publish import Published
 from meshd.plan.view import View
@@ -62,13 +62,13 @@ from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.usage import Usage
+from meshd.state.attachments import Plugged
+from meshd.state.endpoints import Roster
 from meshd.state.lookup import Catalog
+from meshd.state.networks.added_subnets import with_opened
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.encrypted import is_encrypted
-from meshd.state.networks.opened import with_opened
 from meshd.state.networks.request import unreadable
-from meshd.state.plugged import Plugged
-from meshd.state.roster import Roster
 from meshd.state.store import Change, Store
 from meshd.swim.members import Member, State, bearers
 from meshd.swim.own import CLONE_QUIET_S
@@ -76,12 +76,12 @@ from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.keys import format_key
 
 if TYPE_CHECKING:
-    from meshd.addresses.asks import Asks
+    from meshd.addresses.block_requests import Asks
     from meshd.addresses.confirmations import Holds
     from meshd.dns.server import Resolver
     from meshd.docker.containernames import ContainerNames
     from meshd.endpoints.adopt import Adoption
-    from meshd.endpoints.reach import Reach
+    from meshd.endpoints.propagation import Reach
     from meshd.hosts.checksums import Offload
     from meshd.hosts.mtuwatch import MtuWatch
     from meshd.hosts.ownaddress import OwnAddress

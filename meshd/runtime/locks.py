@@ -16,7 +16,7 @@ from meshd.errors import Conflict, InUse
 from meshd.model import EndpointId, NetworkId
 from meshd.plan.publish import PortIndex
 from meshd.state.addresses.singles import Allotted
-from meshd.state.plugged import Place
+from meshd.state.attachments import Place
 
 K = TypeVar("K")
 
@@ -100,7 +100,7 @@ class Locks:
 
     @asynccontextmanager
     async def splitting(self, network: NetworkId, index: int) -> AsyncIterator[None]:
-        """Serialise the splitting of one index of a network (addresses/parting.py)."""
+        """Serialise the splitting of one index of a network (addresses/split.py)."""
         async with _alone(self._splitting, (network, index)):
             yield
 

@@ -33,7 +33,7 @@ from meshd.plan.firewall import render
 from meshd.plan.objects import Dump, Finding, Kernel, NeighKey
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
-from meshd.runtime.shared import Shared
+from meshd.runtime.singleflight import Shared
 from meshd.runtime.tunnels import Tunnels
 from meshd.runtime.watchdog import Loop
 from meshd.runtime.worker import Worker

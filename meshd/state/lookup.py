@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from meshd.errors import Conflict, NotFound
 from meshd.model import HostId, Item, Network, NetworkId
 from meshd.state.addresses.layout import QUOTED_MAX_CHARS
-from meshd.state.filed import Filed
+from meshd.state.indexed import Filed
 
 ID_PREFIX_MIN_CHARS = 4  # the shortest accepted prefix of a hex id; also used in ``name~ab12``
 

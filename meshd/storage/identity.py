@@ -3,7 +3,7 @@
 The id is not derived from machine-id or DMI, because copies of an image often share those (weave #2427,
 kubeadm #31). A hash of machine-id is stored beside the id, so that a cloned disk is detected and gets a new
 identity. The clone's state is moved aside, because the addresses that the original owns must not be allocated
-twice. Clones that keep the same machine-id are detected by hosts/twins.py.
+twice. Clones that keep the same machine-id are detected by hosts/duplicate_id.py.
 """
 
 import contextlib

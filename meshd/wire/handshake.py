@@ -13,8 +13,8 @@ from typing import NamedTuple
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.model import ID_BYTES, HostId, SessionId
 from meshd.wire.errors import WireError
-from meshd.wire.greet import CHALLENGE_BYTES, open_greeting, seal_greeting
 from meshd.wire.header import NOBODY, NONCE_BYTES, TAG_SIZE, VERSION, Type, source_tags
+from meshd.wire.hello import CHALLENGE_BYTES, open_greeting, seal_greeting
 from meshd.wire.keys import Keyring, RingKey, stream_keys
 
 ANYBODY = bytes(ID_BYTES)

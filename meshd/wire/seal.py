@@ -15,7 +15,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshd.config import DATAGRAM_MAX_BYTES, HEADER_BYTES, PLAINTEXT_MAX_BYTES, TAG_BYTES
 from meshd.model import Address, HostId, SessionId
 from meshd.wire.errors import SessionExhausted, UnknownSession, WireError
-from meshd.wire.greeter import Greeter
 from meshd.wire.header import (
     COUNTER,
     COUNTER_BYTES,
@@ -27,6 +26,7 @@ from meshd.wire.header import (
     Type,
     source_tags,
 )
+from meshd.wire.hello_exchange import Greeter
 from meshd.wire.keys import Keyring, RingKey, data_key
 from meshd.wire.opened import Data, Opened
 from meshd.wire.sessions import Peer, Sessions

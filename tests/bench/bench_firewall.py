@@ -22,7 +22,7 @@ from meshctl.namespaces.process import signals_raised
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.firewall.nftelements import put
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.model import Endpoint
 from meshd.plan import names
 from meshd.plan.elements import commands

@@ -10,10 +10,10 @@ from meshd.errors import KernelError
 from meshd.kernel.apply import Applier
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.rows import addresses, rows
 from meshd.plan.changes import ops
-from meshd.plan.changes.tracked import Doubt, Published
+from meshd.plan.changes.stale_flows import Doubt, Published
 from meshd.plan.elements import data, element
 from meshd.plan.objects import Addr, FdbKey, FdbTarget, ForwardChain, Link, NeighKey, Route
 from tests.kernel.layout import ip

@@ -8,8 +8,8 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.diagnose.look import look
-from tests.unit.diagnose.test_diagnose_look import web_and_db
+from meshd.diagnose.evidence import look
+from tests.unit.diagnose.test_diagnose_evidence import web_and_db
 
 
 @pytest.mark.parametrize(

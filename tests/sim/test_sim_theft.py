@@ -11,7 +11,7 @@ from meshd.node.authority import Authority
 from meshd.node.dismissal import Dismissal
 from meshd.node.gate import Gate
 from meshd.wire.hostkeys import expulsion, signed
-from meshd.wire.ringask import Answer
+from meshd.wire.key_exchange import Answer
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
 STEPS = 40

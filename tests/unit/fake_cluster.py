@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import msgspec
 import trio
 
-from meshd.addresses.asks import answer_for
+from meshd.addresses.block_requests import answer_for
 from meshd.config import Settings
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames
@@ -52,11 +52,11 @@ from meshd.runtime.events import EventBus
 from meshd.runtime.locks import Locks
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.usage import Usage
+from meshd.state.attachments import Plugged
+from meshd.state.endpoints import Roster
 from meshd.state.lookup import Catalog
+from meshd.state.networks.added_subnets import with_opened
 from meshd.state.networks.claims import Claims
-from meshd.state.networks.opened import with_opened
-from meshd.state.plugged import Plugged
-from meshd.state.roster import Roster
 from meshd.state.store import Store
 from meshd.swim.members import Member, bearers
 from meshd.wire.keys import Keyring, RingKey

@@ -360,7 +360,7 @@ async def test_an_error_for_the_operator_ends_the_daemon_by_itself_and_a_fault_w
 
 
 async def test_a_copy_of_a_host_that_runs_goes_on_with_its_new_identity(process, server, mock_clock):
-    process.steps.watch("ask", startup.twins, "answers", lambda *_: True)
+    process.steps.watch("ask", startup.duplicate_id, "answers", lambda *_: True)
     original = server.load((Kind.MEMBER, member(THERE))).who
     async with process.running() as cluster:
         assert (cluster.me != original.host, [*cluster.alarms]) == (True, ["cloned-image"])

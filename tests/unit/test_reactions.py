@@ -33,7 +33,7 @@ async def react(cluster, monkeypatch):
     cluster.container_names.wanted = SimpleNamespace(set=print)
     for owner, names in (
         (cluster.streams, "sync fetch probe drop"), (cluster.asks, "answer answered held"), (cluster.reach, "told"),
-        (cluster.mtu, "look"), (cluster.dns, "forget changed"), (cluster, "age_rows"), (reactions.twins, "found"),
+        (cluster.mtu, "look"), (cluster.dns, "forget changed"), (cluster, "age_rows"), (reactions.duplicate_id, "found"),
         (reactions, "on_endpoint_gone"),
     ):  # fmt: skip
         for name in names.split():
@@ -44,7 +44,7 @@ async def react(cluster, monkeypatch):
         (reactions.operators, "learn_operator"),
     ):  # fmt: skip
         steps.watch(name, owner, name, raising(Unavailable("full")))
-    steps.skip("standing", reactions.standing, "look")
+    steps.skip("standing", reactions.admission_checks, "look")
     steps.skip("host access", reactions.hostaccess, "keep")
     steps.skip("ask Docker", cluster.container_names.wanted, "set")
 

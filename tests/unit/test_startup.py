@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 
 from meshd import __version__, config, startup
 from meshd.errors import Expelled, StateError
-from meshd.hosts import ownaddress, twins
+from meshd.hosts import duplicate_id, ownaddress
 from meshd.hosts.seeds import Seeds
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.netlink.watch import KernelEvent
@@ -26,7 +26,7 @@ from meshd.model import Address, Endpoint, Forgotten, HostFacts, Item, Kind, Mem
 from meshd.node import Node, Trust
 from meshd.node.core import ALONE_S
 from meshd.plan import names
-from meshd.plan.changes.fight import FIGHT_REPAIRS_PER_MIN
+from meshd.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
 from meshd.plan.objects import ForwardChain, ForwardState
 from meshd.runtime.streams import FAILURES
 from meshd.runtime.watchdog import Watchdog
@@ -232,7 +232,7 @@ async def test_a_host_whose_identity_answers_at_its_former_address_begins_anew(
     server, monkeypatch, was_at, answers, copy, mock_clock
 ):
     steps = Steps(monkeypatch)
-    steps.watch("ask", twins, "answers", lambda *_: answers)
+    steps.watch("ask", duplicate_id, "answers", lambda *_: answers)
     facts = HostFacts("h", bytes(4), 4789, 1500, operator=b"o" * 32)
     before = server.load((Kind.MEMBER, member(was_at)), (Kind.HOST, facts)).who
     async with server.started() as cluster:

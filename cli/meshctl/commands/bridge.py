@@ -4,7 +4,7 @@ from http import HTTPStatus
 
 import click
 
-from meshctl import several
+from meshctl import batch
 from meshctl.client import Client
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
@@ -55,12 +55,12 @@ def list_bridges(invocation: Invocation) -> list[Record]:
 
 
 @bridge.command()
-@several.names("names")
+@batch.names("names")
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove bridges that have no ports."""
     client = Client(ctx.obj.socket)
-    several.for_each(ctx, names, lambda name: removed(lambda: client.delete("bridges", name)), lambda _: [])
+    batch.for_each(ctx, names, lambda name: removed(lambda: client.delete("bridges", name)), lambda _: [])
 
 
 @bridge.group(cls=Group)

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from meshctl import several
+from meshctl import batch
 from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.group import Group
@@ -65,12 +65,12 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
 
 
 @endpoint.command()
-@several.names("ids", ENDPOINT, metavar="ID|NAME...")
+@batch.names("ids", ENDPOINT, metavar="ID|NAME...")
 @click.pass_context
 def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Show details of endpoints, given by id, id prefix or name."""
     there = Client(ctx.obj.socket).get("endpoints")
-    several.for_each(ctx, ids, lambda wanted: named(there, wanted), lines)
+    batch.for_each(ctx, ids, lambda wanted: named(there, wanted), lines)
 
 
 def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:

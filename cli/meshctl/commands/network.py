@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from meshctl import several
+from meshctl import batch
 from meshctl.client import Client
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
@@ -136,12 +136,12 @@ def list_networks(invocation: Invocation) -> list[Record]:
 
 
 @network.command()
-@several.names("names", NETWORK)
+@batch.names("names", NETWORK)
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show details of networks, including their address blocks."""
     client = Client(ctx.obj.socket)
-    several.for_each(ctx, names, lambda name: client.get("networks", name), _inspect_lines)
+    batch.for_each(ctx, names, lambda name: client.get("networks", name), _inspect_lines)
 
 
 @network.command()
@@ -161,7 +161,7 @@ def update(invocation: Invocation, /, name: str, **wanted: Any) -> None:
 
 
 @network.command()
-@several.names("names", NETWORK)
+@batch.names("names", NETWORK)
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove networks that have no endpoints.
@@ -169,7 +169,7 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     It is not an error if a network does not exist.
     """
     client = Client(ctx.obj.socket)
-    several.for_each(ctx, names, lambda name: removed(lambda: client.delete("networks", name)), lambda _: [])
+    batch.for_each(ctx, names, lambda name: removed(lambda: client.delete("networks", name)), lambda _: [])
 
 
 def _inspect_lines(found: dict[str, Any]) -> list[str]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from meshctl.errors import Failed
 from meshctl.lab.files import LAB_UID, inside
-from meshctl.setup import closed
+from meshctl.setup import private_paths
 
 NOT_ON_HOSTS = "rich"
 """A development package that is hidden from the daemon. Real hosts lack it, and structlog would import it."""
@@ -25,7 +25,7 @@ while [ "$1" != -- ]; do
   shift 2
 done
 shift
-{closed.SHOW}
+{private_paths.SHOW}
 for tree in /etc /etc/meshd /proc/sys /proc/sys/net; do mount -o remount,bind,ro "$tree"; done
 exec "$@"
 """
@@ -114,7 +114,7 @@ def _command(keeper: int, host_dir: Path, config: Path, mounts: Mapping[Path, Pa
     return [
         *inside(keeper), "unshare", "--mount", "--propagation", "slave", "sh", "-euc", SCRIPT, "sh",
         *(str(word) for pair in (*hidden, *mounts.items()) for word in pair), "--",
-        *closed.words([Path(sys.base_prefix), code, *packages, host_dir]), "--",
+        *private_paths.words([Path(sys.base_prefix), code, *packages, host_dir]), "--",
         "setpriv", f"--reuid={LAB_UID}", f"--regid={LAB_UID}", "--clear-groups", "--no-new-privs",
         f"--inh-caps={capabilities}", f"--ambient-caps={capabilities}", f"--bounding-set={capabilities}",
         str(python), "-P", "-m", "meshd", "--config", str(config),

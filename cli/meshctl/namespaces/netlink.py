@@ -205,7 +205,7 @@ class Netlink:
         self._ask(what, RTM_NEWROUTE, body, NLM_F_CREATE | NLM_F_EXCL)
 
     def add_rule(self, what: str, version: int, rule: dict[str, Any]) -> None:
-        """Add a policy routing rule, in the format of meshd/plan/ways.py.
+        """Add a policy routing rule, in the format of meshd/plan/source_routing.py.
 
         Raises KernelRefused with EEXIST if the rule exists.
         """

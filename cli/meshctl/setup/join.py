@@ -19,10 +19,10 @@ from meshctl.params import FOLDER, HOST, IP, PORT
 from meshctl.progress import progress
 from meshctl.report import note, warn
 from meshctl.setup import systemd
+from meshctl.setup.existing_config import Present, read_existing
 from meshctl.setup.files import GOSSIP_PORT, configuration, write_new, write_token
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
 from meshctl.setup.ownaddress import BIND, Chosen, check_join, is_interface, of_first_host
-from meshctl.setup.present import Present, read_existing
 from meshctl.setup.token import Token, address_and_port, decode, encode, from_daemon, new_key, read
 
 CONFIG_DIR = "/etc/meshd"

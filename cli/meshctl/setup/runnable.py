@@ -1,14 +1,14 @@
 """Checks that the systemd unit, with its own user and its sandbox, can run a Python installation.
 
 `make install` runs this file with the chosen interpreter before it creates the virtual environment, so it
-imports only the standard library and its sibling closed.py."""
+imports only the standard library and its sibling private_paths.py."""
 
 import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from meshctl.setup.closed import reachable
+from meshctl.setup.private_paths import reachable
 
 HOMES = ("/home", "/root", "/run/user")  # hidden by ProtectHome=
 TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108 (hidden by PrivateTmp=)

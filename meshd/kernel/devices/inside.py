@@ -24,7 +24,7 @@ from meshd.kernel.devices.linkdump import (
 from meshd.kernel.netlink import frames
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.plan import names
-from meshd.plan.ways import Rule, Way
+from meshd.plan.source_routing import Rule, Way
 
 RTM_NEWRULE, RTM_DELRULE = 32, 33
 IFLA_NET_NS_FD = 28
@@ -197,7 +197,7 @@ def _address(ifname: str, ip: bytes, prefix: int) -> Step:
 def ways_out(
     ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: Seen, *, always: bool = False
 ) -> list[Step]:
-    """Return the steps that set up source routing for the endpoint's addresses (plan/ways.py).
+    """Return the steps that set up source routing for the endpoint's addresses (plan/source_routing.py).
 
     That is done only if the container has several ways out, unless ``always`` is set. ``routes`` are the
     routes that ``plumb`` adds.

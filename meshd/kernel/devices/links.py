@@ -15,7 +15,7 @@ from meshd.kernel.devices import linkdump, linkwrite, uppers
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.linkdump import Seen
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan import names
 from meshd.plan.changes.devices import differing, why_remake
 from meshd.plan.host.parents import mode_conflict

@@ -1,4 +1,4 @@
-"""Finds and deletes conntrack entries through ctnetlink. plan/changes/tracked.py decides which are stale.
+"""Finds and deletes conntrack entries through ctnetlink. plan/changes/stale_flows.py decides which are stale.
 
 Normally the whole table is dumped, and only buffers that contain a relevant address or port are parsed. If
 there are many connections, the kernel filters the dumps (Linux 5.8; older kernels return everything). The
@@ -17,7 +17,7 @@ from typing import NamedTuple
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
-from meshd.plan.changes.tracked import Doubt, Published, Tracked, is_stale
+from meshd.plan.changes.stale_flows import Doubt, Published, Tracked, is_stale
 
 CONNTRACK_FILTERS_MAX = 8  # the most filtered dumps; each walks the whole table, 9 ms at 262,144 buckets
 CONNTRACK_ALL_MAX = 10_000  # up to this many connections, one unfiltered dump is cheaper: 2 us each

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nft, nftelements, nfttool
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.rows import addresses
 from meshd.plan import names
 from meshd.plan.host.verdicts import Packet

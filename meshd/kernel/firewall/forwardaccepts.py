@@ -19,7 +19,7 @@ from typing import Any
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan import names
 from meshd.plan.changes.kinds import opened_by_hand
 from meshd.plan.host import remedies, verdicts

@@ -19,12 +19,12 @@ from meshd.kernel.devices import inside
 from meshd.kernel.firewall import queryaccepts
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.firewall.redirected import UNREACHABLE_PRIORITY
-from meshd.kernel.netlink.echoes import Echoes
 from meshd.kernel.netlink.netlink import Netlink
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.rows import addresses
 from meshd.plan.names import BRIDGE, FORWARDED_QUERY, NAME_PORT, NAME_SERVERS, NAME_TABLE
 from meshd.plan.objects import Addr
-from meshd.plan.ways import Rule
+from meshd.plan.source_routing import Rule
 
 SUFFIX = "_names"
 """The suffix of the table's name. Earlier versions would mistake a table called meshd for their own."""

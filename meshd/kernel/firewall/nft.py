@@ -18,7 +18,7 @@ from meshd.config import NETLINK_BATCH_BYTES
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan import names
 from meshd.plan.elements import PREFIX, PROTOCOLS, SETS, Element, Elements, key_fields
 from meshd.plan.firewall import script

@@ -8,7 +8,7 @@ import subprocess
 from typing import Any
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 
 NFT_TIMEOUT_S = 60.0  # for one run; 90,000 elements (10,000 local endpoints) take 2 s on an idle core
 

@@ -17,7 +17,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.model import text_ip
 from meshd.plan.elements import PREFIX
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan.host import remedies, verdicts
 from meshd.plan.host.remedies import SERVERS
 from meshd.plan.names import BRIDGE, MARK, NAME_PORT

@@ -5,7 +5,7 @@
 * routes without our protocol number, which a router may change by the thousand.
 
 The kernel runs the filter on each message as it is sent (net/netlink/af_netlink.c, do_one_broadcast). Of the
-entries that we write, only new neighbours identify their writer (nlmsg_pid); echoes.py handles the rest.
+entries that we write, only new neighbours identify their writer (nlmsg_pid); own_events.py handles the rest.
 """
 
 import ctypes

@@ -25,7 +25,7 @@ from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump
 from meshd.kernel.firewall import forwardaccepts, nft
 from meshd.kernel.netlink import eventfilter, frames, netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.rows import addresses, hostroutes, rows
 from meshd.kernel.wireguard import barrier
 from meshd.plan import names

@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from meshd.kernel.netlink.echoes import RowNote
-from meshd.kernel.rows import addresses, hostroutes, nexthops, rowruns, rows
+from meshd.kernel.netlink.own_events import RowNote
+from meshd.kernel.rows import addresses, bulk, hostroutes, nexthops, rows
 from meshd.plan.changes import ops
 
 Index = Mapping[str, int]
 """Maps device names to ifindexes."""
-RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], rowruns.Run | None]
+RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], bulk.Run | None]
 
 
 class Messages(NamedTuple):
@@ -41,12 +41,12 @@ def _addr_events(some: Sequence[ops.PutAddr | ops.DelAddr], index: Index) -> Ite
 
 
 MESSAGES: dict[type, Messages] = {
-    ops.PutFdb: Messages(rows.put_fdb, rowruns.put_fdb, _fdb_events),
+    ops.PutFdb: Messages(rows.put_fdb, bulk.put_fdb, _fdb_events),
     ops.MoveFdb: Messages(
-        partial(rows.put_fdb, replace=True), partial(rowruns.put_fdb, replace=True), _fdb_events
+        partial(rows.put_fdb, replace=True), partial(bulk.put_fdb, replace=True), _fdb_events
     ),
     ops.DelFdb: Messages(rows.del_fdb, events=_fdb_gone),
-    ops.PutNeigh: Messages(rows.put_neigh, rowruns.put_neigh),
+    ops.PutNeigh: Messages(rows.put_neigh, bulk.put_neigh),
     ops.DelNeigh: Messages(rows.del_neigh, events=_neigh_gone),
     ops.PutAddr: Messages(addresses.put, events=_addr_events),
     ops.DelAddr: Messages(addresses.delete, events=_addr_events),

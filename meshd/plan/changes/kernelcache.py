@@ -19,8 +19,8 @@ from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, HostFacts,
 from meshd.plan import desired, elements, firewall, names, objects
 from meshd.plan.changes import kernels, kinds, ops, rowevents
 from meshd.plan.changes.diff import diff
-from meshd.plan.changes.fight import Fights
 from meshd.plan.changes.findings import findings
+from meshd.plan.changes.flapping import Fights
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.elements import Elements
 from meshd.plan.host.orphans import orphans

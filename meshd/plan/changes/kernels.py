@@ -19,7 +19,7 @@ from meshd.plan.changes.ops import (
     RenameLink,
     SetFirewall,
 )
-from meshd.plan.changes.tracked import PORT_ADDRESSES
+from meshd.plan.changes.stale_flows import PORT_ADDRESSES
 from meshd.plan.elements import device, key_fields, value_fields
 from meshd.plan.objects import ForwardState, Kernel
 

@@ -8,8 +8,8 @@ current grant covers the index, move to that child. If no child covers it, the g
 If two or more do, the donor granted it twice because its state was rolled back or cloned, and the index is
 quarantined: no host may allocate it.
 
-A grant that opens (adds) a subnet starts a separate space (state/networks/opened.py). If two such grants have
-overlapping subnets, both spaces are quarantined completely.
+A grant that opens (adds) a subnet starts a separate space (state/networks/added_subnets.py). If two such
+grants have overlapping subnets, both spaces are quarantined completely.
 """
 
 import enum
@@ -21,7 +21,7 @@ import msgspec
 
 from meshd.model import ID_BYTES, NO_PARENT, Grant, HostId, Item, Kind, NetworkId, Version
 from meshd.state.addresses.spans import SPACE_END, SpanMap
-from meshd.state.networks import opened
+from meshd.state.networks import added_subnets
 
 GrantId = bytes
 QUARANTINE: GrantId = b""
@@ -203,7 +203,7 @@ class GrantBook:
     def _hold(self, key: GrantId, grant: Grant) -> None:
         ground = self._grounds.setdefault(grant.network, _Ground())
         others = [self._grants[root] for root in ground.roots] if grant.opens else []
-        rivals = [other for other in others if opened.overlap(grant, other)]
+        rivals = [other for other in others if added_subnets.overlap(grant, other)]
         ground.hold(key, grant)
         if grant.successors:
             ground.namings = sorted((*ground.namings, key), key=lambda naming: (self._depth(naming), naming))
@@ -232,7 +232,9 @@ class GrantBook:
         if grant.network != parent.network:
             return "its parent is of another network"
         if grant.opens:
-            return opened.fault(grant, parent, of_root=bool(parent.opens) or parent.parent == NO_PARENT)
+            return added_subnets.fault(
+                grant, parent, of_root=bool(parent.opens) or parent.parent == NO_PARENT
+            )
         faults = (
             (grant.donor != parent.owner, "its donor does not own the parent"),
             (grant.start < parent.start, "outside its parent"),
@@ -374,7 +376,7 @@ class GrantBook:
         opening = sorted(key for key in ground.roots if self._grants[key].opens)
         for first, second in itertools.combinations(opening, 2):
             one, other = self._grants[first], self._grants[second]
-            if (first, second) not in shown and opened.overlap(one, other):
+            if (first, second) not in shown and added_subnets.overlap(one, other):
                 pair = Quarantine(one.start, one.size, one.donor, (first, second), (one.owner, other.owner))
                 found.append(pair)
         return found

@@ -6,7 +6,7 @@ This keeps creating a network equally fast among thousands of them.
 from collections.abc import Hashable, Iterable, Iterator
 
 from meshd.model import Network, NetworkId
-from meshd.state.filed import Filed
+from meshd.state.indexed import Filed
 from meshd.state.networks.lan import own_lan, parent_of
 from meshd.state.networks.prefixes import Prefixes, Taken, prefix_taken
 

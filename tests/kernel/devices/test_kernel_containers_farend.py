@@ -6,7 +6,7 @@ import threading
 import pytest
 from msgspec.structs import astuple
 
-from meshd.kernel.devices import farend
+from meshd.kernel.devices import peer_device
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.plan import names
 from tests.kernel.inplace import DELLINK, GETLINK, card, refusal
@@ -125,14 +125,14 @@ def test_a_far_end_has_its_own_addresses_and_is_up_with_both_ends(here, box):
     here.ip(pair("mh0", box, "eth3"))
     box.ip("addr add 10.1.0.2/24 dev eth3", "addr add fd01::2/64 dev eth3", "addr add 10.2.0.2/24 dev lan0")
     here.link.restless = True
-    assert astuple(farend.read(here.link, "mh0"))[:3] == ("eth3", False, ("10.1.0.2", "fd01::2"))
+    assert astuple(peer_device.read(here.link, "mh0"))[:3] == ("eth3", False, ("10.1.0.2", "fd01::2"))
     box.ip("link set eth3 up", "link set lan0 up")
-    assert farend.read(here.link, "mh0").up
+    assert peer_device.read(here.link, "mh0").up
     here.ip("link set mh0 down")
-    assert not farend.read(here.link, "mh0").up
-    assert astuple(farend.read_at(here.link, 0, 20))[:3] == ("lan0", True, ("10.2.0.2",))
+    assert not peer_device.read(here.link, "mh0").up
+    assert astuple(peer_device.read_at(here.link, 0, 20))[:3] == ("lan0", True, ("10.2.0.2",))
     assert [
-        farend.read(here.link, "gone"),
-        farend.read(here.link, "eth0"),
-        farend.read_at(here.link, 0, 99),
+        peer_device.read(here.link, "gone"),
+        peer_device.read(here.link, "eth0"),
+        peer_device.read_at(here.link, 0, 99),
     ] == [None] * 3

@@ -12,7 +12,7 @@ from meshd.kernel.devices.inside import Default, Route, Seen
 from meshd.kernel.netlink import frames
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.model import Endpoint, Network, Subnet
-from meshd.plan.ways import Rule, Way, ways
+from meshd.plan.source_routing import Rule, Way, ways
 from tests.kernel.inplace import NEWLINK, card, kind_of
 from tests.kernel.layout import ip
 

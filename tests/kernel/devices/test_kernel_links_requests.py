@@ -12,7 +12,7 @@ from meshd.kernel.devices import links as module
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan import names
 from meshd.plan.objects import Link, Port, Vxlan
 from tests.kernel.inplace import DELLINK, GETLINK, NEWLINK, card, kind_of, refusal
@@ -211,7 +211,7 @@ def test_a_send_holds_as_many_whole_devices_as_fit(here, links, monkeypatch, lim
 def test_devices_are_deleted_in_groups_and_each_change_is_noted_as_ours(here, links, monkeypatch):
     monkeypatch.setattr(module, "LINKS_DELETED_TOGETHER", 2)
     monkeypatch.setattr(secrets, "randbits", lambda _: 0)  # group 0 has all other devices
-    monkeypatch.setattr("meshd.kernel.netlink.echoes.ECHO_DEVICE_S", 3600)
+    monkeypatch.setattr("meshd.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
     links.ensure(bridges(6))
     assert here.echoes.take_device("mo0", *bridges(1))
     here.link.sent.clear()

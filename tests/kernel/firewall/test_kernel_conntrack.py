@@ -11,7 +11,7 @@ import pytest
 
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.plan import elements
-from meshd.plan.changes.tracked import Doubt, Published, doubt
+from meshd.plan.changes.stale_flows import Doubt, Published, doubt
 
 WAIT_S = 60.0
 UDP = 17

@@ -9,7 +9,7 @@ import pytest
 from meshd.errors import KernelError
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.netlink.frames import attribute, nested, request
-from meshd.plan.changes.tracked import Doubt, Published
+from meshd.plan.changes.stale_flows import Doubt, Published
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, no_sockets, raising, refusal
 

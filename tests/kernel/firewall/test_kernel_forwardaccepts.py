@@ -12,7 +12,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.forwardaccepts import COMMENT, ForwardAccepts
 from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan.changes.findings import findings
 from meshd.plan.changes.ops import DelForwardAccepts, PutForwardAccepts
 from meshd.plan.host.verdicts import ends_all

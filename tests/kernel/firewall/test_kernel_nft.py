@@ -13,7 +13,7 @@ from meshd.kernel.firewall import nftelements, nfttool, packetwatch
 from meshd.kernel.firewall.nft import UNKNOWN, Elsewhere, Firewall
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.plan.elements import declarations, element
 from meshd.plan.firewall import member_elements, render, script

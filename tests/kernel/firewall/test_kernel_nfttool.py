@@ -7,7 +7,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 
 
 @pytest.fixture

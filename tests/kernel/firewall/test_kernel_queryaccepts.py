@@ -8,7 +8,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool, queryaccepts
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from tests.kernel.scripted import refusal
 
 INPUT = "type filter hook input priority 0;"

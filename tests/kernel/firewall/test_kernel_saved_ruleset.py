@@ -5,7 +5,7 @@ import pytest
 
 from meshd.kernel.firewall import packetwatch
 from meshd.kernel.firewall.nft import Firewall
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan.elements import FIELDS, PREFIX, SETS, data, element
 from meshd.plan.firewall import render
 

@@ -12,7 +12,7 @@ import trio
 from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.netlink.watch import RTNLGRP_NEIGH, Overrun, Watch
 from meshd.kernel.rows import rows
 from meshd.model import text_ip
@@ -299,7 +299,7 @@ def test_neighbours_that_we_write_are_kept_out_by_the_kernel_and_others_are_not(
         host.run("ip", "neigh", "add", text_ip(theirs), "dev", BRIDGE, "lladdr", "02:00:00:00:00:07")
         assert queued() == 1
         host.kernel.apply([DelNeigh(NeighKey(BRIDGE, ours))])
-        assert queued() == 1  # names nobody: echoes.py knows it
+        assert queued() == 1  # names nobody: own_events.py knows it
 
 
 def test_own_changes_are_told_as_ours_to_who_asks(host):

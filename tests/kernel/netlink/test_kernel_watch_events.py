@@ -11,7 +11,7 @@ import trio.testing
 
 from meshd.kernel.devices import linkwrite
 from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.echoes import Echoes
+from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.netlink.watch import KernelEvent, Overrun, Watch
 from meshd.plan.changes.rowevents import Told
 from meshd.plan.objects import FdbKey, FdbTarget, Link, NeighKey
@@ -81,7 +81,7 @@ def echoes(here, monkeypatch):
         return function(*args)
 
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
-    monkeypatch.setattr("meshd.kernel.netlink.echoes.ECHO_DEVICE_S", 3600)
+    monkeypatch.setattr("meshd.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
     here.ip(
         f"link add {BRIDGE} index 5 type bridge",
         f"link add {VXLAN} index 6 address {OWN_MAC.hex(':')} master {BRIDGE} type vxlan id 7 dstport 4789",

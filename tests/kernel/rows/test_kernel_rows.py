@@ -11,7 +11,7 @@ from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
 from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.rows import addresses, fdbdump, rowruns, rows
+from meshd.kernel.rows import addresses, bulk, fdbdump, rows
 from meshd.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey
 
 MACS = st.binary(min_size=6, max_size=6)
@@ -65,7 +65,7 @@ def test_fdb_rows_read_as_they_were_meant(pairs, replace):
 )
 def test_fdb_rows_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
     keys, targets = zip(*pairs, strict=True)
-    run = rowruns.put_fdb(keys, targets, INDEX)
+    run = bulk.put_fdb(keys, targets, INDEX)
     alike = len({(key.dev, key.where) for key in keys}) == 1 and BROADCAST not in {key.mac for key in keys}
     one_way = all(target == targets[0] for target in targets) or (
         keys[0].where == "self" and {len(target.dst or b"") for target in targets} in ({4}, {16})
@@ -88,7 +88,7 @@ def test_fdb_rows_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
 )
 def test_neighbours_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
     keys, macs = zip(*pairs, strict=True)
-    run = rowruns.put_neigh(keys, macs, INDEX)
+    run = bulk.put_neigh(keys, macs, INDEX)
     alike = len({(key.dev, len(key.ip)) for key in keys}) == 1
     assert (run is not None) is alike
     assert run is None or run.data == b"".join(rows.put_neigh(pairs, INDEX))
@@ -272,7 +272,7 @@ def test_a_row_is_packed_the_same_whatever_comes_before_it():
         assert rows.put_fdb([first, second], INDEX) == alone
         alone_deleted = rows.del_fdb(first[:1], INDEX) + rows.del_fdb(second[:1], INDEX)
         assert rows.del_fdb([first[0], second[0]], INDEX) == alone_deleted
-        run = rowruns.put_fdb(*zip(first, second, strict=True), INDEX)
+        run = bulk.put_fdb(*zip(first, second, strict=True), INDEX)
         assert run is None or run.data == b"".join(alone)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshctl.lab.host import wait_for
-from meshctl.setup import closed
+from meshctl.setup import private_paths
 
 README = Path(__file__).parents[3] / "README.md"
 SECTION = "## Two real hosts"
@@ -161,12 +161,12 @@ def test_a_user_sees_of_a_closed_home_what_is_needed_and_at_its_own_path(tmp_pat
         "private",
         "sh",
         "-euc",
-        f'{closed.SHOW}\nexec "$@"',
+        f'{private_paths.SHOW}\nexec "$@"',
         "sh",
     ]
-    assert not closed.reachable(program)
+    assert not private_paths.reachable(program)
     assert subprocess.run([*become, str(program)], capture_output=True, check=False).returncode != 0
-    shown = closed.words([home / "python", home / "packages"])
+    shown = private_paths.words([home / "python", home / "packages"])
     done = subprocess.run(
         [*alone, *shown, "--", *become, str(program)], capture_output=True, text=True, check=True
     )

@@ -1,7 +1,7 @@
 """Somebody meddles with everything of ours on every host, at random, while traffic flows: in the end every kernel is as
 it should be, what is not ours is untouched, and everybody reaches everybody.
 
-MESHD_SEED chooses another run, MESHD_SOAK=1 makes it long. No object is hit so often that meshd gives in (plan/changes/fight.py
+MESHD_SEED chooses another run, MESHD_SOAK=1 makes it long. No object is hit so often that meshd gives in (plan/changes/flapping.py
 and test_runtime_reconcile.py have that).
 """
 

@@ -5,8 +5,8 @@ from ipaddress import ip_network
 import pytest
 import trio
 
-from meshd.addresses.parting import take
-from meshd.addresses.singles import allot, allot_within, who_has
+from meshd.addresses.per_family import allot, allot_within, who_has
+from meshd.addresses.split import take
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, InUse, Unavailable
 from meshd.model import Endpoint

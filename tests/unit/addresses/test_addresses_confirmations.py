@@ -8,8 +8,8 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from meshd.addresses import asks
-from meshd.addresses.asks import answer_for
+from meshd.addresses import block_requests
+from meshd.addresses.block_requests import answer_for
 from meshd.config import HOLD_RETRY_S
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -236,7 +236,7 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
     async def give(*_):
         return answer
 
-    monkeypatch.setattr(asks, "answer_for", give)
+    monkeypatch.setattr(block_requests, "answer_for", give)
     await cluster.asks.answer(PEER, BlockAsk(7, NET, 1, exact=True, start=10))
     assert said == [(PEER, [News((ended[0],)), answer])]
 

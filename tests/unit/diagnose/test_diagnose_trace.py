@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.diagnose.look import BEGIN, END, LOOK
+from meshd.diagnose.evidence import BEGIN, END, LOOK
 from meshd.diagnose.path import End, Facts, Reply, Seen
 from meshd.diagnose.trace import Ends, PingRequest, TraceRequest, ends, ping, trace
 from meshd.endpoints.request import AttachRequest, Netns

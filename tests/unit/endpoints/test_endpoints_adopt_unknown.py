@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd import startup
-from meshd.addresses.singles import who_has
+from meshd.addresses.per_family import who_has
 from meshd.docker import binding, ipam
 from meshd.docker import driver as docker_driver
 from meshd.docker.protocol import OfEndpoint, ReleaseAddress

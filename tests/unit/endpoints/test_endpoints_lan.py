@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from meshd.endpoints import hostaccess, inherited, lan
 from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach, detach_all
-from meshd.endpoints.gone import make_way
 from meshd.endpoints.orphans import Orphans, namespace_ended
+from meshd.endpoints.reclaim import make_way
 from meshd.endpoints.records import fresh_endpoint_id
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable

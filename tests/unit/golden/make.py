@@ -15,10 +15,10 @@ from meshd.state.addresses import singles
 from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.state.store import Store
 from meshd.storage.journal import Journal
-from meshd.wire import hostkeys, keys, proofs, ringask, rolls
+from meshd.wire import hostkeys, key_exchange, keys, proofs, rolls
 from meshd.wire.codec import encode_item, encode_message
 from meshd.wire.header import Type
-from meshd.wire.ringask import Answer
+from meshd.wire.key_exchange import Answer
 from tests.unit.golden import material
 
 HERE = Path(__file__).parent
@@ -114,9 +114,9 @@ def datagrams() -> dict[str, bytes]:
     return {
         "data": here.seal(material.B, material.PLAINTEXT),
         "hello": here.hello(0.0),
-        "key-ask": ringask.seal_question(Type.KEY_ASK, 0, *asked),
-        "join-ask": ringask.seal_question(Type.JOIN_ASK, material.KEY.id, *asked),
-        "key-give": ringask.seal_answer(
+        "key-ask": key_exchange.seal_question(Type.KEY_ASK, 0, *asked),
+        "join-ask": key_exchange.seal_question(Type.JOIN_ASK, material.KEY.id, *asked),
+        "key-give": key_exchange.seal_answer(
             shared, material.QUESTION.question, Answer.IN_USE, material.GIVEN, nonce
         ),
     }

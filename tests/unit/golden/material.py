@@ -69,8 +69,8 @@ from meshd.model import (
     Takeover,
     Version,
 )
+from meshd.wire.key_exchange import Given, Question
 from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.ringask import Given, Question
 from meshd.wire.seal import Sealer
 
 A, B, NET, END, SESSION = (bytes([n]) * 16 for n in (0xA0, 0xB0, 0xC0, 0xD0, 0xE0))

@@ -12,7 +12,7 @@ import pytest
 from meshd.messages import MESSAGE_TYPES
 from meshd.model import DEAD_BODY, LIVE_BODY, Item, Key, Kind
 from meshd.storage.journal import Journal
-from meshd.wire import ringask
+from meshd.wire import key_exchange
 from meshd.wire.codec import decode_item, decode_messages, join
 from meshd.wire.opened import Data, Greeting
 from tests.unit.golden import make, material
@@ -59,11 +59,11 @@ def test_what_a_host_of_that_version_sent_is_opened(folder) -> None:
     assert (greeting.host, greeting.session) == (material.A, material.SESSION)
     assert greeting.incarnation == 1_790_000_000_000
     for name in ("key-ask", "join-ask"):
-        assert ringask.asker_of(vectors[name]) == material.A
-        assert ringask.open_question(material.KEY.secret, vectors[name]) == material.QUESTION
-    assert ringask.question_of(vectors["key-give"]) == material.QUESTION.question
-    said = ringask.open_answer(material.KEY.secret, vectors["key-give"])
-    assert said == (ringask.Answer.IN_USE, material.GIVEN)
+        assert key_exchange.asker_of(vectors[name]) == material.A
+        assert key_exchange.open_question(material.KEY.secret, vectors[name]) == material.QUESTION
+    assert key_exchange.question_of(vectors["key-give"]) == material.QUESTION.question
+    said = key_exchange.open_answer(material.KEY.secret, vectors["key-give"])
+    assert said == (key_exchange.Answer.IN_USE, material.GIVEN)
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)

@@ -14,8 +14,8 @@ from meshd.node import JoinAsked, Trust
 from meshd.node.gate import amended, token_key
 from meshd.node.ringkeys import RingKeys
 from meshd.wire.items import decode_item, encode_item
+from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.ringask import Answer
 from tests.sim.world import OPERATORS_KEY
 from tests.unit.hosts.keyed import keyed, signed
 

@@ -5,8 +5,8 @@ import re
 import msgspec
 import pytest
 
+from meshd.hosts.address_checks import HEARD_S, SHARED
 from meshd.hosts.reinstalled import succeed, unsettled
-from meshd.hosts.whereabouts import HEARD_S, SHARED
 from meshd.model import Rank, Version
 from meshd.plan import names
 from meshd.plan.objects import Finding

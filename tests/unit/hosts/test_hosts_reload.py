@@ -13,7 +13,7 @@ from meshd import log as logging
 from meshd import toml
 from meshd.config import LogSettings, Settings, parse
 from meshd.errors import ConfigError
-from meshd.hosts import inforce
+from meshd.hosts import effective_config
 from meshd.hosts import reload as reloading
 from meshd.hosts.reload import LIVE, RESTART, Changed, _read_keyring, differences, reload, using
 from meshd.hosts.seeds import Seeds
@@ -156,7 +156,7 @@ async def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_i
     assert [event["changed"] for event in host.events.kept()] == [["gossip.seeds", "log.level"]]
 
 
-@pytest.mark.parametrize("ask", [reload, inforce.settings])
+@pytest.mark.parametrize("ask", [reload, effective_config.settings])
 async def test_the_loop_goes_on_while_the_file_is_parsed(host, monkeypatch, ask):
     def parse_while_the_loop_turns(text, source):
         trio.from_thread.run_sync(host.used.append, "a turn")  # raises on the loop's own thread

@@ -10,7 +10,7 @@ from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, InUse
 from meshd.networks.networks import create_network, facts
 from meshd.networks.removal import finish_removals, keep_if_in_use, remove_network
-from meshd.state.networks.again import differences
+from meshd.state.networks.matching import differences
 from meshd.state.networks.request import NetworkRequest
 from tests.unit.fake_cluster import BOOT, World, attach
 

@@ -12,7 +12,7 @@ from meshd.state.store import Store
 from meshd.wire import hostkeys
 from meshd.wire.codec import decode_messages, encode_message, join
 from meshd.wire.header import Type
-from meshd.wire.ringask import asker_of
+from meshd.wire.key_exchange import asker_of
 from meshd.wire.seal import Sealer
 from tests.sim.world import CLUSTER, OPERATOR, OPERATORS_KEY, RING
 

@@ -10,8 +10,8 @@ from meshd.node import JoinAsked, Refused, RingChanged
 from meshd.node.gate import amended
 from meshd.swim.events import MemberLeft
 from meshd.wire.header import Type
+from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.ringask import Answer
 from tests.sim.world import RING
 
 FIRST, INVITATION = RING.primary, RingKey(9, b"i" * 32)

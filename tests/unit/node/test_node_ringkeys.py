@@ -11,8 +11,8 @@ from meshd.model import Forgotten, Item, Kind, RingKeyFacts, Version
 from meshd.node.ringkeys import KEEP_S, USE_AFTER_S, Trust, check
 from meshd.wire.errors import WireError
 from meshd.wire.hostkeys import expulsion, public_key
+from meshd.wire.key_exchange import Answer, Given, Question, open_answer, open_question, seal_answer
 from meshd.wire.keys import Keyring, RingKey
-from meshd.wire.ringask import Answer, Given, Question, open_answer, open_question, seal_answer
 
 CLUSTER = b"c" * 16
 FIRST = RingKey(1, b"k" * 32)

@@ -11,7 +11,7 @@ import trio.testing
 
 from meshd.config import TOMBSTONES_MIN, Settings, parse
 from meshd.errors import Conflict, StateError, Unavailable
-from meshd.hosts import leave, twins
+from meshd.hosts import duplicate_id, leave
 from meshd.hosts.health import health
 from meshd.hosts.ringkeys import RingFile
 from meshd.messages import BlockAnswer
@@ -270,7 +270,7 @@ async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_tha
 async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_anew(tmp_path):
     identity.load(tmp_path, b"s" * 32, os.urandom, "machine")
     with pytest.raises(StateError, match=r"the identity of the one at 192\.0\.2\.2, which was here first"):
-        await twins.give_way(str(tmp_path), "192.0.2.2")
+        await duplicate_id.give_way(str(tmp_path), "192.0.2.2")
     assert identity.load(tmp_path, b"s" * 32, os.urandom, "machine").cloned
 
 

@@ -19,7 +19,7 @@ from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.plan import names
 from meshd.plan.changes import kinds, ops
-from meshd.plan.changes.fight import FIGHT_BACKOFF_S, FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S
+from meshd.plan.changes.flapping import FIGHT_BACKOFF_S, FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S
 from meshd.plan.changes.rowevents import Told
 from meshd.plan.desired import desired
 from meshd.plan.objects import FORWARD_ACCEPTS, FdbTarget, ForwardChain, ForwardState, NeighKey

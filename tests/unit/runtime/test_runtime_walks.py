@@ -17,11 +17,11 @@ from meshd.model import Attachment, Endpoint, Item, Kind, Released, Version
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
 from meshd.networks.removal import finish_removals, on_endpoint_gone
+from meshd.state.attachments import Plugged
+from meshd.state.endpoints import Roster
 from meshd.state.lookup import Catalog
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import NetworkRequest
-from meshd.state.plugged import Plugged
-from meshd.state.roster import Roster
 from tests.unit.fake_cluster import BOOT, World, attach
 
 AWAY = b"away" * 4

@@ -3,8 +3,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from wire_material import KEY, OLD_KEY, SOURCE, Host, acquainted
 
 from meshd.wire.errors import UnknownSession, WireError
-from meshd.wire.greet import open_greeting, unpack_ack, unpack_hello, unpack_who
 from meshd.wire.header import Type
+from meshd.wire.hello import open_greeting, unpack_ack, unpack_hello, unpack_who
 from meshd.wire.keys import Keyring, hello_key
 from meshd.wire.opened import Data, Greeted, Greeting, Who
 from meshd.wire.sessions import CANDIDATE_SESSIONS
@@ -124,7 +124,7 @@ def test_an_answer_with_a_wrong_challenge_is_refused():
     a.sealer.hello(0.0)
     greeter = b.sealer._greeter
     key, seal = b.ring.primary, greeter._seal
-    from meshd.wire.greet import HelloAck, pack_ack
+    from meshd.wire.hello import HelloAck, pack_ack
 
     ack = pack_ack(HelloAck(b.id, b.session, bytes(16), 0, 1000))
     forged = seal(Type.HELLO_ACK, key, a.sealer.tag, ack, a.id + a.session)
@@ -288,7 +288,7 @@ def test_a_sealed_greeting_with_too_small_a_body_is_refused(kind, size):
 
 
 def test_bytes_that_a_newer_host_adds_to_a_greeting_are_ignored():
-    from meshd.wire.greet import Hello, pack_hello
+    from meshd.wire.hello import Hello, pack_hello
 
     a, b = Host("a"), Host("b")
     body = pack_hello(Hello(b.id, b.session, 7, bytes(16))) + b"something new"

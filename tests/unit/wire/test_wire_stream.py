@@ -10,8 +10,8 @@ from wire_material import KEY, OLD_KEY, RING, Host
 
 from meshd.config import STREAM_BLOB_MAX_BYTES, STREAM_RECORD_BYTES
 from meshd.wire.errors import REASONS, WireError
-from meshd.wire.greet import open_greeting
 from meshd.wire.handshake import GREETING_BYTES
+from meshd.wire.hello import open_greeting
 from meshd.wire.keys import Keyring, stream_keys
 from meshd.wire.stream import Channel
 

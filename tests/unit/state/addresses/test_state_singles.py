@@ -19,7 +19,7 @@ from meshd.state.addresses.singles import (
     split,
     split_grant,
 )
-from meshd.state.networks import opened
+from meshd.state.networks import added_subnets
 
 NET, A, B = b"N" * 16, b"A" * 16, b"B" * 16
 SUBNETS = (Subnet("10.1.0.0/24", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1"))
@@ -38,7 +38,7 @@ def test_an_address_is_called_by_its_index_or_by_what_no_index_reaches():
     assert [number(DUAL, ip) for ip in ("10.1.0.16", "fd00:1::10", packed("fd00:1::10"))] == [16, 16, 16]
     found = {number(DUAL, f"fd00:1::{n:x}:0") for n in range(1, 2000)}
     assert len(found) == 1999
-    assert min(found) >= BEYOND > opened.V6_START + (1 << 56)
+    assert min(found) >= BEYOND > added_subnets.V6_START + (1 << 56)
     assert max(found) < 1 << 63, "which records can hold"
 
 

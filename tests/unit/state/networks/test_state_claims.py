@@ -5,8 +5,8 @@ import msgspec
 from meshd.model import Grant, Item, Kind, Network, Subnet, Version
 from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.grants import grant_item
+from meshd.state.networks.added_subnets import plan_opening, space_size
 from meshd.state.networks.claims import Claims
-from meshd.state.networks.opened import plan_opening, space_size
 from meshd.state.networks.prefixes import meeting
 from meshd.state.networks.subnets import parse_subnets
 from tests.unit.runtime.test_runtime_cluster import PEER, cluster

@@ -1,0 +1,169 @@
+"""Allocates an endpoint's addresses: the requested ones, or any that are free.
+
+An index stands for one address of each family. An endpoint holds a whole index where possible, because that
+needs no confirmation from other hosts, and earlier versions recognise used addresses only by their index.
+Addresses with different indices are reserved individually (addresses/split.py).
+"""
+
+import itertools
+from collections.abc import Iterator, Set
+
+from meshd.addresses import obtain
+from meshd.addresses.obtain import Recipient
+from meshd.addresses.split import take
+from meshd.errors import BadRequest, Conflict, InUse, Unavailable
+from meshd.model import EndpointId, Item, text_ip
+from meshd.networks.networks import is_local
+from meshd.runtime.cluster import Cluster
+from meshd.state.addresses.layout import Layout, Prefix
+from meshd.state.addresses.singles import Allotted, number, place_of, singles_of, split_grant
+
+WITHIN_TRIES = 16
+"""How many free addresses of a range are requested one at a time, lowest first."""
+WITHIN_MAX = 1 << 16
+"""How many addresses of a range are examined."""
+LEFT_OVER_TRIES = 8
+"""How many split indices are tried when no whole index is free."""
+
+
+async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False) -> Allotted:
+    """Reserve the addresses ``wanted`` (Layout.wanted), plus one of each of the network's other families.
+
+    With ``alone``, no addresses are added to those wanted. Undo with ``Usage.unreserve``.
+
+    Raises BadRequest, Conflict or Unavailable, leaving the endpoint's reservations as they were.
+    """
+    cluster, layout, had = to.cluster, to.layout, to.cluster.usage.places(to.endpoint)
+    to = to._replace(mine=to.mine | {to.endpoint})
+    for ip in wanted:
+        _check(to, ip)
+    together = layout.together(wanted)
+    lacking = {subnet.prefix.max_prefixlen // 8 for subnet in layout.subnets} - {*map(len, wanted)}
+    whole: int | None = None
+    found = list(wanted)
+    try:
+        if together is not None and await _hold(to, together):
+            return Allotted(together, layout.ips(together))
+        for ip in wanted:
+            index = layout.index_of(ip)
+            if together is None and whole is None and index is not None and await _hold(to, index):
+                whole = index
+            else:
+                await take(to, ip)
+            _note(to, ip)
+        if lacking and not (alone and wanted):
+            whole, others = await _any(to, lacking)
+            if whole is not None and not wanted:
+                return Allotted(whole, others)
+            found += others
+            for ip in others:
+                _note(to, ip)
+    except BaseException:
+        cluster.usage.restore(to.endpoint, had)
+        raise
+    ips = tuple(sorted(found, key=len))
+    apart = tuple(number(layout, ip) for ip in ips)
+    return Allotted(apart[0] if whole is None else whole, ips, apart)
+
+
+def _note(to: Recipient, ip: bytes) -> None:
+    """Mark a single address as used, as state/addresses/singles.py does for an endpoint's record."""
+    to.cluster.usage.reserve(singles_of(to.network.id), place_of(ip), to.endpoint)
+    to.cluster.usage.reserve(to.network.id, number(to.layout, ip), to.endpoint)
+
+
+async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[bytes, ...]]:
+    """Reserve one free address of each family in ``lengths`` (address lengths in bytes).
+
+    Returns the index and the addresses. If no whole index is free, the addresses come from a split one, and
+    the returned index is None.
+    """
+    try:
+        index = await obtain.reserve(to)
+        return index, tuple(ip for ip in to.layout.ips(index) if len(ip) in lengths)
+    except Unavailable:
+        had = to.cluster.usage.places(to.endpoint)
+        for ips in itertools.islice(_left_over(to, lengths), LEFT_OVER_TRIES):
+            try:
+                for ip in ips:
+                    await take(to, ip)
+                return None, ips
+            except (Conflict, Unavailable):
+                to.cluster.usage.restore(to.endpoint, had)
+        raise
+
+
+def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
+    """Yield free addresses of these families from split indices in the automatic range."""
+    cluster, singles = to.cluster, singles_of(to.network.id)
+    use = cluster.usage.of(singles)
+    for owner, block in list(cluster.grants.blocks(to.network.id)):
+        space = to.layout.space_at(block.start) if owner == singles else None
+        for index in range(*space.auto_part(block.start, block.end)) if space is not None else ():
+            ips = tuple(ip for ip in to.layout.ips(index) if len(ip) in lengths)
+            places = [place_of(ip) for ip in ips]
+            if not any(place in use.holders or use.cooling(place, cluster.now()) for place in places):
+                yield ips
+
+
+async def allot_within(to: Recipient, within: Prefix) -> Allotted:
+    """Reserve an address in the range ``within``, and any that shares its index. Raises as ``allot``."""
+    first = within.network_address
+    if to.layout.index_of(first.packed) is not None:
+        index = await obtain.reserve_within(to, within)
+        return Allotted(index, to.layout.ips(index))
+    use, now = to.cluster.usage.of(singles_of(to.network.id)), to.cluster.now()
+    full = Unavailable(f"no free address in {within}", "give a larger --ip-range")
+    ips = ((first + offset).packed for offset in range(min(within.num_addresses, WITHIN_MAX)))
+    free = (
+        ip
+        for ip in ips
+        if not (to.layout.why_reserved(ip) or place_of(ip) in use.holders or use.cooling(place_of(ip), now))
+    )
+    for ip in itertools.islice(free, WITHIN_TRIES):
+        try:
+            return await allot(to, (ip,), alone=True)
+        except (Unavailable, Conflict) as error:
+            full = Unavailable(f"no free address in {within}: {error.what}", error.hint)
+    raise full
+
+
+def who_has(cluster: Cluster, network: Item, ip: bytes) -> list[EndpointId]:
+    """Return the endpoints that have the address ``ip``."""
+    holders = cluster.usage.of(network.id).holders.get(number(Layout.of(network), ip), ())
+    return [id_ for id_ in holders if (found := cluster.endpoints.get(id_)) is not None and ip in found.ips]
+
+
+def _check(to: Recipient, ip: bytes) -> None:
+    """Raise BadRequest if the address is reserved, or Conflict if another endpoint has it."""
+    told = f"{text_ip(ip)} of network {to.layout.name}"
+    reason = to.layout.why_reserved(ip)
+    if reason is not None:
+        raise BadRequest(f"{told} cannot be given to an endpoint: it is {reason}", "choose another address")
+    holders = [id_ for id_ in who_has(to.cluster, to.network, ip) if id_ not in to.mine]
+    if holders:
+        raise InUse(f"{told} is in use by endpoint {min(holders).hex()}", "choose another address", holders)
+
+
+async def _hold(to: Recipient, index: int) -> bool:
+    """Reserve a whole index, or return False if its addresses are only available individually.
+
+    That is the case if the index is split, or if one of its addresses is reserved or in use.
+    """
+    grants, network = to.cluster.grants, to.network
+
+    def is_split() -> bool:
+        return not is_local(network) and split_grant(grants, network.id, index) is not None
+
+    space = to.layout.space_at(index)
+    if space is None or space.why_reserved(index) is not None or is_split():
+        return False
+    if len(space.subnets) > 1 and {*to.cluster.usage.of(network.id).holders.get(index, ())} - to.mine:
+        return False
+    try:
+        await obtain.reserve(to, index)
+    except Unavailable:
+        if is_split():  # this host has just learnt of the split
+            return False
+        raise
+    return True

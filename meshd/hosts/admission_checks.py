@@ -1,0 +1,124 @@
+"""Explains why this host is not admitted, or has lost a network because of an expulsion.
+
+Also reads the new token that a repeated `meshctl join` writes.
+"""
+
+import os
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NamedTuple
+
+from meshd import seed
+from meshd.config import PEERS_NAMED_MAX
+from meshd.errors import ConfigError
+from meshd.hosts.duplicate_id import how_to_begin_anew
+from meshd.model import Address, text_first, text_id
+from meshd.runtime.cluster import Cluster
+from meshd.storage import files, founding
+from meshd.wire import keys
+from meshd.wire.key_exchange import Answer
+
+REFUSED = "invitation"
+STRANDED = "withdrawn-networks"
+UNANSWERED_S = 10.0  # a host that has heard no peer for this long raises an alarm
+UNREADABLE_S = 60.0  # for this long, a datagram under an unknown key explains why a host is alone
+
+REJOIN = "get a new token with `meshctl token` on a member, then run here: meshctl join TOKEN"
+# `meshctl join` recognises the following texts by their first words.
+TOKENS = {
+    Answer.USED_UP: "the token was for one host, and another one has joined by it",
+    Answer.EXPIRED: "the token has expired",
+    Answer.REVOKED: "the token was revoked",
+    Answer.OUTDATED: "the token is older than the cluster's latest key rotation or expulsion",
+}
+OTHER_OPERATOR = "the cluster's key is signed by an operator's key that this host does not trust"
+
+
+class NewToken(NamedTuple):
+    """A token for a host that has a keyring already."""
+
+    key: keys.RingKey
+    seeds: list[Address]
+
+
+def look(cluster: Cluster) -> None:
+    """Raise or clear the alarm that this host is not admitted. Call periodically, and after a refusal."""
+    if text := _refused(cluster) or _unanswered(cluster):
+        cluster.alarm(REFUSED, text)
+    else:
+        cluster.calm(REFUSED)
+
+
+def _refused(cluster: Cluster) -> str:
+    """Explain the latest refusal, unless a member has talked to this host since."""
+    refusal = cluster.node.ring_talk.refusal
+    if refusal is None or refusal.at < cluster.node.heard_at:
+        return ""
+    answer, host = refusal.reply
+    if answer is None:
+        return (
+            f"{OTHER_OPERATOR} (it trusts {cluster.operator.hex() or 'none'}); `meshctl key operator` "
+            "on a member shows the right one; then run here: meshctl key trust KEY"
+        )
+    if answer in TOKENS:
+        return f"{TOKENS[answer]}; {REJOIN}"
+    says = f"{cluster.host_name(host)} says" if host else "the token was refused: its maker says"
+    if answer == Answer.NOT_ADMITTED:
+        return f"{says} that this host is not admitted: it was not listed at the latest expulsion; {REJOIN}"
+    how = "expelled" if answer == Answer.EXPELLED else "forgotten"
+    return (
+        f"{says} that this host was {how}; to make it a new host: "
+        f"{how_to_begin_anew(cluster.settings)}; {REJOIN}"
+    )
+
+
+def _unanswered(cluster: Cluster) -> str:
+    """Explain why this host gets no answers. Peers that lack its key cannot send it a refusal."""
+    node, now = cluster.node, cluster.now()
+    if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
+        return ""
+    knows_nobody = len(cluster.members) == 1
+    source, at = node.ring_talk.last_unreadable
+    member_there = source in node.swim.addresses.values()
+    if now - at < UNREADABLE_S and (knows_nobody or member_there):
+        return (
+            f"{source} uses a key that this host does not have, so this host's key may be outdated; {REJOIN}"
+        )
+    seeds = [str(address) for address in node.greetings.seeds if address != node.greetings.own]
+    if knows_nobody and seeds:
+        return (
+            f"this host was never admitted: no seed has answered ({', '.join(seeds[:3])}); if meshd "
+            f"runs there and UDP and TCP are open both ways, this host's token is outdated; {REJOIN}"
+        )
+    return ""
+
+
+def look_for_stranded(cluster: Cluster) -> None:
+    """Raise or clear the alarm about local endpoints whose network was withdrawn. Call when in sync."""
+    networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
+    gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
+    endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
+    if not endpoints:
+        cluster.calm(STRANDED)
+        return
+    names = text_first([cluster.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
+    network, first = map(text_id, endpoints[0])
+    cluster.alarm(
+        STRANDED,
+        f"{names}: the network was withdrawn, because the host that made it was expelled or is not "
+        f"admitted; detach each endpoint, starting with: meshctl detach {network} --endpoint {first}",
+    )
+
+
+def read_token(keyring: Path) -> NewToken | None:
+    """Read the token from a repeated `meshctl join`, if there is one. Blocks. Raises ConfigError."""
+    seeds = founding.read(keyring).seeds
+    if not seeds or not os.access(keyring, os.F_OK):
+        return None
+    key = keys.parse_keyring(files.read_operators(keyring), str(keyring)).primary
+    try:
+        parsed = [seed.parse(text, 0) for text in seeds]
+        return NewToken(key, [Address(str(ip_address(host)), port) for host, port in parsed])
+    except ValueError:
+        what = f"{keyring.with_name('cluster.toml')}: seeds: each must be ADDRESS:PORT; nothing was changed"
+        raise ConfigError(what, "write the file again: meshctl join TOKEN") from None

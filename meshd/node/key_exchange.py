@@ -1,0 +1,238 @@
+"""Exchanges ring keys with other hosts: chooses when and where to request one, and answers requests.
+
+ringkeys.py decides which key is current, and gate.py decides which hosts get it.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from meshd.model import Address, HostId, Item, RingKeyFacts, Rng, Version
+from meshd.node.authority import Authority
+from meshd.node.events import JoinAsked
+from meshd.node.gate import Applicant, Gate, NotCurrent, invitation
+from meshd.node.ringkeys import QUESTION_S, Reply, RingKeys
+from meshd.wire.errors import WireError
+from meshd.wire.header import Type
+from meshd.wire.key_exchange import Answer, Question, asker_of
+from meshd.wire.keys import RingKey
+from meshd.wire.rate import TokenBucket
+
+TYPES = frozenset({Type.KEY_ASK, Type.JOIN_ASK, Type.KEY_GIVE})
+QUESTIONS_PER_S = 200.0  # requests processed, across all sources; each costs 0.2 ms
+UNREADABLE_PER_S = 20.0  # datagrams under an unknown ring key that trigger a request
+ASKED_AT_ONCE = 2
+WAITING_MAX = 64  # requests held until this host's key is current
+DUE_AFTER_S = 2.0  # a new ring key follows an expulsion at once; after this long, no host has made one
+LOST_AFTER_S = 20.0  # a key that has a record arrives within this time, unless its maker is gone
+NEXT_MAKER_S = 10.0  # between the turns of two hosts to make a key that is due
+OFFER_EVERY_S = 1.0
+OFFER_SLOWLY_AFTER = 60  # tries; from then on, one in that many seconds
+
+
+class Refusal(NamedTuple):
+    """The latest answer that brought no key."""
+
+    reply: Reply
+    at: float
+
+
+class _Waiting(NamedTuple):
+    """A member's verified request that has not been answered yet."""
+
+    key: bytes
+    question: Question
+    source: Address
+    at: float
+
+
+class RingTalk:
+    """The key exchange of one host.
+
+    ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``brief`` is called with
+    each member that was given the key, and the key version that it had before.
+    """
+
+    def __init__(
+        self,
+        keys: RingKeys,
+        gate: Gate,
+        authority: Authority,
+        public: bytes,
+        rng: Rng,
+        send: Callable[[bytes, Address], None],
+        addresses: Callable[[], Mapping[HostId, Address]],
+        brief: Callable[[HostId, Version], None],
+    ) -> None:
+        self._keys = keys
+        self._gate = gate
+        self._authority = authority
+        self._public = public
+        self._rng = rng
+        self._send = send
+        self._addresses = addresses
+        self._brief = brief
+        self._questions = TokenBucket(QUESTIONS_PER_S)
+        self._unreadable = TokenBucket(UNREADABLE_PER_S)
+        self._waiting: dict[HostId, _Waiting] = {}
+        self._due_since = math.inf
+        self._basis: tuple[bytes, bytes] | None = None  # the expulsions and rolls of the last current key
+        self._safe: list[RingKey] = []  # the keys that were current with that basis, the newest last
+        self._offer: tuple[RingKey, Sequence[Address]] | None = None
+        self._offer_at = math.inf
+        self._offers = 0
+        self.refusal: Refusal | None = None
+        self.last_unreadable = Address("", 0), -math.inf
+        """From where and when the latest datagram under an unknown ring key came."""
+
+    def deadline(self) -> float:
+        """Monotonic seconds when ``tick`` is due."""
+        return min(self._offer_at, self._keys.deadline())
+
+    def receive(self, datagram: bytes, source: Address, now: float) -> JoinAsked | Reply | None:
+        """Process a request or an answer. Return an event if the caller must act. Raises WireError."""
+        if datagram[1] == Type.KEY_GIVE:
+            return self._answered(datagram, now)
+        if not self._questions.take(now):
+            raise WireError("rate-limited")
+        host = asker_of(datagram)
+        if datagram[1] == Type.JOIN_ASK:
+            return JoinAsked(datagram, source)
+        self._answer(host, _Waiting(*self._keys.read_question(host, datagram), source, now), now)
+        return None
+
+    def settle(self, now: float) -> None:
+        """Drop unsafe keys and answer held requests if the key is current. Call after every input."""
+        basis = self._authority.without, self._authority.stamp
+        known = basis == self._basis and self._safe[-1] == self._keys.key
+        if (known and not self._waiting) or not self._gate.current:
+            return
+        if not known:
+            self._drop_unsafe_keys(basis, now)
+        waiting, self._waiting = self._waiting, {}
+        for host, asked in waiting.items():
+            if now - asked.at < QUESTION_S:
+                self._answer(host, asked, now)
+
+    def _drop_unsafe_keys(self, basis: tuple[bytes, bytes], now: float) -> None:
+        """Stop accepting the former keys that an expelled host may have."""
+        read = self._keys.ring(now).keys
+        if self._basis is None or not self._authority.expelled:
+            self._safe = [*read]
+        elif basis != self._basis:
+            self._safe = []
+        self._safe = [*(key for key in self._safe if key in read and key != self._keys.key), self._keys.key]
+        self._basis = basis
+        self._keys.keep_only(self._safe)
+
+    # --- answering ------------------------------------------------------------------------------------------
+    def _answer(self, host: HostId, asked: _Waiting, now: float) -> None:
+        """Give a member the key or a refusal, or ask it back if it has the newer key."""
+        theirs, mine = asked.question.version, self._keys.version
+        try:
+            refusal = self._gate.refusal(host, self._keys.public(host))
+        except NotCurrent:
+            refusal = None
+            if theirs < mine:
+                if len(self._waiting) < WAITING_MAX:
+                    self._waiting[host] = asked
+                return
+        # A forgotten host that knows of a later expulsion may have been forgotten by the expelled host.
+        knows_more = refusal == Answer.FORGOTTEN and theirs.incarnation > mine.incarnation
+        if knows_more or (refusal is None and theirs > mine):
+            self.ask(host, now, asked.source)
+        elif refusal is not None or theirs < mine:
+            self._send(self._keys.answer(asked.key, asked.question, refusal, now), asked.source)
+            if refusal is None:
+                self._brief(host, theirs)
+
+    def answer_applicant(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
+        """Give the holder of a token the key or a refusal."""
+        try:
+            refusal = self._gate.judge(applicant, wall_ms)
+        except NotCurrent:
+            return  # it asks again
+        if refusal is None:
+            self._keys.know(applicant.host, applicant.question.public)
+        secret = invitation(applicant.token).secret
+        self._send(self._keys.answer(secret, applicant.question, refusal, now), source)
+
+    # --- asking ---------------------------------------------------------------------------------------------
+    def _answered(self, datagram: bytes, now: float) -> Reply | None:
+        reply = self._keys.answered(datagram, now)
+        if reply is None:
+            return None
+        given = reply.answer in (Answer.GIVEN, Answer.IN_USE)
+        self.refusal = None if given else Refusal(reply, now)
+        if not reply.host and reply.answer is not None:  # the token has had its answer
+            self._offer, self._offer_at = None, math.inf
+        return reply
+
+    def offer(self, token: RingKey, addresses: Sequence[Address], now: float) -> None:
+        """Request the ring key with a new token until a host answers, even though this host has a keyring."""
+        if token not in self._keys.ring(now).keys:
+            self._offer, self._offer_at, self._offers, self.refusal = (token, addresses), now, 0, None
+
+    def told(self, item: Item, source: HostId | None, now: float) -> None:
+        """Process the ring key record, and ask its sender for the key if this host lacks it."""
+        lacks = isinstance(item.body, RingKeyFacts) and self._keys.told(item.version, item.body, now)
+        if lacks and source is not None:
+            self.ask(source, now)
+
+    def tick(self, alive: Iterable[HostId], now: float) -> None:
+        """Ask some ``alive`` hosts for the ring key if this host still lacks it, and present a new token."""
+        if self._keys.due_to_ask(now):
+            peers = [host for host in alive if host in self._addresses()]
+            for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
+                self.ask(host, now)
+        if self._offer is not None and now >= self._offer_at:
+            self._offers += 1
+            self._offer_at = now + (
+                OFFER_EVERY_S if self._offers < OFFER_SLOWLY_AFTER else OFFER_SLOWLY_AFTER
+            )
+            token, addresses = self._offer
+            for address in addresses:
+                self._send(self._keys.ask_to_join(token, self._public, now), address)
+
+    def unreadable(self, source: Address, now: float) -> None:
+        """Note a datagram under an unknown ring key, and ask its sender for the key."""
+        self.last_unreadable = source, now
+        if self._unreadable.take(now):
+            self.ask_at(source, now)
+
+    def ask_at(self, address: Address, now: float) -> None:
+        """Request the ring key from ``address``. A host that knows no members uses its key as a token."""
+        addresses = self._addresses()
+        for host in [host for host, at in addresses.items() if at == address][-ASKED_AT_ONCE:]:
+            self.ask(host, now)
+        if not addresses:
+            self._send(self._keys.ask_to_join(self._keys.key, self._public, now), address)
+
+    def ask(self, host: HostId, now: float, address: Address | None = None) -> None:
+        """Request the ring key from one member, if its public key and address are known."""
+        address = address or self._addresses().get(host)
+        trusted = host not in self._authority.expelled and self._authority.has_key(
+            host, self._keys.public(host)
+        )
+        if trusted and address is not None and (question := self._keys.ask(host, now)) is not None:
+            self._send(question, address)
+
+    def due(self, me: HostId, alive: Iterable[HostId], now: float) -> bool:
+        """Return whether ``me`` should replace the ring key because an expelled host may have it.
+
+        That happens after expulsions on both sides of a partition, for example. Hosts take turns by id until
+        one has done it. Call periodically.
+        """
+        if self._gate.current or not (self._authority.expelled or self._keys.version.incarnation):
+            self._due_since = math.inf
+            return False
+        self._due_since = min(self._due_since, now)
+        waited_s = now - self._due_since
+        if not self._keys.can_make(self._authority):
+            # If the records of the expulsion behind this key never arrive, the expelled host may have made
+            # the key.
+            if waited_s >= LOST_AFTER_S:
+                self._keys.give_way()
+            return False
+        wait_s = LOST_AFTER_S if self._gate.record_is_current else DUE_AFTER_S
+        return waited_s >= wait_s + NEXT_MAKER_S * sum(host < me for host in alive)

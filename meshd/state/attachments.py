@@ -1,0 +1,67 @@
+"""This host's attachments, indexed so that an attach or detach costs the same however many there are."""
+
+from collections.abc import Hashable, Set
+
+from meshd.model import HOST_NETNS, UNKNOWN_NETNS, Attachment, EndpointId
+from meshd.state.indexed import Filed
+
+Place = tuple[int, str]
+"""A network namespace's cookie and an interface name in it.
+
+If the namespace is not known: UNKNOWN_NETNS and the runtime's name for the endpoint.
+"""
+
+
+def place_of(cookie: int, ifname: str, owner: str) -> Place:
+    """Return the key that distinguishes an endpoint from the others on this host."""
+    return (cookie, owner) if cookie == UNKNOWN_NETNS else (cookie, ifname)
+
+
+class Plugged(Filed[EndpointId, Attachment]):
+    """This host's attachments. Callers must not modify the sets that the methods return."""
+
+    def at(self, boot_id: str, place: Place) -> Set[EndpointId]:
+        """Return the endpoints at a place during that boot. Only an earlier version can have left several."""
+        return self._under((boot_id, place))
+
+    def within(self, boot_id: str, cookie: int) -> Set[EndpointId]:
+        """Return the endpoints in a network namespace during that boot."""
+        return self._under((boot_id, cookie))
+
+    def beside(self, attachment: Attachment) -> Set[EndpointId]:
+        """Return the endpoints in the same namespace as ``attachment``, including its own."""
+        return self._under((attachment.boot_id, _namespace(attachment)))
+
+    def owned(self, owner: str) -> Set[EndpointId]:
+        """Return the endpoints with this model.Attachment.owner, which must not be empty."""
+        return self._under(("owner", owner))
+
+    def on(self, parent: str) -> Set[EndpointId]:
+        """Return the macvlan and ipvlan endpoints on a parent. Pass "" for those whose parent is unknown."""
+        return self._under(("parent", parent))
+
+    def hosts_own(self) -> Set[EndpointId]:
+        """Return the endpoints that are this host itself, of which a network has at most one."""
+        return self._under(HOST_NETNS)
+
+    def has_device(self, name: str) -> bool:
+        """Return whether any attachment has a host-side device with this name."""
+        return ("device", name) in self._index
+
+    def _labels(self, value: Attachment) -> list[Hashable]:
+        place = place_of(value.netns_cookie, value.ifname, value.owner)
+        labels: list[Hashable] = [(value.boot_id, place), ("device", value.host_if)]
+        if value.owner:
+            labels.append(("owner", value.owner))
+        if value.host_if == value.peer_if:  # not a veth pair
+            labels.append(("parent", value.parent))
+        if value.netns_cookie == HOST_NETNS:
+            labels.append(HOST_NETNS)
+        elif (namespace := _namespace(value)) is not None:
+            labels.append((value.boot_id, namespace))
+        return labels
+
+
+def _namespace(value: Attachment) -> int | str | None:
+    """Return the key that identifies a container's namespace within one boot, or None if it is unknown."""
+    return value.netns_path or None if value.netns_cookie == UNKNOWN_NETNS else value.netns_cookie

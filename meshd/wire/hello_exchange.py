@@ -1,0 +1,170 @@
+"""The exchange of HELLO, HELLO_ACK and WHO, by which two hosts learn each other's session.
+
+hello.py has the layouts. A HELLO may be a replay, but a HELLO_ACK cannot be, because it echoes a fresh
+challenge. All three are encrypted with random nonces under a key of the sender's session (keys.py,
+hello_key). An answer uses the request's ring key rather than the primary one, because a host that was off
+during a rotation has no other.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable
+
+from meshd.config import HEADER_BYTES, TAG_BYTES
+from meshd.model import Address, HostId, SessionId
+from meshd.wire.errors import WireError
+from meshd.wire.header import NOBODY, NONCE, NONCE_BYTES, SOURCE, TAG_SIZE, Type, source_tags
+from meshd.wire.hello import (
+    CHALLENGE_BYTES,
+    Hello,
+    HelloAck,
+    open_greeting,
+    pack_ack,
+    pack_hello,
+    seal_greeting,
+    unpack_ack,
+    unpack_hello,
+    unpack_who,
+)
+from meshd.wire.keys import Keyring, RingKey
+from meshd.wire.opened import Greeted, Greeting, Opened, Who
+from meshd.wire.rate import TokenBucket
+from meshd.wire.replay import Window
+from meshd.wire.sessions import Sessions
+
+WHO_PER_S = 20.0  # WHO answers to unreadable packets, across all sources
+HELLO_PER_S = 500.0  # HELLOs processed, across all sources
+CHALLENGES_OPEN = 1024  # unanswered HELLOs; the oldest are forgotten
+CHALLENGE_S = 5.0  # a later HELLO_ACK is rejected, so a delayed answer cannot override newer state
+
+
+class Greeter:
+    """Sends and answers greetings for one session of this host, and records peers in ``sessions``."""
+
+    def __init__(
+        self,
+        host: HostId,
+        session: SessionId,
+        sessions: Sessions,
+        entropy: Callable[[int], bytes],
+        incarnation: Callable[[], int],
+        known_incarnation: Callable[[HostId], int],
+    ) -> None:
+        self._host = host
+        self._session = session
+        self._sessions = sessions
+        self._entropy = entropy
+        self._incarnation = incarnation
+        self._known_incarnation = known_incarnation
+        source = source_tags(session)
+        self._tag = source[:TAG_SIZE]
+        self._session_tag = source[TAG_SIZE:]
+        self._binding = host + session
+        self._questions: OrderedDict[bytes, float] = OrderedDict()  # open challenge -> when it was sent
+        self._unread = Window()  # this session's counters that a WHO has already echoed
+        self._whos = TokenBucket(WHO_PER_S)
+        self._hellos = TokenBucket(HELLO_PER_S)
+        self._answers = TokenBucket(HELLO_PER_S)  # separate, so a flood of HELLOs does not block answers
+
+    # --- sending ----------------------------------------------------------------------------------------
+    def hello(self, key: RingKey, now: float) -> bytes:
+        """Build a HELLO with a new challenge. An answer is accepted for CHALLENGE_S from ``now``."""
+        challenge = self._entropy(CHALLENGE_BYTES)
+        self._questions[challenge] = now
+        if len(self._questions) > CHALLENGES_OPEN:
+            self._questions.popitem(last=False)
+        body = pack_hello(Hello(self._host, self._session, self._incarnation(), challenge))
+        return self._seal(Type.HELLO, key, NOBODY, body)
+
+    def who(self, key: RingKey, unread: bytes, now: float) -> bytes | None:
+        """Build the WHO that answers a DATA datagram from an unknown session.
+
+        Returns None if it would be longer than that datagram, or exceed WHO_PER_S.
+        """
+        if len(unread) < HEADER_BYTES + NONCE_BYTES + TAG_BYTES or not self._whos.take(now):
+            return None
+        return self._seal(Type.WHO, key, unread[SOURCE][:TAG_SIZE], unread[NONCE])
+
+    def _seal(self, kind: Type, key: RingKey, destination: bytes, body: bytes, binding: bytes = b"") -> bytes:
+        return seal_greeting(key, kind, destination, self._tag, self._entropy(NONCE_BYTES), body, binding)
+
+    # --- receiving --------------------------------------------------------------------------------------
+    def open(self, ring: Keyring, datagram: bytes, source: Address, now: float, sealed: int) -> Opened:
+        """Verify a non-DATA datagram that has at least a header and a tag. Raises WireError.
+
+        ``sealed`` is the number of DATA datagrams that this session has sent.
+        """
+        match datagram[1]:
+            case Type.HELLO:
+                key, body = self._decrypt(ring, datagram, NOBODY, self._hellos, now)
+                return self._hello_came(key, unpack_hello(body))
+            case Type.HELLO_ACK:
+                _, body = self._decrypt(ring, datagram, self._tag, self._answers, now, self._binding)
+                return self._ack_came(unpack_ack(body), now)
+            case Type.WHO:
+                _, body = self._decrypt(ring, datagram, self._tag, self._answers, now)
+                return self._who_came(unpack_who(body), source, sealed)
+        raise WireError("type")
+
+    def _hello_came(self, key: RingKey, hello: Hello) -> Greeting:
+        if hello.session == self._session:
+            raise WireError("own-session")
+        source = source_tags(hello.session)
+        # A daemon on a copy of this disk is checking at start whether the original is running.
+        if hello.host == self._host:
+            raise WireError("own-id", answer=self._ack(key, hello, 0))
+        if hello.host in self._sessions.expelled:
+            raise WireError("expelled")
+        if self._sessions.is_retired(source):
+            raise WireError("retired-session")
+        known = self._known_incarnation(hello.host)
+        # Answer an older incarnation, so that a host whose clock went back can raise it and greet again. But
+        # do not make it a candidate: a replayed HELLO plus a delayed datagram would retire the live session.
+        if hello.incarnation >= known:
+            self._sessions.consider(hello.host, hello.session)
+        return Greeting(hello.host, hello.session, hello.incarnation, self._ack(key, hello, known))
+
+    def _ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
+        """Build the answer to a HELLO. ``known`` is the incarnation on record for its sender."""
+        ack = HelloAck(self._host, self._session, hello.challenge, known, self._incarnation())
+        to, binding = source_tags(hello.session)[:TAG_SIZE], hello.host + hello.session
+        return self._seal(Type.HELLO_ACK, key, to, pack_ack(ack), binding)
+
+    def _ack_came(self, ack: HelloAck, now: float) -> Greeted:
+        asked_at = self._questions.pop(ack.challenge, None)
+        if asked_at is None or now - asked_at > CHALLENGE_S:
+            raise WireError("not-asked")
+        if ack.host == self._host:
+            return Greeted(ack.host, ack.session, ack.incarnation, ack.known)
+        if ack.incarnation < self._known_incarnation(ack.host):
+            raise WireError("stale")
+        if not self._sessions.learn(ack.host, ack.session):
+            raise WireError("retired-session")
+        return Greeted(ack.host, ack.session, ack.incarnation, ack.known)
+
+    def _who_came(self, nonce: bytes, source: Address, sealed: int) -> Who:
+        counter = int.from_bytes(nonce[TAG_SIZE:], "big")
+        if nonce[:TAG_SIZE] != self._session_tag or counter >= sealed:
+            raise WireError("not-asked")
+        if not self._unread.fresh(counter):
+            raise WireError("replayed")
+        self._unread.mark(counter)
+        return Who(source)
+
+    def _decrypt(
+        self,
+        ring: Keyring,
+        datagram: bytes,
+        destination: bytes,
+        bucket: TokenBucket,
+        now: float,
+        binding: bytes = b"",
+    ) -> tuple[RingKey, bytes]:
+        """Verify a greeting; return its ring key and its body."""
+        if datagram[4:8] != destination:
+            raise WireError("not-for-me")
+        key = ring.get(int.from_bytes(datagram[2:4], "big"))
+        if key is None:
+            raise WireError("unknown-key")
+        if not bucket.take(now):
+            raise WireError("rate-limited")
+        return key, open_greeting(key, datagram, binding)

@@ -1,0 +1,210 @@
+"""How an index is split, so that its two addresses can go to two endpoints. Hosts are in memory."""
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from meshd.addresses.per_family import allot
+from meshd.addresses.space import hand_on
+from meshd.addresses.split import split_for, take, write_root
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import InUse, Unavailable
+from meshd.messages import BlockAsk
+from meshd.model import Grant
+from meshd.networks.networks import create_network
+from meshd.state.addresses.grants import grant_item
+from meshd.state.addresses.singles import place_of, singles_of, split_grant
+from meshd.state.networks.request import NetworkRequest
+from tests.unit.addresses.owners import NET, V4, V6, asked, at_once, blue, give, packed, recipient
+from tests.unit.fake_cluster import BOOT, World, attach
+
+FOUR, SIX, FAR = packed("10.1.0.9", "fd00:1::9", "fd00:1::a:1")
+SINGLES = singles_of(NET)
+
+
+async def half_used(host):
+    """Attach an endpoint that holds index 9 and uses only its IPv4 address."""
+    return await attach(host, AttachRequest("blue", Netns(7, BOOT), ips=("10.1.0.9", "fd00:1::a:1")))
+
+
+def splits(host):
+    """Return the indices that a host has written down as split."""
+    bodies = [item.body for batch in host.journal for item in batch]
+    return [body.start for body in bodies if isinstance(body, Grant) and body.owner == SINGLES]
+
+
+async def test_on_a_bridge_an_address_is_in_use_by_who_has_it_alone_or_with_its_index():
+    (one,) = World().hosts
+    network = await create_network(one, NetworkRequest("blue", "bridge", (V4.cidr, V6.cidr)))
+    half, whole, other = (recipient(one, letter, network.id) for letter in (b"h", b"w", b"o"))
+    await allot(half, (FOUR, FAR))
+    both = (await allot(whole)).ips
+    for ip, holder in ((FOUR, half), (FAR, half), (both[1], whole)):
+        with pytest.raises(InUse) as caught:
+            await take(other, ip)
+        assert caught.value.holders == (holder.endpoint,)
+        await take(other._replace(mine={holder.endpoint}), ip)
+    await take(other, SIX)
+    one.usage.reserve(network.id, 9, b"x" * 16)
+    with pytest.raises(InUse) as caught:
+        await take(other, FOUR)
+    assert {*caught.value.holders} == {half.endpoint, b"x" * 16}
+    assert one.journal == [[network]]
+
+
+async def test_a_free_index_is_fetched_and_split_once_for_two_that_take_its_addresses_at_once():
+    one, two = blue(2, V4, V6)
+    await at_once(take(recipient(two, b"a"), FOUR), take(recipient(two, b"b"), SIX))
+    assert (splits(one), splits(two)) == ([], [9])
+    assert two.usage.of(SINGLES).holders == {place_of(FOUR): (b"a" * 16,), place_of(SIX): (b"b" * 16,)}
+    assert two.usage.of(NET).holders == {}
+
+
+@pytest.mark.parametrize("taker", [1, 2])
+async def test_the_owner_splits_an_index_of_which_its_endpoint_uses_half_and_keeps_that_half(taker):
+    hosts = blue(3, V4, V6)
+    found = await half_used(hosts[1])
+    await take(recipient(hosts[taker]), SIX)
+    assert splits(hosts[1]) == splits(hosts[taker]) == [9]
+    assert [hosts[0].grants.owner_of(SINGLES, place_of(ip)) for ip in (FOUR, SIX)] == [
+        hosts[1].me,
+        hosts[taker].me,
+    ]
+    assert hosts[1].usage.of(NET).holders[9] == (found.id,)
+
+
+async def test_an_index_is_not_split_without_its_owner():
+    one, two = blue(2, V4, V6)
+    await half_used(two)
+    give(two, 8, 1)
+    one.world.down.add(two.me)
+    with pytest.raises(Unavailable, match="fd00:1::9 of network blue are host host2's, which is not alive"):
+        await take(recipient(one), SIX)
+    with pytest.raises(Unavailable, match="in a block of host2, which did not hand it on"):
+        await take(recipient(one), *packed("fd00:1::8"))
+    assert asked(one) == []
+
+
+async def test_an_index_that_was_given_twice_is_not_split():
+    one, two, three = blue(3, V4, V6)
+    grant = give(two, 9, 1)
+    await half_used(two)
+    two.take(grant_item(Grant(NET, 9, 1, three.me, one.me, grant.body.parent)))
+    with pytest.raises(Unavailable, match="quarantined"):
+        await take(recipient(two), SIX)
+
+
+async def test_an_address_is_not_used_where_the_owner_answers_and_has_not_split_its_index():
+    one, two = blue(2, V4, V6)
+    found = await half_used(two)
+    two.usage.forget(found.id, two.now())
+    with pytest.raises(Unavailable, match="not to be had one by one"):
+        await take(recipient(one), SIX)
+
+
+async def test_an_index_whose_endpoint_has_both_addresses_is_split_only_for_that_endpoint():
+    (one,) = blue(1, V4, V6)
+    await allot(recipient(one, b"w"), (FOUR,))
+    assert await split_for(one, NET, 9) is None
+    with pytest.raises(InUse, match="and fd00:1::9 are in use") as caught:
+        await take(recipient(one), SIX)
+    assert (caught.value.holders, splits(one)) == ((b"w" * 16,), [])
+    await take(recipient(one)._replace(mine={b"w" * 16}), FOUR)
+    assert splits(one) == [9]
+
+
+async def test_a_host_that_has_not_heard_of_a_split_is_told_by_the_owner():
+    one, two = blue(2, V4, V6)
+    one.world.gossip = False
+    await take(recipient(one), FOUR)
+    await take(recipient(two), SIX)
+    assert (splits(one), splits(two)) == ([9], [9])
+    assert split_grant(two.grants, NET, 9) == split_grant(one.grants, NET, 9)
+
+
+async def test_only_who_asks_for_just_that_index_has_it_split():
+    one, two = blue(2, V4, V6)
+    await half_used(one)
+    await hand_on(one, two.me, BlockAsk(1, NET, 1, exact=False, start=9))
+    with pytest.raises(Unavailable, match="in use"):
+        await hand_on(one, two.me, BlockAsk(1, NET, 2, exact=True, start=9))
+    assert splits(one) == []
+
+
+async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
+    (one,) = blue(1, V4, V6)
+    await write_root(one, NET)
+    commit, written, told = one.commit, trio.Event(), []
+
+    async def slowly(items):
+        await written.wait()
+        await commit(items)
+
+    async def answer():
+        told.append(await split_for(one, NET, 9))
+
+    one.commit = slowly
+    nursery.start_soon(take, recipient(one), SIX)
+    await wait_all_tasks_blocked()
+    nursery.start_soon(answer)
+    await wait_all_tasks_blocked()
+    assert (one.grants.owner_of(NET, 9), told) == (SINGLES, [])
+    written.set()
+    await wait_all_tasks_blocked()
+    assert told == one.journal[-1]
+
+
+async def test_a_split_by_another_host_is_used_once_the_successor_has_it_and_told_before():
+    one, two, three = blue(3, V4, V6, successors=1)
+    await take(recipient(two), FOUR)
+    one.world.down.add(three.me)
+    with pytest.raises(Unavailable, match="can be had one by one and may not be used yet: host3"):
+        await take(recipient(one), SIX)
+    assert [await split_for(one, NET, 9)] == two.journal[-1]
+    one.usage.unreserve(b"e" * 16)
+    one.grants.confirm(split_grant(one.grants, NET, 9))
+    await take(recipient(one), SIX)
+
+
+async def test_no_single_address_is_given_before_the_creator_is_known():
+    (one,) = blue(1, V4, V6, granted=False)
+    with pytest.raises(Unavailable, match="who made the network is not known") as caught:
+        await take(recipient(one), FAR)
+    assert caught.value.hint == "retry once this host has heard from the others"
+    with pytest.raises(Unavailable, match="who made the network is not known"):
+        await write_root(one, NET)
+
+
+async def test_a_creator_that_is_away_is_named_and_not_asked():
+    one, two = blue(2, V4, V6)
+    one.world.down.add(one.me)
+    with pytest.raises(Unavailable, match=r"host1, which made the network .* is not alive") as caught:
+        await take(recipient(two), FAR)
+    assert caught.value.hint.endswith("meshctl forget host1 --fenced")
+    assert asked(two) == []
+
+
+async def test_the_host_that_refuses_a_single_address_is_the_one_to_upgrade():
+    one, two, three = blue(3, V4, V6)
+    one.disk_full = True
+    with pytest.raises(Unavailable) as caught:
+        await take(recipient(three), FAR)
+    assert caught.value.hint.startswith("where host1 runs an earlier version")
+    one.disk_full = False
+    await take(recipient(two), FAR)
+    with pytest.raises(Unavailable) as caught:
+        await take(recipient(three), FAR)
+    assert caught.value.hint.startswith("where host2 runs an earlier version")
+
+
+@pytest.mark.parametrize("whole_first", [True, False])
+async def test_an_index_is_not_split_while_any_of_its_holders_uses_both_addresses(whole_first):
+    (one,) = blue(1, V4, V6)
+    holders = [b"a" * 16, b"b" * 16]
+    for id_ in holders:
+        one.usage.reserve(NET, 9, id_)
+    whole, half = holders if whole_first else reversed(holders)
+    one.usage.reserve(SINGLES, place_of(FOUR), half)
+    with pytest.raises(InUse) as caught:
+        await split_for(one, NET, 9)
+    assert (caught.value.holders, splits(one)) == ((whole,), [])

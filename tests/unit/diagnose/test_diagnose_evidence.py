@@ -1,0 +1,277 @@
+"""What another host may ask of a path."""
+
+import socket
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import trio
+from msgspec.structs import replace
+
+from meshd.diagnose import evidence
+from meshd.diagnose.evidence import BEGIN, LOOK, Question
+from meshd.diagnose.path import End, Facts, Interface, Seen
+from meshd.diagnose.trace import ends
+from meshd.endpoints.detach import detach
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import KernelError
+from meshd.hosts import queries
+from meshd.kernel.firewall import packetwatch
+from meshd.model import HOST_NETNS, Kind, text_id, text_ip
+from meshd.networks.networks import create_network
+from meshd.plan.objects import Finding
+from meshd.state.networks.request import NetworkRequest
+from tests.unit.diagnose.asking import Tcp, connected
+from tests.unit.fake_cluster import BOOT, World, attach
+
+ENDS = (End("web", "10.1.0.2"), End("db", "10.1.0.3"))
+
+
+@pytest.mark.parametrize(
+    "question",
+    [
+        None,
+        Question(ENDS, "", "a; flush ruleset"),
+        Question(ENDS, "blue"),
+        Question((ENDS[0], End("db", "no address")), ""),
+        Question((End("web", "10.1.0.2 accept"), ENDS[1]), ""),
+        Question((End("web", "10.1.0.2", host="me"), ENDS[1]), ""),
+    ],
+)
+async def test_a_question_that_is_none_is_refused_and_reaches_no_firewall(question):
+    (host,) = World().hosts
+    (reply,) = await queries.answer(host, BEGIN, msgspec.json.encode(question))
+    assert reply.error == "the question is not understood"
+
+
+@pytest.mark.parametrize(("driver", "error"), [("overlay", KernelError), ("bridge", OSError)])
+async def test_what_the_kernel_does_not_tell_is_left_out(driver, error):
+    (host,) = World().hosts
+    await create_network(host, NetworkRequest("blue", driver))
+    made = await attach(host, AttachRequest("blue", Netns(7, BOOT)))
+    web = End("web", text_ip(made.endpoint.ips[0]), text_id(made.id), host=text_id(host.me))
+
+    looked_at = []
+
+    def refuses(port):
+        looked_at.append(port)
+        raise error("out of memory")
+
+    host.kernel.far_end = refuses
+    found = await queries.ask(host, host.me, LOOK, Question((web, web), ""), Facts)
+    assert (found.versions.keys(), found.interfaces, len(looked_at)) == ({web.id}, {}, 1)
+
+
+WATCH = "0123abcd"
+
+
+@pytest.fixture(autouse=True)
+def tcp(monkeypatch):
+    return Tcp(monkeypatch)
+
+
+@pytest.fixture(autouse=True)
+def probes(monkeypatch):
+    """When a probe was to be sent. None is: tests/kernel has those."""
+    times = []
+
+    def refused(_family, kind):
+        assert kind == socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+        times.append(trio.current_time())
+        raise PermissionError
+
+    monkeypatch.setattr(evidence, "socket", SimpleNamespace(**vars(socket) | {"socket": refused}))
+    return times
+
+
+class Measure:
+    """A path's width is known ``takes_s`` after the datagrams that measure it were sent."""
+
+    def __init__(self, host):
+        self.takes_s, self.wanted, self.known = 0.2, [], {}
+        host.gossip.pump = self.pump
+        host.node.measure_path = lambda other, _now: self.wanted.append(other)
+        host.node.measuring = lambda other: trio.current_time() < self.known[other]
+        host.node.carries = lambda other: 0 if host.node.measuring(other) else 1400
+
+    def pump(self):
+        self.known = dict.fromkeys(self.wanted, trio.current_time() + self.takes_s)
+
+
+async def web_and_db(subnet="10.1.0.0/20", ips=("10.1.0.2", "10.1.0.3"), **network):
+    """Return two hosts, and the question about the path from web on the first to db on the second."""
+    hosts = connected(2)
+    blue = await create_network(hosts[0], NetworkRequest("blue", subnets=(subnet,), **network))
+    for host, name, ip in zip(hosts, ("web", "db"), ips, strict=True):
+        await attach(host, AttachRequest("blue", Netns(7, BOOT), name=name, ips=(ip,)))
+        host.kernel.far_end, host.measure = {}.get, Measure(host)
+    found = await ends(hosts[0], "web", "db")
+    return *hosts, Question((found.source, found.target), blue.id.hex(), WATCH)
+
+
+class Packets(dict):
+    """The flows of each watch. All their packets are sent and then dropped."""
+
+    begin = dict.__setitem__
+
+    def end(self, name):
+        return dict.fromkeys(self.pop(name, ()), packetwatch.Sight(frozenset({"sent"}), "a rule"))
+
+
+async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen():
+    one, two, asked = await web_and_db()
+    two.kernel.packets = Packets()
+    two.settings = replace(two.settings, vxlan=replace(two.settings.vxlan, port=4790))
+    assert await queries.ask(one, two.me, "path-begin", asked, bool) is True
+    web, db = bytes((10, 1, 0, 2)), bytes((10, 1, 0, 3))
+    flows = {
+        "out": packetwatch.in_tunnel(web, db, 4790), "out_bare": packetwatch.bare(web, db),
+        "back": packetwatch.in_tunnel(db, web, 4790), "back_bare": packetwatch.bare(db, web),
+        "gossip_out": ["ip saddr 192.0.2.1 udp dport 7947"], "gossip_back": ["ip daddr 192.0.2.1 udp dport 7947"],
+    }  # fmt: skip
+    assert two.kernel.packets == {WATCH: flows}
+    seen = await queries.ask(one, two.me, "path-end", asked, dict[str, Seen])
+    assert (seen, two.kernel.packets) == (dict.fromkeys(flows, Seen(frozenset({"sent"}), "a rule")), {})
+
+
+@pytest.mark.parametrize(("after_s", "watches"), [(19, 1), (21, 0)])
+async def test_a_watch_that_nobody_ends_goes_in_time_or_with_the_daemon(autojump_clock, after_s, watches):
+    (host,) = World().hosts
+    host.kernel.packets = Packets()
+    async with trio.open_nursery() as host.world.nursery:
+        await evidence.begin(host, Question(ENDS, "", WATCH))
+        await trio.sleep(after_s)
+        assert len(host.kernel.packets) == watches
+        host.world.nursery.cancel_scope.cancel()
+    assert host.kernel.packets == {}
+
+
+async def test_a_kernel_that_cannot_watch_is_no_error():
+    def refuses(*_):
+        raise KernelError("nft")
+
+    (host,) = World().hosts
+    host.kernel.packets = SimpleNamespace(begin=refuses)
+    assert await queries.ask(host, host.me, BEGIN, Question((End("host1", ""),) * 2, ""), bool) is False
+
+
+async def test_packets_between_hosts_are_watched_at_their_receivers_port():
+    one, two, asked = await web_and_db()
+    network, (web, db) = bytes.fromhex(asked.network), asked.ends
+    one.networks[network] = replace(one.networks[network], options={"encrypted": "yes"})
+    one.members[two.me].facts = replace(one.members[two.me].facts, port=7002)
+    both = one.hosts = {
+        one.me: replace(one.hosts[one.me], tunnel_port=8001),
+        two.me: replace(one.hosts[two.me], tunnel_port=8002, vtep=bytes((192, 0, 2, 22))),
+    }
+    asked = replace(asked, ends=(replace(web, ip=""), db))
+    gossip = {
+        "gossip_out": ["ip daddr 192.0.2.2 udp dport 7002"],
+        "gossip_back": ["ip saddr 192.0.2.2 udp dport 7947"],
+    }
+    sealed = {
+        "sealed_out": ["ip daddr 192.0.2.22 udp dport 8002"],
+        "sealed_back": ["ip saddr 192.0.2.22 udp dport 8001"],
+    }
+    assert evidence.flows(one, asked) == gossip | sealed
+    assert evidence.flows(one, replace(asked, network="")) == gossip
+    assert evidence.flows(one, replace(asked, ends=(asked.ends[0], web))) == {}
+    for host, facts in both.items():
+        one.hosts = {host: facts}
+        assert evidence.flows(one, asked) == gossip
+
+
+async def test_without_a_watch_a_host_tells_what_it_knows_and_sends_no_probe(autojump_clock, probes):
+    one, two, asked = await web_and_db()
+    web, db = asked.ends
+    two.kernel.far_end = {f"mh{db.id[:8]}": SimpleNamespace(name="eth0", up=False, ips=("10.1.0.9",))}.get
+    two.alarms["checksum-offload"] = "wrong"
+    two.reconciler.found["missing"] = [Finding("nft", "tables meshd", "gone")]
+    for end, counter in ((web, 5), (db, 6)):
+        item = two.store.get(Kind.ENDPOINT, bytes.fromhex(end.id))
+        two.take(replace(item, version=item.version._replace(incarnation=2**50, counter=counter)))
+    assert await queries.ask(one, two.me, "path-look", replace(asked, watch=""), Facts) == Facts(
+        {web.id: (2**50, 5), db.id: (2**50, 6)}, {db.id: Interface(True, "eth0", False, ("10.1.0.9",))}, carried=1400, checksums="wrong",
+    )  # fmt: skip
+    assert (two.measure.wanted, probes) == ([one.me], [])
+    assert trio.current_time() < 1
+    two.world.heal()
+    await detach(one, bytes.fromhex(web.id))
+    assert (await evidence.look(two, asked)).versions == {db.id: (2**50, 6)}
+
+
+@pytest.mark.parametrize(("takes_s", "carried"), [(6, 1400), (60, 0)])
+async def test_a_narrow_path_is_waited_for_but_the_answer_comes_in_time(autojump_clock, takes_s, carried):
+    one, two, asked = await web_and_db()
+    two.measure.takes_s = takes_s
+    assert (await queries.ask(one, two.me, LOOK, asked, Facts)).carried == carried
+
+
+@pytest.mark.parametrize(
+    ("plugged", "gone", "answer"),
+    [({}, True, "answered"), ({"host_if": "mu12345678"}, False, ""), ({"netns_cookie": HOST_NETNS}, False, "answered")],
+    ids=["veth", "macvlan", "the host"],
+)  # fmt: skip
+async def test_only_a_containers_veth_that_is_not_found_is_gone(autojump_clock, plugged, gone, answer):
+    _, two, asked = await web_and_db()
+    ((id_, attachment),) = two.attachments.items()
+    two.attachments[id_] = replace(attachment, **plugged)
+    found = await evidence.look(two, asked)
+    assert (found.interfaces, found.answer) == ({id_.hex(): Interface(False)} if gone else {}, answer)
+
+
+async def test_a_host_connects_to_its_own_endpoints_address_and_to_no_other(autojump_clock, tcp):
+    one, two, asked = await web_and_db()
+    web, db = asked.ends
+    await evidence.look(one, asked)
+    await evidence.look(two, replace(asked, internal=True))
+    for ip in ("", web.ip):
+        await evidence.look(two, replace(asked, ends=(web, replace(db, ip=ip))))
+    assert tcp.tried == []
+    await evidence.look(two, replace(asked, port=80))
+    two.endpoints.pop(bytes.fromhex(db.id))
+    await evidence.look(two, asked)
+    assert tcp.tried == [("10.1.0.3", 80)]
+
+
+async def test_probes_go_only_from_an_endpoint_here_to_one_on_another_host(autojump_clock, probes):
+    one, _, asked = await web_and_db()
+    web, db = asked.ends
+    for pair in ((web, web), (web, End("out", "192.0.2.9"))):
+        assert (await evidence.look(one, replace(asked, ends=pair))).carried == 0
+    await evidence.look(one, replace(asked, ends=(replace(web, ip="10.1.0.9"), db)))
+    assert probes == []
+    await evidence.look(one, asked)
+    assert [round(at - probes[0], 3) for at in probes] == [0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7]
+
+
+async def test_of_what_the_kernel_lacks_only_what_the_path_needs_is_told(autojump_clock):
+    one, _, asked = await web_and_db()
+    (web, db), net = asked.ends, asked.network[:8]
+    needed = [
+        ("link", f"dev mo{net}"), ("link", f"dev mv{net}"), ("link", f"dev mh{web.id[:8]}"), ("nft", "tables meshd"),
+        ("nft", "accepts in FORWARD"), ("nft", "peers {192.0.2.2}"), ("addr", f"10.1.0.1/20 dev mo{net}"),
+        ("neigh", f"10.1.0.3 dev mv{net}"), ("fdb", f"{db.mac} dev mv{net}"),
+    ]  # fmt: skip
+    others = [
+        ("link", "dev mo00000000"),
+        ("neigh", f"10.1.0.33 dev mv{net}"),
+        ("addr", "10.2.0.1/20 dev mo00000000"),
+    ]
+    one.reconciler.found["missing"] = [Finding(*each, "gone") for each in others + needed]
+    assert (await evidence.look(one, asked)).rows == tuple(f"{kind} {what}: gone" for kind, what in needed)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "at_port", "at_any"),
+    [
+        (None, "answered", "answered"),
+        (ConnectionRefusedError, "refused", "answered"),
+        ("silence", "silent", ""),
+        (OSError, "unreachable", "unreachable"),
+    ],
+)
+async def test_without_a_port_any_sign_of_life_is_an_answer(autojump_clock, tcp, outcome, at_port, at_any):
+    tcp.outcome = outcome
+    assert (await evidence.answered("127.0.0.1", 80), await evidence.answered("::1", 0)) == (at_port, at_any)
+    assert tcp.tried == [("127.0.0.1", 80), ("::1", 9)]

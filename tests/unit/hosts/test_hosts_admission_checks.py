@@ -1,0 +1,66 @@
+"""What a host that is not let in tells its operator."""
+
+import pytest
+
+from meshd.errors import ConfigError
+from meshd.hosts import admission_checks
+from meshd.model import Address
+from meshd.node.key_exchange import Refusal
+from meshd.node.ringkeys import Reply
+from meshd.wire.key_exchange import Answer
+from tests.unit.hosts.keyed import keyed
+
+JOIN = "meshctl join TOKEN"
+
+
+def said(host):
+    admission_checks.look(host)
+    return host.alarms.get(admission_checks.REFUSED, "")
+
+
+@pytest.mark.parametrize(
+    ("answer", "words", "command"),
+    [
+        (Answer.USED_UP, "the token was for one host", JOIN),
+        (Answer.EXPIRED, "the token has expired", JOIN),
+        (Answer.REVOKED, "the token was revoked", JOIN),
+        (Answer.OUTDATED, "the token is older", JOIN),
+        (Answer.NOT_ADMITTED, "host2 says that this host is not admitted", JOIN),
+        (Answer.FORGOTTEN, "host2 says that this host was forgotten", JOIN),
+        (Answer.EXPELLED, "host2 says that this host was expelled", JOIN),
+        (None, "the cluster's key is signed by an operator's key", "meshctl key trust KEY"),
+    ],
+)
+def test_a_refusal_is_explained_until_a_member_is_heard(tmp_path, answer, words, command):
+    host, other = keyed(tmp_path, 2)
+    host.node.ring_talk.refusal = Refusal(Reply(answer, other.me), host.now())
+    assert said(host).startswith(words)
+    assert said(host).endswith(command)
+    host.node.heard_at = host.now() + 1
+    assert said(host) == ""
+
+
+def test_a_host_whose_seeds_never_answer_says_so_and_the_first_host_does_not(tmp_path):
+    (host,) = keyed(tmp_path, 1)
+    host.node.use_seeds([Address("192.0.2.9", 7947)])
+    assert said(host) == ""
+    host.world.time += admission_checks.UNANSWERED_S
+    assert "never admitted: no seed has answered (192.0.2.9:7947)" in said(host)
+    host.node.use_seeds([host.node.greetings.own])
+    assert said(host) == ""
+
+
+@pytest.mark.parametrize(("source", "outdated"), [("192.0.2.2", True), ("192.0.2.9", False)])
+def test_a_host_that_cannot_read_a_member_says_that_its_key_may_be_outdated(tmp_path, source, outdated):
+    host, _ = keyed(tmp_path, 2)
+    host.world.time += admission_checks.UNANSWERED_S
+    host.node.ring_talk.unreadable(Address(source, 7947), host.now())
+    assert ("key may be outdated" in said(host)) == outdated
+
+
+@pytest.mark.parametrize("seed", ["host1:7947", "192.0.2.1:0", "::1"])
+def test_a_seed_in_cluster_toml_that_is_no_address_is_refused(tmp_path, seed):
+    (tmp_path / "keyring").write_text(f"0001:{'A' * 43}=\n")
+    (tmp_path / "cluster.toml").write_text(f'seeds = ["{seed}"]\n')
+    with pytest.raises(ConfigError, match="each must be ADDRESS:PORT"):
+        admission_checks.read_token(tmp_path / "keyring")
