@@ -1,0 +1,45 @@
+"""Alarms: the problems that meshd reports to the operator.
+
+Declare an ``AlarmKind`` in the module that detects the problem, and call it to describe one occurrence:
+
+    EXPOSED = AlarmKind("exposed-secrets", check="keys")
+    alarms.report(EXPOSED(f"other users can read {path}", remedy=shell.command("chmod", "600", path)))
+
+The alarm then appears in ``meshctl status``, ``meshctl doctor``, the metrics, the events and the log. These
+types are plain values, so the core can create them. runtime/alarms.py holds the alarms that are active.
+"""
+
+import msgspec
+
+
+class AlarmKind(msgspec.Struct, frozen=True):
+    """One kind of problem, and how meshd treats it."""
+
+    code: str  # stable identifier in events and metric labels
+    check: str = "health"  # the check of `meshctl doctor` that lists it
+    fatal: bool = False  # the host cannot do its work: the check fails instead of warning
+    stops_allocation: bool = False  # the host gives out no addresses while the alarm is active
+    doubts_state: bool = False  # the host's state may be wrong, so peers must not rely on its disk
+    conflict: bool = False  # something that must be unique is not: publish a `conflict` event
+    ends: "AlarmKind | None" = None  # makes this kind an all-clear, which only clears the named kind
+
+    def __call__(self, summary: str, hint: str = "", *, remedy: str = "", subject: str = "") -> "Alarm":
+        """Describe one occurrence of this problem."""
+        return Alarm(self, summary, hint, remedy, subject)
+
+
+class Alarm(msgspec.Struct, frozen=True):
+    """One occurrence of a problem."""
+
+    kind: AlarmKind
+    summary: str  # what is wrong, on one line
+    hint: str = ""  # what to do, in words; it introduces the remedy if there is one
+    remedy: str = ""  # a command line that the operator can paste, built with meshd.shell
+    subject: str = ""  # distinguishes several active alarms of one kind; never a metric label
+
+    @property
+    def text(self) -> str:
+        """The whole alarm on one line, as ``meshctl status`` shows it."""
+        if self.remedy:
+            return f"{self.summary}; {self.hint or 'run'}: {self.remedy}"
+        return f"{self.summary}; {self.hint}" if self.hint else self.summary

@@ -1,0 +1,23 @@
+"""Builds the shell commands that hints and remedies print.
+
+Host, network and interface names may contain characters that a shell interprets, so every word is quoted.
+"""
+
+import shlex
+
+
+def command(*words: object) -> str:
+    """Return a command line in which each of ``words`` is one argument."""
+    return shlex.join(map(str, words))
+
+
+def meshctl(*words: object) -> str:
+    """Return a meshctl command line."""
+    return command("meshctl", *words)
+
+
+def forget(host: str = "HOST") -> str:
+    """Return the command that removes a host that is permanently off."""
+    if host.startswith("-"):  # it would be read as an option
+        return meshctl("forget", "--fenced", "--", host)
+    return meshctl("forget", host, "--fenced")
