@@ -185,6 +185,8 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     # The public host key, used to send it new ring keys (node/ringkeys.py). b"" from versions without one.
     key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     signer: PublicKey = b""  # verifies its proofs; b"" from versions that sign nothing
+    # The optional features that this run's version supports (state/capabilities.py).
+    features: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
 
 
 class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
@@ -268,6 +270,16 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     apart: Annotated[tuple[U64, ...], msgspec.Meta(max_length=8)] = ()
     # ipvlan l3 and l3s: the parent's addresses with prefix length, which other hosts use as gateways
     next_hops: Annotated[tuple[Short, ...], msgspec.Meta(max_length=8)] = ()
+    # Sorted "key=value" strings (state/labels.py).
+    labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+    # More labels may follow, because Docker reveals a container's labels only after it has started.
+    labels_pending: bool = False
+    # The container's condition according to its runtime (state/readiness.py).
+    health: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    # The names of the services whose health check it passes, and of those whose check it fails.
+    passing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
+    failing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
+    draining: bool = False  # it keeps its connections, but services send it no new ones
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):

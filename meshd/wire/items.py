@@ -41,7 +41,7 @@ from meshd.wire.pack import convert, pack, plain, unpack
 T = TypeVar("T")
 
 WRITER_MAX_BYTES = ID_BYTES
-SAME_KEPT = 16_384  # interned ids and interface names
+SAME_KEPT = 16_384  # interned ids, interface names and sets of labels
 KIND_MAX = 255  # the journal has one byte for it
 
 
@@ -156,8 +156,9 @@ def _body(kind: int, dead: bool, raw: Any) -> Body:
     if rule is not None and not rule(body):
         raise WireError("bad-item", "an address has neither 4 nor 16 bytes")
     if isinstance(body, Endpoint):
-        for field in ("network", "host", "ifname"):
-            msgspec.structs.force_setattr(body, field, _same(getattr(body, field)))
+        for field in ("network", "host", "ifname", "labels", "health", "passing"):
+            if value := getattr(body, field):
+                msgspec.structs.force_setattr(body, field, _same(value))
     return body
 
 

@@ -155,6 +155,15 @@ ITEMS: dict[str, Item] = {
         Kind.MEMBER, END, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
         MemberFacts("host5", bytes((192, 0, 2, 5)), 7947, SESSION, "0.2.0", b"\xa1" * 32, b"\xa8" * 32),
     ),
+    "member-features": Item(
+        Kind.MEMBER, NET, Version(1_790_000_000_000, Rank.ALIVE, SESSION),
+        MemberFacts("host6", bytes((192, 0, 2, 6)), 7947, SESSION, "0.2.0", features=("health", "services")),
+    ),
+    "endpoint-labels": Item(
+        Kind.ENDPOINT, b"\xe7" * 16, Version(1_790_000_000_001, 1, A),
+        Endpoint(NET, A, "db", 5, (V4,), MAC, "eth0", labels=("app=db", "tier="), labels_pending=True,
+        health="healthy", passing=("db",), failing=("admin",), draining=True), origin=A, seq=22,
+    ),
     "expelled-with-roll": Item(
         Kind.FORGOTTEN, END, Version(2, 1, B), Forgotten("host5", "host2", 1, 2, b"\xa4" * 64,
         NET, b"\xa9" * 96)

@@ -1,0 +1,52 @@
+"""Which optional features each member's version supports, so that a feature is used only when all do.
+
+The list is in MemberFacts, which every run of a daemon writes anew. So it disappears when a host is rolled
+back to an earlier version, which would preserve it in HostFacts. A member that is down keeps the list of its
+last run.
+"""
+
+from collections.abc import Collection, Iterable
+
+from meshd.errors import Conflict
+from meshd.model import HostId, text_first
+from meshd.swim.members import Member, State
+
+SUPPORTED: tuple[str, ...] = (
+    # One name per line. Keep names short, because every suspicion of a host carries them in one datagram.
+    "health",  # runs health checks, and drains endpoints on another host's request
+)
+
+HOSTS_NAMED = 5  # in one error message
+
+
+def lacking(feature: str, members: Iterable[Member], gone: Collection[HostId]) -> list[Member]:
+    """Return the members whose version lacks ``feature``, sorted by name.
+
+    Members that are down count, because their containers may still run. Hosts in ``gone`` do not.
+    """
+    found = [m for m in members if feature not in m.facts.features and m.id not in gone]
+    return sorted(found, key=lambda member: member.facts.name)
+
+
+def require(feature: str, members: Iterable[Member], gone: Collection[HostId], action: str) -> None:
+    """Raise Conflict, naming the hosts, unless all members support ``feature``.
+
+    ``action`` completes the phrase "cannot ...", as in "create service web".
+    """
+    old = lacking(feature, members, gone)
+    if not old:
+        return
+    runs = "runs" if len(old) == 1 else "run"
+    hint = "upgrade meshd there and try again"
+    if any(member.state is State.FAILED for member in old):
+        hint += "; remove a host that will not return with: meshctl forget HOST"
+    raise Conflict(
+        f"cannot {action}: {text_first(old, HOSTS_NAMED, _shown)} {runs} a version of meshd without "
+        f"{feature}; nothing was changed",
+        hint,
+        code="old-version",
+    )
+
+
+def _shown(member: Member) -> str:
+    return f"{member.facts.name} (unreachable)" if member.state is State.FAILED else member.facts.name

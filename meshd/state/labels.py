@@ -1,0 +1,66 @@
+"""Validates, converts and matches the labels of endpoints.
+
+A record holds its labels as a sorted tuple of "key=value" strings. Replicas usually have equal labels, and
+then share one tuple in memory (wire/items.py).
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+
+from meshd.errors import BadRequest
+
+Labels = tuple[str, ...]
+
+LABELS_MAX = 32  # per endpoint
+LABEL_MAX_CHARS = 255  # of "key=value"
+TOTAL_MAX_CHARS = 2048  # every host keeps every endpoint's labels in memory
+
+# Neither has commas, spaces or "=", so a selector such as "app=web,tier=front" needs no quoting.
+_KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_./-]*[A-Za-z0-9])?")
+_VALUE = re.compile(r"[A-Za-z0-9_.:/@+-]*")
+
+
+def check_label(key: str, value: str) -> str:
+    """Return one label as "key=value". Raises BadRequest if it is invalid."""
+    label = f"{key}={value}"
+    if len(label) > LABEL_MAX_CHARS:
+        raise BadRequest(f"label {key[:40]!r} has {len(label)} characters; the limit is {LABEL_MAX_CHARS}")
+    if not _KEY.fullmatch(key):
+        hint = "use letters, digits, '_', '.', '/' and '-', with a letter or digit at each end"
+        raise BadRequest(f"label {label!r} has an invalid key", hint)
+    if not _VALUE.fullmatch(value):
+        hint = "use letters, digits, '_', '.', ':', '/', '@', '+' and '-'"
+        raise BadRequest(f"label {label!r} has an invalid value", hint)
+    return label
+
+
+def from_mapping(labels: Mapping[str, str]) -> Labels:
+    """Validate labels and return them in a record's form. Raises BadRequest."""
+    if len(labels) > LABELS_MAX:
+        raise BadRequest(f"{len(labels)} labels were given; the limit is {LABELS_MAX}")
+    found = tuple(sorted(check_label(key, value) for key, value in labels.items()))
+    if (total := sum(map(len, found))) > TOTAL_MAX_CHARS:
+        raise BadRequest(f"the labels have {total} characters in total; the limit is {TOTAL_MAX_CHARS}")
+    return found
+
+
+def parse(texts: Iterable[str]) -> Labels:
+    """Validate "key=value" strings and return them in a record's form. Raises BadRequest."""
+    labels: dict[str, str] = {}
+    for text in texts:
+        key, equals, value = text.partition("=")
+        if not equals:
+            raise BadRequest(f"label {text[:80]!r} is not of the form KEY=VALUE")
+        if labels.setdefault(key, value) != value:
+            raise BadRequest(f"label {key[:80]!r} was given twice, with different values")
+    return from_mapping(labels)
+
+
+def to_mapping(labels: Labels) -> dict[str, str]:
+    """Return a record's labels by key, as the API shows them."""
+    return {key: value for key, _, value in (label.partition("=") for label in labels)}
+
+
+def matches(labels: Labels, selector: Iterable[str]) -> bool:
+    """Return whether ``labels`` include every "key=value" of the selector."""
+    return all(label in labels for label in selector)
