@@ -1,0 +1,1 @@
+"""Services: one address that balances connections over the healthy endpoints behind it."""
