@@ -114,6 +114,8 @@ class Kind(enum.IntEnum):
     RING_KEY = 8
     ROLL = 9  # id: hash of its content; the hosts and records that stay after an expulsion; never dead
     ADMISSION = 10  # id: host id; a member let this host in; never dead
+    RULE = 12  # id: hash of its content; traffic that isolated endpoints may send and receive
+    ISOLATION = 13  # id: hash of its content; endpoints whose traffic needs a rule
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on one
     ATTACHMENT = 34  # id: endpoint id; which namespace and link a local endpoint has
@@ -123,11 +125,15 @@ class Kind(enum.IntEnum):
     INVITATION = 38  # id: hash of its secret; a join token that this host issued
     TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
     NOTICED = 40  # id: host id; when this host learnt that the other was forgotten
+    LOCAL_RULE = 43  # a RULE of a `bridge` network
+    LOCAL_ISOLATION = 44  # an ISOLATION of one
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
 
-SIGNED = (Kind.ADMISSION, Kind.FORGOTTEN, Kind.RING_KEY, Kind.NETWORK, Kind.RECORD)
+POLICY_KINDS = (Kind.RULE, Kind.ISOLATION)
+
+SIGNED = (*POLICY_KINDS, Kind.ADMISSION, Kind.FORGOTTEN, Kind.RING_KEY, Kind.NETWORK, Kind.RECORD)
 """The kinds that carry authority. Their bodies have a ``proof``, and node/authority.py decides whether they
 count."""
 
@@ -385,6 +391,29 @@ class Record(Extensible, frozen=True, array_like=True, gc=False):
     proof: Proof = b""
 
 
+class Rule(Extensible, frozen=True, array_like=True, gc=False):
+    """Allows connections from one selector to another (policy/selectors.py)."""
+
+    network: Id16
+    source: Short
+    destination: Short
+    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()  # empty for all traffic
+    proof: Proof = b""
+
+
+class Isolation(Extensible, frozen=True, array_like=True, gc=False):
+    """Restricts the endpoints of a selector, in one direction, to the traffic that rules allow."""
+
+    network: Id16
+    selector: Short
+    egress: bool = False  # restricts the connections that they open, instead of those that they accept
+    audit: bool = False  # other traffic is counted, but not dropped
+    # Only in a tombstone: the ids and version counters of the isolations that must arrive before it takes
+    # effect (policy/records.py).
+    after: Annotated[tuple[tuple[Id16, U64], ...], msgspec.Meta(max_length=1024)] = ()
+    proof: Proof = b""
+
+
 class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     """The namespace and devices of a local endpoint. Never leaves this host."""
 
@@ -521,6 +550,8 @@ Body = (
     | Confirmed
     | Forgotten
     | Record
+    | Rule
+    | Isolation
     | RingKeyFacts
     | Roll
     | Admission
@@ -552,6 +583,10 @@ LIVE_BODY: dict[int, type] = {
     Kind.INVITATION: Invitation,
     Kind.TAKEOVER: Takeover,
     Kind.NOTICED: Noticed,
+    Kind.RULE: Rule,
+    Kind.ISOLATION: Isolation,
+    Kind.LOCAL_RULE: Rule,
+    Kind.LOCAL_ISOLATION: Isolation,
 }
 """Body type of a live item, by kind."""
 
@@ -561,6 +596,10 @@ DEAD_BODY: dict[int, type] = {
     Kind.RECORD: Record,
     Kind.LOCAL_NETWORK: Removed,
     Kind.LOCAL_ENDPOINT: Released,
+    Kind.RULE: Rule,
+    Kind.ISOLATION: Isolation,
+    Kind.LOCAL_RULE: Rule,
+    Kind.LOCAL_ISOLATION: Isolation,
 }
 """Body type of a tombstone, by kind. ATTACHMENT tombstones have no body. Other kinds have no tombstones; a
 LOCAL_BRIDGE record is simply deleted.

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from meshd.model import (
+    POLICY_KINDS,
     Admission,
     Forgotten,
     HostId,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from meshd.node.core import Node
 
 NEWCOMERS_MAX = 1024
+ALWAYS_SIGNED = (Kind.ADMISSION, *POLICY_KINDS)  # by every version that writes them
 
 
 class Warden:
@@ -175,7 +177,7 @@ class Warden:
         if not authority.genuine(item):
             return self._refuse("expulsion")
         if carries_authority(item) and source is not None and proofs.author(item) is None:
-            if isinstance(body, Admission):  # every version that writes one signs it
+            if item.kind in ALWAYS_SIGNED:
                 return self._refuse("record")
             item = authority.vouch(item, safe=node.gate.current)
         if not authority.stands(item):
@@ -222,7 +224,7 @@ class Warden:
         self._node.dismissal.cancel()
         for item in [*authority.signed_items()]:
             if not authority.stands(item):
-                if not (at_start and proofs.author(item) is None):
+                if not (at_start and item.kind not in POLICY_KINDS and proofs.author(item) is None):
                     self._withdraw(item, now)
             elif item.kind == Kind.NETWORK and not at_start:
                 self._revert_updates(item, now)

@@ -21,10 +21,15 @@ from collections.abc import Callable, Iterator, Sequence, Set
 import msgspec
 
 from meshd.config import TOMBSTONES_MIN
-from meshd.model import FIRST_LOCAL_KIND, MOVED, HostFacts, HostId, Item, Key, Kind, Version
+from meshd.model import FIRST_LOCAL_KIND, MOVED, POLICY_KINDS, HostFacts, HostId, Item, Key, Kind, Version
 from meshd.spread.digest import DigestTable
 
-REVERSIBLE = (Kind.NETWORK, Kind.RECORD, Kind.FORGOTTEN)  # kinds whose replaced records are kept
+REVERSIBLE = (
+    *POLICY_KINDS,
+    Kind.NETWORK,
+    Kind.RECORD,
+    Kind.FORGOTTEN,
+)  # kinds whose replaced records are kept
 HISTORY_KEYS = 1024  # the most recently changed keys; for older ones, a withdrawal relies on peers
 HISTORY_DEPTH = 8
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from meshd.config import ITEM_MAX_BYTES
-from meshd.model import ID_BYTES, HostId, Item, Kind, Roll, Version
+from meshd.model import ID_BYTES, POLICY_KINDS, HostId, Item, Kind, Roll, Version
 from meshd.wire.pack import pack
 from meshd.wire.proofs import content
 
@@ -56,7 +56,8 @@ def make(
 ) -> Roll | None:
     """Build an unsigned roll, or return None if it would not fit in a record.
 
-    Tombstones are dropped first, because losing one only brings back an unused network or name.
+    Tombstones are dropped first, because losing one only brings back an unused network or name. Those
+    of rules and isolations are the last to be dropped, because losing one can bring back a rule.
     """
     replaced = b"".join(sorted(after))
     entries = b"".join(
@@ -65,7 +66,7 @@ def make(
     room = (ROOM_BYTES - len(replaced) - len(entries)) // MARK_BYTES
     if room < sum(not item.dead for item in records):
         return None
-    fitting = sorted(records, key=lambda item: item.dead)[:room]
+    fitting = sorted(records, key=lambda item: (item.dead, item.kind not in POLICY_KINDS))[:room]
     return Roll(expelled, salt, replaced, entries, b"".join(_mark(salt, content(item)) for item in fitting))
 
 

@@ -7,8 +7,21 @@ import pytest
 from msgspec.structs import replace
 from world import CLUSTER, OPERATOR, OPERATORS_KEY, cluster
 
-from meshd.model import Forgotten, Grant, Item, Kind, Network, Rank, RingKeyFacts, Subnet, Version
+from meshd.model import (
+    Forgotten,
+    Grant,
+    Isolation,
+    Item,
+    Kind,
+    Network,
+    Rank,
+    RingKeyFacts,
+    Rule,
+    Subnet,
+    Version,
+)
 from meshd.node.dismissal import SETTLED_MS
+from meshd.policy import records
 from meshd.state.addresses.grants import grant_item
 from meshd.wire.hostkeys import expulsion, signed
 
@@ -57,6 +70,36 @@ def test_a_members_update_survives_without_the_thiefs_update_below_it(world):
         body = host.store.get(Kind.NETWORK, BLUE).body
         assert body.labels == {"before": "1", "team": "a", "tier": "web"}
         assert (body.host_access, body.broadcast) == (False, True)
+
+
+def test_the_policy_that_a_host_wrote_before_its_expulsion_stands_and_its_later_changes_do_not():
+    world = cluster(1, 4)
+    thief = world.hosts[1]
+    entries = Isolation(BLUE, "*"), Rule(BLUE, "web", "db"), Rule(BLUE, "old", "db"), Rule(BLUE, "*", "db")
+    isolation, kept, removed, later = (records.written(each, None, thief.id, local=False) for each in entries)
+    for item in (isolation, kept, removed, records.ended(removed, thief.id)):
+        world.put(thief, item)
+    world.run(1)
+    world.split(world.hosts[:1], world.hosts[1:])
+    world.expel(world.hosts[0], thief.id)
+    revived = replace(removed, version=Version(0, 2, thief.id))
+    for item in (later, revived, records.ended(isolation, thief.id), records.ended(kept, thief.id)):
+        world.put(thief, item)
+    world.run(1)
+    assert world.hosts[2].store.get(Kind.ISOLATION, isolation.id).dead
+    for host in heal(world):
+        assert [item.id for item in host.store.live(Kind.ISOLATION)] == [isolation.id]
+        assert [item.id for item in host.store.live(Kind.RULE)] == [kept.id]
+
+
+def test_an_unsigned_rule_from_a_peer_is_refused():
+    world = cluster(1, 2)
+    first, second = world.hosts
+    rule = records.written(Rule(BLUE, "*", "db"), None, first.id, local=False)
+    first.node.merge(rule, None, world.now)  # bypasses signing
+    world.run(2)
+    assert second.node.counters["refused record"]
+    assert second.store.get(Kind.RULE, rule.id) is None
 
 
 def test_only_a_members_own_decision_to_add_a_subnet_survives(world):

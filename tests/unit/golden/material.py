@@ -53,6 +53,7 @@ from meshd.model import (
     Grant,
     HostFacts,
     Invitation,
+    Isolation,
     Item,
     Key,
     Kind,
@@ -65,6 +66,7 @@ from meshd.model import (
     Removed,
     RingKeyFacts,
     Roll,
+    Rule,
     Subnet,
     Takeover,
     Version,
@@ -87,6 +89,8 @@ ENDPOINT = Endpoint(
 )
 GRANT = Grant(NET, 2048, 1024, B, A, b"\xf0" * 16)
 ROLL = Roll(END, SESSION, A, B + b"\xaa" * 24, b"\xab" * 12, b"\xa4" * 64)
+RULE = Rule(NET, "app=web", "db", ("5432/tcp", "53/udp"), b"\xa9" * 96)
+ISOLATION = Isolation(NET, "app=db", True, True, ((B, 2),), b"\xa9" * 96)
 
 ITEMS: dict[str, Item] = {
     "member": Item(Kind.MEMBER, A, Version(1_790_000_000_000, Rank.ALIVE, SESSION), FACTS),
@@ -138,6 +142,10 @@ ITEMS: dict[str, Item] = {
     ),
     "record": Item(Kind.RECORD, b"\x2a" * 16, Version(0, 0, A), Record(name="printer.lan", ip=bytes((192, 0, 2, 9)))),
     "record-removed": Item(Kind.RECORD, b"\x2b" * 16, Version(0, 1, A), Record(name="nas.lan", ip=bytes((192, 0, 2, 8))), dead=True),
+    "rule": Item(Kind.RULE, END, Version(0, 0, A), RULE),
+    "rule-removed": Item(Kind.RULE, B, Version(0, 1, A), RULE, dead=True),
+    "isolation": Item(Kind.ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
+    "isolation-removed": Item(Kind.ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
     "forgotten": Item(Kind.FORGOTTEN, B, Version(0, 1_790_000_000_003, A), Forgotten("host2", "host1", 1_790_000_000_003)),
     "expelled": Item(
         Kind.FORGOTTEN, A, Version(0, 1_790_000_000_003, B), Forgotten("host1", "host2", 1_790_000_000_003, 1, b"\xa4" * 64)
@@ -190,6 +198,10 @@ LOCAL_ITEMS: dict[str, Item] = {
         Kind.INVITATION, B, Version(0, 2, A), Invitation(0x3F2B, b"\xa7" * 32, False, 2, (),
         b"\xa5" * 8, 1, True)
     ),
+    "local-rule": Item(Kind.LOCAL_RULE, END, Version(0, 0, A), RULE),
+    "local-rule-removed": Item(Kind.LOCAL_RULE, B, Version(0, 1, A), RULE, dead=True),
+    "local-isolation": Item(Kind.LOCAL_ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
+    "local-isolation-removed": Item(Kind.LOCAL_ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
     "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),

@@ -1,0 +1,49 @@
+"""Describes one end of a flow in the terms that selectors match. No I/O."""
+
+import enum
+import ipaddress
+from typing import NamedTuple
+
+from meshd.model import Endpoint, Network
+from meshd.plan import names
+from meshd.state.names import names_of
+
+
+class Role(enum.Enum):
+    """What is behind an address, as seen from one network."""
+
+    ENDPOINT = "endpoint"  # the only role that can be isolated
+    SERVICE = "service"  # a service's address, which a caller uses before its host picks a backend
+    HOST = "host"  # a gateway of the network, or a host's own endpoint on it
+    DAEMON = "daemon"  # the name server's address, from which health checks are also sent
+    OUTSIDE = "outside"  # not in the network's subnets
+    UNKNOWN = "unknown"  # in the network's subnets, but without a record on this host
+
+
+class Peer(NamedTuple):
+    """One end of a flow."""
+
+    role: Role
+    ip: bytes = b""  # packed; b"" stands for an address that no CIDR contains
+    names: tuple[str, ...] = ()  # name and aliases, in lower case
+    labels: tuple[str, ...] = ()  # sorted "key=value"
+    pending: bool = False  # its runtime may still deliver names and labels
+    resolver: bool = False  # a DNS server of the host, whose queries are redirected to meshd
+
+
+def endpoint_peer(endpoint: Endpoint, ip: bytes = b"") -> Peer:
+    """Describe an endpoint at one of its addresses."""
+    if endpoint.ifname == names.host(endpoint.network):
+        return Peer(Role.HOST, ip)
+    return Peer(Role.ENDPOINT, ip, tuple(names_of(endpoint)), endpoint.labels, endpoint.labels_pending)
+
+
+def address_peer(network: Network, ip: bytes) -> Peer:
+    """Describe an address that belongs to no endpoint or service of the network."""
+    address = ipaddress.ip_address(ip)
+    if str(address) in names.NAME_SERVERS:
+        return Peer(Role.DAEMON, ip)
+    if any(str(address) == subnet.gateway for subnet in network.subnets):
+        return Peer(Role.HOST, ip)
+    inside = any(address in ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
+    return Peer(Role.UNKNOWN if inside else Role.OUTSIDE, ip)

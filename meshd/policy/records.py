@@ -1,0 +1,131 @@
+"""Builds the records of rules and isolations, and derives each network's policy from them. No I/O.
+
+A record's id is a hash of its content, so hosts that write concurrently never overwrite each other.
+
+Records arrive in any order, and a host that has only some of them must not allow more than the operator
+ever did. For rules that holds by itself, because each only allows. But the end of one isolation could
+overtake the isolation that replaces it. So an isolation's tombstone lists the isolations that its writer
+knew, and takes effect only on a host that has those too.
+"""
+
+import hashlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.model import ID_BYTES, HostId, Isolation, Item, Kind, NetworkId, Rule, Version
+from meshd.policy.decide import Delta, Policy
+from meshd.policy.rules import Served
+from meshd.state.store import Change
+
+KINDS = (Kind.RULE, Kind.ISOLATION, Kind.LOCAL_RULE, Kind.LOCAL_ISOLATION)
+
+Entry = Rule | Isolation
+
+
+def id_of(entry: Entry) -> bytes:
+    """Return the id of a rule's or an isolation's record."""
+    if isinstance(entry, Rule):
+        text = " ".join(("rule", entry.source, entry.destination, *entry.ports))
+    else:
+        text = f"isolation {entry.selector} {entry.egress:d} {entry.audit:d}"
+    return hashlib.blake2b(
+        entry.network + text.encode(), digest_size=ID_BYTES, person=b"meshd policy"
+    ).digest()
+
+
+def kind_of(entry: Entry, *, local: bool) -> Kind:
+    """Return an entry's record kind. ``local`` is true on a network that exists on this host only."""
+    if isinstance(entry, Rule):
+        return Kind.LOCAL_RULE if local else Kind.RULE
+    return Kind.LOCAL_ISOLATION if local else Kind.ISOLATION
+
+
+def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool) -> Item:
+    """Return the record that adds an entry. ``before`` is its tombstone, if there is one."""
+    counter = 0 if before is None else before.version.counter + 1
+    return Item(kind_of(entry, local=local), id_of(entry), Version(0, counter, writer), entry)
+
+
+def ended(item: Item, writer: HostId, staying: Iterable[Item] = ()) -> Item:
+    """Return the tombstone of a record. ``staying`` are the isolations that remain on its network."""
+    body = item.body
+    if isinstance(body, Isolation):
+        after = tuple(sorted((each.id, each.version.counter) for each in staying))
+        body = msgspec.structs.replace(body, after=after, proof=b"")
+    elif isinstance(body, Rule):
+        body = msgspec.structs.replace(body, proof=b"")
+    return Item(item.kind, item.id, Version(0, item.version.counter + 1, writer), body, dead=True)
+
+
+class Update(NamedTuple):
+    """What one record changed in a network's policy."""
+
+    network: NetworkId
+    permits: Delta = Delta()
+    isolations: bool = False  # the isolations in force have changed
+
+
+class Policies:
+    """The policies of all networks."""
+
+    def __init__(self) -> None:
+        self.listeners: list[Callable[[Update], None]] = []
+        """Called after each change that affects what is allowed."""
+        self.networks: dict[NetworkId, Policy] = {}
+        """The networks that have had a rule, an isolation or a service."""
+        self._isolations: dict[NetworkId, dict[bytes, Item]] = {}  # tombstones included
+
+    def of(self, network: NetworkId) -> Policy:
+        """Return a network's policy, which is empty if it has none."""
+        return self.networks.get(network) or Policy()
+
+    def follow(self, change: Change) -> None:
+        """Apply a change of a record of one of KINDS."""
+        item, id_ = change.item, change.key.id
+        body, before = getattr(item or change.before, "body", None), getattr(change.before, "body", None)
+        if isinstance(body, Entry) and isinstance(before, Entry) and before.network != body.network:
+            self.follow(Change(change.key, None, change.before))  # only a forged record changes its network
+        if isinstance(body, Rule):
+            live = item is not None and not item.dead
+            delta = self._policy(body.network).put_rule(id_, body if live else None)
+            self._notify(Update(body.network, delta))
+        elif isinstance(body, Isolation):
+            items = self._isolations.setdefault(body.network, {})
+            if item is None:
+                items.pop(id_, None)
+            else:
+                items[id_] = item
+            policy, now = self._policy(body.network), _in_force(items)
+            changed = now.keys() != policy.isolations.keys()
+            policy.set_isolations(now)
+            self._notify(Update(body.network, isolations=changed))
+
+    def put_service(self, network: NetworkId, name: str, service: Served | None) -> None:
+        """Apply a change of a service. ``service`` is None if it was removed."""
+        self._notify(Update(network, self._policy(network).put_service(name, service)))
+
+    def _policy(self, network: NetworkId) -> Policy:
+        if network not in self.networks:
+            self.networks[network] = Policy()
+        return self.networks[network]
+
+    def _notify(self, update: Update) -> None:
+        if update != Update(update.network):
+            for listener in self.listeners:
+                listener(update)
+
+
+def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
+    """Return the live isolations, and the ended ones whose tombstones have overtaken another record."""
+
+    def has(id_: bytes, counter: int) -> bool:
+        return id_ in items and items[id_].version.counter >= counter
+
+    return {
+        id_: item.body
+        for id_, item in items.items()
+        if isinstance(item.body, Isolation)
+        and not (item.dead and all(has(*each) for each in item.body.after))
+    }

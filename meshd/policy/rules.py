@@ -1,0 +1,70 @@
+"""Reduces rules to permits, which name no service and have one range of ports each. No I/O."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from meshd.errors import BadRequest
+from meshd.model import Rule
+from meshd.policy.peers import Peer, Role
+from meshd.policy.selectors import ALL_PORTS, Form, Ports, Selector, parse_ports, parse_selector
+
+
+class Permit(NamedTuple):
+    """Lets the peers of one selector open connections to those of another. Neither is NAME_OR_SERVICE."""
+
+    source: Selector
+    destination: Selector
+    ports: Ports
+
+
+class Served(NamedTuple):
+    """The part of a service that policy depends on."""
+
+    backends: Selector  # LABELS or NAME
+    targets: Mapping[tuple[str, int], int]  # (protocol, the service's port) -> the backends' port
+
+    def peer(self, ip: bytes = b"") -> Peer:
+        """Describe the service's address. It matches the selectors that every backend must match."""
+        if self.backends.form is Form.LABELS:
+            return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
+        return Peer(Role.SERVICE, ip, names=(self.backends.value,))
+
+
+def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:
+    """Return a rule's permits. ``services`` are those of its network, by name.
+
+    A service only adds permits, so a host that lacks its record allows less. A rule that only a later
+    version can read allows nothing.
+    """
+    try:
+        source, destination = parse_selector(rule.source), parse_selector(rule.destination)
+        ports = parse_ports(rule.ports) or (ALL_PORTS,)
+    except BadRequest:
+        return frozenset()
+    if any(rule.rest):
+        return frozenset()
+    sources = [_by_name(source)]
+    if (caller := _service(source, services)) is not None:
+        sources.append(caller.backends)
+    destinations = [(_by_name(destination), each) for each in ports]
+    if (called := _service(destination, services)) is not None:
+        destinations += [(called.backends, target) for each in ports for target in _targets(called, each)]
+    return frozenset(Permit(each, *destination) for each in sources for destination in destinations)
+
+
+def _by_name(selector: Selector) -> Selector:
+    return Selector(Form.NAME, selector.value) if selector.form is Form.NAME_OR_SERVICE else selector
+
+
+def _service(selector: Selector, services: Mapping[str, Served]) -> Served | None:
+    return services.get(selector.value) if selector.form is Form.NAME_OR_SERVICE else None
+
+
+def _targets(service: Served, ports: Ports) -> list[Ports]:
+    """Return the backends' ports that a rule means by naming a service and ``ports``."""
+    mapped = [
+        Ports(protocol, target, target)
+        for (protocol, port), target in service.targets.items()
+        if ports.protocol and ports.covers(protocol, port)
+    ]
+    return mapped if mapped and ports.first == ports.last else [ports, *mapped]

@@ -1,0 +1,198 @@
+"""Parses the selectors and ports of rules, and finds the selectors that match a peer. No I/O."""
+
+import enum
+import functools
+import ipaddress
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TypeVar
+
+from meshd.errors import BadRequest
+from meshd.policy.peers import Peer, Role
+from meshd.state import labels
+
+K = TypeVar("K")
+
+SELECTOR_MAX_CHARS = 255
+PORTS_MAX = 64  # per rule
+NAME_PREFIX = "name:"
+FORMS = "a selector is a name, a service, labels (app=web,tier=front), a CIDR, host, outside or *"
+
+_NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,62}")
+_NUMERIC = re.compile(r"[0-9]+(\.[0-9]*)+")  # a mistyped address must not pass as a name
+_PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?")
+
+
+class Form(enum.IntEnum):
+    """What a selector matches."""
+
+    ANY = enum.auto()  # every address
+    HOST = enum.auto()  # the network's gateways, and the hosts' own endpoints on it
+    OUTSIDE = enum.auto()  # addresses that are not in the network's subnets
+    PREFIX = enum.auto()  # the addresses of a CIDR
+    LABELS = enum.auto()  # endpoints that have all the labels
+    NAME = enum.auto()  # endpoints with this name or alias, written name:NAME
+    NAME_OR_SERVICE = enum.auto()  # the same, and the backends of the service with this name
+
+
+class Selector(NamedTuple):
+    """One end of a rule. ``str()`` gives the canonical text, which records hold."""
+
+    form: Form
+    value: str
+
+    def __str__(self) -> str:
+        return NAME_PREFIX + self.value if self.form is Form.NAME else self.value
+
+
+ANY, HOST, OUTSIDE = Selector(Form.ANY, "*"), Selector(Form.HOST, "host"), Selector(Form.OUTSIDE, "outside")
+KEYWORDS = {selector.value: selector for selector in (ANY, HOST, OUTSIDE)}
+
+
+def parse_selector(text: str) -> Selector:
+    """Parse a selector. Raises BadRequest."""
+    if len(text) > SELECTOR_MAX_CHARS:
+        raise BadRequest(f"a selector has {len(text)} characters; the limit is {SELECTOR_MAX_CHARS}")
+    if "=" in text:
+        return Selector(Form.LABELS, ",".join(labels.parse(part.strip() for part in text.split(","))))
+    lower = text.lower()
+    if lower in KEYWORDS:
+        return KEYWORDS[lower]
+    name = lower.removeprefix(NAME_PREFIX)
+    if name == lower and (":" in text or "/" in text or _NUMERIC.fullmatch(text)):
+        return Selector(Form.PREFIX, _parse_prefix(text))
+    if not _NAME.fullmatch(name):
+        raise BadRequest(f"{text[:80]!r} is not a selector", FORMS)
+    return Selector(Form.NAME_OR_SERVICE if name == lower else Form.NAME, name)
+
+
+def _parse_prefix(text: str) -> str:
+    try:
+        given = ipaddress.ip_interface(text)
+    except ValueError:
+        raise BadRequest(f"{text[:80]!r} is neither an address nor a CIDR", FORMS) from None
+    if "%" in text:
+        raise BadRequest(f"{text[:80]!r} has a zone, which a selector cannot have", FORMS)
+    if given.ip != given.network.network_address:
+        hint = f"write {given.network} for the whole range, or {given.ip} for that address"
+        raise BadRequest(f"{text} has address bits beyond its prefix length", hint)
+    return str(given.network)
+
+
+@functools.lru_cache(4096)
+def prefix_of(selector: Selector) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    """Return the CIDR of a PREFIX selector."""
+    return ipaddress.ip_network(selector.value)
+
+
+def matches(selector: Selector, peer: Peer) -> bool:
+    """Return whether a selector matches a peer. Services play no part: rules.expand resolves them."""
+    match selector.form:
+        case Form.ANY:
+            return True
+        case Form.HOST:
+            return peer.role is Role.HOST
+        case Form.OUTSIDE:
+            return peer.role is Role.OUTSIDE
+        case Form.PREFIX:
+            return bool(peer.ip) and ipaddress.ip_address(peer.ip) in prefix_of(selector)
+        case Form.LABELS:
+            return labels.matches(peer.labels, selector.value.split(","))
+        case _:
+            return selector.value in peer.names
+
+
+class SelectorIndex:
+    """A multiset of selectors. Finding those that match a peer costs the same among 10,000 as among ten."""
+
+    def __init__(self) -> None:
+        self._uses: Counter[Selector] = Counter()
+        self._label_paths: Counter[str] = Counter()  # every leading part of each LABELS selector
+        self._lengths: Counter[tuple[int, int]] = Counter()  # (IP version, prefix length) of PREFIX selectors
+
+    def __iter__(self) -> Iterator[Selector]:
+        return iter(self._uses)
+
+    def __contains__(self, selector: Selector) -> bool:
+        return selector in self._uses
+
+    def count(self, selector: Selector, change: int) -> None:
+        """Add (1) or remove (-1) one use of a selector."""
+        _count(self._uses, selector, change)
+        if selector.form is Form.PREFIX:
+            prefix = prefix_of(selector)
+            _count(self._lengths, (prefix.version, prefix.prefixlen), change)
+        elif selector.form is Form.LABELS:
+            parts = selector.value.split(",")
+            for end in range(1, len(parts) + 1):
+                _count(self._label_paths, ",".join(parts[:end]), change)
+
+    def matching(self, peer: Peer) -> frozenset[Selector]:
+        """Return the selectors that match a peer. Peers with equal results have equal rights."""
+        found = [keyword for keyword in KEYWORDS.values() if matches(keyword, peer)]
+        found += (Selector(Form.NAME, name) for name in peer.names)
+        found += (Selector(Form.LABELS, path) for path in self._paths("", peer.labels))
+        if peer.ip and self._lengths:
+            ip = ipaddress.ip_address(peer.ip)
+            found += (
+                Selector(Form.PREFIX, str(ipaddress.ip_network((ip, length), strict=False)))
+                for version, length in self._lengths
+                if version == ip.version
+            )
+        return frozenset(selector for selector in found if selector in self._uses)
+
+    def _paths(self, start: str, remaining: tuple[str, ...]) -> Iterator[str]:
+        for at, label in enumerate(remaining):
+            if (path := start + label) in self._label_paths:
+                yield path
+                yield from self._paths(f"{path},", remaining[at + 1 :])
+
+
+def _count(counter: Counter[K], key: K, change: int) -> None:
+    counter[key] += change
+    if not counter[key]:
+        del counter[key]
+
+
+TCP, UDP, ICMP = "tcp", "udp", "icmp"
+
+
+class Ports(NamedTuple):
+    """A protocol and a range of destination ports. ``str()`` gives the canonical text."""
+
+    protocol: str  # TCP, UDP, ICMP (echo requests, in both families), or "" for all three
+    first: int = 0  # 0 for ICMP and for ""
+    last: int = 0
+
+    def __str__(self) -> str:
+        if not self.first:
+            return self.protocol or "all"
+        return f"{self.first}{f'-{self.last}' if self.last != self.first else ''}/{self.protocol}"
+
+    def covers(self, protocol: str, port: int) -> bool:
+        """Return whether this includes a destination port. ``port`` is 0 for ICMP."""
+        return not self.protocol or (protocol == self.protocol and self.first <= port <= self.last)
+
+
+ALL_PORTS = Ports("")
+
+
+def parse_port(text: str) -> Ports:
+    """Parse PORT[-PORT][/tcp|/udp] or icmp. Raises BadRequest."""
+    if text.lower() == ICMP:
+        return Ports(ICMP)
+    if found := _PORTS.fullmatch(text.lower()):
+        first, last = int(found[1]), int(found[2] or found[1])
+        if 1 <= first <= last <= 65535:
+            return Ports(found[3] or TCP, first, last)
+    hint = "write it as 5432, 53/udp, 8000-8100 or icmp, with numbers from 1 to 65535"
+    raise BadRequest(f"{text[:80]!r} is not a port or a range of ports", hint)
+
+
+def parse_ports(texts: Iterable[str]) -> tuple[Ports, ...]:
+    """Parse a rule's ports, and return them sorted and without duplicates. Raises BadRequest."""
+    found = sorted(set(map(parse_port, texts)))
+    if len(found) > PORTS_MAX:
+        raise BadRequest(f"a rule has {len(found)} ports; the limit is {PORTS_MAX}", "use ranges")
+    return tuple(found)
