@@ -11,14 +11,13 @@ from meshd.errors import KernelError
 from meshd.kernel.devices import configuration, linkdump, portmove, uppers
 from meshd.kernel.devices.configuration import Device
 from meshd.kernel.host import forwarding
-from meshd.kernel.netlink import frames, netlink
+from meshd.kernel.netlink import netlink
 from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
 from meshd.plan.host.parents import Upper
 
 ARPHRD_ETHER = 1
 IFF_LOOPBACK = 0x8
 SYSFS = Path("/sys/class/net")
-IFLA_TXQLEN = 13
 
 
 def described(seen: linkdump.Seen, master: linkdump.Seen | None) -> dict[str, Any]:
@@ -65,10 +64,10 @@ class Bridging:
 
     def brief(self, name: str) -> Card:
         """Like ``card``, but without a dump of all devices, so some fields stay empty. Raises KernelError."""
-        seen = self._seen(linkdump.get_request(name))
+        seen = linkdump.get(self._netlink, name)
         if seen is None:
             return Card(name, missing=True)
-        master = self._seen(linkdump.get_request("", seen.master)) if seen.master else None
+        master = linkdump.get(self._netlink, "", seen.master) if seen.master else None
         return Card(**described(seen, master))
 
     def device_configuration(self, index: int) -> DeviceConfiguration:
@@ -88,7 +87,7 @@ class Bridging:
 
         Raises KernelError, whose message says whether anything could not be rolled back.
         """
-        card, bridge = self._device(move.card), self._device(move.bridge)
+        card, bridge = self._device(move.card), linkdump.get(self._netlink, move.bridge)
         if card is None or bridge is None:
             missing = move.bridge if bridge is None else move.card
             raise KernelError(f"device {missing} does not exist; nothing was changed", errno=errno.ENODEV)
@@ -99,7 +98,8 @@ class Bridging:
         )
         source = Device(move.index, move.card)
         lost = [configuration.of(thing, source, card) for thing in lost]
-        portmove.join(self._netlink, card, bridge, move.mac, lost, queue=self._queue(move.bridge))
+        target = Device(bridge.ifindex, move.bridge)
+        portmove.join(self._netlink, card, target, move.mac, lost, queue=bridge.txqueuelen)
 
     def leave(self, move: Move) -> list[KernelError]:
         """Remove a NIC from a bridge, and move its share of the bridge's configuration back to it.
@@ -129,21 +129,6 @@ class Bridging:
             self._netlink, card, bridge, move.mac, moving, lost, Device(move.index, move.card)
         )
 
-    def _queue(self, name: str) -> int:
-        (answer,) = self._netlink.get([linkdump.get_request(name)])
-        if isinstance(answer, KernelError):
-            raise answer
-        said = frames.attributes(answer, frames.HEADER_BYTES + linkdump.IFINFOMSG.size, len(answer))
-        return linkdump.number(said.get(IFLA_TXQLEN))
-
     def _device(self, name: str) -> Device | None:
-        seen = self._seen(linkdump.get_request(name))
+        seen = linkdump.get(self._netlink, name)
         return None if seen is None else Device(seen.ifindex, name)
-
-    def _seen(self, request: bytes) -> linkdump.Seen | None:
-        (answer,) = self._netlink.get([request])
-        if isinstance(answer, KernelError):
-            if answer.errno == errno.ENODEV:
-                return None
-            raise answer
-        return linkdump.parse(answer, 0, len(answer))

@@ -4,6 +4,10 @@ The configuration consists of addresses, routes in all tables, nexthop objects a
 routes and IPv6 multicast are omitted, because the kernel adds them for each address. Prefix routes are
 included, because their metric may have been changed.
 
+Attributes are kept as the kernel's own bytes. pyroute2 cannot replace this code: decoding and encoding a
+route with it drops the metrics that it does not know and corrupts IP encapsulation, and it has no nexthop
+objects.
+
 Layouts: linux/rtnetlink.h, if_addr.h, nexthop.h, neighbour.h.
 """
 
@@ -15,6 +19,8 @@ from typing import NamedTuple
 
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
+from meshd.kernel.rows import hostroutes
+from meshd.kernel.rows.hostroutes import HOP, RTMSG
 
 NEWADDR, DELADDR, GETADDR = 20, 21, 22
 NEWROUTE, DELROUTE, GETROUTE = 24, 25, 26
@@ -23,33 +29,33 @@ NEWNEXTHOP, GETNEXTHOP = 104, 106
 
 IFA_ADDRESS, IFA_LOCAL, IFA_LABEL, IFA_BROADCAST, IFA_CACHEINFO, IFA_FLAGS = 1, 2, 3, 4, 6, 8
 IFA_RT_PRIORITY, IFA_PROTO = 9, 11
-IFA_F_NODAD, IFA_F_OPTIMISTIC, IFA_F_TENTATIVE, IFA_F_PERMANENT = 0x02, 0x04, 0x40, 0x80
-IFA_F_MANAGETEMPADDR = 0x100
+IFA_F_NODAD, IFA_F_OPTIMISTIC, IFA_F_TENTATIVE, IFA_F_MANAGETEMPADDR = 0x02, 0x04, 0x40, 0x100
 # The flags that user space may set: HOMEADDRESS, MANAGETEMPADDR, NOPREFIXROUTE, MCAUTOJOIN.
 IFA_F_KEPT = 0x10 | IFA_F_MANAGETEMPADDR | 0x200 | 0x400
 FOREVER = 0xFFFFFFFF
+LABEL_MAX_CHARS = 15
 
 RTA_DST, RTA_SRC, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC = 1, 2, 4, 5, 6, 7
 RTA_METRICS, RTA_MULTIPATH = 8, 9
 RTA_FLOW, RTA_CACHEINFO, RTA_TABLE, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP = 11, 12, 15, 18, 20, 21, 22
 RTA_EXPIRES, RTA_TTL_PROPAGATE, RTA_NH_ID = 23, 26, 30
 RT_TABLE_LOCAL, RTPROT_KERNEL, RTM_F_CLONED, RTNH_F_ONLINK = 255, 2, 0x200, 4
+RTN_LOCAL, RTPROT_RA = 2, 9
 CLOCK_TICKS_A_S = 100  # USER_HZ, the unit of rta_expires
 
 NDA_DST, NDA_LLADDR, NDA_IFINDEX, NDA_PROTOCOL, NUD_PERMANENT = 1, 2, 8, 12, 0x80
-NTF_KEPT = 0x10 | 0x80  # EXT_LEARNED, ROUTER
+NUD_STALE, NUD_LEARNT = 0x04, 0x02 | 0x04 | 0x08 | 0x10  # learnt: REACHABLE, STALE, DELAY, PROBE
+NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # kept: EXT_LEARNED, ROUTER
 NHA_ID, NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP, NHA_FDB = 1, 5, 6, 7, 8, 11
 
 _ADDR = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
-_ROUTE = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
-_HOP = struct.Struct("=HBBi")  # length, flags, weight minus one, ifindex
 _NEIGH = struct.Struct("=BxxxiHBB")  # family, ifindex, state, flags, type
 _NEXTHOP = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
 _U32 = struct.Struct("=I")
 _LIFETIMES = struct.Struct("=IIII")  # preferred, valid, and two timestamps
 _ROUTE_CACHE = struct.Struct("=IIi")  # references, last use, expires
 
-_HEADS = {NEWADDR: _ADDR, NEWROUTE: _ROUTE, NEWNEIGH: _NEIGH, NEWNEXTHOP: _NEXTHOP}
+_HEADS = {NEWADDR: _ADDR, NEWROUTE: RTMSG, NEWNEIGH: _NEIGH, NEWNEXTHOP: _NEXTHOP}
 _KEPT = {
     NEWADDR: (
         IFA_ADDRESS, IFA_LOCAL, IFA_LABEL, IFA_BROADCAST, IFA_CACHEINFO, IFA_FLAGS, IFA_RT_PRIORITY,
@@ -126,7 +132,7 @@ def read(link: netlink.Netlink, index: int) -> list[Thing]:
 
 def _routes_request(family: int, index: int) -> bytes:
     return frames.request(
-        GETROUTE, 0, _ROUTE.pack(family, *[0] * 8) + frames.attribute(RTA_OIF, _U32.pack(index))
+        GETROUTE, 0, RTMSG.pack(family, *[0] * 8) + frames.attribute(RTA_OIF, _U32.pack(index))
     )
 
 
@@ -190,16 +196,13 @@ def _thing(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> Thing:
 
 def _hops(paths: bytes) -> Iterator[tuple[int, int, int, bytes]]:
     """Yield each hop of a multipath attribute as (user-settable flags, weight - 1, ifindex, attributes)."""
-    while len(paths) >= _HOP.size:
-        length, flags, weight, index = _HOP.unpack_from(paths)
-        yield flags & RTNH_F_ONLINK, weight, index, paths[_HOP.size : length]
-        paths = paths[max((length + 3) & ~3, _HOP.size) :]
+    return ((flags & RTNH_F_ONLINK, weight, at, rest) for flags, weight, at, rest in hostroutes.hops(paths))
 
 
 def _pack_hops(hops: Iterable[tuple[int, int, int, bytes]]) -> bytes:
     packed = b""
     for flags, weight, index, attrs in hops:
-        packed += _HOP.pack(_HOP.size + len(attrs), flags, weight, index) + attrs + bytes(-len(attrs) % 4)
+        packed += HOP.pack(HOP.size + len(attrs), flags, weight, index) + attrs + bytes(-len(attrs) % 4)
     return packed
 
 
@@ -213,7 +216,7 @@ def _moved_hops(paths: bytes, source: Device, target: Device) -> bytes:
 def key(thing: Thing) -> Key:
     """Return a key that identifies an item regardless of its device and of fields that change over time."""
     if thing.kind == NEWADDR:
-        return NEWADDR, thing.head[1], thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
+        return NEWADDR, thing.head[1], address_of(thing)
     if thing.kind == NEWNEIGH:
         return NEWNEIGH, thing.get(NDA_DST)
     if thing.kind == NEWNEXTHOP:
@@ -255,9 +258,6 @@ def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
     }
 
 
-RTN_LOCAL = 2
-
-
 def neighbours(link: netlink.Netlink, index: int) -> list[Thing]:
     """Read the neighbours that the kernel has learned on a device. Raises KernelError.
 
@@ -272,10 +272,6 @@ def neighbours(link: netlink.Netlink, index: int) -> list[Thing]:
             attrs = tuple((at, said[at]) for at in (NDA_DST, NDA_LLADDR) if at in said)
             found.append(Thing(kind, (family, 0, NUD_STALE, flags & NTF_ROUTER, sort), attrs))
     return found
-
-
-NUD_STALE, NUD_LEARNT = 0x04, 0x02 | 0x04 | 0x08 | 0x10  # REACHABLE, STALE, DELAY, PROBE
-NTF_ROUTER = 0x80
 
 
 def put(things: Iterable[Thing], source: Device, target: Device) -> list[bytes]:
@@ -299,19 +295,19 @@ def _rank(thing: Thing) -> int:
 
 
 def _put(thing: Thing, source: Device, target: Device) -> bytes:
-    attrs = dict(thing.attrs)
     if thing.kind == NEWADDR:
-        return _put_address(thing, attrs, source, target)
+        return _put_address(thing, source, target)
     flags = frames.CREATE | (frames.APPEND if thing.kind == NEWROUTE else frames.REPLACE)
     return _message(thing, thing.kind, flags, source, target)
 
 
-def _put_address(thing: Thing, attrs: dict[int, bytes], source: Device, target: Device) -> bytes:
+def _put_address(thing: Thing, source: Device, target: Device) -> bytes:
     """Pack a request that adds an address to ``target``.
 
     IPv6 addresses skip duplicate address detection, which would take a second, unless it was still running on
     ``source``.
     """
+    attrs = dict(thing.attrs)
     family, prefix, low_flags, scope, _ = thing.head
     said = _U32.unpack(attrs[IFA_FLAGS])[0] if IFA_FLAGS in attrs else low_flags
     flags = said & IFA_F_KEPT
@@ -326,9 +322,6 @@ def _put_address(thing: Thing, attrs: dict[int, bytes], source: Device, target: 
         attrs[IFA_LABEL] = label.encode() + b"\0"
     body = _ADDR.pack(family, prefix, 0, scope, target.number)
     return frames.request(NEWADDR, frames.CREATE | frames.REPLACE, body + _join(attrs))
-
-
-LABEL_MAX_CHARS = 15
 
 
 def _drop(thing: Thing, device: Device) -> bytes:
@@ -407,9 +400,6 @@ def advertised(things: Iterable[Thing]) -> bool:
     )
 
 
-RTPROT_RA = 9
-
-
 def _is_autoconf(address: Thing) -> bool:
     """Return whether the kernel generated an address from an advertised prefix (SLAAC)."""
     flags = address.get(IFA_FLAGS)
@@ -440,8 +430,7 @@ def unpack(data: bytes) -> list[Thing]:
 def text(thing: Thing) -> str:
     """Describe an item in the terms of ip(8)."""
     if thing.kind == NEWADDR:
-        ip = thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
-        return f"address {ipaddress.ip_address(ip)}/{thing.head[1]}"
+        return f"address {ipaddress.ip_address(address_of(thing))}/{thing.head[1]}"
     if thing.kind == NEWNEIGH:
         return f"neighbour {ipaddress.ip_address(thing.get(NDA_DST))}"
     if thing.kind == NEWNEXTHOP:

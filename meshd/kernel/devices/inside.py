@@ -36,7 +36,6 @@ RTPROT_STATIC = 4
 SCOPE_GLOBAL, SCOPE_LINK = 0, 253
 KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # default for a route added without a metric
 
-_U32 = struct.Struct("=I")
 _INDEX_OF_LINK = frames.HEADER_BYTES + 4  # offset of the ifindex in ifinfomsg and ifaddrmsg
 
 
@@ -170,7 +169,7 @@ def _link(flags: int, more: bytes) -> bytes:
 
 def _move(what: str, ifname: str, mtu: int) -> Step:
     """Move and rename a link and set its MTU in one message, so that a crash cannot leave it half done."""
-    more = frames.attribute(IFLA_IFNAME, ifname.encode() + b"\0") + frames.attribute(IFLA_MTU, _U32.pack(mtu))
+    more = frames.attribute(IFLA_IFNAME, ifname.encode() + b"\0") + frames.u32(IFLA_MTU, mtu)
     message = _link(0, more + frames.attribute(IFLA_NET_NS_FD, bytes(4)))
     return Step(False, what, message, _INDEX_OF_LINK, len(message) - 4)
 
@@ -189,7 +188,7 @@ def _address(ifname: str, ip: bytes, prefix: int) -> Step:
     body = struct.pack("=BBBBi", family, prefix, 0, SCOPE_GLOBAL, 0)
     body += frames.attribute(addresses.IFA_LOCAL, ip) + frames.attribute(addresses.IFA_ADDRESS, ip)
     if family == socket.AF_INET6:
-        body += frames.attribute(addresses.IFA_FLAGS, _U32.pack(addresses.IFA_F_NODAD))
+        body += frames.u32(addresses.IFA_FLAGS, addresses.IFA_F_NODAD)
     message = frames.request(addresses.RTM_NEWADDR, frames.ACK | frames.CREATE | frames.REPLACE, body)
     return Step(True, f"{ifname} cannot have the address {ipaddress.ip_address(ip)}", message, _INDEX_OF_LINK)
 
@@ -256,8 +255,8 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
     resolver = ipaddress.ip_address(rule.resolver).packed if rule.resolver else b""
     flags = FIB_RULE_FIND_SADDR if resolver else 0
     body = hostroutes.RTMSG.pack(family, 8 * len(resolver), 8 * len(source), 0, 0, 0, 0, FR_ACT_TO_TBL, flags)
-    body += frames.attribute(FRA_PRIORITY, _U32.pack(rule.priority))
-    body += frames.attribute(FRA_TABLE, _U32.pack(rule.table))
+    body += frames.u32(FRA_PRIORITY, rule.priority)
+    body += frames.u32(FRA_TABLE, rule.table)
     if source:
         body += frames.attribute(FRA_SRC, source)
     if resolver:
@@ -268,7 +267,7 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
     if rule.ports is not None:
         body += frames.attribute(FRA_SPORT_RANGE, struct.pack("=HH", *rule.ports))
     if rule.specific:
-        body += frames.attribute(FRA_SUPPRESS_PREFIXLEN, _U32.pack(0))
+        body += frames.u32(FRA_SUPPRESS_PREFIXLEN, 0)
     return frames.request(
         kind, frames.ACK | (frames.CREATE | frames.EXCL if kind == RTM_NEWRULE else 0), body
     )
@@ -290,15 +289,15 @@ def _route(ifname: str, route: Route, index: int = 0) -> Step:
         hostroutes.RTN_UNICAST,
         0,
     )
-    body += frames.attribute(hostroutes.RTA_OIF, _U32.pack(index))
+    body += frames.u32(hostroutes.RTA_OIF, index)
     index_at = 0 if index else frames.HEADER_BYTES + len(body) - 4
     if route.dst.prefixlen:
         body += frames.attribute(hostroutes.RTA_DST, route.dst.network_address.packed)
     if route.via is not None:
         body += frames.attribute(hostroutes.RTA_GATEWAY, route.via)
     if route.metric is not None:
-        body += frames.attribute(hostroutes.RTA_PRIORITY, _U32.pack(route.metric))
+        body += frames.u32(hostroutes.RTA_PRIORITY, route.metric)
     if route.table:
-        body += frames.attribute(hostroutes.RTA_TABLE, _U32.pack(route.table))
+        body += frames.u32(hostroutes.RTA_TABLE, route.table)
     message = frames.request(hostroutes.RTM_NEWROUTE, frames.ACK | frames.CREATE | frames.EXCL, body)
     return Step(True, f"{ifname} cannot have the route {route.dst}", message, index_at)

@@ -7,7 +7,7 @@ therefore given a MAC.
 import struct
 
 from meshd.kernel.devices import linkdump
-from meshd.kernel.devices.linkwrite import NO_LINK_LOCAL, change, marked, named, new_device
+from meshd.kernel.devices.linkwrite import NO_LINK_LOCAL, change, in_mode, marked, named, new_device
 from meshd.kernel.netlink import frames
 
 IFLA_TARGET_NETNSID = 46
@@ -15,18 +15,12 @@ IFLA_VLAN_ID, IFLA_VLAN_PROTOCOL = 1, 5
 ETH_P_8021Q = b"\x81\x00"
 
 _U16 = struct.Struct("=H")
-_U32 = struct.Struct("=I")
 _S32 = struct.Struct("=i")
 
 
 def new_container_device(name: str, kind: str, mode: str, parent: int, mtu: int, mac: bytes | None) -> bytes:
     """Pack a request that creates an endpoint's device on the ifindex ``parent``. ``mtu`` is in bytes."""
-    data = (
-        frames.attribute(linkdump.IFLA_MODE, _U32.pack(linkdump.MACVLAN_MODES[mode]))
-        if kind == "macvlan"
-        else frames.attribute(linkdump.IFLA_MODE, _U16.pack(linkdump.IPVLAN_MODES[mode]))
-    )
-    return new_device(name, kind, data, mtu=mtu, mac=mac, parent=parent)
+    return new_device(name, kind, in_mode(kind, mode), mtu=mtu, mac=mac, parent=parent)
 
 
 def new_vlan(name: str, parent: int, number: int) -> bytes:

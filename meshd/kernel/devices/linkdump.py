@@ -4,11 +4,14 @@ Every comparison reads all devices, so they are parsed by hand: 15 us per device
 pyroute2.
 """
 
+import errno
 import functools
 import struct
+import sys
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, cast
 
+from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan import names
 from meshd.plan.objects import CONTAINER_DEVICE_KINDS, Link, LinkKind, Port, Vxlan, container_device
@@ -17,7 +20,7 @@ RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
 IFF_UP, IFF_RUNNING, IFF_LOWER_UP = 0x1, 0x40, 0x10000
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINK, IFLA_MASTER, IFLA_PROTINFO = 1, 3, 4, 5, 10, 12
 IFLA_LINKINFO, IFLA_IFALIAS, IFLA_AF_SPEC, IFLA_EXT_MASK, IFLA_LINK_NETNSID = 18, 20, 26, 29, 37
-IFLA_PROP_LIST, IFLA_ALT_IFNAME = 52, 53
+IFLA_TXQLEN, IFLA_PROP_LIST, IFLA_ALT_IFNAME = 13, 52, 53
 IFLA_INFO_KIND, IFLA_INFO_DATA, IFLA_INFO_SLAVE_KIND, IFLA_INFO_SLAVE_DATA = 1, 2, 4, 5
 IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 17
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
@@ -85,6 +88,7 @@ class Seen(NamedTuple):
     # The ARPHRD_* type.
     hardware: int = 0
     altnames: tuple[str, ...] = ()
+    txqueuelen: int = 0
 
     @property
     def mode(self) -> str:
@@ -129,6 +133,19 @@ def get_request(name: str, index: int = 0) -> bytes:
     return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, index, 0, 0) + named + _NO_STATS)
 
 
+def get(link: netlink.Netlink, name: str, index: int = 0) -> Seen | None:
+    """Read a device by name, or by ifindex if the name is "". Return None if it does not exist.
+
+    Raises KernelError.
+    """
+    (answer,) = link.get([get_request(name, index)])
+    if isinstance(answer, bytes):
+        return parse(answer, 0, len(answer))
+    if answer.errno == errno.ENODEV:
+        return None
+    raise KernelError(f"device {name or index}", errno=answer.errno, words=answer.words)
+
+
 def index_of(message: bytes) -> int:
     """Return only the ifindex of an RTM_NEWLINK message, which must include its header."""
     return int(IFINFOMSG.unpack_from(message, frames.HEADER_BYTES)[2])
@@ -163,6 +180,7 @@ def _parse(said: bytes) -> Seen:
         flags=flags,
         hardware=hardware,
         altnames=tuple(_altnames(found.get(IFLA_PROP_LIST, b""))),
+        txqueuelen=number(found.get(IFLA_TXQLEN)),
     )
 
 
@@ -274,11 +292,8 @@ def _nested(value: bytes | None) -> dict[int, bytes]:
 
 def number(value: bytes | None) -> int:
     """Parse an unsigned integer attribute; a missing one is 0."""
-    return int.from_bytes(value, "little" if LITTLE else "big") if value else 0
+    return int.from_bytes(value, sys.byteorder) if value else 0
 
 
 def _text(value: bytes | None) -> str:
     return value.rstrip(b"\0").decode(errors="replace") if value else ""
-
-
-LITTLE = struct.pack("=H", 1) == b"\x01\0"

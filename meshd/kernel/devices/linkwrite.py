@@ -7,21 +7,15 @@ address before that is disabled.
 
 A device with an MTU below 1,280 has no IPv6 (net/ipv6/addrconf.c, addrconf_notify), and the kernel refuses
 IPv6 settings for it.
-
-Requests that are sent for every endpoint are packed by hand, which takes 8 us against pyroute2's 150-200.
-Requests that are sent once per network use pyroute2.
 """
 
 import functools
-import ipaddress
 import struct
 from collections.abc import Mapping
-from typing import Any
 
 from meshd.config import MTU_MIN_V6
 from meshd.kernel.devices import linkdump
 from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.codec import link_message
 from meshd.plan import names
 from meshd.plan.objects import Link, Port, Vxlan
 
@@ -29,11 +23,11 @@ VXLAN_TTL = 64  # of the outer packet, regardless of ip_default_ttl
 
 ADDR_GEN_MODE_NONE, IFLA_INET6_ADDR_GEN_MODE = 1, 8
 IFLA_NET_NS_PID, IFLA_GROUP, VETH_INFO_PEER = 19, 27, 1
-IFLA_BR_STP_STATE, IFLA_BR_MCAST_SNOOPING = 5, 23
+IFLA_BR_STP_STATE, IFLA_BR_MCAST_SNOOPING, IFLA_BR_VLAN_DEFAULT_PVID = 5, 23, 39
+IFLA_VXLAN_TTL, IFLA_VXLAN_LEARNING, IFLA_VXLAN_UDP_CSUM, IFLA_VXLAN_DF = 5, 7, 18, 29
 VXLAN_DF_SET = 1
 
-_Attrs = list[tuple[str, Any]]
-_U32 = struct.Struct("=I")
+_NO_STP_OR_SNOOPING = frames.u32(IFLA_BR_STP_STATE, 0) + frames.attribute(IFLA_BR_MCAST_SNOOPING, b"\0")
 NO_LINK_LOCAL = frames.attribute(
     linkdump.IFLA_AF_SPEC,
     frames.attribute(
@@ -48,7 +42,15 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
     ``master`` is its bridge's ifindex or 0, and ``parent`` is the ifindex of a macvlan's parent. ``inet6``
     says whether the kernel has IPv6. ``df`` sets the don't-fragment bit on VXLAN packets.
     """
-    messages = [_new(link, master, _data(link, df), parent), *_settle(link, 0, inet6)]
+    # A bridge follows its ports' MTU until its own is changed (net/bridge/br_if.c, br_mtu_auto_adjust). It is
+    # therefore created one byte off and then corrected, without dropping below IPv6's minimum MTU.
+    mtu = link.mtu
+    if link.kind == "bridge" and mtu:
+        mtu += 1 if mtu == MTU_MIN_V6 else -1
+    new = new_device(
+        link.name, link.kind, _data(link, df), mtu=mtu, mac=link.mac, master=master, parent=parent
+    )
+    messages = [new, *_settle(link, 0, inet6)]
     return [*messages, localnet(link.name, on=True)] if link.localnet else messages
 
 
@@ -61,7 +63,7 @@ def create_pair(
     """
     other = named(peer) + sized(peer_mtu)
     if pid:
-        other += frames.attribute(IFLA_NET_NS_PID, _U32.pack(pid))
+        other += frames.u32(IFLA_NET_NS_PID, pid)
     if peer_mac:
         other += frames.attribute(linkdump.IFLA_ADDRESS, peer_mac)
     data = frames.attribute(VETH_INFO_PEER, linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + other)
@@ -86,11 +88,11 @@ def new_device(
     """
     info = frames.attribute(linkdump.IFLA_INFO_KIND, kind.encode() + b"\0")
     info += frames.attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
-    more = frames.attribute(linkdump.IFLA_LINK, _U32.pack(parent)) if parent else b""
+    more = frames.u32(linkdump.IFLA_LINK, parent) if parent else b""
     more += sized(mtu) if mtu else b""
     more += b"" if mac is None else frames.attribute(linkdump.IFLA_ADDRESS, mac)
     more += frames.attribute(linkdump.IFLA_LINKINFO, info)
-    more += frames.attribute(linkdump.IFLA_MASTER, _U32.pack(master)) if master else b""
+    more += frames.u32(linkdump.IFLA_MASTER, master) if master else b""
     return change(named(name) + more, flags=frames.CREATE | frames.EXCL)
 
 
@@ -101,12 +103,11 @@ def adjust(link: Link, seen: linkdump.Seen, master: int, *, inet6: bool) -> list
     """
     first = b""
     if seen.master != master:
-        first += frames.attribute(linkdump.IFLA_MASTER, _U32.pack(master))
+        first += frames.u32(linkdump.IFLA_MASTER, master)
     if link.mac is not None and seen.mac != link.mac:
         first += frames.attribute(linkdump.IFLA_ADDRESS, link.mac)
     if link.vxlan is not None and _own_address(seen) != link.vxlan.local:
-        at = linkdump.IFLA_VXLAN_LOCAL if len(link.vxlan.local) == 4 else linkdump.IFLA_VXLAN_LOCAL6
-        data = frames.attribute(linkdump.IFLA_INFO_DATA, frames.attribute(at, link.vxlan.local))
+        data = frames.attribute(linkdump.IFLA_INFO_DATA, _local(link.vxlan))
         first += frames.attribute(
             linkdump.IFLA_LINKINFO, frames.attribute(linkdump.IFLA_INFO_KIND, b"vxlan\0") + data
         )
@@ -148,7 +149,7 @@ def in_group(group: int) -> bytes:
     Deleting a device is slow because the kernel waits until it is no longer in use. When one request deletes
     a whole group, the kernel waits only once.
     """
-    return frames.attribute(IFLA_GROUP, _U32.pack(group))
+    return frames.u32(IFLA_GROUP, group)
 
 
 def named(name: str) -> bytes:
@@ -158,7 +159,7 @@ def named(name: str) -> bytes:
 
 def sized(mtu: int) -> bytes:
     """Encode an MTU in bytes."""
-    return frames.attribute(linkdump.IFLA_MTU, _U32.pack(mtu))
+    return frames.u32(linkdump.IFLA_MTU, mtu)
 
 
 def marked(alias: str) -> bytes:
@@ -166,25 +167,11 @@ def marked(alias: str) -> bytes:
     return frames.attribute(linkdump.IFLA_IFALIAS, alias.encode() + b"\0")
 
 
-def _new(link: Link, master: int, data: _Attrs, parent: int = 0) -> bytes:
-    info: _Attrs = [("IFLA_INFO_KIND", link.kind)]
-    if data:
-        info.append(("IFLA_INFO_DATA", {"attrs": data}))
-    # A bridge follows its ports' MTU until its own is changed (net/bridge/br_if.c, br_mtu_auto_adjust). It is
-    # therefore created one byte off and then corrected, without dropping below IPv6's minimum MTU.
-    mtu = link.mtu
-    if link.kind == "bridge":
-        mtu += 1 if mtu == MTU_MIN_V6 else -1
-    attrs: _Attrs = [("IFLA_IFNAME", link.name), ("IFLA_LINKINFO", {"attrs": info})]
-    if link.mtu:
-        attrs.insert(1, ("IFLA_MTU", mtu))
-    if link.mac is not None:
-        attrs.append(("IFLA_ADDRESS", link.mac.hex(":")))
-    if master:
-        attrs.append(("IFLA_MASTER", master))
-    if parent:
-        attrs.append(("IFLA_LINK", parent))
-    return link_message(linkdump.RTM_NEWLINK, frames.REQUEST | frames.CREATE | frames.EXCL, attrs)
+def in_mode(kind: str, mode: str) -> bytes:
+    """Encode the mode of a macvlan or ipvlan, as the ``data`` of ``new_device``."""
+    if kind == "macvlan":
+        return frames.u32(linkdump.IFLA_MODE, linkdump.MACVLAN_MODES[mode])
+    return frames.attribute(linkdump.IFLA_MODE, struct.pack("=H", linkdump.IPVLAN_MODES[mode]))
 
 
 def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
@@ -207,7 +194,7 @@ def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
 
 def _bridge(*, netfilter: bool) -> bytes:
     """Pack a bridge's own settings. Without ``netfilter``, the netfilter flags are left unchanged."""
-    data = frames.attribute(IFLA_BR_STP_STATE, bytes(4)) + frames.attribute(IFLA_BR_MCAST_SNOOPING, bytes(1))
+    data = _NO_STP_OR_SNOOPING
     if netfilter:
         data += b"".join(frames.attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
     kind = frames.attribute(linkdump.IFLA_INFO_KIND, b"bridge\0")
@@ -216,27 +203,26 @@ def _bridge(*, netfilter: bool) -> bytes:
 
 def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
     """Pack IPv4 settings of a device, IPV4_DEVCONF_* -> value. /proc/sys is read-only to the daemon."""
-    values = b"".join(frames.attribute(at, struct.pack("=I", value)) for at, value in knobs.items())
+    values = b"".join(frames.u32(at, value) for at, value in knobs.items())
     inet = frames.attribute(linkdump.AF_INET, frames.attribute(linkdump.IFLA_INET_CONF, values))
     return change(named(name) + frames.attribute(linkdump.IFLA_AF_SPEC, inet))
 
 
-def _data(link: Link, df: bool) -> _Attrs:
+def _data(link: Link, df: bool) -> bytes:
+    """Pack the attributes that are specific to a device's kind."""
     if link.kind == "bridge":
         # With a default VLAN the kernel stores every FDB entry twice. An operator's own bridge may need one.
-        no_vlan = [] if names.is_lan_bridge(link.alias) else [("IFLA_BR_VLAN_DEFAULT_PVID", 0)]
-        return [("IFLA_BR_STP_STATE", 0), ("IFLA_BR_MCAST_SNOOPING", 0), *no_vlan]
-    if link.mode is not None and link.kind == "ipvlan":
-        return [("IFLA_IPVLAN_MODE", linkdump.IPVLAN_MODES[link.mode])]
+        no_vlan = frames.attribute(IFLA_BR_VLAN_DEFAULT_PVID, bytes(2))
+        return _NO_STP_OR_SNOOPING + (b"" if names.is_lan_bridge(link.alias) else no_vlan)
     if link.mode is not None:
-        return [("IFLA_MACVLAN_MODE", link.mode)]
-    return [] if link.vxlan is None else _vxlan(link.vxlan, df)
+        return in_mode(link.kind, link.mode)
+    return b"" if link.vxlan is None else _vxlan(link.vxlan, df)
 
 
-def _local(vxlan: Vxlan) -> tuple[str, str]:
-    """Return the attribute for the source address, the only VXLAN setting that we change in place."""
-    name = "IFLA_VXLAN_LOCAL" if len(vxlan.local) == 4 else "IFLA_VXLAN_LOCAL6"
-    return name, str(ipaddress.ip_address(vxlan.local))
+def _local(vxlan: Vxlan) -> bytes:
+    """Pack the source address, the only VXLAN setting that we change in place."""
+    kind = linkdump.IFLA_VXLAN_LOCAL if len(vxlan.local) == 4 else linkdump.IFLA_VXLAN_LOCAL6
+    return frames.attribute(kind, vxlan.local)
 
 
 def _own_address(seen: linkdump.Seen) -> bytes:
@@ -244,22 +230,13 @@ def _own_address(seen: linkdump.Seen) -> bytes:
     return have.vxlan.local if have is not None and have.vxlan is not None else b""
 
 
-def _vxlan(vxlan: Vxlan, df: bool) -> _Attrs:
-    attrs: _Attrs = [
-        ("IFLA_VXLAN_ID", vxlan.vni),
-        _local(vxlan),
-        ("IFLA_VXLAN_PORT", vxlan.port),
-        ("IFLA_VXLAN_TTL", VXLAN_TTL),
-        ("IFLA_VXLAN_LEARNING", 0),
-        ("IFLA_VXLAN_PROXY", 0),
-        ("IFLA_VXLAN_L2MISS", 0),
-        ("IFLA_VXLAN_L3MISS", 0),
-        ("IFLA_VXLAN_UDP_CSUM", 1),
-        ("IFLA_VXLAN_UDP_ZERO_CSUM6_TX", 0),
-    ]
+def _vxlan(vxlan: Vxlan, df: bool) -> bytes:
+    settings = {IFLA_VXLAN_TTL: VXLAN_TTL, IFLA_VXLAN_LEARNING: 0, IFLA_VXLAN_UDP_CSUM: 1}
     if df:
-        attrs.append(("IFLA_VXLAN_DF", VXLAN_DF_SET))
-    return attrs
+        settings[IFLA_VXLAN_DF] = VXLAN_DF_SET
+    data = frames.u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _local(vxlan)
+    data += frames.attribute(linkdump.IFLA_VXLAN_PORT, vxlan.port.to_bytes(2, "big"))
+    return data + b"".join(frames.attribute(kind, bytes([value])) for kind, value in settings.items())
 
 
 @functools.cache

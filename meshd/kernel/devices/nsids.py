@@ -13,19 +13,13 @@ from meshd.kernel.netlink import frames, netlink
 RTM_NEWNSID, RTM_GETNSID = 88, 90
 NETNSA_NSID, NETNSA_PID, NETNSA_FD = 1, 2, 3
 NAMED = Path("/run/netns")
-_RTGENMSG = bytes(4)  # family, padded
+_RTGENMSG = struct.Struct("4x")  # family, padded
 _S32 = struct.Struct("=i")
 
 
 def known(link: netlink.Netlink) -> list[int]:
     """Return all assigned ids. Raises KernelError."""
-    found: list[int] = []
-    for chunk in link.dump(frames.request(RTM_GETNSID, 0, _RTGENMSG)):
-        for kind, _, start, end in frames.split(chunk):
-            value = frames.attributes(chunk, start + frames.HEADER_BYTES + len(_RTGENMSG), end)
-            if kind == RTM_NEWNSID and NETNSA_NSID in value:
-                found += _S32.unpack(value[NETNSA_NSID])
-    return [nsid for nsid in found if nsid >= 0]
+    return [nsid for nsid in _ids(link.dump(_request(RTM_GETNSID))) if nsid >= 0]
 
 
 def own(link: netlink.Netlink) -> int:
@@ -48,12 +42,19 @@ def assign_to_named(link: netlink.Netlink) -> None:
         with contextlib.suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             which = frames.attribute(NETNSA_FD, _S32.pack(file.fileno()))
             # Fails harmlessly if it already has an id.
-            link.transact([frames.request(RTM_NEWNSID, 0, _RTGENMSG + which + any_id)])
+            link.transact([_request(RTM_NEWNSID, which + any_id)])
 
 
 def _get(link: netlink.Netlink, which: bytes) -> int:
-    (answer,) = link.get([frames.request(RTM_GETNSID, 0, _RTGENMSG + which)])
+    (answer,) = link.get([_request(RTM_GETNSID, which)])
     if isinstance(answer, KernelError):
         raise answer
-    value = frames.attributes(answer, frames.HEADER_BYTES + len(_RTGENMSG), len(answer))
-    return int(_S32.unpack(value[NETNSA_NSID])[0])
+    return _ids([answer])[0]
+
+
+def _request(kind: int, attributes: bytes = b"") -> bytes:
+    return frames.request(kind, 0, _RTGENMSG.pack() + attributes)
+
+
+def _ids(chunks: list[bytes]) -> list[int]:
+    return [_S32.unpack(found[NETNSA_NSID])[0] for _, found in frames.parse(chunks, RTM_NEWNSID, _RTGENMSG)]

@@ -10,11 +10,8 @@ from meshd.plan.objects import FarEnd
 
 def read(link: netlink.Netlink, port: str) -> FarEnd | None:
     """Return the container end of a veth pair, or None if either end is gone. Raises KernelError."""
-    (answer,) = link.get([linkdump.get_request(port)])
-    if isinstance(answer, KernelError):
-        return None
-    here = linkdump.parse(answer, 0, len(answer))
-    return read_at(link, here.nsid, here.peer, up=here.up) if here.elsewhere else None
+    here = linkdump.get(link, port)
+    return read_at(link, here.nsid, here.peer, up=here.up) if here and here.elsewhere else None
 
 
 def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> FarEnd | None:

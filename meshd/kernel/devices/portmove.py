@@ -21,11 +21,10 @@ from collections.abc import Iterable, Sequence
 
 from meshd import config
 from meshd.errors import KernelError
-from meshd.kernel.devices import configuration
+from meshd.kernel.devices import configuration, linkwrite
 from meshd.kernel.devices.configuration import Device, Thing
-from meshd.kernel.devices.linkdump import RTM_NEWLINK
+from meshd.kernel.devices.linkdump import IFLA_ADDRESS, IFLA_MASTER, IFLA_TXQLEN
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.codec import link_message
 from meshd.model import text_first
 
 BRIDGE_V6_SETTLE_S = 0.2  # longest wait for the work queue that activates an IPv6 address; measured: 1-2 ms
@@ -56,8 +55,8 @@ def join(
     again = [thing for thing in lost if configuration.key(thing) not in there]
     later = [thing for thing in before if configuration.is_v6_address(thing)]
     steps = [
-        _link(bridge, f"MAC of {bridge.name}", [("IFLA_ADDRESS", mac.hex(":"))], up=True),
-        _link(card, f"{card.name} as a port of {bridge.name}", [("IFLA_MASTER", bridge.number)]),
+        _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac), up=True),
+        _link(card, f"{card.name} as a port of {bridge.name}", frames.u32(IFLA_MASTER, bridge.number)),
         *_start(bridge, queue),
         *_puts([*before, *again], card, bridge),
         *_drops([thing for thing in before if thing not in later], card),
@@ -80,7 +79,7 @@ def join(
         *_drops(
             [t for t in configuration.read(link, bridge.number) if configuration.key(t) not in wanted], bridge
         ),
-        _link(card, f"{card.name} on its own", [("IFLA_MASTER", 0)]),
+        _link(card, f"{card.name} on its own", frames.u32(IFLA_MASTER, 0)),
     ]
     problems += _carry_out(link, put_back)
     raise _undone(why, card, before, configuration.read(link, card.number), problems)
@@ -103,7 +102,7 @@ def leave(
 
     Raises KernelError if the kernel cannot be queried at all.
     """
-    away = _link(card, f"{card.name} on its own", [("IFLA_MASTER", 0)])
+    away = _link(card, f"{card.name} on its own", frames.u32(IFLA_MASTER, 0))
     put_back = _puts(lost, source or card, card)
     if bridge is None:
         return _carry_out(link, [*put_back, away])
@@ -116,14 +115,14 @@ def leave(
     steps += _warm(link, bridge, card, len(steps))
     refused = _carry_out(link, steps)
     _wait_for(link, later, card)
-    new_mac = _link(bridge, f"MAC of {bridge.name}", [("IFLA_ADDRESS", mac.hex(":"))])
+    new_mac = _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac))
     return refused + _carry_out(link, [*_drops(later, bridge), away, new_mac])
 
 
 def _start(bridge: Device, queue: int) -> list[_Step]:
     """Return steps that activate a bridge at once, by changing its txqueuelen and changing it back."""
     lengths = (queue + 1, queue)
-    return [_link(bridge, f"{bridge.name}'s queue", [("IFLA_TXQLEN", length)]) for length in lengths]
+    return [_link(bridge, f"{bridge.name}'s queue", frames.u32(IFLA_TXQLEN, length)) for length in lengths]
 
 
 def _warm(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
@@ -157,8 +156,8 @@ def fits(things: Iterable[Thing]) -> bool:
 _LINK_STEPS, _LINK_STEPS_BYTES = 4, 1024
 
 
-def _link(device: Device, what: str, attrs: list[tuple[str, object]], up: bool | None = None) -> _Step:
-    return link_message(RTM_NEWLINK, frames.REQUEST, attrs, index=device.number, up=up), (), what
+def _link(device: Device, what: str, attributes: bytes, up: bool | None = None) -> _Step:
+    return linkwrite.change(attributes, device.number, up=up), (), what
 
 
 def _puts(things: Sequence[Thing], source: Device, target: Device) -> list[_Step]:

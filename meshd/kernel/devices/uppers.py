@@ -40,10 +40,9 @@ def visible(link: netlink.Netlink, index: int) -> Iterator[Upper]:
 
 def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
     """Return an ipvlan whose mode would change with a new one on this parent, if any. Raises KernelError."""
-    (answer,) = link.get([linkdump.get_request("", index)])
-    if isinstance(answer, KernelError):
+    parent = linkdump.get(link, "", index)
+    if parent is None:
         return None
-    parent = linkdump.parse(answer, 0, len(answer))
     if parent.kind in IPVLANS:  # the kernel would put the new device beside this one
         return Upper(parent.kind, parent.name, parent.mode)
     (error,) = link.transact(

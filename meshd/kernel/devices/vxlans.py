@@ -8,11 +8,11 @@ vxlan_sock_add).
 from typing import NamedTuple
 
 from meshd.kernel.devices import linkdump
+from meshd.kernel.devices.linkdump import IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL6, IFLA_VXLAN_PORT
 from meshd.kernel.netlink import netlink
 from meshd.plan import names
 
-IFLA_VXLAN_ID, IFLA_VXLAN_PORT, IFLA_VXLAN_GROUP6, IFLA_VXLAN_LOCAL6 = 1, 15, 16, 17
-IFLA_VXLAN_COLLECT_METADATA = 25
+IFLA_VXLAN_GROUP6, IFLA_VXLAN_COLLECT_METADATA = 16, 25
 
 
 class ForeignVxlan(NamedTuple):

@@ -9,6 +9,7 @@ All calls block; use one thread at a time. Layout: linux/netfilter/nf_tables.h.
 """
 
 import contextlib
+import errno
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -28,10 +29,11 @@ PROBE_PORT = 9  # discard (RFC 863): UDP packets to it are probes
 
 NFNLGRP_NFTRACE = 9
 NFT_MSG_TRACE = 17
-NFTA_TRACE_TABLE, NFTA_TRACE_CHAIN, NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_TYPE = 1, 2, 3, 4
+NFTA_TRACE_TABLE, NFTA_TRACE_CHAIN, NFTA_TRACE_RULE_HANDLE = 1, 2, 3
 NFTA_TRACE_VERDICT, NFTA_TRACE_ID, NFTA_TRACE_POLICY = 5, 6, 16
 NFTA_VERDICT_CODE = 1
 RECEIVE_BYTES = 1 << 20
+READS_MAX = 100_000  # far more events than the buffer holds; ends the reading if new ones keep arriving
 _FAMILIES = {number: name for name, number in nftelements.FAMILIES.items()}
 
 _MARK = "quota until 64 kbytes meta nftrace set 1"
@@ -90,14 +92,19 @@ class PacketWatch:
             raise
 
     def end(self, name: str) -> dict[str, Sight]:
-        """End a trace, and return the result for each flow. A trace that has already ended has no results."""
+        """End a trace, and return the result for each flow. A trace that has already ended has no results.
+
+        Raises KernelError if the events cannot be read. The trace's tables are deleted even then.
+        """
         events = self._watches.pop(name, None)
         if events is None:
             return {}
-        with events:
+        try:
             seen = _sights(_read(events), self._table + name)
-        with contextlib.suppress(KernelError):
-            self._firewall.run(self._no_table(name))
+        finally:
+            events.close()
+            with contextlib.suppress(KernelError):
+                self._firewall.run(self._no_table(name))
         return {
             flow: Sight(frozenset(stages), self._rule(*drops[0]) if drops else "")
             for flow, (stages, drops) in seen.items()
@@ -159,14 +166,16 @@ class _Event(NamedTuple):
 
 
 def _read(events: socket.socket) -> Iterator[_Event]:
-    """Yield the trace events that have arrived so far."""
-    while True:
+    """Yield the trace events that have arrived so far. Raises KernelError."""
+    for _ in range(READS_MAX):
         try:
             chunk = events.recv(RECEIVE_BYTES)
         except BlockingIOError:
             return
-        except OSError:
-            continue  # some events were lost, but the rest are still useful
+        except OSError as error:
+            if error.errno == errno.ENOBUFS:
+                continue  # some events were lost, but the rest are still useful
+            raise KernelError("reading the packet trace", errno=error.errno or 0, words=str(error)) from None
         for kind, _, start, end in frames.split(chunk):
             if kind == nftelements.SUBSYSTEM << 8 | NFT_MSG_TRACE:
                 yield _event(chunk, start, end)

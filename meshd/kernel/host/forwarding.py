@@ -63,17 +63,13 @@ def device_settings(link: netlink.Netlink) -> dict[int, tuple[int, int]]:
     """Map the ifindex of each device with IPv6 to its (forwarding, accept_ra) settings."""
     found: dict[int, tuple[int, int]] = {}
     body = linkdump.IFINFOMSG.pack(socket.AF_INET6, 0, 0, 0, 0)
-    for chunk in link.dump(frames.request(linkdump.RTM_GETLINK, 0, body)):
-        for kind, _, start, end in frames.split(chunk):
-            if kind != linkdump.RTM_NEWLINK:
-                continue
-            _, _, index, _, _ = linkdump.IFINFOMSG.unpack_from(chunk, start + frames.HEADER_BYTES)
-            said = frames.attributes(chunk, start + frames.HEADER_BYTES + linkdump.IFINFOMSG.size, end)
-            inet6 = said.get(linkdump.IFLA_PROTINFO, b"")
-            conf = frames.attributes(inet6, 0, len(inet6)).get(IFLA_INET6_CONF, b"")
-            if len(conf) >= 4 * (DEVCONF_ACCEPT_RA + 1):
-                values = struct.unpack_from(f"={DEVCONF_ACCEPT_RA + 1}i", conf)
-                found[index] = (values[DEVCONF_FORWARDING], values[DEVCONF_ACCEPT_RA])
+    chunks = link.dump(frames.request(linkdump.RTM_GETLINK, 0, body))
+    for (_, _, index, _, _), said in frames.parse(chunks, linkdump.RTM_NEWLINK, linkdump.IFINFOMSG):
+        inet6 = said.get(linkdump.IFLA_PROTINFO, b"")
+        conf = frames.attributes(inet6, 0, len(inet6)).get(IFLA_INET6_CONF, b"")
+        if len(conf) >= 4 * (DEVCONF_ACCEPT_RA + 1):
+            values = struct.unpack_from(f"={DEVCONF_ACCEPT_RA + 1}i", conf)
+            found[index] = (values[DEVCONF_FORWARDING], values[DEVCONF_ACCEPT_RA])
     return found
 
 

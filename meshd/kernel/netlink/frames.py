@@ -1,7 +1,7 @@
 """Packs and splits netlink messages and their attributes. Layouts: linux/netlink.h."""
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 NLMSG_ERROR, NLMSG_DONE = 2, 3
 REQUEST, ACK, DUMP_INTR = 0x1, 0x4, 0x10
@@ -14,11 +14,17 @@ NESTED, TYPE_MASK = 0x8000, 0x3FFF  # the top two bits of an attribute's type fl
 HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port id
 HEADER_BYTES = HEADER.size
 ATTRIBUTE = struct.Struct("=HH")  # length including this 4-byte header, type
+_U32_ATTRIBUTE = struct.Struct("=HHI")
 
 
 def attribute(kind: int, value: bytes) -> bytes:
     """Pack one attribute, padded to 4 bytes."""
     return ATTRIBUTE.pack(4 + len(value), kind) + value + bytes(-len(value) % 4)
+
+
+def u32(kind: int, value: int) -> bytes:
+    """Pack an attribute that holds a 32-bit number in host byte order."""
+    return _U32_ATTRIBUTE.pack(_U32_ATTRIBUTE.size, kind, value)
 
 
 def nested(kind: int, packed: bytes) -> bytes:
@@ -52,6 +58,17 @@ def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
             break
         yield kind, flags, offset, offset + length
         offset += (length + 3) & ~3
+
+
+def parse(
+    chunks: Iterable[bytes], kind: int, head: struct.Struct
+) -> Iterator[tuple[tuple[int, ...], dict[int, bytes]]]:
+    """Yield the fixed header's fields and the attributes of each message of type ``kind`` in the buffers."""
+    for chunk in chunks:
+        for found, _, start, end in split(chunk):
+            if found == kind:
+                body = start + HEADER_BYTES
+                yield head.unpack_from(chunk, body), attributes(chunk, body + head.size, end)
 
 
 def alike(chunk: bytes) -> int:

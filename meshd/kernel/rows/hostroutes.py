@@ -23,8 +23,7 @@ RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TAB
 RT_TABLE_MAIN, RTN_UNICAST, RT_SCOPE_UNIVERSE, RT_SCOPE_LINK = 254, 1, 0, 253
 
 RTMSG = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, protocol, scope, type, flags
-_NEXTHOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, hops, ifindex
-_U32 = struct.Struct("=I")
+HOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, weight - 1, ifindex
 
 
 def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
@@ -40,10 +39,10 @@ def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> b
         RTN_UNICAST,
         0,
     )
-    body += frames.attribute(RTA_DST, route.ip) + frames.attribute(RTA_OIF, _U32.pack(index[route.dev]))
-    body += frames.attribute(RTA_PRIORITY, _U32.pack(route.metric or ROUTE_METRIC))
+    body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index[route.dev])
+    body += frames.u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
     if route.table:
-        body += frames.attribute(RTA_TABLE, _U32.pack(route.table))
+        body += frames.u32(RTA_TABLE, route.table)
     body += (
         frames.attribute(RTA_GATEWAY, route.via) if route.via else frames.attribute(RTA_PREFSRC, route.source)
     )
@@ -63,7 +62,7 @@ def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
 def dump_request(family: int, table: int, protocol: int = 0) -> bytes:
     """Pack a dump request. ``protocol`` 0 selects routes of any protocol."""
     body = RTMSG.pack(family, 0, 0, 0, 0, protocol, 0, 0, 0)
-    return frames.request(RTM_GETROUTE, 0, body + frames.attribute(RTA_TABLE, _U32.pack(table)))
+    return frames.request(RTM_GETROUTE, 0, body + frames.u32(RTA_TABLE, table))
 
 
 def parse_event(chunk: bytes, start: int, end: int) -> int:
@@ -103,20 +102,14 @@ def read(link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protoco
 def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[Seen]:
     """Parse the unicast routes in a dump, from the table ``only`` or, if that is 0, from all tables."""
     found: list[Seen] = []
-    for chunk in chunks:
-        for kind, _, start, end in frames.split(chunk):
-            if kind != RTM_NEWROUTE:
-                continue
-            at = start + frames.HEADER_BYTES
-            family, prefix, _, _, table, protocol, _, type_, _ = RTMSG.unpack_from(chunk, at)
-            said = frames.attributes(chunk, at + RTMSG.size, end)
-            table, metric = (
-                _number(said, which, default) for which, default in ((RTA_TABLE, table), (RTA_PRIORITY, 0))
-            )
-            if only in (0, table) and type_ == RTN_UNICAST:
-                ip = said.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
-                via, source = said.get(RTA_GATEWAY, b""), said.get(RTA_PREFSRC, b"")
-                found.append(Seen(ip, prefix, tuple(_devices(said)), metric, via, source, protocol))
+    for (family, prefix, _, _, table, protocol, _, kind, _), said in frames.parse(
+        chunks, RTM_NEWROUTE, RTMSG
+    ):
+        if only in (0, _number(said, RTA_TABLE, table)) and kind == RTN_UNICAST:
+            ip = said.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
+            via, source = said.get(RTA_GATEWAY, b""), said.get(RTA_PREFSRC, b"")
+            metric = _number(said, RTA_PRIORITY, 0)
+            found.append(Seen(ip, prefix, tuple(_devices(said)), metric, via, source, protocol))
     return found
 
 
@@ -127,8 +120,12 @@ def _number(said: Mapping[int, bytes], which: int, default: int) -> int:
 def _devices(said: Mapping[int, bytes]) -> Iterator[int]:
     if RTA_OIF in said:
         yield _number(said, RTA_OIF, 0)
-    ways = said.get(RTA_MULTIPATH, b"")
-    while len(ways) >= _NEXTHOP.size:
-        length, _, _, device = _NEXTHOP.unpack_from(ways)
-        yield device
-        ways = ways[max((length + 3) & ~3, _NEXTHOP.size) :]
+    yield from (index for _, _, index, _ in hops(said.get(RTA_MULTIPATH, b"")))
+
+
+def hops(multipath: bytes) -> Iterator[tuple[int, int, int, bytes]]:
+    """Yield each hop of an RTA_MULTIPATH attribute as (flags, weight - 1, ifindex, attributes)."""
+    while len(multipath) >= HOP.size:
+        length, flags, weight, index = HOP.unpack_from(multipath)
+        yield flags, weight, index, multipath[HOP.size : length]
+        multipath = multipath[max((length + 3) & ~3, HOP.size) :]

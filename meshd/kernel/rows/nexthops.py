@@ -52,14 +52,9 @@ def read(link: netlink.Netlink, vxlan_port: int) -> set[int]:
         if error.errno in _UNSUPPORTED:  # before Linux 5.3
             return set()
         raise
-    ids: set[int] = set()
-    for chunk in chunks:
-        for kind, _, start, end in frames.split(chunk):
-            body = start + frames.HEADER_BYTES
-            if kind != RTM_NEWNEXTHOP or chunk[body + 2] != ROUTE_PROTOCOL:
-                continue
-            said = frames.attributes(chunk, body + _NHMSG.size, end)
-            number = _U32.unpack(said[NHA_ID])[0]
-            if NHA_FDB in said and is_ours(number, vxlan_port):
-                ids.add(number)
-    return ids
+    ids = (
+        _U32.unpack(said[NHA_ID])[0]
+        for (_, _, protocol, _, _), said in frames.parse(chunks, RTM_NEWNEXTHOP, _NHMSG)
+        if protocol == ROUTE_PROTOCOL and NHA_FDB in said
+    )
+    return {number for number in ids if is_ours(number, vxlan_port)}

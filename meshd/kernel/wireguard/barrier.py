@@ -16,7 +16,6 @@ Layouts: linux/rtnetlink.h, linux/fib_rules.h."""
 
 import errno
 import socket
-import struct
 from collections.abc import Collection, Iterator
 
 from meshd.config import ROUTE_PROTOCOL
@@ -26,7 +25,7 @@ from meshd.kernel.devices.links import name_taken
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import hostroutes
 from meshd.kernel.rows.hostroutes import RT_TABLE_MAIN, RTA_DST, RTA_OIF, RTA_TABLE, RTMSG, RTN_UNICAST
-from meshd.kernel.wireguard.requests import find_device, send
+from meshd.kernel.wireguard.requests import send
 from meshd.plan.objects import Route
 from meshd.plan.tunnel import (
     LOCAL_ROUTE,
@@ -51,7 +50,6 @@ FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes prec
 RULE_PRIORITY = 53  # ahead of VPNs; later rules without a priority count down from it, so leave them room
 SINK_MTU = 65535  # with a smaller MTU, VXLAN would make containers lower their path MTU
 
-_U32 = struct.Struct("=I")
 _PUT = frames.CREATE | frames.REPLACE
 
 
@@ -63,7 +61,7 @@ class Barrier:
 
     def present(self, want: Tunnel, device: int) -> set[str]:
         """Return the parts that are in place. ``device``: the WireGuard device's ifindex, 0 if missing."""
-        sink = find_device(self._netlink, want.sink)
+        sink = linkdump.get(self._netlink, want.sink)
         parts = {
             (RT_TABLE_MAIN, RTN_UNREACHABLE, 0): UNREACHABLE,
             (RT_TABLE_MAIN, RTN_UNICAST, device): MAIN_ROUTE,
@@ -107,7 +105,7 @@ class Barrier:
         """Ask the kernel how it routes VXLAN packets to each peer.
 
         Return "" if all of them go to the tunnel or the sink, else a phrase that says where one goes."""
-        ours = (find_device(self._netlink, name) for name in (want.name, want.sink))
+        ours = (linkdump.get(self._netlink, name) for name in (want.name, want.sink))
         safe = {device.ifindex for device in ours if device is not None}
         for answer in self._netlink.get([_lookup(want, peer.address) for peer in want.peers.values()]):
             if isinstance(answer, KernelError):
@@ -115,7 +113,7 @@ class Barrier:
             route = frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size, len(answer))
             index, table = (linkdump.number(route.get(field)) for field in (RTA_OIF, RTA_TABLE))
             if index not in safe:
-                device = find_device(self._netlink, "", index)
+                device = linkdump.get(self._netlink, "", index)
                 name = device.name if device is not None else f"interface {index}"
                 return f"routing table {table} sends the tunnel's packets to {name}"
         return ""
@@ -124,7 +122,7 @@ class Barrier:
         """Recreate the sink, whatever state it is in, and add its route."""
         for name in (want.sink, want.sink_peer):
             self._delete_sink(name)
-            if find_device(self._netlink, name) is not None:
+            if linkdump.get(self._netlink, name) is not None:
                 raise name_taken(name)
         peer = linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + linkwrite.named(want.sink_peer)
         requests = [linkwrite.new_device(want.sink, "veth", frames.attribute(linkwrite.VETH_INFO_PEER, peer))]
@@ -138,7 +136,7 @@ class Barrier:
         send(self._netlink, [_fallback(hostroutes.RTM_NEWROUTE, _PUT, want.prefix, index)])
 
     def _delete_sink(self, name: str) -> None:
-        seen = find_device(self._netlink, name)
+        seen = linkdump.get(self._netlink, name)
         if seen is not None and _is_sink(seen):
             request = linkwrite.change(b"", seen.ifindex, kind=linkdump.RTM_DELLINK)
             send(self._netlink, [request], ignore=errno.ENODEV)
@@ -171,12 +169,8 @@ class Barrier:
     def _dump(
         self, request: int, head: bytes, answer: int
     ) -> Iterator[tuple[tuple[int, ...], dict[int, bytes]]]:
-        """Yield header fields and attributes of each route or rule; both headers have the same layout."""
-        for chunk in self._netlink.dump(frames.request(request, 0, head)):
-            for kind, _, start, end in frames.split(chunk):
-                at = start + frames.HEADER_BYTES
-                if kind == answer:
-                    yield RTMSG.unpack_from(chunk, at), frames.attributes(chunk, at + RTMSG.size, end)
+        """Dump header fields and attributes of each route or rule; both headers have the same layout."""
+        return frames.parse(self._netlink.dump(frames.request(request, 0, head)), answer, RTMSG)
 
 
 def _is_sink(seen: linkdump.Seen) -> bool:
@@ -188,14 +182,14 @@ def _fallback(kind: int, flags: int, prefix: bytes, sink: int = 0) -> bytes:
     table, route_type = (LOCAL_TABLE, RTN_UNICAST) if sink else (RT_TABLE_MAIN, RTN_UNREACHABLE)
     body = RTMSG.pack(socket.AF_INET6, PREFIX_BITS, 0, 0, table, ROUTE_PROTOCOL, 0, route_type, 0)
     body += frames.attribute(RTA_DST, prefix)
-    body += frames.attribute(hostroutes.RTA_PRIORITY, _U32.pack(FALLBACK_METRIC))
-    return frames.request(kind, flags, body + (frames.attribute(RTA_OIF, _U32.pack(sink)) if sink else b""))
+    body += frames.u32(hostroutes.RTA_PRIORITY, FALLBACK_METRIC)
+    return frames.request(kind, flags, body + (frames.u32(RTA_OIF, sink) if sink else b""))
 
 
 def _rule(kind: int, prefix: bytes, priority: int) -> bytes:
     """Pack a request for ``to PREFIX lookup local``. systemd-networkd keeps rules of protocol ``kernel``."""
     body = RTMSG.pack(socket.AF_INET6, PREFIX_BITS, 0, 0, LOCAL_TABLE, 0, 0, FR_ACT_TO_TBL, 0)
-    body += frames.attribute(FRA_DST, prefix) + frames.attribute(FRA_PRIORITY, _U32.pack(priority))
+    body += frames.attribute(FRA_DST, prefix) + frames.u32(FRA_PRIORITY, priority)
     if kind == RTM_DELRULE:
         return frames.request(kind, 0, body)
     protocol = frames.attribute(FRA_PROTOCOL, bytes((RTPROT_KERNEL,)))

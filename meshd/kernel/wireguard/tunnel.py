@@ -14,7 +14,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import addresses
 from meshd.kernel.wireguard.barrier import Barrier
 from meshd.kernel.wireguard.messages import InKernel
-from meshd.kernel.wireguard.requests import find_device, send
+from meshd.kernel.wireguard.requests import send
 from meshd.kernel.wireguard.userspace import InUserspace
 from meshd.plan.objects import Addr
 from meshd.plan.tunnel import ADDRESS, WITHOUT_DEVICE, Device, Seen, Steps, Tunnel
@@ -43,14 +43,14 @@ class Wireguard:
 
     def kind(self, name: str) -> Kind:
         """Return the implementation that provides, or would provide, the device. Raises KernelError."""
-        seen = find_device(self._netlink, name)
+        seen = linkdump.get(self._netlink, name)
         if seen is not None and seen.kind == "tun":
             return "wireguard-go"
         return "kernel" if self._in_kernel.exists() else ""
 
     def look(self, want: Tunnel) -> Seen:
         """Read the current state of the tunnel that ``want`` describes. Raises KernelError."""
-        seen = find_device(self._netlink, want.name)
+        seen = linkdump.get(self._netlink, want.name)
         index = 0 if seen is None else seen.ifindex
         routes = frozenset(self._barrier.present(want, index))
         if seen is None:
@@ -76,7 +76,7 @@ class Wireguard:
         except KernelError as error:
             # IPv6 is disabled on the device. The sysctl in the hint affects only new devices, so delete it.
             if steps.device and error.errno == errno.EACCES:
-                self._delete(find_device(self._netlink, want.name))
+                self._delete(linkdump.get(self._netlink, want.name))
             hint = error.hint or HINTS.get(error.errno, "")
             raise KernelError(f"the tunnel, {error.what}", hint, errno=error.errno) from None
 
@@ -91,7 +91,7 @@ class Wireguard:
             send(self._netlink, addresses.put([Addr(want.name, want.address, 8 * len(want.address))], at))
         self._barrier.put(want, steps.routes, index)
         if steps.removed or steps.peers:
-            wireguard = self._wireguard(find_device(self._netlink, want.name))
+            wireguard = self._wireguard(linkdump.get(self._netlink, want.name))
             wireguard.remove_peers(want.name, steps.removed)
             wireguard.put_peers(want.name, steps.peers)
 
@@ -101,7 +101,7 @@ class Wireguard:
         wireguard-go exits when its device is deleted, so that device is only set down and loses its peers.
         Raises KernelError.
         """
-        seen = find_device(self._netlink, name)
+        seen = linkdump.get(self._netlink, name)
         if seen is not None and seen.kind == "tun":
             self._in_userspace.remove_peers(name, self._in_userspace.read(name)[2])
             send(self._netlink, [linkwrite.change(b"", seen.ifindex, up=False)])
@@ -117,7 +117,7 @@ class Wireguard:
 
     def _settle(self, want: Tunnel) -> None:
         """Create the device, or adjust the existing one."""
-        seen, device = find_device(self._netlink, want.name), want.device
+        seen, device = linkdump.get(self._netlink, want.name), want.device
         if (
             seen is not None
             and seen.kind != "tun"

@@ -174,7 +174,7 @@ def test_a_missing_device_is_named_and_an_unplugged_card_has_left(here, host):
     for move in (replace(MOVE, card="gone"), replace(MOVE, bridge="gone")):
         assert refusal(host.join, move) == (errno.ENODEV, "device gone does not exist; nothing was changed")
     assert host.leave(replace(MOVE, card="gone")) == []
-    for after in (0, 2):
+    for after in (0, 1):
         here.link.refuse(GETLINK, errno.ENOBUFS, times=1, after=after)
         assert refusal(host.join, MOVE)[0] == errno.ENOBUFS
     assert here.link.sent == []

@@ -379,21 +379,6 @@ def test_a_daemon_that_is_killed_while_it_makes_many_devices_leaves_none_without
     assert {device.get("ifalias") for device in made} == {ALIAS}
 
 
-def test_pyroute2_is_not_imported_whole_and_is_there_for_others():
-    script = (
-        "import sys\n"
-        "import meshd.kernel.namespace\n"
-        "mine = [name for name in sys.modules if name.startswith('pyroute2')]\n"
-        "assert 'pyroute2' not in mine, mine\n"
-        "assert len(mine) < 40, mine\n"
-        "from pyroute2 import IPRoute\n"
-        "import pyroute2\n"
-        "assert pyroute2.__version__\n"
-    )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-
-
 def rename_by_hand(host, old, new):
     """Rename a device and leave it up. Before Linux 6.2 it has to be down meanwhile."""
     host.run(

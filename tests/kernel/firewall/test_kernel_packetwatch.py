@@ -241,3 +241,16 @@ def test_a_frame_that_a_bridge_drops_has_reached_no_stage(host):
     assert netns.call(kernel.packets.end, "a") == {
         "out": Sight(dropped="'drop' in chain c of table bridge other")
     }
+
+
+def test_a_socket_that_keeps_failing_ends_the_trace_with_an_error_and_leaves_no_table(host, monkeypatch):
+    def recv(*_):
+        raise OSError(errno.EIO, "broken")
+
+    netns, kernel = host
+    netns.call(kernel.packets.begin, "a", FLOWS)
+    with monkeypatch.context() as patch:
+        patch.setattr(socket.socket, "recv", recv)
+        with pytest.raises(KernelError, match="reading the packet trace"):
+            netns.call(kernel.packets.end, "a")
+    assert netns.run("nft", "list", "tables").stdout == ""
