@@ -1,4 +1,4 @@
-"""A network over hosts in memory (fake_cluster.py) whose blocks are where a test puts them."""
+"""A network over hosts in memory (tests/support/world.py) whose blocks are where a test puts them."""
 
 from ipaddress import ip_address
 
@@ -9,7 +9,7 @@ from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Subnet, Version
 from meshd.networks.networks import by_id
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 NET = b"N" * 16
 V4, V6 = Subnet("10.1.0.0/24", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")

@@ -12,8 +12,9 @@ from meshd.errors import BadRequest, InUse, Unavailable
 from meshd.model import Endpoint
 from meshd.networks.networks import by_id
 from meshd.state.addresses.singles import BEYOND, Allotted, place_of, singles_of, split
+from tests.support.cluster import BOOT
+from tests.support.world import attach
 from tests.unit.addresses.owners import NET, V4, V6, asked, blue, give, packed, recipient, use
-from tests.unit.fake_cluster import BOOT, attach
 from tests.unit.interleave import after
 
 SINGLES = singles_of(NET)
@@ -80,7 +81,7 @@ async def test_an_index_of_one_family_is_never_split():
         await allot(recipient(one), packed("10.1.0.9"))
     with pytest.raises(Unavailable, match="in use"):
         await allot(recipient(two), packed("10.1.0.9"))
-    assert one.journal == []
+    assert one.disk.batches == []
 
 
 async def test_an_index_that_turns_out_to_be_split_is_had_one_by_one():
@@ -111,7 +112,7 @@ async def test_eight_split_indices_are_tried_besides_those_known_to_be_in_use():
     one.world.heal()
     use(two, 16)
     two.usage.reserve(SINGLES, place_of(*packed("fd00:1::11")), b"a" * 16)
-    one.disk_full = True
+    one.disk.full = True
     with pytest.raises(Unavailable, match="network blue is full"):
         await allot(recipient(two))
     assert [place for _, place in two.asked] == [place_of(bytes((10, 1, 0, n))) for n in range(18, 26)]
@@ -130,7 +131,7 @@ async def test_of_a_range_without_indices_sixteen_addresses_are_tried_that_are_n
     places = [place_of(within[number].packed) for number in range(19)]
     two.usage.reserve(SINGLES, places[1], b"a" * 16)
     two.usage.rest(SINGLES, places[2], two.now())
-    one.disk_full = True
+    one.disk.full = True
     with pytest.raises(Unavailable, match=f"no free address in {within}: .* the disk is full"):
         await allot_within(recipient(two), within)
     assert [place for _, place in two.asked] == places[3:]

@@ -14,8 +14,8 @@ from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.singles import filed
+from tests.support.world import attach
 from tests.unit.addresses.owners import NET, V4, V6, at_once, blue, give
-from tests.unit.fake_cluster import attach
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def hosts():
     found = blue(4, successors=2)
     for host in found:
         host.world.gossip = False
-        host.said, host.doubtful, host.now = [], False, trio.current_time
+        host.said, host.now = [], trio.current_time
         host.send = lambda to, messages, host=host: host.said.append((host.host_name(to), list(messages)))
         host.asks, host.holds = Asks(host), Holds(host.me, host.grants)
     return found
@@ -55,7 +55,7 @@ async def test_a_block_is_asked_for_behind_its_proof_and_only_the_owners_first_a
     assert await two.asks.block(one.me, NET, 4, wanted, near=64, proof=[proof]) == grants
     number = two.said[0][1][-1].request
     assert two.said == [("host1", [News((proof,)), BlockAsk(number, NET, 4, exact, start)])]
-    assert two.journal == [grants]
+    assert two.disk.batches == [grants]
 
 
 async def test_subnets_are_asked_for_with_their_gateways_each_time_under_a_new_number(hosts, autojump_clock):
@@ -79,12 +79,12 @@ async def test_silence_and_refusal_name_the_host_and_write_nothing(hosts, autoju
         await two.asks.subnet(one.me, NET, ["10.2.0.0/24"], [])
     with pytest.raises(Unavailable, match="host1 does not hand addresses on: no disk"):
         await two.asks.block(one.me, NET, 4)
-    assert two.journal == []
+    assert two.disk.batches == []
 
 
 async def test_a_refusal_is_cut_to_what_a_message_holds(hosts):
     one, two, *_ = hosts
-    one.allocation_stopped = "x" * 300
+    one.stop_allocation("test", "x" * 300)
     answer = await answer_for(one, two.me, BlockAsk(7, NET, 4, exact=False, start=0))
     assert answer == BlockAnswer(7, (), "host1 gives nothing: ".ljust(200, "x"))
 
@@ -113,7 +113,7 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
     await one.asks.answer(two.me, BlockAsk(7, NET, size, exact=True, start=8))
     along = [ended[1], *namings[1:]] if size == 1 else namings[1:]
     assert one.said == [
-        ("host2", [*(News((item,)) for item in along), BlockAnswer(7, tuple(one.journal[-1]))])
+        ("host2", [*(News((item,)) for item in along), BlockAnswer(7, tuple(one.disk.batches[-1]))])
     ]
 
 
@@ -157,11 +157,15 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
     grant = give(two, 8, 4)
 
     async def on_disk():
-        three.doubtful = meanwhile == "doubt begins"
+        three.resume_allocation("rolled-back")
+        if meanwhile == "doubt begins":
+            three.stop_allocation("rolled-back", "state lost")
         if meanwhile == "given twice":
             three.take(grant_item(Grant(NET, 8, 4, four.me, one.me, grant.body.parent)))
 
-    three.on_disk, three.doubtful = on_disk, meanwhile == "doubt ends"
+    three.on_disk = on_disk
+    if meanwhile == "doubt ends":
+        three.stop_allocation("rolled-back", "state lost")
     await three.asks.vouch(two.me, Hold((grant.id,)))
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
 
@@ -191,7 +195,7 @@ async def test_confirmers_get_a_moment_to_hear_of_a_grant_and_their_word_counts_
     assert sorted(to for to, _ in taker.said) == ["host3", "host4"]
     confirm(taker, *hosts[2:])
     await wait_all_tasks_blocked()
-    assert taker.journal == [[Item(Kind.CONFIRMED, taker.key, Version(0, 0, taker.me), Confirmed(NET))]]
+    assert taker.disk.batches == [[Item(Kind.CONFIRMED, taker.key, Version(0, 0, taker.me), Confirmed(NET))]]
     woken = []
     taker.gone = lambda: woken.append(trio.current_time()) or set()
     await trio.sleep(5)
@@ -207,7 +211,7 @@ async def test_who_waits_has_confirmers_asked_at_once_and_goes_on_with_their_wor
         assert len(taker.said) == 2
         confirm(taker, *hosts[2:])
 
-    taker.disk_full = disk_full
+    taker.disk.full = disk_full
     with capture_logs() as logged:
         assert await at_once(taker.asks.confirmed([taker.key]), speak()) == [None, set()]
         await wait_all_tasks_blocked()
@@ -272,7 +276,7 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
     for host in confirmers:
         two.asks.held(host.me, Held(tuple(keys)))
     await wait_all_tasks_blocked()
-    assert [sorted(item.id for item in batch) for batch in two.journal] == [keys]
+    assert [sorted(item.id for item in batch) for batch in two.disk.batches] == [keys]
 
 
 async def test_the_missing_confirmers_of_all_grants_are_named(hosts, taker, autojump_clock):

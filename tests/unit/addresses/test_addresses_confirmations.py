@@ -1,4 +1,4 @@
-"""Confirmers of hand-ons: how a daemon asks, waits and answers. Fake is what fake_cluster.py says; in the second half a
+"""Confirmers of hand-ons: how a daemon asks, waits and answers. Fake is what tests/support/world.py says; in the second half a
 real Cluster with a real disk, whose messages are looked at."""
 
 from itertools import pairwise
@@ -22,8 +22,9 @@ from meshd.node import Alarm, HeldTold, HoldAsked
 from meshd.state.addresses.grants import grant_id, grant_item
 from meshd.state.addresses.singles import singles_of
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
-from tests.unit.runtime.test_runtime_cluster import FACTS, ME, OTHER, PEER, cluster
+from tests.support.cluster import BOOT
+from tests.support.single import FACTS, ME, OTHER, PEER, cluster
+from tests.support.world import World, attach
 
 __all__ = ["FACTS", "cluster"]
 
@@ -322,7 +323,7 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
     confirmed = giver.asks.confirmed
 
     async def learnt(grants):
-        giver.allocation_stopped = "state lost"
+        giver.stop_allocation("test", "state lost")
         return await confirmed(grants)
 
     giver.asks.confirmed = learnt
@@ -332,7 +333,7 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
     )
     assert answer.refusal.endswith("gives nothing: state lost")
     assert giver.grants.owned(network.id, giver.me) == before
-    giver.allocation_stopped = ""
+    giver.resume_allocation("test")
     giver.grants.confirmed.clear()
     with pytest.raises(Unavailable, match="no address can be given: state lost"):
         await attach(giver, ask())

@@ -1,4 +1,4 @@
-"""Whom a host without addresses asks for some, over hosts in memory (fake_cluster.py)."""
+"""Whom a host without addresses asks for some, over hosts in memory (tests/support/world.py)."""
 
 import contextlib
 from ipaddress import ip_network
@@ -21,10 +21,11 @@ from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.single import ME, PEER, cluster
+from tests.support.world import World, attach
 from tests.unit.addresses.owners import NET, SECOND, V4, V6, asked, at_once, blue, give, owned, recipient, use
-from tests.unit.fake_cluster import BOOT, World, attach
 from tests.unit.interleave import after
-from tests.unit.runtime.test_runtime_cluster import ME, PEER, cluster
 
 __all__ = ["cluster"]
 
@@ -37,7 +38,7 @@ async def test_an_owner_that_refuses_is_passed_over_for_the_next():
     world.heal()
     (whole,) = Layout.of(network).spaces
     first, second = (holding.owner for holding in holdings(whole, asker.grants, asker.usage))
-    world.named(first).disk_full = True  # it cannot write a grant down, so it must not give one
+    world.named(first).disk.full = True  # it cannot write a grant down, so it must not give one
     found = await attach(asker, AttachRequest("blue", Netns(7, BOOT)))
     assert [owner for owner, _ in asker.asked] == [first, second]
     assert world.named(second).grants.owner_of(network.id, found.endpoint.index) == asker.me
@@ -235,7 +236,7 @@ async def test_of_a_range_own_addresses_come_first_then_random_ones_that_are_fre
 
 async def test_sixteen_addresses_of_a_range_are_asked_for_and_the_last_refusal_is_told():
     one, two = blue(2)
-    one.allocation_stopped = "state lost"
+    one.stop_allocation("test", "state lost")
     with pytest.raises(Unavailable, match=r"no free address in 10.1.0.16/29: .* state lost"):
         await reserve_within(recipient(two), ip_network("10.1.0.16/29"))
     assert len(two.asked) == 16
@@ -264,7 +265,8 @@ async def test_confirmers_are_not_waited_for_again_after_an_owner_gave_nothing(a
         await trio.sleep(2)
         return {three.me}
 
-    one.allocation_stopped, two.asks.confirmed = "state lost", confirmed
+    one.stop_allocation("test", "state lost")
+    two.asks.confirmed = confirmed
     with pytest.raises(Unavailable, match="may not be used yet: host3"):
         await reserve(recipient(two))
     assert trio.current_time() == 2

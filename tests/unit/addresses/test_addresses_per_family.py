@@ -1,4 +1,4 @@
-"""Addresses of each family chosen by themselves, over several hosts in memory (fake_cluster.py)."""
+"""Addresses of each family chosen by themselves, over several hosts in memory (tests/support/world.py)."""
 
 import random
 from contextlib import suppress
@@ -22,8 +22,9 @@ from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import singles_of
 from meshd.state.addresses.usage import Usage
 from meshd.state.networks.request import NetworkRequest
-from meshd.swim.members import Member
-from tests.unit.fake_cluster import BOOT, FakeAsks, World, attach, free_counts
+from tests.support.cluster import BOOT
+from tests.support.transport import InstantAsks
+from tests.support.world import World, attach, free_counts
 
 DUAL = ("10.1.0.0/24", "fd00:1::/64")
 cookies = iter(range(1, 1 << 40))
@@ -46,8 +47,7 @@ def go(world, gone, rank):
     """Let everybody see that a host has gone."""
     world.down.add(gone.me)
     for host in world.hosts:
-        was = host.members[gone.me]
-        host.members[gone.me] = Member(gone.me, was.version._replace(counter=rank), was.facts)
+        host.sees(gone, rank)
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
@@ -209,8 +209,8 @@ async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
 
 
 # --- never twice ----------------------------------------------------------------------------------------------
-class Asks(FakeAsks):
-    """As FakeAsks; who has gone for good is not waited for, and some hosts answer as an earlier version does."""
+class Asks(InstantAsks):
+    """As InstantAsks; who has gone for good is not waited for, and some hosts answer as an earlier version does."""
 
     async def confirmed(self, grants):
         missing = await super().confirmed(grants) - self.of.gone()
@@ -341,7 +341,7 @@ class Trial:
         """Have these hosts hear all that they know together."""
         for host in hosts:
             for item in [each for each in host.store.everything() if each.kind < Kind.LOCAL_NETWORK]:
-                for other in hosts:
+                for other in hosts if item.kind != Kind.MEMBER else ():
                     other.take(item)
         for host in hosts:
             for id_ in [id_ for id_, each in host.endpoints.items() if each.host in host.forgotten]:

@@ -53,7 +53,8 @@ async def test_a_host_without_space_fetches_some_where_there_are_eight_addresses
 
 def test_a_host_that_drains_lost_its_state_or_is_alone_fetches_nothing():
     _, two, three, four = blue(4)
-    two.draining, three.allocation_stopped = True, "state lost"
+    trio.run(two.drain, True)
+    three.stop_allocation("test", "state lost")
     four.world.cut_off.add(four.me)
     assert [fetched(fetch_first, host) for host in (two, three, four)] == [[], [], []]
 
@@ -63,7 +64,7 @@ async def test_owners_that_are_alive_are_asked_most_free_first_until_one_gives()
     for host, start in ((two, 64), (three, 32), (four, 16)):
         give(host, start, start)
     one.world.down.add(two.me)
-    one.disk_full = True
+    one.disk.full = True
     await fetch(five, NET)
     assert (asked(five), owned(five)) == (["host1", "host3"], [(56, 8)])
 
@@ -73,7 +74,7 @@ async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
     give(two, 16, 16)
     give(three, 16, 8)
     use(two, *range(24, 31))
-    one.disk_full = True
+    one.disk.full = True
     await at_once(fetch(two, NET), fetch(two, NET), fetch(two, b"?" * 16))
     assert asked(two) == ["host1"]
 
@@ -104,7 +105,7 @@ async def test_space_of_a_subnet_that_was_added_is_fetched_too():
 async def test_what_is_asked_for_is_handed_on_and_written_down(size, exact, start, given):
     one, two = blue(2)
     grants = await hand_on(one, two.me, BlockAsk(1, NET, size, exact, start))
-    assert (one.journal, owned(two)) == ([grants], [given])
+    assert (one.disk.batches, owned(two)) == ([grants], [given])
 
 
 @pytest.mark.parametrize(
@@ -121,7 +122,7 @@ async def test_what_is_unknown_or_in_use_is_not_handed_on(network, size, exact, 
     use(one, 9)
     with pytest.raises(Unavailable, match=why):
         await hand_on(one, two.me, BlockAsk(1, network, size, exact, start))
-    assert one.journal == []
+    assert one.disk.batches == []
 
 
 async def test_nothing_of_a_removed_network_is_handed_on():
@@ -147,7 +148,7 @@ async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_i
     ask = BlockAsk(1, singles_of(NET), 1, exact=True, start=place_of(*ips))
     with pytest.raises(Unavailable, match="not this host's"):
         await hand_on(three, two.me, ask)
-    assert three.journal == [], "only the creator writes the first grant"
+    assert three.disk.batches == [], "only the creator writes the first grant"
     with pytest.raises(Unavailable, match="the address of network blue is in use"):
         await hand_on(one, three.me, ask)
     one.usage.reserve(ask.network, ask.start, b"r" * 16)
@@ -155,7 +156,7 @@ async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_i
         await hand_on(one, two.me, ask)
     one.usage.unreserve(b"r" * 16)
     first, grant = await hand_on(one, two.me, ask)
-    assert one.journal == [[first], [grant]]
+    assert one.disk.batches == [[first], [grant]]
     assert (grant.body.parent, grant.body.start, grant.body.owner) == (first.id, ask.start, two.me)
 
 

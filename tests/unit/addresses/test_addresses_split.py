@@ -15,8 +15,9 @@ from meshd.networks.networks import create_network
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.singles import place_of, singles_of, split_grant
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 from tests.unit.addresses.owners import NET, V4, V6, asked, at_once, blue, give, packed, recipient
-from tests.unit.fake_cluster import BOOT, World, attach
 
 FOUR, SIX, FAR = packed("10.1.0.9", "fd00:1::9", "fd00:1::a:1")
 SINGLES = singles_of(NET)
@@ -29,7 +30,7 @@ async def half_used(host):
 
 def splits(host):
     """Return the indices that a host has written down as split."""
-    bodies = [item.body for batch in host.journal for item in batch]
+    bodies = [item.body for batch in host.disk.batches for item in batch]
     return [body.start for body in bodies if isinstance(body, Grant) and body.owner == SINGLES]
 
 
@@ -49,7 +50,7 @@ async def test_on_a_bridge_an_address_is_in_use_by_who_has_it_alone_or_with_its_
     with pytest.raises(InUse) as caught:
         await take(other, FOUR)
     assert {*caught.value.holders} == {half.endpoint, b"x" * 16}
-    assert one.journal == [[network]]
+    assert one.disk.batches == [[network]]
 
 
 async def test_a_free_index_is_fetched_and_split_once_for_two_that_take_its_addresses_at_once():
@@ -151,7 +152,7 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
     assert (one.grants.owner_of(NET, 9), told) == (SINGLES, [])
     written.set()
     await wait_all_tasks_blocked()
-    assert told == one.journal[-1]
+    assert told == one.disk.batches[-1]
 
 
 async def test_a_split_by_another_host_is_used_once_the_successor_has_it_and_told_before():
@@ -160,7 +161,7 @@ async def test_a_split_by_another_host_is_used_once_the_successor_has_it_and_tol
     one.world.down.add(three.me)
     with pytest.raises(Unavailable, match="can be had one by one and may not be used yet: host3"):
         await take(recipient(one), SIX)
-    assert [await split_for(one, NET, 9)] == two.journal[-1]
+    assert [await split_for(one, NET, 9)] == two.disk.batches[-1]
     one.usage.unreserve(b"e" * 16)
     one.grants.confirm(split_grant(one.grants, NET, 9))
     await take(recipient(one), SIX)
@@ -186,11 +187,11 @@ async def test_a_creator_that_is_away_is_named_and_not_asked():
 
 async def test_the_host_that_refuses_a_single_address_is_the_one_to_upgrade():
     one, two, three = blue(3, V4, V6)
-    one.disk_full = True
+    one.disk.full = True
     with pytest.raises(Unavailable) as caught:
         await take(recipient(three), FAR)
     assert caught.value.hint.startswith("where host1 runs an earlier version")
-    one.disk_full = False
+    one.disk.full = False
     await take(recipient(two), FAR)
     with pytest.raises(Unavailable) as caught:
         await take(recipient(three), FAR)

@@ -11,7 +11,7 @@ import trio
 from meshd.api.activation import Passed, passed
 from meshd.api.server import open_api
 from meshd.errors import Unavailable
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 FIRST_FD = 200
 

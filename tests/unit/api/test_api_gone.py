@@ -8,9 +8,10 @@ from meshd.api.credentials import Access, Peer
 from meshd.api.dispatch import Api
 from meshd.api.exchange import Request
 from meshd.endpoints.request import AttachRequest, Netns
+from tests.support.cluster import BOOT
+from tests.support.world import attach
 from tests.unit.cni.cni_calls import Runtime
 from tests.unit.docker.dockerd import Engine, site
-from tests.unit.fake_cluster import BOOT, attach
 
 
 async def by_http(engine: Engine, _tmp_path) -> None:

@@ -15,7 +15,8 @@ from meshd.plan.objects import Finding
 from meshd.runtime.cluster import Figures
 from meshd.state.networks.request import NetworkRequest
 from meshd.wire.keys import Keyring, RingKey
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 
 def page(cluster):
@@ -27,9 +28,12 @@ def page(cluster):
 def test_every_figure_is_there_under_its_name():
     world = World(3)
     here, there = world.hosts[0], world.hosts[1]
-    known = here.members[there.me]
-    here.members[there.me] = type(known)(there.me, known.version._replace(counter=Rank.FAILED), known.facts)
+    here.sees(there, Rank.FAILED)
     here.reconciler.found["missing"] = [Finding("fdb", "x", "y")]
+    here.gossip.sent, here.gossip.received, here.eventlog.repairs["fdb"] = 7, 8, 6
+    here.node.counters.update({"refused tag": 3, "Ping": 5, "syncs": 2, "repairs": 4})
+    for lag_s in (0.25, 0.0015):
+        here.lag.note(here.now(), lag_s)
     families, samples = page(here)
     assert samples == samples | {
         ("meshd_members", "alive"): 2, ("meshd_members", "failed"): 1, ("meshd_members", "left"): 0,

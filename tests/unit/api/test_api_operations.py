@@ -16,9 +16,10 @@ from meshd.errors import ConfigError, Conflict
 from meshd.model import Bridge, BridgePort, Kind, Rank
 from meshd.plan.objects import Finding
 from meshd.wire.keys import RingKey
+from tests.support.cluster import BOOT
+from tests.support.world import attach
 from tests.unit.api.test_api_routes import BLUE, WEB, Site
-from tests.unit.diagnose.asking import Streams, ranked
-from tests.unit.fake_cluster import BOOT, attach
+from tests.unit.diagnose.asking import ranked
 
 
 def bridge(name, *ports):
@@ -30,7 +31,6 @@ async def site():
     """web on host1, which is asked, and db on host2. host3 does not answer."""
     site = Site(3)
     one, two, three = site.world.hosts
-    one.streams, one.node.address_of = Streams(site.world), lambda host: one.members[host].address
     one.streams.silent = {three.me}
     await site.ask("POST", "/v1/networks", BLUE)
     _, site.web = await site.ask("POST", "/v1/endpoints", WEB)

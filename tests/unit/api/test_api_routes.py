@@ -1,4 +1,4 @@
-"""The table of routes over a cluster in memory (tests/unit/fake_cluster.py): who may do what, what is
+"""The table of routes over a cluster in memory (tests/support/world.py): who may do what, what is
 answered, what is logged. Requests enter at Api.handle, behind the HTTP parser."""
 
 import json
@@ -17,11 +17,13 @@ from meshd.endpoints.detach import detach
 from meshd.errors import Forbidden, MeshdError
 from meshd.hosts.leave import Farewell
 from meshd.hosts.reload import Changed, Reloaded
+from meshd.kernel.host.offload import Device
 from meshd.model import Forgotten, Rank
 from meshd.networks.networks import ensure_default_bridge
 from meshd.plan.objects import Finding
-from meshd.swim.members import Member
-from tests.unit.fake_cluster import BOOT, REFUSED_BY_KERNEL, World
+from tests.support.cluster import BOOT
+from tests.support.kernel import REFUSED_BY_KERNEL
+from tests.support.world import World
 
 OWN, GROUP = 64747, 4711
 ROOT = Peer(0, 0, 99)
@@ -218,8 +220,7 @@ async def test_members_have_the_contracts_fields():
 async def test_a_host_that_left_is_listed_for_a_while_longer_and_then_among_all_alone():
     site = Site()
     one, two = site.world.hosts
-    known = one.members[two.me]
-    one.members[two.me] = Member(two.me, known.version._replace(counter=Rank.LEFT), known.facts)
+    one.sees(two, Rank.LEFT)
 
     async def listed(path):
         return [(each["name"], each["gone"]) for each in (await site.ask("GET", path))[1]]
@@ -244,6 +245,10 @@ async def test_a_host_that_left_is_listed_for_a_while_longer_and_then_among_all_
 
 async def test_status_has_the_contracts_fields():
     site = Site()
+    site.cluster.offload.devices = [
+        Device("eth0", "ixgbe", ("tx-checksum-ip-generic",)),
+        Device("vlan7", "", ()),
+    ]
     _, found = await site.ask("GET", "/v1/status")
     assert found["host"] == {
         "id": site.cluster.me.hex(),
@@ -251,11 +256,17 @@ async def test_status_has_the_contracts_fields():
         "address": "192.0.2.1",
         "draining": False,
     }
-    assert found["cluster"] == {"id": (b"c" * 16).hex(), "alive": 2, "suspect": 0, "failed": 0, "left": 0}
+    assert found["cluster"] == {
+        "id": site.cluster.cluster_id.hex(),
+        "alive": 2,
+        "suspect": 0,
+        "failed": 0,
+        "left": 0,
+    }
     assert found["digest"] == site.cluster.store.digest.hex()
     assert found["kernel"] == {"in_sync": True, "missing": 0, "stale": 0}
-    assert found["keys"] == {"primary": "0001"}
-    result = {"result": "right", "detail": "right at host2"}
+    assert found["keys"] == {"primary": "3f2a"}
+    result = {"result": "untested", "detail": site.cluster.offload.detail(str)}
     assert found["offload"] == [
         {"device": "eth0", "driver": "ixgbe", "computes": "card", "features": ["tx-checksum-ip-generic"]}
         | result,
@@ -399,8 +410,7 @@ async def test_endpoints_are_filtered_and_stale_while_their_host_is_failed():
     assert (await site.ask("GET", "/v1/endpoints?network=nosuch"))[0] == 404
     assert await names("?network=none") == await names("?network=host&netns_cookie=7") == []
     assert (await site.ask("GET", "/v1/endpoints?netns_cookie=-1"))[0] == 400
-    known = one.members[two.me]
-    one.members[two.me] = Member(two.me, known.version._replace(counter=Rank.FAILED), known.facts)
+    one.sees(two, Rank.FAILED)
     assert await names("") == [("far", "stale"), ("web", "up"), ("db", "up")]
 
 
@@ -417,7 +427,7 @@ async def test_diff_events_token_version_and_health():
     ]
     assert (await site.ask("GET", "/v1/events?follow=2"))[0] == 400
     assert (await site.ask("GET", "/v1/token"))[1] == {
-        "seeds": ["192.0.2.1:7947", "[2001:db8::1]:7947"], "key": f"3f2a:{'cnJy' * 10}cnI=",
+        "seeds": ["192.0.2.1:7947", "192.0.2.2:7947"], "key": f"3f2a:{'cnJy' * 10}cnI=",
         "former": [], "v6": [], "operator": "", "secret": (b"s" * 32).hex(),
     }  # fmt: skip
     assert (await site.ask("GET", "/v1/version"))[1] == {"version": "0.1.0"}

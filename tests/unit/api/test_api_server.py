@@ -1,5 +1,5 @@
 """api.sock as a whole: the real server, routes and use cases behind a real socket; the cluster is in memory
-(tests/unit/fake_cluster.py)."""
+(tests/support/world.py)."""
 
 import json
 import os
@@ -13,8 +13,9 @@ from meshd.api.server import open_api
 from meshd.docker.server import DockerServer
 from meshd.errors import Conflict
 from meshd.runtime.watchdog import Loop
+from tests.support.cluster import BOOT
+from tests.support.world import World
 from tests.unit.api.test_api_http import HEAD, LAST, Site, parse
-from tests.unit.fake_cluster import BOOT, World
 
 WEB = {"network": "blue", "name": "web", "netns": {"cookie": 7, "boot_id": BOOT}}
 
@@ -59,7 +60,7 @@ async def test_curl_makes_a_network_attaches_and_watches_until_the_daemon_stops(
         assert (await curl("/v1/networks", "x" * 2_000_000))[0] == 413
         await watching.wait()
         await api.stop()
-    assert watched == ["member-alive"]
+    assert watched == ["member-alive", "network-created", "endpoint-added"]
     assert not (tmp_path / "api.sock").exists()
 
 

@@ -17,10 +17,10 @@ from meshd.model import Bridge, Endpoint, Network, Rank, Subnet
 from meshd.networks.networks import create_network
 from meshd.plan.host.bridges import Card
 from meshd.state.networks.request import NetworkRequest
-from meshd.swim.members import Member
 from meshd.wire.keys import cluster_secret
+from tests.support.cluster import BOOT, RING
+from tests.support.world import World, attach
 from tests.unit.diagnose.asking import ranked
-from tests.unit.fake_cluster import BOOT, RING, World, attach
 
 
 def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself_is_not():
@@ -39,8 +39,7 @@ async def test_a_networks_heirs_are_those_who_are_still_there():
     one, two, three = world.hosts
     await create_network(one, NetworkRequest("blue"))
     assert sorted(views.named_network(one, "blue").heirs) == ["host2", "host3"]
-    was = one.members[two.me]
-    one.members[two.me] = Member(two.me, was.version._replace(counter=Rank.LEFT), was.facts)
+    one.sees(two, Rank.LEFT)
     assert views.named_network(one, "blue").heirs == [three.name]
 
 
@@ -94,9 +93,11 @@ def test_status_counts_each_thing_in_its_own_field():
     one.reconciler.found |= {"missing": ["a"], "stale": ["b", "c"]}
     one.reconciler.tunnel_by, one.ready, one.alarms = lambda: "kernel", False, {"disk": "full"}
     one.endpoints[b"e" * 16] = Endpoint(b"n" * 16, others[0].me, "db", 2, (), bytes(6), "eth0")
+    for lag_s in (0.25, 0.0015):
+        one.lag.note(one.now(), lag_s)
     found = shown(views.status(one))
     assert found == found | {
-        "cluster": {"id": "63" * 16, "alive": 4, "suspect": 0, "failed": 2, "left": 1}, "ready": False, "health": ["full"],
+        "cluster": {"id": one.cluster_id.hex(), "alive": 4, "suspect": 0, "failed": 2, "left": 1}, "ready": False, "health": ["full"],
         "kernel": {"in_sync": False, "missing": 1, "stale": 2}, "loop": {"lag_ms": 1.5, "lag_worst_ms": 250},
         "encryption": "kernel", "endpoints": 1,
     }  # fmt: skip

@@ -21,7 +21,8 @@ from meshd.plan.host.bridges import Card, DeviceConfiguration
 from meshd.plan.host.managers import Owner
 from meshd.plan.host.parents import Upper
 from meshd.plan.objects import Link
-from tests.unit.fake_cluster import BOOT, World
+from tests.support.cluster import BOOT
+from tests.support.world import World
 
 ETH_MAC, OTHER_MAC = bytes.fromhex("0200000000e0"), bytes.fromhex("0200000000e1")
 REFUSED = KernelError("eth0 could not become a port: all is as it was", errno=16)
@@ -325,7 +326,7 @@ async def test_each_step_of_a_port_is_an_event_and_a_warning_unless_it_settles_s
         ("added", {"confirm_within_s": 1}),
         ("reverted", {"why": "nobody confirmed it in time"}),
     ]
-    assert site.cluster.events.kept() == [
+    assert [event for event in site.cluster.events.kept() if event["kind"] != "alarm"] == [
         {"time": 1234.5, "kind": f"bridge-port-{kind}", "bridge": "br0", "port": "eth0", **more}
         for kind, more in steps
     ]

@@ -100,13 +100,13 @@ async def test_an_unconfirmed_port_that_somebody_takes_out_goes_back_at_once(sit
 
 async def test_what_cannot_go_back_for_want_of_the_disk_is_tried_once_at_a_time(site, autojump_clock):
     await site.add(within=5)
-    site.cluster.disk_full = True
+    site.cluster.disk.full = True
     keeper = Keeper(site.cluster)
     for _ in range(100):
         await keeper.look()
         await trio.sleep(1)
     assert len(site.kernel.moves) < 250, "each look had another task go on for ever"
-    site.cluster.disk_full = False
+    site.cluster.disk.full = False
     await trio.sleep(2)
     assert (site.ports, len(site.reverted()), site.cluster.alarms) == ([], 1, {})
 
@@ -174,7 +174,7 @@ async def test_a_second_port_is_put_back_without_a_write_and_that_is_an_event(si
     assert await bridgekeep.findings(site.cluster) == [
         Finding("port", "dev eth1 master br0", "eth1 is no port of bridge br0 at the moment")
     ]
-    site.cluster.disk_full = True
+    site.cluster.disk.full = True
     await trio.sleep(5)
     assert await waits_for(site.cluster.locks.bridging, keeper.look)
     assert site.kernel.moves[-1] == ("join", Move("eth1", "br0", ETH_MAC, 3, elapsed_s=5))

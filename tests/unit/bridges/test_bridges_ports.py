@@ -16,6 +16,7 @@ from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
 from meshd.plan.host.managers import Owner
 from meshd.plan.host.parents import Upper
 from meshd.wire.items import decode_item, encode_item
+from tests.support.cluster import BOOT
 from tests.unit.bridges.test_bridges_bridges import (
     ETH_MAC,
     OTHER_MAC,
@@ -25,7 +26,6 @@ from tests.unit.bridges.test_bridges_bridges import (
     recorded,
     site,
 )
-from tests.unit.fake_cluster import BOOT
 from tests.unit.interleave import after
 
 __all__ = ["boottime", "no_managers", "site"]
@@ -97,7 +97,7 @@ async def test_the_record_is_on_disk_before_the_kernel_is_asked(site, autojump_c
 
 
 async def test_a_full_disk_leaves_the_kernel_alone(site, autojump_clock):
-    site.cluster.disk_full = True
+    site.cluster.disk.full = True
     with pytest.raises(Unavailable):
         await site.add()
     assert (site.kernel.moves, site.ports, site.master()) == ([], [], "")
@@ -238,11 +238,11 @@ async def test_a_start_on_a_full_disk_goes_on_and_undoes_it_once_there_is_room(s
     await trio.sleep(100)
     site.world.nursery = nursery
     site.restarted(boot)
-    site.cluster.disk_full = True
+    site.cluster.disk.full = True
     with trio.fail_after(1):
         await ports.recover(site.cluster)
     await trio.sleep(10)
-    site.cluster.disk_full = False
+    site.cluster.disk.full = False
     await trio.sleep(2)
     assert (site.ports, len(site.reverted())) == ([], 1)
     assert [what for what, _ in site.kernel.moves].count("leave") == (0 if boot else 12)
@@ -564,7 +564,7 @@ async def test_a_bridge_takes_as_many_cards_as_its_record_holds(site):
     with pytest.raises(Conflict, match="bridge br0 has 64 cards, and takes no more"):
         await site.add("eth1")
     assert not (await site.add()).new
-    (record,) = site.cluster.journal[-1]
+    (record,) = site.cluster.disk.batches[-1]
     assert len(decode_item(encode_item(record), local=True).body.ports) == 64
 
 

@@ -1,4 +1,4 @@
-"""CNI by the specification's tables, over a cluster in memory (tests/unit/fake_cluster.py): what an ADD
+"""CNI by the specification's tables, over a cluster in memory (tests/support/world.py): what an ADD
 answers in each version, and each error's code. Nothing is plumbed here; tests/lab/runtimes/test_lab_cni.py does that."""
 
 import json
@@ -24,9 +24,10 @@ from meshd.model import Kind
 from meshd.networks import networks
 from meshd.plan.firewall import link_local
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach, free_counts
 from tests.unit.cni.cni_calls import NETNS, ROOT, Runtime, address_dump, default_dump, link_answer
 from tests.unit.endpoints.test_endpoints_lan import FakeLan, make
-from tests.unit.fake_cluster import BOOT, World, attach, free_counts
 from tests.unit.interleave import waits_for
 
 V4, V6 = "10.1.0.0/24", "fd00:1::/64"
@@ -410,7 +411,7 @@ async def test_what_the_caller_gets_wrong_has_the_specifications_code(
     found, said = await runtime.code("ADD", config, **where)
     assert found == code, said
     assert says in said
-    assert (mine(host), free_counts(host), host.reconciler.told) == ([], {}, [])
+    assert (mine(host), free_counts(host), host.kernel.links) == ([], {}, {})
 
 
 @pytest.mark.parametrize(
@@ -519,7 +520,7 @@ async def test_another_protocol_or_path_is_refused(runtime):
 
 async def test_the_journal_keeps_whose_endpoint_it_is(host, runtime):
     await runtime.call("ADD")
-    (record,) = [item for item in host.journal[-1] if item.kind == Kind.ATTACHMENT]
+    (record,) = [item for item in host.disk.batches[-1] if item.kind == Kind.ATTACHMENT]
     assert record.body.owner == "cni/blue/c1/eth0"
 
 

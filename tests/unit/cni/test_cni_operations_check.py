@@ -159,10 +159,10 @@ async def test_what_only_keeps_new_containers_away_does_not_have_kubelet_evict_t
     runtime.cookie = 8
     assert (await runtime.code("ADD", tiny, container="c2"))[0] == 11
     assert (await runtime.code("STATUS", tiny))[0] == 0
-    host.allocation_stopped = "its state was lost"
+    host.stop_allocation("test", "its state was lost")
     assert (await runtime.code("STATUS"))[0] == 0
-    host.allocation_stopped = ""
-    host.draining = True
+    host.resume_allocation("test")
+    await host.drain(True)
     assert (await runtime.code("ADD", container="c2"))[0] == 11
     assert (await runtime.code("STATUS"))[0] == 0
 

@@ -9,8 +9,9 @@ from structlog.testing import CapturingLogger
 
 from meshcni import plugin
 from meshd.endpoints.request import AttachRequest, Netns
+from tests.support.cluster import BOOT
+from tests.support.world import attach, free_counts
 from tests.unit.cni.test_cni_operations import configured, host, mine, runtime, world
-from tests.unit.fake_cluster import BOOT, attach, free_counts
 from tests.unit.interleave import after, before
 
 __all__ = ["host", "runtime", "world"]
@@ -59,7 +60,7 @@ async def test_a_del_answers_before_the_link_is_gone_and_the_place_stays_taken_u
     host.reconciler.in_kernel_thread = slow
     await runtime.call("DEL")
     assert attachment.host_if in host.kernel.links
-    assert host.journal[-1][0].dead
+    assert host.disk.batches[-1][0].dead
     added = []
     async with trio.open_nursery() as nursery:
 
@@ -144,7 +145,7 @@ async def test_an_add_that_comes_while_the_one_before_it_is_under_way_makes_its_
 
 async def test_a_del_that_the_disk_refuses_is_to_be_tried_again(host, runtime):
     await runtime.call("ADD")
-    host.disk_full = True
+    host.disk.full = True
     assert (await runtime.code("DEL"))[0] == 11
     assert len(mine(host)) == 1
 
@@ -171,13 +172,13 @@ async def test_what_was_left_stays_while_the_disk_refuses(host, runtime, tmp_pat
         plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", config)])
     )
     (tmp_path / "cni-del" / "2-7").write_bytes(b"waits behind the first")
-    host.disk_full, runtime.cni.log = True, CapturingLogger()
+    host.disk.full, runtime.cni.log = True, CapturingLogger()
     await runtime.cni.catch_up()
     assert len(list((tmp_path / "cni-del").iterdir())) == 2
     assert [call.kwargs for call in runtime.cni.log.calls] == [
         {"file": "1-7", "result": 11, "error": "the disk is full, nothing was changed", "seldom": True}
     ]
-    host.disk_full = False
+    host.disk.full = False
     await runtime.cni.catch_up()
     assert (mine(host), list((tmp_path / "cni-del").iterdir())) == ([], [])
 
@@ -230,11 +231,11 @@ async def test_gc_that_the_disk_refuses_is_to_be_tried_again_and_says_how_many_a
         runtime.cookie = number
         await runtime.call("ADD", container=f"c{number}")
     kept = {"cni.dev/valid-attachments": [{"containerID": "c3", "ifname": "eth0"}]}
-    host.disk_full = True
+    host.disk.full = True
     code, said = await runtime.code("GC", kept, container="", ifname="")
     assert (code, len(mine(host))) == (11, 3)
     assert said.startswith("2 of 2 are not freed: ")
-    host.disk_full = False
+    host.disk.full = False
     assert await runtime.code("GC", kept, container="", ifname="") == (0, "")
     assert [a.owner for a in host.attachments.values()] == ["cni/blue/c3/eth0"]
 

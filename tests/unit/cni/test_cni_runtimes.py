@@ -9,8 +9,8 @@ from meshd.cni.config import NETAVARK
 from meshd.errors import Unavailable
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
+from tests.support.world import World
 from tests.unit.cni.cni_calls import Runtime, default_dump, link_answer
-from tests.unit.fake_cluster import World
 
 PORT = {"hostPort": 8080, "containerPort": 80}
 GATEWAY = bytes((192, 0, 2, 1))

@@ -12,9 +12,9 @@ from meshcni import plugin
 from meshd.cni import server
 from meshd.errors import Unavailable
 from meshd.runtime.watchdog import Loop
+from tests.support.world import World
 from tests.unit.api.test_api_http import LAST, Site, parse
 from tests.unit.cni.cni_calls import ROOT
-from tests.unit.fake_cluster import World
 
 
 @pytest.mark.parametrize("restarted", [False, True])

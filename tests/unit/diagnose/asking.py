@@ -6,33 +6,18 @@ from contextlib import contextmanager
 import trio
 
 from meshd.hosts import queries
-from meshd.swim.members import Member
-from tests.unit.fake_cluster import World
-
-
-class Streams:
-    def __init__(self, world):
-        self.world, self.silent = world, set()
-
-    async def query(self, host, address, query):
-        if host in self.silent:
-            raise ConnectionRefusedError
-        return await queries.answer(self.world.named(host), query.name, query.body)
+from tests.support.world import World
 
 
 def connected(count):
     """Return so many hosts. Those in a host's ``streams.silent`` do not answer it."""
-    world = World(count)
-    for host in world.hosts:
-        host.streams = Streams(world)
-        host.node.address_of = lambda id_, known=host.members: known[id_].address if id_ in known else None
-    return world.hosts
+    return World(count).hosts
 
 
 def ranked(here, host, rank):
     """Let ``here`` know that a host has failed or left."""
-    was = here.members.pop(host.me)
-    here.members[host.me] = Member(host.me, was.version._replace(counter=rank), was.facts)
+    here.sees(host, rank)
+    here.members[host.me] = here.members.pop(host.me)  # listings must not depend on this order
     here.world.down.add(host.me)
 
 

@@ -12,8 +12,8 @@ from meshd import __version__
 from meshd.diagnose import doctor
 from meshd.diagnose.doctor import Finding
 from meshd.model import Rank
+from tests.support.world import World
 from tests.unit.diagnose.asking import connected, ranked
-from tests.unit.fake_cluster import World
 
 SOURCE = Path(doctor.__file__).parents[1]
 
@@ -130,7 +130,8 @@ def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, key, line):
     for member, (software, its_key) in zip(here.members.values(), said, strict=True):
         member.facts = replace(member.facts, software=software, key=its_key)
     ranked(here, others[-1], Rank.FAILED)
-    here.members = dict(reversed(here.members.items()))
+    for id_ in reversed([*here.members]):
+        here.members[id_] = here.members.pop(id_)
     assert doctor.versions(here) == Finding("versions", *line)
 
 
@@ -206,12 +207,12 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
     here.alarms = {"other": "odd", "names": "no names", "disk": "full", "another": "strange"}
     here.kernel.lacking = lambda: {"ipvlan": "ipvlan networks", "macvlan": "macvlan networks"}
     fine = (
-        "hosts", "agreement", "kernel", "room on disk", "daemon", "clock", "address", "peers", "identity", "keys",
+        "hosts", "agreement", "versions", "kernel", "room on disk", "daemon", "clock", "address", "peers", "identity", "keys",
         "networks", "bridges", "other firewalls", "other programs", "neighbour tables", "checksums", "settings", "Docker",
     )  # fmt: skip
     assert [(each.state, each.check) for each in await doctor.examine(here)] == [
         ("fail", "state"),
-        *(("warn", check) for check in ("versions", "operator's key", "names", "health", "health")),
+        *(("warn", check) for check in ("operator's key", "names", "health", "health")),
         *(("ok", check) for check in fine),
         ("absent", "kernel: ipvlan"),
         ("absent", "kernel: macvlan"),

@@ -21,8 +21,9 @@ from meshd.model import HOST_NETNS, Kind, text_id, text_ip
 from meshd.networks.networks import create_network
 from meshd.plan.objects import Finding
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 from tests.unit.diagnose.asking import Tcp, connected
-from tests.unit.fake_cluster import BOOT, World, attach
 
 ENDS = (End("web", "10.1.0.2"), End("db", "10.1.0.3"))
 
@@ -89,12 +90,13 @@ class Measure:
 
     def __init__(self, host):
         self.takes_s, self.wanted, self.known = 0.2, [], {}
-        host.gossip.pump = self.pump
+        self._pump, host.gossip.pump = host.gossip.pump, self.pump
         host.node.measure_path = lambda other, _now: self.wanted.append(other)
         host.node.measuring = lambda other: trio.current_time() < self.known[other]
         host.node.carries = lambda other: 0 if host.node.measuring(other) else 1400
 
     def pump(self):
+        self._pump()
         self.known = dict.fromkeys(self.wanted, trio.current_time() + self.takes_s)
 
 

@@ -15,8 +15,9 @@ from meshd.hosts import queries
 from meshd.model import Address, Endpoint, Forgotten, Rank
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 from tests.unit.diagnose.asking import Tcp, connected, ranked
-from tests.unit.fake_cluster import BOOT, World, attach
 
 
 async def cluster():
@@ -282,8 +283,7 @@ async def test_a_ping_tells_round_trip_width_and_the_other_hosts_port(site):
     ],
 )
 async def test_a_ping_needs_one_other_host_or_an_endpoint(site, to, error, words):
-    member = site.one.members[site.three.me]
-    member.facts = replace(member.facts, name="host2")
+    site.one.knows(site.three.me, Rank.ALIVE, replace(site.one.members[site.three.me].facts, name="host2"))
     with pytest.raises(error, match=words):
         await site.ping(to)
 

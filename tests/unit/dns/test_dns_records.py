@@ -5,8 +5,8 @@ import pytest
 from meshd.dns.records import NAME_MAX, RecordRequest, add, read_name, remove
 from meshd.errors import BadRequest, NotFound
 from meshd.model import Kind
-from tests.unit.fake_cluster import World
-from tests.unit.runtime.test_runtime_cluster import cluster
+from tests.support.single import cluster
+from tests.support.world import World
 
 __all__ = ["cluster"]
 

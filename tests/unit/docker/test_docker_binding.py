@@ -20,8 +20,8 @@ from meshd.model import DockerNetwork, Subnet
 from meshd.networks.removal import remove_network
 from meshd.state.addresses.usage import Usage
 from meshd.state.networks.docker import Wanted
+from tests.support.world import World, free_counts, unsigned
 from tests.unit.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
-from tests.unit.fake_cluster import World, free_counts
 
 V4, V6 = Subnet("10.1.0.0/20", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")
 BOTH = (V4.cidr, V6.cidr)
@@ -40,8 +40,8 @@ async def test_the_record_has_dockers_subnets_or_else_the_networks_and_is_writte
     await bind(host, wanted)
     aux = (bytes((10, 1, 0, 9)), bytes((10, 1, 0, 8)))
     assert bound(host, NET) == DockerNetwork(NET, item.id, "blue", kept, "", (8, 9), False, aux)
-    host.disk_full = True
-    assert await bind(host, wanted) == item
+    host.disk.full = True
+    assert unsigned(await bind(host, wanted)) == item
 
 
 async def test_a_network_is_known_by_its_id_before_its_name(host):
@@ -59,11 +59,11 @@ async def test_a_network_that_differs_takes_a_removed_ones_place_only_when_docke
     await remove_network(host, "blue")
     new = await blue(host, **{"subnets": BOTH} | other)
     keep_all_aux(host)
-    assert await ensure_subnet(host, V4.cidr) == new
+    assert unsigned(await ensure_subnet(host, V4.cidr)) == new
     with pytest.raises(NotFound, match="was removed"):
         network_of(host, NET)
     await bind(host, replace(NAMED, options={"network": new.body.name}))
-    assert network_of(host, NET) == new
+    assert unsigned(network_of(host, NET)) == new
 
 
 async def test_a_network_that_has_the_subnet_stays_when_the_docker_network_is_refused(host):
@@ -103,7 +103,7 @@ async def test_docker_networks_of_one_subnet_share_a_network_that_goes_with_the_
         for docker_id in (NET, NET2):
             nursery.start_soon(bind, host, replace(BY_SUBNET, docker_id=docker_id))
     shared = network_of(host, NET)
-    assert (bound(host, NET).network, await ensure_subnet(host, "10.9.0.0/24")) == (b"", apart)
+    assert (bound(host, NET).network, unsigned(await ensure_subnet(host, "10.9.0.0/24"))) == (b"", apart)
     await unbind(host, NET)
     assert [*host.networks] == [apart.id, own.id, shared.id]
     await unbind(host, NET2)
@@ -120,19 +120,19 @@ async def test_a_network_is_made_anew_once_and_not_after_docker_has_removed_it(h
             await ensure(host, NET)
 
     await remove_network(host, (await bind(host, BY_SUBNET)).id.hex())
-    written = len(host.journal)
+    written = len(host.disk.batches)
     async with trio.open_nursery() as nursery, host.locks.docker:
         for call in ((first, host, NET), (second,)):
             nursery.start_soon(*call)
             await trio.testing.wait_all_tasks_blocked()
-        assert len(host.journal) == written
+        assert len(host.disk.batches) == written
     assert len(host.networks) == (first is ensure)
 
 
 async def test_a_container_does_not_wait_for_another_docker_network(host):
     item = await bind(host, BY_SUBNET)
     async with host.locks.docker:
-        assert await ensure(host, NET) == item
+        assert unsigned(await ensure(host, NET)) == item
 
 
 async def test_of_networks_with_one_subnet_the_one_in_use_here_is_taken_or_else_the_lower_id():
@@ -165,7 +165,7 @@ async def test_a_network_made_anew_is_found_among_others_and_needs_only_the_gate
     await bind(host, replace(NAMED, subnets=(V4, Subnet(V6.cidr, ""))))
     await remove_network(host, "blue")
     new = await blue(host, subnets=BOTH)
-    assert network_of(host, NET) == new
+    assert unsigned(network_of(host, NET)) == new
 
 
 async def test_any_subnet_of_any_docker_network_has_it_made_anew_and_a_part_does_not_stand_for_it(host):

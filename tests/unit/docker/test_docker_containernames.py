@@ -22,7 +22,8 @@ from meshd.errors import Unavailable
 from meshd.model import UNKNOWN_NETNS
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 NET, EP = "n" * 64, "e" * 64
 
@@ -171,11 +172,11 @@ async def test_events_name_what_starts_is_connected_or_renamed():
         engine.containers["c1"] = shown("/later", aliases=["x"])
         engine.tell("container", "c1")
         await until(lambda: named(cluster) == ("later", ("x",)))
-        written = len(cluster.journal)
+        written = len(cluster.disk.batches)
         engine.tell("container", "c1")
         engine.tell("container", "gone")
         await until(lambda: engine.asked[-1] == "/containers/gone/json")
-        assert len(cluster.journal) == written  # the same name is not written again
+        assert len(cluster.disk.batches) == written  # the same name is not written again
 
 
 async def test_who_ends_it_while_the_engine_does_not_answer_leaves_no_stream_behind():

@@ -1,4 +1,4 @@
-"""Docker's plugin methods over a cluster in memory (tests/unit/fake_cluster.py): each in the order in which dockerd
+"""Docker's plugin methods over a cluster in memory (tests/support/world.py): each in the order in which dockerd
 calls them, and each with what dockerd would never send."""
 
 import ipaddress
@@ -25,6 +25,7 @@ from meshd.plan.changes.ops import PutElement
 from meshd.plan.elements import element
 from meshd.plan.publish import parse_all
 from meshd.state.networks.request import NetworkRequest
+from tests.support.world import World, free_counts
 from tests.unit.docker.dockerd import (
     EP,
     EP2,
@@ -38,7 +39,6 @@ from tests.unit.docker.dockerd import (
     site,
 )
 from tests.unit.endpoints.test_endpoints_lan import OTHERS
-from tests.unit.fake_cluster import World, free_counts
 
 
 # --- activation -----------------------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ WITH_BODY = {path[1:]: method for path, method in METHODS.items() if method.form
 )
 async def test_every_method_refuses_what_is_not_a_request_of_dockers(method, body, words):
     engine = await site()
-    before = len(engine.cluster.journal)
+    before = len(engine.cluster.disk.batches)
     answer = await engine.post(method, body)
     if method == "IpamDriver.RequestPool" and words in ("missing", "expected `str`", ""):
         assert answer["Pool"]  # each of its fields may be missing
@@ -117,7 +117,7 @@ async def test_every_method_refuses_what_is_not_a_request_of_dockers(method, bod
         return
     assert words in answer["Err"]
     assert "\n" not in answer["Err"]
-    assert len(engine.cluster.journal) == before
+    assert len(engine.cluster.disk.batches) == before
 
 
 @pytest.mark.parametrize("method", [m for m in WITH_BODY if m.startswith("NetworkDriver")])
@@ -149,7 +149,7 @@ async def test_a_docker_network_joins_the_network_that_it_names_and_that_is_kept
     engine = await site()
     (item,) = engine.cluster.store.live(Kind.DOCKER_NETWORK)
     assert (item.body.docker_id, item.body.name) == (NET, "blue")
-    assert engine.cluster.journal[-1] == [item]
+    assert engine.cluster.disk.batches[-1] == [item]
     assert engine.log.lines[-1]["verb"] == "docker-network-create"
     assert await engine.create(options={"network": "blue"}, ipam={"network": "blue"}) == {}  # the same again
     assert len(list(engine.cluster.store.live(Kind.DOCKER_NETWORK))) == 1
@@ -203,10 +203,10 @@ async def test_the_pool_and_the_gateway_are_the_networks():
 async def test_a_docker_network_that_cannot_be_is_refused_and_nothing_is_kept(options, kw, words):
     engine = Engine(World().hosts[0])
     await blue(engine.cluster)
-    before = len(engine.cluster.journal)
+    before = len(engine.cluster.disk.batches)
     answer = await engine.create(**{"options": options, "pool": "10.1.0.0/20", **kw})
     assert any(part in answer["Err"] for part in words.split("|")), answer["Err"]
-    assert len(engine.cluster.journal) == before
+    assert len(engine.cluster.disk.batches) == before
     assert [network.name for network in engine.cluster.networks.values()] == ["blue"]
 
 
@@ -361,7 +361,7 @@ async def test_a_full_disk_leaves_neither_docker_network_nor_network():
 
     async def second_fails(items, forget=()):
         calls.append(items)
-        engine.cluster.disk_full = len(calls) == 2
+        engine.cluster.disk.full = len(calls) == 2
         await commit(items, forget)
 
     engine.cluster.commit = second_fails
@@ -447,14 +447,14 @@ async def test_names_that_docker_does_not_tell_may_be_given_as_options():
 )
 async def test_an_endpoint_that_cannot_be_leaves_nothing_once_docker_gives_its_address_back(kw, words):
     engine = await site()
-    before = len(engine.cluster.journal)
+    before = len(engine.cluster.disk.batches)
     assert words in (await engine.run(**kw))["Err"]
     await engine.well(
         "IpamDriver.ReleaseAddress",
         {"PoolID": engine.pools[NET, 4], "Address": engine.given["Address"].partition("/")[0]},
     )
     assert free_counts(engine.cluster) == {}
-    assert (len(engine.cluster.journal), engine.cluster.kernel.links) == (before, {})
+    assert (len(engine.cluster.disk.batches), engine.cluster.kernel.links) == (before, {})
 
 
 async def test_a_mac_that_is_given_is_used_and_not_answered():
@@ -728,9 +728,9 @@ async def test_a_peer_is_looked_for_also_where_the_disk_refused_the_end_of_its_e
     ids = {"NetworkID": NET, "EndpointID": EP}
     await engine.well("NetworkDriver.Leave", ids)
     engine.cluster.kernel.links_exist = set
-    engine.cluster.disk_full = True
+    engine.cluster.disk.full = True
     assert "disk" in await engine.refused("NetworkDriver.DeleteEndpoint", ids)
-    engine.cluster.disk_full = False
+    engine.cluster.disk.full = False
     assert await never_moved(engine.cluster, moved, since) == [id_]
 
 
@@ -751,7 +751,7 @@ async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall
 
 async def test_a_host_that_drains_gives_docker_no_address():
     engine = await site()
-    engine.cluster.draining = True
+    await engine.cluster.drain(True)
     assert "draining" in await engine.refused("IpamDriver.RequestAddress", {"PoolID": engine.pools[NET, 4]})
     assert free_counts(engine.cluster) == {}
 
@@ -805,9 +805,9 @@ async def test_ports_are_published_once_the_network_is_the_way_out():
         "EndpointID": EP,
         "Options": {"com.docker.network.portmap": [{"Proto": 6, "Port": 80, "HostPort": 8080}]},
     }
-    before = len(engine.cluster.journal)
+    before = len(engine.cluster.disk.batches)
     assert await engine.well("NetworkDriver.ProgramExternalConnectivity", again) == {}
-    assert len(engine.cluster.journal) == before
+    assert len(engine.cluster.disk.batches) == before
     await engine.well("NetworkDriver.RevokeExternalConnectivity", {"NetworkID": NET, "EndpointID": EP})
     (endpoint,) = engine.cluster.endpoints.values()
     assert endpoint.published == ()

@@ -8,7 +8,8 @@ from meshd.docker.protocol import Addresses, CreateEndpoint, OfEndpoint
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 
 @pytest.fixture

@@ -11,8 +11,9 @@ from meshd.errors import BadRequest
 from meshd.model import Kind
 from meshd.networks.removal import remove_network
 from meshd.state.addresses.usage import Usage
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach, free_counts
 from tests.unit.docker.dockerd import EP, EP2, EP3, NET, NET2, Engine, blue, site
-from tests.unit.fake_cluster import BOOT, World, attach, free_counts
 
 IDS = {"NetworkID": NET, "EndpointID": EP}
 DUAL = ("10.1.0.0/20", "fd00:1::/64")
@@ -74,7 +75,7 @@ async def test_an_attachment_without_its_endpoint_is_no_endpoint_to_docker():
 async def test_an_address_is_free_again_where_the_host_began_to_drain_before_its_endpoint_came():
     engine = await site()
     given = await engine.well("IpamDriver.RequestAddress", {"PoolID": engine.pools[NET, 4]})
-    engine.cluster.draining = True
+    await engine.cluster.drain(True)
     assert "draining" in await engine.refused("NetworkDriver.CreateEndpoint", IDS | {"Interface": given})
     assert free_counts(engine.cluster) == {}
 

@@ -7,8 +7,8 @@ from meshd.docker.plugin import PoolsAsked
 from meshd.docker.protocol import PoolGiven, RequestPool
 from meshd.errors import Conflict
 from meshd.model import text_ip
+from tests.support.world import World
 from tests.unit.docker.dockerd import EP, EP2, GATEWAY, NET, NET2, Engine, blue, site
-from tests.unit.fake_cluster import World
 
 
 @pytest.mark.parametrize(("v6", "subnet"), [(False, "10.1.0.0/20"), (True, "fd00:1::/64")])

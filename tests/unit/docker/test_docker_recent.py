@@ -6,8 +6,8 @@ from structlog.testing import capture_logs
 from meshd.docker import protocol as cnm
 from meshd.docker.dnswarning import ALARM
 from meshd.docker.engine import Called
+from tests.support.world import World
 from tests.unit.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
-from tests.unit.fake_cluster import World
 
 BLUE = {"options": {"network": "blue"}, "ipam": {"network": "blue"}}
 

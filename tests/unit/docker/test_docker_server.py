@@ -11,8 +11,8 @@ import trio.testing
 from meshd.api.listen import listen
 from meshd.docker.server import DockerServer
 from meshd.runtime.watchdog import Loop
+from tests.support.world import World
 from tests.unit.api.test_api_http import Site, parse
-from tests.unit.fake_cluster import World
 
 
 async def call(path, method, body=b"", length=0):

@@ -7,7 +7,8 @@ from meshd.endpoints.request import AttachRequest, Netns
 from meshd.model import UNKNOWN_NETNS, Key, Kind
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 
 async def test_endpoints_whose_devices_stand_are_taken_over_and_the_others_are_released():
@@ -40,6 +41,6 @@ async def test_endpoints_of_other_hosts_and_those_with_an_attachment_are_left_al
     await create_network(one, NetworkRequest("blue"))
     for host in (one, two):
         await attach(host, AttachRequest("blue", Netns(1, BOOT)))
-    one.disk_full = True
+    one.disk.full = True
     await adopt(one)
     assert (lost(one), len(one.endpoints)) == ([], 2)

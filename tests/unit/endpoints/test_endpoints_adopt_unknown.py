@@ -28,7 +28,7 @@ from meshd.node.core import ALONE_S
 from meshd.plan import names
 from meshd.plan.objects import FarEnd
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import attach
+from tests.support.world import attach
 from tests.unit.test_startup import PEER, Server
 
 pytestmark = pytest.mark.usefixtures("inline_threads")

@@ -12,8 +12,9 @@ from meshd.model import Kind
 from meshd.plan.changes.ops import DelElement, DelLink, PutElement, SetFirewall
 from meshd.plan.elements import element
 from meshd.plan.publish import Publication
+from tests.support.kernel import REFUSED_BY_KERNEL
+from tests.support.world import World, attach
 from tests.unit.endpoints.test_endpoints_attach import ask, made
-from tests.unit.fake_cluster import REFUSED_BY_KERNEL, World, attach
 from tests.unit.interleave import after, before, waits_for
 
 WEB = b"w" * 16
@@ -44,16 +45,16 @@ async def test_the_namespace_is_noted_in_the_attachment_alone(host):
     was = host.store.get(Kind.ATTACHMENT, WEB)
     await place(host, WEB, "docker:a")
     body, version = replace(was.body, netns_path="docker:a"), was.version._replace(counter=1)
-    assert host.journal[-1] == [replace(was, version=version, body=body)]
+    assert host.disk.batches[-1] == [replace(was, version=version, body=body)]
 
 
 async def test_what_changes_nothing_writes_nothing(host):
-    host.journal.clear()
+    host.disk.batches.clear()
     await rename(host, WEB, "web", ())
     await place(host, WEB, "/run/netns/7")
     await place(host, b"?" * 16, "/run/netns/7")
     await publish_ports(host, WEB, OLD)
-    assert host.journal == []
+    assert host.disk.batches == []
 
 
 async def test_only_a_live_endpoint_of_this_host_is_changed(host):

@@ -1,4 +1,4 @@
-"""Attach over hosts in memory; fake are kernel, journal and gossip (fake_cluster.py)."""
+"""Attach over hosts in memory; fake are kernel, journal and gossip (tests/support/world.py)."""
 
 import errno
 import os
@@ -23,7 +23,10 @@ from meshd.plan.changes.ops import PutAddr, PutLink
 from meshd.plan.desired import host_end
 from meshd.plan.objects import Addr, Link
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, REFUSED_BY_KERNEL, World, attach, free_counts
+from tests.support.cluster import BOOT
+from tests.support.kernel import REFUSED_BY_KERNEL
+from tests.support.world import World, attach, free_counts
+from tests.unit.interleave import before
 
 
 async def made(cluster, name="blue", driver="overlay", subnet="10.1.0.0/24", **kw):
@@ -43,7 +46,8 @@ async def test_attach_makes_one_endpoint_with_its_link_its_records_and_its_rows_
     world = World()
     (host,) = world.hosts
     network = await made(host)
-    batches = len(host.journal)
+    batches, being_made = len(host.disk.batches), set()
+    before(host.disk, "commit", lambda: being_made.update(host.reconciler.being_made))
     found = await attach(host, ask(name="web", aliases=("a", "b", "a")))
     assert found.created
     assert found.endpoint.name == "web"
@@ -51,13 +55,13 @@ async def test_attach_makes_one_endpoint_with_its_link_its_records_and_its_rows_
     assert found.endpoint.host == host.me
     birth = host.kernel.links[found.attachment.host_if]
     assert birth == PeerSpec(found.attachment.peer_if, found.endpoint.mac, 1450)
-    assert len(host.journal) == batches + 1  # both records in one batch: all or nothing
-    assert [item.kind for item in host.journal[-1]] == [Kind.ENDPOINT, Kind.ATTACHMENT]
-    endpoint = host.journal[-1][0]
+    assert len(host.disk.batches) == batches + 1  # both records in one batch: all or nothing
+    assert [item.kind for item in host.disk.batches[-1]] == [Kind.ENDPOINT, Kind.ATTACHMENT]
+    endpoint = host.disk.batches[-1][0]
     assert (endpoint.origin, endpoint.seq, endpoint.version.writer) == (host.me, 1, host.me)
     assert (network.id, found.id) in host.reconciler.told
     assert host.reconciler.settles == 1
-    assert host.made_meanwhile == {found.attachment.host_if}  # not stale while the record is on its way
+    assert being_made == {found.attachment.host_if}  # not stale while the record is on its way
     assert host.reconciler.being_made == set()
 
 
@@ -73,7 +77,7 @@ async def test_a_bridge_network_needs_no_grants_and_its_endpoints_stay_on_this_h
     one, two = world.hosts
     await networks.ensure_default_bridge(one)
     found = await attach(one, ask("bridge"))
-    assert one.journal[-1][0].kind == Kind.LOCAL_ENDPOINT
+    assert one.disk.batches[-1][0].kind == Kind.LOCAL_ENDPOINT
     assert not list(one.store.live(Kind.GRANT))
     assert found.id not in two.endpoints
     assert await detach(one, found.id)
@@ -86,14 +90,14 @@ async def test_attaching_again_gives_the_same_endpoint_and_writes_nothing():
     await made(host)
     request = ask(name="web", aliases=("a",), ips=("10.1.0.9",), mac="02:00:00:00:00:01")
     first = await attach(host, request)
-    batches, links = len(host.journal), dict(host.kernel.links)
+    batches, links = len(host.disk.batches), dict(host.kernel.links)
     again = await attach(host, request)
     plain = await attach(host, ask())
     assert not again.created
     assert not plain.created
     assert again.id == plain.id == first.id
     assert again.endpoint == first.endpoint
-    assert (len(host.journal), host.kernel.links) == (batches, links)
+    assert (len(host.disk.batches), host.kernel.links) == (batches, links)
 
 
 @pytest.mark.parametrize(
@@ -110,10 +114,10 @@ async def test_the_same_place_with_other_flags_is_a_conflict_that_names_the_diff
     (host,) = World().hosts
     await made(host)
     await attach(host, ask(name="web", aliases=("a",), ips=("10.1.0.9",), mac="02:00:00:00:00:01"))
-    before = len(host.journal)
+    before = len(host.disk.batches)
     with pytest.raises(Conflict, match=difference):
         await attach(host, ask(**flags))
-    assert len(host.journal) == before
+    assert len(host.disk.batches) == before
 
 
 async def test_one_interface_name_is_one_endpoint_even_on_another_network():
@@ -179,10 +183,10 @@ async def test_what_an_endpoint_may_send_besides_its_own_is_this_host_s_record_a
 async def test_what_cannot_be_is_refused_with_nothing_changed(request_, error, words):
     (host,) = World().hosts
     await made(host)
-    before = len(host.journal)
+    before = len(host.disk.batches)
     with pytest.raises(error, match=words):
         await attach(host, request_)
-    assert (len(host.journal), host.kernel.links, free_counts(host)) == (before, {}, {})
+    assert (len(host.disk.batches), host.kernel.links, free_counts(host)) == (before, {}, {})
 
 
 async def test_a_mac_that_somebody_on_the_network_has_is_refused_naming_whom():
@@ -199,11 +203,11 @@ async def test_a_mac_that_somebody_on_the_network_has_is_refused_naming_whom():
 async def test_a_host_that_must_not_allocate_says_why():
     (host,) = World().hosts
     await made(host)
-    host.draining = True
+    await host.drain(True)
     with pytest.raises(Unavailable, match="draining"):
         await attach(host, ask())
-    host.draining = False
-    host.allocation_stopped = "this disk was cloned"
+    await host.drain(False)
+    host.stop_allocation("test", "this disk was cloned")
     with pytest.raises(Unavailable, match="this disk was cloned"):
         await attach(host, ask())
 
@@ -212,11 +216,11 @@ async def test_a_host_that_must_not_allocate_says_why():
 async def test_nothing_is_left_when_the_kernel_refuses_the_link():
     (host,) = World().hosts
     await made(host)
-    before = len(host.journal)
+    before = len(host.disk.batches)
     host.kernel.fail_create = REFUSED_BY_KERNEL
     with pytest.raises(KernelError):
         await attach(host, ask())
-    assert (len(host.journal), host.kernel.links, free_counts(host), host.reconciler.being_made) == (
+    assert (len(host.disk.batches), host.kernel.links, free_counts(host), host.reconciler.being_made) == (
         before,
         {},
         {},
@@ -229,12 +233,12 @@ async def test_nothing_is_left_when_the_kernel_refuses_the_link():
 async def test_nothing_is_left_when_the_journal_refuses():
     (host,) = World().hosts
     network = await made(host)
-    host.disk_full = True
+    host.disk.full = True
     with pytest.raises(Unavailable, match="disk is full"):
         await attach(host, ask())
     assert (host.kernel.links, free_counts(host), host.endpoints, host.attachments) == ({}, {}, {}, {})
     assert host.reconciler.being_made == set()
-    host.disk_full = False
+    host.disk.full = False
     assert (await attach(host, ask())).created
     assert network.id in host.networks
 
@@ -354,7 +358,7 @@ async def test_an_owner_that_does_not_answer_is_passed_over_for_the_next():
     world.cut_off.add(three.me)
     await made(one)
     world.heal()
-    one.disk_full = True  # it cannot make a grant durable, so it must not give one
+    one.disk.full = True  # it cannot make a grant durable, so it must not give one
     found = await attach(three, ask())
     asked = [owner for owner, _ in three.asked]
     assert asked[-1] == two.me
@@ -448,7 +452,7 @@ async def test_an_owner_answers_only_what_is_on_its_disk():
     world = World(2)
     one, two = world.hosts
     network = await made(one)
-    one.disk_full = True
+    one.disk.full = True
     answer = await answer_for(one, two.me, BlockAsk(9, network.id, 16, exact=False, start=0))
     assert answer.grants == ()
     assert "disk is full" in answer.refusal
@@ -488,11 +492,11 @@ async def test_a_host_that_came_after_the_network_has_space_before_it_needs_any(
     world.heal()
     async with trio.open_nursery() as nursery:
         world.nursery = nursery
-        two.draining = True
+        await two.drain(True)
         fetch_first(two)
         await trio.testing.wait_all_tasks_blocked()
         assert two.asked == []
-        two.draining = False
+        await two.drain(False)
         for _ in range(3):
             fetch_first(two)
             await trio.testing.wait_all_tasks_blocked()

@@ -1,4 +1,4 @@
-"""How endpoints end, over hosts in memory (fake_cluster.py)."""
+"""How endpoints end, over hosts in memory (tests/support/world.py)."""
 
 from functools import partial
 
@@ -20,8 +20,9 @@ from meshd.endpoints.detach import (
 from meshd.errors import Conflict, MeshdError, NotFound, Unavailable
 from meshd.model import Attachment, Endpoint, Key, Kind, Released
 from meshd.networks import networks
+from tests.support.kernel import REFUSED_BY_KERNEL
+from tests.support.world import World, attach
 from tests.unit.endpoints.test_endpoints_attach import ask, made
-from tests.unit.fake_cluster import REFUSED_BY_KERNEL, World, attach
 from tests.unit.interleave import waits_for
 
 
@@ -54,11 +55,11 @@ async def test_many_that_end_together_are_one_record_each_turn_and_the_links_go_
     ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 10)]
     await hostaccess.keep(host, host.store.get(Kind.NETWORK, host.networks.named("blue")))
     assert len(host.attachments) == 10
-    before = len(host.journal)
+    before = len(host.disk.batches)
     async with trio.open_nursery() as others:
         others.start_soon(end, host, [*host.attachments])
         others.start_soon(end, host, reversed(ids))  # neither waits for the other for ever
-    assert len(host.journal) - before <= 6
+    assert len(host.disk.batches) - before <= 6
     await trio.testing.wait_all_tasks_blocked()
     assert (host.attachments, host.endpoints, host.kernel.links) == ({}, {}, {})
 
@@ -135,9 +136,9 @@ async def test_what_another_boot_left_is_released_in_one_write_and_the_rest_stay
         await attach(host, ask(cookie=cookie))
     host.boot_id = "another boot"
     kept = await attach(host, ask(cookie=4, boot="another boot"))
-    batches = len(host.journal)
+    batches = len(host.disk.batches)
     assert await release_other_boots(host) == 3
-    assert len(host.journal) == batches + 1
+    assert len(host.disk.batches) == batches + 1
     assert set(host.endpoints) == {kept.id}
     assert await release_other_boots(host) == 0
 
@@ -205,9 +206,9 @@ async def test_who_detaches_ahead_hears_of_errors_until_the_end_is_on_disk_and_t
     host, found = await one_attached()
     logged = []
 
-    async def guarded(job):
+    async def guarded(job, *args):
         try:
-            await job()
+            await job(*args)
         except MeshdError as error:
             logged.append(error)
 
@@ -215,11 +216,11 @@ async def test_who_detaches_ahead_hears_of_errors_until_the_end_is_on_disk_and_t
         raise REFUSED_BY_KERNEL
 
     host.background, host.reconciler.settled = partial(nursery.start_soon, guarded), refuse
-    host.disk_full = True
+    host.disk.full = True
     with pytest.raises(Unavailable):
         await detach_ahead(host, found.id)
     assert len(host.kernel.links) == 1
-    host.disk_full = False
+    host.disk.full = False
     assert [await detach_ahead(host, found.id) for _ in range(2)] == [True, False]
     assert logged == [REFUSED_BY_KERNEL]
 
@@ -228,19 +229,19 @@ async def test_an_attachment_without_an_endpoint_is_forgotten_and_nothing_is_wri
     host, found = await one_attached()
     host.store.drop(Key(Kind.LOCAL_ENDPOINT, found.id))
     del host.endpoints[found.id]
-    host.journal.clear()
+    host.disk.batches.clear()
     assert [await detach(host, found.id) for _ in range(2)] == [False, False]
     await detach_all(host, [found.id])
-    assert (host.journal, host.kernel.links) == ([[Key(Kind.ATTACHMENT, found.id)]], {})
+    assert (host.disk.batches, host.kernel.links) == ([[Key(Kind.ATTACHMENT, found.id)]], {})
 
 
 async def test_fifty_endpoints_end_in_one_record():
     (host,) = World().hosts
     await made(host)
     ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 52)]
-    host.journal.clear()
+    host.disk.batches.clear()
     await detach_all(host, ids)
-    assert [len(batch) for batch in host.journal] == [100, 2]
+    assert [len(batch) for batch in host.disk.batches] == [100, 2]
 
 
 async def test_the_last_local_tombstones_are_kept(monkeypatch):
@@ -283,14 +284,14 @@ async def test_one_of_many_that_moves_to_another_namespace_meanwhile_keeps_its_l
 async def test_endpoints_are_ended_together_as_often_as_they_are_written_anew():
     host, ids = await several_attached(2)
     commit, live = host.commit, [*host.store.live(Kind.ENDPOINT)]
-    host.journal.clear()
+    host.disk.batches.clear()
 
     async def overtaken_twice(items, forget=()):
-        for item in live if len(host.journal) < 2 else ():
+        for item in live if len(host.disk.batches) < 2 else ():
             version = item.version._replace(counter=items[0].version.counter + 1)
             host.take(msgspec.structs.replace(item, version=version, seq=host.next_seq()))
         await commit(items, forget)
 
     host.commit = overtaken_twice
     await detach_all(host, ids)
-    assert (host.endpoints, [len(batch) for batch in host.journal]) == ({}, [4, 2, 2])
+    assert (host.endpoints, [len(batch) for batch in host.disk.batches]) == ({}, [4, 2, 2])

@@ -1,4 +1,4 @@
-"""When a host is an endpoint itself; fake are kernel, journal and gossip (fake_cluster.py)."""
+"""When a host is an endpoint itself; fake are kernel, journal and gossip (tests/support/world.py)."""
 
 import msgspec
 import pytest
@@ -13,7 +13,9 @@ from meshd.networks.networks import create_network, live
 from meshd.plan import names
 from meshd.plan.desired import desired
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, REFUSED_BY_KERNEL, World, attach, free_counts
+from tests.support.cluster import BOOT
+from tests.support.kernel import REFUSED_BY_KERNEL
+from tests.support.world import World, attach, free_counts
 
 
 def ask(cookie):
@@ -87,10 +89,10 @@ async def test_a_host_that_must_not_allocate_gives_itself_no_address_either():
     network = await made(one.world)
     await attach(one, ask(1))
     await detach(one, *own(one), force=True)
-    one.allocation_stopped = "state lost"
+    one.stop_allocation("test", "state lost")
     await hostaccess.keep(one, network)
     assert own(one) == []
-    one.allocation_stopped = ""
+    one.resume_allocation("test")
     await hostaccess.keep(one, network)
     assert len(own(one)) == 1
 
@@ -147,7 +149,7 @@ async def without_its_own():
 async def test_it_is_made_once_however_many_see_to_it_and_is_called_after_the_host():
     host, network = await without_its_own()
     host.bare_name = lambda _: "rack 1/a.b"
-    host.journal.clear()
+    host.disk.batches.clear()
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(hostaccess.keep, host, network)
@@ -155,7 +157,7 @@ async def test_it_is_made_once_however_many_see_to_it_and_is_called_after_the_ho
     ips, mac, version = (bytes((10, 1, 0, 4)),), names.endpoint_mac(id_), Version(now, 0, host.me)
     endpoint = Endpoint(network.id, host.me, "rack-1-a.b", 4, ips, mac, device, created_ms=now)
     attachment = Attachment(BOOT, HOST_NETNS, "", device, names.veth(id_), device)
-    assert host.journal == [
+    assert host.disk.batches == [
         [
             Item(Kind.ENDPOINT, id_, version, endpoint, origin=host.me, seq=4),
             Item(Kind.ATTACHMENT, id_, version, attachment),
@@ -165,7 +167,7 @@ async def test_it_is_made_once_however_many_see_to_it_and_is_called_after_the_ho
 
 async def test_its_address_is_free_again_where_the_disk_refuses():
     host, network = await without_its_own()
-    host.disk_full = True
+    host.disk.full = True
     with pytest.raises(Unavailable):
         await hostaccess.keep(host, network)
     assert free_counts(host) == {network.id: 1}

@@ -7,13 +7,10 @@ write on nothing reaches disk or kernel any more: what its tasks do as they unwi
 
 import os
 from contextlib import asynccontextmanager
-from pathlib import Path
-from random import Random
 
 import pytest
 import trio
 
-from meshd.config import Settings
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.hosts.ringkeys import RingFile
@@ -21,21 +18,17 @@ from meshd.model import Address, HostFacts, Kind, MemberFacts
 from meshd.networks.networks import create_network
 from meshd.networks.removal import remove_network
 from meshd.networks.update import NetworkUpdate, update_network
-from meshd.node import Node, Trust
 from meshd.node.core import ALONE_S
 from meshd.plan.changes import ops
 from meshd.plan.desired import desired
-from meshd.reactions import equip, react
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.reconcile import DELETIONS_ASKED_S, Reconciler
 from meshd.state.networks.request import NetworkRequest
 from meshd.storage.bootcopy import replay
 from meshd.storage.journal import Journal
-from meshd.wire.keys import Keyring, RingKey
 from tests.fake_kernel import FakeKernel, refused
-from tests.unit.fake_cluster import attach
-from tests.unit.runtime.test_runtime_cluster import Quiet
+from tests.support.cluster import build_cluster
+from tests.support.world import attach
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
 ME, BOOT, SECRET = b"m" * 16, "b", b"secret"
@@ -110,25 +103,20 @@ class Machine(FakeKernel):
         disk = Disk(self.state_dir)
         disk.life = life
         store, writer = replay(disk.load(), SECRET), DiskWriter(disk)
-        cluster = Cluster(
-            me=ME, settings=Settings(), source=Path("meshd.toml"), store=store, disk=writer, entropy=os.urandom, boot_id=BOOT, mark="6d6d6d6d",
-            secret=SECRET, operator=b"", gossip_port=7947, kernel=self, react=react,
-        )  # fmt: skip
-        equip(cluster)
-        now = trio.current_time()
-        node = Node(
-            me=ME, facts=MemberFacts("h", Address("192.0.2.1", 1).packed, 7947, os.urandom(16)), incarnation=1,
-            store=store, keyring=Keyring((RingKey(1, b"k" * 32),)), entropy=os.urandom, rng=Random(1), now=now,
-            trust=Trust(b"s" * 32, b"c" * 16, bytes), wall_offset_s=0.0,
-        )  # fmt: skip
-        cluster.gossip = Quiet(node, cluster.on_event)
-        cluster.ring_file = RingFile(str(self.state_dir), node.sealer.keyring)
         _, events = trio.open_memory_channel(0)
-        cluster.reconciler = Reconciler(
-            self, events, cluster.view, deletions_allowed=lambda: node.in_sync(cluster.now()),
-            on_repair=lambda done: None, on_fight=lambda objects: None,
+
+        def reconciler(cluster):
+            return Reconciler(
+                self, events, cluster.view, deletions_allowed=lambda: cluster.node.in_sync(cluster.now()),
+                on_repair=lambda done: None, on_fight=lambda objects: None,
+            )  # fmt: skip
+
+        cluster = build_cluster(
+            me=ME, facts=MemberFacts("h", Address("192.0.2.1", 1).packed, 7947, os.urandom(16)), key=b"s" * 32,
+            secret=SECRET, boot_id=BOOT, mark="6d6d6d6d", store=store, disk=writer, kernel=self,
+            reconciler=reconciler, now=trio.current_time, entropy=os.urandom,
         )  # fmt: skip
-        cluster.adopt(now)
+        cluster.ring_file = RingFile(str(self.state_dir), cluster.node.sealer.keyring)
         try:
             async with trio.open_nursery() as nursery:
                 cluster.start(nursery)

@@ -28,7 +28,9 @@ from meshd.plan.host.parents import Parent, Upper, missing_feature
 from meshd.plan.objects import Route
 from meshd.plan.recovered import Running
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, REFUSED_BY_KERNEL, World, attach, free_counts
+from tests.support.cluster import BOOT
+from tests.support.kernel import REFUSED_BY_KERNEL
+from tests.support.world import World, attach, free_counts
 from tests.unit.interleave import after, before, waits_for
 
 ETH = Parent("eth0", index=2, mtu=1500, mac=b"\x02ether", addresses=("10.44.0.1/24",))
@@ -390,7 +392,7 @@ async def test_one_that_cannot_be_made_again_stays_as_it_is(autojump_clock):
     with pytest.raises(Conflict, match="does not exist on this host"):
         await attach(cluster, ask())
     cluster.kernel.lan.devices["eth0"] = ETH
-    cluster.disk_full = True
+    cluster.disk.full = True
     with pytest.raises(Exception, match="disk"):
         await attach(cluster, ask())
     assert cluster.kernel.links == {}
@@ -735,7 +737,7 @@ async def test_what_the_kernel_refuses_of_vlan_sub_interfaces_fails_neither_hous
 async def test_an_attach_that_fails_leaves_nothing_whenever_its_caller_goes(autojump_clock, step):
     cluster = lab()
     await make(cluster, parent="eth0.10")
-    cluster.disk_full, take = True, getattr(cluster.kernel.lan, step)
+    cluster.disk.full, take = True, getattr(cluster.kernel.lan, step)
     with trio.CancelScope() as caller, suppress(Unavailable):
         setattr(cluster.kernel.lan, step, lambda *said: caller.cancel() or take(*said))
         await attach(cluster, ask())

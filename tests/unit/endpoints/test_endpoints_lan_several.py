@@ -8,8 +8,8 @@ from meshd.endpoints.detach import detach_all
 from meshd.errors import Conflict, InUse
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
+from tests.support.world import attach
 from tests.unit.endpoints.test_endpoints_lan import ETH, STRANGER, ask, lab, make, packed
-from tests.unit.fake_cluster import attach
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
@@ -80,7 +80,7 @@ async def test_the_addresses_of_both_families_are_named_that_somebody_has(holder
         cluster.kernel.lan.devices["eth0"] = replace(ETH, addresses=("10.44.0.9/24", "fd44::9/64"))
     with pytest.raises(Conflict):
         await attach(cluster, ask(ips=ips))
-    (event,), mac = cluster.events.kept(), holder.hex(":")
+    (_created, event), mac = cluster.events.kept(), holder.hex(":")
     assert (event["network"], event["text"]) == (
         "yard",
         f"in use on the LAN: 10.44.0.9 by {mac}, fd44::9 by {mac}",

@@ -12,7 +12,8 @@ from meshd.kernel.host.neighlimits import NeighLimit
 from meshd.model import Attachment, Endpoint
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 V4, V6 = socket.AF_INET, socket.AF_INET6
 

@@ -1,4 +1,4 @@
-"""Waiting until an endpoint reaches all others: whom, how long, and what a host answers. Fake is what fake_cluster.py says;
+"""Waiting until an endpoint reaches all others: whom, how long, and what a host answers. Fake is what tests/support/world.py says;
 messages go by a list."""
 
 import weakref
@@ -12,12 +12,12 @@ from meshd.endpoints.propagation import WAIT_S, Reach, away
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict
 from meshd.messages import News, RowsAsk, RowsTold
-from meshd.model import Kind, Rank, Version
+from meshd.model import Kind, Rank
 from meshd.networks.networks import create_network
 from meshd.plan import names
 from meshd.state.networks.request import NetworkRequest
-from meshd.swim.members import Member
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 
 def ask(cookie, **more):
@@ -115,11 +115,10 @@ async def test_hosts_on_an_overlay_whose_daemon_is_not_there_are_named(world):
     endpoint = world.found[0].id
     assert away(one, endpoint) == []
     for gone in (two, three):
-        was = one.members[gone.me]
-        one.members[gone.me] = Member(gone.me, was.version._replace(counter=Rank.FAILED), was.facts)
+        one.sees(gone, Rank.FAILED)
     assert away(one, endpoint) == [two.me]
     facts = one.members[two.me].facts
-    one.members[b"n" * 16] = Member(b"n" * 16, Version(1, Rank.ALIVE, b"n" * 16), facts)
+    one.knows(b"n" * 16, Rank.ALIVE, facts)
     assert away(one, endpoint) == [], "set up anew"
 
 
@@ -198,7 +197,7 @@ async def test_nobody_is_away_who_is_no_member_or_where_the_network_is_the_lan(w
     one, two, _ = world.hosts
     found, was = world.found[0], one.members.pop(two.me)
     assert away(one, found.id) == []
-    one.members[two.me] = Member(two.me, was.version._replace(counter=Rank.FAILED), was.facts)
+    one.knows(two.me, Rank.FAILED, was.facts)
     one.networks[found.network.id] = replace(found.network.body, driver="macvlan")
     assert away(one, found.id) == []
 
@@ -232,5 +231,5 @@ async def test_silent_hosts_and_those_that_are_away_are_named_in_the_order_of_th
     one.send, ids = lambda to, messages: None, sorted(host.me for host in others)
     assert await Reach(one).wait(found.id) == ids
     for id_ in ids:
-        one.members[id_] = Member(id_, Version(1, Rank.FAILED, id_), one.members[id_].facts)
+        one.knows(id_, Rank.FAILED, one.members[id_].facts)
     assert away(one, found.id) == ids

@@ -16,7 +16,8 @@ from meshd.plan.changes.ops import PutElement, SetFirewall
 from meshd.plan.elements import element
 from meshd.plan.publish import Publication
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 TCP, UDP = 6, 17
 EVERY_PORT = [Publication(0, None, 1, 1, 65535, protocol) for protocol in (TCP, UDP)]
@@ -35,10 +36,10 @@ def ask(*published, cookie=7):
 
 async def refused(host, error, words, *published):
     """Ask for these ports behind one that is free."""
-    before = len(host.journal)
+    before = len(host.disk.batches)
     with pytest.raises(error, match=words):
         await attach(host, ask("7:7", *published, cookie=99))
-    assert len(host.journal) == before
+    assert len(host.disk.batches) == before
     assert not any([*host.locks.publishing.clashing(one)] for one in EVERY_PORT)
     assert not host.kernel.links or len(host.kernel.links) == len(host.attachments)
 

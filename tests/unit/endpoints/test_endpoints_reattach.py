@@ -1,4 +1,4 @@
-"""Endpoints that are attached a second time, over hosts in memory (fake_cluster.py)."""
+"""Endpoints that are attached a second time, over hosts in memory (tests/support/world.py)."""
 
 import pytest
 
@@ -8,7 +8,8 @@ from meshd.errors import InUse
 from meshd.model import Item, Kind, Version
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 BOTH = ("10.1.0.9", "fd00:1::9")
 

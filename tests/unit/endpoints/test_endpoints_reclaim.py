@@ -13,8 +13,9 @@ from meshd.model import Kind
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World
-from tests.unit.fake_cluster import attach as attach_once
+from tests.support.cluster import BOOT
+from tests.support.world import World
+from tests.support.world import attach as attach_once
 
 ASKED = {
     "port": {"published": ("8080:80",)},

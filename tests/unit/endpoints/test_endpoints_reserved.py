@@ -13,8 +13,9 @@ from meshd.errors import Conflict, Unavailable
 from meshd.model import text_ip
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach, free_counts
 from tests.unit.endpoints.test_endpoints_lan import STRANGER, lab, make, packed
-from tests.unit.fake_cluster import BOOT, World, attach, free_counts
 
 V4, V6 = ip_network("10.1.0.0/24"), ip_network("fd00:1::/64")
 
@@ -110,7 +111,7 @@ async def test_a_named_address_is_reserved_for_a_minute_wherever_the_range_lies(
 async def test_a_host_that_drains_and_a_network_that_is_being_removed_reserve_nothing(host):
     with host.locks.closing(host.blue.id, "blue"), pytest.raises(Conflict, match="being removed"):
         await reserve(host, V4)
-    host.draining = True
+    await host.drain(True)
     with pytest.raises(Unavailable, match="draining"):
         await reserve(host, V4)
 
@@ -135,7 +136,7 @@ async def test_addresses_that_were_reserved_one_by_one_become_one_endpoints(host
 async def test_addresses_that_cannot_become_one_endpoints_are_all_free_again(host):
     await reserve(host, V4)
     await reserve(host, V6, "fd00:1::9")
-    host.disk_full = True
+    host.disk.full = True
     with pytest.raises(Unavailable):
         await reserved.take(host, host.blue, (packed("10.1.0.2"), packed("fd00:1::9")))
     assert free_counts(host) == host.locks.reserved == {}

@@ -11,7 +11,8 @@ from meshd.endpoints.shadowed import shadowed
 from meshd.kernel.host.sockets import Listener
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 from tests.unit.interleave import before
 
 TCP, UDP = 6, 17

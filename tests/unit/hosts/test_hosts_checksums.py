@@ -14,7 +14,8 @@ from meshd.model import Attachment, Endpoint, text_ip
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World
+from tests.support.cluster import BOOT
+from tests.support.world import World
 
 CARD = Device("eth0", "vmxnet3", ("tx-checksum-ip-generic", "tx-udp_tnl-segmentation"))
 

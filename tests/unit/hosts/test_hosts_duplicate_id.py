@@ -14,7 +14,7 @@ from meshd.swim.events import Cloned
 from meshd.wire.errors import WireError
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.seal import Sealer
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 RING = Keyring((RingKey(1, b"k" * 32),))
 ME, OTHER = b"m" * 16, b"o" * 16

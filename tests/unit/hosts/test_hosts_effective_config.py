@@ -7,7 +7,7 @@ import trio
 from meshd.config import parse
 from meshd.errors import ConfigError
 from meshd.hosts import effective_config
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 
 @pytest.fixture

@@ -64,17 +64,17 @@ async def test_nothing_is_committed_without_both_signatures_for_this_host(tmp_pa
     ):
         with pytest.raises(BadRequest, match="nothing was changed"):
             await expel.expel(host, signed(draft, **wrong))
-    assert host.journal == []
+    assert host.disk.batches == []
 
 
 async def test_an_expulsion_hands_the_blocks_on_then_changes_the_ring_key_and_happens_once(tmp_path):
     host, _, thief = keyed(tmp_path)
     await create_network(host, NetworkRequest("blue"))
-    host.journal.clear()
+    host.disk.batches.clear()
     member, handed = await expel.expel(host, signed(expel.draft(host, "host3")))
     assert (member.id, [each.to for each in handed]) == (thief.me, ["host1"])
     assert await expel.expel(host, signed(expel.draft(host, "host3"))) == (member, handed)
-    kinds = [[item.kind for item in batch] for batch in host.journal]
+    kinds = [[item.kind for item in batch] for batch in host.disk.batches]
     assert kinds == [[Kind.ROLL, Kind.FORGOTTEN, Kind.MEMBER], [Kind.RING_KEY]]
     assert host.node.gate.current
     assert [expel.draft(host, name).number for name in ("host3", "host2")] == [1, 2]

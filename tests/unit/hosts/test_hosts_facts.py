@@ -12,7 +12,7 @@ from meshd.model import HostFacts
 from meshd.networks.networks import create_network
 from meshd.state.networks.pools import ula48
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 
 async def test_no_default_subnet_is_laid_over_any_route_of_a_host_that_has_hundreds():

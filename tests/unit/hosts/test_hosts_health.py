@@ -12,8 +12,7 @@ from meshd.networks.networks import create_network
 from meshd.node.pathmtu import Path
 from meshd.plan.host.forwarding import Forwarding
 from meshd.state.networks.request import NetworkRequest
-from meshd.swim.members import Member
-from tests.unit.fake_cluster import World, attach
+from tests.support.world import World, attach
 
 
 def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_see_to():
@@ -21,8 +20,7 @@ def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_
     host = world.hosts[0]
     assert status_line(host) == "STATUS=host1: hosts: 4 alive; 0 endpoints here; kernel in sync"
     for other, rank in zip(world.hosts[2:], (Rank.FAILED, Rank.LEFT), strict=True):
-        was = host.members[other.me]
-        host.members[other.me] = Member(other.me, was.version._replace(counter=rank), was.facts)
+        host.sees(other, rank)
     host.alarms["disk"] = "full"
     host.reconciler.found |= {"missing": ["a", "b"], "stale": ["c"]}
     assert status_line(host) == (
@@ -58,7 +56,7 @@ def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
     watch, told = mtuwatch.MtuWatch(), []
     for mtu in (1500, 1400, 1400, 1500, 1500):
-        host.paths = {other.me: Path(other.me, mtu, 1500)}
+        host.paths.update({other.me: Path(other.me, mtu, 1500)})
         watch.look(host)
         told.append((len(watch.lines()), [event["kind"] for event in host.events.kept()]))
     begun = ["mtu-mismatch"]
@@ -92,7 +90,7 @@ async def test_health_has_a_line_from_each_source():
     del host.networks[last.id]
     await create_network(host, NetworkRequest("elsewhere"))
     host.alarms["disk"], host.gossip.trouble = "the disk is full", lambda: "nothing can be sent"
-    host.paths, host.forwarding = {other.me: Path(other.me, 1400, 1500)}, Forwarding(v4=False, v6=False)
+    host.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
     host.mtu.look(host)
     host.reconciler.trouble_of_tunnel = KernelError("no tunnel")
     host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
@@ -114,7 +112,7 @@ async def test_health_has_a_line_from_each_source():
 def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow, more):
     host, *others = World(narrow + 1).hosts
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
-    host.paths = {other.me: Path(other.me, 1400, 1500) for other in others}
+    host.paths.update({other.me: Path(other.me, 1400, 1500) for other in others})
     host.mtu.look(host)
     events = host.events.kept()
     assert host.mtu.lines() == [event["text"] for event in events[:5]] + more

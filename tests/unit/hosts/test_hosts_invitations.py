@@ -77,7 +77,7 @@ async def test_a_token_expires(host):
 
 async def test_no_host_is_answered_before_its_admission_is_on_disk(host):
     token = await invite(host, once=True)
-    host.disk_full = True
+    host.disk.full = True
     with pytest.raises(Unavailable):
         await present(host, token)
     assert host.node.take_datagrams() == []
@@ -133,7 +133,7 @@ async def test_an_ended_token_is_remembered_for_a_day_and_an_unused_one_for_ever
 
 async def test_a_token_admits_more_hosts_than_its_record_holds(host):
     token = await invite(host, expires_s=60)
-    (made,), earlier = host.journal[-1], tuple(number.to_bytes(16) for number in range(1024))
+    (made,), earlier = host.disk.batches[-1], tuple(number.to_bytes(16) for number in range(1024))
     host.take(amended(made, 0, admitted=earlier))
     assert await present(host, token) is JOINED
     assert decode_item(encode_item(host.store.lookup(made.key)), local=True).body.admitted == (

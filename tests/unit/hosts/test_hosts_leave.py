@@ -1,4 +1,4 @@
-"""Leaving and being forgotten, over clusters in memory (fake_cluster.py)."""
+"""Leaving and being forgotten, over clusters in memory (tests/support/world.py)."""
 
 from contextlib import suppress
 from types import SimpleNamespace
@@ -32,11 +32,11 @@ from meshd.networks.update import NetworkUpdate, update_network
 from meshd.state.addresses.singles import singles_of
 from meshd.state.addresses.successors import chosen
 from meshd.state.networks.request import NetworkRequest
-from meshd.swim.members import Member
 from meshd.swim.suspicion import Suspicion
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.single import ME, PEER, cluster
+from tests.support.world import World, attach
 from tests.unit.interleave import after, before
-from tests.unit.runtime.test_runtime_cluster import ME, PEER, cluster
 
 __all__ = ["cluster"]
 
@@ -56,8 +56,7 @@ def fail(world, number, rank=Rank.FAILED):
     gone = world.hosts[number]
     world.down.add(gone.me)
     for host in world.hosts:
-        was = host.members[gone.me]
-        host.members[gone.me] = Member(gone.me, was.version._replace(counter=rank), was.facts)
+        host.sees(gone, rank)
     return gone
 
 
@@ -111,7 +110,7 @@ async def test_a_host_that_is_alone_or_whose_disk_is_full_keeps_what_it_has():
     assert await hand_on(alone.hosts[0]) == type(await hand_on(alone.hosts[0]))([], [])
     world = World(2)
     network = await blue(world)
-    world.hosts[1].disk_full = True
+    world.hosts[1].disk.full = True
     owned = free_at(world.hosts[1], network)
     with pytest.raises(Unavailable):
         await hand_on(world.hosts[1])
@@ -146,6 +145,7 @@ async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn(
     one, two = world.hosts
     before = free_at(one, network), free_at(two, network)
     one.forgotten[two.me] = Forgotten("host2", "thief")
+    one.node.agreed_at = one.now()
     await take_over(one)
     await hand_back(one)
     assert free_at(one, network) == sum(before)
@@ -211,7 +211,7 @@ async def test_what_is_refused_names_the_reason_and_changes_nothing():
         await forget(one, ForgetRequest("host2"))
     assert "--fenced" in caught.value.hint
     twin = MemberFacts("host3", bytes((192, 0, 2, 9)), 7947, b"t" * 16)
-    one.members[b"t" * 16] = Member(b"t" * 16, Version(1, Rank.FAILED, b"t" * 16), twin)
+    one.knows(b"t" * 16, Rank.FAILED, twin)
     with pytest.raises(Conflict, match=rf"host3 is 2 hosts: .*{'74' * 16} \(failed\)") as caught:
         await forget(one, ForgetRequest("host3", fenced=True))
     assert caught.value.hint.endswith(f": meshctl forget {'74' * 16} --fenced")
@@ -228,9 +228,9 @@ async def test_a_host_that_was_set_up_anew_is_forgotten_by_the_name_that_the_one
         fail(world, 1)
         await forget(one, ForgetRequest("host2", fenced=True))
     else:
-        one.members[two.me] = Member(two.me, Version(1, Rank.LEFT, two.me), two.members[two.me].facts)
+        one.knows(two.me, Rank.LEFT, two.members[two.me].facts)
     anew = MemberFacts("host2", two.members[two.me].facts.address, 7947, b"n" * 16)
-    one.members[b"n" * 16] = Member(b"n" * 16, Version(1, Rank.FAILED, b"n" * 16), anew)
+    one.knows(b"n" * 16, Rank.FAILED, anew)
     member, _ = await forget(one, ForgetRequest("host2", fenced=True))
     assert member.id == b"n" * 16
 
@@ -255,10 +255,11 @@ async def test_a_successor_that_was_cut_off_takes_over_once_it_has_heard_what_wa
     fail(world, 0)
     record = Item(Kind.FORGOTTEN, one.me, Version(0, 1, taker.me), Forgotten("host1", "host3"))
     successor.take(record)
-    successor.knows_what_was_left = False
+    successor.sees(taker, Rank.ALIVE)  # the partition ends, but they have not compared their records yet
+    successor.node.agreed_at = 0.0
     await take_over(successor)
     world.heal()
-    successor.knows_what_was_left = True
+    successor.node.agreed_at = successor.now() + 1
     await take_over(successor)
     for host in (successor, taker):
         assert host.grants.quarantined(network) == []
@@ -273,7 +274,8 @@ async def test_a_host_that_must_not_allocate_takes_nothing_over():
     one, two = world.hosts
     record = Item(Kind.FORGOTTEN, two.me, Version(0, 1, one.me), Forgotten("host2", "host1"))
     one.take(record)
-    owned, one.allocation_stopped = free_at(one, network), "state lost"
+    owned = free_at(one, network)
+    one.stop_allocation("test", "state lost")
     await take_over(one)
     assert free_at(one, network) == owned
 
@@ -349,7 +351,7 @@ async def test_nobody_is_named_while_space_is_given_away_that_the_successors_wer
 async def test_a_host_that_must_not_allocate_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
-    one.allocation_stopped = "state lost"
+    one.stop_allocation("test", "state lost")
     await name_successors(one)
     assert one.grants.successors(network) == ()
 
@@ -392,7 +394,9 @@ async def leaving():
     await attach(host, ask())
     host.stop_allocation = lambda kind, why: steps.append(("stop", kind, len(host.endpoints)))
     host.resume_allocation = lambda kind: steps.append(("resume", kind))
-    host.node.leave, host.gossip.pump = lambda now: steps.append("leave"), lambda: steps.append("pump")
+    pump = host.gossip.pump
+    host.node.leave = lambda now: steps.append("leave")
+    host.gossip.pump = lambda: steps.append("pump") if steps[-1:] == ["leave"] else pump()
     host.left = SimpleNamespace(set=lambda: steps.append("end"))
     return host, steps
 
@@ -476,11 +480,11 @@ async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
     fail(world, 1)
     _, due = await forget(three, ForgetRequest("host2", fenced=True))
     assert [waiting_for(three, each.me) for each in (one, three)] == [[two.me], []]
-    one.journal.clear()
+    one.disk.batches.clear()
     for _ in range(2):
         await take_over(one)
     assert (await forget(one, ForgetRequest("host2")))[1] == due
-    assert (waiting_for(three, one.me), len(one.journal)) == ([], 1)
+    assert (waiting_for(three, one.me), len(one.disk.batches)) == ([], 1)
 
 
 async def test_a_failed_successor_is_said_to_be_away():
@@ -494,7 +498,7 @@ async def test_a_failed_successor_is_said_to_be_away():
 
 def test_a_name_of_a_living_host_and_of_one_that_left_means_neither():
     one, two = World(2).hosts
-    one.members[b"n" * 16] = Member(b"n" * 16, Version(1, Rank.LEFT, b"n" * 16), one.members[two.me].facts)
+    one.knows(b"n" * 16, Rank.LEFT, one.members[two.me].facts)
     with pytest.raises(Conflict, match="host2 is 2 hosts") as caught:
         named(one, "host2")
     assert caught.value.hint == "say the id"
@@ -522,7 +526,7 @@ async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_rec
 async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
-    before(one.asks, "held_by", lambda: setattr(one, "allocation_stopped", "state lost"))
+    before(one.asks, "held_by", lambda: one.stop_allocation("test", "state lost"))
     await name_successors(one)
     assert one.grants.successors(network) == ()
 
@@ -537,19 +541,19 @@ async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on()
         return []
 
     one.asks.held_by = three.asks.held_by = held_by
-    three.disk_full = True  # it owns nothing, so it has nothing to write
+    three.disk.full = True  # it owns nothing, so it has nothing to write
     for host in (three, one):
         await hand_on(host)
     nothing, (hosts, grants, _) = asked
     assert nothing == (set(), set(), 5)
-    assert (one.me in hosts, grants) == (False, {item.id for item in one.journal[-1]})
+    assert (one.me in hosts, grants) == (False, {item.id for item in one.disk.batches[-1]})
 
 
 async def test_a_successor_that_is_not_known_here_yet_is_shown_by_its_id():
     one, _, three = (world := World(3)).hosts
     await blue(world)
     fail(world, 1)
-    del three.members[one.me]
+    del three.members[one.me], three.hosts[one.me]
     _, (block,) = await forget(three, ForgetRequest("host2", fenced=True))
     assert (block.to, block.away) == (one.me.hex()[:8], "")
 
@@ -603,7 +607,7 @@ async def test_successors_are_named_for_each_network():
 def test_hosts_of_one_name_are_listed_by_id():
     (one,), ids = World().hosts, [bytes([number]) * 16 for number in range(5)]
     for id_ in reversed(ids):
-        one.members[id_] = Member(id_, Version(1, Rank.FAILED, id_), MemberFacts("web", bytes(4), 7947, id_))
+        one.knows(id_, Rank.FAILED, MemberFacts("web", bytes(4), 7947, id_))
     with pytest.raises(Conflict, match=".*".join(id_.hex() for id_ in ids)):
         named(one, "web")
 

@@ -17,7 +17,7 @@ from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Versi
 from meshd.plan.host.ownaddress import Held, Wanted
 from meshd.state.store import Store
 from meshd.swim.members import Member
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 
 async def test_a_look_that_takes_long_is_not_taken_for_each_of_many_events(autojump_clock, monkeypatch):
@@ -160,8 +160,10 @@ def follower(monkeypatch):
     async def publish(facts):
         did.append(("publish", text_ip(facts.vtep)))
 
-    host.node = SimpleNamespace(sealer=SimpleNamespace(tag=b"tag1"), move=does("move"))
-    host.gossip = SimpleNamespace(underlay=does("mtu"), pump=does("pump"), rebind=does("udp"))
+    node = SimpleNamespace(sealer=SimpleNamespace(tag=b"tag1"), move=does("move"), swim=host.node.swim)
+    host.gossip = SimpleNamespace(
+        node=node, now=host.gossip.now, underlay=does("mtu"), pump=does("pump"), rebind=does("udp")
+    )
     host.streams, host.own_vtep, host.publish_facts = (
         SimpleNamespace(rebind=does("tcp")),
         does("vtep"),
@@ -226,7 +228,7 @@ async def test_a_card_without_carrier_is_an_alarm_until_it_has_one(follower):
 
 async def test_a_peer_in_the_network_of_another_card_is_told_of_unless_the_operator_chose(follower):
     other = World(2).hosts[1]
-    follower.learn(other)
+    follower.members[other.me], follower.hosts[other.me] = other.members[other.me], other.own_facts
     near = Held(bytes((192, 0, 2, 9)), 24, "eth1")
     follower.there = msgspec.structs.replace(follower.there, held=(near,))
     await follower.own._look()

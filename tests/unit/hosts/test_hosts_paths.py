@@ -7,13 +7,13 @@ from meshd.errors import Unavailable
 from meshd.hosts import paths, queries
 from meshd.model import text_id
 from meshd.node.pathmtu import Path
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 
 async def test_a_host_tells_of_its_paths_to_the_others_that_are_alive():
     first, second = World(2).hosts
     first.members[second.me].rtt_s = 0.0002504
-    first.paths = {second.me: Path(second.me, 1400, 1500)}
+    first.paths.update({second.me: Path(second.me, 1400, 1500)})
     told = await queries.ANSWERERS["paths"](first, b"null")
     assert told == {text_id(second.me): paths.Measured(0.25, 1400, 1500, False)}
 

@@ -7,10 +7,10 @@ import pytest
 
 from meshd.config import SOLITUDE_TOLD_S
 from meshd.hosts.peers import Solitude, namesakes
-from meshd.model import Rank, Version
-from meshd.swim.members import Member, bearers
+from meshd.model import Rank
+from meshd.swim.members import bearers
 from meshd.swim.suspicion import Suspicion
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 
 def called(world, number, name, rank=Rank.ALIVE):
@@ -18,7 +18,7 @@ def called(world, number, name, rank=Rank.ALIVE):
     for host in world.hosts:
         was = host.members[world.hosts[number].me]
         facts = msgspec.structs.replace(was.facts, name=name)
-        host.members[was.id] = Member(was.id, Version(1, rank, was.id), facts)
+        host.knows(was.id, rank, facts)
 
 
 def test_living_hosts_of_one_name_are_named_with_what_tells_them_apart():
@@ -101,7 +101,7 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     one, two, three = world.hosts
     was = one.members[two.me]
     facts = msgspec.structs.replace(was.facts, address=one.members[one.me].facts.address)
-    one.members[two.me] = Member(two.me, Version(1, Rank.FAILED, two.me), facts)
+    one.knows(two.me, Rank.FAILED, facts)
     world.down |= {two.me, three.me}
     solitude = Solitude()
     solitude.look(one)

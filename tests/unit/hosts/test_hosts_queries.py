@@ -9,7 +9,7 @@ from meshd.errors import NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.messages import QUERY_MAX_BYTES, Query, Reply
 from meshd.model import Address
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 
 async def long(cluster, body):

@@ -7,12 +7,12 @@ import pytest
 
 from meshd.hosts.address_checks import HEARD_S, SHARED
 from meshd.hosts.reinstalled import succeed, unsettled
-from meshd.model import Rank, Version
+from meshd.model import Rank
 from meshd.plan import names
 from meshd.plan.objects import Finding
 from meshd.swim.members import Member
 from meshd.swim.suspicion import Suspicion
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 CARD, OTHER_CARD = b"\2" + bytes(5), b"\2" + bytes(4) + b"\1"
 
@@ -24,11 +24,12 @@ def reinstalled(name="host3", card=CARD, rank=Rank.FAILED, number=2, before=CARD
     for host in world.hosts:
         was, now = host.members[old.me], host.members[new.me]
         facts = msgspec.structs.replace(now.facts, name=name, address=bytes((192, 0, 2, number + 1)))
-        host.members[new.me] = Member(new.me, now.version, facts)
-        host.members[old.me] = Member(old.me, Version(1, rank, old.me), was.facts)
+        host.members[new.me].facts = facts
+        host.knows(old.me, rank, was.facts)
         host.hosts[old.me] = msgspec.structs.replace(host.hosts[old.me], hardware=before)
         host.hosts[new.me] = msgspec.structs.replace(host.hosts[new.me], name=name, hardware=card)
-    world.down.add(old.me)
+    if rank == Rank.FAILED:
+        world.down.add(old.me)
     return world, old, new
 
 
@@ -119,7 +120,7 @@ def test_two_living_hosts_are_enough_to_tell_and_a_failed_one_replaces_nobody():
     host = world.hosts[0]
     world.down.add(world.hosts[1].me)
     assert unsettled(host)
-    host.members[new.me] = Member(new.me, Version(1, Rank.FAILED, new.me), host.members[new.me].facts)
+    host.knows(new.me, Rank.FAILED, host.members[new.me].facts)
     assert unsettled(host) == ""
 
 
@@ -127,7 +128,7 @@ async def test_of_several_hosts_before_each_is_given_up_or_named():
     _, old, new = reinstalled()
     for letter, card in ((b"c", OTHER_CARD), (b"b", CARD), (b"a", OTHER_CARD)):
         id_ = letter * 16
-        new.members[id_] = Member(id_, Version(1, Rank.FAILED, id_), new.members[old.me].facts)
+        new.knows(id_, Rank.FAILED, new.members[old.me].facts)
         new.hosts[id_] = msgspec.structs.replace(new.hosts[old.me], hardware=card)
     assert re.findall(r"forget (\w+)", unsettled(new)) == ["61616161", "63636363"]
     await succeed(new)

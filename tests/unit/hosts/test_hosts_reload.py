@@ -19,7 +19,8 @@ from meshd.hosts.reload import LIVE, RESTART, Changed, _read_keyring, difference
 from meshd.hosts.seeds import Seeds
 from meshd.model import Address
 from meshd.wire.keys import Keyring, RingKey, format_keyring
-from tests.unit.fake_cluster import RING, World
+from tests.support.cluster import RING
+from tests.support.world import World
 
 EVERY_KEY = {
     f"{table.name}.{key.name}"
@@ -104,7 +105,7 @@ async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_noth
     def does(name):
         return lambda *said: did.append(name)
 
-    host.node = SimpleNamespace(use_seeds=does("seeds"), measure_paths=does("paths"))
+    host.node.use_seeds, host.node.measure_paths = does("seeds"), does("paths")
     host.named_seeds, host.gossip.pump = SimpleNamespace(use=does("names"), addresses=[]), does("pump")
     host.own_address = SimpleNamespace(changed=does("address"))
     host.use = lambda settings: setattr(host, "settings", settings)
@@ -124,7 +125,9 @@ async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_noth
     assert "gossip.port (7947 now, 7000 then)" in host.alarms[RESTART]
     assert await reloaded('seeds = ["192.0.2.2"]') == ([], [])
     assert host.alarms == {}
-    assert [event["kind"] for event in host.events.kept()] == ["reloaded"], "only where anything changed"
+    assert [event["kind"] for event in host.events.kept()] == ["alarm", "reloaded"], (
+        "only where anything changed"
+    )
 
 
 @pytest.fixture
@@ -153,7 +156,9 @@ async def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_i
     assert host.alarms["restart-needed"].endswith(
         ': host.name (the default now, "a" then), vxlan.port (4789 now, 8472 then)'
     )
-    assert [event["changed"] for event in host.events.kept()] == [["gossip.seeds", "log.level"]]
+    assert [event["changed"] for event in host.events.kept() if "changed" in event] == [
+        ["gossip.seeds", "log.level"]
+    ]
 
 
 @pytest.mark.parametrize("ask", [reload, effective_config.settings])

@@ -8,26 +8,23 @@ from msgspec.structs import replace
 from meshd.errors import Conflict, Unavailable
 from meshd.hosts import ringkeys
 from meshd.hosts.ringkeys import ListedKey, RingFile, RotateRequest
-from meshd.model import Forgotten, Kind, Rank, Version
+from meshd.model import Forgotten, Kind, Rank
 from meshd.storage import files
-from meshd.swim.members import Member
 from meshd.wire.keys import Keyring, RingKey, parse_keyring
-from tests.unit.fake_cluster import RING, World
+from tests.support.cluster import RING
+from tests.support.world import World
 from tests.unit.interleave import before
 
 
-def with_key(host, other):
-    """Have a host know that another one runs this version."""
+def with_key(host, other, key=b"k" * 32):
+    """Tell a host another's public key. Hosts of earlier versions have none."""
     member = host.members[other.me]
-    member.facts = msgspec.structs.replace(member.facts, key=b"k" * 32)
+    member.facts = msgspec.structs.replace(member.facts, key=key)
 
 
 def test_hosts_of_earlier_versions_are_named_and_one_that_is_expelled_does_not_count():
-    first, second, third = World(3).hosts
-    for other in (second, third):
-        first.learn(other)
-    for each in (first, third):
-        with_key(first, each)
+    first, second, _ = World(3).hosts
+    with_key(first, second, b"")
     with pytest.raises(
         Conflict, match="host2 ran a version that cannot take a new key, and would be left out; nothing"
     ):
@@ -38,11 +35,7 @@ def test_hosts_of_earlier_versions_are_named_and_one_that_is_expelled_does_not_c
 
 
 def test_hosts_that_obey_another_operator_are_named_where_one_is_expelled():
-    first, second, third = World(3).hosts
-    for other in (second, third):
-        first.learn(other)
-    for each in (first, second, third):
-        with_key(first, each)
+    first, _, third = World(3).hosts
     first.operator = b"o" * 32
     first.hosts[third.me] = msgspec.structs.replace(first.hosts[third.me], operator=first.operator)
     ringkeys.check_all_follow(first)
@@ -68,7 +61,8 @@ def rotating(folder, hosts=3):
         return record
 
     host.node.rotate, host.ring_file = rotate, RingFile(str(folder), RING)
-    host.gossip.pump = lambda: host.journal.append("pump")
+    host.node.sealer.ring_key_of = lambda _: RING.primary.id
+    host.gossip.pump = lambda: host.disk.batches.append("pump")
     return host, *others
 
 
@@ -78,20 +72,20 @@ def kept(folder):
 
 async def test_a_new_key_is_on_disk_before_anybody_is_told_of_it(tmp_path):
     host, *_ = rotating(tmp_path)
-    before(host, "commit", lambda: host.journal.append(kept(tmp_path)))
+    before(host, "commit", lambda: host.disk.batches.append(kept(tmp_path)))
     listed = await ringkeys.rotate(host, RotateRequest())
     (record,) = host.store.live(Kind.RING_KEY)
-    assert host.journal == ["pump", host.node.sealer.keyring, [record]]
+    assert host.disk.batches[:3] == ["pump", host.node.sealer.keyring, [record]]
     assert record.version.counter == host.wall_ms()
     assert listed == [ListedKey("3f2a", "primary", 3), ListedKey(f"{record.body.key_id:04x}", "installed", 0)]
 
 
 async def test_a_host_is_left_out_only_where_the_operator_says_so(tmp_path):
     host, old, _ = rotating(tmp_path)
-    host.learn(old)
+    with_key(host, old, b"")
     with pytest.raises(Conflict):
         await ringkeys.rotate(host, RotateRequest())
-    assert host.journal == []
+    assert host.disk.batches == []
     assert len(await ringkeys.rotate(host, RotateRequest(leave_out=True))) == 2
 
 
@@ -109,7 +103,7 @@ async def test_a_ring_that_could_not_be_kept_is_not_announced_and_is_written_lat
     with pytest.raises(Unavailable, match="the ring key cannot be kept: ") as caught:
         await ringkeys.change(host)
     assert "nothing was started" not in caught.value.what
-    assert host.journal == ["pump"]
+    assert host.disk.batches == ["pump"]
     (tmp_path / "keyring").rmdir()
     await host.ring_file.keep(host)
     assert kept(tmp_path) == host.node.sealer.keyring
@@ -138,9 +132,10 @@ def test_keys_are_listed_with_the_living_hosts_that_send_with_them():
 
 def test_a_failed_host_needs_the_new_key_and_one_that_is_gone_for_good_does_not():
     host, failed, left, forgotten = World(4).hosts
-    with_key(host, host)
+    for other in (failed, left, forgotten):
+        with_key(host, other, b"")
     for other, rank in ((failed, Rank.FAILED), (left, Rank.LEFT)):
-        host.members[other.me] = Member(other.me, Version(1, rank, other.me), host.members[other.me].facts)
+        host.knows(other.me, rank, host.members[other.me].facts)
     host.forgotten[forgotten.me] = Forgotten("host4", "host1")
     with pytest.raises(Conflict, match=r"^host2 ran"):
         ringkeys.check_all_follow(host)
@@ -165,7 +160,7 @@ def test_five_hosts_that_would_be_left_out_are_named_in_order(tmp_path):
     with pytest.raises(Conflict, match=f"{named}: another operator"):
         ringkeys.check_all_follow(host, without=[host.me])
     for other in reversed(others):
-        del host.members[other.me]
-        host.learn(other)
+        host.members[other.me] = host.members.pop(other.me)
+        with_key(host, other, b"")
     with pytest.raises(Conflict, match=f"{named} ran a version"):
         ringkeys.check_all_follow(host)

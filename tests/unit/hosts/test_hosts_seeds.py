@@ -20,7 +20,7 @@ from meshd.hosts.seeds import (
     resolve,
 )
 from meshd.model import Address
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 ONE, TWO, SIX = (Address(host, 7947) for host in ("192.0.2.2", "192.0.2.3", "2001:db8::2"))
 

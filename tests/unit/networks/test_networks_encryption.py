@@ -11,7 +11,7 @@ from meshd.networks import encryption
 from meshd.networks.networks import create_network
 from meshd.plan.changes.ops import SetFirewall
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import World
+from tests.support.world import World
 
 RED = Network("red", "overlay", (), options={"encrypted": "yes"})
 
@@ -51,7 +51,7 @@ async def test_a_host_without_wireguard_makes_no_encrypted_network(pair):
     one.wireguard.kind = lambda name: ""
     with pytest.raises(Unavailable, match="it has no WireGuard"):
         await create_network(one, NetworkRequest("red", options={"encrypted": ""}))
-    assert one.journal == []
+    assert one.disk.batches == []
 
 
 def test_trouble_of_the_tunnel_is_none_of_a_network_in_clear(pair):

@@ -10,8 +10,9 @@ from meshd.networks.ensure import ensure_network
 from meshd.networks.networks import ensure_default_bridge
 from meshd.networks.removal import remove_network
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach, unsigned
 from tests.unit.addresses.owners import at_once, blue
-from tests.unit.fake_cluster import BOOT, World, attach
 
 BLUE = NetworkRequest("blue", subnets=("10.1.0.0/24",))
 
@@ -116,7 +117,7 @@ async def test_one_that_has_an_endpoint_by_then_stays(autojump_clock):
 
 async def test_a_host_that_gives_no_address_still_has_its_default_bridge_and_makes_nothing_else():
     (one,) = World(1).hosts
-    one.allocation_stopped = "its state was lost"
+    one.stop_allocation("test", "its state was lost")
     assert (await ensure_default_bridge(one)).body.name == "bridge"
     with pytest.raises(Unavailable, match="no network can be made: its state was lost"):
         await ensure_network(one, BLUE)
@@ -125,10 +126,10 @@ async def test_a_host_that_gives_no_address_still_has_its_default_bridge_and_mak
 async def test_two_callers_on_one_host_get_one_network_and_other_conflicts_stay_errors():
     (one,) = World().hosts
     first, second = await at_once(ensure_network(one, BLUE), ensure_network(one, BLUE))
-    assert (first[1], second) == (True, (first[0], False))
+    assert (first[1], unsigned(second[0]), second[1]) == (True, first[0], False)
     with pytest.raises(Conflict, match="overlaps network blue"):
         await ensure_network(one, NetworkRequest("red", subnets=BLUE.subnets))
-    one.allocation_stopped = "state lost"
+    one.stop_allocation("test", "state lost")
     assert await ensure_network(one, BLUE) == second
 
 
@@ -164,7 +165,7 @@ async def test_a_host_removes_no_twin_that_it_did_not_make(autojump_clock):
         two.take(twin)
 
     assert await at_once(ensure_network(two, BLUE), arrives()) == [None, (twin, False)]
-    assert two.journal == []
+    assert two.disk.batches == []
 
 
 async def test_a_network_that_is_removed_while_its_twin_is_waited_for_was_made_all_the_same(autojump_clock):
@@ -175,4 +176,4 @@ async def test_a_network_that_is_removed_while_its_twin_is_waited_for_was_made_a
         return await remove_network(two, "blue")
 
     removed, found = await at_once(ensure_network(one, BLUE), remove())
-    assert found == (removed, True)
+    assert (unsigned(found[0]), found[1]) == (unsigned(removed), True)

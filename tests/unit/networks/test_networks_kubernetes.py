@@ -12,7 +12,8 @@ from meshd.networks.networks import create_network, facts
 from meshd.networks.removal import finish_removals, keep_if_in_use, remove_network
 from meshd.state.networks.matching import differences
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 OPTIONS = {"kubernetes": "yes"}
 POD = AttachRequest("pods", Netns(1, BOOT))

@@ -1,4 +1,4 @@
-"""Networks over hosts in memory; fake are kernel, journal and gossip (fake_cluster.py)."""
+"""Networks over hosts in memory; fake are kernel, journal and gossip (tests/support/world.py)."""
 
 import errno
 from ipaddress import ip_network
@@ -23,7 +23,8 @@ from meshd.plan.names import NAME_HEX
 from meshd.state.networks.pools import ula48
 from meshd.state.networks.request import NetworkRequest
 from meshd.swim.suspicion import Suspicion
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach, unsigned
 
 
 def ask(network="blue", cookie=7):
@@ -31,19 +32,17 @@ def ask(network="blue", cookie=7):
 
 
 async def both_sides(world, before):
-    """What the real Cluster does when a network's tombstone or an endpoint's end arrives."""
+    """Run the background tasks that follow the removal of a network or of an endpoint."""
     for host in world.hosts:
         await keep_if_in_use(host, before)
-        for network in host.emptied:
-            await on_endpoint_gone(host, network)
-        host.emptied.clear()
+        await on_endpoint_gone(host, before.id)
 
 
 async def test_an_overlay_comes_with_the_grants_of_its_whole_space_in_one_commit():
     world = World(3)
     one, two, three = world.hosts
     item = await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
-    (batch,) = one.journal
+    (batch,) = one.disk.batches
     assert [i.kind for i in batch] == [Kind.NETWORK, Kind.GRANT, Kind.GRANT, Kind.GRANT]
     for host in world.hosts:
         assert host.networks[item.id].name == "blue"
@@ -81,7 +80,7 @@ async def test_a_bridge_network_is_this_hosts_alone():
     one, two = world.hosts
     await create_network(one, NetworkRequest("lan", "bridge"))
     assert not two.networks
-    assert [i.kind for i in one.journal[0]] == [Kind.LOCAL_NETWORK]
+    assert [i.kind for i in one.disk.batches[0]] == [Kind.LOCAL_NETWORK]
     assert one.reconciler.settles == 1  # its bridge stands when the caller hears of it
 
 
@@ -104,7 +103,7 @@ async def test_two_creations_at_once_do_not_share_a_name_or_a_prefix():
 
 async def test_a_full_disk_makes_no_network():
     (host,) = World().hosts
-    host.disk_full = True
+    host.disk.full = True
     with pytest.raises(Unavailable):
         await create_network(host, NetworkRequest("blue"))
     assert not host.networks
@@ -114,7 +113,7 @@ async def test_the_default_bridge_is_made_once_and_stays():
     (host,) = World().hosts
     first = await ensure_default_bridge(host)
     assert (await ensure_default_bridge(host)).id == first.id
-    assert len(host.journal) == 1
+    assert len(host.disk.batches) == 1
     assert host.reconciler.settles == 0  # it is made before the reconciler runs
     for name in ("bridge", first.id.hex(), "none", "host"):
         with pytest.raises(BadRequest, match="always exists"):
@@ -134,7 +133,7 @@ async def test_removing_a_network_leaves_a_tombstone_everywhere():
     item = await create_network(one, NetworkRequest("blue"))
     await remove_network(two, "blue")
     for host in world.hosts:
-        assert host.store.get(Kind.NETWORK, item.id).body == Removed("blue")
+        assert unsigned(host.store.get(Kind.NETWORK, item.id)).body == Removed("blue")
         with pytest.raises(NotFound):
             networks.resolve(host, "blue")
     assert (await create_network(one, NetworkRequest("blue"))).id != item.id
@@ -235,7 +234,7 @@ async def test_hosts_that_keep_a_network_at_once_write_one_record():
         host.take(tombstone)
         await keep_if_in_use(host, item)
         written.append(host.store.get(Kind.NETWORK, item.id))
-    assert written[0] == written[1]
+    assert unsigned(written[0]) == unsigned(written[1])
     assert written[0].body.removing
 
 
@@ -258,8 +257,7 @@ async def test_a_removal_that_a_restart_interrupted_is_finished():
     await remove_network(one, "blue")
     world.heal()
     await both_sides(world, item)
-    await detach(two, found.id)
-    two.emptied.clear()  # the daemon was killed before it acted on it
+    await detach(two, found.id)  # no background task acts on it, as if the daemon was killed
     assert two.networks
     await finish_removals(two)
     assert not two.networks
@@ -374,7 +372,6 @@ def test_a_network_that_this_version_cannot_read_is_found_only_for_its_endpoints
     red, green, later = record("abcd01", "red"), record("abcd02", "green"), record("ff", "later", "geneve")
     for item in (red, green, later):
         host.take(item)
-    del host.networks[later.id]
     assert (networks.live(host), networks.count(host)) == ([red, green], 4)
     assert networks.known(host, later) == later
     for text in ("later", later.id.hex()):
@@ -401,7 +398,7 @@ def test_a_name_or_a_whole_id_is_found_without_a_walk_and_the_name_goes_first():
 
 def test_a_host_that_lost_its_state_takes_no_endpoints():
     (host,) = World().hosts
-    host.allocation_stopped = "state lost"
+    host.stop_allocation("test", "state lost")
     with pytest.raises(Unavailable, match="no address can be given: state lost"):
         networks.check_takes_endpoints(host, record("01", "red").body)
 
@@ -457,13 +454,12 @@ def test_of_several_networks_that_cannot_be_read_each_is_found_also_one_of_this_
     later.append(msgspec.structs.replace(record("03", "own", "geneve"), kind=Kind.LOCAL_NETWORK))
     for item in later:
         host.take(item)
-        del host.networks[item.id]
     assert [networks.of_endpoints(host, item.body.name) for item in later] == [item.id for item in later]
 
 
 async def test_the_clusters_networks_and_this_hosts_own_are_live_and_more_than_an_id_names_none():
     (host,) = World().hosts
     both = [await create_network(host, NetworkRequest("blue")), await ensure_default_bridge(host)]
-    assert networks.live(host) == both
+    assert [*map(unsigned, networks.live(host))] == both
     with pytest.raises(NotFound):
         networks.resolve(host, both[0].id.hex() + "x")

@@ -37,7 +37,7 @@ async def test_of_two_removals_at_once_one_writes_the_tombstone():
     (one,) = blue(1)
     with pytest.RaisesGroup(NotFound):
         await at_once(remove_network(one, "blue"), remove_network(one, "blue"))
-    ((tombstone,),) = one.journal
+    ((tombstone,),) = one.disk.batches
     with pytest.raises(TypeError):
         facts(tombstone)
 
@@ -63,7 +63,7 @@ async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_fol
     assert [await keep_if_in_use(host, before) for host in (one, three)] == [False, True]
     three.endpoints.pop(b"e" * 16)
     await on_endpoint_gone(three, NET)
-    assert [(item.version, item.dead) for (item,) in two.journal + three.journal] == [
+    assert [(item.version, item.dead) for (item,) in two.disk.batches + three.disk.batches] == [
         (Version(0, 1 << 32, one.me), True),
         (Version(0, (2 << 32) + 5, one.me), False),
         (Version(0, 3 << 32, one.me), True),

@@ -1,5 +1,5 @@
 """Labels and subnets of networks that are there, over hosts in memory; fake are kernel, journal and gossip
-(fake_cluster.py)."""
+(tests/support/world.py)."""
 
 import random
 from collections import Counter
@@ -22,10 +22,10 @@ from meshd.networks.networks import create_network
 from meshd.networks.removal import keep_if_in_use, remove_network
 from meshd.networks.update import NetworkUpdate, update_network
 from meshd.state.networks.request import NetworkRequest
-from meshd.swim.members import Member
 from meshd.swim.suspicion import Suspicion
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach, unsigned
 from tests.unit.addresses.owners import NET, V4, V6, blue
-from tests.unit.fake_cluster import BOOT, World, attach
 
 
 def ask(network="blue", cookie=7, **more):
@@ -59,8 +59,12 @@ async def test_any_host_adds_a_subnet_and_every_host_sees_it_with_its_blocks():
         ]
         assert {view.owner for view in shown} == {one.me, two.me, three.me}
         assert sum(view.free for view in shown) == 253
-    assert len(one.journal[-1]) == 3, "its root grant and two shares, in one record of who made the network"
-    assert one.store.get(network.kind, network.id) == network, "the network's own record is as it was"
+    assert len(one.disk.batches[-1]) == 3, (
+        "its root grant and two shares, in one record of who made the network"
+    )
+    assert unsigned(one.store.get(network.kind, network.id)) == network, (
+        "the network's own record is as it was"
+    )
 
 
 async def test_the_first_subnet_with_a_free_address_is_taken_and_an_address_picks_its_subnet():
@@ -188,7 +192,8 @@ async def test_a_successor_adds_nothing_before_it_knows_what_the_creator_did():
     one, two = world.hosts
     world.down.add(one.me)
     two.take(forgotten(one.me, two.me))
-    two.knows_what_was_left = one.knows_what_was_left = False
+    two.knows(b"p" * 16, Rank.ALIVE, two.members[one.me].facts)  # a peer that it has not compared with yet
+    two.node.agreed_at = one.node.agreed_at = 0.0
     with pytest.raises(Unavailable, match="not yet heard all"):
         await update_network(two, "blue", more("10.2.0.0/24"))
     assert subnets(two) == ["10.1.0.0/24"]
@@ -253,7 +258,7 @@ async def test_a_host_that_lost_its_state_adds_no_subnet():
     world = World(2)
     one, two = world.hosts
     await made(world, "10.1.0.0/24")
-    one.allocation_stopped = "state lost"
+    one.stop_allocation("test", "state lost")
     with pytest.raises(Conflict, match="no subnet can be added: state lost"):
         await update_network(two, "blue", more("10.2.0.0/24"))
 
@@ -456,15 +461,15 @@ async def test_only_a_bridges_new_subnet_waits_for_the_kernel(driver, wanted, se
 async def test_what_is_there_is_not_written_again_and_a_gateway_left_open_may_be_any():
     (one,) = World().hosts
     network = await made(one.world, "10.1.0.0/24", gateways=("10.1.0.9",), labels={"a": "b"})
-    assert await update_network(one, "blue", more("10.1.0.0/24", labels={"a": "b"})) == network
-    assert len(one.journal) == 1
+    assert unsigned(await update_network(one, "blue", more("10.1.0.0/24", labels={"a": "b"}))) == network
+    assert len(one.disk.batches) == 1
 
 
 async def test_a_bad_label_keeps_the_subnet_from_being_added():
     (one,) = blue(1)
     with pytest.raises(BadRequest):
         await update_network(one, "blue", more("10.2.0.0/24", labels={"": "x"}))
-    assert one.journal == []
+    assert one.disk.batches == []
 
 
 @pytest.mark.parametrize(
@@ -501,7 +506,7 @@ async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wa
         nursery.start_soon(refused)
         await wait_all_tasks_blocked()
         one.take(Item(Kind.NETWORK, NET, Version(0, 2**32, one.me), body, dead=dead))
-    assert one.journal == []
+    assert one.disk.batches == []
 
 
 async def test_no_subnet_is_added_before_the_creator_is_known():
@@ -525,7 +530,7 @@ async def test_each_repeated_ask_gets_its_own_grant_again_and_a_suspect_no_share
     asks = [SubnetAsk(1, NET, ("10.2.0.0/24",), ("10.2.0.9",)), SubnetAsk(2, NET, ("10.3.0.0/24",))]
     answers = [await answer_for(one, two.me, ask) for ask in asks * 2]
     assert [answer.grants[0].body.opens[0].gateway for answer in answers] == ["10.2.0.9", "10.3.0.1"] * 2
-    assert [[item.body.owner for item in batch] for batch in one.journal] == [[one.me, two.me]] * 2
+    assert [[item.body.owner for item in batch] for batch in one.disk.batches] == [[one.me, two.me]] * 2
 
 
 async def test_subnets_of_both_families_are_added_together_and_are_the_same_again_only_in_both():
@@ -535,7 +540,9 @@ async def test_subnets_of_both_families_are_added_together_and_are_the_same_agai
     assert [(each.cidr, each.gateway) for each in two.networks[NET].subnets[2:]] == [
         *zip(pair, gateways, strict=True)
     ]
-    assert (await answer_for(one, two.me, SubnetAsk(1, NET, pair, gateways))).grants == (one.journal[0][0],)
+    assert (await answer_for(one, two.me, SubnetAsk(1, NET, pair, gateways))).grants == (
+        one.disk.batches[0][0],
+    )
     with pytest.raises(Conflict, match="its gateway is fd00:2::9, not fd00:2::8"):
         await update_network(two, "blue", more(*pair, gateways=("10.2.0.9", "fd00:2::8")))
     with pytest.raises(Conflict, match="overlaps network blue"):
@@ -555,7 +562,7 @@ async def test_the_subnet_of_a_network_that_this_version_cannot_read_is_given_to
 async def test_a_successor_adds_no_subnet_for_a_creator_that_only_left():
     one, two = blue(2, successors=1)
     one.world.down.add(one.me)
-    two.members[one.me] = Member(one.me, Version(1, Rank.LEFT, one.me), two.members[one.me].facts)
+    two.knows(one.me, Rank.LEFT, two.members[one.me].facts)
     with pytest.raises(Unavailable, match="host1, which adds subnets"):
         await update_network(two, "blue", more("10.2.0.0/24"))
 

@@ -21,9 +21,12 @@ from meshd.plan.changes import kinds
 from meshd.plan.changes.ops import PutForwardAccepts, PutLink
 from meshd.plan.objects import ForwardChain, Link
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.kernel import FakeReconciler
+from tests.support.single import cluster
+from tests.support.world import World, attach
 from tests.unit.endpoints.test_endpoints_killed import ME, Life, Machine, blue_with_web
-from tests.unit.fake_cluster import BOOT, FakeReconciler, World, attach
-from tests.unit.runtime.test_runtime_cluster import SUBNET, cluster
+from tests.unit.runtime.test_runtime_cluster import SUBNET
 from tests.unit.steps import Steps, raising
 
 __all__ = ["cluster"]

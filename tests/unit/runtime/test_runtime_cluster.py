@@ -1,19 +1,16 @@
 """What the core's events and the disk's answers do to one host's cluster."""
 
 import os
-from pathlib import Path
-from random import Random
 
 import msgspec
 import pytest
 import trio
 import trio.testing
 
-from meshd.config import TOMBSTONES_MIN, Settings, parse
+from meshd.config import TOMBSTONES_MIN, parse
 from meshd.errors import Conflict, StateError, Unavailable
 from meshd.hosts import duplicate_id, leave
 from meshd.hosts.health import health
-from meshd.hosts.ringkeys import RingFile
 from meshd.messages import BlockAnswer
 from meshd.model import (
     Address,
@@ -34,89 +31,22 @@ from meshd.model import (
     Version,
 )
 from meshd.networks import networks
-from meshd.node import Alarm, BlockAnswered, Node, Trust
+from meshd.node import Alarm, BlockAnswered
 from meshd.plan.publish import Publication
-from meshd.reactions import equip, react
-from meshd.runtime.cluster import TWIN_SILENT_S, Cluster
-from meshd.runtime.diskwriter import DiskWriter
+from meshd.runtime.cluster import TWIN_SILENT_S
 from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.grants import grant_item
 from meshd.state.networks.request import NetworkRequest
 from meshd.state.store import Store
 from meshd.storage import identity
-from meshd.storage.journal import Journal
 from meshd.swim.events import Cloned
 from meshd.swim.own import CLONE_QUIET_S
 from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.errors import WireError
-from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.proofs import content
+from tests.support.single import FACTS, ME, OTHER, PEER, cluster
 
-ME, PEER, OTHER = b"m" * 16, b"p" * 16, b"o" * 16
-FACTS = HostFacts("h", bytes(4), 4789, 1500)
-
-
-class Quiet:
-    """Stands for the socket: what the node says is handed to the cluster, what it sends goes nowhere."""
-
-    def __init__(self, node, on_event):
-        self.node, self._on_event = node, on_event
-
-    def trouble(self):
-        return ""
-
-    def now(self):
-        return trio.current_time()
-
-    def pump(self):
-        self.node.take_datagrams()
-        for event in self.node.take_events():
-            self._on_event(event)
-
-
-class Silent:
-    trouble = None
-
-    def changed(self, *_):
-        pass
-
-    def tunnel_trouble(self):
-        return None
-
-    def tunnel_barrier_fault(self):
-        return ""
-
-    def failures(self):
-        return {}
-
-    def tunnel_unanswered(self):
-        return frozenset()
-
-
-@pytest.fixture
-async def cluster(tmp_path, nursery, autojump_clock):
-    journal = Journal(tmp_path)
-    journal.load()
-    disk, store = DiskWriter(journal), Store(b"secret")
-    made = Cluster(
-        me=ME, settings=Settings(), source=Path("meshd.toml"), store=store, disk=disk, entropy=os.urandom, boot_id="b", mark="m",
-        secret=b"secret", operator=b"", gossip_port=7947, kernel=None, react=react,
-    )  # fmt: skip
-    equip(made)
-    node = Node(
-        me=ME, facts=MemberFacts("h", Address("192.0.2.1", 1).packed, 7947, b"s" * 16), incarnation=1, store=store,
-        keyring=Keyring((RingKey(1, b"k" * 32),)), entropy=os.urandom, rng=Random(1),
-        now=trio.current_time(), trust=Trust(b"s" * 32, b"c" * 16, bytes), wall_offset_s=0.0,
-    )  # fmt: skip
-    made.gossip = Quiet(node, made.on_event)
-    made.ring_file = RingFile(str(tmp_path), node.sealer.keyring)
-    made.reconciler = Silent()
-    made.journal = journal
-    made.start(nursery)
-    nursery.start_soon(disk.run, store.everything)
-    await made.publish_facts(FACTS)
-    yield made
-    nursery.cancel_scope.cancel()
+__all__ = ["cluster"]
 
 
 async def test_behind_nat_the_record_has_one_address_and_the_own_kernel_another(cluster):

@@ -30,8 +30,9 @@ from meshd.networks.update import NetworkUpdate, update_network
 from meshd.plan import tunnel
 from meshd.runtime.cluster import Figures, cluster_id
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import World
-from tests.unit.runtime.test_runtime_cluster import FACTS, ME, OTHER, PEER, SUBNET, cluster
+from tests.support.single import FACTS, ME, OTHER, PEER, cluster
+from tests.support.world import World
+from tests.unit.runtime.test_runtime_cluster import SUBNET
 from tests.unit.runtime.test_runtime_eventlog import NET, endpoint, events
 from tests.unit.steps import Steps
 
@@ -106,7 +107,7 @@ async def test_a_subnet_is_added_once_all_its_grants_have_come(cluster, told, ro
         *sorted(creator.store.all(Kind.GRANT), key=lambda item: item.body.start, reverse=root_last),
     )
     assert cluster.networks[network.id] == cluster.claims[network.id]
-    assert replace(cluster.networks[network.id], proof=b"") == creator.networks[network.id]
+    assert cluster.networks[network.id] == creator.networks[network.id]
     assert told == [(network.id, None)] * 2
     assert [event["subnets"] for event in events(cluster, "network-created")] == [
         ["10.1.0.0/24", "10.2.0.0/24"]

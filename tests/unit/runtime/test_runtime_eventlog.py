@@ -25,8 +25,8 @@ from meshd.state.addresses.singles import singles_of
 from meshd.state.store import Change
 from meshd.swim import events as swim
 from meshd.swim.events import MemberAlive, MemberDegraded, MemberFailed
-from tests.unit.fake_cluster import World
-from tests.unit.runtime.test_runtime_cluster import FACTS, ME, OTHER, PEER, cluster
+from tests.support.single import FACTS, ME, OTHER, PEER, cluster
+from tests.support.world import World
 
 __all__ = ["cluster"]
 
@@ -153,7 +153,7 @@ def test_accepts_in_another_firewall_are_told_as_they_come_and_go(host):
 BLUE = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), labels={"a": "b"})
 NETWORKS, ENDPOINTS = (Kind.NETWORK, Kind.LOCAL_NETWORK), (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
 OF_BLUE = {"network": "blue"}
-OF_E5 = {**OF_BLUE, "host": "70707070", "host_id": PEER.hex(), "name": "e5", "ips": ["10.1.0.5"]}
+OF_E5 = {**OF_BLUE, "host": "p", "host_id": PEER.hex(), "name": "e5", "ips": ["10.1.0.5"]}
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ def test_space_that_was_given_twice_is_told_once(host, space, size, what):
     for _ in range(2):
         EventLog(host).contradictions(space)
     (text,) = host.alarms.values()
-    assert text.startswith(f"{what} of network blue: host 70707070 gave it to both host1 and 6f6f6f6f, ")
+    assert text.startswith(f"{what} of network blue: host p gave it to both host1 and 6f6f6f6f, ")
     assert events(host) == [
         {"kind": "conflict", "alarm": "quarantine", **OF_BLUE, "hosts": ["host1", "6f6f6f6f"], "text": text}
     ]

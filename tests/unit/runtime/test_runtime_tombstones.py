@@ -1,7 +1,7 @@
 """What is left of an endpoint that only this host knew."""
 
 from meshd.model import Endpoint, Item, Key, Kind, Released, Version
-from tests.unit.runtime.test_runtime_cluster import ME, cluster
+from tests.support.single import ME, cluster
 
 __all__ = ["cluster"]
 

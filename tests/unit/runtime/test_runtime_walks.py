@@ -22,7 +22,8 @@ from meshd.state.endpoints import Roster
 from meshd.state.lookup import Catalog
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.fake_cluster import BOOT, World, attach
+from tests.support.cluster import BOOT
+from tests.support.world import World, attach
 
 AWAY = b"away" * 4
 

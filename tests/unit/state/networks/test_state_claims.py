@@ -9,7 +9,7 @@ from meshd.state.networks.added_subnets import plan_opening, space_size
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.prefixes import meeting
 from meshd.state.networks.subnets import parse_subnets
-from tests.unit.runtime.test_runtime_cluster import PEER, cluster
+from tests.support.single import PEER, cluster
 
 __all__ = ["cluster"]
 

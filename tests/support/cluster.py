@@ -1,0 +1,40 @@
+"""Builds the real Cluster for tests. No other test code calls its constructor."""
+
+from pathlib import Path
+from random import Random
+
+from meshd.config import Settings
+from meshd.node import Node, Trust
+from meshd.reactions import equip, react
+from meshd.runtime.cluster import Cluster
+from meshd.wire.keys import Keyring, RingKey
+from tests.support.transport import Unplugged
+
+BOOT = "11111111-2222-3333-4444-555555555555"
+RING = Keyring((RingKey(0x3F2A, b"r" * 32),))
+
+
+def build_cluster(
+    *, me, facts, store, disk, kernel, reconciler, now, entropy, secret, key,
+    cls=Cluster, keyring=RING, boot_id=BOOT, mark="63636363", incarnation=1,
+):  # fmt: skip
+    """Return a Cluster with its features and a real Node, connected as in ``startup.connect``.
+
+    ``facts`` are the host's MemberFacts, ``key`` is its private key and ``now`` is its clock. ``reconciler``
+    is called with the cluster and returns its reconciler. The views are filled from ``store``.
+    """
+    cluster = cls(
+        me=me, settings=Settings(), source=Path("/nonexistent/meshd.toml"), store=store, disk=disk,
+        entropy=entropy, boot_id=boot_id, mark=mark, secret=secret, operator=b"", gossip_port=facts.port,
+        kernel=kernel, react=react,
+    )  # fmt: skip
+    equip(cluster)
+    trust = Trust(key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
+    node = Node(
+        me=me, facts=facts, incarnation=incarnation, store=store, keyring=keyring, trust=trust,
+        entropy=entropy, rng=Random(1), now=now(), wall_offset_s=0.0,
+    )  # fmt: skip
+    cluster.gossip = Unplugged(node, cluster.on_event, now)
+    cluster.reconciler = reconciler(cluster)
+    cluster.adopt(now())
+    return cluster

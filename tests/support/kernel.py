@@ -1,0 +1,194 @@
+"""A fake kernel and reconciler for hosts in memory: veth pairs are entries in a dict."""
+
+from contextlib import asynccontextmanager, contextmanager
+
+import msgspec
+import trio
+
+from meshd.errors import KernelError
+from meshd.plan.changes.ops import PutLink
+from meshd.plan.host.bridges import Card, DeviceConfiguration
+from meshd.plan.objects import Link
+
+REFUSED_BY_KERNEL = KernelError("device mh", errno=95, words="operation not supported")
+
+
+class FakeBridging:
+    """Devices by name, what the host has on each, and which moves were asked for."""
+
+    def __init__(self):
+        self.cards = {}
+        self.on = {}
+        self.moves = []
+        self.refuse = None
+        self.kept_back = []
+        self.uppers = {}  # by ifindex
+
+    def card(self, name):
+        return self.cards.get(name, Card(name, missing=True))
+
+    brief = card
+
+    def sharing(self, index):
+        return self.uppers.get(index, [])
+
+    def dependent(self, index):
+        return next(iter(self.sharing(index)), None)
+
+    def device_configuration(self, index):
+        return self.on.get(index, DeviceConfiguration())
+
+    def join(self, move):
+        self.moves.append(("join", move))
+        if self.refuse:
+            raise self.refuse
+        self._master(move, move.bridge)
+
+    def leave(self, move):
+        self.moves.append(("leave", move))
+        if self.refuse:
+            raise self.refuse
+        self._master(move, "")
+        return self.kept_back
+
+    def _master(self, move, master):
+        card = self.cards[move.card]
+        self.cards[move.card] = msgspec.structs.replace(
+            card, master=master, master_kind="bridge" if master else ""
+        )
+        if move.bridge in self.cards:
+            bridge = self.cards[move.bridge]
+            ports = tuple(name for name, one in self.cards.items() if one.master == move.bridge)
+            self.cards[move.bridge] = msgspec.structs.replace(bridge, ports=ports, mac=move.mac)
+
+
+class FakeKernel:
+    def __init__(self, being_made):
+        self.bridging = FakeBridging()
+        self.being_made = being_made
+        self.links = {}
+        self.moved = set()  # peers that are in a namespace by now
+        self.fail_create = None
+        self.fail_delete = None
+        self.vxlans = []
+        self.sockets = []
+        self.elsewhere = []
+        self.addresses = {bytes((192, 0, 2, 1))}
+        self.looked, self.slow = [], 0  # how often a port is looked at before it passes frames
+
+    def passes(self, port, bridge):
+        self.looked.append((port, bridge))
+        return len(self.looked) > self.slow
+
+    def foreign_vxlans(self, cluster_mark):
+        return self.vxlans
+
+    def published_elsewhere(self):
+        return list(self.elsewhere)
+
+    def listeners(self):
+        return list(self.sockets)
+
+    def lacking(self):
+        return {"ipvlan": "ipvlan networks"}
+
+    def ruleset(self):
+        return "table inet meshd {}\n"
+
+    def local_addresses(self):
+        return set(self.addresses)
+
+    def plug(self, name, spec):
+        assert name not in self.links
+        self.links[name] = spec
+        if spec.pid:
+            self.moved.add(spec.peer)
+
+    def ends_at(self, pid, ifname, cluster_mark):
+        return [name for name, spec in self.links.items() if (spec.pid, spec.peer) == (pid, ifname)]
+
+    def links_exist(self, names):
+        there = {end for link, spec in self.links.items() for end in (link, spec.peer)}
+        return (there - self.moved) & set(names)
+
+    def ended(self, ends):
+        return {name for name in ends if name not in self.links}
+
+    def delete_link(self, name):
+        if self.fail_delete:
+            raise self.fail_delete
+        self.links.pop(name, None)
+
+
+class FakeReconciler:
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.told = []
+        self.refused = {}
+        self.found = {"missing": [], "stale": [], "foreign": []}
+        self.settles = 0
+        self.being_made = set()
+        self.lost = {}
+        self.trouble_of_tunnel, self.silent_in_tunnel = None, frozenset()
+        self.trouble, self.barrier_fault = None, ""
+
+    def changed(self, network_id=None, endpoint_id=None):
+        self.told.append((network_id, endpoint_id))
+
+    async def settled(self):
+        self.settles += 1
+        await trio.lowlevel.checkpoint()
+
+    def tunnel_trouble(self):
+        return self.trouble_of_tunnel
+
+    def tunnel_barrier_fault(self):
+        return self.barrier_fault
+
+    def tunnel_by(self):
+        return ""
+
+    def tunnel_unanswered(self):
+        return self.silent_in_tunnel
+
+    async def in_kernel_thread(self, function, *args):
+        await trio.lowlevel.checkpoint()
+        return function(*args)
+
+    @asynccontextmanager
+    async def coming(self, id_, endpoint, attachment, spec):
+        name, kernel = attachment.host_if, self.cluster.kernel
+        refused = PutLink(Link(name, "veth", "", spec.mtu))
+        self.told.append((endpoint.network, id_))
+        try:
+            with self.making(name):
+                await self.settled()
+                if kernel.fail_create:
+                    self.refused[refused] = kernel.fail_create
+                else:
+                    kernel.plug(name, spec)
+                yield
+        finally:
+            self.refused.pop(refused, None)
+            if self.cluster.endpoints.get(id_) != endpoint:
+                kernel.links.pop(name, None)
+
+    @contextmanager
+    def making(self, link):
+        self.being_made.add(link)
+        try:
+            yield
+        finally:
+            self.being_made.discard(link)
+
+    def failures(self):
+        return dict(self.refused)
+
+    async def diff(self):
+        return self.found
+
+    def orphans(self):
+        return self.lost
+
+    def counts(self):
+        return {"missing": len(self.found["missing"]), "stale": len(self.found["stale"])}

@@ -1,0 +1,37 @@
+"""The ``cluster`` fixture: one real Cluster with a journal on disk and running tasks, but no peers or kernel."""
+
+import os
+
+import pytest
+import trio
+
+from meshd.hosts.ringkeys import RingFile
+from meshd.model import Address, HostFacts, MemberFacts
+from meshd.runtime.diskwriter import DiskWriter
+from meshd.state.store import Store
+from meshd.storage.journal import Journal
+from meshd.wire.keys import Keyring, RingKey
+from tests.support.cluster import build_cluster
+from tests.support.kernel import FakeReconciler
+
+ME, PEER, OTHER = b"m" * 16, b"p" * 16, b"o" * 16
+FACTS = HostFacts("h", bytes(4), 4789, 1500)
+
+
+@pytest.fixture
+async def cluster(tmp_path, nursery, autojump_clock):
+    journal = Journal(tmp_path)
+    journal.load()
+    disk, store = DiskWriter(journal), Store(b"secret")
+    made = build_cluster(
+        me=ME, facts=MemberFacts("h", Address("192.0.2.1", 1).packed, 7947, b"s" * 16), key=b"s" * 32,
+        secret=b"secret", keyring=Keyring((RingKey(1, b"k" * 32),)), boot_id="b", mark="m", store=store, disk=disk,
+        kernel=None, reconciler=FakeReconciler, now=trio.current_time, entropy=os.urandom,
+    )  # fmt: skip
+    made.ring_file = RingFile(str(tmp_path), made.node.sealer.keyring)
+    made.journal = journal
+    made.start(nursery)
+    nursery.start_soon(disk.run, store.everything)
+    await made.publish_facts(FACTS)
+    yield made
+    nursery.cancel_scope.cancel()

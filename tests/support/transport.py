@@ -1,0 +1,129 @@
+"""A fake transport for hosts in memory: records and requests arrive at once, without datagrams or timers."""
+
+import trio
+
+from meshd.addresses.block_requests import Asks, answer_for
+from meshd.errors import Conflict, Unavailable
+from meshd.hosts import queries
+from meshd.messages import BlockAsk, SubnetAsk
+from meshd.model import Kind
+
+
+class Unplugged:
+    """Replaces the gossip socket. The node's events reach the cluster, and its datagrams stay in the node."""
+
+    sent = received = send_errors = 0
+
+    def __init__(self, node, on_event, now):
+        self.node, self.now = node, now
+        self._on_event = on_event
+        self._pumping = False
+
+    def trouble(self):
+        return ""
+
+    def pump(self):
+        if self._pumping:
+            return
+        self._pumping = True
+        try:
+            while events := self.node.take_events():
+                for event in events:
+                    self._on_event(event)
+        finally:
+            self._pumping = False
+
+
+class InstantAsks(Asks):
+    """Asks the world's other hosts at once, without messages."""
+
+    def __init__(self, cluster):
+        super().__init__(cluster)
+        self.of = cluster
+
+    async def block(self, owner, network, size, exact_start=None, *, near=0, proof=()):
+        for item in proof:
+            self.of.world.named(owner).take(item)
+        self.of.asked.append((owner, exact_start))
+        await trio.lowlevel.checkpoint()
+        name = self.of.host_name(owner)
+        if owner in self.of.world.down:
+            raise Unavailable(f"host {name} owns the addresses and does not answer; nothing was changed")
+        ask = BlockAsk(
+            1, network, size, exact_start is not None, near if exact_start is None else exact_start
+        )
+        answer = await answer_for(self.of.world.named(owner), self.of.me, ask)
+        if answer.refusal:
+            raise Unavailable(f"host {name} does not hand addresses on: {answer.refusal}")
+        if self.of.drop_answers:
+            raise Unavailable(f"host {name} owns the addresses and does not answer; nothing was changed")
+        await self.of.commit(answer.grants)
+        return list(answer.grants)
+
+    async def subnet(self, creator, network, subnets, gateways):
+        await trio.lowlevel.checkpoint()
+        name = self.of.host_name(creator)
+        if creator in self.of.world.down:
+            raise Unavailable(f"host {name}, which adds this network's subnets, does not answer")
+        ask = SubnetAsk(1, network, tuple(subnets), tuple(gateways))
+        answer = await answer_for(self.of.world.named(creator), self.of.me, ask)
+        if self.of.drop_answers:
+            raise Unavailable(f"host {name}, which adds this network's subnets, does not answer")
+        if answer.refusal:
+            raise Conflict(f"host {name}, which adds this network's subnets, refuses: {answer.refusal}")
+        await self.of.commit(answer.grants)
+        return list(answer.grants)
+
+    async def confirmed(self, grants):
+        """Ask all confirmers at once; who is down or cut off says nothing."""
+        await trio.lowlevel.checkpoint()
+        missing = set()
+        for key in grants:
+            confirmers = self.of.grants.confirmers(key) - self.of.gone()
+            silent = confirmers - set(self.of.alive())
+            for confirmer in confirmers - silent:
+                self.of.world.named(confirmer).take(self.of.store.get(Kind.GRANT, key))
+                if not self.of.world.named(confirmer).grants.sound(key):
+                    silent |= {confirmer}
+            if not silent:
+                self.of.grants.confirm(key)
+            missing |= silent
+        return missing
+
+    async def held_by(self, asked, within_s):
+        await trio.lowlevel.checkpoint()
+        lacking = []
+        for host, items in asked.items():
+            up = host not in self.of.world.down and host not in self.of.world.cut_off
+            if not up or any(self.of.world.named(host).store.lookup(item.key) is None for item in items):
+                lacking.append(host)
+        return lacking
+
+
+class InstantStreams:
+    """Delivers queries to the hosts of the world. Those in ``silent`` refuse the connection."""
+
+    def __init__(self, cluster):
+        self.of, self.silent = cluster, set()
+
+    async def query(self, host, address, query):
+        other = self.of.world.named(host)
+        if host in self.silent or not self.of.world.reaches(self.of, other):
+            raise ConnectionRefusedError
+        return await queries.answer(other, query.name, query.body)
+
+    def drop(self):
+        pass
+
+
+class FakeReach:
+    """Waits for nobody and names whom it was asked to name."""
+
+    def __init__(self):
+        self.silent = []
+        self.waited = []
+
+    async def wait(self, endpoint):
+        await trio.lowlevel.checkpoint()
+        self.waited.append(endpoint)
+        return self.silent

@@ -1,0 +1,265 @@
+"""Several hosts in memory, each a real Cluster with a real Node, over a fake kernel, disk, clock and transport.
+
+    one, two = World(2).hosts
+
+A commit reaches all connected hosts before it returns. Tests steer the surroundings with ``world.time``,
+``world.down``, ``world.cut_off``, ``world.gossip``, ``host.disk.full`` and ``host.kernel``. Background tasks
+run only if ``world.nursery`` is set.
+"""
+
+import hashlib
+import itertools
+import math
+from collections.abc import MutableSet
+from functools import cache
+from types import SimpleNamespace
+
+import trio
+from msgspec.structs import replace
+
+from meshd.endpoints.attach import attach as attach_checked
+from meshd.endpoints.request import check
+from meshd.errors import Unavailable
+from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.events import EventBus
+from meshd.state.store import Store
+from meshd.swim.members import State
+from meshd.wire.hostkeys import public_key
+from meshd.wire.proofs import Signer
+from tests.support.cluster import build_cluster
+from tests.support.kernel import FakeKernel, FakeReconciler
+from tests.support.transport import FakeReach, InstantAsks, InstantStreams
+
+SECRET = b"s" * 32
+
+
+async def attach(cluster, request, owner="", **more):
+    """Check a request and attach the endpoint, as every caller in the daemon does."""
+    return await attach_checked(cluster, (await check(request))._replace(owner=owner, **more))
+
+
+def unsigned(item):
+    """Return a record without the signature that a commit adds, to compare it with the original."""
+    return replace(item, body=replace(item.body, proof=b""))
+
+
+def free_counts(cluster):
+    """Count the reserved and used addresses of each network, to detect leaks."""
+    return {net: len(use.used) for net, use in cluster.usage._networks.items() if use.used}
+
+
+class MemoryDisk:
+    """Replaces the DiskWriter. ``batches`` lists the commits, and ``full`` makes them fail."""
+
+    bytes = 4096
+    trouble = ""
+
+    def __init__(self):
+        self.batches = []
+        self.full = False
+
+    async def commit(self, entries, then=lambda: None):
+        await trio.lowlevel.checkpoint()
+        if self.full:
+            raise Unavailable("the disk is full, nothing was changed", "make room")
+        if entries:
+            self.batches.append(list(entries))
+        then()
+
+    def note(self, entry):
+        pass
+
+    def compact_soon(self):
+        pass
+
+
+class MemoryRingFile:
+    """Replaces the RingFile, and writes nothing."""
+
+    async def keep(self, cluster):
+        pass
+
+
+class Host(Cluster):
+    """A Cluster with handles on its surroundings. Do not replace any of Cluster's logic here."""
+
+    def wall_ms(self):
+        return 1_700_000_000_000 + int(self.world.time * 1000)
+
+    async def commit(self, items, forget=()):
+        """Commit, then deliver the records to the connected hosts, as gossip would."""
+        await super().commit(items, forget)
+        await self.world.committed(self, items)
+
+    def take(self, item):
+        """Merge a record without writing it to disk or passing it on."""
+        self.node.merge(item, None, self.now(), flood=False)
+        self.gossip.pump()
+        if item.kind == Kind.FORGOTTEN:  # the next probe finds that the hosts agree
+            self.node.agreed_at = math.nextafter(self.now(), math.inf)
+
+    def sees(self, other, rank):
+        """Make this host believe that another is alive, has failed or has left."""
+        self.knows(other.me, rank, self.members[other.me].facts)
+
+    def knows(self, host_id, rank, facts):
+        """Add or replace a member, which need not be a host of this world."""
+        known = self.members.get(host_id)
+        if host_id == self.me:  # it would refute any claim about itself
+            known.facts = facts
+        else:
+            incarnation = 1 if known is None else known.incarnation + (rank <= known.version.counter)
+            self.take(Item(Kind.MEMBER, host_id, Version(incarnation, rank, facts.session), facts))
+        if host_id in self.hosts:
+            self.hosts[host_id] = replace(self.hosts[host_id], name=facts.name)
+
+
+class _HostIds(MutableSet):
+    """A set that reports its changes."""
+
+    def __init__(self, changed):
+        self._ids, self._changed = set(), changed
+
+    _from_iterable = set
+
+    def __contains__(self, host):
+        return host in self._ids
+
+    def __iter__(self):
+        return iter(self._ids)
+
+    def __len__(self):
+        return len(self._ids)
+
+    def add(self, host):
+        self._ids.add(host)
+        self._changed()
+
+    def update(self, hosts):
+        self |= set(hosts)
+
+    def discard(self, host):
+        self._ids.discard(host)
+        self._changed()
+
+
+@cache
+def _records(number):
+    """Return the MEMBER and HOST records of hostN. Its private key is its id, twice."""
+    name = f"host{number}"
+    me = hashlib.blake2b(name.encode(), digest_size=16).digest()
+    address = Address(f"192.0.2.{number}", 7947).packed
+    facts = MemberFacts(
+        name, address, 7947, me, "0.1.0", key=public_key(me * 2), signer=Signer(me * 2).public
+    )
+    return (
+        Item(Kind.MEMBER, me, Version(1, Rank.ALIVE, me), facts),
+        Item(Kind.HOST, me, Version(0, 0, me), HostFacts(name, address, 4789, 1500)),
+    )
+
+
+class World:
+    """The hosts host1 to hostN, which know each other, and the network and clock that they share."""
+
+    def __init__(self, hosts=1):
+        self.time = 1000.0
+        self.gossip = True  # whether commits reach other hosts
+        self.nursery = None  # runs the hosts' background tasks; without one they are dropped
+        self._down = _HostIds(self._detect_failures)
+        self._cut_off = _HostIds(self._detect_failures)
+        self._unreachable = set()  # pairs of observer and host
+        records = [_records(number + 1) for number in range(hosts)]
+        self.hosts = [self._host(*own, itertools.chain(*records)) for own in records]
+
+    def _host(self, member, record, records):
+        name, store, drawn = member.body.name, Store(SECRET), itertools.count(1)
+        for item in records:
+            store.merge(item)
+
+        def entropy(size):
+            return hashlib.blake2b(f"{name} {next(drawn)}".encode(), digest_size=size).digest()
+
+        disk = MemoryDisk()
+        host = build_cluster(
+            cls=Host, me=member.id, facts=member.body, key=member.id * 2, secret=SECRET, store=store, disk=disk,
+            kernel=None, reconciler=FakeReconciler, now=lambda: self.time, entropy=entropy,
+        )  # fmt: skip
+        host.world, host.name, host.disk = self, name, disk
+        host.kernel = FakeKernel(host.reconciler.being_made)
+        host.wireguard, host.tunnel_key = SimpleNamespace(kind=lambda name: "kernel"), b"w" * 32
+        host.asks, host.reach = InstantAsks(host), FakeReach()
+        host.streams, host.ring_file = InstantStreams(host), MemoryRingFile()
+        host.asked, host.drop_answers = [], False
+        host.events = EventBus(lambda: 1234.5)
+        host.own_facts, host.ready = record.body, True
+        host.node.take_events()
+        host.start(self)
+        return host
+
+    def start_soon(self, job, *args):
+        if self.nursery is not None:
+            self.nursery.start_soon(job, *args)
+
+    def named(self, host_id):
+        return next(host for host in self.hosts if host.me == host_id)
+
+    @property
+    def down(self):
+        """The ids of the hosts that are off. The others see them as failed at once."""
+        return self._down
+
+    @down.setter
+    def down(self, hosts):
+        _assign(self._down, hosts)
+
+    @property
+    def cut_off(self):
+        """The ids of the hosts on the far side of a partition. Each side sees the other as failed."""
+        return self._cut_off
+
+    @cut_off.setter
+    def cut_off(self, hosts):
+        _assign(self._cut_off, hosts)
+
+    def reaches(self, source, host):
+        return host.me not in self.down and (host.me in self.cut_off) == (source.me in self.cut_off)
+
+    def _detect_failures(self):
+        for observer, host in itertools.permutations(self.hosts, 2):
+            pair, reached = (observer.me, host.me), self.reaches(observer, host)
+            if reached == (pair in self._unreachable):
+                self._unreachable ^= {pair}
+                if observer.members[host.me].state != State.LEFT:
+                    observer.sees(host, Rank.ALIVE if reached else Rank.FAILED)
+
+    def spread(self, source, item):
+        """Deliver a record to the hosts that ``source`` reaches."""
+        for host in self.hosts if self.gossip else ():
+            if self.reaches(source, host):
+                host.take(item)
+
+    async def committed(self, source, items):
+        for item in items:
+            if item.kind < FIRST_LOCAL_KIND:
+                self.spread(source, source.store.lookup(item.key) or item)  # as signed
+        for item in items if self.gossip else ():
+            if item.kind == Kind.GRANT and item.body.owner in source.alive():
+                await self.named(item.body.owner).asks.confirmed([item.id])
+
+    def heal(self):
+        """End the partition and give all hosts all records, as anti-entropy does."""
+        self.gossip = True
+        self.cut_off.clear()
+        for host in self.hosts:
+            for item in list(host.store.everything()):
+                if item.kind < FIRST_LOCAL_KIND and item.kind != Kind.MEMBER:
+                    for other in self.hosts:
+                        if other.store.newer(item):
+                            other.take(item)
+
+
+def _assign(ids, wanted):
+    wanted = set(wanted)
+    ids -= set(ids) - wanted
+    ids |= wanted
