@@ -22,6 +22,7 @@ from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nameredirect import NameRedirect
 from meshd.kernel.firewall.nft import Elsewhere, Firewall
 from meshd.kernel.firewall.packetwatch import PacketWatch
+from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.host import forwarding, neighlimits, offload, sockets, underlay
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.netlink import netlink
@@ -36,6 +37,7 @@ from meshd.plan.elements import Elements
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.host.ownaddress import Wanted
 from meshd.plan.objects import Dump, FarEnd, Kernel, Link
+from meshd.plan.rulesets import Ruleset
 
 
 class Namespace:
@@ -111,6 +113,10 @@ class Namespace:
     def held_elements(self) -> Elements:
         """Read the elements of our sets, even if another version created the tables. Raises KernelError."""
         return self._firewall.held()
+
+    def tables_of(self, ruleset: Ruleset) -> RulesetTables:
+        """Create the manager of a feature's nftables tables. This does not block."""
+        return RulesetTables(ruleset, self._firewall)
 
     def read_ahead(self, by_mac: Set[str] = frozenset()) -> None:
         """Prefetch the FDB for the next ``dump`` on another thread. Call this after ``watch``.

@@ -9,7 +9,7 @@ decide which elements should exist.
 """
 
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from meshd.model import text_ip, text_mac
@@ -38,6 +38,16 @@ class Element(NamedTuple):
 
 Elements = dict[Element, bytes]
 
+Value = bytes | int | str
+"""A field of an element: packed bytes, a number, or a device's name."""
+
+
+class Usage(NamedTuple):
+    """The state of an element that the rules have added."""
+
+    packets: int  # 0 unless the set has counters
+    expires_s: float  # the time until the element expires, or 0 if it has no timeout
+
 
 class Field(NamedTuple):
     """One field of a key or of a map's data."""
@@ -50,6 +60,11 @@ def _device(value: bytes) -> str:
     return value.rstrip(b"\0").decode(errors="replace")
 
 
+def _classid(value: bytes) -> str:
+    major, minor = divmod(int.from_bytes(value, sys.byteorder), 1 << 16)
+    return f"{major:x}:{minor:x}"
+
+
 FIELDS: dict[str, Field] = {
     "ifname": Field(IFNAME_BYTES, lambda value: f'"{_device(value)}"'),
     "fib saddr oifname": Field(IFNAME_BYTES, lambda value: f'"{_device(value)}"'),
@@ -57,6 +72,7 @@ FIELDS: dict[str, Field] = {
     "ipv4_addr": Field(4, text_ip),
     "ipv6_addr": Field(16, text_ip),
     "mark": Field(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
+    "classid": Field(4, _classid),
     "inet_proto": Field(1, lambda value: _PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
@@ -74,6 +90,13 @@ class SetSpec(NamedTuple):
     key: tuple[str, ...]  # names from FIELDS
     data: tuple[str, ...] = ()  # names from FIELDS; empty for a set
     learned: bool = False  # filled by the rules, not by the daemon, and therefore never compared
+    # Each element is a range in every field, and its key holds the first and then the last value. Ranges
+    # must not overlap. Unlike in other sets, the cost of a change grows with the number of elements.
+    interval: bool = False
+    size: int = 0  # the most elements; 0 means 65,535 in a learned set, and no limit in others
+    timeout_s: int = 0  # in a learned set, how long an element stays after its last update
+    counted: bool = False  # in a learned set, each element counts the packets that update it
+    initial: tuple[str, ...] = ()  # the elements that a learned set is created with, in nft's syntax
 
 
 SETS: dict[str, SetSpec] = {
@@ -129,6 +152,26 @@ def _pack(kinds: tuple[str, ...], values: tuple[bytes, ...]) -> bytes:
     return b"".join(value.ljust(_padded(size), b"\0") for value, size in zip(values, sizes, strict=True))
 
 
+def encode(kinds: tuple[str, ...], values: Sequence[Value]) -> bytes:
+    """Pack the fields of a key or of a map's data. ``kinds`` are names from FIELDS."""
+    return _pack(kinds, tuple(_encoded(kind, value) for kind, value in zip(kinds, values, strict=True)))
+
+
+def _encoded(kind: str, value: Value) -> bytes:
+    if isinstance(value, int):
+        return value.to_bytes(FIELDS[kind].size, sys.byteorder if kind in ("mark", "classid") else "big")
+    packed = value.encode() if isinstance(value, str) else value
+    if len(packed) != FIELDS[kind].size and not ("ifname" in kind and len(packed) < IFNAME_BYTES):
+        raise ValueError(f"{value!r} is not a value of the type {kind}")
+    return packed
+
+
+def fits(spec: SetSpec, key: bytes, value: bytes) -> bool:
+    """Return whether an element that was read from the kernel has the sizes that ``spec`` declares."""
+    sizes = [len(_pack(kinds, (b"",) * len(kinds))) for kinds in (spec.key, spec.data)]
+    return [len(key), len(value)] == [sizes[0] * (2 if spec.interval else 1), sizes[1]]
+
+
 def element(name: str, *key: bytes) -> Element:
     """Build an element of the set ``name``. Pass fields in network byte order, and device names unpadded."""
     return Element(name, _pack(SETS[name].key, key))
@@ -144,9 +187,9 @@ def data(name: str, *values: bytes) -> bytes:
     return _pack(SETS[name].data, values)
 
 
-def key_fields(of: Element) -> list[bytes]:
+def key_fields(of: Element, sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
     """Split an element's key into fields. This reverses ``element``, but device names stay padded."""
-    return _unpack(SETS[of.set].key, of.key)
+    return _unpack(sets[of.set].key, of.key)
 
 
 def value_fields(of: Element, value: bytes) -> list[bytes]:
@@ -170,10 +213,10 @@ def device(of: Element) -> str:
     return _device(of.key[:IFNAME_BYTES])
 
 
-def text(of: Element, value: bytes = b"") -> str:
+def text(of: Element, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) -> str:
     """Format an element as nft prints it between braces."""
-    spec = SETS[of.set]
-    said = _text(spec.key, of.key)
+    spec = sets[of.set]
+    said = _ranges(spec.key, of.key) if spec.interval else _text(spec.key, of.key)
     return f"{said} : {_text(spec.data, value)}" if spec.data and value else said
 
 
@@ -182,16 +225,21 @@ def _text(kinds: tuple[str, ...], packed: bytes) -> str:
     return " . ".join(FIELDS[kind].text(value) for kind, value in fields)
 
 
+def _ranges(kinds: tuple[str, ...], packed: bytes) -> str:
+    fields = zip(kinds, _unpack(kinds, packed), _unpack(kinds, packed[len(packed) // 2 :]), strict=True)
+    return " . ".join("-".join(map(FIELDS[kind].text, dict.fromkeys(ends))) for kind, *ends in fields)
+
+
 _UNNAMED = ("fib saddr oifname",)
 """nft has no name for these types, nor for raw packet fields, so their sets are declared with ``typeof``."""
 
 _LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr"}
-_LEARNED = "\n\t\tsize 65535\n\t\tflags dynamic"
+_LEARNED_SIZE = 65535
 
 
-def declarations(family: str) -> Iterable[str]:
+def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[str]:
     """Yield the nft declarations of the sets and maps in one family's table, without elements."""
-    for name, spec in SETS.items():
+    for name, spec in sets.items():
         if spec.family != family:
             continue
         sort = "map" if spec.data else "set"
@@ -199,19 +247,36 @@ def declarations(family: str) -> Iterable[str]:
         like = (_LIKE.get(kind, kind) for kind in spec.key)
         kind = f"typeof {_join(like)}" if unnamed else f"type {_join(spec.key)}"
         leads = f" : {_join(spec.data)}" if spec.data else ""
-        yield f"\t{sort} {PREFIX}{name} {{\n\t\t{kind}{leads}{_LEARNED if spec.learned else ''}\n\t}}\n"
+        lines = "".join(f"\t\t{line}\n" for line in (kind + leads, *_options(spec)))
+        yield f"\t{sort} {PREFIX}{name} {{\n{lines}\t}}\n"
+
+
+def _options(spec: SetSpec) -> Iterable[str]:
+    if spec.size or spec.learned:
+        yield f"size {spec.size or _LEARNED_SIZE}"
+    flags = {"interval": spec.interval, "dynamic": spec.learned, "timeout": spec.timeout_s}
+    if any(flags.values()):
+        yield "flags " + ",".join(flag for flag, is_set in flags.items() if is_set)
+    if spec.counted:
+        yield "counter"
+    if spec.timeout_s:
+        yield f"timeout {spec.timeout_s}s"
+    if spec.initial:
+        yield f"elements = {{ {', '.join(spec.initial)} }}"
 
 
 def _join(kinds: Iterable[str]) -> str:
     return " . ".join(kinds)
 
 
-def commands(elements: Mapping[Element, bytes], table: str) -> str:
-    """Return the nft commands that add ``elements`` to ``table``: one line per set, in sorted order."""
+def commands(
+    elements: Mapping[Element, bytes], table: str, sets: Mapping[str, SetSpec] = SETS, verb: str = "add"
+) -> str:
+    """Return the nft commands that add or delete ``elements`` in ``table``: one line per set, sorted."""
     by_set: dict[str, list[str]] = {}
     for of in sorted(elements):
-        by_set.setdefault(of.set, []).append(text(of, elements[of]))
+        by_set.setdefault(of.set, []).append(text(of, elements[of], sets))
     return "".join(
-        f"add element {SETS[name].family} {table} {PREFIX}{name} {{ {', '.join(listed)} }}\n"
+        f"{verb} element {sets[name].family} {table} {PREFIX}{name} {{ {', '.join(listed)} }}\n"
         for name, listed in by_set.items()
     )

@@ -78,12 +78,23 @@ drop the overlay's traffic.
 
 import functools
 import struct
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from meshd import config
 from meshd.model import Endpoint, Network, text_ip
 from meshd.plan import linklocal, names
-from meshd.plan.elements import FIELD_BYTES, Element, Elements, commands, data, declarations, element, virtual
+from meshd.plan.elements import (
+    FIELD_BYTES,
+    SETS,
+    Element,
+    Elements,
+    SetSpec,
+    commands,
+    data,
+    declarations,
+    element,
+    virtual,
+)
 from meshd.plan.objects import Link
 from meshd.plan.publish import Publication, readable
 from meshd.plan.tunnel import SITE
@@ -424,9 +435,9 @@ def _ports(numbers: Set[int]) -> str:
     return "{ " + ", ".join(map(str, listed)) + " }" if listed[1:] else str(listed[0])
 
 
-def script(text: str, elements: Elements, table: str = names.MARK) -> str:
+def script(text: str, elements: Elements, table: str = names.MARK, sets: Mapping[str, SetSpec] = SETS) -> str:
     """Return the nft script that creates the tables with these elements, or "" if ``text`` is empty."""
-    return text + commands(elements, table) if text else ""
+    return text + commands(elements, table, sets) if text else ""
 
 
 def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) -> Elements:

@@ -12,7 +12,7 @@ import ipaddress
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple, cast
 
 import msgspec
@@ -21,6 +21,7 @@ import trio
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, RECONCILE_S, VANISHED_GRACE_S
 from meshd.errors import KernelError
 from meshd.kernel.devices.links import PeerSpec
+from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
 from meshd.plan import names
@@ -29,10 +30,13 @@ from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts, singly
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.desired import desired_parts
+from meshd.plan.elements import Element, Usage
 from meshd.plan.firewall import render
 from meshd.plan.objects import Dump, Finding, Kernel, NeighKey
+from meshd.plan.rulesets import Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
+from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.singleflight import Shared
 from meshd.runtime.tunnels import Tunnels
 from meshd.runtime.watchdog import Loop
@@ -72,6 +76,10 @@ class Namespace(Protocol):
 
         ``peers`` describes the container side of each new endpoint, by the name of its host-side device.
         """
+        ...
+
+    def tables_of(self, ruleset: Ruleset) -> RulesetTables:
+        """Create the manager of a feature's nftables tables."""
         ...
 
 
@@ -121,7 +129,8 @@ class Reconciler:
         * ``on_unrecorded`` receives the container devices that were deleted because they had no record.
         * ``on_forward_accepts`` receives accept rules added to or removed from other firewalls' chains,
           except by repairs.
-        * ``on_tunnel_repair`` is like ``on_repair``, for the tunnel of encrypted networks (``tunnels``).
+        * ``on_tunnel_repair`` is like ``on_repair``, for the tunnel of encrypted networks (``tunnels``) and
+          the features' rulesets.
         * ``used`` returns the calling thread's CPU seconds. The pause after a comparison is based on CPU
           time, so that a busy machine does not delay repairs.
         """
@@ -141,6 +150,7 @@ class Reconciler:
         self._loop = loop or Loop()
         self._worker = Worker("meshd-kernel")
         self._cache = KernelCache()  # accessed only by the worker thread
+        self._rulesets = Rulesets()
         self._diff = Shared(self._look)
         self._publish()
         self._dirty: set[NetworkId] = set()
@@ -163,6 +173,19 @@ class Reconciler:
         self._started = self._compared = -math.inf  # when the last comparison began and ended
         self._ask_at = -math.inf  # when to check again whether deletions are allowed
         self.trouble: KernelError | None = None  # why the last dump failed, if it did
+
+    def manage(self, ruleset: Ruleset) -> None:
+        """Keep a feature's nftables tables in the kernel. Call this before ``start``."""
+        self._rulesets.add(ruleset, self._namespace.tables_of(ruleset), self._mark)
+
+    async def learned(self, ruleset: Ruleset, name: str) -> dict[Element, Usage]:
+        """Return the elements that a ruleset's rules have added to a set. Raises KernelError."""
+        return await self.in_kernel_thread(self._rulesets.tables(ruleset).counters, name)
+
+    async def remove_rulesets(self) -> None:
+        """Delete the features' tables for good, because this host has left. Raises KernelError."""
+        for tables in self._rulesets.release():
+            await self.in_kernel_thread(tables.remove)
 
     async def start(self) -> None:
         """Read the kernel, adopt existing objects and add missing ones, but delete nothing.
@@ -209,6 +232,10 @@ class Reconciler:
             self._dirty.add(network_id)
         self._wake.set()
 
+    def _mark(self) -> None:
+        self._marked += 1
+        self._wake.set()
+
     def _mark_endpoint(self, network_id: NetworkId, endpoint_id: EndpointId) -> None:
         self._marked += 1
         self._dirty_endpoints.setdefault(network_id, set()).add(endpoint_id)
@@ -247,6 +274,7 @@ class Reconciler:
             marked, view = self._marked, self._seen().frozen()
             others_rows = self._others_rows or not self._found_none
             found = await self.in_kernel_thread(self._inspect, view, self._tunnel(), others_rows)
+            await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
             if marked == self._marked:
                 return found
             if before is not None:
@@ -262,19 +290,27 @@ class Reconciler:
 
         An endpoint that the kernel rejects (see ``failures``) thus never gets a record. If the block exits
         without the record, the kernel changes are rolled back before this returns.
+
+        The features' rulesets are written first. Raises KernelError if that fails.
         """
-        self._coming[id_] = _Coming(endpoint, attachment, spec, self._marked + 1)
-        self._mark_endpoint(endpoint.network, id_)
-        try:
-            await self.settled()
-            yield
-        finally:
-            recorded = self._is_recorded(id_)
-            del self._coming[id_]
-            if not recorded:
-                self._mark_endpoint(endpoint.network, id_)
-                with trio.CancelScope(shield=True):
-                    await self.settled()
+        with ExitStack() as hooks:
+            if changed := self._rulesets.attach(hooks, id_, endpoint, attachment):
+                await self.settled()
+            for ruleset in changed:
+                if ruleset.error is not None:
+                    raise ruleset.error
+            self._coming[id_] = _Coming(endpoint, attachment, spec, self._marked + 1)
+            self._mark_endpoint(endpoint.network, id_)
+            try:
+                await self.settled()
+                yield
+            finally:
+                recorded = self._is_recorded(id_)
+                del self._coming[id_]
+                if not recorded:
+                    self._mark_endpoint(endpoint.network, id_)
+                    with trio.CancelScope(shield=True):
+                        await self.settled()
 
     def _is_recorded(self, id_: EndpointId) -> bool:
         view, coming = self._view(), self._coming[id_]
@@ -425,9 +461,10 @@ class Reconciler:
         whole = dirty or everything
         view = self._seen().frozen() if whole else self._seen().narrow(set().union(*endpoints.values()))
         peers = {each.attachment.host_if: each.spec for each in self._coming.values()}
-        tunnel_wanted = self._tunnel()
+        tunnel_wanted, elements = self._tunnel(), self._rulesets.take_changes()
 
         def work() -> list[PutForwardAccepts | DelForwardAccepts]:
+            self._rulesets.write(elements)
             networks = dirty
             if everything:
                 networks = dirty | view.networks.keys() | view.bridges.keys() | self._cache.networks()
@@ -476,8 +513,11 @@ class Reconciler:
         self._started = now = trio.current_time()
         view, making, fights = self._seen().frozen(), set(self._making), self._fights
         tunnel_wanted, mended, deleted = self._tunnel(), list[Named](), list[str]()
+        elements, rulesets = self._rulesets.take_changes(), self._rulesets.active()
 
         def work() -> tuple[list[Op], list[PutForwardAccepts | DelForwardAccepts]]:
+            self._rulesets.write(elements)  # first, because they may protect containers
+            mended.extend(self._rulesets.repair(rulesets, deletions=deletions))
             rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
             dump = self._namespace.dump(view.cluster, rules)
             self._found_none = not _about_fdb(dump.foreign)
@@ -524,7 +564,7 @@ class Reconciler:
 
         An op rejected while a device was being created or deleted usually succeeds a moment later.
         """
-        if not self._failed and self.tunnel_trouble() is None:
+        if not self._failed and self.tunnel_trouble() is None and not self._rulesets.failed():
             self._refused_wait = REFUSED_AGAIN_S
         elif self._compare_at == math.inf:
             self._ask_compare(trio.current_time() + self._refused_wait)
@@ -599,7 +639,8 @@ class Reconciler:
         self._vanished = dict(self._cache.vanished)
         self._orphans = dict(self._cache.orphans)
         self._counts = self._cache.counts()
-        self._withheld = self._cache.withheld
+        self._counts["missing"] += self._rulesets.failed()
+        self._withheld = self._cache.withheld or self._rulesets.inherit()
         self._fights: Set[Named] = frozenset(self._cache.fights.going)
 
 

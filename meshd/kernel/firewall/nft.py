@@ -14,25 +14,37 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from meshd.config import NETLINK_BATCH_BYTES
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool
-from meshd.kernel.netlink import frames, netlink
+from meshd.kernel.firewall.nftelements import SUBSYSTEM
+from meshd.kernel.firewall.nftsocket import (
+    NFT_MSG_GETTABLE,
+    NFT_MSG_NEWGEN,
+    NFTA_TABLE_NAME,
+    NftSocket,
+    fits_one_batch,
+)
 from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan import names
-from meshd.plan.elements import PREFIX, PROTOCOLS, SETS, Element, Elements, key_fields
+from meshd.plan.elements import (
+    PREFIX,
+    PROTOCOLS,
+    SETS,
+    Element,
+    Elements,
+    SetSpec,
+    Usage,
+    commands,
+    fits,
+    key_fields,
+)
 from meshd.plan.firewall import script
 
-__all__ = ["NFT_MSG_NEWGEN", "SUBSYSTEM", "UNKNOWN", "Firewall"]
+__all__ = ["NFTA_TABLE_NAME", "NFT_MSG_GETTABLE", "NFT_MSG_NEWGEN", "SUBSYSTEM", "UNKNOWN", "Firewall"]
 
 UNKNOWN = "# our tables, not as meshd set them"
 """The text reported for tables that were modified, or created from a text that this process has not seen."""
 
-SUBSYSTEM = nftelements.SUBSYSTEM
-NFT_MSG_NEWTABLE, NFT_MSG_GETTABLE, NFT_MSG_NEWGEN, NFT_MSG_GETGEN = 0, 1, 15, 16
-NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
-
-_NAMES = {number: name for name, number in nftelements.FAMILIES.items()}
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})\Z")
 _FAST_PATH = "_fast"
 """The suffix of a table that earlier versions leave behind when they are killed.
@@ -40,7 +52,6 @@ _FAST_PATH = "_fast"
 That table forwards packets past the bridge using stale ifindexes, so it is deleted when their rules are
 replaced.
 """
-_NEVER_ASKED = (errno.EINVAL, errno.EOPNOTSUPP)  # no nf_tables in this kernel
 
 
 class Elsewhere(NamedTuple):
@@ -66,20 +77,38 @@ class Firewall:
     Methods block; use one thread at a time.
     """
 
-    def __init__(self, echoes: Echoes, table: str = names.MARK) -> None:
+    def __init__(
+        self,
+        echoes: Echoes,
+        table: str = names.MARK,
+        sets: Mapping[str, SetSpec] = SETS,
+        socket: NftSocket | None = None,
+    ) -> None:
+        self.table = table
         self._echoes = echoes
-        self._table = table
+        self._sets = sets
+        self._of_feature = sets is not SETS
+        self._socket = socket or NftSocket(echoes)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
-        self._netlink: netlink.Netlink | None = None
         self._text = ""
         self._elements: Elements = {}
-        # The ruleset generation at which _text and _elements were known to match the kernel.
-        self._generation: int | None = None
+        self._epoch: int | None = None  # when _text and _elements were known to match the kernel
+
+    def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
+        """Return the manager of a feature's tables. It shares this object's socket.
+
+        Those tables keep their learned elements when they are replaced, and even the largest change is one
+        transaction.
+        """
+        return Firewall(self._echoes, f"{self.table}_{name}", sets, self._socket)
 
     def close(self) -> None:
         """Close the socket."""
-        if self._netlink is not None:
-            self._netlink.close()
+        self._socket.close()
+
+    def is_untouched(self) -> bool:
+        """Return whether the tables certainly are as they were last read or written."""
+        return self._epoch == self._socket.epoch()
 
     def current(self, candidate: str = "") -> tuple[str, Elements]:
         """Return the text that the tables were created from, and their elements. Raises KernelError.
@@ -87,8 +116,8 @@ class Firewall:
         The text is "" if there are no tables. It is UNKNOWN if the rules were modified, or were created
         neither by this process nor from ``candidate``.
         """
-        generation = self.generation()
-        if generation is not None and generation == self._generation:
+        epoch = self._socket.epoch()
+        if epoch == self._epoch:
             return self._text, dict(self._elements)
         families = self._families()
         if not families:
@@ -97,28 +126,30 @@ class Firewall:
             listing, seal = self._listing(families)
             texts = {_hash(text): text for text in (self._text, candidate) if text}
             if seal is None or seal[1] != listing or seal[0] not in texts:
-                self._generation = None
+                self._epoch = None
                 return UNKNOWN, {}
             self._text, self._elements = texts[seal[0]], self.held()
-        # The text and the elements are consistent only if nothing was committed while they were read.
-        self._generation = generation if self.generation() == generation else None
+        self._epoch = epoch  # a change that was committed during the reading starts a new epoch
         return self._text, dict(self._elements)
 
     def held(self) -> Elements:
         """Return the elements of our existing sets, even if the rules are unknown. Raises KernelError."""
         families = self._families()
-        sets = [name for name, spec in SETS.items() if spec.family in families and not spec.learned]
-        return self._read(self._table, sets)
+        sets = [name for name, spec in self._sets.items() if spec.family in families and not spec.learned]
+        return self._read(self.table, sets)
 
     def learned(self, name: str) -> Elements:
         """Return the elements that the rules have added to a set. Raises KernelError."""
-        return self._read(self._table, [name])
+        return self._read(self.table, [name])
+
+    def usage(self, name: str) -> dict[Element, Usage]:
+        """Like ``learned``, but with each element's counter and remaining lifetime."""
+        chunks = self._dump(self.table, name)
+        return dict(each for chunk in chunks for each in nftelements.parse_usage(name, chunk))
 
     def unlearn(self, elements: Iterable[Element]) -> None:
         """Delete elements that the rules have added. Errors are ignored: they mean that the table is gone."""
-        messages, link = nftelements.delete(self._table, dict.fromkeys(elements, b"")), self._socket()
-        if messages and link is not None:
-            self._commit(link, messages)
+        self._socket.commit(nftelements.delete(self.table, dict.fromkeys(elements, b""), self._sets))
 
     def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
         """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
@@ -146,11 +177,7 @@ class Firewall:
         gone = {key: b"" for key in deletes if key in have}
         gone |= {key: b"" for key, data in puts.items() if have.get(key, data) != data}
         new = {key: data for key, data in puts.items() if have.get(key) != data}
-        messages = [*nftelements.delete(self._table, gone), *nftelements.put(self._table, new)]
-        link = self._socket()
-        if not messages or link is None:
-            return
-        refused = self._commit(link, messages)
+        refused = self._commit(gone, new)
         for key in gone:
             del have[key]
         have.update(new)
@@ -162,89 +189,65 @@ class Firewall:
 
     def run(self, script: str) -> None:
         """Run an nft(8) script that does not change these tables. Raises KernelError."""
-        before = self._generation
-        nfttool.run(self._echoes, ["-f", "-"], script)
-        self._note_generation(before, commits=1)
+        self._socket.run(script)
 
     def tables(self) -> list[str]:
         """Return the names of all tables. Raises KernelError."""
-        return [name for name, _ in self._tables()]
+        return [name for name, _ in self._socket.tables()]
 
     def has(self, family: str, table: str) -> bool:
         """Return whether a table exists. Raises KernelError."""
-        return (table, family) in self._tables()
-
-    def _commit(self, link: netlink.Netlink, messages: Sequence[bytes]) -> list[KernelError]:
-        """Commit a transaction, and return its errors.
-
-        The transaction states the generation that it expects. As long as no other program commits, the next
-        generation is therefore known without a query.
-        """
-        known, self._generation = self._generation, None
-        # A larger batch would become several transactions.
-        if known is not None and sum(map(len, messages)) <= NETLINK_BATCH_BYTES:
-            refused = link.atomically(messages, nftelements.begin(known), nftelements.end())
-            if not refused:
-                self._generation = (known + 1) % (1 << 32) or 1
-            if not any(error.errno == errno.ERESTART for error in refused):
-                return refused
-        return link.atomically(messages, nftelements.begin(), nftelements.end())
-
-    def _note_generation(self, before: int | None, *, commits: int) -> None:
-        """Keep the cached state valid only if ours were the only commits since generation ``before``."""
-        now = self.generation()
-        alone = before is not None and now is not None and (now - before) % (1 << 32) == commits
-        self._generation = now if alone else None
+        return (table, family) in self._socket.tables()
 
     def generation(self) -> int | None:
         """Return the ruleset's generation, or None where the kernel has no nftables."""
-        link = self._socket()
-        if link is None:
-            return None
-        request = frames.request(SUBSYSTEM << 8 | NFT_MSG_GETGEN, 0, nftelements.head())
-        (answer,) = link.get([request])
-        if isinstance(answer, KernelError):
-            return None
-        said = frames.attributes(answer, nftelements.BODY_BYTES, len(answer))
-        return int.from_bytes(said.get(NFTA_GEN_ID, b""), "big")
+        return self._socket.generation()
+
+    def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
+        """Delete and then add elements, and return the errors."""
+        table, sets = self.table, self._sets
+        messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
+        if not self._of_feature or fits_one_batch(messages):
+            return self._socket.commit(messages)
+        try:  # nft enlarges its socket's buffer to fit the transaction
+            self._socket.run(commands(gone, table, sets, "delete") + commands(new, table, sets))
+        except KernelError as error:
+            return [error]
+        return []
 
     def _replace(self, text: str, elements: Elements) -> None:
-        before, self._generation = self.generation(), None
+        epoch, self._epoch = self._socket.epoch(), None
         families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
         # Each table is added first, so that deleting it cannot fail. All of this is one transaction, so there
         # is no moment without tables.
         clear = "".join(
-            f"table {family} {self._table}\ndelete table {family} {self._table}\n" for family in families
+            f"table {family} {self.table}\ndelete table {family} {self.table}\n" for family in families
         )
-        if self.has("netdev", self._table + _FAST_PATH):
-            clear += f"delete table netdev {self._table}{_FAST_PATH}\n"
-        nfttool.run(self._echoes, ["-f", "-"], clear + script(text, elements, self._table))
+        if self.has("netdev", self.table + _FAST_PATH):
+            clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
+        self._socket.run(clear + script(text, elements | self._learned_to_keep(), self.table, self._sets))
         self._text, self._elements = "", {}
-        families = dict.fromkeys(self._families())
-        if families:
-            listing, _ = self._listing([*families])
-            seal = f"{PREFIX}seal_{_hash(text)}_{listing}"
-            nfttool.run(self._echoes, ["-f", "-"], f"add chain {next(iter(families))} {self._table} {seal}\n")
-        self._text, self._elements = text, elements
-        self._note_generation(before, commits=2 if families else 1)
+        if created := self._families():
+            listing, _ = self._listing(created)
+            self._socket.run(f"add chain {created[0]} {self.table} {PREFIX}seal_{_hash(text)}_{listing}\n")
+        self._text, self._elements, self._epoch = text, elements, epoch
 
-    def _socket(self) -> netlink.Netlink | None:
-        """Return the nfnetlink socket, opening it on first use, or None if the kernel has no nfnetlink."""
-        if self._netlink is None:
-            try:
-                self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
-            except OSError as error:
-                if error.errno != errno.EPROTONOSUPPORT:
-                    raise KernelError("nftables", errno=error.errno or 0, words=str(error)) from None
-            else:
-                self._echoes.port(self._netlink.port_id)
-        return self._netlink
+    def _learned_to_keep(self) -> Elements:
+        """Return the learned elements that fit into the sets of the new tables."""
+        kept: Elements = {}
+        for name, spec in self._sets.items():
+            if self._of_feature and spec.learned and not spec.initial:
+                found = [each for each in self.learned(name).items() if fits(spec, each[0].key, each[1])]
+                kept.update(found[: spec.size or None])
+        return kept
 
     def elsewhere(self) -> list[Elsewhere]:
         """Return the ports that other clusters' daemons publish or use for VXLAN here. Raises KernelError."""
         found: list[Elsewhere] = []
-        others = {name for name, family in self._tables() if family == "inet" and _ANOTHERS.match(name)}
-        for table in sorted(others - {self._table}):
+        others = {
+            name for name, family in self._socket.tables() if family == "inet" and _ANOTHERS.match(name)
+        }
+        for table in sorted(others - {self.table}):
             found.append(Elsewhere(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port(table)))
             for name, family in _PUBLISHED:
                 for of in self._read(table, [name]):
@@ -254,36 +257,15 @@ class Firewall:
         return found
 
     def _families(self) -> list[str]:
-        found = [family for name, family in self._tables() if name == self._table]
+        found = [family for name, family in self._socket.tables() if name == self.table]
         return sorted(found, key=lambda family: (family != "inet", family))
-
-    def _tables(self) -> list[tuple[str, str]]:
-        """Return name and family of every table."""
-        link = self._socket()
-        if link is None:
-            return []
-        request = frames.request(SUBSYSTEM << 8 | NFT_MSG_GETTABLE, 0, nftelements.head())
-        try:
-            chunks = link.dump(request)
-        except KernelError as error:
-            if error.errno in _NEVER_ASKED:
-                return []
-            raise
-        found: list[tuple[str, str]] = []
-        for chunk in chunks:
-            for kind, _, start, end in frames.split(chunk):
-                name = frames.attributes(chunk, start + nftelements.BODY_BYTES, end).get(NFTA_TABLE_NAME, b"")
-                if kind == SUBSYSTEM << 8 | NFT_MSG_NEWTABLE:
-                    family = _NAMES.get(chunk[start + frames.HEADER_BYTES], "")
-                    found.append((name.rstrip(b"\0").decode(errors="replace"), family))
-        return found
 
     def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
         """Return the hash of the tables' listing without elements, and the seal's two hashes or None."""
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
         for family in families:
-            output = nfttool.run(self._echoes, ["-j", "-s", "-t", "list", "table", family, self._table])
+            output = self._socket.listing(family, self.table)
             try:
                 items = nfttool.listed(output)
             except ValueError:
@@ -300,22 +282,21 @@ class Firewall:
         return _hash(json.dumps(kept, sort_keys=True)), seal
 
     def _read(self, table: str, sets: Sequence[str]) -> Elements:
-        """Return the elements of those ``sets`` that exist. Earlier versions' names lack the prefix."""
-        link = self._socket()
-        found: Elements = {}
-        if link is None:
-            return found
-        for name in sets:
-            for prefix in (PREFIX, ""):
-                try:
-                    chunks = link.dump(nftelements.dump_request(table, name, prefix))
-                except KernelError as error:
-                    if error.errno != errno.ENOENT:
-                        raise
-                else:
-                    found.update(each for chunk in chunks for each in nftelements.parse(name, chunk))
-                    break
-        return found
+        """Return the elements of those ``sets`` that exist."""
+        chunks = ((name, chunk) for name in sets for chunk in self._dump(table, name))
+        return dict(each for name, chunk in chunks for each in nftelements.parse(name, chunk))
+
+    def _dump(self, table: str, name: str) -> list[bytes]:
+        """Dump a set, if it exists. The names that earlier versions gave their sets lack the prefix."""
+        for prefix in (PREFIX, ""):
+            try:
+                return self._socket.dump(
+                    nftelements.dump_request(self._sets[name].family, table, prefix + name)
+                )
+            except KernelError as error:
+                if error.errno != errno.ENOENT:
+                    raise
+        return []
 
 
 def _hash(text: str) -> str:

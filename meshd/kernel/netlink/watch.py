@@ -317,7 +317,8 @@ class Watch:
         if kind >> 8 != nft.SUBSYSTEM or kind & 0xFF == nft.NFT_MSG_NEWGEN:
             return None
         said = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
-        ours = said.get(_TABLE_NAME, b"").rstrip(b"\0") == self._table
+        # The features' tables have our name and a suffix.
+        ours = said.get(_TABLE_NAME, b"").rstrip(b"\0").partition(b"_")[0] == self._table
         if not ours and not self._is_forward_chain(kind & 0xFF, said, chunk[start:end]):
             return None
         return KernelEvent("firewall", mine=self._echoes.is_port(frames.HEADER.unpack_from(chunk, start)[4]))

@@ -355,7 +355,7 @@ def test_a_socket_of_ours_is_known_by_its_port(host):
     echoes = Echoes()
     firewall = Firewall(echoes)
     host.call(firewall.generation)
-    assert echoes.is_port(firewall._netlink.port_id)
+    assert echoes.is_port(firewall._socket.link().port_id)
     firewall.close()
 
 
@@ -463,7 +463,7 @@ def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(
 def test_elements_beyond_one_transaction_are_each_written_once(host, monkeypatch):
     puts = member_elements([THIRD]) | {PORT: bytes(8)}
     host.call(host.firewall.set, SMALL, ELEMENTS)
-    for module in ("meshd.config", "meshd.kernel.firewall.nft"):
+    for module in ("meshd.config", "meshd.kernel.firewall.nftsocket"):
         monkeypatch.setattr(f"{module}.NETLINK_BATCH_BYTES", 10)
     monkeypatch.setattr(nfttool, "run", None)
     host.call(host.firewall.change, puts, MEMBERS)

@@ -1,0 +1,118 @@
+"""Ruleset: the nftables tables that one feature owns, and the set elements that it wants in them.
+
+A feature declares constant rules, and expresses everything that changes as set elements. The reconciler
+writes the elements by netlink, so a change costs the same whatever the size of the tables
+(kernel/firewall/rulesets.py). docs/dataplane.md describes the life cycle of the tables.
+
+A chain must not name a device, as netdev hooks do. Linux 6.1 refuses such a chain while the device is
+missing, so a ruleset that the operator has saved would not load at the next boot.
+"""
+
+from collections.abc import Callable, Hashable, Mapping
+from contextlib import AbstractContextManager
+
+from meshd.errors import KernelError
+from meshd.model import Attachment, Endpoint, EndpointId
+from meshd.plan import elements
+from meshd.plan.elements import Element, SetSpec, Value
+
+Changes = dict[Element, bytes | None]
+"""The new data of each changed element, or None if the element is no longer wanted."""
+
+OnAttach = Callable[[EndpointId, Endpoint, Attachment], AbstractContextManager[object]]
+
+
+class Ruleset:
+    """One feature's tables, which exist while it wants at least one element. Use it on the event loop only.
+
+    * ``name`` is a lowercase word. The tables are called ``meshd_NAME``.
+    * ``sets`` declares the sets and maps. In the kernel, and so in ``chains``, their names start with ``m_``.
+    * ``chains`` maps each table's family to the text of its chains, whose names must start with ``m_`` too.
+    * ``on_attach`` returns a context manager, which is entered before a new local endpoint's port exists and
+      left after its records are written or the attach has failed. If the kernel refuses the elements that
+      are put on entry, the attach fails.
+    * ``from_records`` says that the elements follow from the cluster's records. Elements found in the kernel
+      at start-up then stay until this host is in sync, because it may have lost records. Otherwise the
+      tables are left alone until the first ``put``, and then get exactly the wanted elements.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        sets: Mapping[str, SetSpec],
+        chains: Mapping[str, str],
+        *,
+        on_attach: OnAttach | None = None,
+        from_records: bool = True,
+    ) -> None:
+        for set_name, spec in sets.items():
+            if spec.family not in chains:
+                raise ValueError(f"set {set_name} is in the family {spec.family}, which has no chains")
+            if spec.interval and len(spec.key) < 2:
+                raise ValueError(f"the key of the interval set {set_name} needs at least two fields")
+        self.name = name
+        self.sets = sets
+        self.chains = chains
+        self.on_attach = on_attach
+        self.from_records = from_records
+        self.active = from_records  # whether the reconciler manages the tables yet
+        self.error: KernelError | None = None  # why the last write failed, until a retry succeeds
+        self.revision = 0  # counts the calls of ``put`` that changed something
+        self.on_change: Callable[[], None] = lambda: None  # set by the reconciler
+        self._by_owner: dict[Hashable, Mapping[Element, bytes]] = {}
+        self._owners: dict[Element, dict[Hashable, bytes]] = {}
+        self._changes: Changes = {}
+
+    def key(self, name: str, *fields: Value | tuple[Value, Value]) -> Element:
+        """Build an element of the set ``name``. In an interval set, a field may be an inclusive range."""
+        spec = self.sets[name]
+        ranges = [field if isinstance(field, tuple) else (field, field) for field in fields]
+        first = elements.encode(spec.key, [low for low, _ in ranges])
+        last = elements.encode(spec.key, [high for _, high in ranges]) if spec.interval else b""
+        return Element(name, first + last)
+
+    def value(self, name: str, *fields: Value) -> bytes:
+        """Pack the data of an element of the map ``name``."""
+        return elements.encode(self.sets[name].data, fields)
+
+    def put(self, owner: Hashable, wanted: Mapping[Element, bytes]) -> None:
+        """Replace all elements of ``owner``, such as an endpoint's id. The caller must not modify ``wanted``.
+
+        An element stays while any owner wants it. If owners disagree about its data, the one that added it
+        last wins. All changes made before the caller next awaits reach the kernel in one transaction.
+        """
+        before = self._by_owner.pop(owner, {})
+        if wanted:
+            self._by_owner[owner] = wanted
+        if self.active and before == wanted:
+            return
+        for element in before.keys() - wanted.keys():
+            owners = self._owners[element]
+            del owners[owner]
+            self._changes[element] = next(reversed(owners.values()), None)
+            if not owners:
+                del self._owners[element]
+        for element, data in wanted.items():
+            if before.get(element) != data:
+                owners = self._owners.setdefault(element, {})
+                owners[owner] = data
+                self._changes[element] = next(reversed(owners.values()))
+        self.active = True
+        self.revision += 1
+        self.on_change()
+
+    def wanted(self) -> dict[Element, bytes]:
+        """Return the elements of all owners."""
+        return {element: next(reversed(owners.values())) for element, owners in self._owners.items()}
+
+    def take_changes(self) -> Changes:
+        """Return the changes since the last call. Only the reconciler calls this."""
+        changes, self._changes = self._changes, {}
+        return changes
+
+    def text(self, table: str) -> str:
+        """Return the nft script that creates the tables under the name ``table``, with empty sets."""
+        return "".join(
+            f"table {family} {table} {{\n{''.join(elements.declarations(family, self.sets))}{chains}\n}}\n"
+            for family, chains in self.chains.items()
+        )

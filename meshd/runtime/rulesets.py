@@ -1,0 +1,97 @@
+"""The reconciler's part in the features' rulesets: it carries their changes to the kernel thread."""
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+
+from meshd.errors import KernelError
+from meshd.kernel.firewall.rulesets import RulesetTables
+from meshd.model import Attachment, Endpoint, EndpointId
+from meshd.plan.changes.kinds import Named
+from meshd.plan.objects import Finding
+from meshd.plan.rulesets import Changes, Ruleset
+
+
+class Rulesets:
+    """All rulesets of a daemon. A failure of one is stored in its ``error`` and does not stop the others."""
+
+    def __init__(self) -> None:
+        self._tables: dict[Ruleset, RulesetTables] = {}
+        self._changed: dict[Ruleset, None] = {}
+        self._released = False
+
+    def add(self, ruleset: Ruleset, tables: RulesetTables, on_change: Callable[[], None]) -> None:
+        """Start managing a ruleset. ``on_change`` is called whenever it has changes to write."""
+
+        def changed() -> None:
+            self._changed[ruleset] = None
+            on_change()
+
+        self._tables[ruleset] = tables
+        ruleset.on_change = changed
+        if ruleset.revision:
+            changed()
+
+    def tables(self, ruleset: Ruleset) -> RulesetTables:
+        """Return the kernel's side of a ruleset, for use in the kernel thread."""
+        return self._tables[ruleset]
+
+    def failed(self) -> int:
+        """Return how many rulesets could not be written."""
+        return sum(ruleset.error is not None for ruleset in self._tables)
+
+    def inherit(self) -> bool:
+        """Return whether any elements wait to be deleted once this host is in sync."""
+        return any(tables.inherits for tables in self._tables.values())
+
+    def attach(
+        self, stack: ExitStack, id_: EndpointId, endpoint: Endpoint, attachment: Attachment
+    ) -> list[Ruleset]:
+        """Enter each ruleset's ``on_attach`` on ``stack``, and return the rulesets that changed."""
+        revisions = {ruleset: ruleset.revision for ruleset in self._tables}
+        for ruleset in self._tables:
+            if ruleset.on_attach is not None:
+                stack.enter_context(ruleset.on_attach(id_, endpoint, attachment))
+        return [ruleset for ruleset, revision in revisions.items() if ruleset.revision != revision]
+
+    def take_changes(self) -> list[tuple[Ruleset, Changes]]:
+        """Return the changes since the last call, for ``write``. Call this on the event loop."""
+        changed, self._changed = self._changed, {}
+        return [(ruleset, ruleset.take_changes()) for ruleset in changed]
+
+    def active(self) -> list[Ruleset]:
+        """Return the rulesets to repair and compare. Call this on the event loop."""
+        return [ruleset for ruleset in self._tables if ruleset.active and not self._released]
+
+    def write(self, changes: Iterable[tuple[Ruleset, Changes]]) -> None:
+        """Write changes, in one transaction for each ruleset. Runs in the kernel thread."""
+        for ruleset, some in changes:
+            try:
+                self._tables[ruleset].change(some)
+                ruleset.error = None
+            except KernelError as error:
+                ruleset.error = error
+
+    def repair(self, rulesets: Iterable[Ruleset], *, deletions: bool) -> list[Named]:
+        """Undo other programs' changes, and return the repaired objects. Runs in the kernel thread."""
+        repaired: list[Named] = []
+        for ruleset in rulesets:
+            try:
+                repaired += self._tables[ruleset].repair(deletions=deletions)
+                ruleset.error = None
+            except KernelError as error:
+                ruleset.error = error
+        return repaired
+
+    def add_findings(self, rulesets: Iterable[Ruleset], found: dict[str, list[Finding]]) -> None:
+        """Add the rulesets' differences to ``found``. Runs in the kernel thread. Raises KernelError."""
+        for ruleset in rulesets:
+            missing, stale = self._tables[ruleset].findings(ruleset.error)
+            found["missing"] += missing
+            found["stale"] += stale
+
+    def release(self) -> list[RulesetTables]:
+        """Stop managing all rulesets, and return their tables."""
+        self._released, self._changed = True, {}
+        for ruleset in self._tables:
+            ruleset.on_change = lambda: None
+        return [*self._tables.values()]
