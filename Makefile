@@ -42,6 +42,8 @@ check: setup  ## format, lint, types, import rules, promises to users
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-logo
+	@if grep -rnE --include='*.py' '^\s*(from|import) (.*[ .])?test_' tests; then \
+	  echo "These lines import a test module. Move the shared code to tests/support/."; exit 1; fi
 	@$(BIN)/python -m tests.offered
 	@$(BIN)/python -m tests.reference
 

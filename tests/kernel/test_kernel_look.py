@@ -9,7 +9,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from meshd.diagnose.evidence import look
-from tests.unit.diagnose.test_diagnose_evidence import web_and_db
+from tests.support.traced import web_and_db
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from booted import ROOT, BootedHost, base, wait_for
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT as LABS
 from meshctl.lab.host import Host
-from tests.lab.endpoints.test_lab_publish import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
 from tests.lab.labtools import Attached, no_ping_is_lost
+from tests.support.published import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from booted import BootedHost, BootedLan, wait_for
 from bootedmesh import UNIT_S, VERSION, form
-from test_real_managers import MANAGERS, OTHER_LAN, PACKAGES, follow, hints, link, prepare
+from managers import MANAGERS, OTHER_LAN, PACKAGES, follow, hints, link, prepare
 
 from meshctl.lab import wires
 

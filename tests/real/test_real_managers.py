@@ -9,151 +9,31 @@ import contextlib
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 from booted import BootedHost, BootedLan, wait_for
 from bootedmesh import UNIT_S, VERSION, Container, form, wait_alive, wait_in_sync, wait_ready
+from managers import (
+    MANAGERS,
+    PACKAGES,
+    Manager,
+    bare,
+    follow,
+    hints,
+    lan_of,
+    link,
+    prepare,
+    second,
+)
 
 from meshctl.lab import wires
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-PACKAGES = ("network-manager", "ifupdown", "bridge-utils", "netplan.io")
-OTHER_LAN = "br1"  # in the LAN's namespace: where the hosts' second cards lead
-GATEWAYS = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
 
-NM_PROFILE = "/etc/NetworkManager/system-connections/wired.nmconnection"
-NM = f"""[connection]
-id=wired
-type=ethernet
-interface-name=eth0
-
-[ipv4]
-method=manual
-address1={{v4}}/24,{GATEWAYS[0]}
-dns-search=a.example;b.example;
-route1=203.0.113.0/24,{GATEWAYS[0]},50
-
-[ipv6]
-method=manual
-address1={{v6}}/64,{GATEWAYS[1]}
-"""
-NETPLAN_FILE = "/etc/netplan/01-wired.yaml"
-NETWORKD = f"""[Match]
-Name=eth0
-
-[Address]
-Address={{v6}}/64
-
-[Network]
-Address={{v4}}/24
-Gateway={GATEWAYS[0]}
-Gateway={GATEWAYS[1]}
-
-[Route]
-Destination=203.0.113.0/24
-Gateway={GATEWAYS[0]}
-Metric=50
-
-[Link]
-RequiredForOnline=no
-"""
-IFUPDOWN = f"""auto lo
-iface lo inet loopback
-
-auto eth0
-iface eth0 inet static
-    address {{v4}}/24
-    gateway {GATEWAYS[0]}
-    up ip route add 203.0.113.0/24 via {GATEWAYS[0]} metric 50
-iface eth0 inet6 static
-    address {{v6}}/64
-    gateway {GATEWAYS[1]}
-"""
-NETPLAN = f"""network:
-  version: 2
-  ethernets:
-    eth0: {{{{}}}}
-  {{section}}:
-    {{device}}:
-      addresses: ["{{v4}}/24", "{{v6}}/64"]
-      routes:
-        - {{{{to: default, via: {GATEWAYS[0]}}}}}
-        - {{{{to: "::/0", via: "{GATEWAYS[1]}"}}}}
-        - {{{{to: 203.0.113.0/24, via: {GATEWAYS[0]}, metric: 50}}}}
-"""
-
-
-class Manager(NamedTuple):
-    """``units``: what of the others does not run; ``unmanaged``: prints the devices that it leaves alone."""
-
-    number: int
-    unit: str
-    file: str
-    text: str
-    unmanaged: str
-
-
-NMCLI, NETWORKCTL = (
-    "nmcli -t -f DEVICE,STATE device | sed -n s/:unmanaged//p",
-    "networkctl --no-legend --no-pager list | awk '$5 == \"unmanaged\" {print $2}'",
-)
-MANAGERS = {
-    "NetworkManager": Manager(1, "NetworkManager", NM_PROFILE, NM, NMCLI),
-    "systemd-networkd": Manager(2, "systemd-networkd", "/etc/systemd/network/05-wired.network", NETWORKD, NETWORKCTL),
-    "ifupdown": Manager(3, "networking", "/etc/network/interfaces", IFUPDOWN, ""),
-    "netplan": Manager(4, "systemd-networkd", NETPLAN_FILE, NETPLAN, NETWORKCTL),
-}  # fmt: skip
-UNITS = ("NetworkManager", "NetworkManager-wait-online", "systemd-networkd", "networking")
 THIRD = "198.18.0.2/24"  # of a card that nobody configures
 KEEPS_AT_IT = [name for name in MANAGERS if name != "ifupdown"]
-
-
-def prepare(host: BootedHost) -> None:
-    """Take away what the lab configured, and have the host's own manager do it; give it a second card."""
-    number = int(host.name.removeprefix("host"))
-    lan = lan_of(host)
-    if number == 1:
-        wires.batch(lan, [f"link add {OTHER_LAN} type bridge", f"link set {OTHER_LAN} up"])
-    wires.batch(lan, [
-        f"link add q{number} type veth peer name eth1 netns {host.ns}", f"link set q{number} master {OTHER_LAN} up",
-    ])  # fmt: skip
-    bare(host)
-    manager = next(each for each in MANAGERS.values() if each.number == number)
-    configure(host, manager)
-    for unit in UNITS:
-        place = host.root / f"etc/systemd/system/{unit}.service"
-        if not unit.startswith(manager.unit):
-            place.symlink_to("/dev/null")
-    if manager.unit == "systemd-networkd":
-        wanted = host.root / "etc/systemd/system/multi-user.target.wants/systemd-networkd.service"
-        wanted.symlink_to("/lib/systemd/system/systemd-networkd.service")
-
-
-def bare(host: BootedHost) -> None:
-    """Leave the kernel as before the boot, but for an address on the second card by somebody's hand."""
-    for name in [each["ifname"] for each in json.loads(wires.ip("-n", host.ns, "-j", "link"))]:
-        if name in ("eth0", "eth1"):
-            wires.batch(host.ns, [f"addr flush dev {name}", f"link set {name} nomaster down"])
-        elif name != "lo":
-            wires.batch(host.ns, [f"link delete {name}"])
-    wires.batch(host.ns, ["link set eth1 up", f"addr add {second(host)} dev eth1"])
-
-
-def second(host: BootedHost) -> str:
-    """The second card's address."""
-    return f"198.51.100.{host.name.removeprefix('host')}/24"
-
-
-def configure(host: BootedHost, manager: Manager, **words: str) -> None:
-    """Write the manager's file."""
-    number = manager.number
-    words = {"section": "ethernets", "device": "eth0", **words}
-    text = manager.text.format(v4=wires.address(number), v6=wires.address(number, 6), **words)
-    if words["device"] == "eth0":
-        text = text.replace("    eth0: {}\n  ethernets:\n", "")  # of netplan's
-    host.write(manager.file, text, 0o600 if manager.file in (NM_PROFILE, NETPLAN_FILE) else 0o644)
 
 
 @pytest.fixture(scope="module")
@@ -188,24 +68,10 @@ def device_configuration(host: BootedHost, device: str) -> dict[str, Any]:
 NOTHING: dict[str, Any] = {"addresses": [], "routes": []}
 
 
-def link(host: BootedHost, device: str) -> dict[str, Any]:
-    """What ``ip link`` says of a device; {} where there is none."""
-    links = {each["ifname"]: each for each in json.loads(host.sh("ip -j link"))}
-    return links.get(device, {})
-
-
 def ours(host: BootedHost) -> list[str]:
     """Devices of meshd's own."""
     links = json.loads(host.sh("ip -j link"))
     return sorted(each["ifname"] for each in links if each.get("ifalias", "").startswith("meshd:"))
-
-
-def hints(host: BootedHost, *command: str) -> list[str]:
-    """Run a command of meshctl's that is refused; return its error and what it says to do, a line each."""
-    done = host.run("meshctl", *command, check=False)
-    assert done.returncode == 1, done.stdout
-    (error, *lines) = done.stderr.splitlines()
-    return [error, *(line.removeprefix("hint: ") for line in lines)]
 
 
 def reboot(host: BootedHost) -> None:
@@ -323,29 +189,9 @@ def test_the_advice_word_for_word_has_the_cards_own_manager_make_the_bridge(
     unplug(host, "q")  # of two hosts with both cards in one bridge the two LANs would be a loop
 
 
-def lan_of(host: BootedHost) -> str:
-    return wires.lan_namespace(host.machine.removesuffix(f"-{host.name}"))
-
-
 def unplug(host: BootedHost, wire: str) -> None:
     """Take a host's card off its LAN; it keeps its carrier."""
     wires.batch(lan_of(host), [f"link set {wire}{host.name.removeprefix('host')} nomaster"])
-
-
-def follow(host: BootedHost, manager: Manager, commands: list[str]) -> None:
-    """Do what the lines say: type what is a command, edit what is to be edited."""
-    for line in commands:
-        if line.startswith("move addresses"):
-            configure(host, manager, section="bridges", device="br0")
-        elif line.startswith("add eth1 to bridges: br0: interfaces:"):
-            host.sh(
-                "netplan set ethernets.eth1={}; netplan set bridges.br0.interfaces='[eth0, eth1]'; "
-                "netplan generate; networkctl reload"
-            )
-        elif line == "netplan try":  # see above
-            host.sh("netplan generate; networkctl reload")
-        else:
-            host.sh(line)
 
 
 def test_a_card_of_ifupdowns_is_a_port_of_ours_before_and_after_a_boot_and_a_bridge_of_its_own_is_left_to_it(

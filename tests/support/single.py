@@ -4,9 +4,15 @@ import os
 
 import pytest
 import trio
+import trio.testing
 
 from meshd.hosts.ringkeys import RingFile
-from meshd.model import Address, HostFacts, MemberFacts
+from meshd.model import (
+    Address,
+    HostFacts,
+    MemberFacts,
+    Subnet,
+)
 from meshd.runtime.diskwriter import DiskWriter
 from meshd.state.store import Store
 from meshd.storage.journal import Journal
@@ -35,3 +41,6 @@ async def cluster(tmp_path, nursery, autojump_clock):
     await made.publish_facts(FACTS)
     yield made
     nursery.cancel_scope.cancel()
+
+
+SUBNET = Subnet("10.1.0.0/24", "10.1.0.1")

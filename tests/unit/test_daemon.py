@@ -32,8 +32,8 @@ from meshd.runtime.gossip import Gossip
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
 from meshd.storage import identity
+from tests.support.server import THERE, member, passes, server
 from tests.unit.steps import Steps, raising
-from tests.unit.test_startup import THERE, member, passes, server
 
 __all__ = ["server"]
 

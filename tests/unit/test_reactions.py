@@ -14,9 +14,8 @@ from meshd.runtime.streams import Streams
 from meshd.state.store import Change
 from meshd.swim import events as swim
 from meshd.wire.keys import Keyring, RingKey
-from tests.support.single import FACTS, ME, PEER, cluster
-from tests.unit.runtime.test_runtime_cluster import SUBNET
-from tests.unit.runtime.test_runtime_eventlog import ABOUT, NET, endpoint, events
+from tests.support.events import ABOUT, NET, endpoint, events
+from tests.support.single import FACTS, ME, PEER, SUBNET, cluster
 from tests.unit.steps import Steps, raising
 
 __all__ = ["cluster"]

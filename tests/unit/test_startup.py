@@ -1,10 +1,7 @@
 """What a start makes of the disk and of the host's address. Sockets are on loopback, the kernel is in memory."""
 
-import contextlib
 import json
-import os
 import shutil
-import socket
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,119 +12,30 @@ import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from meshd import __version__, config, startup
+from meshd import __version__, startup
 from meshd.errors import Expelled, StateError
-from meshd.hosts import duplicate_id, ownaddress
+from meshd.hosts import duplicate_id
 from meshd.hosts.seeds import Seeds
-from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.netlink.watch import KernelEvent
 from meshd.messages import Query
-from meshd.model import Address, Endpoint, Forgotten, HostFacts, Item, Kind, MemberFacts, Version
+from meshd.model import Address, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
 from meshd.node import Node, Trust
 from meshd.node.core import ALONE_S
 from meshd.plan import names
 from meshd.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
 from meshd.plan.objects import ForwardChain, ForwardState
 from meshd.runtime.streams import FAILURES
-from meshd.runtime.watchdog import Watchdog
 from meshd.storage import identity
 from meshd.wire import hostkeys, keys
 from meshd.wire.proofs import Signer
-from tests.unit.endpoints.test_endpoints_killed import Machine, blue_with_web
-from tests.unit.runtime.test_runtime_tunnels import WANT, FakeWireguard
+from tests.support.machine import blue_with_web
+from tests.support.server import HERE, PEER, PORT, RING, THERE, Server, member, open_in, passes, server
+from tests.support.tunnels import WANT, FakeWireguard
 from tests.unit.steps import Steps
 
+__all__ = ["server"]
+
 pytestmark = pytest.mark.usefixtures("inline_threads")
-RING = keys.Keyring((keys.RingKey(1, b"k" * 32),))
-PEER, PORT = b"p" * 16, 17946
-HERE, THERE = (socket.inet_ntoa((127 << 24 | os.getpid() << 2 | last).to_bytes(4)) for last in (1, 2))
-"""Addresses of loopback that no other run of the tests has."""
-
-
-class Server(Machine):
-    """A host's files, and its kernel with all that a start asks of it."""
-
-    def __init__(self, folder):
-        super().__init__(folder / "state")
-        self.folder, self.source, self.address = folder, folder / "meshd.toml", HERE
-        self.send_event, self.events = trio.open_memory_channel(10)
-        self.state_dir.mkdir(mode=0o700)
-        (folder / "run").mkdir()
-        (folder / "keyring").write_text(keys.format_keyring(RING))
-        self.configure()
-
-    def configure(self, more="", plugin=""):
-        """Write the settings; ``more`` begins in [gossip]."""
-        self.source.write_text(
-            f'[host]\nname = "h"\nstate_dir = "{self.state_dir}"\nrun_dir = "{self.folder}/run"\n'
-            f'docker_plugin_socket = "{plugin}"\n[gossip]\nport = {PORT}\nkeyring = "{self.folder}/keyring"\n{more}'
-        )
-        self.settings = config.parse(self.source.read_text(), "f")
-
-    def underlay(self, wanted, mark):
-        self.asked = wanted, mark
-        return Underlay(self.address, "card0", 1400, ())
-
-    def offload(self, cards):
-        return ["offloading"]
-
-    def wireguard(self, secret):
-        return SimpleNamespace(secret=secret, remove=lambda *_: None, kind=lambda name: "")
-
-    def load(self, *records):
-        """Load the state and end. ``records`` are written first: kind, body, and the id if it is not this host's."""
-        with contextlib.ExitStack() as stack:
-            host = startup.load(self.settings, stack)
-            for kind, body, *other in records:
-                id_ = other[0] if other else host.who.host
-                writer = body.session if kind == Kind.MEMBER else id_
-                host.journal.append([Item(kind, id_, Version(1, 0, writer), body)])
-            return host
-
-    @contextlib.asynccontextmanager
-    async def started(self):
-        with contextlib.ExitStack() as stack:
-            host = startup.load(self.settings, stack)
-            self.place = await startup.find_place(self.settings, host, self, stack)
-            self.host = await startup.apart_from_twin(self.settings, host, self.place, stack)
-            self.watchdog = Watchdog(30)
-            cluster, self.writer, self.keeper = startup.connect(
-                self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
-            )
-            startup.tell_of_state(cluster, self.host)
-            for event in cluster.node.take_events():
-                cluster.on_event(event)
-            yield cluster
-
-    @contextlib.asynccontextmanager
-    async def reconciling(self):
-        async with self.started() as cluster, trio.open_nursery() as nursery:
-            cluster.start(nursery)
-            nursery.start_soon(self.writer.run, cluster.store.everything)
-            await cluster.publish_facts(ownaddress.host_facts(cluster, self.place.underlay))
-            await cluster.reconciler.start()
-            nursery.start_soon(cluster.reconciler.run)
-            yield cluster
-            nursery.cancel_scope.cancel()
-
-
-def open_in(folder):
-    """Return the files below a folder that this process has open."""
-    files = (os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd"))
-    return [file for file in files if file.startswith(f"{folder}/")]
-
-
-@pytest.fixture
-def server(tmp_path_factory, monkeypatch):
-    made = Server(tmp_path_factory.mktemp("host"))  # short enough for sockets
-    made.files = {"/etc/machine-id": "machine", "/proc/sys/kernel/random/boot_id": "b"}
-    monkeypatch.setattr(startup, "read", made.files.__getitem__)
-    yield made
-    assert open_in(made.folder) == []
-
-
-def member(host):
-    return MemberFacts("h", Address(host, 0).packed, PORT, b"s" * 16)
 
 
 def test_a_small_file_is_read_without_its_line_end_and_a_missing_one_is_empty(tmp_path):
@@ -406,12 +314,6 @@ async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_anothe
         with pytest.raises(FAILURES):
             await here.streams.query(there.me, *question)
         nursery.cancel_scope.cancel()
-
-
-async def passes(clock, seconds):
-    await trio.testing.wait_all_tasks_blocked()
-    clock.jump(seconds)
-    await trio.testing.wait_all_tasks_blocked()
 
 
 @pytest.mark.parametrize("doubt", ["", "not in sync", "void endpoint", "endpoint without attachment"])

@@ -9,7 +9,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, Attached, NewNetwork
-from tests.lab.networks.test_lab_lan import GATEWAY, YARD, links
+from tests.support.lab_lan import GATEWAY, YARD, links
 
 CARD = "nic0"
 Plug = Callable[[bool], None]

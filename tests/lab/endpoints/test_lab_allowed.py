@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
-from tests.lab.endpoints.test_lab_publish import LAN_V4, NOTHING, SERVER, V4, asked, served, server_in
 from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.support.published import LAN_V4, NOTHING, SERVER, V4, asked, served, server_in
 
 BEHIND = "198.51.100"
 ADVERTISE = """

@@ -13,108 +13,25 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from tests.lab.labtools import Attach, Attached, NewNetwork, released_package
-
-SERVER = """
-import selectors, socket, sys
-select = selectors.DefaultSelector()
-for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-    sock = socket.socket(socket.AF_INET6, kind)
-    sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-    sock.bind(("::", 80))
-    if kind == socket.SOCK_STREAM:
-        sock.listen()
-    select.register(sock, selectors.EVENT_READ, kind)
-print("ready", flush=True)
-def said(peer):
-    return peer[0].removeprefix("::ffff:").encode()
-while True:
-    for key, _ in select.select():
-        if key.data == socket.SOCK_STREAM:
-            connection, peer = key.fileobj.accept()
-            select.register(connection, selectors.EVENT_READ, peer)
-        elif key.data == socket.SOCK_DGRAM:
-            data, peer = key.fileobj.recvfrom(100)
-            key.fileobj.sendto(said(peer), peer)
-        elif key.fileobj.recv(100):
-            key.fileobj.send(said(key.data))
-        else:
-            select.unregister(key.fileobj)
-            key.fileobj.close()
-"""
-"""Answers with the address that it is asked from."""
-
-CLIENT = """
-import json, socket, sys
-TRIES = {"tcp": 1, "udp": 3}  # a datagram may be lost
-def ask(kind, host, port):
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as sock:
-        sock.settimeout(SECONDS)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(("", FROM_PORT))
-        try:
-            sock.connect((host, port))
-            for left in reversed(range(TRIES[kind])):
-                sock.send(b"who am I")
-                try:
-                    return sock.recv(100).decode()
-                except TimeoutError:
-                    if not left:
-                        raise
-        except OSError as error:
-            return type(error).__name__
-print(json.dumps([ask(*one) for one in json.loads(sys.argv[1])]))
-"""
-NOTHING = ("TimeoutError", "ConnectionRefusedError")
-LAN_V4, LAN_V6 = wires.address(wires.GATEWAY_NUMBER), wires.address(wires.GATEWAY_NUMBER, 6)
-V4, V6 = wires.address(1), wires.address(1, 6)
-BOTH = ("tcp", "udp")
-
-
-def asked(ns: str, *questions: tuple[str, str, int], seconds: float = 15.0, from_port: int = 0) -> list[str]:
-    """Ask servers from a namespace; return who they say is asking, or the error's name."""
-    code = CLIENT.replace("SECONDS", str(seconds)).replace("FROM_PORT", str(from_port))
-    done = subprocess.run(
-        ["ip", "netns", "exec", ns, sys.executable, "-c", code, json.dumps(questions)],
-        capture_output=True, text=True, check=True,
-    )  # fmt: skip
-    return list(json.loads(done.stdout))
-
-
-@contextlib.contextmanager
-def explained(host: Host) -> Iterator[None]:
-    """Where the body fails, show what the host's kernel remembers and counted before anything is taken away."""
-    try:
-        yield
-    except BaseException:
-        for command in ("cat /proc/net/nf_conntrack", "nft list ruleset", "ip -s link", "cat /proc/net/softnet_stat",
-                        "nstat -az IcmpOutRateLimitHost IcmpOutRateLimitGlobal IpInDiscards"):  # fmt: skip
-            print(f"--- {command} on {host.name}\n{host.run(*command.split()).stdout}")
-        raise
-
-
-def served(endpoint: Attached) -> contextlib.AbstractContextManager[None]:
-    """Run the server in an endpoint's namespace."""
-    return server_in(endpoint.ns, SERVER)
+from tests.lab.labtools import Attach, NewNetwork, released_package
+from tests.support.published import (
+    BOTH,
+    LAN_V4,
+    LAN_V6,
+    NOTHING,
+    SERVER,
+    V4,
+    V6,
+    asked,
+    explained,
+    served,
+    server_in,
+)
 
 
 def served_on_loopback(host: Host) -> contextlib.AbstractContextManager[None]:
     """Run it on a host, on 127.0.0.1 alone."""
     return server_in(host.ns, SERVER.replace('"::"', '"::ffff:127.0.0.1"'))
-
-
-@contextlib.contextmanager
-def server_in(ns: str, code: str) -> Iterator[None]:
-    """Run a server in a namespace."""
-    command = ["ip", "netns", "exec", ns, sys.executable, "-c", code]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "ready\n"
-        try:
-            yield
-        finally:
-            process.kill()
 
 
 PUBLISH = ("--publish", "8080:80", "--publish", "8080:80/udp", "--publish", "9000-9001:80-81")

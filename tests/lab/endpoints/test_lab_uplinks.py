@@ -9,8 +9,8 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
-from tests.lab.endpoints.test_lab_publish import BOTH, V4, V6, asked, explained, served, server_in
 from tests.lab.labtools import Attach, NewNetwork
+from tests.support.published import BOTH, V4, V6, asked, explained, served, server_in
 
 SECOND = ("198.51.100.1", "2001:db8:2::1")
 CLIENT = ("203.0.113.9", "2001:db8:9::9")

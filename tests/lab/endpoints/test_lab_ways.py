@@ -9,7 +9,8 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.ping import Ping
 from tests.lab.cnitools import Runtime
-from tests.lab.endpoints.test_lab_publish import (
+from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork, no_ping_is_lost
+from tests.support.published import (
     BOTH,
     LAN_V4,
     LAN_V6,
@@ -22,7 +23,6 @@ from tests.lab.endpoints.test_lab_publish import (
     served,
     server_in,
 )
-from tests.lab.labtools import LATE_S, Attach, Attached, NewNetwork, no_ping_is_lost
 
 FAMILIES = (4, 6)
 EVERYWHERE = [(kind, where, 8080) for kind in BOTH for where in (V4, V6)]

@@ -9,16 +9,10 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
-from meshctl.lab.host import Host
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, NewNetwork, no_ping_is_lost
+from tests.support.lab_lan import GATEWAY, GATEWAY6, YARD, links, refused
 
-GATEWAY = wires.address(wires.GATEWAY_NUMBER)
-GATEWAY6 = wires.address(wires.GATEWAY_NUMBER, 6)
-YARD = (
-    *("-d", "macvlan", "--subnet", "192.0.2.0/24", "--gateway", GATEWAY, "--ip-range", "192.0.2.64/26"),
-    *("--subnet", "2001:db8::/64", "--gateway", GATEWAY6),
-)
 STRANGER = "192.0.2.70"
 
 
@@ -40,17 +34,6 @@ def stranger(lab3: Lab) -> Iterator[str]:
     link = wires.ip("-n", ns, "-o", "link", "show", "dev", "eth0")
     yield link.partition("link/ether ")[2].split()[0]
     wires.ip("-n", lab3.lan, "link", "del", port)
-
-
-def links(host: Host) -> set[str]:
-    return set(host.run("ls", "/sys/class/net").stdout.split())
-
-
-def refused(host: Host, *args: str) -> str:
-    done = host.meshctl(*args)
-    assert (done.returncode, done.stdout) == (1, ""), done
-    assert len(done.stderr.splitlines()) <= 2, done.stderr
-    return done.stderr
 
 
 def test_endpoints_of_all_hosts_and_the_lans_router_reach_each_other(

@@ -11,7 +11,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from tests.lab.cnitools import Runtime
 from tests.lab.labtools import Attached
-from tests.lab.runtimes.test_lab_docker import Engine
+from tests.support.lab_engine import Engine
 
 UNDERLAYS = {
     "a VPN's LAN": (4, 1280),

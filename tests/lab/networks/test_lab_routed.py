@@ -9,7 +9,8 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.ping import ping
 from tests.lab.cnitools import Runtime
-from tests.lab.endpoints.test_lab_publish import (
+from tests.lab.labtools import Attach, Attached, NewNetwork
+from tests.support.published import (
     BOTH,
     LAN_V4,
     LAN_V6,
@@ -22,7 +23,6 @@ from tests.lab.endpoints.test_lab_publish import (
     served,
     server_in,
 )
-from tests.lab.labtools import Attach, Attached, NewNetwork
 
 PUBLIC = "2001:db8:77::/64"
 ROUTED = ("-d", "bridge", "--subnet", PUBLIC, "--opt", "routed=ipv6")

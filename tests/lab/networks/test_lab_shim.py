@@ -9,7 +9,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
-from tests.lab.networks.test_lab_lan import GATEWAY, YARD, links, refused
+from tests.support.lab_lan import GATEWAY, YARD, links, refused
 
 
 @pytest.fixture

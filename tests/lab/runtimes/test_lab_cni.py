@@ -17,8 +17,8 @@ from meshctl.lab.ping import ping
 from meshd.cni.config import VERSIONS
 from meshd.cni.records import QUEUE
 from tests.lab.cnitools import REFERENCE, CniError, Runtime
-from tests.lab.endpoints.test_lab_publish import LAN_V4, V4, asked, served
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
+from tests.support.published import LAN_V4, V4, asked, served
 
 SETTLE_S = 25.0
 NewRuntime = Callable[..., Runtime]

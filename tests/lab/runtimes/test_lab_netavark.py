@@ -12,8 +12,8 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
-from tests.lab.endpoints.test_lab_publish import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
 from tests.lab.labtools import NewNetwork
+from tests.support.published import BOTH, LAN_V4, LAN_V6, SERVER, V4, V6, asked, server_in
 
 NETWORK_ID = "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9"
 SETTLE_S = 20.0

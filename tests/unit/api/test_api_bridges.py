@@ -5,7 +5,7 @@ import json
 from meshd.api.credentials import Access, Peer
 from meshd.api.dispatch import Api
 from meshd.api.exchange import Request
-from tests.unit.bridges.test_bridges_bridges import boottime, no_managers, site
+from tests.support.bridges import boottime, no_managers, site
 
 __all__ = ["boottime", "no_managers", "site"]
 

@@ -14,7 +14,7 @@ from meshd.api.exchange import Response, audit
 from meshd.api.http import Server
 from meshd.api.listen import listen
 from meshd.runtime.watchdog import Loop
-from tests.unit.api.test_api_http import GET, HEAD, LAST, Log, Site, parse, serving
+from tests.support.http_site import GET, HEAD, LAST, Log, Site, parse, serving
 
 
 @pytest.mark.parametrize(

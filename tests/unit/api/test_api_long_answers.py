@@ -8,7 +8,7 @@ import trio.testing
 
 from meshd.api import http
 from meshd.api.exchange import Response
-from tests.unit.api.test_api_http import serving
+from tests.support.http_site import serving
 
 LONG = 2 << 20
 SHARED = bytes(range(251)) * (LONG // 251)

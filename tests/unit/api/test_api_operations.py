@@ -16,9 +16,9 @@ from meshd.errors import ConfigError, Conflict
 from meshd.model import Bridge, BridgePort, Kind, Rank
 from meshd.plan.objects import Finding
 from meshd.wire.keys import RingKey
+from tests.support.api_site import BLUE, WEB, Site
 from tests.support.cluster import BOOT
 from tests.support.world import attach
-from tests.unit.api.test_api_routes import BLUE, WEB, Site
 from tests.unit.diagnose.asking import ranked
 
 

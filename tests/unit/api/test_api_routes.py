@@ -21,12 +21,10 @@ from meshd.kernel.host.offload import Device
 from meshd.model import Forgotten, Rank
 from meshd.networks.networks import ensure_default_bridge
 from meshd.plan.objects import Finding
+from tests.support.api_site import BLUE, GROUP, OWN, ROOT, WEB, Log, Site
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
-from tests.support.world import World
 
-OWN, GROUP = 64747, 4711
-ROOT = Peer(0, 0, 99)
 PEERS = {
     "root": (Peer(0, 0, 1), True, True),
     "the daemon's own user": (Peer(OWN, 5, 1), True, True),
@@ -51,51 +49,6 @@ def left(monkeypatch):
     monkeypatch.setattr(routes.leave, "leave", leave)
     monkeypatch.setattr(routes, "reload", reload)
     return left
-
-
-class Log:
-    def __init__(self):
-        self.lines = []
-
-    def info(self, event, **fields):
-        assert event == "audit"
-        self.lines.append(fields)
-
-
-class Site:
-    def __init__(self, hosts=2):
-        self.world = World(hosts)
-        self.cluster = self.world.hosts[0]
-        self.log = Log()
-        self.api = Api(self.cluster, Access(OWN, GROUP), log=self.log)
-
-    async def ask(self, method, path, body=None, peer=ROOT):
-        """Ask as the HTTP server does, errors turned into answers; returns (status, document)."""
-        path, _, query = path.partition("?")
-        fields = dict(pair.split("=") for pair in query.split("&")) if query else {}
-        raw = b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
-        try:
-            response = await self.api.handle(Request(peer, method, path, fields, raw))
-        except MeshdError as error:
-            response = error_response(error)
-        if response.stream is not None:
-            return response.status, response
-        lines = response.body.splitlines()
-        if response.content_type.startswith("text/plain"):
-            return response.status, response.body.decode()
-        if response.content_type == "application/json":
-            assert len(lines) == 1
-            return response.status, json.loads(lines[0])
-        return response.status, [json.loads(line) for line in lines]
-
-
-BLUE = {"name": "blue", "subnets": ["10.1.0.0/20"]}
-WEB = {
-    "network": "blue",
-    "name": "web",
-    "ifname": "eth0",
-    "netns": {"cookie": 7, "boot_id": BOOT, "path": "/p"},
-}
 
 
 LOOKS = ("/v1/trace", "/v1/ping")

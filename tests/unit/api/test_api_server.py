@@ -14,8 +14,8 @@ from meshd.docker.server import DockerServer
 from meshd.errors import Conflict
 from meshd.runtime.watchdog import Loop
 from tests.support.cluster import BOOT
+from tests.support.http_site import HEAD, LAST, Site, parse
 from tests.support.world import World
-from tests.unit.api.test_api_http import HEAD, LAST, Site, parse
 
 WEB = {"network": "blue", "name": "web", "netns": {"cookie": 7, "boot_id": BOOT}}
 

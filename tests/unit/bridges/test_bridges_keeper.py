@@ -11,7 +11,7 @@ from meshd.bridges.keeper import BACKOFF_MAX_S, Keeper
 from meshd.model import BridgePort
 from meshd.plan.host.bridges import DeviceConfiguration, Move
 from meshd.plan.objects import Finding
-from tests.unit.bridges.test_bridges_bridges import (
+from tests.support.bridges import (
     ETH_MAC,
     REFUSED,
     boottime,

@@ -16,8 +16,7 @@ from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
 from meshd.plan.host.managers import Owner
 from meshd.plan.host.parents import Upper
 from meshd.wire.items import decode_item, encode_item
-from tests.support.cluster import BOOT
-from tests.unit.bridges.test_bridges_bridges import (
+from tests.support.bridges import (
     ETH_MAC,
     OTHER_MAC,
     REFUSED,
@@ -26,6 +25,7 @@ from tests.unit.bridges.test_bridges_bridges import (
     recorded,
     site,
 )
+from tests.support.cluster import BOOT
 from tests.unit.interleave import after
 
 __all__ = ["boottime", "no_managers", "site"]

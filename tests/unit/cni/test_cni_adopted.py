@@ -9,9 +9,8 @@ from meshd.networks import networks
 from meshd.networks.update import changed
 from meshd.plan import recovered
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cni import attached, host, mine, runtime, world
 from tests.unit.cni.cni_calls import NETNS, address_dump, link_answer
-from tests.unit.cni.test_cni_operations import host, mine, runtime, world
-from tests.unit.cni.test_cni_operations_check import attached
 
 __all__ = ["host", "runtime", "world"]
 BLUE = b'{"cniVersion":"1.1.0","name":"blue","type":"meshd"}'

@@ -25,36 +25,13 @@ from meshd.networks import networks
 from meshd.plan.firewall import link_local
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
-from tests.support.world import World, attach, free_counts
-from tests.unit.cni.cni_calls import NETNS, ROOT, Runtime, address_dump, default_dump, link_answer
-from tests.unit.endpoints.test_endpoints_lan import FakeLan, make
+from tests.support.cni import configured, host, mine, runtime, world
+from tests.support.lan import FakeLan, make
+from tests.support.world import attach, free_counts
+from tests.unit.cni.cni_calls import NETNS, ROOT, address_dump, default_dump, link_answer
 from tests.unit.interleave import waits_for
 
-V4, V6 = "10.1.0.0/24", "fd00:1::/64"
-
-
-@pytest.fixture
-async def world(nursery):
-    world = World()
-    world.nursery = nursery
-    (host,) = world.hosts
-    await networks.create_network(host, NetworkRequest("blue", "overlay", (V4, V6)))
-    return world
-
-
-@pytest.fixture
-def host(world):
-    return world.hosts[0]
-
-
-@pytest.fixture
-def runtime(host, tmp_path):
-    (tmp_path / "cni-del").mkdir()
-    return Runtime(host, tmp_path)
-
-
-def mine(host):
-    return [endpoint for endpoint in host.endpoints.values() if endpoint.host == host.me]
+__all__ = ["host", "runtime", "world"]
 
 
 # --- ADD --------------------------------------------------------------------------------------------------------
@@ -557,11 +534,6 @@ async def test_changes_refusals_faults_and_queued_requests_are_logged(host, runt
     ]
     assert log.calls[1].kwargs["object"] == "c1 eth0"
     assert log.calls[-2].kwargs["exc_info"] is host.kernel.fail_create
-
-
-# --- what the executable is to do -------------------------------------------------------------------------------
-def configured(**said):
-    return json.dumps({"cniVersion": "1.1.0", "name": "blue"} | said).encode()
 
 
 async def test_the_interface_gets_name_mtu_and_address_and_route_of_both_families(host, runtime):

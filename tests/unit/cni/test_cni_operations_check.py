@@ -9,8 +9,8 @@ from meshd.plan import names
 from meshd.plan.changes.ops import PutLink, SetFirewall
 from meshd.plan.objects import Link
 from meshd.state.networks.request import NetworkRequest
+from tests.support.cni import attached, host, runtime, world
 from tests.unit.cni.cni_calls import address_dump, default_dump, link_answer
-from tests.unit.cni.test_cni_operations import host, mine, runtime, world
 from tests.unit.interleave import before
 
 __all__ = ["host", "runtime", "world"]
@@ -26,17 +26,6 @@ async def test_a_container_that_is_deleted_while_it_is_checked_is_unknown(host, 
 
     monkeypatch.setattr(host.reconciler, "settled", settled)
     assert (await runtime.code("CHECK", {"prevResult": told}))[0] == 3
-
-
-async def attached(host, runtime):
-    told = await runtime.call("ADD")
-    (endpoint,) = mine(host)
-    runtime.link = link_answer(endpoint.mac)
-    runtime.addresses = address_dump((endpoint.ips[0], 24), (endpoint.ips[1], 64))
-    v6 = bytes.fromhex("fd000001") + bytes(11) + b"\1"
-    runtime.routes = default_dump((bytes((10, 1, 0, 1)), 4, 0), (v6, 4, 1024))
-    host.kernel.moved = {a.peer_if for a in host.attachments.values()}
-    return told, endpoint
 
 
 async def test_check_finds_nothing_wrong_right_after_an_add(host, runtime):

@@ -10,8 +10,8 @@ from structlog.testing import CapturingLogger
 from meshcni import plugin
 from meshd.endpoints.request import AttachRequest, Netns
 from tests.support.cluster import BOOT
+from tests.support.cni import configured, host, mine, runtime, world
 from tests.support.world import attach, free_counts
-from tests.unit.cni.test_cni_operations import configured, host, mine, runtime, world
 from tests.unit.interleave import after, before
 
 __all__ = ["host", "runtime", "world"]

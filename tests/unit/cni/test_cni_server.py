@@ -12,8 +12,8 @@ from meshcni import plugin
 from meshd.cni import server
 from meshd.errors import Unavailable
 from meshd.runtime.watchdog import Loop
+from tests.support.http_site import LAST, Site, parse
 from tests.support.world import World
-from tests.unit.api.test_api_http import LAST, Site, parse
 from tests.unit.cni.cni_calls import ROOT
 
 

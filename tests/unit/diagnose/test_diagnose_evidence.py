@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from meshd.diagnose import evidence
 from meshd.diagnose.evidence import BEGIN, LOOK, Question
 from meshd.diagnose.path import End, Facts, Interface, Seen
-from meshd.diagnose.trace import ends
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
@@ -22,8 +21,9 @@ from meshd.networks.networks import create_network
 from meshd.plan.objects import Finding
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
+from tests.support.traced import WATCH, web_and_db
 from tests.support.world import World, attach
-from tests.unit.diagnose.asking import Tcp, connected
+from tests.unit.diagnose.asking import Tcp
 
 ENDS = (End("web", "10.1.0.2"), End("db", "10.1.0.3"))
 
@@ -63,9 +63,6 @@ async def test_what_the_kernel_does_not_tell_is_left_out(driver, error):
     assert (found.versions.keys(), found.interfaces, len(looked_at)) == ({web.id}, {}, 1)
 
 
-WATCH = "0123abcd"
-
-
 @pytest.fixture(autouse=True)
 def tcp(monkeypatch):
     return Tcp(monkeypatch)
@@ -83,32 +80,6 @@ def probes(monkeypatch):
 
     monkeypatch.setattr(evidence, "socket", SimpleNamespace(**vars(socket) | {"socket": refused}))
     return times
-
-
-class Measure:
-    """A path's width is known ``takes_s`` after the datagrams that measure it were sent."""
-
-    def __init__(self, host):
-        self.takes_s, self.wanted, self.known = 0.2, [], {}
-        self._pump, host.gossip.pump = host.gossip.pump, self.pump
-        host.node.measure_path = lambda other, _now: self.wanted.append(other)
-        host.node.measuring = lambda other: trio.current_time() < self.known[other]
-        host.node.carries = lambda other: 0 if host.node.measuring(other) else 1400
-
-    def pump(self):
-        self._pump()
-        self.known = dict.fromkeys(self.wanted, trio.current_time() + self.takes_s)
-
-
-async def web_and_db(subnet="10.1.0.0/20", ips=("10.1.0.2", "10.1.0.3"), **network):
-    """Return two hosts, and the question about the path from web on the first to db on the second."""
-    hosts = connected(2)
-    blue = await create_network(hosts[0], NetworkRequest("blue", subnets=(subnet,), **network))
-    for host, name, ip in zip(hosts, ("web", "db"), ips, strict=True):
-        await attach(host, AttachRequest("blue", Netns(7, BOOT), name=name, ips=(ip,)))
-        host.kernel.far_end, host.measure = {}.get, Measure(host)
-    found = await ends(hosts[0], "web", "db")
-    return *hosts, Question((found.source, found.target), blue.id.hex(), WATCH)
 
 
 class Packets(dict):

@@ -10,8 +10,8 @@ from meshd.docker.plugin import CnmApi
 from meshd.model import text_ip
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
+from tests.support.lan import FakeLan
 from tests.support.world import World
-from tests.unit.endpoints.test_endpoints_lan import FakeLan
 
 OWN = 64747
 ROOT = Peer(0, 0, 99)

@@ -25,6 +25,7 @@ from meshd.plan.changes.ops import PutElement
 from meshd.plan.elements import element
 from meshd.plan.publish import parse_all
 from meshd.state.networks.request import NetworkRequest
+from tests.support.lan import OTHERS
 from tests.support.world import World, free_counts
 from tests.unit.docker.dockerd import (
     EP,
@@ -38,7 +39,6 @@ from tests.unit.docker.dockerd import (
     blue,
     site,
 )
-from tests.unit.endpoints.test_endpoints_lan import OTHERS
 
 
 # --- activation -----------------------------------------------------------------------------------------------

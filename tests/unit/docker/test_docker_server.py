@@ -11,8 +11,8 @@ import trio.testing
 from meshd.api.listen import listen
 from meshd.docker.server import DockerServer
 from meshd.runtime.watchdog import Loop
+from tests.support.http_site import Site, parse
 from tests.support.world import World
-from tests.unit.api.test_api_http import Site, parse
 
 
 async def call(path, method, body=b"", length=0):

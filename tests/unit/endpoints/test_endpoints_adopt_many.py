@@ -16,58 +16,29 @@ from meshd.networks.update import NetworkUpdate, update_network
 from meshd.plan import names, tunnel
 from meshd.runtime.tunnels import Tunnels
 from meshd.state.networks.request import NetworkRequest
-from tests.unit.endpoints.test_endpoints_adopt_unknown import (  # noqa: F401
+from tests.support.lost_records import (  # noqa: F401
     BLUE,
+    DUAL,
+    RED,
     THERE,
+    end,
     host,
     in_sync,
+    lose_all,
     lose_endpoint,
     lose_network,
+    macs,
+    run_on_both,
+    told_by_peer,
 )
-from tests.unit.test_startup import PEER, member
+from tests.support.server import PEER, member
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
-DUAL = replace(BLUE, subnets=("10.1.0.0/24", "fd00:1::/64"))
-RED = NetworkRequest("red", subnets=("10.2.0.0/24", "fd00:2::/64"))
 
 
 @pytest.fixture
 def one(request):
     return request.getfixturevalue("host")
-
-
-async def run_on_both(one, cluster):
-    """Run two containers on each of blue and red."""
-    return [await one.run(cluster, f"{on}{n}", network=on) for on in ("blue", "red") for n in (1, 2)]
-
-
-async def lose_all(one, *others, networks_too=False):
-    """Run four containers, then restore a state from before them."""
-    async with one.up() as cluster:
-        if networks_too:
-            one.save()
-        for request in (DUAL, RED):
-            await networks.create_network(cluster, request)
-        if not networks_too:
-            one.save()
-        await cluster.commit(others)
-        made = await run_on_both(one, cluster)
-    one.restore()
-    return made
-
-
-def told_by_peer(made, **changes):
-    endpoint = replace(made.endpoint, **changes)
-    return Item(Kind.ENDPOINT, made.id, Version(9, 0, PEER), endpoint, origin=PEER, seq=1)
-
-
-def end(one, *made):
-    for each in made:
-        del one.state.links[each.attachment.host_if]
-
-
-def macs(cluster):
-    return {cluster.endpoints[id_].mac for id_ in cluster.attachments}
 
 
 async def test_each_network_gets_its_name_back_by_any_of_its_subnets(one, autojump_clock):

@@ -15,22 +15,20 @@ from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.objects import FarEnd, Link
 from meshd.runtime.cluster import Cluster
-from tests.unit.endpoints.test_endpoints_adopt_many import (
+from tests.support.lost_records import (  # noqa: F401
+    BLUE,
     DUAL,
     RED,
+    THERE,
     end,
+    host,
+    in_sync,
     lose_all,
+    lose_endpoint,
     macs,
     told_by_peer,
 )
-from tests.unit.endpoints.test_endpoints_adopt_unknown import (  # noqa: F401
-    BLUE,
-    THERE,
-    host,
-    in_sync,
-    lose_endpoint,
-)
-from tests.unit.test_startup import PEER, member
+from tests.support.server import PEER, member
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
 

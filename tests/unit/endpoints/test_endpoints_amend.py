@@ -12,9 +12,9 @@ from meshd.model import Kind
 from meshd.plan.changes.ops import DelElement, DelLink, PutElement, SetFirewall
 from meshd.plan.elements import element
 from meshd.plan.publish import Publication
+from tests.support.attaching import ask, made
 from tests.support.kernel import REFUSED_BY_KERNEL
 from tests.support.world import World, attach
-from tests.unit.endpoints.test_endpoints_attach import ask, made
 from tests.unit.interleave import after, before, waits_for
 
 WEB = b"w" * 16

@@ -23,18 +23,11 @@ from meshd.plan.changes.ops import PutAddr, PutLink
 from meshd.plan.desired import host_end
 from meshd.plan.objects import Addr, Link
 from meshd.state.networks.request import NetworkRequest
+from tests.support.attaching import ask, made
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
 from tests.support.world import World, attach, free_counts
 from tests.unit.interleave import before
-
-
-async def made(cluster, name="blue", driver="overlay", subnet="10.1.0.0/24", **kw):
-    return await networks.create_network(cluster, NetworkRequest(name, driver, (subnet,), **kw))
-
-
-def ask(network="blue", cookie=7, ifname="eth0", boot=BOOT, **kw):
-    return AttachRequest(network, Netns(cookie, boot, f"/run/netns/{cookie}"), ifname, **kw)
 
 
 def ip(attached):

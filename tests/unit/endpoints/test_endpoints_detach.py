@@ -20,9 +20,9 @@ from meshd.endpoints.detach import (
 from meshd.errors import Conflict, MeshdError, NotFound, Unavailable
 from meshd.model import Attachment, Endpoint, Key, Kind, Released
 from meshd.networks import networks
+from tests.support.attaching import ask, made
 from tests.support.kernel import REFUSED_BY_KERNEL
 from tests.support.world import World, attach
-from tests.unit.endpoints.test_endpoints_attach import ask, made
 from tests.unit.interleave import waits_for
 
 

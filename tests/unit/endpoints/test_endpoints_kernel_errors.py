@@ -13,10 +13,10 @@ from meshd.plan import names
 from meshd.plan.changes.ops import DelLink, PutAddr, PutElement, PutFdb, PutLink, SetFirewall
 from meshd.plan.elements import element
 from meshd.plan.objects import Addr, FdbKey, FdbTarget, Link
+from tests.support.attaching import ask, made
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
 from tests.support.world import World, attach
-from tests.unit.endpoints.test_endpoints_attach import ask, made
 from tests.unit.interleave import after
 
 MINE, BRIDGE, VXLAN = names.veth(b"e" * 16), names.bridge(b"n" * 16), names.vxlan(b"n" * 16)

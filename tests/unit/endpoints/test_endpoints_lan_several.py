@@ -8,8 +8,8 @@ from meshd.endpoints.detach import detach_all
 from meshd.errors import Conflict, InUse
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
+from tests.support.lan import ETH, STRANGER, ask, lab, make, packed
 from tests.support.world import attach
-from tests.unit.endpoints.test_endpoints_lan import ETH, STRANGER, ask, lab, make, packed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 

@@ -12,9 +12,9 @@ from meshd.networks.removal import ROUND
 from meshd.plan import names
 from meshd.plan.changes.ops import PutLink
 from meshd.plan.objects import Link
+from tests.support.attaching import ask, made
 from tests.support.kernel import REFUSED_BY_KERNEL
 from tests.support.world import World, attach, free_counts
-from tests.unit.endpoints.test_endpoints_attach import ask, made
 from tests.unit.interleave import after, before
 
 

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from meshd.endpoints.detach import release
 from meshd.endpoints.orphans import Orphans, namespace_ended
 from meshd.errors import Conflict
+from tests.support.lan import ETH, ask, lab, make
 from tests.support.world import attach
-from tests.unit.endpoints.test_endpoints_lan import ETH, ask, lab, make
 from tests.unit.interleave import before, waits_for
 
 

@@ -14,8 +14,8 @@ from meshd.model import text_ip
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
+from tests.support.lan import STRANGER, lab, make, packed
 from tests.support.world import World, attach, free_counts
-from tests.unit.endpoints.test_endpoints_lan import STRANGER, lab, make, packed
 
 V4, V6 = ip_network("10.1.0.0/24"), ip_network("fd00:1::/64")
 

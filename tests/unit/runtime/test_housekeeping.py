@@ -23,10 +23,9 @@ from meshd.plan.objects import ForwardChain, Link
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.kernel import FakeReconciler
-from tests.support.single import cluster
+from tests.support.machine import ME, Life, Machine, blue_with_web
+from tests.support.single import SUBNET, cluster
 from tests.support.world import World, attach
-from tests.unit.endpoints.test_endpoints_killed import ME, Life, Machine, blue_with_web
-from tests.unit.runtime.test_runtime_cluster import SUBNET
 from tests.unit.steps import Steps, raising
 
 __all__ = ["cluster"]

@@ -44,7 +44,7 @@ from meshd.swim.own import CLONE_QUIET_S
 from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.errors import WireError
 from meshd.wire.proofs import content
-from tests.support.single import FACTS, ME, OTHER, PEER, cluster
+from tests.support.single import FACTS, ME, OTHER, PEER, SUBNET, cluster
 
 __all__ = ["cluster"]
 
@@ -99,9 +99,6 @@ async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
     await cluster._disk.flush()
     cluster.journal.close()
     assert odd in cluster.journal.load()
-
-
-SUBNET = Subnet("10.1.0.0/24", "10.1.0.1")
 
 
 @pytest.mark.parametrize(

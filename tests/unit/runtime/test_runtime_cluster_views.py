@@ -30,10 +30,9 @@ from meshd.networks.update import NetworkUpdate, update_network
 from meshd.plan import tunnel
 from meshd.runtime.cluster import Figures, cluster_id
 from meshd.state.networks.request import NetworkRequest
-from tests.support.single import FACTS, ME, OTHER, PEER, cluster
+from tests.support.events import NET, endpoint, events
+from tests.support.single import FACTS, ME, OTHER, PEER, SUBNET, cluster
 from tests.support.world import World
-from tests.unit.runtime.test_runtime_cluster import SUBNET
-from tests.unit.runtime.test_runtime_eventlog import NET, endpoint, events
 from tests.unit.steps import Steps
 
 __all__ = ["cluster"]

@@ -6,12 +6,10 @@ import msgspec
 import pytest
 
 from meshd.model import (
-    Endpoint,
     Forgotten,
     Item,
     Key,
     Kind,
-    MemberFacts,
     Network,
     Released,
     Removed,
@@ -25,29 +23,16 @@ from meshd.state.addresses.singles import singles_of
 from meshd.state.store import Change
 from meshd.swim import events as swim
 from meshd.swim.events import MemberAlive, MemberDegraded, MemberFailed
+from tests.support.events import ABOUT, NET, endpoint, events
 from tests.support.single import FACTS, ME, OTHER, PEER, cluster
 from tests.support.world import World
 
 __all__ = ["cluster"]
 
-NET = b"n" * 16
-ABOUT = MemberFacts("p", bytes((192, 0, 2, 2)), 7947, b"s" * 16)
-
 
 @pytest.fixture
 def host():
     return World().hosts[0]
-
-
-def events(cluster, *left_out):
-    said = [
-        {key: event[key] for key in event if key not in ("seq", "time")} for event in cluster.events.kept()
-    ]
-    return [event for event in said if event["kind"] not in left_out]
-
-
-def endpoint(number, host=PEER):
-    return Endpoint(NET, host, f"e{number}", number, (bytes((10, 1, 0, number)),), b"\2" + bytes(5), "eth0")
 
 
 def known(cluster, *endpoints):

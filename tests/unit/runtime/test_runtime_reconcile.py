@@ -15,56 +15,22 @@ import trio.testing
 
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, RECONCILE_S, VANISHED_GRACE_S
 from meshd.errors import KernelError
-from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.plan import names
 from meshd.plan.changes import kinds, ops
 from meshd.plan.changes.flapping import FIGHT_BACKOFF_S, FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S
 from meshd.plan.changes.rowevents import Told
-from meshd.plan.desired import desired
-from meshd.plan.objects import FORWARD_ACCEPTS, FdbTarget, ForwardChain, ForwardState, NeighKey
-from meshd.runtime.reconcile import DELETIONS_ASKED_S, DUMP_AGAIN_S, REFUSED_AGAIN_S, Reconciler
+from meshd.plan.objects import FORWARD_ACCEPTS, FdbTarget, ForwardState, NeighKey
+from meshd.runtime.reconcile import DELETIONS_ASKED_S, DUMP_AGAIN_S, REFUSED_AGAIN_S
 from meshd.runtime.worker import Worker
-from tests.fake_kernel import FakeKernel, refused
-from tests.plan_world import BLUE, OVERLAY, RED, A, B, C, blue_on_two_hosts, id_of, ip4
+from tests.fake_kernel import refused
+from tests.plan_world import BLUE, OVERLAY, RED, A, B, C, id_of, ip4
+from tests.support.reconciling import FOREIGN_CHANGE, FORWARD_CHAIN, ROW, Coming, Rig, lose
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
-ROW = NeighKey("mo11111111", ip4("10.1.0.66"))
-FOREIGN_CHANGE = KernelEvent("neighbour", 7, "mo11111111", gone=True)
 ROW_GONE = msgspec.structs.replace(FOREIGN_CHANGE, row=ROW, told=Told(gone=True))
 ROW_ALTERED = KernelEvent("neighbour", 7, "mo11111111", row=ROW, told=Told())
 REAL_RUN = Worker.run
-
-
-class Rig:
-    """A reconciler, its world and its kernel, and what it reported."""
-
-    def __init__(self):
-        self.world = blue_on_two_hosts()
-        self.kernel = FakeKernel()
-        self.kernel.plug(names.veth(id_of("web")))
-        self.allowed = True
-        self.repairs = []
-        self.fights = []
-        self.forward_chains = []
-        self.send_event, events = trio.open_memory_channel(1000)
-        self.used = 0.0
-        self.reconciler = Reconciler(
-            self.kernel,
-            events,
-            self.world.view,
-            deletions_allowed=lambda: self.allowed,
-            on_repair=lambda done: self.repairs.append(list(done)),
-            on_fight=lambda objects: self.fights.append(set(objects)),
-            on_forward_accepts=lambda done: self.forward_chains.append(list(done)),
-            used=lambda: self.used,
-        )
-
-    def right(self):
-        return self.kernel.state == desired(self.world.view())
-
-    def event(self, event=FOREIGN_CHANGE):
-        self.send_event.send_nowait(event)
 
 
 @pytest.fixture
@@ -155,13 +121,6 @@ async def test_a_row_deleted_by_a_stranger_comes_back_and_is_reported(rig, autoj
     await trio.sleep(2 * EVENT_SETTLE_S)
     assert rig.right()
     assert rig.repairs == [[ops.PutNeigh(ROW, names.endpoint_mac(id_of("db")))]]
-
-
-def lose(rig, key):
-    """Have somebody delete a row, whose event names it."""
-    rows = rig.kernel.state.neigh if isinstance(key, NeighKey) else rig.kernel.state.fdb
-    del rows[key]
-    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, told=Told(gone=True)))
 
 
 def alter(rig, key, says):
@@ -399,40 +358,6 @@ async def test_a_link_being_made_is_not_taken_for_a_leftover(rig, autojump_clock
     rig.event()
     await trio.sleep(1)
     assert "mhdeadbeef" not in rig.kernel.state.links  # attach gave up on it
-
-
-class Coming:
-    """An endpoint that is being attached here: recorded in the world by ``record`` alone."""
-
-    def __init__(self, rig, name="new", network=BLUE, ip="10.1.0.3"):
-        self.rig, self.name, self.network, self.ip = rig, name, network, ip
-        self.id = rig.world.endpoint(name, network, A, ip)
-        self.endpoint, self.attachment = rig.world.endpoints[self.id], rig.world.attachments[self.id]
-        self.forget()
-
-    def forget(self):
-        self.rig.world.release(self.name)
-
-    def record(self):
-        self.rig.world.endpoints[self.id], self.rig.world.attachments[self.id] = (
-            self.endpoint,
-            self.attachment,
-        )
-        self.rig.reconciler.changed(self.network, self.id)
-
-    def begin(self):
-        spec = PeerSpec(self.attachment.peer_if, self.endpoint.mac, 1450)
-        return self.rig.reconciler.coming(self.id, self.endpoint, self.attachment, spec)
-
-    def wanted(self):
-        """What should be there with it."""
-        self.rig.world.endpoints[self.id], self.rig.world.attachments[self.id] = (
-            self.endpoint,
-            self.attachment,
-        )
-        found = desired(self.rig.world.view())
-        self.forget()
-        return found
 
 
 async def test_an_endpoint_stands_before_its_record_which_then_costs_nothing(rig, autojump_clock):
@@ -747,9 +672,6 @@ async def test_a_comparison_that_others_work_held_up_puts_off_no_repair(rig, aut
     rig.event()
     await trio.sleep(2 * EVENT_SETTLE_S + COMPARE_REST * 0.01)
     assert rig.kernel.dumps == before + 1
-
-
-FORWARD_CHAIN = ForwardChain("ip", "filter", "FORWARD")
 
 
 async def test_another_firewall_that_comes_and_goes_is_no_fight_and_nothing_to_repair(rig, autojump_clock):

@@ -19,8 +19,8 @@ from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.tunnels import Tunnels
 from tests.fake_kernel import refused
 from tests.plan_world import BLUE, OVERLAY, RED, A, C, id_of
-from tests.unit.runtime.test_runtime_reconcile import FORWARD_CHAIN, ROW, Coming, Rig, lose
-from tests.unit.runtime.test_runtime_tunnels import MARK, ME, WANT, FakeWireguard
+from tests.support.reconciling import FORWARD_CHAIN, ROW, Coming, Rig, lose
+from tests.support.tunnels import MARK, ME, WANT, FakeWireguard
 from tests.unit.steps import Steps, raising
 
 pytestmark = pytest.mark.usefixtures("inline_threads")

@@ -14,11 +14,8 @@ from meshd.model import Address, Item, Kind, Record, Version
 from meshd.runtime.streams import STREAM_CONNECT_S, Conversation, Streams
 from meshd.state.store import Store
 from meshd.wire.errors import WireError
-from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.stream import Channel
-
-RING = Keyring((RingKey(1, b"k" * 32),))
-A, B = b"a" * 16, b"b" * 16
+from tests.support.streams import RING, A, B
 
 
 def both_ends():

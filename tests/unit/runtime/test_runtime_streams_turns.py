@@ -18,7 +18,7 @@ from meshd.state.store import Store
 from meshd.wire.codec import encode_message, join
 from meshd.wire.errors import WireError
 from meshd.wire.stream import Channel
-from tests.unit.runtime.test_runtime_streams import RING, A, B
+from tests.support.streams import RING, A, B
 from tests.unit.steps import raising
 
 AT, QUERY = Address("127.0.0.1", 9), Query("name", b"body")

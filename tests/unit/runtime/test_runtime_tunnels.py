@@ -6,57 +6,13 @@ import msgspec
 import pytest
 
 from meshd.errors import KernelError
-from meshd.model import HostFacts
 from meshd.plan import tunnel
-from meshd.plan.tunnel import ROUTES, Seen, SeenPeer
+from meshd.plan.tunnel import ROUTES, SeenPeer
 from meshd.runtime.tunnels import Tunnels
+from tests.support.tunnels import HOSTS, MARK, ME, PEER, THIRD, WANT, FakeWireguard, facts
 from tests.unit.steps import raising
 
-ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
-MARK = "0badcafe"
-
-
-def facts(letter, last):
-    return HostFacts(letter, bytes((192, 0, 2, last)), 4789, 1500, tunnel=letter.encode() * 32, tunnel_port=9)
-
-
-HOSTS = {ME: facts("a", 1), PEER: facts("b", 2)}
-WANT = tunnel.wanted(ME, b"a" * 32, 9, MARK, HOSTS)
 MORE = tunnel.wanted(ME, b"a" * 32, 9, MARK, {**HOSTS, THIRD: facts("c", 3)})
-
-
-class FakeWireguard:
-    def __init__(self):
-        self.seen, self.refuses, self.looks, self.removed, self.barred = Seen(), None, 0, 0, 0
-        self.diverted = ""
-
-    def kind(self, name):
-        return "kernel"
-
-    def look(self, want):
-        self.looks += 1
-        return self.seen
-
-    def bar(self, want):
-        self.barred += 1
-
-    def detour(self, want):
-        return self.diverted
-
-    def apply(self, want, steps):
-        if self.refuses:
-            raise self.refuses
-        peers = dict(self.seen.peers)
-        for key, peer in steps.peers.items():
-            peers[key] = SeenPeer(peer.address, peer.endpoint, peer.port, peer.keepalive, 1.0)
-        for key in steps.removed:
-            del peers[key]
-        self.seen = Seen(want.device, frozenset(ROUTES), peers)
-
-    def remove(self, name, sink, prefix):
-        assert (name, sink, prefix) == (WANT.name, WANT.sink, WANT.prefix)
-        self.removed += 1
-        self.seen = Seen()
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from meshd import startup
 from meshd.errors import Expelled, StateError, Unavailable
 from meshd.model import HOST_NETNS, Attachment, Forgotten, Item, Key, Kind, Rank, Version
 from meshd.wire import keys
-from tests.unit.test_startup import HERE, PEER, RING, member, server  # noqa: F401
+from tests.support.server import HERE, PEER, RING, member, server  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
 WEB = Attachment("b", 7, "/p", "eth0", "mh1", "mp1")

@@ -5,11 +5,8 @@ import json
 import pytest
 
 from meshctl import __version__
+from tests.support.answers import HOST1
 
-HOST1 = {
-    "id": "a1" * 16, "name": "host1", "address": "192.0.2.1", "port": 7947, "state": "alive", "incarnation": 7,
-    "self": True, "degraded": False, "restarting": False, "rtt_ms": None, "version": "0.1.0", "last_seen_s": 0.0,
-}  # fmt: skip
 HOST2 = {**HOST1, "id": "b2" * 16, "name": "host2", "address": "2001:db8::2", "self": False, "degraded": True,
          "restarting": True, "state": "suspect", "rtt_ms": 0.26, "last_seen_s": 1.25}  # fmt: skip
 FINDING = {"object": "fdb", "what": "02:00:00:00:00:01 dev mv1", "why": "host2 says so"}

@@ -17,8 +17,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from meshctl.commands.map import names_address
-from tests.unit.meshctl.commands.test_meshctl_cluster import HOST1
-from tests.unit.meshctl.commands.test_meshctl_status import STATUS
+from tests.support.answers import HOST1, STATUS
 
 EVIL = "</script><script>alert(1)</script><!-- \u202e\U0001f980 @policy@ @data@ --> \"'&"
 ENDPOINT = {

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from meshctl.commands import watch
-from tests.unit.meshctl.commands.test_meshctl_status import ILL, STATUS
+from tests.support.answers import ILL, STATUS
 
 ENDPOINTS = [{"id": f"{n}" * 32, "name": f"web{n}", "network": "blue", "host": "host2"} for n in range(8)]
 

@@ -1,0 +1,92 @@
+"""A real Reconciler over the fake kernel."""
+
+import trio
+import trio.testing
+
+from meshd.kernel.devices.links import PeerSpec
+from meshd.kernel.netlink.watch import KernelEvent
+from meshd.plan import names
+from meshd.plan.changes.rowevents import Told
+from meshd.plan.desired import desired
+from meshd.plan.objects import ForwardChain, NeighKey
+from meshd.runtime.reconcile import Reconciler
+from tests.fake_kernel import FakeKernel
+from tests.plan_world import BLUE, A, blue_on_two_hosts, id_of, ip4
+
+ROW = NeighKey("mo11111111", ip4("10.1.0.66"))
+FOREIGN_CHANGE = KernelEvent("neighbour", 7, "mo11111111", gone=True)
+
+
+class Rig:
+    """A reconciler, its world and its kernel, and what it reported."""
+
+    def __init__(self):
+        self.world = blue_on_two_hosts()
+        self.kernel = FakeKernel()
+        self.kernel.plug(names.veth(id_of("web")))
+        self.allowed = True
+        self.repairs = []
+        self.fights = []
+        self.forward_chains = []
+        self.send_event, events = trio.open_memory_channel(1000)
+        self.used = 0.0
+        self.reconciler = Reconciler(
+            self.kernel,
+            events,
+            self.world.view,
+            deletions_allowed=lambda: self.allowed,
+            on_repair=lambda done: self.repairs.append(list(done)),
+            on_fight=lambda objects: self.fights.append(set(objects)),
+            on_forward_accepts=lambda done: self.forward_chains.append(list(done)),
+            used=lambda: self.used,
+        )
+
+    def right(self):
+        return self.kernel.state == desired(self.world.view())
+
+    def event(self, event=FOREIGN_CHANGE):
+        self.send_event.send_nowait(event)
+
+
+def lose(rig, key):
+    """Have somebody delete a row, whose event names it."""
+    rows = rig.kernel.state.neigh if isinstance(key, NeighKey) else rig.kernel.state.fdb
+    del rows[key]
+    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, told=Told(gone=True)))
+
+
+class Coming:
+    """An endpoint that is being attached here: recorded in the world by ``record`` alone."""
+
+    def __init__(self, rig, name="new", network=BLUE, ip="10.1.0.3"):
+        self.rig, self.name, self.network, self.ip = rig, name, network, ip
+        self.id = rig.world.endpoint(name, network, A, ip)
+        self.endpoint, self.attachment = rig.world.endpoints[self.id], rig.world.attachments[self.id]
+        self.forget()
+
+    def forget(self):
+        self.rig.world.release(self.name)
+
+    def record(self):
+        self.rig.world.endpoints[self.id], self.rig.world.attachments[self.id] = (
+            self.endpoint,
+            self.attachment,
+        )
+        self.rig.reconciler.changed(self.network, self.id)
+
+    def begin(self):
+        spec = PeerSpec(self.attachment.peer_if, self.endpoint.mac, 1450)
+        return self.rig.reconciler.coming(self.id, self.endpoint, self.attachment, spec)
+
+    def wanted(self):
+        """What should be there with it."""
+        self.rig.world.endpoints[self.id], self.rig.world.attachments[self.id] = (
+            self.endpoint,
+            self.attachment,
+        )
+        found = desired(self.rig.world.view())
+        self.forget()
+        return found
+
+
+FORWARD_CHAIN = ForwardChain("ip", "filter", "FORWARD")
