@@ -19,12 +19,12 @@ import trio
 
 from meshd import housekeeping, startup
 from meshd import log as logging
-from meshd.api import activation, metricsport, server
-from meshd.api.activation import Passed
+from meshd.addresses.confirmations import Holds
+from meshd.api import metricsport, server
 from meshd.bridges import ports
-from meshd.bridges.keeper import Keeper
 from meshd.cni.server import open_cni
 from meshd.config import PROBE_PERIOD_S, Settings
+from meshd.dns.server import Resolver
 from meshd.docker import binding
 from meshd.docker.server import DockerServer
 from meshd.endpoints import adopt, detach, lan
@@ -32,12 +32,16 @@ from meshd.errors import MeshdError, Unavailable
 from meshd.hosts import invitations, ownaddress, rollback
 from meshd.hosts.health import keep_told, status_line
 from meshd.hosts.reload import reload
+from meshd.hosts.seeds import Seeds
+from meshd.http import activation
+from meshd.http.activation import Passed
 from meshd.kernel.namespace import Namespace
 from meshd.model import (
     HostFacts,
 )
+from meshd.networks.ensure import ensure_bridge
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.diskwriter import DiskWriter
+from meshd.runtime.hooks import Job
 from meshd.runtime.notify import notify, notify_surely
 from meshd.runtime.watchdog import Watchdog, period_of
 from meshd.storage import identity
@@ -73,9 +77,8 @@ def main(settings: Settings, source: Path) -> bool:
     logging.configure(settings.log)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
     gc.set_threshold(*GC_THRESHOLDS)
-    if mallopt := getattr(
-        ctypes.CDLL(None), "mallopt", None
-    ):  # musl has none, and returns large blocks anyway
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none, and returns large blocks anyway
+    if mallopt:
         mallopt(M_MMAP_THRESHOLD, MAPPED_MIN_BYTES)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     return trio.run(_run, settings, source)
@@ -94,19 +97,17 @@ async def _run(settings: Settings, source: Path) -> bool:
         host = startup.load(settings, stack)
         place = await startup.find_place(settings, host, namespace, stack)
         host = await startup.apart_from_twin(settings, host, place, stack)
-        cluster, writer, keeper = startup.connect(settings, source, host, place, namespace, watch, watchdog)
+        cluster = startup.connect(settings, source, host, place, namespace, watch, watchdog)
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
         startup.tell_of_state(cluster, host)
         facts = ownaddress.host_facts(cluster, place.underlay)
-        await _serve(cluster, writer, keeper, facts, passed, watchdog)
+        await _serve(cluster, facts, passed, watchdog)
         return cluster.left.is_set()
     raise AssertionError("unreachable: an error is raised, never swallowed")
 
 
 async def _serve(
     cluster: Cluster,
-    writer: DiskWriter,
-    keeper: Keeper,
     facts: HostFacts,
     passed: Passed,
     watchdog: Watchdog,
@@ -114,16 +115,16 @@ async def _serve(
     run_dir = Path(cluster.settings.host.run_dir)
     async with trio.open_nursery() as nursery:
         cluster.start(nursery)
-        nursery.start_soon(writer.run, cluster.store.snapshot)
+        nursery.start_soon(cluster.disk.run, cluster.store.snapshot)
         nursery.start_soon(_gossip, cluster)
-        nursery.start_soon(cluster.holds.run, cluster)
-        nursery.start_soon(cluster.named_seeds.run, cluster, cluster.node.use_seeds)
+        nursery.start_soon(cluster.part(Holds).run, cluster)
+        nursery.start_soon(cluster.part(Seeds).run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.streams.serve)
         await _despite_disk(cluster.publish_facts, facts)
         await _despite_disk(invitations.bind_earlier, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
         await _despite_disk(adopt.at_start, cluster)
-        await housekeeping.ensure_bridge(cluster)
+        await ensure_bridge(cluster)
         await _despite_disk(detach.release_other_boots, cluster)
         await lan.sweep(cluster)  # delete devices left by interrupted attaches
         await ports.recover(cluster)
@@ -134,7 +135,6 @@ async def _serve(
             nursery.start_soon(metricsport.serve, cluster)
         cni_server, cni = await open_cni(cluster, run_dir, passed.take("cni"), watchdog.loop("cni"))
         await nursery.start(cni_server.serve)
-        nursery.start_soon(cluster.container_names.run)
         plugin = _docker(cluster, passed, watchdog)
         if plugin is not None:
             await nursery.start(plugin.run)
@@ -144,11 +144,10 @@ async def _serve(
         notify("STATUS=reading and adopting what the kernel holds")
         await cluster.reconciler.start()
         nursery.start_soon(cluster.reconciler.run)
-        nursery.start_soon(keeper.run)
         cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
-        nursery.start_soon(cluster.own_address.run)
-        nursery.start_soon(cluster.offload.run, cluster)
-        nursery.start_soon(housekeeping.run, cluster, writer, cni.catch_up)
+        for task in cluster.hooks.tasks:
+            nursery.start_soon(task)
+        nursery.start_soon(housekeeping.run, [Job(cni.catch_up), *cluster.hooks.jobs], cluster.node.in_sync)
         await cni.catch_up()
         cluster.ready = True
         log.info(
@@ -159,7 +158,9 @@ async def _serve(
             endpoints=len(cluster.attachments),
         )
         await notify_surely("READY=1", status_line(cluster))
-        nursery.start_soon(cluster.dns.run, dns)  # last: indexing 100,000 names takes 0.25 s; queries queue
+        nursery.start_soon(
+            cluster.part(Resolver).run, dns
+        )  # last: indexing 100,000 names takes 0.25 s; queries queue
         nursery.start_soon(watchdog.run, notify, "WATCHDOG=1")
         nursery.start_soon(keep_told, cluster)
         await _until_stopped(cluster)
@@ -170,8 +171,10 @@ async def _serve(
             await plugin.stop()
         await cni_server.stop()
         with trio.move_on_after(LEAVE_LINGER_S):
-            await writer.flush()
-        if not cluster.dns.waits:  # no socket queues queries until the next start, so stop redirecting them
+            await cluster.disk.flush()
+        if not cluster.part(
+            Resolver
+        ).waits:  # no socket queues queries until the next start, so stop redirecting them
             await cluster.reconciler.in_kernel_thread(cluster.kernel.names.clear)
         nursery.cancel_scope.cancel()
 

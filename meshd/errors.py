@@ -2,7 +2,7 @@
 
 Every error that can reach a user states the problem, who is at fault, what was left unchanged, and what to do
 next. The class gives the fault, ``what`` the problem and its effect, and ``hint`` the next step. The classes
-know nothing of HTTP or exit codes; ``api/errors.py`` maps ``code`` to a status.
+know nothing of HTTP or exit codes; ``http/errors.py`` maps ``code`` to a status.
 """
 
 from collections.abc import Iterable, Sequence

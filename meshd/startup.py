@@ -18,14 +18,15 @@ import structlog
 import trio
 
 from meshd import __version__
-from meshd.bridges.keeper import Keeper
+from meshd.api import report
 from meshd.config import Settings, own_name
 from meshd.endpoints.adopt import undecided
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.adoption_alarms import cut_off
 from meshd.errors import ConfigError, Expelled, StateError
+from meshd.features import FEATURES
 from meshd.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
-from meshd.hosts.ownaddress import OwnAddress
-from meshd.hosts.ringkeys import RingFile
+from meshd.hosts.checksums import Offload
 from meshd.hosts.seeds import FIRST_S, Seeds
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.namespace import Namespace
@@ -35,14 +36,16 @@ from meshd.node import Node, Trust
 from meshd.node.expulsion import FORMER_MAX
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
-from meshd.reactions import equip, react
-from meshd.runtime.cluster import Cluster, cluster_id
+from meshd.runtime.cluster import Cluster, Drivers, cluster_id
 from meshd.runtime.diskwriter import DiskWriter
+from meshd.runtime.events import DevicesChanged, KernelRepaired
 from meshd.runtime.gossip import Gossip, bind
+from meshd.runtime.hooks import Hooks
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
 from meshd.runtime.tunnels import Tunnels
 from meshd.runtime.watchdog import Watchdog
+from meshd.state import capabilities
 from meshd.state.store import Store
 from meshd.storage import files, founding, identity, restore
 from meshd.storage.bootcopy import BootCopy, replay
@@ -144,28 +147,33 @@ def connect(
     namespace: Namespace,
     watch: Watch,
     watchdog: Watchdog,
-) -> tuple[Cluster, DiskWriter, Keeper]:
+) -> Cluster:
     """Build the cluster object and its parts, without starting them."""
-    who, journal, bound = host.who, host.journal, place.bound
-    writer = DiskWriter(journal)
+    who, writer = host.who, DiskWriter(host.journal)
     writer.keep_reserve()
     cluster = Cluster(
         me=who.host, settings=settings, source=source, store=host.store, disk=writer, entropy=os.urandom,
         boot_id=boot_id(), mark=names.cluster_mark(cluster_id(who.secret)), secret=who.secret,
-        operator=host.operator, gossip_port=bound.port, kernel=namespace,
-        react=react,
+        operator=host.operator, former_operators=host.former_operators, bound=place.bound, kernel=namespace,
+        tunnel_key=hostkeys.public_key(hostkeys.tunnel_secret(who.key)),
+        connect=partial(_drivers, host, place, watch, watchdog),
+        features=[lambda _: Hooks(parts=[place.seeds]), *(each.hooks for each in FEATURES), report.hooks],
     )  # fmt: skip
-    cluster.former_operators = host.former_operators
-    equip(cluster)
-    tunnel_secret = hostkeys.tunnel_secret(who.key)
-    cluster.tunnel_key = hostkeys.public_key(tunnel_secret)
-    cluster.wireguard = namespace.wireguard(tunnel_secret)
+    cluster.part(Offload).devices = namespace.offload(place.underlay.cards)
+    return cluster
+
+
+def _drivers(host: Host, place: Place, watch: Watch, watchdog: Watchdog, cluster: Cluster) -> Drivers:
+    """Connect a new cluster to the sockets and the kernel."""
+    who, settings, bound, namespace = host.who, cluster.settings, place.bound, cluster.kernel
+    wireguard = namespace.wireguard(hostkeys.tunnel_secret(who.key))
     facts = MemberFacts(
-        name=own_name(settings, socket.gethostname(), str(source)),
+        name=own_name(settings, socket.gethostname(), str(cluster.source)),
         address=ownaddress.published(settings, bound).packed,
         port=bound.port,
         session=os.urandom(16),
         software=__version__,
+        features=capabilities.SUPPORTED,
         key=hostkeys.public_key(who.key),
         signer=Signer(who.key).public,
     )
@@ -179,39 +187,27 @@ def connect(
     )  # fmt: skip
     if (token := admission_checks.read_token(Path(settings.gossip.keyring))) is not None:
         node.ring_talk.offer(*token, now)
-    cluster.gossip = Gossip(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
+    gossip = Gossip(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
-    cluster.streams = Streams(
-        cluster.gossip, lambda peer: _channel(node, peer), listener, partial(queries.answer, cluster)
-    )
-    cluster.named_seeds = place.seeds
-    cluster.own_address = OwnAddress(cluster, bound)
-    cluster.ring_file = RingFile(settings.host.state_dir, host.ring)
-    keeper = Keeper(cluster)
-
-    def others() -> None:
-        cluster.own_address.changed()
-        keeper.changed()
+    streams = Streams(gossip, lambda peer: _channel(node, peer), listener, partial(queries.answer, cluster))
 
     def repaired(ops: Sequence[Op]) -> None:
         cluster.eventlog.repaired(op.named for op in ops)
-        keeper.changed()  # a recreated bridge has no ports
+        cluster.hooks.on_event(KernelRepaired())
 
-    cluster.reconciler = Reconciler(
+    reconciler = Reconciler(
         namespace, watch, cluster.view,
         deletions_allowed=lambda: (
             node.in_sync(cluster.now()) and not cluster.voided and not undecided(cluster)
         ),
-        on_repair=repaired, on_fight=cluster.eventlog.fought_over, on_others=others,
+        on_repair=repaired, on_fight=cluster.eventlog.fought_over,
+        on_others=lambda: cluster.hooks.on_event(DevicesChanged()),
         on_unrecorded=partial(cut_off, cluster), on_forward_accepts=cluster.eventlog.passed_through,
         on_tunnel_repair=cluster.eventlog.repaired,
-        tunnels=Tunnels(cluster.wireguard, who.host, cluster.mark, cluster.tunnel),
+        tunnels=Tunnels(wireguard, who.host, cluster.mark, cluster.tunnel),
         loop=watchdog.loop("netlink"),
     )  # fmt: skip
-    cluster.own_vtep(bound.packed)
-    cluster.adopt(now)
-    cluster.offload.devices = namespace.offload(place.underlay.cards)
-    return cluster, writer, keeper
+    return Drivers(gossip, streams, reconciler, wireguard)
 
 
 def tell_of_state(cluster: Cluster, host: Host) -> None:
@@ -223,7 +219,7 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
         cluster.node.distrust(
             "this host has an identity but neither journal nor snapshot: its state was lost", now
         )
-    cluster.adoption.may_be_old = not journal.had_copy
+    cluster.part(Adoption).may_be_old = not journal.had_copy
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:

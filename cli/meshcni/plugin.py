@@ -471,7 +471,7 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
         raise Silent(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
     header, _, body = answer.partition(b"\r\n\r\n")
     found, status = unpack(body), header[9:12].decode(errors="replace")
-    if status == "503":  # too many connections: meshd/api/http.py
+    if status == "503":  # too many connections: meshd/http/server.py
         raise Silent(f"meshd at {path} is busy: too many ask at once", "try again in a moment", False)
     if status != "200" or not found or found[-1][0] != b".":
         raise Silent(f"meshd at {path} gave no whole answer, status {status}", LOOK, True)

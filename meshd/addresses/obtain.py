@@ -9,9 +9,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from meshd.addresses.confirmations import Holds
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import EndpointId, HostId, Item, NetworkId
+from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import book_for, check_gives_addresses
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.allocation import Full, NeedBlock, choose
@@ -78,13 +80,15 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
             # Only one host can grant the index, so its refusal is passed on as the error.
             tried.add(found.owners[0])
-            given = await to.cluster.asks.block(found.owners[0], space.network, found.size, want, proof=given)
+            given = await to.cluster.part(Asks).block(
+                found.owners[0], space.network, found.size, want, proof=given
+            )
     return _index(_take(to, space, tried, want))
 
 
 async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
     """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
-    missing = sorted(map(cluster.host_name, await cluster.asks.confirmed(unconfirmed.grants)))
+    missing = sorted(map(cluster.host_name, await cluster.part(Holds).settled(cluster, unconfirmed.grants)))
     if missing:
         named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
         raise Unavailable(
@@ -119,7 +123,7 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     continue
                 owner = found.owners[0]
                 try:
-                    given = await cluster.asks.block(owner, network, found.size, near=space.start)
+                    given = await cluster.part(Asks).block(owner, network, found.size, near=space.start)
                 except Unavailable:
                     given = []
                 if given and cluster.me in tried:

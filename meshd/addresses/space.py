@@ -11,6 +11,7 @@ from meshd.config import BLOCK_SHARE
 from meshd.errors import Unavailable
 from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
+from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import facts, is_local, known, live
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses import blocks
@@ -67,7 +68,9 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
                     if holding.owner in away or not holding.givable:
                         continue
                     try:
-                        if await cluster.asks.block(holding.owner, network_id, space.size, near=space.start):
+                        if await cluster.part(Asks).block(
+                            holding.owner, network_id, space.size, near=space.start
+                        ):
                             return
                     except Unavailable:
                         continue

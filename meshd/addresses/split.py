@@ -8,6 +8,7 @@ from meshd.addresses import obtain
 from meshd.addresses.obtain import Recipient
 from meshd.errors import InUse, Unavailable
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
+from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import by_id, is_local
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.confirm import Unconfirmed
@@ -67,7 +68,7 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
     if host == cluster.me:
         await write_root(cluster, network)
     elif host in cluster.alive():
-        await cluster.asks.block(host, singles_of(network), 1, place)
+        await cluster.part(Asks).block(host, singles_of(network), 1, place)
     else:
         name = cluster.host_name(host)
         raise Unavailable(
@@ -96,7 +97,7 @@ async def _split(to: Recipient, index: int) -> None:
         if not holders or owner is None or owner == cluster.me:
             await _split_here(to, index, using)
         elif owner in cluster.alive():
-            await cluster.asks.block(owner, network, 1, index)
+            await cluster.part(Asks).block(owner, network, 1, index)
         else:
             name = cluster.host_name(owner)
             what = f"{told} are host {name}'s, which is not alive"

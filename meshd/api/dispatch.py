@@ -1,6 +1,5 @@
 """Finds a request's route, checks that the caller may use it, and writes the audit log."""
 
-from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -8,16 +7,14 @@ import msgspec
 import structlog
 import trio
 
-from meshd.api import views
-from meshd.api.body import decode
-from meshd.api.credentials import Access
-from meshd.api.errors import WrongMethod
-from meshd.api.exchange import Request, Response, audit
-from meshd.api.route import Route
-from meshd.api.routes import QUOTED_MAX_CHARS, ROUTES, Call
+from meshd.api.routes import ROUTES
 from meshd.errors import Forbidden, MeshdError, NotFound
+from meshd.http.body import decode
+from meshd.http.credentials import Access
+from meshd.http.errors import WrongMethod
+from meshd.http.exchange import Request, Response, audit
+from meshd.http.route import QUOTED_MAX_CHARS, Call, Route
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.singleflight import SharedBy
 
 
 class Api:
@@ -27,7 +24,6 @@ class Api:
         self.cluster = cluster
         self.access = access
         self.log = log if log is not None else structlog.get_logger("meshd.api")
-        self._lists = SharedBy(partial(views.endpoints, cluster))
 
     async def handle(self, request: Request) -> Response:
         """Handle one request. Raises MeshdError. Changes and denied requests go to the audit log."""
@@ -36,7 +32,7 @@ class Api:
         try:
             route, part = find_route(request.method, request.path)
             self._authorise(route, request)
-            response = await route.answer(Call(self.cluster, request, part, self._lists), request)
+            response = await route.answer(Call(self.cluster, request, part), request)
         except MeshdError as error:
             if (route is not None and route.verb) or isinstance(error, Forbidden):
                 self._audit(request, route, started, error.code, error.what)

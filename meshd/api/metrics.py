@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from meshd import __version__
+from meshd.features import FEATURES
 from meshd.hosts.health import health
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
@@ -104,16 +105,21 @@ class _Collector:
         text = "Kernel objects that meshd repaired after another program changed them."
         yield labelled(CounterMetricFamily, "repairs", text, "kind", repairs)
         yield labelled(CounterMetricFamily, "refused", "Gossip messages rejected.", "reason", refused)
-        text = "DNS queries that meshd answered itself or relayed."
-        yield labelled(CounterMetricFamily, "dns_queries", text, "result", cluster.dns.queries)
-        text = "DNS queries and connections that were refused or dropped."
-        yield labelled(CounterMetricFamily, "dns_refused", text, "reason", cluster.dns.refused())
         text = "Unix time at which this host first saw each failed host as failed."
         yield labelled(GaugeMetricFamily, "member_failed_since_seconds", text, "host", failed_since(cluster))
         text = "1 for each active alarm. `meshctl doctor` explains them."
         yield labelled(GaugeMetricFamily, "alarm", text, "kind", dict.fromkeys(cluster.alarms, 1))
         text = "Number of this host's endpoints on each network."
         yield labelled(GaugeMetricFamily, "network_endpoints", text, "network", endpoints_here(cluster))
+        for metric in (metric for feature in FEATURES for metric in feature.metrics):
+            form = CounterMetricFamily if metric.counter else GaugeMetricFamily
+            family = form(f"meshd_{metric.name}", metric.description, labels=metric.labels)
+            values: Any = metric.read(cluster)
+            for key in sorted(values) if metric.labels else ():
+                family.add_metric([key] if isinstance(key, str) else key, values[key])
+            if not metric.labels:
+                family.add_metric([], float(values))
+            yield family
 
 
 def disagreement(cluster: Cluster) -> float:

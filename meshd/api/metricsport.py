@@ -6,11 +6,11 @@ import trio
 
 from meshd import seed
 from meshd.api import metrics
-from meshd.api.credentials import Peer
-from meshd.api.exchange import Request, Response
-from meshd.api.http import Server
 from meshd.config import METRICS_PORT
 from meshd.errors import NotFound
+from meshd.http.credentials import Peer
+from meshd.http.exchange import Request, Response
+from meshd.http.server import Server
 from meshd.model import Address
 from meshd.runtime import sockets
 from meshd.runtime.cluster import Cluster

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 
 from meshd import __version__
-from meshd.api.errors import ErrorBody
-from meshd.api.exchange import JSON
-from meshd.api.route import Route
+from meshd.http.errors import ErrorBody
+from meshd.http.exchange import JSON
+from meshd.http.route import Route
 
 Document = dict[str, Any]
 

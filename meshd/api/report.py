@@ -5,31 +5,37 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from meshd.api import metrics, views
+from meshd.api import metrics
+from meshd.api.status import status
 from meshd.diagnose import doctor
+from meshd.diagnose.routes import diff
+from meshd.endpoints.views import EndpointFilter, endpoints
 from meshd.errors import MeshdError
 from meshd.hosts import queries, ringkeys
+from meshd.hosts.views import members
 from meshd.model import HostId
+from meshd.networks.views import all_networks
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks
 
 TEXT_MAX_CHARS = 1024 * 1024
 
 
 async def texts(cluster: Cluster) -> dict[str, str]:
     """Return this host's files by name. Only local endpoints are listed, since each host reports its own."""
-    here = views.EndpointFilter(hosts=frozenset({cluster.me}))
+    here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
-        "status": views.status(cluster),
-        "members": views.members(cluster),
-        "networks": views.all_networks(cluster),
-        "diff": await views.diff(cluster),
+        "status": status(cluster),
+        "members": members(cluster),
+        "networks": all_networks(cluster),
+        "diff": await diff(cluster),
         "doctor": await doctor.examine(cluster),
         "events": cluster.events.kept(),
         "keys": ringkeys.listed(cluster),
         "settings": cluster.settings,
     }
     found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}
-    found["endpoints.json"] = _pretty(await views.endpoints(cluster, here))
+    found["endpoints.json"] = _pretty(await endpoints(cluster, here))
     await trio.to_thread.run_sync(metrics.load)
     found["metrics.txt"] = metrics.render(cluster).decode()
     found["firewall.txt"] = await cluster.reconciler.in_kernel_thread(cluster.kernel.ruleset)
@@ -56,8 +62,6 @@ async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[s
     return found
 
 
-async def _texts(cluster: Cluster, _: bytes) -> dict[str, str]:
-    return await texts(cluster)
-
-
-queries.ANSWERERS["report"] = _texts
+def hooks(cluster: Cluster) -> Hooks:
+    """Answer other hosts' requests for this host's files."""
+    return Hooks(queries={"report": lambda _: texts(cluster)})

@@ -1,4 +1,4 @@
-"""Opens the API's socket with the right permissions, and shuts its server down cleanly."""
+"""Opens the API's socket with the right permissions."""
 
 import grp
 import os
@@ -9,10 +9,11 @@ from pathlib import Path
 import structlog
 import trio
 
-from meshd.api.credentials import Access
 from meshd.api.dispatch import Api
-from meshd.api.http import Server
-from meshd.api.listen import Standing, stand
+from meshd.http.credentials import Access
+from meshd.http.listen import stand
+from meshd.http.server import Server
+from meshd.http.serving import ApiServer
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 
@@ -23,31 +24,6 @@ BODY_MAX_BYTES = 1 << 20  # fits an attach with PUBLISHED_PORTS_MAX separate por
 SOCKET_NAME = "api.sock"
 SOCKET_MODE = 0o660
 GROUP = "meshd"
-
-
-class ApiServer:
-    """The API server and its listening sockets. Run ``serve`` in a task, and call ``stop`` to end it."""
-
-    def __init__(self, standing: Standing, server: Server) -> None:
-        self._standing = standing
-        self._server = server
-        self._ended = trio.Event()
-
-    async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until ``stop``. The task counts as started once connections are accepted."""
-        try:
-            await self._server.serve(self._standing.sockets, task_status)
-        finally:
-            self._standing.close()
-            self._ended.set()
-
-    async def stop(self) -> None:
-        """Stop accepting requests, end streams, and wait up to API_STOP_S for requests in progress.
-
-        A socket that the daemon created is removed. One passed by systemd stays in place.
-        """
-        self._server.stop()
-        await self._ended.wait()
 
 
 async def open_api(

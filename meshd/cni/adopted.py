@@ -8,6 +8,7 @@ import msgspec
 
 from meshd.cni.config import Config
 from meshd.cni.records import CniCall
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.records import following
 from meshd.errors import MeshdError
 from meshd.kernel.devices import inside
@@ -40,7 +41,7 @@ async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
     A record from a backup may name an earlier container, because a later one that requested the same address
     has the same device. Raises KernelError.
     """
-    inherited = cluster.adoption.inherited
+    inherited = cluster.part(Adoption).inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
     ends = {at.host_if: at.parent_index for at in same.values()}
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, ends)

@@ -13,10 +13,10 @@ from typing import Annotated, Any
 
 import msgspec
 
-from meshd.api.body import convert, depth
 from meshd.cni import keys, mesos, names
 from meshd.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
 from meshd.errors import MeshdError
+from meshd.http.body import convert, depth
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 """The supported versions. A configuration without cniVersion is treated as the first."""

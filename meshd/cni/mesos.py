@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from meshd.api.body import convert
 from meshd.errors import BadRequest
+from meshd.http.body import convert
 
 KEY = "org.apache.mesos"
 WHERE = f'args["{KEY}"].network_info'

@@ -14,8 +14,6 @@ import msgspec
 import structlog
 import trio
 
-from meshd.api.exchange import Request, Response, audit
-from meshd.api.views import EndpointView
 from meshd.cni import adopted, ports, records, routes
 from meshd.cni.config import (
     NETAVARK,
@@ -38,7 +36,9 @@ from meshd.endpoints.detach import detach, detach_ahead, detach_all_ahead
 from meshd.endpoints.kernel_errors import refusals
 from meshd.endpoints.reclaim import make_way
 from meshd.endpoints.request import NETNS_PATH_MAX, Attached, Netns, check
+from meshd.endpoints.views import EndpointView
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
+from meshd.http.exchange import Request, Response, audit
 from meshd.kernel.devices import inside
 from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
 from meshd.networks import networks

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from meshd import config
-from meshd.api.credentials import Access
-from meshd.api.http import Server
-from meshd.api.listen import stand
-from meshd.api.server import ApiServer
 from meshd.cni.operations import Cni
 from meshd.cni.records import QUEUE
 from meshd.errors import Unavailable
+from meshd.http.credentials import Access
+from meshd.http.listen import stand
+from meshd.http.server import Server
+from meshd.http.serving import ApiServer
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 

@@ -6,7 +6,7 @@ other checks run on request (``LOOKED_AT``).
 
 import re
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -20,9 +20,9 @@ from meshd.hosts.health import health
 from meshd.model import HostId, text_first
 from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import ABSENT, FAIL, OK, WARN, Finding
 from meshd.swim.members import State
 
-OK, WARN, FAIL, ABSENT = "ok", "warn", "fail", "absent"
 NAMED_MAX = 5
 CLOCKS_ASKED = 8
 CLOCK_OFF_S = 2.0  # a larger offset is harmless, but makes two hosts' events hard to order
@@ -39,20 +39,6 @@ FIREWALL_COMMANDS = re.compile(r"(?<=: )(?:firewall-cmd|ufw|nft|ip6?tables\S*) (
 """Matches firewall commands. They end an alarm's text, may be several, and may contain colons and
 semicolons.
 """
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """The result of one check.
-
-    ``state`` is ok, warn, fail, or absent for a feature that the kernel lacks. ``remedy`` is a command, or
-    empty. ``host`` is empty for the local host.
-    """
-
-    check: str
-    state: str
-    detail: str
-    remedy: str = ""
-    host: str = ""
 
 
 WATCHED: dict[str, tuple[str, ...]] = {
@@ -214,6 +200,7 @@ async def examine(cluster: Cluster) -> list[Finding]:
         Finding(check.name, OK if check.passed else WARN, check.detail, check.remedy)
         for check in kubernetes.checks(cluster)
     ]
+    found += [finding for check in cluster.hooks.checks for finding in check()]
     features = await cluster.reconciler.in_kernel_thread(cluster.kernel.lacking)
     found += [
         Finding(f"kernel: {name}", ABSENT, f"not in this kernel: {what}") for name, what in features.items()
@@ -248,4 +235,4 @@ async def _clock(cluster: Cluster, _: bytes) -> int:
     return cluster.wall_ms()
 
 
-queries.ANSWERERS |= {"doctor": _examine, "clock": _clock}
+QUERIES: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {"doctor": _examine, "clock": _clock}

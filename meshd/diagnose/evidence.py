@@ -18,7 +18,7 @@ import trio
 
 from meshd.diagnose.path import Answer, End, Facts, HexId, Interface, Seen
 from meshd.errors import BadRequest, KernelError, MeshdError
-from meshd.hosts import checksums, queries
+from meshd.hosts import checksums
 from meshd.kernel.firewall import packetwatch
 from meshd.model import HOST_NETNS, HostId, Kind, text_ip
 from meshd.plan import names
@@ -281,4 +281,4 @@ async def _end(cluster: Cluster, body: bytes) -> dict[str, Seen]:
 
 
 BEGIN, LOOK, END = "path-begin", "path-look", "path-end"
-queries.ANSWERERS |= {BEGIN: _begin, LOOK: _look, END: _end}
+QUERIES: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {BEGIN: _begin, LOOK: _look, END: _end}

@@ -16,15 +16,18 @@ from typing import Any
 import msgspec
 
 from meshd.addresses.per_family import who_has
-from meshd.api.body import convert, decode
-from meshd.api.views import default_routes, routes_inside
+from meshd.dns.server import Resolver
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
+from meshd.docker.containernames import ContainerNames
 from meshd.endpoints import amend, reserved
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, detach_ahead, release_vanished
+from meshd.endpoints.interface import default_routes, routes_inside
 from meshd.endpoints.request import Attached, AttachRequest, check
 from meshd.errors import BadRequest, InUse, NotFound
+from meshd.http.body import convert, decode
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
@@ -64,7 +67,7 @@ async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> cnm.Nothin
     """Map a new Docker network permanently to a meshd network."""
     await docker.bind(cluster, _wanted(ask))
     if cnm.IPV4 in (ask.Options or {}):
-        cluster.container_names.dns_warning.docker_is(28)
+        cluster.part(ContainerNames).dns_warning.docker_is(28)
     return cnm.Nothing()
 
 
@@ -143,7 +146,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
 
 def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint) -> None:
     """Warn if the container will not find the cluster's names."""
-    network, warning = networks.facts(found.network), cluster.container_names.dns_warning
+    network, warning = networks.facts(found.network), cluster.part(ContainerNames).dns_warning
     # Docker never shows the resolvers for an internal network, and meshd serves no names on a LAN.
     if not (network.internal or network.driver in LAN_DRIVERS or (ask.Options or {}).get(cnm.DNS_SERVERS)):
         warning.inherits_resolvers(found.id)
@@ -202,7 +205,7 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
     await detach_ahead(cluster, id_)
     # Only after success: if detaching fails, Docker forgets the endpoint and housekeeping must detach it.
     cluster.locks.left.discard(id_)
-    cluster.container_names.dns_warning.review()
+    cluster.part(ContainerNames).dns_warning.review()
     return cnm.Nothing()
 
 
@@ -212,7 +215,7 @@ async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
     Adopted endpoints have no Docker id, and those from a restored backup may have an earlier container's.
     Returns whether any was released.
     """
-    mine, inherited = docker.owner(docker_network), cluster.adoption.inherited
+    mine, inherited = docker.owner(docker_network), cluster.part(Adoption).inherited
     peers = {
         at.peer_if: id_
         for id_, at in cluster.attachments.items()
@@ -277,7 +280,7 @@ def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
         and leads_out(network)
         and any(len(ip) == 4 for ip in cluster.endpoints[each].ips)
     }
-    return suitable == {id_} and bool(cluster.dns.redirected)
+    return suitable == {id_} and bool(cluster.part(Resolver).redirected)
 
 
 def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:

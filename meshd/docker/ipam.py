@@ -13,6 +13,7 @@ from typing import NamedTuple
 from meshd.addresses.per_family import who_has
 from meshd.docker import binding
 from meshd.docker import protocol as cnm
+from meshd.docker.containernames import ContainerNames
 from meshd.docker.driver import own_options
 from meshd.docker.engine import NAME
 from meshd.endpoints import reserved
@@ -150,7 +151,7 @@ def _container_name(cluster: Cluster, ask: cnm.RequestAddress) -> str:
     name = (ask.Options or {}).get(cnm.CONTAINER_NAME)
     if not isinstance(name, str):
         return ""
-    cluster.container_names.dns_warning.docker_is(29)
+    cluster.part(ContainerNames).dns_warning.docker_is(29)
     return name if NAME.fullmatch(name) else ""
 
 

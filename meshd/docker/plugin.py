@@ -11,13 +11,13 @@ import msgspec
 import structlog
 import trio
 
-from meshd.api.body import decode
-from meshd.api.credentials import Access
-from meshd.api.exchange import Request, Response, audit
 from meshd.docker import driver, ipam, ports
 from meshd.docker import protocol as cnm
 from meshd.endpoints.reclaim import make_way
 from meshd.errors import Conflict, Forbidden, MeshdError
+from meshd.http.body import decode
+from meshd.http.credentials import Access
+from meshd.http.exchange import Request, Response, audit
 from meshd.runtime.cluster import Cluster
 
 NO_METHOD = "404 page not found"

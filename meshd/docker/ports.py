@@ -9,12 +9,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from meshd.api.body import convert
 from meshd.docker import binding as docker
 from meshd.docker import protocol as cnm
 from meshd.docker.driver import live_endpoint
 from meshd.endpoints import amend, publish
 from meshd.errors import BadRequest
+from meshd.http.body import convert
 from meshd.model import EndpointId
 from meshd.plan.publish import Publication, check_count, readable
 from meshd.runtime.cluster import Cluster

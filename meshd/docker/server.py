@@ -8,12 +8,12 @@ from pathlib import Path
 import structlog
 import trio
 
-from meshd.api.credentials import Access
-from meshd.api.http import Server
-from meshd.api.listen import Standing, stand
-from meshd.api.server import ApiServer
 from meshd.docker import plugin
 from meshd.errors import MeshdError
+from meshd.http.credentials import Access
+from meshd.http.listen import Standing, stand
+from meshd.http.server import Server
+from meshd.http.serving import ApiServer
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.watchdog import Loop
 

@@ -17,20 +17,18 @@ from ipaddress import ip_address, ip_network
 import structlog
 
 from meshd.endpoints import amend
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.adoption_alarms import ADOPTING, tell_outcome, tell_waiting
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over
 from meshd.model import (
-    Attachment,
     Endpoint,
     EndpointId,
     Item,
     Kind,
     Network,
-    NetworkId,
     Released,
-    Version,
     text_id,
 )
 from meshd.networks import networks
@@ -45,35 +43,6 @@ log = structlog.get_logger()
 ID_START = names.NAME_HEX // 2  # bytes of an id that appear in a device's name
 
 
-class Adoption:
-    """The objects found in the kernel and in the state at start-up, and the progress of their adoption."""
-
-    def __init__(self) -> None:
-        self.waiting: dict[str, Running] = {}
-        """Running endpoints that are not yet adopted or rejected, by device name."""
-        self.networks: dict[NetworkId, Network] = {}
-        """Networks as reconstructed from the kernel."""
-        self.encrypted: set[NetworkId] = set()
-        """Networks with a device in the tunnel."""
-        self.knew_others = False
-        """Whether the kernel's state refers to other hosts."""
-        self.written: list[bytes] = []
-        """Ids of the adopted networks and endpoints, which may lack their original names."""
-        self.may_be_old = False
-        """Whether the state may be a backup, because there was no boot copy to compare it with."""
-        self.outdated: dict[EndpointId, Version] = {}
-        """Versions of such a state's tombstones for running endpoints.
-
-        They are ignored, because they may belong to an earlier container with the same address.
-        """
-        self.inherited: dict[EndpointId, Attachment] = {}
-        """The attachments that were in the state at start-up."""
-
-    def waits_on(self, parent: str) -> bool:
-        """Return whether a macvlan or ipvlan that awaits adoption has this parent."""
-        return any(each.parent == parent for each in self.waiting.values())
-
-
 def lost(cluster: Cluster) -> list[EndpointId]:
     """List this host's endpoints that have a record but no attachment."""
     return [e for e in cluster.endpoints.of(cluster.me) if e not in cluster.attachments]
@@ -81,7 +50,7 @@ def lost(cluster: Cluster) -> list[EndpointId]:
 
 def undecided(cluster: Cluster) -> bool:
     """Return whether devices without a record may still be adopted, in which case none may be deleted."""
-    on = (each.network for each in cluster.adoption.waiting.values())
+    on = (each.network for each in cluster.part(Adoption).waiting.values())
     return any(id_ not in cluster.kept or id_ in cluster.networks for id_ in on) or bool(lost(cluster))
 
 
@@ -91,7 +60,7 @@ async def at_start(cluster: Cluster) -> None:
     Call before the reconciler starts. Raises KernelError, or Unavailable on a disk error, in which case
     ``adopt`` finishes the work later.
     """
-    cluster.adoption.inherited = dict(cluster.attachments)
+    cluster.part(Adoption).inherited = dict(cluster.attachments)
     cluster.locks.left.update(id_ for id_, at in cluster.attachments.items() if recovered.is_recovered(at))
     links = await cluster.reconciler.in_kernel_thread(cluster.kernel.own_links, cluster.mark)
     plugged = {at.host_if for at in cluster.attachments.values() if at.boot_id == cluster.boot_id}
@@ -103,7 +72,7 @@ async def at_start(cluster: Cluster) -> None:
         await _decide(cluster, in_sync=False)
     finally:
         records = _records(cluster)
-        if not all(_has_ended(records.get(device)) for device in cluster.adoption.waiting):
+        if not all(_has_ended(records.get(device)) for device in cluster.part(Adoption).waiting):
             tell_waiting(cluster)
 
 
@@ -114,7 +83,7 @@ def _is_unknown_bridge(cluster: Cluster, link: Link) -> bool:
 
 async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
     """Reconstruct the networks, and the endpoints of the devices ``strange``, from the kernel."""
-    ask, kernel, adoption = cluster.reconciler.in_kernel_thread, cluster.kernel, cluster.adoption
+    ask, kernel, adoption = cluster.reconciler.in_kernel_thread, cluster.kernel, cluster.part(Adoption)
     dump = await ask(kernel.dump, cluster.mark)
     ours = dump.ours
     ours.elements = await ask(kernel.held_elements)
@@ -134,7 +103,7 @@ async def adopt(cluster: Cluster) -> None:
 
     Call periodically once in sync with peers. Raises KernelError, or Unavailable on a disk error.
     """
-    adoption = cluster.adoption
+    adoption = cluster.part(Adoption)
     if adoption.waiting or adoption.networks:
         await _decide(cluster, in_sync=True)
         unknown = {each.network for each in adoption.waiting.values()}
@@ -146,13 +115,13 @@ async def adopt(cluster: Cluster) -> None:
 
 def adopt_no_more(cluster: Cluster) -> None:
     """Stop adopting endpoints and preserving networks, because this host is leaving the cluster."""
-    cluster.adoption.waiting.clear()
+    cluster.part(Adoption).waiting.clear()
     cluster.keep((), encrypted=False)
 
 
 async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
     """Adopt everything that can be adopted now, and drop candidates that have ended or are contradicted."""
-    adoption = cluster.adoption
+    adoption = cluster.part(Adoption)
     alone = not adoption.knew_others and cluster.members.keys() - cluster.gone() <= {cluster.me}
     adoption.written += await adopt_networks(cluster, adoption.networks, alone=alone)
     adoption.networks = {}
@@ -193,7 +162,7 @@ async def _drop_ended(cluster: Cluster) -> None:
 
     On an unknown network, the host's own endpoint is dropped with the last container.
     """
-    ask, waiting = cluster.reconciler.in_kernel_thread, cluster.adoption.waiting
+    ask, waiting = cluster.reconciler.in_kernel_thread, cluster.part(Adoption).waiting
     for each in [*waiting.values()]:
         if not each.own and await ask(cluster.kernel.far_end, each.device) is None:
             waiting.pop(each.device, None)
@@ -217,12 +186,14 @@ async def _release_ended(cluster: Cluster) -> None:
 
 def _starts(cluster: Cluster) -> set[bytes]:
     """Return the id prefixes of the endpoints that await adoption."""
-    return {each.id[:ID_START] for each in cluster.adoption.waiting.values()}
+    return {each.id[:ID_START] for each in cluster.part(Adoption).waiting.values()}
 
 
 def _candidates(cluster: Cluster) -> Iterator[tuple[str, Item]]:
     """Yield (device, record) for each record or tombstone whose id matches a waiting endpoint's device."""
-    devices = {(each.network, each.id[:ID_START]): each.device for each in cluster.adoption.waiting.values()}
+    devices = {
+        (each.network, each.id[:ID_START]): each.device for each in cluster.part(Adoption).waiting.values()
+    }
     for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
         for item in cluster.store.all(kind):
             if isinstance(item.body, Endpoint | Released):
@@ -235,7 +206,9 @@ def _records(cluster: Cluster) -> dict[str, Item]:
     """Return the applicable record of each waiting endpoint, by device. A live record beats a tombstone."""
     found: dict[str, Item] = {}
     for device, item in _candidates(cluster):
-        if cluster.adoption.outdated.get(item.id) != item.version and (device not in found or not item.dead):
+        if cluster.part(Adoption).outdated.get(item.id) != item.version and (
+            device not in found or not item.dead
+        ):
             found[device] = item
     return found
 

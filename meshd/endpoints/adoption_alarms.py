@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 import structlog
 
+from meshd.endpoints.adoption import Adoption
 from meshd.model import Endpoint, Network, text_first, text_id
 from meshd.networks import networks
 from meshd.plan import recovered
@@ -50,7 +51,7 @@ def tell_outcome(cluster: Cluster) -> None:
 
 def _nameless(cluster: Cluster, records: Mapping[bytes, Network | Endpoint]) -> str:
     """List the first few adopted records that still lack their names, or return "" if there are none."""
-    adopted = (id_ for id_ in cluster.adoption.written if id_ in records)
+    adopted = (id_ for id_ in cluster.part(Adoption).written if id_ in records)
     return text_first(
         [records[id_].name for id_ in adopted if records[id_].name == recovered.name(id_)], NAMED_MAX
     )

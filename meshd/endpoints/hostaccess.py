@@ -18,6 +18,7 @@ import msgspec
 from meshd.addresses import per_family
 from meshd.addresses.obtain import Recipient
 from meshd.endpoints import inherited, lan
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import release
 from meshd.endpoints.records import following, fresh_endpoint_id, item_of
 from meshd.errors import MeshdError
@@ -101,7 +102,7 @@ def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
     """Return whether the kernel may still hold the host's endpoint from before a state loss (adopt.py)."""
     return (
         not cluster.ready
-        or any(each.network == network_id for each in cluster.adoption.waiting.values())
+        or any(each.network == network_id for each in cluster.part(Adoption).waiting.values())
         or any(id_ not in cluster.attachments for id_ in cluster.endpoints.at(network_id, cluster.me))
     )
 

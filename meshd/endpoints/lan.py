@@ -19,6 +19,7 @@ import trio
 
 from meshd.addresses import per_family
 from meshd.addresses.obtain import Recipient
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.kernel_errors import delete_link
 from meshd.endpoints.request import Attached
 from meshd.errors import BadRequest, Conflict, InUse, MeshdError
@@ -361,7 +362,7 @@ async def sweep(cluster: Cluster) -> None:
             for name in found:
                 if (
                     cluster.locks.parents[name]
-                    or cluster.adoption.waits_on(name)
+                    or cluster.part(Adoption).waits_on(name)
                     or await _users(cluster, name)
                 ):
                     continue

@@ -72,3 +72,18 @@ def neighbour_trouble(
                 f" raise {name} (the package's sysctl.d sets 32768)"
             )
     return ""
+
+
+class NeighbourWatch:
+    """Compares the kernel's neighbour table limits with the number of entries that this host needs."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._first: Mapping[int, NeighLimit] = {}  # the limits at the first check
+
+    async def check(self) -> None:
+        """Raise or clear the alarm. Call periodically."""
+        cluster = self._cluster
+        limits = await cluster.reconciler.in_kernel_thread(cluster.kernel.neighbour_limits)
+        self._first = self._first or limits
+        cluster.tell("neighbours", neighbour_trouble(neighbours_needed(cluster), limits, self._first))

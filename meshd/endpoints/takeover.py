@@ -5,6 +5,7 @@ import structlog
 
 from meshd.addresses.per_family import who_has
 from meshd.endpoints import hostaccess
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.records import first_item
 from meshd.model import MOVED, Item, Kind, Version, text_id
 from meshd.networks import networks
@@ -32,7 +33,7 @@ async def take_over(cluster: Cluster, found: Running, record: Item | None) -> No
     plugged = Item(Kind.ATTACHMENT, item.id, version, recovered.attachment(found, item.id, cluster.boot_id))
     await cluster.commit([plugged] if item is record else [item, plugged])
     cluster.locks.left.add(item.id)  # Docker will move the device back to the host without notifying us
-    cluster.adoption.written.append(item.id)
+    cluster.part(Adoption).written.append(item.id)
     log.warning("endpoint taken over: only its device told where it is", endpoint=text_id(item.id))
 
 

@@ -190,15 +190,14 @@ async def _revoke(cluster: Cluster, id_: str) -> list[ListedToken]:
     return [_shown(cluster, item) for item in revoked]
 
 
-async def _list_asked(cluster: Cluster, _: bytes) -> list[ListedToken]:
+async def list_asked(cluster: Cluster, _: bytes) -> list[ListedToken]:
+    """Answer another host's query for the tokens that this host has issued."""
     return [_shown(cluster, item) for item in cluster.store.live(Kind.INVITATION)]
 
 
-async def _revoke_asked(cluster: Cluster, body: bytes) -> list[ListedToken]:
+async def revoke_asked(cluster: Cluster, body: bytes) -> list[ListedToken]:
+    """Revoke a token at another host's request."""
     try:
         return await _revoke(cluster, msgspec.json.decode(body, type=str))
     except msgspec.DecodeError:
         raise BadRequest("the question is not a token's id") from None
-
-
-queries.ANSWERERS |= {"tokens": _list_asked, "revoke-token": _revoke_asked}

@@ -17,6 +17,7 @@ from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach_all
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.model import Forgotten, Grant, HostId, Item, Key, Kind, Rank, Takeover, Version, text_id
+from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import relied_on
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.grants import grant_item
@@ -142,7 +143,7 @@ async def hand_on(cluster: Cluster) -> Farewell:
     for item in [*before, *grants]:
         for host in {*line(cluster.grants, item.id), _grant(item).owner} & {*alive}:
             asked.setdefault(host, []).append(item)
-    silent = await cluster.asks.held_by(asked, LEAVE_CONFIRM_S)
+    silent = await cluster.part(Asks).held_by(asked, LEAVE_CONFIRM_S)
     return Farewell(_show(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
 
 
@@ -301,7 +302,7 @@ async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[b
     for some in range(0, len(grants), GRANTS_ASKED):
         found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
-        if silent := await cluster.asks.held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S):
+        if silent := await cluster.part(Asks).held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S):
             return {*silent}
     return set()
 

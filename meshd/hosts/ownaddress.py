@@ -15,6 +15,8 @@ import trio
 
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, UNDERLAY_CHECK_S, Settings
 from meshd.errors import ConfigError, KernelError, MeshdError
+from meshd.hosts.checksums import Offload
+from meshd.hosts.seeds import Seeds
 from meshd.kernel.host import offload
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.namespace import Namespace
@@ -156,7 +158,7 @@ class OwnAddress:
             facts = await in_kernel_thread(host_facts, cluster, underlay)  # there may be thousands of routes
             await cluster.publish_facts(facts)
             cluster.gossip.underlay(underlay.mtu)
-            cluster.offload.devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
+            cluster.part(Offload).devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
         except KernelError as error:
             cluster.alarm(ALARM, f"whether peers can reach this host is not known: {error.what}")
@@ -209,7 +211,7 @@ class OwnAddress:
         briefly during a lease renewal, but IPv4 peers could not reach an IPv6 host.
         """
         cluster = self._cluster
-        want = wanted(cluster.store, cluster.me, cluster.settings.gossip.bind, cluster.named_seeds.addresses)
+        want = wanted(cluster.store, cluster.me, cluster.settings.gossip.bind, cluster.part(Seeds).addresses)
         lost_for = 0.0 if self._lost_at is None else trio.current_time() - self._lost_at
         return msgspec.structs.replace(
             want,

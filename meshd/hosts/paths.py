@@ -40,7 +40,8 @@ class Paths(msgspec.Struct, frozen=True):
     flaws: list[Flaw]
 
 
-async def _measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
+async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
+    """Answer another host's query for this host's paths to the live hosts."""
     found = {}
     for host in cluster.alive():
         if host != cluster.me:
@@ -49,9 +50,6 @@ async def _measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             found[text_id(host)] = Measured(rtt_ms, *sizes, member.degraded)
     return found
-
-
-queries.ANSWERERS["paths"] = _measured
 
 
 async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:

@@ -4,7 +4,6 @@ Except for `token revoke`, queries change nothing. They use the encrypted stream
 who may read one host's API can read every host's.
 """
 
-from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import msgspec
@@ -20,20 +19,15 @@ T = TypeVar("T")
 
 ANSWERED_WITHIN_S = 10.0
 
-ANSWERERS: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {}
-"""The handler of each query, by name. It takes the request's JSON, returns a JSON-serialisable value, and may
-raise MeshdError.
-"""
-
 
 async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
     """Answer another host's query."""
-    answerer = ANSWERERS.get(name)
+    answerer = cluster.hooks.queries.get(name)
     if answerer is None:
         return [Reply(b"", f"its version answers no question about {name[:32]!r}: upgrade meshd there")]
     try:
         with trio.fail_after(ANSWERED_WITHIN_S):
-            found = msgspec.json.encode(await answerer(cluster, body))
+            found = msgspec.json.encode(await answerer(body))
     except MeshdError as error:
         return [Reply(b"", error.what[:500])]
     except trio.TooSlowError:

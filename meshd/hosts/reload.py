@@ -16,7 +16,8 @@ from meshd import config
 from meshd import log as logging
 from meshd.config import Settings
 from meshd.hosts import admission_checks
-from meshd.hosts.seeds import Parsed, parse_all
+from meshd.hosts.ownaddress import OwnAddress
+from meshd.hosts.seeds import Parsed, Seeds, parse_all
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files
 from meshd.wire import keys
@@ -100,15 +101,15 @@ async def reload(cluster: Cluster) -> Reloaded:
     restart = [each for each in found if each.key not in LIVE]
     settings = using(cluster.settings, changed)
     logging.configure(settings.log)
-    cluster.named_seeds.use(seeds)
-    cluster.node.use_seeds(cluster.named_seeds.addresses)
+    cluster.part(Seeds).use(seeds)
+    cluster.node.use_seeds(cluster.part(Seeds).addresses)
     if token is not None:
         cluster.node.ring_talk.offer(*token, cluster.now())
         admission_checks.look(cluster)
     cluster.node.measure_paths(cluster.now())  # the network's MTU may have changed too
     cluster.gossip.pump()
     cluster.use(settings)
-    cluster.own_address.changed()
+    cluster.part(OwnAddress).changed()
     if restart:
         text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} then)" for c in restart)
         cluster.alarm(RESTART, f"{source} has settings that need a restart of meshd: {text}")

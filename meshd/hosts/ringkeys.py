@@ -89,7 +89,7 @@ async def change(cluster: Cluster) -> None:
     """Create a new ring key, store it, and then announce it. Raises Unavailable (disk)."""
     record = cluster.node.rotate(cluster.now(), cluster.wall_ms())
     cluster.gossip.pump()
-    await cluster.ring_file.keep(cluster)
+    await cluster.part(RingFile).keep(cluster)
     await cluster.commit([record])
 
 

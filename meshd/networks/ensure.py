@@ -6,7 +6,7 @@ state/networks/matching.py decides whether an existing network matches the reque
 
 import trio
 
-from meshd.errors import Conflict
+from meshd.errors import Conflict, Unavailable
 from meshd.model import Item
 from meshd.networks import networks
 from meshd.networks.adopted import give_name
@@ -17,6 +17,8 @@ from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
 TWIN_S = 0.1  # wait for a network created concurrently on another host; updates take a few ms
 YOUNG_MS = 60_000  # older networks need no such wait; allows for clock skew between hosts
+
+NO_BRIDGE = "no-bridge"
 
 
 async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Item, bool]:
@@ -70,3 +72,17 @@ def _named(cluster: Cluster, name: str) -> Item | None:
     id_ = None if name in BUILTIN_NAMES else cluster.networks.named(name)
     item = None if id_ is None else networks.by_id(cluster, id_)
     return None if item is None or networks.facts(item).removing else item
+
+
+async def ensure_bridge(cluster: Cluster) -> None:
+    """Create the default bridge network if it is missing.
+
+    If the pool has no free prefix (for example, the host routes all of it), only raise an alarm: everything
+    else still works, and a prefix may become free later.
+    """
+    try:
+        await networks.ensure_default_bridge(cluster)
+    except Unavailable as error:
+        cluster.alarm(NO_BRIDGE, f"there is no network bridge on this host: {error.what}")
+    else:
+        cluster.calm(NO_BRIDGE)

@@ -11,6 +11,7 @@ from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.messages import SubnetAsk
 from meshd.model import Grant, HostId, Item, Kind, Network, Subnet, Version
 from meshd.networks import networks
+from meshd.networks.grant_requests import Asks
 from meshd.networks.removal import ROUND
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.blocks import deal
@@ -151,7 +152,7 @@ async def add(
             "if it is off for good: "
             f"meshctl forget {name} --fenced",
         )
-    await cluster.asks.subnet(opener, item.id, [str(prefix) for prefix in prefixes], gateways)
+    await cluster.part(Asks).subnet(opener, item.id, [str(prefix) for prefix in prefixes], gateways)
 
 
 def _opener(cluster: Cluster, last: tuple[GrantId, Grant]) -> HostId | None:

@@ -4,14 +4,14 @@ It contains the store and the views (lookup tables) derived from it. Features ch
 ``commit``, which writes to disk before it notifies peers.
 
 Every change to the store, local or remote, passes through ``on_event`` exactly once. That is the only place
-that updates the views, journal, reconciler and event bus. The features' reactions are in meshd/reactions.py.
+that updates the views, journal, reconciler and event bus. It then calls the features' hooks.
 """
 
 import hashlib
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import NamedTuple, TypeVar
 
 import msgspec
 import structlog
@@ -20,7 +20,6 @@ import trio
 from meshd.config import Settings
 from meshd.errors import MeshdError
 from meshd.kernel.host import brnetfilter
-from meshd.kernel.host.offload import Device
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.messages import Message
@@ -45,7 +44,18 @@ from meshd.model import (
     carries_authority,
     text_id,
 )
-from meshd.node import AdmissionChanged, Alarm, Changed, Node, NodeEvent, Withdrawn
+from meshd.node import (
+    AdmissionChanged,
+    Alarm,
+    Changed,
+    FetchWanted,
+    Node,
+    NodeEvent,
+    Renewed,
+    StreamProbeWanted,
+    SyncWanted,
+    Withdrawn,
+)
 from meshd.node.pathmtu import Path as NetworkPath
 from meshd.plan import tunnel
 from meshd.plan.expiry import aged, failed_since
@@ -56,6 +66,7 @@ from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.eventlog import EventLog
 from meshd.runtime.events import EventBus
 from meshd.runtime.gossip import Gossip
+from meshd.runtime.hooks import Hooks, Registry
 from meshd.runtime.lag import Lag
 from meshd.runtime.locks import Locks
 from meshd.runtime.reconcile import Reconciler
@@ -70,25 +81,15 @@ from meshd.state.networks.claims import Claims
 from meshd.state.networks.encrypted import is_encrypted
 from meshd.state.networks.request import unreadable
 from meshd.state.store import Change, Store
+from meshd.swim import events as swim
 from meshd.swim.members import Member, State, bearers
 from meshd.swim.own import CLONE_QUIET_S
 from meshd.wire.codec import decode_item, encode_item
 from meshd.wire.keys import format_key
 
-if TYPE_CHECKING:
-    from meshd.addresses.block_requests import Asks
-    from meshd.addresses.confirmations import Holds
-    from meshd.dns.server import Resolver
-    from meshd.docker.containernames import ContainerNames
-    from meshd.endpoints.adopt import Adoption
-    from meshd.endpoints.propagation import Reach
-    from meshd.hosts.checksums import Offload
-    from meshd.hosts.mtuwatch import MtuWatch
-    from meshd.hosts.ownaddress import OwnAddress
-    from meshd.hosts.ringkeys import RingFile
-    from meshd.hosts.seeds import Seeds
-
 log = structlog.get_logger()
+
+T = TypeVar("T")
 
 CLONED = "cloned"
 TWIN_SILENT_S = 10.0  # a running daemon with the same identity is heard every second or two
@@ -120,30 +121,21 @@ class Figures(msgspec.Struct, frozen=True):
     lag_worst_s: float  # the largest lag within LAG_WINDOW_S
 
 
-class Cluster:
-    """One host's view of the cluster.
-
-    ``react`` is called with each event so that the features can respond (reactions.react).
-    """
+class Drivers(NamedTuple):
+    """The objects through which a cluster reaches the other hosts and the kernel."""
 
     gossip: Gossip
     streams: Streams
     reconciler: Reconciler
-    # Features that keep state between events. reactions.equip creates them.
-    adoption: "Adoption"
-    asks: "Asks"
-    holds: "Holds"
-    reach: "Reach"
-    dns: "Resolver"
-    container_names: "ContainerNames"
-    mtu: "MtuWatch"
-    offload: "Offload"
-    own_address: "OwnAddress"
-    ring_file: "RingFile"
-    named_seeds: "Seeds"
     wireguard: Wireguard
-    tunnel_key = b""
-    """This host's public WireGuard key."""
+
+
+class Cluster:
+    """One host's view of the cluster.
+
+    The drivers and the features call back into the cluster, so the constructor takes functions that create
+    them: first ``connect``, then ``features`` in order. It then builds all views from the store.
+    """
 
     def __init__(
         self,
@@ -158,9 +150,12 @@ class Cluster:
         mark: str,
         secret: bytes,
         operator: bytes,
-        gossip_port: int,
+        bound: Address,
         kernel: Namespace,
-        react: Callable[["Cluster", NodeEvent], None],
+        connect: Callable[["Cluster"], Drivers],
+        features: Iterable[Callable[["Cluster"], Hooks]],
+        former_operators: tuple[bytes, ...] = (),
+        tunnel_key: bytes = b"",
     ) -> None:
         self.me = me
         self.settings = settings
@@ -171,12 +166,13 @@ class Cluster:
         self.secret = secret
         self.operator = operator
         """The operator's public key that this host trusts, or b"" if there is none."""
-        self.former_operators: tuple[bytes, ...] = ()
+        self.former_operators = former_operators
         """Earlier operator keys whose expulsions this host still accepts."""
-        self.started_at = self.operator_since = float("inf")  # set by ``adopt``
+        self.tunnel_key = tunnel_key
+        """This host's public WireGuard key."""
         self.mark = mark
         self.kernel = kernel
-        self._react = react
+        self.hooks = Registry()
         self._make_views()
         self.events = EventBus(time.time)
         self.eventlog = EventLog(self)
@@ -186,15 +182,16 @@ class Cluster:
         self.failed_since: dict[HostId, float] = {}
         """When ``age_rows`` first saw each failed host as failed."""
         self.lag = Lag()
-        self._disk = disk
-        self._gossip_port = gossip_port
+        self.disk = disk
+        self.bound = bound
+        """The address to which the gossip sockets were bound at start-up."""
         self._durable: set[tuple[Key, Version]] = set()
         self._sequence = store.own_sequence(me)
         self.voided: dict[EndpointId, Item] = {}
         """Locally attached endpoints that are void under the floor this host had before a rollback."""
         self._nursery: trio.Nursery | None = None
         self.locks = Locks()
-        self._own_vtep = b""
+        self._own_vtep = bound.packed
         self.forwarding: Forwarding | None = None
         self.ready = False
         self.lost_state = False
@@ -204,6 +201,15 @@ class Cluster:
         self._keeps_tunnel = False
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
+        self.gossip, self.streams, self.reconciler, self.wireguard = connect(self)
+        self.started_at = self.operator_since = now = self.now()
+        for feature in features:
+            hooks = feature(self)
+            self.hooks.add(hooks)
+            for ruleset in hooks.rulesets:
+                self.reconciler.manage(ruleset)
+        for item in store.everything():
+            self._derive(Change(item.key, item, None), now)
 
     def _make_views(self) -> None:
         """Create the empty views, which ``_derive`` fills."""
@@ -222,12 +228,9 @@ class Cluster:
         self._forgotten_at = float("-inf")
         self._bearers: dict[str, HostId | None] | None = None  # None if it must be recomputed
 
-    # --- starting -------------------------------------------------------------------------------------------
-    def adopt(self, now: float) -> None:
-        """Build all views from the store. Call once, before the first event."""
-        self.started_at = self.operator_since = now
-        for item in self.store.everything():
-            self._derive(Change(item.key, item, None), now)
+    def part(self, form: type[T]) -> T:
+        """Return a feature's state, given its class (Hooks.parts)."""
+        return self.hooks.part(form)
 
     def start(self, nursery: trio.Nursery) -> None:
         """Set the nursery in which event handlers start their tasks."""
@@ -295,10 +298,6 @@ class Cluster:
 
         self.spawn(guarded)
 
-    def checksums(self) -> tuple[Sequence[Device], str, str]:
-        """Return the overlay's egress devices, the outcome of their checksum check, and its details."""
-        return self.offload.devices, self.offload.outcome, self.offload.detail(self.host_name)
-
     def figures(self) -> Figures:
         """Return the counters since the daemon started."""
         return Figures(
@@ -308,14 +307,14 @@ class Cluster:
             core=self.node.counters,
             repairs=self.eventlog.repairs,
             fights=self.eventlog.fights,
-            journal_bytes=self._disk.bytes,
+            journal_bytes=self.disk.bytes,
             lag_s=self.lag.last_s,
             lag_worst_s=self.lag.worst_s(self.now()),
         )
 
     def seeds(self) -> list[Address]:
         """Return addresses through which a new host can join: this host's, then up to two live peers'."""
-        here = Address.unpack(self.members[self.me].facts.address, self._gossip_port)
+        here = Address.unpack(self.members[self.me].facts.address, self.bound.port)
         others = [m.address for m in self.members.values() if m.state == "alive" and m.id != self.me]
         return [here, *others[:2]]
 
@@ -342,7 +341,7 @@ class Cluster:
             hosts=self.hosts,
             attachments=self.attachments,
             vxlan_port=self.settings.vxlan.port,
-            gossip_port=self._gossip_port,
+            gossip_port=self.bound.port,
             aged=self.aged,
             open_forward=self.settings.firewall.open_forward,
             bridges=self.bridges,
@@ -415,15 +414,15 @@ class Cluster:
             for key in forget:
                 change = Change(key, None, self.store.drop(key))
                 self._derive(change, self.now())
-                self._react(self, Changed(change, None))
+                self.hooks.on_record(change)
             self._put(items)
 
         with trio.CancelScope(shield=True):
-            await self._disk.commit([*items, *forget], put)
+            await self.disk.commit([*items, *forget], put)
 
     async def on_disk(self) -> None:
         """Wait until all queued journal entries are on disk. Raises Unavailable."""
-        await self._disk.commit(())
+        await self.disk.commit(())
 
     def _put(self, items: Sequence[Item]) -> None:
         """Put items that are already on disk into the store."""
@@ -516,18 +515,32 @@ class Cluster:
     # --- events ---------------------------------------------------------------------------------------------
     def on_event(self, event: NodeEvent) -> None:
         """Handle one event from the gossip core, then pass it to the features."""
-        if isinstance(event, Changed):
-            self._changed(event)
-        elif isinstance(event, Alarm):
-            self.alarm(event.kind, event.text)
-        elif isinstance(event, Withdrawn):
-            log.warning(
-                "record withdrawn after an expulsion", kind=event.item.kind, id=text_id(event.item.id)
-            )
-            self._disk.compact_soon()
-        elif isinstance(event, AdmissionChanged):
-            self._follow_host(event.host)
-        self._react(self, event)
+        match event:
+            case Changed():
+                self._changed(event)
+            case Alarm():
+                self.alarm(event.kind, event.text)
+            case Withdrawn():
+                log.warning(
+                    "record withdrawn after an expulsion", kind=event.item.kind, id=text_id(event.item.id)
+                )
+                self.disk.compact_soon()
+            case AdmissionChanged():
+                self._follow_host(event.host)
+            case SyncWanted():
+                self.spawn(self.streams.sync, event.peer, event.address)
+            case FetchWanted():
+                self.spawn(self.streams.fetch, event.peer, event.address, event.keys)
+            case StreamProbeWanted():
+                self.spawn(self.streams.probe, event.peer, event.address, event.nonce)
+            case Renewed():
+                self.streams.drop()
+                self.eventlog.renewed(event.why)
+            case _:
+                self.eventlog.membership(event)
+                if isinstance(event, swim.MemberAlive | swim.MemberFailed):
+                    self.age_rows()
+        self.hooks.on_event(event)
 
     def alarm(self, kind: str, text: str) -> None:
         """Raise an alarm: show it in ``status``, log it and publish an event. Repeats are ignored."""
@@ -543,6 +556,13 @@ class Cluster:
             self.alarms[kind] = text
         log.warning("alarm", kind=kind, text=text)
         self.events.publish("conflict" if kind in CONFLICTS else "alarm", alarm=kind, text=text)
+
+    def tell(self, kind: str, text: str) -> None:
+        """Raise an alarm, or clear it if the text is empty."""
+        if text:
+            self.alarm(kind, text)
+        else:
+            self.calm(kind)
 
     def calm(self, kind: str) -> None:
         """Clear an alarm."""
@@ -575,12 +595,15 @@ class Cluster:
         elif (item.key, item.version) in self._durable:
             self._durable.discard((item.key, item.version))
         else:
-            self._disk.note(item)
+            self.disk.note(item)
         self._derive(change, self.now())
         self.eventlog.changed(change)
         before = change.before
         if item is None and before is not None and self.me not in self.forgotten:
             self._voided(before)
+        if change.key == (Kind.HOST, self.me) and event.source is not None:
+            self.background(self.uphold_facts)
+        self.hooks.on_record(change)
 
     def _voided(self, item: Item) -> None:
         """Reserve a locally attached endpoint's address until ``revive`` is called.
@@ -659,7 +682,6 @@ class Cluster:
                 self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
             case Kind.GRANT if item is not None:
                 self.grants.add(item)
-                self.holds.watch(item_id)
                 if isinstance(item.body, Grant):
                     self.eventlog.contradictions(item.body.network)
                 if isinstance(item.body, Grant) and (item.body.opens or item.body.parent == NO_PARENT):
@@ -692,6 +714,7 @@ class Cluster:
             case Kind.LOCAL_BRIDGE:
                 _set(self.bridges, item_id, body if isinstance(body, Bridge) else None)
                 self._dirty(item_id)
+        self.hooks.index(change)
 
     def _follow_host(self, host: HostId, item: Item | None = None) -> None:
         """Update ``hosts`` from a host's record, leaving out hosts that are forgotten or not admitted.

@@ -71,3 +71,11 @@ class EventBus:
             yield watcher
         finally:
             self._watchers.discard(watcher)
+
+
+class DevicesChanged:
+    """For Hooks.on_event: a device or address that is not meshd's has changed."""
+
+
+class KernelRepaired:
+    """For Hooks.on_event: the reconciler has undone another program's changes."""

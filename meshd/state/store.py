@@ -21,7 +21,18 @@ from collections.abc import Callable, Iterator, Sequence, Set
 import msgspec
 
 from meshd.config import TOMBSTONES_MIN
-from meshd.model import FIRST_LOCAL_KIND, MOVED, POLICY_KINDS, HostFacts, HostId, Item, Key, Kind, Version
+from meshd.model import (
+    FIRST_LOCAL_KIND,
+    MOVED,
+    POLICY_KINDS,
+    Body,
+    HostFacts,
+    HostId,
+    Item,
+    Key,
+    Kind,
+    Version,
+)
 from meshd.spread.digest import DigestTable
 
 REVERSIBLE = (
@@ -40,6 +51,16 @@ class Change(msgspec.Struct, frozen=True):
     key: Key
     item: Item | None  # None if the record was removed, for example because it became void
     before: Item | None
+
+    @property
+    def body(self) -> Body:
+        """The record's new body, or None if the record is gone."""
+        return None if self.item is None or self.item.dead else self.item.body
+
+    @property
+    def former(self) -> Body:
+        """The record's previous body, or None if the record is new."""
+        return None if self.before is None or self.before.dead else self.before.body
 
 
 class Store:

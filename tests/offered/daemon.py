@@ -14,12 +14,13 @@ from msgspec import inspect
 
 from meshctl.setup import install
 from meshd import config
-from meshd.api import errors, metrics, routes
+from meshd.api import metrics, routes
 from meshd.cni import config as cniconfig
 from meshd.cni import result as cniresult
 from meshd.docker import driver as cnmdriver
 from meshd.docker import plugin
 from meshd.endpoints.request import Netns
+from meshd.http import errors
 from meshd.state.networks import docker, request
 from tests.offered import lists
 

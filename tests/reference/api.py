@@ -2,8 +2,9 @@
 
 import json
 
-from meshd.api import errors, openapi
+from meshd.api import openapi
 from meshd.api.routes import ROUTES
+from meshd.http import errors
 from tests.reference.markdown import code, document, table
 
 INTRODUCTION = """

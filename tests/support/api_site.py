@@ -2,11 +2,11 @@
 
 import json
 
-from meshd.api.credentials import Access, Peer
 from meshd.api.dispatch import Api
-from meshd.api.errors import error_response
-from meshd.api.exchange import Request
 from meshd.errors import MeshdError
+from meshd.http.credentials import Access, Peer
+from meshd.http.errors import error_response
+from meshd.http.exchange import Request
 from tests.support.cluster import BOOT
 from tests.support.world import World
 

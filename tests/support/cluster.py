@@ -3,10 +3,12 @@
 from pathlib import Path
 from random import Random
 
+from meshd.api import report
 from meshd.config import Settings
+from meshd.features import FEATURES
+from meshd.model import Address
 from meshd.node import Node, Trust
-from meshd.reactions import equip, react
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.cluster import Cluster, Drivers
 from meshd.wire.keys import Keyring, RingKey
 from tests.support.transport import Unplugged
 
@@ -23,18 +25,18 @@ def build_cluster(
     ``facts`` are the host's MemberFacts, ``key`` is its private key and ``now`` is its clock. ``reconciler``
     is called with the cluster and returns its reconciler. The views are filled from ``store``.
     """
-    cluster = cls(
+
+    def connect(cluster):
+        trust = Trust(key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
+        node = Node(
+            me=me, facts=facts, incarnation=incarnation, store=store, keyring=keyring, trust=trust,
+            entropy=entropy, rng=Random(1), now=now(), wall_offset_s=0.0,
+        )  # fmt: skip
+        return Drivers(Unplugged(node, cluster.on_event, now), None, reconciler(cluster), None)
+
+    return cls(
         me=me, settings=Settings(), source=Path("/nonexistent/meshd.toml"), store=store, disk=disk,
-        entropy=entropy, boot_id=boot_id, mark=mark, secret=secret, operator=b"", gossip_port=facts.port,
-        kernel=kernel, react=react,
+        entropy=entropy, boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
+        bound=Address.unpack(facts.address, facts.port), connect=connect,
+        features=[*(each.hooks for each in FEATURES), report.hooks],
     )  # fmt: skip
-    equip(cluster)
-    trust = Trust(key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
-    node = Node(
-        me=me, facts=facts, incarnation=incarnation, store=store, keyring=keyring, trust=trust,
-        entropy=entropy, rng=Random(1), now=now(), wall_offset_s=0.0,
-    )  # fmt: skip
-    cluster.gossip = Unplugged(node, cluster.on_event, now)
-    cluster.reconciler = reconciler(cluster)
-    cluster.adopt(now())
-    return cluster

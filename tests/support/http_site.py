@@ -5,11 +5,11 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from meshd.api.credentials import credentials
-from meshd.api.exchange import NDJSON, Request, Response
-from meshd.api.http import Server
-from meshd.api.listen import listen, remove
 from meshd.errors import NotFound
+from meshd.http.credentials import credentials
+from meshd.http.exchange import NDJSON, Request, Response
+from meshd.http.listen import listen, remove
+from meshd.http.server import Server
 
 
 class Log:

@@ -181,6 +181,9 @@ class FakeReconciler:
         finally:
             self.being_made.discard(link)
 
+    def manage(self, ruleset):
+        pass
+
     def failures(self):
         return dict(self.refused)
 

@@ -70,7 +70,7 @@ class Host(Server):
     async def up(self):
         async with self.started() as cluster, trio.open_nursery() as nursery:
             cluster.start(nursery)
-            nursery.start_soon(self.writer.run, cluster.store.everything)
+            nursery.start_soon(cluster.disk.run, cluster.store.everything)
             await cluster.publish_facts(ownaddress.host_facts(cluster, self.place.underlay))
             await adopt.at_start(cluster)
             await cluster.reconciler.start()

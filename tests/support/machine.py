@@ -11,6 +11,7 @@ from meshd.model import Address, HostFacts, MemberFacts
 from meshd.networks.networks import create_network
 from meshd.plan.changes import ops
 from meshd.runtime.diskwriter import DiskWriter
+from meshd.runtime.hooks import Hooks
 from meshd.runtime.reconcile import Reconciler
 from meshd.state.networks.request import NetworkRequest
 from meshd.storage.bootcopy import replay
@@ -104,7 +105,7 @@ class Machine(FakeKernel):
             secret=SECRET, boot_id=BOOT, mark="6d6d6d6d", store=store, disk=writer, kernel=self,
             reconciler=reconciler, now=trio.current_time, entropy=os.urandom,
         )  # fmt: skip
-        cluster.ring_file = RingFile(str(self.state_dir), cluster.node.sealer.keyring)
+        cluster.hooks.add(Hooks(parts=[RingFile(str(self.state_dir), cluster.node.sealer.keyring)]))
         try:
             async with trio.open_nursery() as nursery:
                 cluster.start(nursery)

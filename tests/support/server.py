@@ -70,7 +70,7 @@ class Server(Machine):
             self.place = await startup.find_place(self.settings, host, self, stack)
             self.host = await startup.apart_from_twin(self.settings, host, self.place, stack)
             self.watchdog = Watchdog(30)
-            cluster, self.writer, self.keeper = startup.connect(
+            cluster = startup.connect(
                 self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
             )
             startup.tell_of_state(cluster, self.host)
@@ -82,7 +82,7 @@ class Server(Machine):
     async def reconciling(self):
         async with self.started() as cluster, trio.open_nursery() as nursery:
             cluster.start(nursery)
-            nursery.start_soon(self.writer.run, cluster.store.everything)
+            nursery.start_soon(cluster.disk.run, cluster.store.everything)
             await cluster.publish_facts(ownaddress.host_facts(cluster, self.place.underlay))
             await cluster.reconciler.start()
             nursery.start_soon(cluster.reconciler.run)

@@ -14,6 +14,7 @@ from meshd.model import (
     Subnet,
 )
 from meshd.runtime.diskwriter import DiskWriter
+from meshd.runtime.hooks import Hooks
 from meshd.state.store import Store
 from meshd.storage.journal import Journal
 from meshd.wire.keys import Keyring, RingKey
@@ -21,7 +22,7 @@ from tests.support.cluster import build_cluster
 from tests.support.kernel import FakeReconciler
 
 ME, PEER, OTHER = b"m" * 16, b"p" * 16, b"o" * 16
-FACTS = HostFacts("h", bytes(4), 4789, 1500)
+FACTS = HostFacts("h", Address("192.0.2.1", 1).packed, 4789, 1500)
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ async def cluster(tmp_path, nursery, autojump_clock):
         secret=b"secret", keyring=Keyring((RingKey(1, b"k" * 32),)), boot_id="b", mark="m", store=store, disk=disk,
         kernel=None, reconciler=FakeReconciler, now=trio.current_time, entropy=os.urandom,
     )  # fmt: skip
-    made.ring_file = RingFile(str(tmp_path), made.node.sealer.keyring)
+    made.hooks.add(Hooks(parts=[RingFile(str(tmp_path), made.node.sealer.keyring)]))
     made.journal = journal
     made.start(nursery)
     nursery.start_soon(disk.run, store.everything)

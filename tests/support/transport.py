@@ -2,11 +2,12 @@
 
 import trio
 
-from meshd.addresses.block_requests import Asks, answer_for
+from meshd.addresses.answers import answer_for
 from meshd.errors import Conflict, Unavailable
 from meshd.hosts import queries
 from meshd.messages import BlockAsk, SubnetAsk
 from meshd.model import Kind
+from meshd.networks.grant_requests import Asks
 
 
 class Unplugged:

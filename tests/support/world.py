@@ -17,10 +17,16 @@ from types import SimpleNamespace
 import trio
 from msgspec.structs import replace
 
+from meshd.addresses.confirmations import Holds
 from meshd.endpoints.attach import attach as attach_checked
+from meshd.endpoints.propagation import Reach
 from meshd.endpoints.request import check
 from meshd.errors import Unavailable
+from meshd.hosts.ownaddress import OwnAddress
+from meshd.hosts.ringkeys import RingFile
+from meshd.hosts.seeds import Seeds
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
+from meshd.networks.grant_requests import Asks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
 from meshd.state.store import Store
@@ -83,6 +89,18 @@ class MemoryRingFile:
 
 class Host(Cluster):
     """A Cluster with handles on its surroundings. Do not replace any of Cluster's logic here."""
+
+    def part(self, form):
+        """Return the fake for a part that would need the network or the disk, unless a test has replaced it."""
+        name = {
+            Asks: "asks",
+            Holds: "holds",
+            Reach: "reach",
+            RingFile: "ring_file",
+            OwnAddress: "own_address",
+            Seeds: "named_seeds",
+        }.get(form, "")
+        return getattr(self, name, None) or super().part(form)
 
     def wall_ms(self):
         return 1_700_000_000_000 + int(self.world.time * 1000)
@@ -190,6 +208,7 @@ class World:
         host.wireguard, host.tunnel_key = SimpleNamespace(kind=lambda name: "kernel"), b"w" * 32
         host.asks, host.reach = InstantAsks(host), FakeReach()
         host.streams, host.ring_file = InstantStreams(host), MemoryRingFile()
+        host.holds = SimpleNamespace(settled=lambda _, grants: host.asks.confirmed(grants))
         host.asked, host.drop_answers = [], False
         host.events = EventBus(lambda: 1234.5)
         host.own_facts, host.ready = record.body, True

@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 
 from meshd import daemon, startup
 from meshd.addresses.confirmations import Holds
-from meshd.api.activation import Passed
 from meshd.api.server import ApiServer
+from meshd.bridges.keeper import Keeper
 from meshd.cni.server import Cni
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames
@@ -24,10 +24,12 @@ from meshd.errors import KernelError, StateError, Unavailable
 from meshd.hosts.checksums import Offload
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
+from meshd.http.activation import Passed
 from meshd.model import Kind
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.streams import Streams
@@ -48,7 +50,7 @@ EARLY_TASKS = {
     "container names": (ContainerNames, "run"),
 }
 LATE_TASKS = {
-    "bridges": (daemon.Keeper, "run"),
+    "bridges": (Keeper, "run"),
     "address": (OwnAddress, "run"),
     "checksums": (Offload, "run"),
     "housekeeping": (daemon.housekeeping, "run"),
@@ -111,7 +113,7 @@ class Process:
         steps.watch("publish", Cluster, "publish_facts")
         steps.watch("underlay", Gossip, "underlay")
         steps.skip("take over", daemon.adopt, "at_start")
-        steps.skip("default bridge", daemon.housekeeping, "ensure_bridge")
+        steps.skip("default bridge", daemon, "ensure_bridge")
         steps.skip("release other boots", daemon.detach, "release_other_boots")
         steps.skip("sweep", daemon.lan, "sweep")
         steps.skip("recover ports", daemon.ports, "recover")
@@ -121,7 +123,7 @@ class Process:
         steps.skip("catch up", Cni, "catch_up")
         steps.watch("stop serving", ApiServer, "stop")
         steps.skip("stop ports", daemon.ports, "stop")
-        steps.watch("flush", daemon.DiskWriter, "flush")
+        steps.watch("flush", DiskWriter, "flush")
 
     def _receive(self, *numbers):
         self._received = numbers
@@ -256,7 +258,7 @@ async def test_a_host_that_has_left_ends_a_second_after_its_kernel_is_empty(proc
 
 
 async def test_a_disk_that_hangs_holds_up_a_stop_for_a_second(process, mock_clock):
-    process.steps.watch("flush", daemon.DiskWriter, "flush", lambda _: trio.Event().wait())
+    process.steps.watch("flush", DiskWriter, "flush", lambda _: trio.Event().wait())
     async with process.running():
         await passes(mock_clock, 5)
         assert process.steps == []
@@ -289,7 +291,7 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
                 passed["dns"],
             ]
             assert {line["name"] for line in logged if "is not served" in line["event"]} == {"other", "odd"}
-            cluster.dns.waits = True
+            cluster.part(Resolver).waits = True
             await process.signal(signal.SIGTERM)
             assert process.steps[-2:] == ["flush", "close kernel"]
 

@@ -13,8 +13,12 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from meshd import __version__, startup
+from meshd.bridges.keeper import Keeper
 from meshd.errors import Expelled, StateError
 from meshd.hosts import duplicate_id
+from meshd.hosts.checksums import Offload
+from meshd.hosts.ownaddress import OwnAddress
+from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
 from meshd.kernel.netlink.watch import KernelEvent
 from meshd.messages import Query
@@ -25,6 +29,7 @@ from meshd.plan import names
 from meshd.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
 from meshd.plan.objects import ForwardChain, ForwardState
 from meshd.runtime.streams import FAILURES
+from meshd.state import capabilities
 from meshd.storage import identity
 from meshd.wire import hostkeys, keys
 from meshd.wire.proofs import Signer
@@ -97,7 +102,7 @@ async def test_a_host_takes_both_ports_at_its_address_and_greets_seeds_of_that_f
         assert [sock.getsockname()[:2] for sock in sockets] == [(address, PORT)] * 2
         wanted, mark = server.asked
         assert (wanted.bind, len(wanted.seeds), mark) == ("card0", 2, cluster.mark)
-        assert cluster.named_seeds.addresses == [(seed, 9)]
+        assert cluster.part(Seeds).addresses == [(seed, 9)]
         cluster.node.tick(1.0)
         assert {to for _, to in cluster.node.take_datagrams()} == {(seed, 9)}
     assert [sock.fileno() for sock in sockets] == [-1, -1]
@@ -119,13 +124,14 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
             __version__,
             hostkeys.public_key(who.key),
             Signer(who.key).public,
+            features=capabilities.SUPPORTED,
         )
         assert int(before) <= cluster.node.swim.incarnation / 1000 <= time.time()
         assert (cluster.wireguard.secret, cluster.tunnel_key) == (tunnel, hostkeys.public_key(tunnel))
         assert cluster.hosts == {who.host: replace(facts, vtep=member(HERE).address)}
         assert (cluster.operator, cluster.boot_id, cluster.secret) == (b"o" * 32, "b", who.secret)
         assert (cluster.mark, cluster.seeds()) == (names.cluster_mark(cluster.cluster_id), [(THERE, PORT)])
-        assert (cluster.offload.devices, cluster.alarms) == (["offloading"], {})
+        assert (cluster.part(Offload).devices, cluster.alarms) == (["offloading"], {})
         assert server.watchdog.stalled(1000) == ["gossip", "netlink"]
         assert (server.state_dir / "reserve").exists()
     async with server.started() as cluster:
@@ -334,8 +340,8 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
     async with server.reconciling() as cluster:
         await blue_with_web(cluster)
         steps, before = Steps(monkeypatch), len(cluster.events.kept())
-        steps.skip("address", cluster.own_address, "changed")
-        steps.skip("bridges", server.keeper, "changed")
+        steps.skip("address", cluster.part(OwnAddress), "changed")
+        steps.skip("bridges", Keeper, "changed")
         server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
         await passes(mock_clock, 1)
         assert steps.take() == ["address", "bridges"]
@@ -368,7 +374,7 @@ async def test_the_node_knows_the_wall_clock_and_the_operator_of_the_day_and_its
             4900,
         )
         cluster.node.sealer = SimpleNamespace(keyring=keys.Keyring((keys.RingKey(2, b"n" * 32),)))
-        await cluster.ring_file.keep(cluster)
+        await cluster.part(RingFile).keep(cluster)
     assert server.load().ring.primary.id == 2
 
 

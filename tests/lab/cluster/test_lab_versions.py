@@ -84,7 +84,7 @@ MemberFacts = functools.partial(MemberFacts, zone="rack9")
 from meshd.messages import Poke
 from meshd.model import Item, Policy, Version
 
-_ensure_bridge = housekeeping.ensure_bridge
+_ensure_bridge = ensure_bridge
 
 async def ensure_bridge(cluster):
     await _ensure_bridge(cluster)
@@ -93,8 +93,6 @@ async def ensure_bridge(cluster):
             await cluster.commit([Item(kind, cluster.me, Version(0, 1, cluster.me), Policy("new"))])
     for host in set(cluster.alive()) - {{cluster.me}}:
         cluster.send(host, [Poke("hello")])
-
-housekeeping.ensure_bridge = ensure_bridge
 """,
 }
 

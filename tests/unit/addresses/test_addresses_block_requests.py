@@ -5,13 +5,15 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import wait_all_tasks_blocked
 
-from meshd.addresses.block_requests import Asks, answer_for
+from meshd.addresses import answers
+from meshd.addresses.answers import answer_for
 from meshd.addresses.confirmations import Holds
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
+from meshd.networks.grant_requests import Asks
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.singles import filed
 from tests.support.world import attach
@@ -110,7 +112,7 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
         _, first = one.grants.block_of(NET, 0)
         namings.append(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (letter * 16,))))
         one.take(namings[-1])
-    await one.asks.answer(two.me, BlockAsk(7, NET, size, exact=True, start=8))
+    await answers.answer(one, two.me, BlockAsk(7, NET, size, exact=True, start=8))
     along = [ended[1], *namings[1:]] if size == 1 else namings[1:]
     assert one.said == [
         ("host2", [*(News((item,)) for item in along), BlockAnswer(7, tuple(one.disk.batches[-1]))])
@@ -166,7 +168,7 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
     three.on_disk = on_disk
     if meanwhile == "doubt ends":
         three.stop_allocation("rolled-back", "state lost")
-    await three.asks.vouch(two.me, Hold((grant.id,)))
+    await answers.vouch(three, two.me, Hold((grant.id,)))
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
 
 
@@ -174,16 +176,16 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
 async def taker(hosts, nursery):
     """A host that was idle and has just been given the block ``key``."""
     two = hosts[1]
-    nursery.start_soon(two.holds.run, two)
+    nursery.start_soon(two.part(Holds).run, two)
     await trio.sleep(1)
     two.key = give(two, 8, 4).id
-    two.holds.watch(two.key)
+    two.part(Holds).watch(two.key)
     return two
 
 
 def confirm(taker, *hosts):
     for host in hosts:
-        taker.asks.held(host.me, Held((taker.key,)))
+        taker.holds.heard(host.me, Held((taker.key,)))
 
 
 async def test_confirmers_get_a_moment_to_hear_of_a_grant_and_their_word_counts_at_once(
@@ -213,7 +215,7 @@ async def test_who_waits_has_confirmers_asked_at_once_and_goes_on_with_their_wor
 
     taker.disk.full = disk_full
     with capture_logs() as logged:
-        assert await at_once(taker.asks.confirmed([taker.key]), speak()) == [None, set()]
+        assert await at_once(taker.part(Holds).settled(taker, [taker.key]), speak()) == [None, set()]
         await wait_all_tasks_blocked()
     assert trio.current_time() == 1
     assert [line["event"] for line in logged] == ["confirmed grants not written down"] * disk_full
@@ -224,7 +226,7 @@ async def test_confirmers_are_waited_for_only_while_one_of_them_is_alive(
     hosts, taker, down, waited, autojump_clock
 ):
     taker.world.down.update(host.me for host in hosts[-down:])
-    assert await taker.asks.confirmed([taker.key]) == {host.me for host in hosts[2:]}
+    assert await taker.part(Holds).settled(taker, [taker.key]) == {host.me for host in hosts[2:]}
     assert trio.current_time() == 1 + waited
     assert "host4" not in dict(taker.said)
 
@@ -232,9 +234,9 @@ async def test_confirmers_are_waited_for_only_while_one_of_them_is_alive(
 async def test_a_confirmer_that_was_forgotten_is_neither_named_nor_waited_for(hosts, taker, autojump_clock):
     *_, three, four = hosts
     taker.forgotten[four.me] = None
-    assert await taker.asks.confirmed([taker.key]) == {three.me}
+    assert await taker.part(Holds).settled(taker, [taker.key]) == {three.me}
     confirm(taker, three)
-    assert await taker.asks.confirmed([taker.key]) == set()
+    assert await taker.part(Holds).settled(taker, [taker.key]) == set()
     assert taker.grants.valid(taker.key)
 
 
@@ -248,7 +250,7 @@ async def test_a_confirmer_vouches_for_all_that_it_knows_with_the_namings_of_eac
         keys.append(first.id)
         namings.add(naming.id)
     three.on_disk = trio.lowlevel.checkpoint
-    await three.asks.vouch(two.me, Hold((b"?" * 16, *keys)))
+    await answers.vouch(three, two.me, Hold((b"?" * 16, *keys)))
     ((_, (*along, word)),) = three.said
     assert ({news.items[0].id for news in along}, word) == (namings, Held(tuple(keys)))
 
@@ -260,7 +262,7 @@ async def test_a_single_address_goes_with_the_tombstone_of_who_had_it():
     ended, said = one.store.get(Kind.ENDPOINT, found.id), []
     one.send = lambda to, messages: said.extend(messages)
     network, place = filed(NET, ended.body.index)
-    await Asks(one).answer(two.me, BlockAsk(7, network, 1, exact=True, start=place))
+    await answers.answer(one, two.me, BlockAsk(7, network, 1, exact=True, start=place))
     assert (said[0], len(said[-1].grants)) == (News((ended,)), 2)
 
 
@@ -269,12 +271,12 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
 ):
     _, two, *confirmers = hosts
     keys = sorted(give(two, start, 4).id for start in (8, 16))
-    nursery.start_soon(two.holds.run, two)
-    await two.asks.confirmed(keys)
+    nursery.start_soon(two.part(Holds).run, two)
+    await two.part(Holds).settled(two, keys)
     *along, ask = two.said[0][1]
     assert sorted(news.items[0].id for news in along) == sorted(ask.grants) == keys
     for host in confirmers:
-        two.asks.held(host.me, Held(tuple(keys)))
+        two.holds.heard(host.me, Held(tuple(keys)))
     await wait_all_tasks_blocked()
     assert [sorted(item.id for item in batch) for batch in two.disk.batches] == [keys]
 
@@ -282,4 +284,4 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
 async def test_the_missing_confirmers_of_all_grants_are_named(hosts, taker, autojump_clock):
     *_, three, four = hosts
     confirm(taker, three)
-    assert await taker.asks.confirmed([taker.key, give(taker, 16, 4).id]) == {three.me, four.me}
+    assert await taker.part(Holds).settled(taker, [taker.key, give(taker, 16, 4).id]) == {three.me, four.me}

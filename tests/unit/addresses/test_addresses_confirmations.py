@@ -8,8 +8,9 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from meshd.addresses import block_requests
-from meshd.addresses.block_requests import answer_for
+from meshd.addresses import answers
+from meshd.addresses.answers import answer_for
+from meshd.addresses.confirmations import Holds
 from meshd.config import HOLD_RETRY_S
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -17,6 +18,7 @@ from meshd.errors import Unavailable
 from meshd.hosts.health import health
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Released, Subnet, Version
+from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import create_network
 from meshd.node import Alarm, HeldTold, HoldAsked
 from meshd.state.addresses.grants import grant_id, grant_item
@@ -121,22 +123,22 @@ def told(cluster, *grants):
 async def answered(cluster):
     """Wait for the disk, which is a real one, and for what waited for it."""
     await trio.testing.wait_all_tasks_blocked()
-    await cluster._disk.flush()
+    await cluster.disk.flush()
     await trio.testing.wait_all_tasks_blocked()
 
 
 async def test_confirmers_are_asked_again_until_they_speak_and_what_they_said_survives_a_restart(
     cluster, said, nursery, autojump_clock
 ):
-    nursery.start_soon(cluster.holds.run, cluster)
+    nursery.start_soon(cluster.part(Holds).run, cluster)
     told(cluster, GENESIS, MINE)
     await trio.sleep(1.2)
     key = grant_id(MINE)
     assert said[:2] == [(PEER, [News((grant_item(MINE),)), Hold((key,))])] * 2
     assert not cluster.grants.valid(key)
-    assert await cluster.asks.confirmed([key]) == {PEER}
+    assert await cluster.part(Holds).settled(cluster, [key]) == {PEER}
     cluster.on_event(HeldTold(PEER, Held((key,))))
-    assert await cluster.asks.confirmed([key]) == set()
+    assert await cluster.part(Holds).settled(cluster, [key]) == set()
     assert cluster.grants.valid(key)
     before = len(said)
     await trio.sleep(5)
@@ -150,11 +152,11 @@ async def test_a_grant_of_nobody_s_that_this_host_relies_on_is_asked_about_too(
 ):
     """By such a one the addresses of an index are given out one by one."""
     apart = Grant(NET, 9, 1, singles_of(NET), OTHER, grant_id(GENESIS))
-    nursery.start_soon(cluster.holds.run, cluster)
+    nursery.start_soon(cluster.part(Holds).run, cluster)
     told(cluster, GENESIS, apart)
     await trio.sleep(2 * HOLD_RETRY_S)
     assert said == [], "nobody relies on it yet"
-    assert await cluster.asks.confirmed([grant_id(apart)]) == {PEER}
+    assert await cluster.part(Holds).settled(cluster, [grant_id(apart)]) == {PEER}
     assert {to for to, (_, ask) in said if ask == Hold((grant_id(apart),))} == {PEER}
 
 
@@ -172,11 +174,11 @@ async def test_who_waits_for_two_grants_goes_on_once_both_are_confirmed(
             await trio.sleep(0.4)
             cluster.on_event(HeldTold(PEER, Held((key,))))
 
-    nursery.start_soon(cluster.holds.run, cluster)
+    nursery.start_soon(cluster.part(Holds).run, cluster)
     told(cluster, GENESIS, *grants)
     monkeypatch.setattr(cluster, "commit", written)
     nursery.start_soon(speak)
-    assert await cluster.asks.confirmed(keys) == set()
+    assert await cluster.part(Holds).settled(cluster, keys) == set()
     assert all(map(cluster.grants.valid, keys))
 
 
@@ -190,7 +192,7 @@ async def test_a_confirmer_s_word_that_comes_while_the_disk_writes_is_not_waited
         writing.set()
         await written.wait()
 
-    nursery.start_soon(cluster.holds.run, cluster)
+    nursery.start_soon(cluster.part(Holds).run, cluster)
     told(cluster, GENESIS, first, second)
     monkeypatch.setattr(cluster, "commit", slowly)
     cluster.on_event(HeldTold(PEER, Held((grant_id(first),))))
@@ -206,13 +208,13 @@ async def test_a_confirmer_answers_once_the_grant_is_on_its_disk_and_only_what_i
     cluster, said, autojump_clock
 ):
     written = []
-    commit = cluster._disk.commit
+    commit = cluster.disk.commit
 
     async def watched(entries, *more):
         await commit(entries, *more)
         written.append(len(said))
 
-    cluster._disk.commit = watched
+    cluster.disk.commit = watched
     key = grant_id(MINE)
     told(cluster, GENESIS, MINE)
     cluster.on_event(HoldAsked(PEER, Hold((key, b"?" * 16))))
@@ -237,8 +239,8 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
     async def give(*_):
         return answer
 
-    monkeypatch.setattr(block_requests, "answer_for", give)
-    await cluster.asks.answer(PEER, BlockAsk(7, NET, 1, exact=True, start=10))
+    monkeypatch.setattr(answers, "answer_for", give)
+    await answers.answer(cluster, PEER, BlockAsk(7, NET, 1, exact=True, start=10))
     assert said == [(PEER, [News((ended[0],)), answer])]
 
 
@@ -257,7 +259,9 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
     silent = []
 
     async def ask(within_s):
-        silent.append(await cluster.asks.held_by({PEER: [grant_item(MINE), grant_item(GENESIS)]}, within_s))
+        silent.append(
+            await cluster.part(Asks).held_by({PEER: [grant_item(MINE), grant_item(GENESIS)]}, within_s)
+        )
 
     question = (
         PEER,
@@ -282,14 +286,14 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
 
 
 async def test_a_grant_that_comes_while_the_disk_writes_is_not_vouched_for(cluster, said, autojump_clock):
-    commit = cluster._disk.commit
+    commit = cluster.disk.commit
 
     async def slow(entries, *more):
         await commit(entries, *more)
-        cluster._disk.commit = commit
+        cluster.disk.commit = commit
         told(cluster, GENESIS, MINE)
 
-    cluster._disk.commit = slow
+    cluster.disk.commit = slow
     cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == []
@@ -305,7 +309,7 @@ async def test_a_confirmer_whose_disk_refuses_says_nothing_neither_to_who_asks_n
         raise Unavailable("the state could not be written to disk")
 
     told(cluster, GENESIS, MINE)
-    cluster._disk.commit = refuse
+    cluster.disk.commit = refuse
     with capture_logs() as logged:
         cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
         await trio.testing.wait_all_tasks_blocked()

@@ -14,6 +14,7 @@ from meshd.errors import BadRequest, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk
 from meshd.model import Grant, Kind
 from meshd.networks import networks
+from meshd.networks.grant_requests import Asks
 from meshd.networks.removal import remove_network
 from meshd.node import BlockAnswered
 from meshd.state.addresses.allocation import holdings
@@ -60,17 +61,17 @@ async def test_what_is_granted_is_on_disk_before_who_asked_goes_on_and_silence_n
 ):
     async def answers():
         await trio.sleep(0.01)
-        (request,) = cluster.asks._open
+        (request,) = cluster.part(Asks)._open
         cluster.on_event(BlockAnswered(PEER, BlockAnswer(request, (grant,))))
 
     grant = grant_item(Grant(b"n" * 16, 0, 4, ME, PEER, b"p" * 16))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answers)
-        assert await cluster.asks.block(PEER, b"n" * 16, 4) == [grant]
+        assert await cluster.part(Asks).block(PEER, b"n" * 16, 4) == [grant]
     assert cluster.store.get(Kind.GRANT, grant.id) == grant
     with pytest.raises(Unavailable, match=f"host {PEER.hex()[:8]} owns the addresses and does not answer"):
-        await cluster.asks.block(PEER, b"n" * 16, 4)
-    assert cluster.asks._open == {}
+        await cluster.part(Asks).block(PEER, b"n" * 16, 4)
+    assert cluster.part(Asks)._open == {}
 
 
 async def test_nothing_is_fetched_ahead_for_a_network_that_was_removed_meanwhile():

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from meshd.api.activation import Passed, passed
 from meshd.api.server import open_api
 from meshd.errors import Unavailable
+from meshd.http.activation import Passed, passed
 from tests.support.world import World
 
 FIRST_FD = 200

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.api.body import JSON_DEPTH, convert, decode, depth
 from meshd.errors import BadRequest
+from meshd.http.body import JSON_DEPTH, convert, decode, depth
 
 
 class Inner(msgspec.Struct, forbid_unknown_fields=True):

@@ -2,9 +2,9 @@
 
 import json
 
-from meshd.api.credentials import Access, Peer
 from meshd.api.dispatch import Api
-from meshd.api.exchange import Request
+from meshd.http.credentials import Access, Peer
+from meshd.http.exchange import Request
 from tests.support.bridges import boottime, no_managers, site
 
 __all__ = ["boottime", "no_managers", "site"]

@@ -9,10 +9,10 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.api.credentials import Peer
-from meshd.api.exchange import Response, audit
-from meshd.api.http import Server
-from meshd.api.listen import listen
+from meshd.http.credentials import Peer
+from meshd.http.exchange import Response, audit
+from meshd.http.listen import listen
+from meshd.http.server import Server
 from meshd.runtime.watchdog import Loop
 from tests.support.http_site import GET, HEAD, LAST, Log, Site, parse, serving
 

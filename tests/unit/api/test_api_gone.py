@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from meshd.api.credentials import Access, Peer
 from meshd.api.dispatch import Api
-from meshd.api.exchange import Request
 from meshd.endpoints.request import AttachRequest, Netns
+from meshd.http.credentials import Access, Peer
+from meshd.http.exchange import Request
 from tests.support.cluster import BOOT
 from tests.support.world import attach
 from tests.unit.cni.cni_calls import Runtime

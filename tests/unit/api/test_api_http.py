@@ -15,14 +15,14 @@ import pytest
 import trio
 
 from meshd import config
-from meshd.api import http as http_server
-from meshd.api.connection import WRITE_S
-from meshd.api.credentials import Peer, credentials
-from meshd.api.exchange import Response
-from meshd.api.listen import listen, remove
 from meshd.docker import plugin
 from meshd.docker.protocol import PLUGIN_JSON
 from meshd.errors import Conflict
+from meshd.http import server as http_server
+from meshd.http.connection import WRITE_S
+from meshd.http.credentials import Peer, credentials
+from meshd.http.exchange import Response
+from meshd.http.listen import listen, remove
 from tests.support.http_site import GET, HEAD, LAST, parse, serving
 
 

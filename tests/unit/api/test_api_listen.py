@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshd.api.credentials import Access, Peer, credentials
-from meshd.api.listen import listen, remove, stand
 from meshd.errors import Conflict, Unavailable
+from meshd.http.credentials import Access, Peer, credentials
+from meshd.http.listen import listen, remove, stand
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_a_missing_folder_is_made_and_a_file_in_its_place_is_named(tmp_path):
 def test_systemds_socket_keeps_its_path_and_is_warned_of_where_it_is_elsewhere(
     path, monkeypatch, configured, warnings
 ):
-    monkeypatch.setattr("meshd.api.listen.log", log := Mock())
+    monkeypatch.setattr("meshd.http.listen.log", log := Mock())
     with socket.socket(socket.AF_UNIX) as sock:
         sock.bind(str(path))
         stand(str(path.with_name(configured)), 0o600, None, [sock]).close()
@@ -102,7 +102,7 @@ def test_a_reader_is_one_by_any_of_its_groups(gid, groups, reads):
 
 
 def test_all_of_systemds_sockets_are_taken_compared_and_closed(path, monkeypatch):
-    monkeypatch.setattr("meshd.api.listen.log", log := Mock())
+    monkeypatch.setattr("meshd.http.listen.log", log := Mock())
     places = [str(path.with_name(name)) for name in (path.name, "b", "c", "d")]
     passed = [socket.socket(socket.AF_UNIX) for _ in places]
     for sock, place in zip(passed, places, strict=True):

@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 import trio.testing
 
-from meshd.api import http
-from meshd.api.exchange import Response
+from meshd.http import server
+from meshd.http.exchange import Response
 from tests.support.http_site import serving
 
 LONG = 2 << 20
@@ -54,7 +54,7 @@ async def test_an_answer_that_readers_share_is_not_copied_for_any(tmp_path):
 async def test_slow_readers_keep_a_few_long_answers_in_memory_and_hold_up_no_other_kind(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(http, "SENDING_BYTES", LONG)
+    monkeypatch.setattr(server, "SENDING_BYTES", LONG)
     async with serving(tmp_path, handle) as site:
         async with slow_readers(site) as ask:
             assert [await ask(each) for each in ("GET /shared", "GET /shared", "GET /own")] == [200] * 3

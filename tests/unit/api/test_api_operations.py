@@ -9,10 +9,12 @@ import msgspec
 import pytest
 
 from meshd.api import report, routes
-from meshd.api.credentials import Peer
-from meshd.api.errors import error_response
+from meshd.endpoints import routes as endpoint_routes
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import ConfigError, Conflict
+from meshd.hosts import routes as host_routes
+from meshd.http.credentials import Peer
+from meshd.http.errors import error_response
 from meshd.model import Bridge, BridgePort, Kind, Rank
 from meshd.plan.objects import Finding
 from meshd.wire.keys import RingKey
@@ -114,7 +116,7 @@ async def test_a_failed_host_of_the_network_is_away(site):
 
 @pytest.mark.parametrize(("pid", "caller"), [(0, 0), (5, 99)])
 async def test_only_a_caller_that_waits_in_the_namespace_is_watched(monkeypatch, pid, caller):
-    monkeypatch.setattr(routes, "attach", attached := AsyncMock(side_effect=Conflict("no")))
+    monkeypatch.setattr(endpoint_routes, "attach", attached := AsyncMock(side_effect=Conflict("no")))
     await Site().ask("POST", "/v1/endpoints", WEB | {"netns": {"cookie": 7, "pid": pid}})
     assert attached.call_args.args[1].caller == caller
 
@@ -165,13 +167,13 @@ async def test_the_diff_has_the_ports_of_bridges_too_also_in_a_report(kind, port
 
 @pytest.mark.parametrize(("body", "leave_out"), [(None, False), ({"leave_out": True}, True)])
 async def test_a_new_key_needs_no_body(monkeypatch, body, leave_out):
-    monkeypatch.setattr(routes.ringkeys, "rotate", AsyncMock(side_effect=lambda _, wanted: wanted))
+    monkeypatch.setattr(host_routes.ringkeys, "rotate", AsyncMock(side_effect=lambda _, wanted: wanted))
     assert await Site().ask("POST", "/v1/keys/rotate", body) == (200, {"leave_out": leave_out})
 
 
 @pytest.mark.parametrize(
     ("module", "verb", "more"),
-    [(routes.leave, "forget", {}), (routes.expel, "expel", {"number": 1, "signature": "0" * 128})],
+    [(host_routes.leave, "forget", {}), (host_routes.expel, "expel", {"number": 1, "signature": "0" * 128})],
 )
 async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkeypatch, module, verb, more):
     site = Site()
@@ -186,7 +188,7 @@ async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkey
 
 
 async def test_an_invitation_has_its_own_key_and_names_this_host_alone(monkeypatch):
-    monkeypatch.setattr(routes.invitations, "invite", AsyncMock(return_value=RingKey(2, b"key")))
+    monkeypatch.setattr(host_routes.invitations, "invite", AsyncMock(return_value=RingKey(2, b"key")))
     token = {"seeds": ["192.0.2.1:7947"], "key": "0002:a2V5", "v6": [], "operator": "", "secret": "73" * 32}
     assert await Site().ask("POST", "/v1/invitations", {}) == (201, token | {"former": []})
 
@@ -195,7 +197,7 @@ async def test_a_reload_that_fails_says_that_nothing_was_changed(monkeypatch):
     async def broken(_):
         raise ConfigError("wrong", "mend it")
 
-    monkeypatch.setattr(routes, "reload", broken)
+    monkeypatch.setattr(host_routes, "reload", broken)
     assert (await Site().ask("POST", "/v1/reload"))[1] == {
         "error": "wrong; nothing was changed",
         "hint": "mend it",

@@ -6,17 +6,18 @@ import json
 import pytest
 
 from meshd import errors
-from meshd.api import errors as api_errors
-from meshd.api import routes
-from meshd.api.credentials import Access, Peer
 from meshd.api.dispatch import Api, find_route
-from meshd.api.errors import error_response
-from meshd.api.exchange import Request
 from meshd.api.routes import ROUTES
 from meshd.endpoints.detach import detach
 from meshd.errors import Forbidden, MeshdError
+from meshd.hosts import routes as host_routes
+from meshd.hosts.checksums import Offload
 from meshd.hosts.leave import Farewell
 from meshd.hosts.reload import Changed, Reloaded
+from meshd.http import errors as api_errors
+from meshd.http.credentials import Access, Peer
+from meshd.http.errors import error_response
+from meshd.http.exchange import Request
 from meshd.kernel.host.offload import Device
 from meshd.model import Forgotten, Rank
 from meshd.networks.networks import ensure_default_bridge
@@ -46,8 +47,8 @@ def left(monkeypatch):
     async def reload(_):
         return Reloaded([Changed("log.level", "info", "debug")], [], [])
 
-    monkeypatch.setattr(routes.leave, "leave", leave)
-    monkeypatch.setattr(routes, "reload", reload)
+    monkeypatch.setattr(host_routes.leave, "leave", leave)
+    monkeypatch.setattr(host_routes, "reload", reload)
     return left
 
 
@@ -198,7 +199,7 @@ async def test_a_host_that_left_is_listed_for_a_while_longer_and_then_among_all_
 
 async def test_status_has_the_contracts_fields():
     site = Site()
-    site.cluster.offload.devices = [
+    site.cluster.part(Offload).devices = [
         Device("eth0", "ixgbe", ("tx-checksum-ip-generic",)),
         Device("vlan7", "", ()),
     ]
@@ -219,7 +220,7 @@ async def test_status_has_the_contracts_fields():
     assert found["digest"] == site.cluster.store.digest.hex()
     assert found["kernel"] == {"in_sync": True, "missing": 0, "stale": 0}
     assert found["keys"] == {"primary": "3f2a"}
-    result = {"result": "untested", "detail": site.cluster.offload.detail(str)}
+    result = {"result": "untested", "detail": site.cluster.part(Offload).detail(str)}
     assert found["offload"] == [
         {"device": "eth0", "driver": "ixgbe", "computes": "card", "features": ["tx-checksum-ip-generic"]}
         | result,
@@ -428,7 +429,7 @@ async def test_reload_tells_what_changed_and_a_wrong_file_is_an_error_that_names
     async def broken(_):
         raise errors.ConfigError("f: log.level: wrong")
 
-    monkeypatch.setattr(routes, "reload", broken)
+    monkeypatch.setattr(host_routes, "reload", broken)
     assert (await site.ask("POST", "/v1/reload"))[1]["code"] == "config"
 
 
@@ -513,7 +514,7 @@ async def test_a_fault_of_ours_during_a_change_is_logged_too(monkeypatch):
     async def broken(_):
         raise ZeroDivisionError
 
-    monkeypatch.setattr(routes.leave, "leave", broken)
+    monkeypatch.setattr(host_routes.leave, "leave", broken)
     with pytest.raises(ZeroDivisionError):
         await site.ask("POST", "/v1/leave")
     assert [(line["verb"], line["result"]) for line in site.log.lines] == [("leave", "failed")]

@@ -9,11 +9,15 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.api import views
+from meshd.api.status import status as status_of
+from meshd.bridges import views as bridge_views
 from meshd.bridges.bridges import Found
 from meshd.bridges.ports import Added
+from meshd.endpoints import views
 from meshd.endpoints.request import AttachRequest, Netns
+from meshd.hosts import views as host_views
 from meshd.model import Bridge, Endpoint, Network, Rank, Subnet
+from meshd.networks import views as network_views
 from meshd.networks.networks import create_network
 from meshd.plan.host.bridges import Card
 from meshd.state.networks.request import NetworkRequest
@@ -27,7 +31,7 @@ def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself
     one, two, three = World(3).hosts
     one.hosts[two.me] = msgspec.structs.replace(one.hosts[two.me], draining=True)
     del one.hosts[three.me]
-    assert [(member.name, member.draining) for member in views.members(one)] == [
+    assert [(member.name, member.draining) for member in host_views.members(one)] == [
         ("host1", False),
         ("host2", True),
         ("host3", False),
@@ -38,17 +42,17 @@ async def test_a_networks_heirs_are_those_who_are_still_there():
     world = World(3)
     one, two, three = world.hosts
     await create_network(one, NetworkRequest("blue"))
-    assert sorted(views.named_network(one, "blue").heirs) == ["host2", "host3"]
+    assert sorted(network_views.named_network(one, "blue").heirs) == ["host2", "host3"]
     one.sees(two, Rank.LEFT)
-    assert views.named_network(one, "blue").heirs == [three.name]
+    assert network_views.named_network(one, "blue").heirs == [three.name]
 
 
 def test_a_kernel_with_too_much_in_it_is_not_in_sync_either():
     (host,) = World().hosts
     for kind in ("missing", "stale"):
-        assert views.status(host).kernel.in_sync
+        assert status_of(host).kernel.in_sync
         host.reconciler.found[kind] = ["a row"]
-        assert not views.status(host).kernel.in_sync
+        assert not status_of(host).kernel.in_sync
         host.reconciler.found[kind] = []
 
 
@@ -56,7 +60,7 @@ def test_a_bridge_whose_device_is_gone_is_shown_with_the_mac_that_it_will_have_a
     (host,) = World().hosts
     record, mac = Bridge("br0", bytes((2, 0, 0, 0, 0, 7)), 1500), bytes((2, 0, 0, 0, 0, 8))
     gone, there = (
-        views.bridge(host, Found(b"b" * 16, record, card, ()))
+        bridge_views.bridge(host, Found(b"b" * 16, record, card, ()))
         for card in (Card("br0", missing=True), Card("br0", mac=mac, up=True))
     )
     assert (gone.state, gone.mac, gone.created) == ("missing", "02:00:00:00:00:07", 1.5)
@@ -77,7 +81,7 @@ def test_members_are_shown_by_name_with_what_was_measured():
     one.paths[three.me], one.forgotten[four.me] = SimpleNamespace(mtu=1400), None
     assert [
         (m.name, m.last_seen_s, m.path_mtu, m.degraded, m.restarting, m.forgotten, m.gone)
-        for m in views.members(one)
+        for m in host_views.members(one)
     ] == [
         ("host1", 0, None, False, False, False, False),
         ("host2", 60, None, False, False, False, False),
@@ -95,7 +99,7 @@ def test_status_counts_each_thing_in_its_own_field():
     one.endpoints[b"e" * 16] = Endpoint(b"n" * 16, others[0].me, "db", 2, (), bytes(6), "eth0")
     for lag_s in (0.25, 0.0015):
         one.lag.note(one.now(), lag_s)
-    found = shown(views.status(one))
+    found = shown(status_of(one))
     assert found == found | {
         "cluster": {"id": one.cluster_id.hex(), "alive": 4, "suspect": 0, "failed": 2, "left": 1}, "ready": False, "health": ["full"],
         "kernel": {"in_sync": False, "missing": 1, "stale": 2}, "loop": {"lag_ms": 1.5, "lag_worst_ms": 250},
@@ -116,7 +120,7 @@ async def test_a_network_is_shown_with_all_that_its_record_says(flag):
         "labels": {"a": "b"},
         flag: True,
     }
-    found = shown(views.network(one, replace(item, body=replace(item.body, removing=True, **said))))
+    found = shown(network_views.network(one, replace(item, body=replace(item.body, removing=True, **said))))
     assert found == {
         "name": "blue", "id": item.id.hex(), "driver": "overlay", "scope": "global", "vni": 5001, "subnets": ["10.1.0.0/20"],
         "gateways": ["10.1.0.1"], "mtu": 1300, "internal": False, "endpoints": 2, "state": "removing", "creator": "host2",
@@ -130,9 +134,14 @@ async def test_two_networks_of_one_name_are_told_apart_and_none_and_host_can_be_
     for host in world.hosts:
         await create_network(host, NetworkRequest("blue"))
     world.heal()
-    listed = views.all_networks(host)
+    listed = network_views.all_networks(host)
     assert len({each.name for each in listed}) == 4
-    assert [views.named_network(host, each.name).internal for each in listed] == [True, False, False, False]
+    assert [network_views.named_network(host, each.name).internal for each in listed] == [
+        True,
+        False,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -280,7 +289,7 @@ async def test_a_long_list_is_in_order_and_without_what_goes_in_the_loops_turns(
 
 def test_a_new_port_is_answered_with_its_bridge_and_warnings():
     found = Found(b"b" * 16, Bridge("br0", bytes(6)), Card("br0", mtu=9000), ("tap0",))
-    assert shown(views.port_added(World().hosts[0], Added(found, ("mind",)))) == {
+    assert shown(bridge_views.port_added(World().hosts[0], Added(found, ("mind",)))) == {
         "name": "br0", "id": "62" * 16, "state": "down", "mac": "00:00:00:00:00:00", "mtu": 9000, "ports": [],
         "others": ["tap0"], "created": 0, "warnings": ["mind"],
     }  # fmt: skip
@@ -290,7 +299,10 @@ def test_a_token_has_the_clusters_secret_only_where_its_key_does_not_give_it():
     (host,) = World().hosts
     host.secret, host.operator = cluster_secret(RING.primary), b"o" * 32
     host.settings = replace(host.settings, pools=replace(host.settings.pools, v6=("fd00::/48",)))
-    for token, secret in ((views.token(host), ""), (views.invitation(host, RING.primary), host.secret.hex())):
+    for token, secret in (
+        (host_views.token(host), ""),
+        (host_views.invitation(host, RING.primary), host.secret.hex()),
+    ):
         assert (token.secret, token.operator, token.v6) == (secret, "6f" * 32, ["fd00::/48"])
 
 
@@ -301,7 +313,7 @@ async def test_a_block_in_quarantine_has_no_owner(monkeypatch):
         {"block": "10.1.0.0/24", "owner": None, "free": 7},
     )
     monkeypatch.setattr(views.networks, "blocks", lambda *_: [SimpleNamespace(**block)])
-    assert shown(views.network(host, blue).blocks) == [block]
+    assert shown(network_views.network(host, blue).blocks) == [block]
 
 
 async def test_networks_are_listed_by_name_with_all_their_subnets():
@@ -310,7 +322,7 @@ async def test_networks_are_listed_by_name_with_all_their_subnets():
         await create_network(
             host, NetworkRequest(f"n{number}", subnets=(f"10.{number}.0.0/24", f"fd0{number}::/64"))
         )
-    assert [(each.name, each.subnets, each.gateways) for each in views.all_networks(host)[2:]] == [
+    assert [(each.name, each.subnets, each.gateways) for each in network_views.all_networks(host)[2:]] == [
         (f"n{n}", [f"10.{n}.0.0/24", f"fd0{n}::/64"], [f"10.{n}.0.1", f"fd0{n}::1"]) for n in (1, 2, 3)
     ]
 
@@ -319,5 +331,5 @@ def test_a_host_that_is_only_suspected_has_not_failed():
     one, two = World(2).hosts
     one.members[two.me].suspicion = SimpleNamespace()
     db = views.EndpointView(one).show(b"e" * 16, Endpoint(b"n" * 16, two.me, "db", 2, (), bytes(6), "eth0"))
-    counts = views.status(one).cluster
+    counts = status_of(one).cluster
     assert (db.state, counts.alive, counts.suspect, counts.failed) == ("up", 1, 1, 0)

@@ -6,9 +6,9 @@ import json
 import struct
 
 from meshcni import plugin
-from meshd.api.credentials import Peer
-from meshd.api.exchange import Request
 from meshd.cni.operations import Cni
+from meshd.http.credentials import Peer
+from meshd.http.exchange import Request
 from meshd.kernel.netlink import frames
 
 ROOT = Peer(0, 0, 1, (0,))

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.endpoints.adopt import adopt
+from meshd.endpoints.adoption import Adoption
 from meshd.model import Key, Kind
 from meshd.networks import networks
 from meshd.networks.update import changed
@@ -106,7 +107,7 @@ async def test_gc_spares_what_runs_under_an_old_record_while_it_lists_a_containe
 ):
     """A restored backup names c0 and c1. One of them was replaced by ``new``, which asked for its address."""
     *running, ended = await several(host, runtime)
-    host.adoption.inherited = dict(host.attachments)
+    host.part(Adoption).inherited = dict(host.attachments)
     del host.kernel.links[host.attachments[ended].host_if]
     runtime.cookie += 1
     await runtime.call("ADD", container="later")
@@ -117,14 +118,14 @@ async def test_gc_spares_what_runs_under_an_old_record_while_it_lists_a_containe
 
 async def test_gc_spares_nothing_where_each_listed_container_has_a_record(host, runtime):
     first, *_ = await several(host, runtime)
-    host.adoption.inherited = dict(host.attachments)
+    host.part(Adoption).inherited = dict(host.attachments)
     await runtime.call("GC", {"cni.dev/valid-attachments": [{"containerID": "c0", "ifname": "eth0"}]})
     assert [*host.attachments] == [first]
 
 
 async def test_gc_does_not_spare_an_endpoint_that_was_attached_anew_since_the_start(host, runtime):
     await several(host, runtime)
-    host.adoption.inherited = {
+    host.part(Adoption).inherited = {
         id_: replace(at, owner="cni/blue/old/eth0") for id_, at in host.attachments.items()
     }
     await runtime.call("GC", {"cni.dev/valid-attachments": [{"containerID": "new", "ifname": "eth0"}]})

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from structlog.testing import CapturingLogger
 
 from meshcni import plugin
-from meshd.api.exchange import Request
 from meshd.cni import records
 from meshd.cni.config import VERSIONS
 from meshd.cni.operations import Cni
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
+from meshd.http.exchange import Request
 from meshd.kernel.devices import inside
 from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.host.sockets import Listener

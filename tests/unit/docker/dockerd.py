@@ -4,9 +4,9 @@ import json
 
 import trio.testing
 
-from meshd.api.credentials import Access, Peer
-from meshd.api.exchange import Request
 from meshd.docker.plugin import CnmApi
+from meshd.http.credentials import Access, Peer
+from meshd.http.exchange import Request
 from meshd.model import text_ip
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest

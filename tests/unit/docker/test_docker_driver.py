@@ -9,14 +9,14 @@ import pytest
 import trio.testing
 
 from meshd import config
-from meshd.api.credentials import Peer
 from meshd.docker import plugin
 from meshd.docker.binding import keep_all_aux
 from meshd.docker.plugin import METHODS
 from meshd.docker.ports import PORTS
 from meshd.endpoints import amend, reserved
+from meshd.endpoints.abandoned import Abandoned
 from meshd.errors import KernelError
-from meshd.housekeeping import never_moved
+from meshd.http.credentials import Peer
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Kind, text_ip
 from meshd.networks import networks
@@ -704,49 +704,49 @@ async def test_housekeeping_asks_for_a_peer_again_once_its_runtime_has_said_that
     engine = await site()
     await engine.run(EP)
     (id_,), here = engine.cluster.endpoints, set()
-    moved, since = set(), {}
+    abandoned = Abandoned(engine.cluster)
     (attachment,) = engine.cluster.attachments.values()
     engine.cluster.kernel.links_exist = lambda names: {name for name in names if name in here}
-    assert await never_moved(engine.cluster, moved, since) == []
+    assert await abandoned.find() == []
     engine.cluster.world.time += config.VANISHED_GRACE_S
-    assert await never_moved(engine.cluster, moved, since) == []
+    assert await abandoned.find() == []
     here.add(attachment.peer_if)
-    assert await never_moved(engine.cluster, moved, since) == []  # it was seen to be gone: asked for no more
+    assert await abandoned.find() == []  # it was seen to be gone: asked for no more
     await engine.well("NetworkDriver.Leave", {"NetworkID": NET, "EndpointID": EP})
-    assert await never_moved(engine.cluster, moved, since) == [id_]
+    assert await abandoned.find() == [id_]
 
 
 async def test_a_peer_is_looked_for_also_where_the_disk_refused_the_end_of_its_endpoint():
     """Docker forgets an endpoint whatever DeleteEndpoint answers: nobody asks for its end again."""
     engine = await site()
     await engine.run(EP)
-    (id_,), moved, since = engine.cluster.endpoints, set(), {}
+    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster)
     engine.cluster.kernel.links_exist = lambda _names: set()
-    await never_moved(engine.cluster, moved, since)
+    await abandoned.find()
     engine.cluster.world.time += config.VANISHED_GRACE_S
-    assert await never_moved(engine.cluster, moved, since) == []
+    assert await abandoned.find() == []
     ids = {"NetworkID": NET, "EndpointID": EP}
     await engine.well("NetworkDriver.Leave", ids)
     engine.cluster.kernel.links_exist = set
     engine.cluster.disk.full = True
     assert "disk" in await engine.refused("NetworkDriver.DeleteEndpoint", ids)
     engine.cluster.disk.full = False
-    assert await never_moved(engine.cluster, moved, since) == [id_]
+    assert await abandoned.find() == [id_]
 
 
 @pytest.mark.parametrize("jump_ms", [-(10**12), 10**12])
 async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall_clock_jumps(jump_ms):
     engine = await site()
     await engine.run(EP)
-    (id_,), cluster, since = engine.cluster.endpoints, engine.cluster, {}
+    (id_,), cluster, abandoned = engine.cluster.endpoints, engine.cluster, Abandoned(engine.cluster)
     cluster.kernel.links_exist = set
     wall_ms = cluster.wall_ms
     cluster.wall_ms = lambda: wall_ms() + jump_ms
-    assert await never_moved(cluster, set(), since) == []
+    assert await abandoned.find() == []
     cluster.world.time += config.VANISHED_GRACE_S - 1
-    assert await never_moved(cluster, set(), since) == []
+    assert await abandoned.find() == []
     cluster.world.time += 1
-    assert await never_moved(cluster, set(), since) == [id_]
+    assert await abandoned.find() == [id_]
 
 
 async def test_a_host_that_drains_gives_docker_no_address():

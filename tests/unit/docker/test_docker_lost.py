@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from meshd.docker import binding, driver
 from meshd.docker.protocol import Addresses, CreateEndpoint, OfEndpoint
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
@@ -38,6 +39,6 @@ async def test_of_a_backups_endpoints_all_are_released_that_docker_has_put_back(
             owner=binding.owner("other" if spared == "another network's" else "d0c", id_.hex()),
             netns_path="" if spared == "not joined" else "docker:/x",
         )
-    host.adoption.inherited = {} if spared == "attached since the start" else dict(host.attachments)
+    host.part(Adoption).inherited = {} if spared == "attached since the start" else dict(host.attachments)
     await driver.delete_endpoint(host, OfEndpoint("d0c", "lost"))
     assert [*host.endpoints] == (ids if spared else [])

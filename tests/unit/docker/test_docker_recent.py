@@ -4,6 +4,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshd.docker import protocol as cnm
+from meshd.docker.containernames import ContainerNames
 from meshd.docker.dnswarning import ALARM
 from meshd.docker.engine import Called
 from tests.support.world import World
@@ -57,7 +58,7 @@ async def test_docker_28_gets_a_warning_while_a_container_without_resolvers_runs
 async def test_on_a_network_of_an_earlier_docker_the_engines_version_decides(version, warned):
     engine = await site()
     await engine.run()
-    await engine.cluster.container_names._name(Called(EP, "web", docker=version))
+    await engine.cluster.part(ContainerNames)._name(Called(EP, "web", docker=version))
     assert (ALARM in engine.cluster.alarms) == warned
 
 

@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.api.listen import listen
 from meshd.docker.server import DockerServer
+from meshd.http.listen import listen
 from meshd.runtime.watchdog import Loop
 from tests.support.http_site import Site, parse
 from tests.support.world import World

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from meshd import startup
 from meshd.endpoints import adopt, hostaccess
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import release
 from meshd.errors import Unavailable
 from meshd.model import Item, Kind, Version
@@ -163,7 +164,7 @@ async def test_a_network_that_the_disk_refused_at_the_start_is_written_later(
                 await adopt.at_start(cluster)
         async with trio.open_nursery() as nursery:
             cluster.start(nursery)
-            nursery.start_soon(here.writer.run, cluster.store.everything)
+            nursery.start_soon(cluster.disk.run, cluster.store.everything)
             await adopt.adopt(cluster)
             nursery.cancel_scope.cancel()
         assert [*cluster.networks] == [blue.id]
@@ -252,7 +253,7 @@ async def test_macvlans_hold_their_parents_while_they_wait_and_an_address_of_the
     here.save()
     here.restore()
     async with here.up() as cluster:
-        assert [*map(cluster.adoption.waits_on, ("eth1", "eth2", "eth3"))] == [True, True, False]
+        assert [*map(cluster.part(Adoption).waits_on, ("eth1", "eth2", "eth3"))] == [True, True, False]
         await adopt.adopt(cluster)
         assert cluster.kept == frozenset()
 

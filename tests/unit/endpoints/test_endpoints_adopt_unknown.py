@@ -12,10 +12,10 @@ from meshd.docker import binding, ipam
 from meshd.docker import driver as docker_driver
 from meshd.docker.protocol import OfEndpoint, ReleaseAddress
 from meshd.endpoints import adopt
+from meshd.endpoints.abandoned import Abandoned
 from meshd.endpoints.detach import detach, detach_all, release
 from meshd.endpoints.records import following
 from meshd.errors import Conflict, NotFound, Unavailable
-from meshd.housekeeping import never_moved
 from meshd.model import Item, Kind, Removed, Version, text_ip, text_mac
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
@@ -254,12 +254,12 @@ async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released
         await binding.bind_again(cluster, "d0c", "10.1.0.3")
         assert binding.network_of(cluster, "d0c").id == web.network.id
     async with host.up() as cluster:
-        moved, since = set(), {}
+        abandoned = Abandoned(cluster)
         for _ in range(2):
-            assert await never_moved(cluster, moved, since) == []
+            assert await abandoned.find() == []
             await trio.sleep(ALONE_S)
         host.returned.add(web.attachment.peer_if)
-        assert await never_moved(cluster, moved, since) == [*cluster.attachments] != []
+        assert await abandoned.find() == [*cluster.attachments] != []
 
 
 @pytest.mark.parametrize("put_back", [False, True])

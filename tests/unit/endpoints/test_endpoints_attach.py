@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.addresses.block_requests import answer_for
+from meshd.addresses.answers import answer_for
 from meshd.addresses.space import fetch_first
 from meshd.endpoints.detach import (
     detach,

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from meshd.endpoints import hostaccess, inherited, lan
 from meshd.endpoints.adopt import adopt_no_more
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import detach, detach_all
 from meshd.endpoints.orphans import Orphans, namespace_ended
 from meshd.endpoints.reclaim import make_way
@@ -598,7 +599,7 @@ async def test_a_vlan_sub_interface_stays_under_a_container_that_waits_to_be_ado
     cluster = lab()
     network = await make(cluster, parent="eth0.10")
     async with lan.place(cluster, network, None):
-        cluster.adoption.waiting["mu1"] = Running(
+        cluster.part(Adoption).waiting["mu1"] = Running(
             b"e" * 16, network.id, "mu1", "eth0", b"", (), parent="eth0.10"
         )
     await lan.sweep(cluster)

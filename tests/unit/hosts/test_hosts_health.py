@@ -7,6 +7,7 @@ from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
 from meshd.hosts import health, mtuwatch, rollback
 from meshd.hosts.health import STATUS_S, keep_told, status_line
+from meshd.hosts.mtuwatch import MtuWatch
 from meshd.model import Network, Rank, Subnet
 from meshd.networks.networks import create_network
 from meshd.node.pathmtu import Path
@@ -91,7 +92,7 @@ async def test_health_has_a_line_from_each_source():
     await create_network(host, NetworkRequest("elsewhere"))
     host.alarms["disk"], host.gossip.trouble = "the disk is full", lambda: "nothing can be sent"
     host.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
-    host.mtu.look(host)
+    host.part(MtuWatch).look(host)
     host.reconciler.trouble_of_tunnel = KernelError("no tunnel")
     host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
     starts = [
@@ -113,9 +114,9 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
     host, *others = World(narrow + 1).hosts
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
     host.paths.update({other.me: Path(other.me, 1400, 1500) for other in others})
-    host.mtu.look(host)
+    host.part(MtuWatch).look(host)
     events = host.events.kept()
-    assert host.mtu.lines() == [event["text"] for event in events[:5]] + more
+    assert host.part(MtuWatch).lines() == [event["text"] for event in events[:5]] + more
     assert [events[0][key] for key in ("mismatch", "hosts", "carried", "needed")] == [
         "narrow",
         ["host1", "host2"],
@@ -123,7 +124,7 @@ def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow,
         1500,
     ]
     host.world.down |= {other.me for other in others}
-    host.mtu.look(host)
+    host.part(MtuWatch).look(host)
     assert host.events.kept()[narrow:] == [event | {"kind": "mtu-mended"} for event in events]
 
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from meshd.addresses.block_requests import answer_for
+from meshd.addresses.answers import answer_for
 from meshd.endpoints.request import AttachRequest
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts.leave import (

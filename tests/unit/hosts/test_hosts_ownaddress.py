@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from meshd.config import parse
 from meshd.errors import ConfigError, KernelError, Unavailable
 from meshd.hosts import ownaddress
+from meshd.hosts.checksums import Offload
 from meshd.hosts.ownaddress import CARD_WAIT_S, OwnAddress, at_start, own_facts, wanted
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
@@ -188,7 +189,7 @@ async def test_a_host_that_moves_takes_its_sockets_along_before_it_tells_its_pee
     assert [name for name, *_ in follower.did] == ["udp", "tcp", "vtep", "move", "pump", "publish", "mtu"]
     assert follower.did[3][1] == Address("127.0.0.2", 0)
     assert follower.did[2] == ("vtep", bytes((127, 0, 0, 2)))
-    assert (follower.offload.devices, follower.forwarding) == (["eth0"], "on")
+    assert (follower.part(Offload).devices, follower.forwarding) == (["eth0"], "on")
     assert udp.getsockopt(socket.SOL_SOCKET, SO_GET_FILTER, 1024), "the new socket keeps junk out too"
     assert follower.events.kept() == [
         {"time": 1234.5, "kind": "address-changed", "before": "127.0.0.1", "address": "127.0.0.2"}

@@ -12,17 +12,17 @@ from meshd.model import Address
 from tests.support.world import World
 
 
-async def long(cluster, body):
+async def long(body):
     return [body.decode()] * QUERY_MAX_BYTES
 
 
-async def missing(cluster, body):
+async def missing(body):
     raise NotFound("no such thing")
 
 
 async def test_an_answer_of_any_length_comes_whole_and_a_refusal_with_its_reason(monkeypatch):
-    monkeypatch.setattr(queries, "ANSWERERS", {"long": long, "missing": missing})
     (host,) = World().hosts
+    host.hooks.queries |= {"long": long, "missing": missing}
     host.node.address_of = lambda of: None
     parts = await queries.answer(host, "long", b"1")
     assert len(parts) > 1
@@ -50,7 +50,7 @@ def asking(query):
 
 @pytest.mark.parametrize(("size", "parts"), [(2, 1), (QUERY_MAX_BYTES, 1), (QUERY_MAX_BYTES + 1, 2)])
 async def test_another_host_is_asked_at_its_address_and_sends_no_empty_part(monkeypatch, size, parts):
-    async def text(cluster, body):
+    async def text(body):
         return "x" * (int(body) - 2)
 
     async def query(to, address, question):
@@ -59,8 +59,8 @@ async def test_another_host_is_asked_at_its_address_and_sends_no_empty_part(monk
         assert [reply.more for reply in replies] == [True] * (parts - 1) + [False]
         return replies
 
-    monkeypatch.setitem(queries.ANSWERERS, "text", text)
     host, other = asking(query)
+    host.hooks.queries["text"] = text
     assert await queries.ask(host, other, "text", size, str) == "x" * (size - 2)
 
 
@@ -68,8 +68,8 @@ async def test_who_asks_waits_a_second_longer_than_who_answers(monkeypatch, auto
     async def slow(*_):
         await trio.sleep(99)
 
-    monkeypatch.setitem(queries.ANSWERERS, "slow", slow)
     host, other = asking(slow)
+    host.hooks.queries["slow"] = slow
     assert await queries.answer(host, "slow", b"") == [Reply(b"", "it found no answer within 10 s")]
     with pytest.raises(Unavailable, match=f"host host2 does not answer at {THERE} by TCP"):
         await queries.ask(host, other, "slow", None, str)
@@ -88,5 +88,6 @@ async def test_a_long_reason_is_cut_to_what_a_reply_carries(monkeypatch):
     async def wordy(*_):
         raise NotFound("x" * 999)
 
-    monkeypatch.setitem(queries.ANSWERERS, "wordy", wordy)
-    assert await queries.answer(None, "wordy", b"") == [Reply(b"", "x" * 500)]
+    (host,) = World().hosts
+    host.hooks.queries["wordy"] = wordy
+    assert await queries.answer(host, "wordy", b"") == [Reply(b"", "x" * 500)]

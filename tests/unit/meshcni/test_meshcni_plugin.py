@@ -19,11 +19,11 @@ import pytest
 from meshcni import plugin
 from meshctl import __version__
 from meshctl.commands.cni import build, put, source
-from meshd.api.errors import error_response
-from meshd.api.http import _BUSY, _canned, _turn_away
 from meshd.cni import records as cnirecords
 from meshd.cni.config import VERSIONS
 from meshd.cni.records import QUEUE
+from meshd.http.errors import error_response
+from meshd.http.server import _BUSY, _canned, _turn_away
 
 SYSTEM_PYTHON = "/usr/bin/python3"
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.endpoints import hostaccess
+from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, InUse
@@ -100,10 +101,10 @@ async def test_a_host_takes_no_second_address_while_its_first_may_be_adopted():
 
     host.attachments[own] = attachment
     await detach(host, own, force=True)
-    host.adoption.waiting[attachment.host_if] = SimpleNamespace(network=network.id)
+    host.part(Adoption).waiting[attachment.host_if] = SimpleNamespace(network=network.id)
     await housekeeping(host)
     assert not host.endpoints
 
-    host.adoption.waiting.clear()
+    host.part(Adoption).waiting.clear()
     await housekeeping(host)
     assert endpoint_names(host) == ["host1"]

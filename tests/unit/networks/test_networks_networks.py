@@ -12,10 +12,10 @@ from meshd.config import PoolSettings, Settings
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
-from meshd.housekeeping import tell_rivals
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.model import Endpoint, Item, Kind, Network, Removed, Subnet, Version
 from meshd.networks import networks
+from meshd.networks.conflicts import ConflictWatch
 from meshd.networks.networks import create_network, ensure_default_bridge
 from meshd.networks.removal import finish_removals, keep_if_in_use, on_endpoint_gone, remove_network
 from meshd.networks.vxlans import explain
@@ -300,13 +300,13 @@ async def test_networks_in_each_others_way_are_an_alarm_until_one_is_gone():
         two, NetworkRequest("blue", subnets=("10.1.0.0/24",))
     )  # it does not know one's bridge networks
     for host, said in ((one, True), (two, False)):
-        tell_rivals(host)
+        ConflictWatch(host).check()
         assert (
             "networks that no host can be on both of: blue and loc (10.1.0.0/25); " in str(host.alarms)
         ) == said
     await remove_network(one, "loc")
     assert mine.id not in one.networks
-    tell_rivals(one)
+    ConflictWatch(one).check()
     assert not one.alarms
 
 
@@ -317,17 +317,17 @@ async def test_two_networks_that_two_halves_of_a_cluster_made_of_one_lan_are_an_
     for host, name in ((one, "red"), (two, "blue")):
         host.kernel.lan = SimpleNamespace(supports=lambda kind: True)
         await create_network(host, NetworkRequest(name, "macvlan", ("192.0.2.0/24",)))
-        tell_rivals(host)
+        ConflictWatch(host).check()
         assert not host.alarms
     world.heal()
     for host in world.hosts:
-        tell_rivals(host)
+        ConflictWatch(host).check()
         (said,) = host.alarms.values()
         assert said.startswith("networks that give out the same addresses: ")
         assert "red" in said
         assert "blue" in said
     await remove_network(one, "red")
-    tell_rivals(one)
+    ConflictWatch(one).check()
     assert not one.alarms
 
 

@@ -31,6 +31,7 @@ from meshd.model import (
     Version,
 )
 from meshd.networks import networks
+from meshd.networks.grant_requests import Asks
 from meshd.node import Alarm, BlockAnswered
 from meshd.plan.publish import Publication
 from meshd.runtime.cluster import TWIN_SILENT_S
@@ -96,7 +97,7 @@ async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
     assert cluster.store.get(31, ME) == odd
     assert [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)] == views
     assert health(cluster) == []
-    await cluster._disk.flush()
+    await cluster.disk.flush()
     cluster.journal.close()
     assert odd in cluster.journal.load()
 
@@ -204,14 +205,14 @@ async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_
 async def test_only_the_host_that_was_asked_answers_and_a_second_answer_is_nothing(cluster):
     async def peers():
         await trio.sleep(0.01)
-        (request,) = cluster.asks._open
+        (request,) = cluster.part(Asks)._open
         for peer, why in ((OTHER, "no such"), (PEER, "busy"), (PEER, "busy again")):
             cluster.on_event(BlockAnswered(peer, BlockAnswer(request, (), why)))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)
         with pytest.raises(Unavailable, match=r"not hand addresses on: busy$"):
-            await cluster.asks.block(PEER, b"n" * 16, 1)
+            await cluster.part(Asks).block(PEER, b"n" * 16, 1)
 
 
 async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_newer_facts(
@@ -293,7 +294,7 @@ async def test_a_host_that_lost_its_disk_does_not_take_its_floor_back(cluster):
     cluster.node._take(raised, PEER, cluster.now())
     cluster.gossip.pump()
     await trio.testing.wait_all_tasks_blocked()
-    await cluster._disk.flush()
+    await cluster.disk.flush()
     said = cluster.store.get(Kind.HOST, ME)
     assert said.body == msgspec.structs.replace(FACTS, floor=raised.body.floor)
     assert peer.merge(said) != []

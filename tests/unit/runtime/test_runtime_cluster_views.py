@@ -1,18 +1,16 @@
 """What follows from each record: the views, what the reconciler is told, and what is written."""
 
-from types import SimpleNamespace
-
 import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
 
 from meshd.config import TOMBSTONES_MIN, parse
+from meshd.dns.server import Resolver
 from meshd.messages import Done, Nack
 from meshd.model import (
     Attachment,
     Bridge,
-    Confirmed,
     Forgotten,
     Item,
     Key,
@@ -113,19 +111,6 @@ async def test_a_subnet_is_added_once_all_its_grants_have_come(cluster, told, ro
     ]
 
 
-async def test_a_start_derives_the_views_without_events_and_without_marking_anything(cluster, told):
-    (creator,) = World().hosts
-    await create_network(creator, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
-    await update_network(creator, "blue", NetworkUpdate(add_subnets=("10.2.0.0/24",)))
-    for item in (*creator.store.everything(), record(Kind.CONFIRMED, ID, Confirmed(NET))):
-        cluster.store.merge(item)
-    cluster.start(None)
-    cluster.spawn(trio.sleep_forever)
-    cluster.grants.confirm = (confirmed := []).append
-    cluster.adopt(0.0)
-    assert (cluster.networks, told, events(cluster), confirmed) == (creator.networks, [], [], [ID])
-
-
 async def test_a_forgotten_host_leaves_the_kernel_for_good_and_its_name_to_its_namesake(
     cluster, told, mock_clock
 ):
@@ -208,7 +193,7 @@ async def test_features_hear_of_a_key_that_is_dropped_and_the_endpoint_keeps_its
     await cluster.commit([plugged, record(Kind.LOCAL_ENDPOINT, ID, endpoint(5, ME))])
     await cluster.commit([record(Kind.LOCAL_ENDPOINT, ID, replace(endpoint(5, ME), name="new"), 1)])
     steps = Steps(monkeypatch)
-    steps.skip("names", cluster.dns, "forget")
+    steps.skip("names", cluster.part(Resolver), "forget")
     await cluster.commit([], [plugged.key])
     assert (steps, cluster.usage.of(NET).holders[5], cluster.voided) == (["names"], (ID,), {})
 
@@ -286,8 +271,6 @@ async def test_each_figure_is_its_own(cluster):
     assert cluster.figures() == Figures(
         1, 2, 3, cluster.node.counters, {"fdb": 4}, 5, cluster.journal.size, 6.0, 7.0
     )
-    cluster.offload = SimpleNamespace(devices=["card"], outcome="right", detail=lambda name: name(ME))
-    assert cluster.checksums() == (["card"], "right", "h")
     assert cluster.primary_key() == ("0001", f"0001:{'a2tr' * 10}a2s=")
 
 

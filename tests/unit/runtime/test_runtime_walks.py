@@ -7,14 +7,15 @@ import msgspec
 import pytest
 import trio
 
-from meshd.api import views
-from meshd.api.views import LISTED_AT_ONCE
-from meshd.endpoints import hostaccess, limits, publish
+from meshd.api.status import status as status_of
+from meshd.endpoints import hostaccess, limits, publish, views
 from meshd.endpoints.adopt import lost
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
+from meshd.endpoints.views import LISTED_AT_ONCE
 from meshd.model import Attachment, Endpoint, Item, Kind, Released, Version
 from meshd.networks import networks
+from meshd.networks import views as network_views
 from meshd.networks.ensure import ensure_network
 from meshd.networks.removal import finish_removals, on_endpoint_gone
 from meshd.state.attachments import Plugged
@@ -85,9 +86,9 @@ async def attaching(host, network):
 
 
 async def showing(host, network):
-    views.all_networks(host)
-    views.named_network(host, "blue")
-    views.status(host)
+    network_views.all_networks(host)
+    network_views.named_network(host, "blue")
+    status_of(host)
 
 
 async def listing_a_namespace(host, network):
@@ -196,8 +197,8 @@ async def visits_of_a_new_network(others, request):
     with pytest.MonkeyPatch.context() as without:
         without.setattr(host.store, "live", None)
         made, _ = await ensure_network(host, request)
-        views.network(host, made)
-        views.named_network(host, made.id.hex())
+        network_views.network(host, made)
+        network_views.named_network(host, made.id.hex())
     return host.networks.visited, host.claims.visited
 
 

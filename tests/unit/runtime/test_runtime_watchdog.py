@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshd.api.http import Server
 from meshd.docker.server import DockerServer
 from meshd.errors import ConfigError
+from meshd.http.server import Server
 from meshd.kernel.firewall.nfttool import NFT_TIMEOUT_S
 from meshd.kernel.netlink.netlink import NETLINK_REPLY_S
 from meshd.runtime.gossip import Gossip

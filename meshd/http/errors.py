@@ -2,8 +2,8 @@
 
 import msgspec
 
-from meshd.api.exchange import Response
 from meshd.errors import MeshdError
+from meshd.http.exchange import Response
 
 STATUS: dict[str, int] = {
     "bad-request": 400,

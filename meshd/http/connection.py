@@ -16,13 +16,13 @@ import h11
 import trio
 
 from meshd import config
-from meshd.api.credentials import Peer
-from meshd.api.errors import TimedOut, TooLarge
-from meshd.api.exchange import Request, Response, audit
 from meshd.errors import BadRequest, Forbidden, MeshdError
+from meshd.http.credentials import Peer
+from meshd.http.errors import TimedOut, TooLarge
+from meshd.http.exchange import Request, Response, audit
 
 if TYPE_CHECKING:
-    from meshd.api.http import Server
+    from meshd.http.server import Server
 
 REQUEST_S = 10.0
 WRITE_S = 5.0

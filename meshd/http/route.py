@@ -17,11 +17,48 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from meshd.api.body import decode
-from meshd.api.exchange import JSON, Request, Response
-from meshd.errors import BadRequest
+from meshd.errors import BadRequest, NotFound
+from meshd.http.body import decode
+from meshd.http.exchange import JSON, Request, Response
+from meshd.model import HostId
+from meshd.runtime.cluster import Cluster
+from meshd.state.lookup import hosts_meant
 
 T = TypeVar("T")
+
+QUOTED_MAX_CHARS = 200  # limit on caller-supplied text quoted in an error or the audit log
+
+
+class EmptyShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An empty object."""
+
+
+class RemovedShape(msgspec.Struct, frozen=True):
+    """The result of a removal. ``removed`` is false if the object was already gone."""
+
+    removed: bool
+
+
+NOTHING, REMOVED = EmptyShape(), RemovedShape(removed=True)
+
+
+class Call(NamedTuple):
+    """The context passed to a handler."""
+
+    cluster: Cluster
+    request: Request
+    part: str  # the path's variable segment, unquoted, or ""
+
+    def switch(self, name: str, *, default: bool = False) -> bool:
+        """Read a query parameter that is 0 or 1."""
+        return self.request.query.get(name, str(int(default))) == "1"
+
+    def hosts(self, name_or_id: str) -> set[HostId]:
+        """Resolve a host's name or id. Raises NotFound, so that a typo does not look like an empty result."""
+        known = {*self.cluster.members, *self.cluster.endpoints.hosts()}
+        if meant := hosts_meant(name_or_id, {host: self.cluster.bare_name(host) for host in known}):
+            return meant
+        raise NotFound(f"no host {name_or_id[:QUOTED_MAX_CHARS]!r}", "meshctl members lists them")
 
 
 class Made(NamedTuple, Generic[T]):
@@ -75,7 +112,7 @@ class Route(NamedTuple):
         """The handler's request and response types."""
         return _contract(self.handler)
 
-    async def answer(self, call: object, request: Request) -> Response:
+    async def answer(self, call: Call, request: Request) -> Response:
         """Validate a request, run the handler with ``call``, and encode its result. Raises MeshdError."""
         self._check_query(request.query)
         body, optional, _ = self.contract

@@ -1,6 +1,6 @@
 """An HTTP/1.1 server for Unix sockets, with connection limits.
 
-Each accepted connection runs in its own task (api/connection.py).
+Each accepted connection runs in its own task (http/connection.py).
 """
 
 import errno
@@ -15,11 +15,11 @@ import structlog
 import trio
 
 from meshd import config
-from meshd.api.connection import Connection
-from meshd.api.credentials import Peer, credentials
-from meshd.api.errors import error_response
-from meshd.api.exchange import Handler, Response
 from meshd.errors import MeshdError, Unavailable
+from meshd.http.connection import Connection
+from meshd.http.credentials import Peer, credentials
+from meshd.http.errors import error_response
+from meshd.http.exchange import Handler, Response
 from meshd.runtime.watchdog import Loop
 
 API_STOP_S = 5.0  # how long a stopping server waits for requests in progress

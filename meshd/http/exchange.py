@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
-from meshd.api.credentials import Peer
+from meshd.http.credentials import Peer
 
 JSON = "application/json"
 NDJSON = "application/x-ndjson"

@@ -1,0 +1,78 @@
+"""Answers other hosts' requests for blocks, subnets and confirmations (networks/grant_requests.py)."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from meshd.addresses.space import hand_on
+from meshd.errors import MeshdError, Unavailable
+from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
+from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
+from meshd.networks.grant_requests import Ask, news
+from meshd.networks.update import add_for
+from meshd.runtime.cluster import Cluster
+from meshd.state.addresses.grants import grant_item
+
+NAMINGS_ALONG = 2
+"""How many of the latest grants that appoint successors accompany an answer. Older ones are known already."""
+REFUSAL_MAX_CHARS = 200  # the limit of messages.BlockAnswer
+
+
+async def answer_for(cluster: Cluster, asker: HostId, ask: Ask) -> BlockAnswer:
+    """Grant another host's request for a block or subnet, or return the reason for refusing it."""
+    try:
+        if asker == cluster.me or asker not in cluster.members:
+            raise Unavailable("only another member is given addresses or subnets")
+        if isinstance(ask, SubnetAsk):
+            return BlockAnswer(ask.request, (await add_for(cluster, ask),))
+        return BlockAnswer(ask.request, tuple(await hand_on(cluster, asker, ask)))
+    except MeshdError as error:
+        return BlockAnswer(ask.request, (), error.what[:REFUSAL_MAX_CHARS])
+
+
+async def answer(cluster: Cluster, peer: HostId, ask: Ask) -> None:
+    """Answer a peer's request for a block or subnet."""
+    answer = await answer_for(cluster, peer, ask)
+    namings = _namings(cluster, (item.id for item in answer.grants))
+    cluster.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
+
+
+def _last_at(cluster: Cluster, grants: Sequence[Item]) -> Iterator[Item]:
+    """Yield the tombstone of the last endpoint that used each individually granted address.
+
+    The next endpoint with that address reuses its id and needs a higher version, but the requesting host
+    may not have received the tombstone yet.
+    """
+    for grant in (item.body for item in grants):
+        if isinstance(grant, Grant) and grant.size == 1:
+            former = cluster.usage.of(grant.network).former.get(grant.start, ())
+            found = [cluster.store.get(Kind.ENDPOINT, endpoint) for endpoint in former]
+            yield from sorted(filter(None, found), key=lambda item: item.version)[-1:]
+
+
+def _namings(cluster: Cluster, grants: Iterable[bytes]) -> Iterator[News]:
+    """Yield the latest grants that appoint successors in the networks of ``grants``.
+
+    The recipient of a block must have it confirmed by the successors, and may not know them yet.
+    """
+    book = cluster.grants
+    for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:
+        for grant in map(book.grant, book.namings(network)[-NAMINGS_ALONG:]):
+            if grant is not None and grant.parent != NO_PARENT:
+                yield news(grant_item(grant))
+
+
+async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
+    """Confirm the requested grants that are on this host's disk, unless this host doubts its own state.
+
+    A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
+    """
+    if cluster.doubtful:
+        return
+    sound = cluster.grants.sound
+    here = [key for key in hold.grants if sound(key)]  # grants that arrive later may not be on disk yet
+    try:
+        await cluster.on_disk()
+    except Unavailable:
+        return
+    known = tuple(key for key in here if sound(key))  # a conflicting grant may have arrived
+    if known and not cluster.doubtful:
+        cluster.send(peer, [*_namings(cluster, known), Held(known)])

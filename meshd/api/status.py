@@ -1,0 +1,126 @@
+"""The summary that `meshctl status` shows."""
+
+from collections import Counter
+
+import msgspec
+
+from meshd import __version__
+from meshd.hosts.checksums import Offload
+from meshd.hosts.health import health
+from meshd.model import text_id
+from meshd.networks import networks
+from meshd.runtime.cluster import Cluster
+from meshd.swim.members import State
+
+
+class HostShape(msgspec.Struct, frozen=True):
+    """This host. ``address`` is its gossip address. While ``draining``, it accepts no new endpoints."""
+
+    id: str
+    name: str
+    address: str
+    draining: bool
+
+
+class ClusterShape(msgspec.Struct, frozen=True):
+    """The cluster's id, and the number of hosts in each state."""
+
+    id: str
+    alive: int
+    suspect: int
+    failed: int
+    left: int
+
+
+class KernelShape(msgspec.Struct, frozen=True):
+    """The number of kernel objects that differ from the desired state."""
+
+    in_sync: bool
+    missing: int
+    stale: int
+
+
+class KeysShape(msgspec.Struct, frozen=True):
+    """The gossip keys. ``primary`` is the id of the key that this host encrypts with."""
+
+    primary: str
+
+
+class LoopShape(msgspec.Struct, frozen=True):
+    """How late the daemon's event loop woke up: most recently, and at worst in the last minute."""
+
+    lag_ms: float
+    lag_worst_ms: float
+
+
+class OffloadShape(msgspec.Struct, frozen=True):
+    """The checksum offload of an interface that sends overlay packets.
+
+    ``computes`` says whether the ``card`` or the ``kernel`` computes checksums. ``features`` lists the
+    enabled offloads, as ``ethtool -k`` names them. ``result`` is the outcome of a test: ``right``, ``wrong``
+    or ``untested``. ``detail`` names the peer that was used, or says why there was no test.
+    """
+
+    device: str
+    driver: str
+    computes: str
+    features: list[str]
+    result: str
+    detail: str
+
+
+class StatusShape(msgspec.Struct, frozen=True):
+    """The summary shown by ``meshctl status``.
+
+    Hosts with the same ``digest`` have the same state. ``health`` lists one-line warnings for the operator.
+    ``encryption`` is the WireGuard implementation in use, "kernel" or "wireguard-go", and is empty if this
+    host is on no encrypted network.
+    """
+
+    ready: bool
+    host: HostShape
+    cluster: ClusterShape
+    digest: str
+    networks: int
+    endpoints: int
+    kernel: KernelShape
+    keys: KeysShape
+    health: list[str]
+    version: str
+    loop: LoopShape
+    offload: list[OffloadShape]
+    encryption: str
+
+
+def status(cluster: Cluster) -> StatusShape:
+    """Summarise this host, the cluster and the kernel."""
+    me = cluster.members[cluster.me]
+    states = Counter(found.state for found in cluster.members.values())
+    counts = cluster.reconciler.counts()
+    missing, stale = counts["missing"], counts["stale"]
+    figures = cluster.figures()
+    return StatusShape(
+        ready=cluster.ready,
+        host=HostShape(text_id(cluster.me), me.facts.name, me.address.host, cluster.draining),
+        cluster=ClusterShape(text_id(cluster.cluster_id), *(states[state] for state in State)),
+        digest=cluster.store.digest.hex(),
+        networks=networks.count(cluster),
+        endpoints=len(cluster.endpoints),
+        kernel=KernelShape(not missing and not stale, missing, stale),
+        keys=KeysShape(cluster.primary_key()[0]),
+        health=health(cluster),
+        version=__version__,
+        loop=LoopShape(round(figures.lag_s * 1000, 3), round(figures.lag_worst_s * 1000, 3)),
+        offload=_offload(cluster),
+        encryption=cluster.reconciler.tunnel_by(),
+    )
+
+
+def _offload(cluster: Cluster) -> list[OffloadShape]:
+    offload = cluster.part(Offload)
+    devices, result, detail = offload.devices, offload.outcome, offload.detail(cluster.host_name)
+    where = {True: "card", False: "kernel"}
+    return [
+        OffloadShape(one.name, one.driver, where[one.computes], [*one.active], result, detail)
+        for one in devices
+    ]

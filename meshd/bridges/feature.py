@@ -1,0 +1,22 @@
+"""LAN bridges: their routes, and the task that keeps their ports in place."""
+
+from meshd.bridges.keeper import Keeper
+from meshd.bridges.routes import ROUTES
+from meshd.feature import Feature
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.events import DevicesChanged, KernelRepaired
+from meshd.runtime.hooks import Hooks
+
+
+def _hooks(cluster: Cluster) -> Hooks:
+    keeper = Keeper(cluster)
+    return Hooks(
+        on_event={
+            DevicesChanged: lambda _: keeper.changed(),
+            KernelRepaired: lambda _: keeper.changed(),  # a recreated bridge has no ports
+        },
+        tasks=[keeper.run],
+    )
+
+
+FEATURE = Feature(_hooks, ROUTES)

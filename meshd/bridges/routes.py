@@ -1,0 +1,54 @@
+"""The API's routes for LAN bridges."""
+
+from meshd.bridges import bridges, views
+from meshd.bridges import ports as bridgeports
+from meshd.bridges.views import BridgePortAdded, BridgeShape
+from meshd.http.route import NOTHING, REMOVED, Call, EmptyShape, Made, Query, RemovedShape, Route
+
+BRIDGE = Query("bridge", "The bridge that the interface is a port of.", required=True)
+
+
+async def _list_bridges(call: Call) -> list[BridgeShape]:
+    """List this host's LAN bridges."""
+    return [views.bridge(call.cluster, found) for found in await bridges.every(call.cluster)]
+
+
+async def _create_bridge(call: Call, body: bridges.BridgeRequest) -> Made[BridgeShape]:
+    """Create a LAN bridge on this host."""
+    found, new = await bridges.create(call.cluster, body)
+    return Made(views.bridge(call.cluster, found), new)
+
+
+async def _remove_bridge(call: Call) -> RemovedShape:
+    """Remove a LAN bridge that has no ports."""
+    await bridges.remove(call.cluster, call.part)
+    return REMOVED
+
+
+async def _add_bridge_port(call: Call, body: bridgeports.PortRequest) -> Made[BridgePortAdded]:
+    """Move an interface, with its addresses and routes, into a LAN bridge.
+
+    The change is rolled back unless it is confirmed in time."""
+    added = await bridgeports.add(call.cluster, body)
+    return Made(views.port_added(call.cluster, added), added.new)
+
+
+async def _confirm_bridge_port(call: Call, body: EmptyShape = NOTHING) -> BridgeShape:
+    """Confirm the port that was added last."""
+    return views.bridge(call.cluster, await bridgeports.confirm(call.cluster))
+
+
+async def _remove_bridge_port(call: Call) -> RemovedShape:
+    """Take an interface out of a LAN bridge, and give it back its addresses and routes."""
+    await bridgeports.remove(call.cluster, call.request.query["bridge"], call.part)
+    return REMOVED
+
+
+ROUTES = (
+    Route("GET", "/v1/bridges", _list_bridges),
+    Route("POST", "/v1/bridges", _create_bridge, "bridge-create"),
+    Route("DELETE", "/v1/bridges/{bridge}", _remove_bridge, "bridge-remove"),
+    Route("POST", "/v1/bridges/ports", _add_bridge_port, "bridge-port-add"),
+    Route("POST", "/v1/bridges/confirm", _confirm_bridge_port, "bridge-confirm"),
+    Route("DELETE", "/v1/bridges/ports/{interface}", _remove_bridge_port, "bridge-port-remove", (BRIDGE,)),
+)

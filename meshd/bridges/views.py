@@ -1,0 +1,68 @@
+"""The API's JSON types for LAN bridges, and the functions that fill them in."""
+
+import msgspec
+
+from meshd.bridges import bridges
+from meshd.bridges.bridges import Found
+from meshd.bridges.ports import Added
+from meshd.model import text_id, text_mac
+from meshd.runtime.cluster import Cluster
+
+
+class BridgePortShape(msgspec.Struct, frozen=True):
+    """A port of a LAN bridge.
+
+    ``state`` is "up", "unconfirmed" or "missing". An unconfirmed port is rolled back in ``seconds_left``
+    seconds. A missing port's interface does not exist or is not in the bridge.
+    """
+
+    name: str
+    state: str
+    seconds_left: float | None
+
+
+class BridgeShape(msgspec.Struct, frozen=True):
+    """A LAN bridge, as listed by ``meshctl bridge ls``.
+
+    ``state`` is "up", "down" or "missing". ``others`` lists ports that meshd did not add, such as those of
+    virtual machines. ``mtu`` is the smallest MTU of its ports, in bytes.
+    """
+
+    name: str
+    id: str
+    state: str
+    mac: str
+    mtu: int
+    ports: list[BridgePortShape]
+    others: list[str]
+    created: float
+
+
+class BridgePortAdded(BridgeShape, frozen=True):
+    """The response to POST /v1/bridges/ports. ``warnings`` are one-line messages for the operator."""
+
+    warnings: list[str] = []
+
+
+def bridge(cluster: Cluster, found: Found) -> BridgeShape:
+    """Describe a LAN bridge."""
+    card = found.card
+    return BridgeShape(
+        name=found.bridge.name,
+        id=text_id(found.id),
+        state="missing" if card.missing else "up" if card.up else "down",
+        mac=text_mac(card.mac or found.bridge.mac),
+        mtu=card.mtu,
+        ports=[
+            BridgePortShape(port.name, *bridges.port_state(cluster, found, port))
+            for port in found.bridge.ports
+        ],
+        others=list(found.others),
+        created=found.bridge.created_ms / 1000,
+    )
+
+
+def port_added(cluster: Cluster, added: Added) -> BridgePortAdded:
+    """Describe a bridge to which a port was just added."""
+    shown = msgspec.structs.asdict(bridge(cluster, added.found))
+    return BridgePortAdded(**shown, warnings=list(added.warnings))

@@ -1,0 +1,46 @@
+"""The API's routes for static DNS records."""
+
+import msgspec
+
+from meshd.dns import records
+from meshd.http.route import REMOVED, Call, Made, Query, RemovedShape, Route
+from meshd.model import text_ip
+from meshd.runtime.cluster import Cluster
+
+ADDRESS = Query("address", "Remove only this address.")
+
+
+class RecordShape(msgspec.Struct, frozen=True):
+    """A static DNS record."""
+
+    name: str
+    addresses: list[str]
+
+
+def _show(cluster: Cluster, name: str) -> RecordShape:
+    """Describe one static DNS record."""
+    return RecordShape(name, sorted(map(text_ip, cluster.records.get(name, ()))))
+
+
+async def _list_dns_records(call: Call) -> list[RecordShape]:
+    """List the static DNS records."""
+    return [_show(call.cluster, name) for name in sorted(call.cluster.records)]
+
+
+async def _add_dns_record(call: Call, body: records.RecordRequest) -> Made[RecordShape]:
+    """Add an address to a static DNS record."""
+    name, new = await records.add(call.cluster, body)
+    return Made(_show(call.cluster, name), new)
+
+
+async def _remove_dns_record(call: Call) -> RemovedShape:
+    """Remove a static DNS record, or one of its addresses."""
+    await records.remove(call.cluster, call.part, call.request.query.get("address"))
+    return REMOVED
+
+
+ROUTES = (
+    Route("GET", "/v1/dns", _list_dns_records),
+    Route("POST", "/v1/dns", _add_dns_record, "name-add"),
+    Route("DELETE", "/v1/dns/{name}", _remove_dns_record, "name-remove", (ADDRESS,)),
+)

@@ -1,0 +1,47 @@
+"""Releases endpoints whose caller disappeared without moving the veth peer out of the host's namespace."""
+
+from meshd.config import VANISHED_GRACE_S
+from meshd.endpoints.detach import release_vanished
+from meshd.model import HOST_NETNS, EndpointId
+from meshd.runtime.cluster import Cluster
+
+Life = tuple[EndpointId, int]
+"""An endpoint id with its creation time. The id alone is reused if a container restarts with its address."""
+
+
+class Abandoned:
+    """Tracks which endpoints' peers have left the host's namespace."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._moved: set[Life] = set()  # their peer has left, so they are not checked again
+        self._since: dict[Life, float] = {}  # when each was first seen; its wall-clock creation time may jump
+
+    async def release(self) -> None:
+        """Release the abandoned endpoints. Call periodically."""
+        await release_vanished(self._cluster, await self.find())
+
+    async def find(self) -> list[EndpointId]:
+        """List the endpoints whose peer is still in the host's namespace after VANISHED_GRACE_S."""
+        cluster, since, now = self._cluster, self._since, self._cluster.now()
+        cluster.locks.left &= cluster.attachments.keys()
+        for gone in cluster.locks.callers.keys() - cluster.attachments.keys():
+            del cluster.locks.callers[gone]
+        there = {
+            (id_, cluster.endpoints[id_].created_ms): attachment.peer_if
+            for id_, attachment in cluster.attachments.items()
+            if attachment.netns_cookie != HOST_NETNS and id_ in cluster.endpoints
+        }
+        for ended in since.keys() - there.keys():
+            del since[ended]
+        self._moved &= {life for life in there if life[0] not in cluster.locks.left}
+        asked = {
+            peer: life
+            for life, peer in there.items()
+            if life not in self._moved and now - since.setdefault(life, now) >= VANISHED_GRACE_S
+        }
+        if not asked:
+            return []
+        here = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, list(asked))
+        self._moved |= {life for name, life in asked.items() if name not in here}
+        return [asked[name][0] for name in sorted(here)]

@@ -1,0 +1,33 @@
+"""The state of the adoption of running containers, which adopt.py carries out."""
+
+from meshd.model import Attachment, EndpointId, Network, NetworkId, Version
+from meshd.plan.recovered import Running
+
+
+class Adoption:
+    """The objects found in the kernel and in the state at start-up, and the progress of their adoption."""
+
+    def __init__(self) -> None:
+        self.waiting: dict[str, Running] = {}
+        """Running endpoints that are not yet adopted or rejected, by device name."""
+        self.networks: dict[NetworkId, Network] = {}
+        """Networks as reconstructed from the kernel."""
+        self.encrypted: set[NetworkId] = set()
+        """Networks with a device in the tunnel."""
+        self.knew_others = False
+        """Whether the kernel's state refers to other hosts."""
+        self.written: list[bytes] = []
+        """Ids of the adopted networks and endpoints, which may lack their original names."""
+        self.may_be_old = False
+        """Whether the state may be a backup, because there was no boot copy to compare it with."""
+        self.outdated: dict[EndpointId, Version] = {}
+        """Versions of such a state's tombstones for running endpoints.
+
+        They are ignored, because they may belong to an earlier container with the same address.
+        """
+        self.inherited: dict[EndpointId, Attachment] = {}
+        """The attachments that were in the state at start-up."""
+
+    def waits_on(self, parent: str) -> bool:
+        """Return whether a macvlan or ipvlan that awaits adoption has this parent."""
+        return any(each.parent == parent for each in self.waiting.values())

@@ -1,0 +1,84 @@
+"""Endpoints: their routes, and the jobs that release, adopt and update them."""
+
+from functools import partial
+
+from meshd import node
+from meshd.config import UNDERLAY_CHECK_S
+from meshd.endpoints import hostaccess, inherited, reserved, views
+from meshd.endpoints.abandoned import Abandoned
+from meshd.endpoints.adopt import adopt
+from meshd.endpoints.adoption import Adoption
+from meshd.endpoints.detach import release_vanished
+from meshd.endpoints.limits import NeighbourWatch
+from meshd.endpoints.orphans import Orphans
+from meshd.endpoints.propagation import Reach
+from meshd.endpoints.routes import ROUTES
+from meshd.endpoints.shadowed import shadowed
+from meshd.feature import Feature
+from meshd.model import Endpoint, Kind, Network, NetworkId
+from meshd.networks.removal import on_endpoint_gone
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+from meshd.state.networks.kubernetes import is_kubernetes
+from meshd.state.store import Change
+
+PARENT_GONE, SHADOWED = "parent-gone", "shadowed-sockets"
+
+
+def _hooks(cluster: Cluster) -> Hooks:
+    reach, abandoned, orphans = Reach(cluster), Abandoned(cluster), Orphans()
+
+    def network_changed(change: Change) -> None:
+        if any(isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)):
+            cluster.background(hostaccess.follow, cluster, change.key.id)
+
+    def endpoint_changed(change: Change) -> None:
+        if change.body is None and isinstance(change.former, Endpoint):
+            cluster.background(_endpoint_gone, cluster, change.former.network)
+
+    async def check_orphans() -> None:
+        cluster.tell(PARENT_GONE, await orphans.look(cluster))
+
+    async def check_sockets() -> None:
+        cluster.tell(SHADOWED, await shadowed(cluster))
+
+    async def recover() -> None:
+        await cluster.revive()  # first, or else adoption would take the voided records for lost
+        await adopt(cluster)
+
+    return Hooks(
+        parts=[reach, Adoption(), views.Listings(partial(views.endpoints, cluster))],
+        on_record={
+            Kind.NETWORK: network_changed,
+            Kind.LOCAL_NETWORK: network_changed,
+            Kind.ENDPOINT: endpoint_changed,
+            Kind.LOCAL_ENDPOINT: endpoint_changed,
+        },
+        on_event={
+            node.RowsAsked: lambda event: cluster.background(reach.asked, event.peer, event.ask),
+            node.RowsHeard: lambda event: reach.told(event.peer, event.told),
+        },
+        jobs=[
+            Job(lambda: release_vanished(cluster, cluster.reconciler.vanished(cluster.now()))),
+            Job(abandoned.release),
+            Job(check_orphans),
+            Job(partial(inherited.refresh_all, cluster)),
+            Job(lambda: reserved.expire(cluster, cluster.now())),
+            Job(recover, needs_sync=True),
+            Job(cluster.collect_tombstones),
+            Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
+            Job(check_sockets, every_s=UNDERLAY_CHECK_S),
+            Job(partial(hostaccess.keep_all, cluster)),
+        ],
+    )
+
+
+async def _endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
+    """Finish removing a network that waited for its last endpoint, or else update host access to it."""
+    await on_endpoint_gone(cluster, network)
+    item = cluster.store.get(Kind.NETWORK, network)
+    if item is not None and not item.dead:
+        cluster.background(hostaccess.keep, cluster, item)
+
+
+FEATURE = Feature(_hooks, ROUTES)

@@ -1,0 +1,119 @@
+"""Describes how a container's interface must be configured: its addresses, routes and name server."""
+
+import functools
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+
+import msgspec
+
+from meshd.model import Endpoint, Network, text_ip
+from meshd.plan.firewall import link_local
+from meshd.plan.names import NAME_SERVERS
+from meshd.plan.source_routing import Way, leads_out
+from meshd.state.addresses.layout import NETWORKS_KEPT
+from meshd.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of
+
+
+class RouteShape(msgspec.Struct, frozen=True):
+    """A route for the caller to add.
+
+    ``dst`` is a prefix, or "default" for the default route of the family of ``via``. If ``via`` is null, the
+    destination is on-link.
+    """
+
+    dst: str
+    via: str | None
+
+
+class PlumbShape(msgspec.Struct, frozen=True):
+    """Instructions for configuring the interface inside the namespace.
+
+    The caller moves ``link`` into the namespace, renames it to ``ifname`` and applies the other settings.
+    ``existing`` is true if the endpoint was already attached; if ``link`` is then no longer in the host's
+    namespace, there is nothing to do. ``warnings`` are messages for the user.
+
+    ``ways`` describes the source routing for each address in the namespace, to be applied if there is more
+    than one way out. ``name_server`` is the DNS server to put first if the container cannot reach the site's
+    resolvers, and is otherwise empty.
+    """
+
+    link: str
+    ifname: str
+    mac: str
+    mtu: int
+    addresses: list[str]
+    routes: list[RouteShape]
+    ipv6: bool
+    existing: bool
+    warnings: list[str] = []
+    ways: list[Way] = []
+    name_server: str = ""
+    link_local: str = ""  # added like ``addresses``, to avoid waiting for duplicate address detection
+
+
+_prefix = functools.lru_cache(NETWORKS_KEPT)(ip_network)
+
+
+def routes_inside(network: Network, endpoint: Endpoint) -> list[RouteShape]:
+    """Return the on-link routes: to the network's other subnets, and to the name server.
+
+    The name server needs a route only if the network provides no default route.
+    """
+    of = [_prefix(subnet.cidr) for subnet in network.subnets]
+    if network.driver not in LAN_DRIVERS and not leads_out(network):
+        of += map(_prefix, NAME_SERVERS)
+    mine = [ip_address(ip) for ip in endpoint.ips]
+    served = {ip.version for ip in mine}
+    return [
+        RouteShape(str(prefix), None)
+        for prefix in of
+        if prefix.version in served and not any(ip in prefix for ip in mine)
+    ]
+
+
+def default_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
+    """Return the default routes through a network, or none if it has default-route=no."""
+    return _outward(network, endpoint) if leads_out(network) else []
+
+
+def name_server(network: Network, endpoint: Endpoint) -> str:
+    """Return the name server to configure in the container, or "" if it can reach the site's resolvers.
+
+    Those are usually IPv4 only.
+    """
+    v4, v6 = NAME_SERVERS
+    has_v4 = any(len(ip) == 4 for ip in endpoint.ips)
+    if network.driver in LAN_DRIVERS or (has_v4 and leads_out(network)):
+        return ""
+    return v4 if has_v4 else v6
+
+
+def link_local_address(network: Network, endpoint: Endpoint) -> str:
+    """Return the link-local address to configure, or "" for none.
+
+    Devices on a LAN may share a MAC, so the kernel picks theirs.
+    """
+    if network.driver in LAN_DRIVERS or all(len(ip) == 4 for ip in endpoint.ips):
+        return ""
+    return f"{text_ip(link_local(endpoint.mac))}/64"
+
+
+def _outward(network: Network, endpoint: Endpoint) -> list[RouteShape]:
+    """Return the default routes that a network could provide. In modes without ARP they have no gateway."""
+    if network.internal:
+        return []
+    if network.driver in LAN_DRIVERS and mode_of(network) in ROUTED_MODES:
+        families = {":" in subnet.cidr for subnet in network.subnets}
+        return [RouteShape("::/0" if v6 else "0.0.0.0/0", None) for v6 in sorted(families)]
+    mine = [ip_address(ip) for ip in endpoint.ips]
+    return [
+        RouteShape("default", subnet.gateway)
+        for subnet in network.subnets
+        if any(ip in _prefix(subnet.cidr) for ip in mine)
+    ]
+
+
+def gateways_of(network: Network, endpoint: Endpoint) -> Iterator[tuple[int, str | None]]:
+    """Yield the gateways of a network, each with its family."""
+    for route in _outward(network, endpoint):
+        yield 6 if ":" in (route.via or route.dst) else 4, route.via

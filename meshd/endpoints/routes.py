@@ -1,0 +1,94 @@
+"""The API's routes for endpoints, and for removing a network, which first releases dead endpoints."""
+
+from typing import Annotated
+
+from meshd.endpoints import propagation, views
+from meshd.endpoints.attach import attach
+from meshd.endpoints.detach import detach, find
+from meshd.endpoints.propagation import Reach
+from meshd.endpoints.reclaim import make_way
+from meshd.endpoints.request import AttachRequest, check
+from meshd.endpoints.views import AttachedShape, EndpointShape, ReachedShape
+from meshd.errors import BadRequest, NotFound
+from meshd.http.exchange import Response
+from meshd.http.route import REMOVED, Call, Content, Made, Query, RemovedShape, Route
+from meshd.networks import networks
+from meshd.networks.removal import remove_network
+
+U64_DIGITS = 20
+ENDPOINT_FILTERS = (
+    Query("network", "Only endpoints on the network with this name or id."),
+    Query("host", "Only endpoints on the host with this name or id."),
+    Query("netns_cookie", "Only this host's endpoints in the namespace with this SO_NETNS_COOKIE."),
+    Query("boot_id", "The boot that the cookie belongs to. The default is the current one."),
+)
+
+
+async def _remove_network(call: Call) -> RemovedShape:
+    """Remove a network that has no endpoints."""
+    await make_way(call.cluster, lambda: remove_network(call.cluster, call.part))
+    return REMOVED
+
+
+async def _list_endpoints(call: Call) -> Annotated[Response, Content(list[EndpointShape])]:
+    """List the endpoints of all hosts."""
+    query = call.request.query
+    cookie = query.get("netns_cookie")
+    if cookie is not None and not (cookie.isascii() and cookie.isdigit() and len(cookie) <= U64_DIGITS):
+        raise BadRequest("netns_cookie: not a decimal number")
+    name, host = query.get("network"), query.get("host")
+    wanted = views.EndpointFilter(
+        network=None if name is None else networks.of_endpoints(call.cluster, name),
+        hosts=None if host is None else frozenset(call.hosts(host)),
+        netns_cookie=None if cookie is None else int(cookie),
+        boot_id=query.get("boot_id"),
+    )
+    return Response(body=await call.cluster.part(views.Listings).get(wanted))
+
+
+async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
+    """Create an endpoint for a network namespace on this host.
+
+    The daemon creates the interface but never enters the namespace. The caller must configure the interface
+    there as `plumb` describes. `meshctl attach` does both."""
+    wanted = await check(body)
+    # This caller waits in the namespace; others may hand the device to another process.
+    if wanted.request.netns.pid:
+        wanted = wanted._replace(caller=call.request.peer.pid)
+    found = await make_way(call.cluster, lambda: attach(call.cluster, wanted))
+    return Made(views.EndpointView(call.cluster).attached(found), found.created)
+
+
+async def _get_endpoint(call: Call) -> EndpointShape:
+    """Get an endpoint."""
+    endpoint_id = find(call.cluster, call.part)
+    return views.EndpointView(call.cluster).show(endpoint_id, call.cluster.endpoints[endpoint_id])
+
+
+async def _wait_for_endpoint(call: Call) -> ReachedShape:
+    """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
+    endpoint = find(call.cluster, call.part)
+    names = call.cluster.host_name
+    away = [*map(names, propagation.away(call.cluster, endpoint))]  # first: it may be detached meanwhile
+    return ReachedShape([*map(names, await call.cluster.part(Reach).wait(endpoint))], away)
+
+
+async def _detach(call: Call) -> RemovedShape:
+    """Remove an endpoint of this host.
+
+    If it does not exist, the request succeeds with `removed` false."""
+    try:
+        endpoint_id = find(call.cluster, call.part)
+    except NotFound:
+        return RemovedShape(removed=False)
+    return RemovedShape(await detach(call.cluster, endpoint_id))
+
+
+ROUTES = (
+    Route("DELETE", "/v1/networks/{network}", _remove_network, "network-remove"),
+    Route("GET", "/v1/endpoints", _list_endpoints, query=ENDPOINT_FILTERS),
+    Route("POST", "/v1/endpoints", _attach, "attach"),
+    Route("GET", "/v1/endpoints/{endpoint}", _get_endpoint),
+    Route("GET", "/v1/endpoints/reached/{endpoint}", _wait_for_endpoint),
+    Route("DELETE", "/v1/endpoints/{endpoint}", _detach, "detach"),
+)

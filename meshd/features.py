@@ -1,0 +1,21 @@
+"""The daemon's features. A feature may use those listed before it, and its hooks run after theirs."""
+
+from meshd.addresses.feature import FEATURE as ADDRESSES
+from meshd.bridges.feature import FEATURE as BRIDGES
+from meshd.diagnose.feature import FEATURE as DIAGNOSE
+from meshd.dns.feature import FEATURE as DNS
+from meshd.docker.feature import FEATURE as DOCKER
+from meshd.endpoints.feature import FEATURE as ENDPOINTS
+from meshd.hosts.feature import FEATURE as HOSTS
+from meshd.networks.feature import FEATURE as NETWORKS
+
+FEATURES = (
+    NETWORKS,
+    ADDRESSES,
+    DNS,
+    ENDPOINTS,
+    HOSTS,
+    BRIDGES,
+    DIAGNOSE,
+    DOCKER,
+)

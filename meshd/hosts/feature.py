@@ -1,0 +1,112 @@
+"""Membership: this host's address, keys and standing, and the departure of other hosts."""
+
+from functools import partial
+
+from meshd import node
+from meshd.feature import Feature
+from meshd.hosts import (
+    admission_checks,
+    duplicate_id,
+    health,
+    invitations,
+    leave,
+    operators,
+    paths,
+    reinstalled,
+    ringkeys,
+)
+from meshd.hosts.address_checks import Whereabouts
+from meshd.hosts.checksums import Offload
+from meshd.hosts.exposure import exposed, secrets
+from meshd.hosts.mtuwatch import MtuWatch
+from meshd.hosts.ownaddress import OwnAddress
+from meshd.hosts.peers import Solitude, namesakes
+from meshd.hosts.ringkeys import RingFile
+from meshd.hosts.routes import ROUTES
+from meshd.model import Forgotten, Kind
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.events import DevicesChanged
+from meshd.runtime.hooks import Hooks, Job
+from meshd.state.store import Change
+from meshd.swim import events as swim
+
+EXPOSED, NAMESAKES, ALONE, REPLACED = "exposed-secrets", "namesakes", "alone", "replaced-hosts"
+
+
+def _hooks(cluster: Cluster) -> Hooks:
+    mtu, offload, own_address = MtuWatch(), Offload(), OwnAddress(cluster, cluster.bound)
+    ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
+    solitude, whereabouts = Solitude(), Whereabouts()
+
+    def forgotten(change: Change) -> None:
+        if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
+            cluster.background(leave.end_forgotten, cluster, change.body)
+
+    def host_changed(_: Change) -> None:
+        if not cluster.operator:
+            cluster.background(operators.learn_operator, cluster)
+
+    def recheck_admission(_: object) -> None:
+        if admission_checks.REFUSED in cluster.alarms:
+            admission_checks.look(cluster)
+
+    def ring_changed(event: node.RingChanged) -> None:
+        cluster.background(cluster.part(RingFile).keep, cluster)
+        recheck_admission(event)
+        if event.rotated and len(event.ring.keys) == 1:  # an expelled host may hold a stream open
+            cluster.streams.drop()
+        if event.rotated:
+            cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
+
+    def check_addresses() -> None:
+        settled = cluster.node.in_sync(cluster.now())
+        for kind, said in whereabouts.look(cluster, cluster.node.heard_from, settled=settled).items():
+            cluster.tell(kind, said)
+
+    return Hooks(
+        parts=[mtu, offload, own_address, ring_file],
+        on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
+        on_event={
+            node.PathChanged: lambda _: mtu.look(cluster),
+            node.RingChanged: ring_changed,
+            node.JoinAsked: partial(cluster.background, invitations.admit, cluster),
+            node.Refused: lambda _: admission_checks.look(cluster),
+            swim.Cloned: partial(duplicate_id.found, cluster),
+            swim.MemberAlive: recheck_admission,
+            swim.MemberFailed: recheck_admission,
+            DevicesChanged: lambda _: own_address.changed(),
+        },
+        tasks=[own_address.run, partial(offload.run, cluster)],
+        jobs=[
+            Job(partial(health.check_disk, cluster)),
+            Job(cluster.look_for_twin),
+            Job(cluster.check_bridge_netfilter),
+            Job(lambda: cluster.tell(EXPOSED, exposed(secrets(cluster.settings)))),
+            Job(lambda: cluster.tell(NAMESAKES, namesakes(cluster.members.values()))),
+            Job(lambda: cluster.tell(ALONE, solitude.look(cluster))),
+            Job(lambda: cluster.tell(health.SHUT, health.shut(cluster.reconciler.failures()))),
+            Job(partial(admission_checks.look, cluster)),
+            Job(partial(operators.look, cluster)),
+            Job(check_addresses),
+            Job(lambda: cluster.tell(REPLACED, reinstalled.unsettled(cluster))),
+            Job(cluster.uphold_facts),
+            Job(partial(ring_file.keep, cluster)),
+            Job(partial(ringkeys.change_if_due, cluster)),
+            Job(partial(operators.drop_former, cluster)),
+            Job(partial(reinstalled.succeed, cluster), needs_sync=True),
+            Job(partial(leave.take_over, cluster), needs_sync=True),
+            Job(partial(leave.hand_back, cluster), needs_sync=True),
+            Job(partial(admission_checks.look_for_stranded, cluster), needs_sync=True),
+            Job(partial(leave.name_successors, cluster), needs_sync=True),
+            Job(cluster.age_rows),
+            Job(partial(mtu.look, cluster)),
+        ],
+        queries={
+            "tokens": partial(invitations.list_asked, cluster),
+            "revoke-token": partial(invitations.revoke_asked, cluster),
+            "paths": partial(paths.measured, cluster),
+        },
+    )
+
+
+FEATURE = Feature(_hooks, ROUTES)

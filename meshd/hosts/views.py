@@ -1,0 +1,132 @@
+"""The API's JSON types for members and tokens, and the functions that fill them in."""
+
+from collections.abc import Set
+
+import msgspec
+
+from meshd.hosts.expel import Staying
+from meshd.hosts.leave import Handed
+from meshd.model import HostId, text_id
+from meshd.runtime.cluster import Cluster
+from meshd.swim.members import Member
+from meshd.wire.keys import RingKey, cluster_secret, format_key
+
+LEFT_SHOWN_S = 60.0  # how long a host that left stays listed, so that users can see it leave
+
+
+class MemberShape(msgspec.Struct, frozen=True):
+    """A host, as this host sees it.
+
+    ``last_seen_s`` is the number of seconds since it was last heard from. ``path_mtu`` is the size in bytes
+    of the largest IP packet that reaches it. ``gone`` is true if it was forgotten, or left a while ago.
+    """
+
+    id: str
+    name: str
+    address: str
+    port: int
+    state: str
+    incarnation: int
+    is_self: bool = msgspec.field(name="self")
+    degraded: bool = msgspec.field()
+    restarting: bool = msgspec.field()
+    rtt_ms: float | None = msgspec.field()
+    version: str = msgspec.field()
+    last_seen_s: float | None = msgspec.field()
+    path_mtu: int | None = msgspec.field()
+    draining: bool = msgspec.field()
+    forgotten: bool = msgspec.field()
+    gone: bool = msgspec.field()
+    expelled: bool = False  # ``forgotten`` is true as well
+    admitted: bool = True  # false if the latest expulsion left it out, and it has not joined again
+
+
+class TokenShape(msgspec.Struct, frozen=True):
+    """The contents of a join token.
+
+    ``key`` has the form ``KEYID:BASE64``. ``v6`` lists the cluster's IPv6 pools, if set. ``operator`` is the
+    operator's public key, and ``former`` lists earlier ones. ``secret`` is the cluster's secret, and may be
+    empty if it can be derived from ``key``.
+    """
+
+    seeds: list[str]
+    key: str
+    v6: list[str]
+    operator: str = ""
+    secret: str = ""
+    former: list[str] = []
+
+
+class ForgottenShape(msgspec.Struct, frozen=True):
+    """The host that was forgotten, and the hosts that receive its address blocks."""
+
+    id: str
+    name: str
+    blocks: list[Handed]
+
+
+class ExpelledShape(ForgottenShape, frozen=True):
+    """The result of expelling a host."""
+
+    staying: list[Staying] = []  # the hosts that get the new ring key
+    not_upgraded: list[str] = []  # those of them whose version does not enforce rolls
+    left_out: list[str] = []  # the other members that need a new token to return
+
+
+class DrainShape(msgspec.Struct, frozen=True):
+    """The result of a drain or undrain. ``endpoints`` is the number of endpoints still on this host."""
+
+    draining: bool
+    endpoints: int
+
+
+def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
+    """Describe one member. ``away`` holds the hosts that have left or were forgotten."""
+    now, mine = cluster.now(), found.id == cluster.me
+    seen = 0.0 if mine else None if found.last_seen is None else round(max(0.0, now - found.last_seen), 3)
+    return MemberShape(
+        id=text_id(found.id),
+        name=found.facts.name,
+        address=found.address.host,
+        port=found.facts.port,
+        state=str(found.state),
+        incarnation=found.incarnation,
+        is_self=mine,
+        degraded=found.degraded,
+        restarting=found.restarting(now),
+        rtt_ms=None if found.rtt_s is None else round(found.rtt_s * 1000, 3),
+        version=found.facts.software,
+        last_seen_s=seen,
+        path_mtu=path.mtu if (path := cluster.paths.get(found.id)) is not None else None,
+        forgotten=found.id in cluster.forgotten,
+        gone=found.id in cluster.forgotten
+        or (found.id in away and (found.last_seen is None or now - found.last_seen > LEFT_SHOWN_S)),
+        expelled=found.id in cluster.node.authority.expelled,
+        admitted=found.id not in cluster.store.shut_out,
+        draining=(facts := cluster.hosts.get(found.id)) is not None and facts.draining,
+    )
+
+
+def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
+    """List the members by name, then id. Hosts that are gone are included only with ``gone``."""
+    ordered = sorted(cluster.members.values(), key=lambda m: (m.facts.name, m.id))
+    away = cluster.gone()
+    shown = [member(cluster, found, away) for found in ordered]
+    return [each for each in shown if gone or not each.gone]
+
+
+def token(cluster: Cluster) -> TokenShape:
+    """Return the contents of the shared join token, which is a secret."""
+    seeds = [str(address) for address in cluster.seeds()]
+    key = cluster.node.ring.key  # the newest key; an older one that is still used for sending admits no host
+    secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
+    v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
+    return TokenShape(seeds, format_key(key), v6, cluster.operator.hex(), secret, former)
+
+
+def invitation(cluster: Cluster, key: RingKey) -> TokenShape:
+    """Return the contents of a secret invitation token. Only this host knows it, so it is the only seed."""
+    shown = token(cluster)
+    return msgspec.structs.replace(
+        shown, seeds=shown.seeds[:1], key=format_key(key), secret=cluster.secret.hex()
+    )

@@ -1,0 +1,37 @@
+"""Raises alarms about networks that share a VNI or addresses. state/networks/conflicts.py finds them."""
+
+from collections.abc import Sequence
+
+from meshd.model import Network, NetworkId, text_first
+from meshd.runtime.cluster import Cluster
+from meshd.state.networks.conflicts import Rivals, lan_rivals, rivals
+
+RIVALS_NAMED_MAX = 4  # pairs of networks, in one line of `status`
+RIVALS, LAN_RIVALS = "rival-networks", "rival-lan-networks"
+
+
+class ConflictWatch:
+    """Compares the networks with each other whenever one has changed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._compared: dict[NetworkId, Network] = {}
+
+    def check(self) -> None:
+        """Raise or clear the alarms. Call periodically."""
+        cluster = self._cluster
+        if self._compared == cluster.networks:
+            return
+        self._compared = dict(cluster.networks)
+        apart = self._named(rivals(cluster.networks))
+        remedy = "remove one of two, and make it anew without --subnet and --vni"
+        cluster.tell(RIVALS, apart and f"networks that no host can be on both of: {apart}; {remedy}")
+        twice = self._named(lan_rivals(cluster.networks))
+        remedy = "two containers on one LAN may collide: move one network's to the other, and remove it"
+        cluster.tell(LAN_RIVALS, twice and f"networks that give out the same addresses: {twice}; {remedy}")
+
+    def _named(self, found: Sequence[Rivals]) -> str:
+        shown = self._cluster.networks.shown
+        return text_first(
+            found, RIVALS_NAMED_MAX, lambda each: f"{shown(each.one)} and {shown(each.other)} ({each.shared})"
+        )

@@ -1,0 +1,40 @@
+"""Networks: their routes, and the reactions and jobs that finish removals."""
+
+from functools import partial
+
+from meshd import node
+from meshd.feature import Feature
+from meshd.model import Kind, Network
+from meshd.networks.conflicts import ConflictWatch
+from meshd.networks.ensure import ensure_bridge
+from meshd.networks.grant_requests import Asks
+from meshd.networks.removal import finish_removals, keep_if_in_use
+from meshd.networks.routes import ROUTES
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+from meshd.state.store import Change
+
+
+def _hooks(cluster: Cluster) -> Hooks:
+    asks = Asks(cluster)
+
+    def network_changed(change: Change) -> None:
+        if isinstance(change.former, Network) and change.item is not None and change.item.dead:
+            cluster.background(keep_if_in_use, cluster, change.before)
+
+    return Hooks(
+        parts=[asks],
+        on_event={
+            node.BlockAnswered: lambda event: asks.answered(event.peer, event.answer),
+            node.HeldTold: lambda event: asks.held(event.peer, event.held),
+        },
+        on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
+        jobs=[
+            Job(ConflictWatch(cluster).check),
+            Job(partial(finish_removals, cluster)),
+            Job(partial(ensure_bridge, cluster)),
+        ],
+    )
+
+
+FEATURE = Feature(_hooks, ROUTES)

@@ -1,0 +1,111 @@
+"""The hooks by which a feature takes part in a running daemon. meshd/features.py lists the features."""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar, cast
+
+import msgspec
+
+from meshd.plan.rulesets import Ruleset
+from meshd.state.store import Change
+
+T = TypeVar("T")
+
+OK, WARN, FAIL, ABSENT = "ok", "warn", "fail", "absent"
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """The result of one check.
+
+    ``state`` is ok, warn, fail, or absent for a feature that the kernel lacks. ``remedy`` is a command, or
+    empty. ``host`` is empty for the local host.
+    """
+
+    check: str
+    state: str
+    detail: str
+    remedy: str = ""
+    host: str = ""
+
+
+class Job(NamedTuple):
+    """A periodic job (housekeeping.py). If it raises MeshdError, the other jobs still run."""
+
+    run: Callable[[], object]  # a plain or an async function
+    needs_sync: bool = False  # skip it until this host is in sync with its peers
+    every_s: float = 0.0  # the minimum interval; 0 runs it in every round
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hooks:
+    """One feature's state, and the functions that the daemon calls."""
+
+    parts: Sequence[object] = ()
+    """The objects that hold the feature's state. ``cluster.part(cls)`` finds each by its class."""
+    index: Mapping[int, Callable[[Change], None]] = field(default_factory=dict)
+    """By record kind: updates the feature's lookup tables, and does nothing else.
+
+    It is called for each stored record at start-up, in any order, and then for each change.
+    """
+    on_record: Mapping[int, Callable[[Change], None]] = field(default_factory=dict)
+    """By record kind: reacts to a change, once all lookup tables reflect it. It is not called at start-up."""
+    on_event: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
+    """By class: reacts to an event of the gossip core (node/events.py, swim/events.py) or the reconciler."""
+    tasks: Sequence[Callable[[], Awaitable[None]]] = ()
+    """Run from the moment that the kernel's state is adopted until the daemon stops."""
+    jobs: Sequence[Job] = ()
+    """Run periodically, in this order."""
+    rulesets: Sequence[Ruleset] = ()
+    """The feature's nftables tables, which the reconciler keeps in the kernel."""
+    checks: Sequence[Callable[[], Iterable[Finding]]] = ()
+    """Run by `meshctl doctor`. Alarms need no check: they are listed anyway."""
+    queries: Mapping[str, Callable[[bytes], Awaitable[object]]] = field(default_factory=dict)
+    """By name: answers another host's query (hosts/queries.py), given its JSON. It may raise MeshdError."""
+
+
+class Registry:
+    """The hooks of all features, in the order in which they were added."""
+
+    def __init__(self) -> None:
+        self._parts: dict[type, object] = {}
+        self._index: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
+        self._on_record: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
+        self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
+        self.tasks: list[Callable[[], Awaitable[None]]] = []
+        self.jobs: list[Job] = []
+        self.checks: list[Callable[[], Iterable[Finding]]] = []
+        self.queries: dict[str, Callable[[bytes], Awaitable[object]]] = {}
+
+    def add(self, hooks: Hooks) -> None:
+        """Register one feature."""
+        self._parts |= {type(part): part for part in hooks.parts}
+        for kind, index in hooks.index.items():
+            self._index[kind].append(index)
+        for kind, react in hooks.on_record.items():
+            self._on_record[kind].append(react)
+        for form, handle in hooks.on_event.items():
+            self._on_event[form].append(handle)
+        self.tasks += hooks.tasks
+        self.jobs += hooks.jobs
+        self.checks += hooks.checks
+        self.queries |= hooks.queries
+
+    def part(self, form: type[T]) -> T:
+        """Return the object of this class that a feature has registered."""
+        return cast("T", self._parts[form])
+
+    def index(self, change: Change) -> None:
+        """Update the features' lookup tables."""
+        for index in self._index[change.key.kind]:
+            index(change)
+
+    def on_record(self, change: Change) -> None:
+        """Let the features react to a changed record."""
+        for react in self._on_record[change.key.kind]:
+            react(change)
+
+    def on_event(self, event: object) -> None:
+        """Let the features react to an event."""
+        for handle in self._on_event[type(event)]:
+            handle(event)
