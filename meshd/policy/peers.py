@@ -8,6 +8,8 @@ from meshd.model import Endpoint, Network
 from meshd.plan import names
 from meshd.state.names import names_of
 
+BROADCAST = bytes([255] * 4)
+
 
 class Role(enum.Enum):
     """What is behind an address, as seen from one network."""
@@ -17,7 +19,7 @@ class Role(enum.Enum):
     HOST = "host"  # a gateway of the network, or a host's own endpoint on it
     DAEMON = "daemon"  # the name server's address, from which health checks are also sent
     OUTSIDE = "outside"  # not in the network's subnets
-    UNKNOWN = "unknown"  # in the network's subnets, but without a record on this host
+    UNKNOWN = "unknown"  # in the subnets but without a record here; also IPv6 link-local, and multicast
 
 
 class Peer(NamedTuple):
@@ -46,4 +48,5 @@ def address_peer(network: Network, ip: bytes) -> Peer:
     if any(str(address) == subnet.gateway for subnet in network.subnets):
         return Peer(Role.HOST, ip)
     inside = any(address in ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
+    inside |= address.is_multicast or ip == BROADCAST or (address.version == 6 and address.is_link_local)
     return Peer(Role.UNKNOWN if inside else Role.OUTSIDE, ip)

@@ -65,6 +65,7 @@ class Update(NamedTuple):
     network: NetworkId
     permits: Delta = Delta()
     isolations: bool = False  # the isolations in force have changed
+    service: str = ""  # the name of a service that has changed
 
 
 class Policies:
@@ -104,7 +105,9 @@ class Policies:
 
     def put_service(self, network: NetworkId, name: str, service: Served | None) -> None:
         """Apply a change of a service. ``service`` is None if it was removed."""
-        self._notify(Update(network, self._policy(network).put_service(name, service)))
+        policy = self._policy(network)
+        if policy.services.get(name) != service:
+            self._notify(Update(network, policy.put_service(name, service), service=name))
 
     def _policy(self, network: NetworkId) -> Policy:
         if network not in self.networks:

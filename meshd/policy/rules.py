@@ -22,6 +22,7 @@ class Served(NamedTuple):
 
     backends: Selector  # LABELS or NAME
     targets: Mapping[tuple[str, int], int]  # (protocol, the service's port) -> the backends' port
+    ips: tuple[bytes, ...] = ()  # the service's addresses
 
     def peer(self, ip: bytes = b"") -> Peer:
         """Describe the service's address. It matches the selectors that every backend must match."""

@@ -72,6 +72,11 @@ def test_a_rule_admits_the_peers_of_its_selector(selector, admitted):
     assert {name for name, peer in PEERS.items() if decide(closed, peer, DB, "udp", 9).allowed} == admitted
 
 
+@pytest.mark.parametrize("address", ["fe80::1", "ff02::1", "224.0.0.251", "255.255.255.255"])
+def test_addresses_that_never_leave_the_network_are_not_outside(address):
+    assert not matches(parse_selector("outside"), address_peer(BLUE, ip(address)))
+
+
 def test_a_rule_with_ports_admits_no_other_port_or_protocol():
     closed = policy(
         Isolation(NET, "*"),
