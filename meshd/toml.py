@@ -20,20 +20,28 @@ _TOO_DEEP = re.compile(
 
 
 def read(text: str, source: str) -> dict[str, Any]:
+    """Parse TOML text, and refuse strings that have lookalikes or stray spaces. Raises ConfigError."""
+    found = parse(text, source)
+    try:
+        blemished = next(_blemished(found), "")
+    except RecursionError as error:
+        raise ConfigError(f"{source}: not TOML: {error}") from None
+    if blemished:
+        raise ConfigError(f"{source}: {blemished}")
+    return found
+
+
+def parse(text: str, source: str) -> dict[str, Any]:
     """Parse TOML text. Raises ConfigError."""
     if deep := _TOO_DEEP.search(text):
         line = text.count("\n", 0, deep.start()) + 1
         raise ConfigError(f"{source}: line {line}: a key has more than {KEY_PARTS_MAX} parts")
     try:
-        found = tomllib.loads(text + "\n")  # or an error in the last line is "at end of document"
-        blemished = next(_blemished(found), "")
+        return tomllib.loads(text + "\n")  # or an error in the last line is "at end of document"
     except (ValueError, RecursionError) as error:  # a number with thousands of digits also raises ValueError
         there = _there(text, str(error))
         hint = QUOTES if "Invalid value" in str(error) and "U+" not in there else ""
         raise ConfigError(f"{source}: not TOML: {error}{there}", hint) from None
-    if blemished:
-        raise ConfigError(f"{source}: {blemished}")
-    return found
 
 
 def _there(text: str, message: str) -> str:
@@ -55,11 +63,11 @@ def _blemished(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
     elif isinstance(value, list):
         for inner in value:
             yield from _blemished(inner, key)
-    elif isinstance(value, str) and (wrong := _blemish(value)):
+    elif isinstance(value, str) and (wrong := blemish(value)):
         yield f"{'.'.join(key)}: {value!r} has {wrong}"
 
 
-def _blemish(value: str) -> str:
+def blemish(value: str) -> str:
     """Describe a lookalike character or stray space, or return "". Paths may have any visible character."""
     is_path = value.startswith("/")
     odd = first_lookalike("".join(c for c in value if not (is_path and c.isprintable())))

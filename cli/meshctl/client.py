@@ -53,14 +53,14 @@ class _UnixConnection(http.client.HTTPConnection):
         # fail immediately.
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, TIMEVAL.pack(int(ANSWER_S), 0))
         self.sock.connect(self.path)
-        self.sock.settimeout(ANSWER_S)
 
 
 class Client:
-    """A client for one daemon. Each call opens a new connection."""
+    """A client for one daemon. Each call opens a new connection, and waits ``timeout_s`` for the response."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, timeout_s: float | None = None) -> None:
         self.path = path
+        self._timeout_s = timeout_s or ANSWER_S
 
     def get(self, *segments: str, **query: str | int | None) -> Any:
         """GET /v1/SEGMENTS and return the JSON document. Query parameters that are None are omitted."""
@@ -170,6 +170,7 @@ class Client:
         connection = _UnixConnection(self.path)
         try:
             connection.connect()
+            connection.sock.settimeout(self._timeout_s)
         except OSError as error:
             connection.close()
             raise self._not_connected(error) from None
@@ -194,7 +195,7 @@ class Client:
         hint = "" if method in SAFE_METHODS else unsure
         # systemd keeps the socket open, so this timeout also occurs if the daemon cannot start.
         if isinstance(error, TimeoutError):
-            what = f"meshd at {self.path} did not answer within {ANSWER_S:.0f} s"
+            what = f"meshd at {self.path} did not answer within {self._timeout_s:.0f} s"
             return Unreachable(what, f"{LOOK}\n{hint}".rstrip())
         if isinstance(error, (OSError, http.client.IncompleteRead)):
             return Unreachable(f"meshd at {self.path} closed the connection before it had answered", hint)

@@ -26,6 +26,7 @@ from meshd.state.addresses.allocation import BlockView, blocks_view
 from meshd.state.addresses.blocks import deal, genesis
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import NETWORKS_KEPT, Layout
+from meshd.state.networks.claims import Claims
 from meshd.state.networks.encrypted import OPTION
 from meshd.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
 from meshd.state.networks.request import (
@@ -198,42 +199,55 @@ def blocks(cluster: Cluster, item: Item) -> list[BlockView]:
     return [view for space in layout.spaces for view in blocks_view(space, book, cluster.usage)]
 
 
-async def create_network(cluster: Cluster, request: NetworkRequest, *, builtin: bool = False) -> Item:
+async def create_network(
+    cluster: Cluster, request: NetworkRequest, *, builtin: bool = False, network_id: NetworkId | None = None
+) -> Item:
     """Create a network and, unless it is local, the grants of its address space.
 
     Raises BadRequest, Conflict or Unavailable, with nothing changed.
     """
     async with cluster.locks.planning:
-        if cluster.allocation_stopped and not builtin:
-            what = f"no network can be made: {cluster.allocation_stopped}"
-            raise Unavailable(what, "meshctl status says more")
-        network_id = _fresh_id(cluster)
-        vnis = (
-            await vxlans.taken(cluster, encrypted=OPTION in request.options)
-            if request.driver == "overlay"
-            else {}
-        )
-        if request.driver in LAN_DRIVERS:
-            kernel = cluster.reconciler.in_kernel_thread
-            if not await kernel(cluster.kernel.lan.supports, request.driver):
-                raise missing_feature(request.driver)
-            name = request.parent or ""
-            if len(name) > NAME_MAX_BYTES and (await kernel(cluster.kernel.lan.parent, name)).missing:
-                raise BadRequest(
-                    f"parent {name[:80]!r} cannot be an interface's name",
-                    "1 to 15 characters, or an alternative name that `ip link` shows on this host",
-                )
-        network = plan_network(
-            request, network_id, creator=cluster.me, created_ms=cluster.wall_ms(), networks=cluster.claims,
-            hosts=cluster.hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
-            vnis=vnis,
-        )  # fmt: skip
-        await encryption.check(cluster, network)
+        network_id = network_id or fresh_id(cluster)
+        network = await planned(cluster, request, network_id, cluster.claims, builtin=builtin)
         item, *grants = first_records(cluster, network_id, network)
         await cluster.commit([item, *grants])
     if is_local(item) and not builtin:  # built-in networks are created before the reconciler runs
         await cluster.reconciler.settled()
     return item
+
+
+async def planned(
+    cluster: Cluster, request: NetworkRequest, network_id: NetworkId, claims: Claims, *, builtin: bool = False
+) -> Network:
+    """Validate a new network against this host and the networks in ``claims``, without creating it.
+
+    Raises BadRequest, Conflict, Unavailable.
+    """
+    if cluster.allocation_stopped and not builtin:
+        what = f"no network can be made: {cluster.allocation_stopped}"
+        raise Unavailable(what, "meshctl status says more")
+    vnis = (
+        await vxlans.taken(cluster, encrypted=OPTION in request.options)
+        if request.driver == "overlay"
+        else {}
+    )
+    if request.driver in LAN_DRIVERS:
+        kernel = cluster.reconciler.in_kernel_thread
+        if not await kernel(cluster.kernel.lan.supports, request.driver):
+            raise missing_feature(request.driver)
+        name = request.parent or ""
+        if len(name) > NAME_MAX_BYTES and (await kernel(cluster.kernel.lan.parent, name)).missing:
+            raise BadRequest(
+                f"parent {name[:80]!r} cannot be an interface's name",
+                "1 to 15 characters, or an alternative name that `ip link` shows on this host",
+            )
+    network = plan_network(
+        request, network_id, creator=cluster.me, created_ms=cluster.wall_ms(), networks=claims,
+        hosts=cluster.hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
+        vnis=vnis,
+    )  # fmt: skip
+    await encryption.check(cluster, network)
+    return network
 
 
 def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> list[Item]:
@@ -258,7 +272,7 @@ def relied_on(cluster: Cluster) -> list[HostId]:
     return sure if len(sure) > 1 else alive
 
 
-def _fresh_id(cluster: Cluster) -> NetworkId:
+def fresh_id(cluster: Cluster) -> NetworkId:
     """Generate a network id with an unused prefix, since device names are derived from the prefix."""
     while True:
         network_id = cluster.entropy(ID_BYTES)

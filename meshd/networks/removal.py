@@ -39,7 +39,7 @@ async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
         name = networks.facts(item).name
         if networks.is_local(item) and name in BUILTIN_NAMES:
             raise BadRequest(f"network {name} cannot be removed: it always exists")
-        users = _users(cluster, item, cluster.endpoints.on(item.id))
+        users = users_of(cluster, item, cluster.endpoints.on(item.id))
         if users:
             by_host = Counter(cluster.endpoints[id_].host for id_ in users)
             total, told = len(users), ", ".join(_told(cluster, by_host))
@@ -53,7 +53,7 @@ async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
     return item
 
 
-def _users(cluster: Cluster, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
+def users_of(cluster: Cluster, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
     """Return those of a network's endpoints that keep it from being removed."""
     if not is_kubernetes(networks.facts(network)):
         return list(endpoints)
@@ -82,7 +82,7 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     now = cluster.store.get(before.kind, before.id)
     if now is None or not now.dead or not isinstance(before.body, Network):
         return False
-    if not _users(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
+    if not users_of(cluster, before, cluster.endpoints.at(before.id, cluster.me)):
         return False
     # Hosts that had seen different updates write different records, and the newest wins.
     updates = before.version.counter % ROUND

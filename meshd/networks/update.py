@@ -130,15 +130,21 @@ async def add(
             wider = msgspec.structs.replace(body, subnets=body.subnets + opens)
             await cluster.commit([Item(now.kind, now.id, version, wider)])
         return
+    _planned(cluster, item, prefixes, gateways)
+    opener = reachable_opener(cluster, item)
+    if opener == cluster.me:
+        await _open(cluster, item, prefixes, gateways, alone=alone)
+    else:
+        await cluster.part(Asks).subnet(opener, item.id, [str(prefix) for prefix in prefixes], gateways)
+
+
+def reachable_opener(cluster: Cluster, item: Item) -> HostId:
+    """Return the host that adds subnets to a cluster-wide network. Raises Conflict, Unavailable."""
     last, network = cluster.grants.last_root(item.id), networks.facts(item).name
     if last is None:
         what = f"who made network {network} is not known here yet"
         raise Unavailable(what, "retry once this host has heard from the others")
     opener = _opener(cluster, last)
-    if opener == cluster.me:
-        await _open(cluster, item, prefixes, gateways, alone=alone)
-        return
-    _planned(cluster, item, prefixes, gateways)
     if opener is None:
         name = cluster.host_name(last[1].owner)
         what = f"host {name}, which made network {network}, was forgotten, and so were its successors"
@@ -152,7 +158,7 @@ async def add(
             "if it is off for good: "
             f"meshctl forget {name} --fenced",
         )
-    await cluster.part(Asks).subnet(opener, item.id, [str(prefix) for prefix in prefixes], gateways)
+    return opener
 
 
 def _opener(cluster: Cluster, last: tuple[GrantId, Grant]) -> HostId | None:
