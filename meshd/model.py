@@ -124,7 +124,8 @@ class Kind(enum.IntEnum):
     CONFIRMED = 37  # id: grant id; every confirmer has stored this grant of this host
     INVITATION = 38  # id: hash of its secret; a join token that this host issued
     TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
-    NOTICED = 40  # id: host id; when this host learnt that the other was forgotten
+    NOTICED = 40  # id: host id; written only by earlier versions
+    UNCHECKED = 45  # id: this host's id; its state may be a backup, and these hosts could tell
     LOCAL_RULE = 43  # a RULE of a `bridge` network
     LOCAL_ISOLATION = 44  # an ISOLATION of one
 
@@ -486,10 +487,15 @@ class Invitation(Extensible, frozen=True, array_like=True, gc=False):
 
 
 class Noticed(Extensible, frozen=True, array_like=True, gc=False):
-    """When this host learnt from a peer that another one was forgotten (node/dismissal.py). Never leaves this
-    host."""
+    """When this host learnt that another one was forgotten. Only earlier versions write and use it."""
 
     at_ms: U64  # unix milliseconds
+
+
+class Unchecked(Extensible, frozen=True, array_like=True, gc=False):
+    """The members that this host knew when it last rebooted (node/freshness.py). Never leaves this host."""
+
+    hosts: tuple[Id16, ...]  # empty once this host has compared its state with theirs
 
 
 class Takeover(Extensible, frozen=True, array_like=True, gc=False):
@@ -558,6 +564,7 @@ Body = (
     | Invitation
     | Takeover
     | Noticed
+    | Unchecked
     | Opaque
     | DockerNetwork
     | None
@@ -583,6 +590,7 @@ LIVE_BODY: dict[int, type] = {
     Kind.INVITATION: Invitation,
     Kind.TAKEOVER: Takeover,
     Kind.NOTICED: Noticed,
+    Kind.UNCHECKED: Unchecked,
     Kind.RULE: Rule,
     Kind.ISOLATION: Isolation,
     Kind.LOCAL_RULE: Rule,

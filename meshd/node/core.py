@@ -85,12 +85,14 @@ from meshd.node.events import (
     StreamProbeWanted,
     SyncWanted,
 )
+from meshd.node.freshness import Freshness
 from meshd.node.gate import Applicant, Gate
 from meshd.node.hello_schedule import Greetings
 from meshd.node.key_exchange import RingTalk
 from meshd.node.outbox import Outbox
 from meshd.node.pathmtu import Path, PathMtu
 from meshd.node.ringkeys import FOUNDING, RingKeys
+from meshd.node.survey import Survey
 from meshd.node.sync import SyncSession
 from meshd.node.warden import Warden
 from meshd.spread import repair
@@ -98,7 +100,7 @@ from meshd.spread.rings import Rings
 from meshd.state.store import Store
 from meshd.swim.core import Swim
 from meshd.swim.events import DigestSeen, MemberDegraded, StreamProbe
-from meshd.swim.members import obeyed
+from meshd.swim.members import Member, State, obeyed
 from meshd.swim.outbox import drain
 from meshd.wire.codec import decode_messages, encode_item, encode_message, encode_probe, is_probe, join
 from meshd.wire.errors import WireError
@@ -187,11 +189,13 @@ class Node:
         self.authority = Authority(me, trust, store)
         self.gate = Gate(me, store, self.ring, self.authority)
         self._warden = Warden(self, trust)
+        self.dismissal = Dismissal(self, rng)
         self.ring_talk = RingTalk(
             self.ring, self.gate, self.authority, facts.key, rng, self._send, lambda: self.swim.addresses,
-            self._warden.brief,
+            self._warden.brief, self.dismissal.confirms,
         )  # fmt: skip
-        self.dismissal = Dismissal(self, rng)
+        self.survey = Survey(lambda member, now: self._want_sync(member.id, member.address, now))
+        self.freshness = Freshness(self)
         self._wall_offset_s = wall_offset_s
         self.heard_at = -math.inf
         """When a datagram from another host was last read."""
@@ -349,6 +353,7 @@ class Node:
         self._syncing.clear()
         self.sealer.renew(self._entropy(ID_BYTES))
         self._events.append(Renewed(why))
+        self.freshness.doubt(now)
         self._joined = False
         self.greetings.restart(now)
         self.greetings.join(self.swim.members, now)  # first, so that peers can decrypt the update
@@ -390,7 +395,9 @@ class Node:
     def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
         """Record the outcome of a sync that SyncWanted requested."""
         self._syncing.pop(peer, None)
+        self.survey.sync_ended(peer, ok, now)
         if ok:
+            self.freshness.compared(peer, now)
             self._joined = True
             self._differing = 0
             self._equal.add(peer)
@@ -444,6 +451,15 @@ class Node:
     def heard_from(self) -> Mapping[HostId, Address]:
         """The source address of each host's last datagram."""
         return self._heard_from
+
+    def others(self) -> list[Member]:
+        """Return the other hosts, running or not, that have not left and were not forgotten or expelled."""
+        present = (m for m in self.swim.members.values() if m.state != State.LEFT and m.id != self.me)
+        return [member for member in present if self.store.get(Kind.FORGOTTEN, member.id) is None]
+
+    def unheard(self, now: float) -> list[Member]:
+        """Return the hosts that a takeover must still wait for, and sync with those that are running."""
+        return self.survey.ask(self.others(), now)
 
     def use_seeds(self, seeds: Sequence[Address]) -> None:
         """Replace the seed addresses."""
@@ -698,6 +714,7 @@ class Node:
             return
         for change in changes:
             self._events.append(Changed(change, source))
+        self.survey.note(item)
         if item.kind == Kind.MEMBER:
             self._warden.sponsor(item.id, now)  # first, so that the admission spreads ahead of this record
         if flood and item.kind < FIRST_LOCAL_KIND:
@@ -774,6 +791,8 @@ class Node:
         Two consecutive mismatches are unlikely to be updates in flight, so they start a repair.
         """
         if digest == self.store.digest:
+            self.survey.matched(peer)
+            self.freshness.compared(peer, now)
             self._equal.add(peer)
             self.agreed_at = now
             self._differing = 0
@@ -795,12 +814,16 @@ class Node:
         for message in repair.bucket_messages(self.store, self.store.digests.count):
             self._outbox.urgent(peer, encode_message(message))
 
-    def _want_sync(self, peer: HostId, address: Address, now: float) -> None:
-        under_way = sum(now - since < SYNC_TIMEOUT_S for since in self._syncing.values())
-        if now - self._syncing.get(peer, -1e9) >= SYNC_TIMEOUT_S and under_way < SYNCS_AT_ONCE:
+    def _want_sync(self, peer: HostId, address: Address, now: float) -> bool:
+        """Start a sync unless one with this peer is open. Return False if too many are open to start one."""
+        if sum(now - since < SYNC_TIMEOUT_S for since in self._syncing.values()) >= SYNCS_AT_ONCE:
+            return False
+        if now - self._syncing.get(peer, -1e9) >= SYNC_TIMEOUT_S:
             self._syncing[peer] = now
+            self.survey.sync_began(peer)
             self.counters["syncs"] += 1
             self._events.append(SyncWanted(peer, address))
+        return True
 
     # --- draining -------------------------------------------------------------------------------------------
     def _settle(self, now: float) -> None:

@@ -2,15 +2,16 @@
 
 Any member can write a ``forget``, including one whose expulsion this host has missed. A forgotten host tears
 down its containers' networks and stops, which cannot be undone. So it first asks every other member for the
-ring key, under their pairwise key. A member confirms the ``forget`` by refusing. A member that knows of the
-expulsion does not refuse.
+ring key, under their pairwise key. A member confirms the ``forget`` by refusing, once it has compared its own
+state with all the hosts that it knows. A member that knows of the expulsion does not refuse. Until all have
+confirmed, the forgotten host only stops giving out addresses.
 """
 
 import math
 from typing import TYPE_CHECKING
 
 from meshd.config import PEERS_NAMED_MAX
-from meshd.model import Forgotten, HostId, Item, Kind, Noticed, Rng, Version, text_first
+from meshd.model import Forgotten, HostId, Item, Kind, Rng, text_first
 from meshd.node.events import Alarm
 from meshd.node.ringkeys import FOUNDING
 from meshd.swim.members import Member, State
@@ -22,9 +23,6 @@ if TYPE_CHECKING:
 ASK_EVERY_S = 0.5
 ASKED_AT_ONCE = 128
 STALE_S = 15.0  # a report that no live member has repeated for this long was withdrawn
-SETTLED_MS = 24 * 3600 * 1000
-"""A forgotten host is still asked for this long after this host learnt of it: an expelled host may have
-forgotten first the hosts that know of its expulsion, and then this one."""
 
 
 class Dismissal:
@@ -35,16 +33,15 @@ class Dismissal:
         self._rng = rng
         self.record: Item | None = None
         self.deadline = math.inf
-        self._first_heard_ms = 0
         self._heard_at = -math.inf
-        self._confirmed: set[HostId] = set()
+        self._answers: dict[HostId, bool] = {}  # whether each member that has refused has also confirmed
         self._asked = False
 
     def hear(self, record: Item, now: float) -> None:
         """Note a record that says that this host was forgotten."""
         self._heard_at = now
         if self.record is None:
-            self.deadline, self._first_heard_ms = now, self._node.wall_ms(now)
+            self.deadline = now
         if self.record is None or record.version > self.record.version:
             self.record = record
 
@@ -54,21 +51,22 @@ class Dismissal:
         After a rotation, that is the only message that a forgotten host can read.
         """
         members = self._node.swim.members
-        if answer == Answer.FORGOTTEN and by in members:
+        forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
+        if forgotten and by in members:
             told = Forgotten(
                 members[self._node.me].facts.name, members[by].facts.name, self._node.wall_ms(now)
             )
             self.hear(Item(Kind.FORGOTTEN, self._node.me, FOUNDING, told), now)
-        if answer in (Answer.FORGOTTEN, Answer.EXPELLED) and self.record is not None:
-            self._confirmed.add(by)
+        if (forgotten or answer == Answer.EXPELLED) and self.record is not None:
+            self._answers[by] = answer != Answer.FORGOTTEN_UNCONFIRMED
             self._heard_at = now
 
-    def note_other(self, host: HostId, now: float) -> None:
-        """Note when this host learnt from a peer that another one was forgotten."""
-        now_ms = self._node.wall_ms(now)
-        self._node.merge(
-            Item(Kind.NOTICED, host, Version(0, now_ms, self._node.me), Noticed(now_ms)), None, now
-        )
+    def confirms(self, host: HostId, now: float) -> bool:
+        """Return whether this host confirms another one's ``forget``, and sync with the witnesses if not.
+
+        The forgotten host cannot ask hosts that joined while it was off, so this host answers for them.
+        """
+        return not self._node.survey.ask((member for member in self._witnesses() if member.id != host), now)
 
     def cancel(self) -> None:
         """Discard the record. If it is still valid, it will arrive again."""
@@ -88,8 +86,8 @@ class Dismissal:
         if node.heard_at - self._heard_at > STALE_S:
             self.cancel()
             return
-        witnesses = [member for member in node.swim.members.values() if self._is_witness(member)]
-        missing = [member for member in witnesses if member.id not in self._confirmed]
+        witnesses = self._witnesses()
+        missing = [member for member in witnesses if not self._answers.get(member.id)]
         if (self._asked and not missing) or node.store.lookup(record.key) is not None:
             self._clear()
             if record.version == FOUNDING:  # it was refused the key, so it cannot sync with any peer
@@ -100,7 +98,8 @@ class Dismissal:
         again = self._some(witnesses, 2)  # their answers keep the report from going stale
         for member in dict.fromkeys([*self._some(missing, ASKED_AT_ONCE), *again]):
             node.ring_talk.ask(member.id, now, member.address)
-        names = text_first(sorted(member.facts.name for member in missing), PEERS_NAMED_MAX)
+        silent = [member for member in missing if member.id not in self._answers]
+        names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
             f"{record.body.by} says that this host was forgotten, so it gives out no addresses; it stops "
             f"once all other hosts confirm that (waiting for: {names or 'none'}); to join as a new host, "
@@ -113,15 +112,20 @@ class Dismissal:
 
     def _clear(self) -> None:
         self.record, self.deadline, self._asked = None, math.inf, False
-        self._confirmed.clear()
+        self._answers.clear()
 
-    def _is_witness(self, member: Member) -> bool:
+    def _witnesses(self) -> list[Member]:
+        """Return the hosts that may know of an expulsion.
+
+        That includes forgotten hosts, because an expelled host may have forgotten them first.
+        """
         node = self._node
-        if member.id == node.me or not member.facts.signer:  # earlier versions do not answer
-            return False
-        if member.id in node.authority.expelled or member.id in node.store.shut_out:
-            return False
-        if node.store.get(Kind.FORGOTTEN, member.id) is None:
-            return member.state != State.LEFT
-        noticed = node.store.get(Kind.NOTICED, member.id)
-        return noticed is not None and noticed.version.counter > self._first_heard_ms - SETTLED_MS
+        return [
+            member
+            for member in node.swim.members.values()
+            if member.id != node.me
+            and member.facts.signer  # earlier versions do not answer
+            and member.id not in node.authority.expelled
+            and member.id not in node.store.shut_out
+            and (member.state != State.LEFT or node.store.get(Kind.FORGOTTEN, member.id) is not None)
+        ]

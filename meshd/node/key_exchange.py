@@ -50,7 +50,8 @@ class RingTalk:
     """The key exchange of one host.
 
     ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``brief`` is called with
-    each member that was given the key, and the key version that it had before.
+    each member that was given the key, and the key version that it had before. ``confirms`` returns whether a
+    forgotten host may rely on this host's refusal (Dismissal.confirms).
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class RingTalk:
         send: Callable[[bytes, Address], None],
         addresses: Callable[[], Mapping[HostId, Address]],
         brief: Callable[[HostId, Version], None],
+        confirms: Callable[[HostId, float], bool],
     ) -> None:
         self._keys = keys
         self._gate = gate
@@ -72,6 +74,7 @@ class RingTalk:
         self._send = send
         self._addresses = addresses
         self._brief = brief
+        self._confirms = confirms
         self._questions = TokenBucket(QUESTIONS_PER_S)
         self._unreadable = TokenBucket(UNREADABLE_PER_S)
         self._waiting: dict[HostId, _Waiting] = {}
@@ -142,6 +145,8 @@ class RingTalk:
         if knows_more or (refusal is None and theirs > mine):
             self.ask(host, now, asked.source)
         elif refusal is not None or theirs < mine:
+            if refusal == Answer.FORGOTTEN and not self._confirms(host, now):
+                refusal = Answer.FORGOTTEN_UNCONFIRMED
             self._send(self._keys.answer(asked.key, asked.question, refusal, now), asked.source)
             if refusal is None:
                 self._brief(host, theirs)

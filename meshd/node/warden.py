@@ -202,8 +202,6 @@ class Warden:
                 self._review(now)
             case Forgotten() if item.id in self._authority.expelled:
                 self._note_expelled(item, now)
-            case Forgotten() if source is not None:
-                self._node.dismissal.note_other(item.id, now)
             case RingKeyFacts():
                 self._node.ring_talk.told(item, source, now)
             case Admission() | MemberFacts():

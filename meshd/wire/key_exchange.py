@@ -43,6 +43,7 @@ class Answer(enum.IntEnum):
     NOT_ADMITTED = 6
     FORGOTTEN = 7
     EXPELLED = 8
+    FORGOTTEN_UNCONFIRMED = 9  # the answering host may have missed an expulsion (node/dismissal.py)
 
 
 class Question(NamedTuple):

@@ -7,6 +7,7 @@ import pytest
 from theft import Theft
 
 from meshd.model import Forgotten
+from meshd.node import Node
 from meshd.node.authority import Authority
 from meshd.node.dismissal import Dismissal
 from meshd.node.gate import Gate
@@ -37,7 +38,8 @@ WITHOUT = {
     "the roll of hosts": (Authority, "has_key", lambda self, host, key: True, "1:"),
     "tokens that end with their key": (Gate, "ended", outlives_the_key, "1:"),
     "withdrawal of records": (Authority, "stands", lambda self, item: True, "2:"),
-    "witnesses of a forget": (Dismissal, "_is_witness", lambda self, host: False, "2:"),
+    "witnesses of a forget": (Dismissal, "_witnesses", lambda self: [], "2: host"),
+    "the heir's comparison with all members": (Node, "unheard", lambda self, now: [], "2: index"),
     "expulsions that outlive the operator's key": (
         Authority,
         "is_expulsion",

@@ -4,6 +4,7 @@ time."""
 from types import SimpleNamespace
 
 import pytest
+from addressing import NET, Addressing
 from msgspec.structs import replace
 from world import CLUSTER, OPERATOR, OPERATORS_KEY, cluster
 
@@ -20,7 +21,6 @@ from meshd.model import (
     Subnet,
     Version,
 )
-from meshd.node.dismissal import SETTLED_MS
 from meshd.policy import records
 from meshd.state.addresses.grants import grant_item
 from meshd.wire.hostkeys import expulsion, signed
@@ -137,18 +137,64 @@ def test_a_host_does_not_stop_though_the_thief_has_forgotten_the_only_witness_be
     assert all(victim.node.dismissal.record is None for victim in victims)
 
 
-@pytest.mark.parametrize(("earlier_ms", "stops"), [(SETTLED_MS - 60_000, False), (SETTLED_MS, True)])
-def test_a_forgotten_host_waits_for_one_that_was_forgotten_less_than_a_day_before(earlier_ms, stops):
+@pytest.mark.parametrize("another_was_forgotten", [False, True])
+def test_a_forgotten_host_stops_unless_another_forgotten_host_may_know_better(another_was_forgotten):
     world = cluster(1, 3)
-    first, gone, later = world.hosts
-    world.crash(gone)
-    forget(world, first, gone)
+    first, other, later = world.hosts
+    if another_was_forgotten:
+        world.crash(other)
+        forget(world, first, other)
     world.crash(later)
     forget(world, first, later)
-    later.clock_s += earlier_ms / 1000
+    later.clock_s += 365 * 24 * 3600
     world.boot(later)
     world.run(10)
-    assert (later.store.get(Kind.FORGOTTEN, later.id) is not None) == stops
+    assert (later.store.get(Kind.FORGOTTEN, later.id) is None) == another_was_forgotten
+    assert (later.node.dismissal.record is not None) == another_was_forgotten
+
+
+def test_a_host_does_not_stop_though_it_has_never_heard_of_the_expelling_host_and_cannot_learn_of_it():
+    world = cluster(1, 3)
+    unaware, thief, victim = world.hosts
+    world.crash(victim)
+    expeller = world.add()
+    world.run(2)
+    world.split([expeller], [unaware, thief, victim])
+    world.expel(expeller, thief.id)
+    forget(world, thief, victim)
+    world.rotate(thief)
+    world.run(70)  # the victim's key is no longer read
+    world.boot(victim)
+    world.run(20)
+    assert expeller.id not in victim.node.swim.members
+    assert victim.node.dismissal.record is not None
+    for host in heal(world):
+        assert [item.id for item in host.store.all(Kind.FORGOTTEN)] == [thief.id]
+    assert victim.node.dismissal.record is None
+
+
+@pytest.mark.parametrize("expeller_too", [False, True])
+def test_a_thiefs_forget_leads_to_no_duplicate_address(expeller_too):
+    """If the thief also forgets the only other host that knows better, the blocks are taken but used last."""
+    world = cluster(1, 4)
+    expeller, thief, heir, victim = world.hosts
+    addresses = Addressing(world, heir)
+    world.run(1)
+    world.split([expeller, victim], [thief, heir])
+    world.expel(expeller, thief.id)
+    for host in (victim, expeller) if expeller_too else (victim,):
+        forget(world, thief, host)
+    for _ in range(3):
+        world.run(5)
+        addresses.keep_house(heir)
+    assert bool(addresses.book(heir).owned(NET, victim.id)) != expeller_too
+    assert all(addresses.attach(victim) for _ in range(5))
+    assert all(addresses.attach(heir) for _ in range(38))  # its own space, and some of the thief's
+    assert addresses.duplicates() == set()
+    heal(world)
+    world.run(20)
+    addresses.keep_house(heir)
+    assert addresses.book(heir).owned(NET, victim.id)
 
 
 def test_an_expelled_host_is_told_so_without_the_signature_that_would_prove_a_ring_key():

@@ -5,6 +5,7 @@ ever had. A thief behaves until the operator expels it, since nothing is promise
 
 from typing import NamedTuple
 
+from addressing import Addressing
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from world import CLUSTER, OPERATOR, OPERATORS_KEY, RING, cluster
 
@@ -15,6 +16,7 @@ from meshd.wire.keys import Keyring, RingKey
 
 HOUSEKEEPING_S = 5.0
 MACHINES_MAX = 8
+DAY_S = 24 * 3600
 
 
 class Files(NamedTuple):
@@ -66,6 +68,8 @@ class Theft:
         for host in world.hosts:
             world.write(host)
         self.create_network(self.thieves[0].machine)
+        self.addresses = Addressing(world, self.random.choice(world.hosts))
+        self.restored = []  # hosts whose addresses are not tested; test_sim_addresses.py does that
         world.at(HOUSEKEEPING_S, self.keep_house)
         self.wait(1)
 
@@ -74,12 +78,14 @@ class Theft:
             self.rotate, self.make_token, self.join, self.create_network, self.remove_network,
             self.expel, self.expel,
             self.replace_operator, self.trust_another, self.restart, self.back_up, self.restore,
-            self.partition, self.partition,
+            self.partition, self.partition, self.attach,
         ]  # fmt: skip
         stolen = [
             self.thief_starts,
             self.thief_starts,
             self.thief_forgets,
+            self.thief_reassigns,
+            self.thief_forgets_on_two_days,
             self.thief_removes,
             self.thief_commands,
         ]
@@ -116,6 +122,8 @@ class Theft:
             own = host.store.get(Kind.HOST, host.id)
             if own is None or own.body.operator != host.operator:
                 self.world.write(host)
+            if host in self.honest and host not in self.restored:
+                self.addresses.keep_house(host)
         self.world.at(HOUSEKEEPING_S, self.keep_house)
 
     def files(self, host):
@@ -182,6 +190,10 @@ class Theft:
         return self.world.put(
             host, Item(Kind.NETWORK, id_, Version(0, 0, host.id), Network("blue", "overlay", ()))
         )
+
+    def attach(self, host, want=None):
+        donors = [each for each in self.honest if each not in self.restored]
+        return self.addresses.attach(host, want, donors) if host in donors else None
 
     def tombstone(self, host):
         live = [*host.store.live(Kind.NETWORK)]
@@ -275,6 +287,8 @@ class Theft:
                 return
         if (files := self.backups.get(host.n)) is not None:
             self.known.pop(host.n, None)
+            self.restored.append(host)
+            self.addresses.stop_containers(host)
             self.networks = {id_: creator for id_, creator in self.networks.items() if creator is not host}
             self.start(host, files._replace(ring=self.random.choice((files.ring, host.ring))))
         elif self.random.random() < 0.5:  # its keyring is lost, and seeded again with the cluster's first key
@@ -312,14 +326,34 @@ class Theft:
             else:
                 self.world.put(machine, item)
 
-    def thief_forgets(self, thief):
-        machine, now_ms = thief.machine, self.world.wall_ms()
-        if (member := machine.node.swim.members.get(self.random.choice(self.honest).id)) is not None:
+    def thief_forgets(self, thief, victim=None):
+        """Forget a host that has a container. Return the container's index."""
+        victim = victim or self.random.choice(self.honest)
+        machine, now_ms, index = thief.machine, self.world.wall_ms(), self.attach(victim)
+        if (member := machine.node.swim.members.get(victim.id)) is not None:
             record = Item(
                 Kind.FORGOTTEN, member.id, Version(0, now_ms, machine.id), Forgotten("h", "thief", now_ms)
             )
             self.thief_writes(thief, record)
             self.world.put(machine, member.item(Rank.LEFT))
+        return index
+
+    def thief_reassigns(self, thief):
+        """Forget a host that is out of reach, and wait until other hosts ask for its container's address."""
+        away = [host for host in self.honest if not self.world.passes(thief.machine, host)]
+        index = self.thief_forgets(thief, self.random.choice(away or self.honest))
+        self.wait(2 * HOUSEKEEPING_S + 1)
+        for host in self.honest:
+            self.attach(host, index)
+
+    def thief_forgets_on_two_days(self, thief):
+        self.thief_forgets(thief, thief.expeller)
+        self.wait(1)
+        victim = self.random.choice(self.honest)
+        victim.clock_s += DAY_S + 1
+        self.restart(victim)
+        self.wait(1)
+        self.thief_forgets(thief, victim)
 
     def thief_removes(self, thief):
         if (item := self.tombstone(thief.machine)) is not None:
@@ -357,15 +391,26 @@ class Theft:
                     id_: creator for id_, creator in self.networks.items() if creator is not host
                 }
                 self.world.crash(host)
+        for index in self.addresses.duplicates():
+            self.require(self.heir_could_not_know(index), f"2: index {index} is assigned twice")
+
+    def heir_could_not_know(self, index):
+        """The documented limit: the heir did not count the expelling host as a member any more."""
+        expellers = {thief.expeller.id for thief in self.thieves if thief.expelled}
+        return any(
+            grant.start <= index < grant.start + grant.size and not expellers <= {heir.id, *counted}
+            for heir, grant, counted in self.addresses.takeovers
+        )
 
     def could_not_know(self, host):
-        """The documented limit: the expelling host was unknown to this one."""
+        """The documented limit: no honest host that this one knows has heard of the expelling host."""
         record = host.store.get(Kind.FORGOTTEN, host.id)
         authors = [
             each for each in self.thieves if (record.key, record.version) in each.written
         ] or self.thieves
         expellers = [each.expeller.id for each in authors if each.expelled]
-        return any(each not in host.node.swim.members for each in expellers)
+        known = [each.node.swim.members for each in self.honest if each.id in host.node.swim.members]
+        return any(all(each not in members for members in known) for each in expellers)
 
     def recover(self):
         """End the faults, and do what `meshctl status` advises until the honest hosts agree."""

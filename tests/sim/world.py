@@ -57,6 +57,7 @@ class Host:
         self.ring = RING
         self.operator = OPERATORS_KEY
         self.former = ()
+        self.released = False  # whether it announces no features, as the released version does
         self.node = None
         self.boots = 0
         self.armed = math.inf
@@ -100,7 +101,10 @@ class World:
         session = self.random.randbytes(16)
         at = host.address
         keys = {"key": hostkeys.public_key(host.secret), "signer": Signer(host.secret).public}
-        return MemberFacts(f"host{host.n}", at.packed, at.port, session, **keys, rest=newer)
+        features = () if host.released else ("grants",)
+        return MemberFacts(
+            f"host{host.n}", at.packed, at.port, session, **keys, features=features, rest=newer
+        )
 
     def boot(self, host, seeds=(0,), facts=None):
         facts = facts or self.facts(host)

@@ -67,7 +67,7 @@ class Holding(msgspec.Struct, frozen=True):
 
     owner: HostId
     free: int  # the number of free indices
-    givable: int  # how many of them may be granted to other hosts
+    givable: int  # how many of them can be granted without exceeding GRANT_DEPTH_MAX
 
 
 class BlockView(msgspec.Struct, frozen=True):
@@ -98,7 +98,8 @@ def choose(
 
     1. the lowest index that was never used;
     2. the index that has been free the longest, if that is at least COOLDOWN_S;
-    3. if no owner is left to ask, the oldest index that is still cooling down.
+    3. if no owner is left to ask, the oldest index that is still cooling down;
+    4. an index in a provisional block, which the forgotten host may be using after all.
 
     ``tried`` holds the owners that cannot be asked or granted nothing. If it includes ``me``, the caller has
     already waited for confirmers without success.
@@ -111,7 +112,8 @@ def choose(
     if want is not None:
         return _explicit(space, book, use, me, want, mine, tried, name_of)
     had = book.owned(space.network, me)
-    owned = [block for block in had if book.valid(block.grant)]
+    valid = [block for block in had if book.valid(block.grant)]
+    owned = [block for block in valid if block.grant not in book.provisional]
     index = _never_used(space, owned, use)
     cooled = None if index is not None else _least_recently_released(space, owned, use)
     if index is None and cooled is not None and now - use.released[cooled] >= COOLDOWN_S:
@@ -121,17 +123,18 @@ def choose(
     waiting = [
         block
         for block in had
-        if block not in owned and space.usable(*space.auto_part(block.start, block.end))
+        if block not in valid and space.usable(*space.auto_part(block.start, block.end))
     ]
     if waiting and me not in tried:
         raise Unconfirmed(f"space of network {space.name}", [block.grant for block in waiting])
     others = [holding for holding in holdings(space, book, usage) if holding.owner != me]
-    askable = [holding.owner for holding in others if holding.givable and holding.owner not in tried]
+    askable = [holding.owner for holding in others if holding.free and holding.owner not in tried]
     if askable:
         what = f"this host has no free address of network {space.name}"
         raise NeedBlock(what, space.network, askable, exact=None, size=space.size)
-    if cooled is not None:
-        return cooled
+    for last in (cooled, _never_used(space, valid, use), _least_recently_released(space, valid, use)):
+        if last is not None:
+            return last
     raise _exhausted(space, book, [holding for holding in others if holding.free], name_of)
 
 

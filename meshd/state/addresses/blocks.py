@@ -108,9 +108,10 @@ def hand_on(
     space. Indices in ``busy``, which are in use or cooling down, are never granted. ``live`` is the number of
     live hosts, and ``alive`` holds those known to be alive.
 
-    A chain has at most GRANT_DEPTH_MAX grants. A single address that would exceed this is instead returned to
-    a live earlier owner, which ``to`` then asks. If ``to`` does not appear to use an earlier grant, the reply
-    was presumably lost, and the same grant is returned again.
+    A block comes from provisional space, or makes a chain longer than GRANT_DEPTH_MAX, only if this host has
+    no other. A single address that would exceed that length is instead returned to a live earlier owner,
+    which ``to`` then asks. If ``to`` does not appear to use an earlier grant, the reply was presumably lost,
+    and the same grant is returned again.
 
     Raises Unavailable, or Unconfirmed if the space still awaits its confirmers. Nothing is changed in either
     case.
@@ -126,14 +127,20 @@ def hand_on(
     for leaf in book.owned(space.network, me):
         parts = gaps(*space.auto_part(leaf.start, leaf.end), barriers)
         found = [(leaf, start, end) for start, end in parts if space.usable(start, end)]
-        if leaf.depth < GRANT_DEPTH_MAX and found and book.valid(leaf.grant):
+        if found and book.valid(leaf.grant):
             free += found
-        elif leaf.depth < GRANT_DEPTH_MAX and found:
+        elif found:
             waiting.append(leaf)
     if not free and waiting:
         raise Unconfirmed(f"space of network {space.name}", [leaf.grant for leaf in waiting])
     if not free:
         raise Unavailable(_nothing_to_give(book, space, me), "ask another owner, or remove endpoints")
+
+    def reluctance(leaf: Block) -> tuple[bool, bool]:
+        return leaf.grant in book.provisional, leaf.depth >= GRANT_DEPTH_MAX
+
+    least = min(reluctance(leaf) for leaf, _, _ in free)
+    free = [gap for gap in free if reluctance(gap[0]) == least]
     spare = sum(end - start for _, start, end in free)
     most = max(1, min(block_size(book, space, to, live), size or spare, spare // 2))
     choices = [
@@ -205,12 +212,6 @@ def _given_and_unused(
 
 
 def _nothing_to_give(book: GrantBook, space: IndexSpace, me: HostId) -> str:
-    leaves = book.owned(space.network, me)
-    if not leaves:
+    if not book.owned(space.network, me):
         return f"this host owns no address of network {space.name}"
-    if all(leaf.depth >= GRANT_DEPTH_MAX for leaf in leaves):
-        return (
-            f"this host's addresses of network {space.name} were handed on {GRANT_DEPTH_MAX} times "
-            "and stay here"
-        )
     return f"this host has no free address of network {space.name} to hand on"

@@ -1,12 +1,11 @@
-"""Tracks the confirmation of grants, which a host needs before it may use a block that it has received.
+"""Tracks the confirmation of grants, which is needed only while some member runs an earlier version.
 
-All of a grant's *confirmers* must have it on disk. They are the hosts that could inherit the block: the
-earlier owners in its chain, and the network's successors.
+An earlier version takes over a forgotten host's blocks without asking all members (node/takeover.py), and
+grants addresses straight after a restore (node/freshness.py). It relies on a grant's *confirmers* instead:
+the hosts that could inherit the block must have the grant on disk before the new owner uses it. A confirmer
+that has seen another grant for the same space does not answer.
 
-A confirmer that has seen another grant for the same space does not answer. So if a donor with lost or cloned
-state grants one block twice, at most one recipient ever uses it. Unanswered requests are repeated. Hosts
-request blocks before they need them, so an attach rarely has to wait. This module does not send the requests
-itself.
+This module does not send the requests itself.
 """
 
 from collections.abc import Collection, Iterable
@@ -14,7 +13,16 @@ from collections.abc import Collection, Iterable
 from meshd.config import HOLD_IDS_MAX, HOLD_RETRY_S
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, HostId
+from meshd.state import capabilities
 from meshd.state.addresses.grants import GrantBook, GrantId
+from meshd.swim.members import Member
+
+
+def excused(members: Collection[Member], gone: Collection[HostId]) -> set[HostId]:
+    """Return the hosts that need not confirm a grant: those that are ``gone``, or all if all are upgraded."""
+    if capabilities.lacking("grants", members, gone):
+        return {*gone}
+    return {*gone, *(member.id for member in members)}
 
 
 class Unconfirmed(Unavailable):
@@ -60,16 +68,13 @@ class Confirming:
             if key in self._heard:
                 self._heard[key].add(confirmer)
 
-    def missing(self, key: GrantId, gone: Collection[HostId]) -> set[HostId]:
-        """Return the hosts that have yet to confirm a grant.
+    def missing(self, key: GrantId, excused: Collection[HostId]) -> set[HostId]:
+        """Return the hosts that have yet to confirm a grant. Hosts in ``excused`` need not."""
+        return {*self._book.confirmers(key)} - self._heard.get(key, set()) - {*excused, self._me}
 
-        Hosts in ``gone`` have left permanently and can never own space again, so they need not confirm.
-        """
-        return {*self._book.confirmers(key)} - self._heard.get(key, set()) - {*gone, self._me}
-
-    def take_confirmed(self, gone: Collection[HostId]) -> list[GrantId]:
+    def take_confirmed(self, excused: Collection[HostId]) -> list[GrantId]:
         """Mark the grants that all confirmers have answered as confirmed in the book, and return them."""
-        done = [key for key in self._heard if self._book.held(key) and not self.missing(key, gone)]
+        done = [key for key in self._heard if self._book.held(key) and not self.missing(key, excused)]
         for key in done:
             del self._heard[key]
             self._book.confirm(key)
@@ -78,7 +83,7 @@ class Confirming:
         return done
 
     def due(
-        self, now: float, alive: Collection[HostId], gone: Collection[HostId]
+        self, now: float, alive: Collection[HostId], excused: Collection[HostId]
     ) -> dict[HostId, list[GrantId]]:
         """Return the grants to ask each confirmer about now.
 
@@ -88,7 +93,7 @@ class Confirming:
         for key in self._heard:
             if not self._book.held(key):
                 continue  # an ancestor is missing, so the confirmers are not known yet
-            for confirmer in self.missing(key, gone):
+            for confirmer in self.missing(key, excused):
                 asked = self._asked.get((key, confirmer))
                 again = asked is None or now - asked >= HOLD_RETRY_S
                 keys = found.setdefault(confirmer, []) if confirmer in alive and again else None

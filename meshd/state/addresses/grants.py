@@ -149,6 +149,8 @@ class GrantBook:
         """Grants that are stored but have no effect, each with the reason."""
         self.confirmed: set[GrantId] = set()
         """This host's grants that all confirmers have stored (state/addresses/confirm.py)."""
+        self.provisional: set[GrantId] = set()
+        """This host's takeovers whose `forget` an expulsion may yet withdraw. Their space is used last."""
 
     def __len__(self) -> int:
         return len(self._grants)

@@ -69,6 +69,7 @@ from meshd.model import (
     Rule,
     Subnet,
     Takeover,
+    Unchecked,
     Version,
 )
 from meshd.wire.key_exchange import Given, Question
@@ -203,6 +204,7 @@ LOCAL_ITEMS: dict[str, Item] = {
     "local-isolation": Item(Kind.LOCAL_ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
     "local-isolation-removed": Item(Kind.LOCAL_ISOLATION, B, Version(0, 1, A), ISOLATION, dead=True),
     "noticed": Item(Kind.NOTICED, B, Version(0, 7, A), Noticed(7)),
+    "unchecked": Item(Kind.UNCHECKED, A, Version(0, 1, A), Unchecked((B,))),
     "takeover": Item(Kind.TAKEOVER, b"\xf1" * 16, Version(0, 0, A), Takeover(B)),
     "local-network": Item(Kind.LOCAL_NETWORK, NET, Version(0, 1, A), NETWORK),
     "local-network-removed": Item(Kind.LOCAL_NETWORK, B, Version(0, 2, A), Removed("red"), dead=True),

@@ -107,6 +107,7 @@ NEVER_DEAD = (
     Kind.INVITATION,
     Kind.TAKEOVER,
     Kind.NOTICED,
+    Kind.UNCHECKED,
 )
 GOSSIPED_ITEMS = st.one_of(
     [_item(kind, False) for kind in LIVE_BODY if kind not in LOCAL_KINDS]

@@ -159,14 +159,22 @@ def test_a_host_without_space_is_told_whom_to_ask_most_free_first():
     assert caught.value.owners == [B]
 
 
-def test_an_owner_that_cannot_hand_on_is_not_asked_but_named():
+def test_a_provisional_block_is_used_only_when_no_other_owner_is_left_to_ask():
+    world = World((8, 4, B))
+    world.book.provisional.add(world.book.held_by(NET, B)[0][0])
+    with pytest.raises(NeedBlock):
+        world.choose(B)
+    assert world.choose(B, tried={A}) == 8
+
+
+def test_an_owner_at_the_end_of_a_chain_is_asked_last():
     world = World((8, 4, B))
     world.hand(8, 4, C, B, world.book.held_by(NET, B)[0][0])
     with pytest.raises(NeedBlock) as caught:
         world.choose(D)
-    assert caught.value.owners == [A]
+    assert caught.value.owners == [A, C]
     with pytest.raises(Unavailable) as failed:
-        world.choose(D, tried={A})
+        world.choose(D, tried={A, C})
     assert failed.value.what == "no free address of network blue in reach: host1 holds 9, host3 holds 4"
     assert failed.value.hint.endswith(
         "or bring host1 back; if it is off for good: meshctl forget host1 --fenced"

@@ -293,7 +293,6 @@ def deep_book():
             (),
             "10.1.4.6 to 10.1.4.7 of network blue was handed on 2 times and stays where it is",
         ),
-        (C, {}, (), "this host's addresses of network blue were handed on 2 times and stay here"),
         (D, {}, (), "this host owns no address of network blue"),
         (A, {}, range(4096), "this host has no free address of network blue to hand on"),
     ],
@@ -359,13 +358,24 @@ def test_confirmed_space_is_handed_on_while_other_space_waits():
     assert spans(hand_on(book, space(), B, C, busy=(), live=3)) == [(C, 20, 4)]
 
 
-def test_a_block_at_the_end_of_its_chain_goes_only_back():
+def test_a_named_block_at_the_end_of_its_chain_goes_only_back():
     book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
     assert spans(hand_on(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
     with pytest.raises(Unavailable, match="was handed on 2 times"):
         hand_on(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
-    with pytest.raises(Unavailable, match="has no free address"):
-        hand_on(book, space(), C, D, busy={64}, live=4)
+
+
+def test_space_at_the_end_of_a_chain_is_granted_only_if_there_is_no_other():
+    book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
+    assert spans(hand_on(book, space(), C, D, busy=(), live=4)) == [(D, 64, 1)]
+    assert spans(hand_on(book, space(), C, D, busy={64}, live=4)) == [(D, 20, 4)]
+
+
+def test_provisional_space_is_granted_only_if_there_is_no_other():
+    book = confirmed((16, 8, B), (64, 1, B))
+    book.provisional.add(book.owned(NET, B)[0].grant)
+    assert spans(hand_on(book, space(), B, D, busy=(), live=4)) == [(D, 64, 1)]
+    assert spans(hand_on(book, space(), B, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
 def test_an_unused_block_is_named_again_whatever_its_neighbours_do_but_not_outside_the_range():

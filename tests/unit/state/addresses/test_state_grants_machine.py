@@ -8,7 +8,6 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
 
-from meshd.config import GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import NO_PARENT, Endpoint, Item, Key, Kind, Network, Released, Subnet, Version
 from meshd.state.addresses.allocation import NeedBlock, choose
@@ -241,7 +240,7 @@ class Cluster(RuleBasedStateMachine):
             assert not host.book.quarantined(NET)
             views.add(tuple(host.book.owner_of(NET, index) for index in range(SPACE.size)))
             for _, block in host.book.blocks(NET):
-                assert block.depth <= (GRANT_DEPTH_MAX_ONE if block.size == 1 else GRANT_DEPTH_MAX)
+                assert block.depth <= len(HOSTS) - 1
         assert len(views) == 1
         if any(item.kind == Kind.GRANT and item.body.parent == NO_PARENT for item in items.values()):
             assert None not in views.pop()

@@ -1,0 +1,64 @@
+"""Keeps a host whose state may be a backup from granting the same addresses twice.
+
+A host cannot tell a reboot from a restored disk, or a step of its clock from a reverted snapshot. After
+either, it gives no addresses to other hosts until it has compared its state with hosts that it knew before.
+Hosts that it meets only afterwards do not count, because they may have learnt everything from this one.
+"""
+
+from typing import TYPE_CHECKING
+
+from meshd.model import HostId, Item, Kind, Unchecked, Version
+from meshd.swim.members import Member, State
+
+if TYPE_CHECKING:
+    from meshd.node.core import Node
+
+PEERS = 2  # how many live hosts to compare with, if there are that many: one may be behind too
+
+
+class Freshness:
+    """The check of one host's state. It is stored, so that restarting the daemon does not end it."""
+
+    def __init__(self, node: "Node") -> None:
+        self._node = node
+        self._compared: set[HostId] = set()
+
+    def doubt(self, now: float) -> None:
+        """Begin the check, unless one is already pending."""
+        self._compared.clear()
+        if not self._former() and (others := self._node.others()):
+            self._store(tuple(member.id for member in others), now)
+
+    def compared(self, peer: HostId, now: float) -> None:
+        """Record that this host has all of a peer's records, and end the check if that is enough."""
+        if self._listed():
+            self._compared.add(peer)
+            if not self._pending():
+                self._store((), now)
+
+    def waiting_for(self, now: float) -> list[Member]:
+        """Return the hosts that could end the check, and sync with some. Empty if this host may grant."""
+        pending = self._pending()
+        self._node.survey.ask([member for member in pending if member.state == State.ALIVE][:PEERS], now)
+        return pending
+
+    def _pending(self) -> list[Member]:
+        former = self._former()
+        missing = [member for member in former if member.id not in self._compared]
+        done = len(former) - len(missing)
+        enough = done >= PEERS or (done and all(member.state != State.ALIVE for member in missing))
+        return [] if enough else missing
+
+    def _former(self) -> list[Member]:
+        """Return the hosts that were members when the check began, and still are."""
+        listed = {*self._listed()}
+        return [member for member in self._node.others() if member.id in listed] if listed else []
+
+    def _listed(self) -> tuple[HostId, ...]:
+        record = self._node.store.get(Kind.UNCHECKED, self._node.me)
+        return record.body.hosts if record is not None and isinstance(record.body, Unchecked) else ()
+
+    def _store(self, hosts: tuple[HostId, ...], now: float) -> None:
+        me, before = self._node.me, self._node.store.get(Kind.UNCHECKED, self._node.me)
+        version = Version(0, 0 if before is None else before.version.counter + 1, me)
+        self._node.merge(Item(Kind.UNCHECKED, me, version, Unchecked(hosts)), None, now)

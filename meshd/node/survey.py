@@ -1,0 +1,67 @@
+"""Tracks which hosts this one has compared its state with since a host last left the cluster.
+
+A comparison is a completed sync, or a probe that carried an equal digest. Afterwards this host has every
+record that the peer had, and the peer has been offered this host's. Hosts of every version take part, because
+no new message is needed.
+
+Steps that cannot be undone wait for a comparison with all hosts. That reveals every grant that a forgotten
+host made, and every expulsion that this host has missed (docs/addresses.md, docs/keys.md).
+"""
+
+from collections.abc import Callable, Iterable
+
+from meshd.model import HostId, Item, Kind, Rank
+from meshd.swim.members import PARTICIPATES, Member
+
+
+class Survey:
+    """One host's comparisons. ``sync`` starts a sync with a member, or returns False if too many are open."""
+
+    def __init__(self, sync: Callable[[Member, float], bool]) -> None:
+        self._sync = sync
+        self._compared: set[HostId] = set()
+        self._begun: set[HostId] = set()  # peers whose open sync began late enough to count
+        self._queue: list[Member] = []
+
+    def note(self, item: Item) -> None:
+        """Start again if a new record removes a host.
+
+        That host is no longer asked, and it may have passed records to hosts that were already compared.
+        """
+        left = item.kind == Kind.MEMBER and item.version.counter == Rank.LEFT
+        if left or item.kind in (Kind.FORGOTTEN, Kind.ROLL):
+            self._compared.clear()
+            self._begun.clear()
+
+    def matched(self, peer: HostId) -> None:
+        """Record that a peer's digest equals this host's."""
+        self._compared.add(peer)
+
+    def sync_began(self, peer: HostId) -> None:
+        """Record that this host has opened a sync."""
+        self._begun.add(peer)
+
+    def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
+        """Record the outcome of a sync, and start the next one."""
+        if ok and peer in self._begun:
+            self._compared.add(peer)
+        self._begun.discard(peer)
+        self._continue(now)
+
+    def ask(self, members: Iterable[Member], now: float) -> list[Member]:
+        """Return those of ``members`` that are not compared yet, and sync once with each that is running."""
+        missing = [member for member in members if member.id not in self._compared]
+        self._queue = [*dict.fromkeys([*self._queue, *missing])]
+        self._continue(now)
+        return missing
+
+    def _continue(self, now: float) -> None:
+        while self._queue:
+            member = self._queue[-1]
+            if (
+                member.state in PARTICIPATES
+                and member.id not in self._compared
+                and not self._sync(member, now)
+            ):
+                return
+            self._queue.pop()

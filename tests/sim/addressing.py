@@ -1,0 +1,152 @@
+"""One network's addresses in a simulated cluster: what daemons do to attach, grant and take over.
+
+The decisions are the product's. Only the requests between hosts are simplified: they succeed at once if the two
+hosts can reach each other. A ``released`` host follows the rules of the version before the feature "grants".
+"""
+
+from meshd.errors import MeshdError
+from meshd.model import Confirmed, Endpoint, Item, Kind, Network, Subnet, Version
+from meshd.node import takeover
+from meshd.state.addresses import blocks, confirm
+from meshd.state.addresses.allocation import NeedBlock, choose
+from meshd.state.addresses.grants import GrantBook
+from meshd.state.addresses.layout import Layout
+from meshd.state.addresses.usage import Usage
+
+NET = b"N" * 16
+SPACE = Layout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/26", "10.1.0.1"),))).spaces[0]
+
+
+class Addressing:
+    def __init__(self, world, creator):
+        self.world = world
+        self.containers = []  # (host, index) of those that run
+        self.takeovers = []  # (heir, grant, the members that the heir counted)
+        self._forgotten = {}  # node -> the forgotten hosts that it knows, and since when
+        ids = [host.id for host in world.hosts]
+        first = blocks.genesis(NET, SPACE.size, creator.id, ids)
+        self.commit(creator, [first, *blocks.deal(first, SPACE, ids)])
+
+    def commit(self, host, items):
+        for item in items:
+            self.world.put(host, item)
+
+    def book(self, host):
+        book = GrantBook()
+        for item in host.store.all(Kind.GRANT):
+            book.add(item)
+        book.confirmed = {item.id for item in host.store.all(Kind.CONFIRMED)}
+        book.provisional = {item.id for item in host.store.all(Kind.TAKEOVER)}
+        return book
+
+    def usage(self, host):
+        usage = Usage()
+        for item in host.store.all(Kind.ENDPOINT):
+            usage.observe(item, self.world.now)
+        for index in (index for each, index in self.containers if each is host):
+            usage.reserve(NET, index, index.to_bytes(16, "big"))
+        return usage
+
+    def allocates(self, host):
+        node = host.node
+        forgotten = node.dismissal.record is not None or host.store.get(Kind.FORGOTTEN, host.id) is not None
+        return not (forgotten or node._relearning)
+
+    def grants(self, host):
+        return self.allocates(host) and (host.released or not host.node.freshness.waiting_for(self.world.now))
+
+    def reached(self, host):
+        """Return the hosts that answer ``host``, by id."""
+        alive = {*host.node.swim.alive_ids()} - {host.id}
+        return {
+            other.id: other
+            for other in self.world.running()
+            if other.id in alive and self.world._answers(host, other) and self.world._answers(other, host)
+        }
+
+    def confirm(self, host):
+        """Ask the confirmers of the host's new blocks, and return its book."""
+        book, members, reached = self.book(host), host.node.swim.members, self.reached(host)
+        gone = members.keys() - {host.id, *(member.id for member in host.node.others())}
+        excused = gone if host.released else confirm.excused(members.values(), gone)
+        waiting = confirm.Confirming(host.id, book)
+        for key, _ in book.held_by(NET, host.id):
+            waiting.watch(key)
+        for confirmer, keys in waiting.due(self.world.now, reached, excused).items():
+            other = reached[confirmer]
+            self.commit(other, [host.store.get(Kind.GRANT, key) for key in keys])
+            if self.allocates(other):
+                waiting.heard(confirmer, filter(self.book(other).sound, keys))
+        done = waiting.take_confirmed(excused)
+        self.commit(host, [Item(Kind.CONFIRMED, key, Version(0, 0, host.id), Confirmed(NET)) for key in done])
+        return book
+
+    def attach(self, host, want=None, donors=None):
+        """Start a container, and return its index, or None if the host gets no address."""
+        reached = {
+            id_: other for id_, other in self.reached(host).items() if donors is None or other in donors
+        }
+        tried = {owner for owner, _ in self.book(host).blocks(NET)} - reached.keys() | {host.id}
+        for _ in range(len(reached) + 1 if self.allocates(host) else 0):
+            try:
+                book, usage = self.confirm(host), self.usage(host)
+                index = choose(SPACE, book, usage, host.id, self.world.now, want=want, tried=tried)
+            except NeedBlock as need:
+                tried.add(need.owners[0])
+                if need.owners[0] in reached:
+                    self._ask(host, reached[need.owners[0]], want)
+            except MeshdError:
+                return None
+            else:
+                self._start(host, index)
+                return index
+        return None
+
+    def _ask(self, host, owner, want):
+        if not self.grants(owner):
+            return
+        busy = self.usage(owner).of(NET).busy(self.world.now)
+        try:
+            given = blocks.hand_on(
+                self.confirm(owner), SPACE, owner.id, host.id, exact=want, busy=busy, live=2
+            )
+        except MeshdError:
+            return
+        self.commit(owner, given)
+        self.commit(host, given)
+
+    def _start(self, host, index):
+        self.containers.append((host, index))
+        body = Endpoint(NET, host.id, "web", index, SPACE.ips(index), bytes(6), "eth0")
+        seq, id_ = host.store.own_sequence(host.id) + 1, self.world.random.randbytes(16)
+        self.world.put(host, Item(Kind.ENDPOINT, id_, Version(1, 1, host.id), body, origin=host.id, seq=seq))
+
+    def stop_containers(self, host):
+        self.containers = [(each, index) for each, index in self.containers if each is not host]
+
+    def keep_house(self, host):
+        """Take over the blocks of forgotten hosts, and give back those whose `forget` was withdrawn."""
+        node = host.node
+        if not self.allocates(host) or not node.in_sync(self.world.now):
+            return
+        records = takeover.due(node, self.book(host), [NET])
+        if records and (self._agreed_with_one(host) if host.released else not node.unheard(self.world.now)):
+            counted = {member.id for member in node.others()}
+            self.takeovers += [(host, item.body, counted) for item in records if item.kind == Kind.GRANT]
+            self.commit(host, records)
+        grants, marks = takeover.withdrawn(node, self.book(host), [NET])
+        self.commit(host, grants)
+        for key in marks:
+            host.store.drop(key)
+        self.world._drain(host)
+
+    def _agreed_with_one(self, host):
+        """The released rule: one comparison since the last `forget` is enough."""
+        node, known = host.node, {item.id for item in host.store.all(Kind.FORGOTTEN)}
+        if self._forgotten.get(node, (None,))[0] != known:
+            self._forgotten[node] = known, self.world.now
+        return node.agreed_at > self._forgotten[node][1] or not self.reached(host)
+
+    def duplicates(self):
+        indices = [index for _, index in self.containers]
+        return {index for index in indices if indices.count(index) > 1}

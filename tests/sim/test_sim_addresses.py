@@ -1,0 +1,302 @@
+"""A host that reaches an owner of free addresses gets one, and no address is assigned twice.
+
+The histories have partitions, hosts that are off, new hosts, restored disks and hosts of the released version.
+They stay within the limits that docs/addresses.md states; the steps say how."""
+
+import pytest
+from addressing import NET, SPACE, Addressing
+from world import World, cluster
+
+from meshd.model import Forgotten, Item, Kind, Rank, Version
+from meshd.node import Node
+from meshd.node.freshness import Freshness
+from meshd.state.addresses import confirm
+from meshd.state.addresses.allocation import holdings
+from meshd.state.store import Store
+
+STEPS = 50
+MACHINES_MAX = 8
+NOTICED_S = 15  # until all hosts know which others have failed
+
+
+def forget(world, by, host):
+    body = Forgotten(f"host{host.n}", f"host{by.n}", world.wall_ms())
+    world.put(by, Item(Kind.FORGOTTEN, host.id, Version(0, body.at_ms, by.id), body))
+    world.put(by, by.node.swim.members[host.id].item(Rank.LEFT))
+
+
+def reboot(world, host, journal=None):
+    """Start a machine, with its own disk or from a backup. The daemon cannot tell which."""
+    world.crash(host)
+    if journal is not None:
+        host.store = Store(b"cluster secret")
+        for item in journal:
+            host.store.merge(item)
+    world.boot(host, seeds=())
+    host.node.freshness.doubt(world.now)
+
+
+def join(world, seed):
+    host = world.add(delay_s=10**9)
+    world.join_side(host, seed)
+    world.boot(host, [seed.n])
+    world.run(1)
+    return host
+
+
+class History:
+    def __init__(self, seed):
+        self.world = world = World(seed)
+        self.random = world.random
+        for _ in range(4):
+            world.add().released = seed % 3 == 0 and self.random.random() < 0.6
+        world.run_until(lambda: len(world.running()) == 4 and world.all_alive() and world.converged(), 30)
+        self.addresses = Addressing(world, world.hosts[0])
+        self.forgotten = []
+        self.backups = {}
+        self.restored = set()  # hosts that have not learnt yet what their backup lacks
+        self.done = []
+        world.run(1)
+        for host in world.hosts:
+            self.back_up(host)
+
+    def run(self, steps):
+        choices = [
+            self.attach, self.attach, self.attach, self.attach_fixed, self.join, self.partition, self.isolate,
+            self.switch_off, self.switch_on, self.forget, self.back_up, self.restore, self.upgrade,
+        ]  # fmt: skip
+        for _ in range(steps):
+            step, host = self.random.choice(choices), self.random.choice(self.world.running())
+            self.done.append(f"{step.__name__} {host.n}")
+            step(host)
+            self.wait(self.random.choice((0.01, 0.5, 3)))
+        self.done.append("recover")
+        self.world.heal()
+        for host in self.remaining():
+            self.switch_on(host)
+        for _ in range(8):
+            self.wait(5)
+        for host in self.world.running():
+            for _ in range(4):
+                self.attach(host)
+
+    def require(self, holds, what):
+        assert holds, f"seed {self.world.seed}: {what}; after: {', '.join(self.done)}"
+
+    def wait(self, seconds):
+        self.world.run(seconds)
+        for host in self.world.running():
+            self.addresses.keep_house(host)
+            if not self.lost_grants(host, host.store):
+                self.restored.discard(host)
+
+    def remaining(self):
+        return [host for host in self.world.hosts if host not in self.forgotten]
+
+    def lost_grants(self, host, store):
+        """Return the grants that ``host`` has made and that ``store`` lacks."""
+        known = {item.id: item for other in self.world.hosts for item in other.store.all(Kind.GRANT)}
+        return [item for item in known.values() if item.body.donor == host.id and not store.lookup(item.key)]
+
+    def attach(self, host, want=None):
+        if host in self.restored:  # the limit: a restored host attaches containers without asking its peers
+            return
+        owed = want is None and self.is_owed_an_address(host)
+        index = self.addresses.attach(host, want)
+        self.require(index is not None or not owed, f"refused: host {host.n} gets no address")
+        self.require(not self.addresses.duplicates(), f"duplicate: index {index} is assigned twice")
+
+    def is_owed_an_address(self, host):
+        addresses = self.addresses
+        outdated = any("grants" not in member.facts.features for member in host.node.swim.members.values())
+        return (
+            not outdated
+            and addresses.allocates(host)
+            and any(
+                other.store.digest == host.store.digest and addresses.grants(other) and holding.free
+                for holding in holdings(SPACE, addresses.book(host), addresses.usage(host))
+                if (other := addresses.reached(host).get(holding.owner))
+            )
+        )
+
+    def attach_fixed(self, host):
+        used = [index for _, index in self.addresses.containers]
+        self.attach(host, self.random.choice([*used, self.random.randrange(SPACE.size)]))
+
+    def join(self, seed):
+        if len(self.world.hosts) < MACHINES_MAX:
+            self.attach(join(self.world, seed))
+
+    def partition(self, _):
+        sides = [[], []]
+        for host in self.world.hosts:
+            self.random.choice(sides).append(host)
+        self.world.split(*sides) if self.random.random() < 0.6 else self.world.heal()
+
+    def isolate(self, host):
+        pair = [host, self.random.choice(self.world.hosts)]
+        self.world.split([each for each in self.world.hosts if each not in pair], pair)
+
+    def switch_off(self, host):
+        if len(self.world.running()) > 2:
+            self.world.crash(host)
+            self.addresses.stop_containers(host)
+
+    def switch_on(self, _):
+        for host in [host for host in self.remaining() if host.node is None][:1]:
+            reboot(self.world, host)
+
+    def forget(self, by):
+        """Forget a host that is off. The limit: `meshctl members` must list all hosts that have addresses."""
+        off = [host for host in self.remaining() if host.node is None]
+        if off and not self.restored and all(host.id in by.node.swim.members for host in self.world.hosts):
+            self.forgotten.append(self.random.choice(off))
+            forget(self.world, by, self.forgotten[-1])
+            self.backups.clear()
+            self.wait(1)
+
+    def back_up(self, host):
+        self.backups[host] = [*host.store.snapshot()]
+
+    def restore(self, host):
+        """Restore a backup, and let a new host ask it for addresses before any other host reaches it.
+
+        The limit: the hosts that the backup knows must have heard of the grants that it lacks."""
+        old = Store(b"cluster secret")
+        for item in self.backups.get(host, ()):
+            old.merge(item)
+        knew = [other for other in self.remaining() if other is not host and old.get(Kind.MEMBER, other.id)]
+        lost = self.lost_grants(host, old)
+        if (
+            self.restored
+            or not knew
+            or not all(each.store.lookup(item.key) for each in knew for item in lost)
+        ):
+            return
+        self.addresses.stop_containers(host)
+        self.restored.add(host)
+        self.world.split([other for other in self.world.hosts if other is not host], [host])
+        reboot(self.world, host, self.backups[host])
+        self.join(host)
+
+    def upgrade(self, host):
+        host.released = False
+        self.world.crash(host)
+        self.world.boot(host, seeds=())
+
+
+def test_addresses_are_available_and_unique_in_a_random_history(seed):
+    History(seed).run(STEPS)
+
+
+WITHOUT = {
+    "grants that need no confirmer": (confirm, "excused", lambda members, gone: gone, "refused"),
+    "confirmers beside a released host": (
+        confirm, "excused", lambda members, gone: {member.id for member in members}, "duplicate",
+    ),
+    "the heir's comparison with all members": (Node, "unheard", lambda self, now: [], "duplicate"),
+    "the check after a reboot": (Freshness, "doubt", lambda self, now: None, "duplicate"),
+}  # fmt: skip
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rule", WITHOUT)
+def test_the_histories_find_a_rule_that_is_missing(rule, monkeypatch):
+    *patch, outcome = WITHOUT[rule]
+    monkeypatch.setattr(*patch)
+    with pytest.raises(AssertionError, match=rf"^seed \d+: {outcome}") as failure:  # noqa: PT012
+        for seed in range(200):
+            History(seed).run(STEPS)
+    print(f"\nwithout {rule}: {str(failure.value).partition(';')[0]}")
+
+
+@pytest.fixture
+def three():
+    """Three hosts with a network that the first has created."""
+    world = cluster(1, 3)
+    addresses = Addressing(world, world.hosts[0])
+    world.run(1)
+    return world, addresses
+
+
+def test_each_new_host_gets_an_address_from_the_one_before_while_all_others_are_off(three):
+    world, addresses = three
+    donor = world.hosts[1]
+    for _ in range(2):
+        for host in world.running():
+            if host is not donor:
+                world.crash(host)
+        donor = join(world, donor)
+        assert addresses.attach(donor) is not None
+    assert addresses.book(donor).owned(NET, donor.id)[0].depth == 3
+
+
+def test_a_block_waits_for_a_released_host_that_is_off_until_that_host_is_upgraded(three):
+    world, addresses = three
+    old = world.hosts[2]
+    old.released = True
+    reboot(world, old)
+    world.run(1)
+    world.crash(old)
+    new = join(world, world.hosts[0])
+    assert addresses.attach(new) is None
+    old.released = False
+    reboot(world, old)
+    world.run(3)
+    world.crash(old)
+    assert addresses.attach(new) is not None
+
+
+def test_the_heir_waits_for_a_host_that_is_off_and_leaves_it_the_block_that_only_it_knows_of(three):
+    world, addresses = three
+    heir, dead, _ = world.hosts
+    taker = join(world, heir)
+    world.split([dead, taker])
+    index = addresses.attach(taker, addresses.book(dead).owned(NET, dead.id)[0].start)
+    for host in (dead, taker):
+        world.crash(host)
+    world.heal()
+    forget(world, heir, dead)
+    for _ in range(3):
+        world.run(NOTICED_S)
+        addresses.keep_house(heir)
+    assert [member.id for member in heir.node.unheard(world.now)] == [taker.id]
+    assert addresses.book(heir).owner_of(NET, index) == dead.id
+    reboot(world, taker)
+    for _ in range(2):
+        world.run(2)
+        addresses.keep_house(heir)
+    assert [addresses.book(heir).owner_of(NET, at) for at in (index, index + 1)] == [taker.id, heir.id]
+
+
+@pytest.mark.parametrize("remedy", ["a former host returns", "the former hosts are forgotten"])
+def test_a_rebooted_host_that_reaches_only_new_hosts_grants_nothing_even_after_a_restart(three, remedy):
+    world, addresses = three
+    donor, *others = world.hosts
+    for host in others:
+        world.crash(host)
+    reboot(world, donor)
+    new = join(world, donor)
+    for _ in range(2):
+        world.run(NOTICED_S)
+        assert addresses.attach(new) is None
+        world.crash(donor)
+        world.boot(donor)
+    if remedy == "a former host returns":
+        reboot(world, others[0])
+    else:
+        for host in others:
+            forget(world, donor, host)
+    world.run(NOTICED_S)
+    assert addresses.attach(new, donors=[donor]) is not None
+
+
+def test_an_heir_compares_with_many_hosts_within_a_second():
+    world = cluster(1, 24)
+    heir, dead = world.hosts[:2]
+    world.crash(dead)
+    forget(world, heir, dead)
+    assert len(heir.node.unheard(world.now)) == 22
+    world._drain(heir)
+    world.run(1)
+    assert heir.node.unheard(world.now) == []
