@@ -40,6 +40,14 @@ class Column(NamedTuple):
         return [record.get(value) for record in records] if isinstance(value, str) else [*map(value, records)]
 
 
+def labels_of(record: Record) -> list[str]:
+    """Return a record's labels as KEY=VALUE."""
+    return [f"{key}={value}" for key, value in record.get("labels", {}).items()]
+
+
+LABELS = Column("LABELS", labels_of, wide=True)
+
+
 class Choice(NamedTuple):
     """The effect of a list command's --filter, --sort, --format and --quiet options."""
 
@@ -111,7 +119,9 @@ class Listing:
                 metavar="COLUMN=VALUE",
                 multiple=True,
                 help="Show only entries whose COLUMN equals VALUE. "
-                "Names and ids also match in part. Repeatable.",
+                "Names and ids also match in part. "
+                + ("Use label=KEY or label=KEY=VALUE for labels. " if LABELS in self.columns else "")
+                + "Repeatable.",
             ),
             click.option("-q", "--quiet", is_flag=True, help=f"Print only the {self.quiet} column."),
         ):
@@ -142,21 +152,26 @@ class Listing:
         """Build a predicate from the --filter options. Raises WrongUsage.
 
         A record must match in every column that is named. Several values for one column are alternatives.
+        As in Docker, it must have every label that is given as label=KEY or label=KEY=VALUE.
         """
         values: dict[Column, list[str]] = {}
+        labels: list[str] = []
         for text in wanted:
             name, equals, value = text.partition("=")
             if not equals:
                 raise WrongUsage(f"--filter: {text!r} is not COLUMN=VALUE", "e.g. --filter name=web")
-            values.setdefault(self.column(name, "--filter"), []).append(value)
+            if name.lower() in ("label", "labels") and LABELS in self.columns:
+                labels.append(value)
+            else:
+                values.setdefault(self.column(name, "--filter"), []).append(value)
 
         def holds(record: Record) -> bool:
-            return all(
+            return all(_has_label(record, label) for label in labels) and all(
                 any(_matches(column, column.of(record), value) for value in either)
                 for column, either in values.items()
             )
 
-        return holds if values else lambda _: True
+        return holds if values or labels else lambda _: True
 
     def order(self, name: str) -> Callable[[list[Record]], list[Record]]:
         """Return a function that sorts records by a column, with host2 before host10. Raises WrongUsage."""
@@ -189,6 +204,12 @@ class Listing:
             return [*map(Safe, rows)]
 
         return write
+
+
+def _has_label(record: Record, wanted: str) -> bool:
+    key, equals, value = wanted.partition("=")
+    labels = record.get("labels", {})
+    return key in labels and (not equals or labels[key] == value)
 
 
 def _matches(column: Column, cell: object, value: str) -> bool:

@@ -14,6 +14,7 @@ from typing import Annotated, Any
 import msgspec
 
 from meshd.cni import keys, mesos, names
+from meshd.cni.labels import ARG_PREFIX, labels_of
 from meshd.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
 from meshd.errors import MeshdError
 from meshd.http.body import convert, depth
@@ -49,7 +50,7 @@ SHOWN_CHARS = 80  # of the input quoted in an error
 CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 IFNAME = re.compile(r"[A-Za-z0-9_.-]{1,15}")
 KEYS = (*keys.WRITTEN_BY_OPERATORS, *keys.WRITTEN_BY_RUNTIMES)
-RUNTIME_ARGS = ("K8S_", "NOMAD_")
+RUNTIME_ARGS = ("K8S_", "NOMAD_", ARG_PREFIX)
 ARGS = ("IP", "MAC", "IGNOREUNKNOWN")
 VALID = "cni.dev/valid-attachments"
 NETAVARK = "meshd/netavark"
@@ -129,6 +130,7 @@ class Netavark(msgspec.Struct, frozen=True):
 
     metric: Metric | None = None  # of the default routes
     routes: tuple[StaticRoute, ...] = ()
+    labels: dict[str, str] = {}
 
 
 class Wish(msgspec.Struct, frozen=True):
@@ -243,7 +245,7 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
     lenient = found.get("IgnoreUnknown", "").lower() in ("1", "true", "yes", "on")
     for key in found:
         if not lenient and key.upper() not in ARGS and not key.startswith(RUNTIME_ARGS):
-            hint = "known are IP, MAC, K8S_..., NOMAD_...; IgnoreUnknown=1 lets it pass"
+            hint = "known are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_...; IgnoreUnknown=1 lets it pass"
             raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {key} is unknown", hint)
     return found
 
@@ -265,6 +267,9 @@ def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, con
         *_ports(runtime.get("portMappings"), "runtimeConfig.portMappings"),
         *_ports([*task.port_mappings], f"{mesos.WHERE}.port_mappings"),
     ]
+    labels, dropped = labels_of(args, said.get("labels"), task)
+    settings = config.raw.get(NETAVARK)
+    podman: Netavark | None = None if settings is None else convert(settings, Netavark, NETAVARK)
     request = {
         "network": config.network,
         "netns": netns,
@@ -275,16 +280,16 @@ def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, con
         "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
         "published": tuple(dict.fromkeys(ports)),
         "allow": config.raw.get("allow") or (),  # only from the configuration, because a pod may control args
+        "labels": labels | (podman.labels if podman else {}),
     }
-    podman = config.raw.get(NETAVARK)
     return Wish(
         request=convert(request, AttachRequest, ""),
         dns=_dns(config.raw.get("dns"), runtime.get("dns")),
         bandwidth=convert(lower(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
-        netavark=None if podman is None else convert(podman, Netavark, NETAVARK),
+        netavark=podman,
         is_podman_4=isinstance(runtime.get("aliases"), dict),  # no other runtime groups aliases by network
         needs_ipv6=task.needs_ipv6,
-        warnings=tuple(_without_effect(config, runtime, aliases)),
+        warnings=(*_without_effect(config, runtime, aliases), *dropped),
     )
 
 

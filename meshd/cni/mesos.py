@@ -10,6 +10,7 @@ import msgspec
 
 from meshd.errors import BadRequest
 from meshd.http.body import convert
+from meshd.state.labels import CONTAINER_PREFIX
 
 KEY = "org.apache.mesos"
 WHERE = f'args["{KEY}"].network_info'
@@ -73,9 +74,10 @@ def read(args: Mapping[str, Any]) -> NetworkInfo:
             f"{WHERE}.groups: meshd has no network groups", "use a separate network for each group"
         )
     for label in info.labels.labels:
-        if label.key.startswith(LABEL_PREFIX) and label.key not in (NAME_LABEL, ALIASES_LABEL):
+        known = label.key in (NAME_LABEL, ALIASES_LABEL) or label.key.startswith(CONTAINER_PREFIX)
+        if label.key.startswith(LABEL_PREFIX) and not known:
             raise BadRequest(
                 f"{WHERE}.labels: unknown label {label.key[:80]!r}",
-                f"meshd reads {NAME_LABEL} and {ALIASES_LABEL}",
+                f"meshd reads {NAME_LABEL}, {ALIASES_LABEL} and {CONTAINER_PREFIX}KEY",
             )
     return info

@@ -5,7 +5,7 @@ import trio
 from meshd.dns import message
 from meshd.dns.message import Answer, Reply
 from meshd.dns.resolvconf import HostResolvers
-from meshd.dns.zone import Client, Zone, contains
+from meshd.dns.zone import Client, ServiceNames, Zone, contains
 from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId
 from meshd.plan.firewall import isolates_ports
 from meshd.plan.names import NAME_SERVERS
@@ -36,6 +36,7 @@ class Directory:
         self._reachable: dict[tuple[str, str], bool] = {}
         self._answers: dict[tuple[Client, str, int], Answer] = {}
         self._cached_bytes = 0
+        self._services: ServiceNames | None = None
         self.replies: dict[tuple[str, bytes], Reply] = {}
         """UDP replies by source address and query without its id. A repeated query is not even parsed."""
 
@@ -43,6 +44,10 @@ class Directory:
         """Note that an endpoint was added, changed or removed."""
         self._due.setdefault(id_, before)
         self._wake.set()
+
+    def use_services(self, services: ServiceNames) -> None:
+        """Also answer for these services. Call ``forget`` whenever one of them changes."""
+        self._services = services
 
     def forget(self) -> None:
         """Drop all caches."""
@@ -104,7 +109,9 @@ class Directory:
         if self._zone is None:
             cluster = self._cluster
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
-            self._zone = Zone(self._names, cluster.endpoints, cluster.networks, cluster.records, failed)
+            self._zone = Zone(
+                self._names, cluster.endpoints, cluster.networks, cluster.records, failed, self._services
+            )
         return self._zone
 
     def client(self, source: str) -> Client | None:

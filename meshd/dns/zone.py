@@ -7,15 +7,15 @@ short name (NAME or NAME.NETWORK) overrides only the address records: the rest o
 import functools
 import ipaddress
 import struct
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from meshd.dns import message
 from meshd.dns.message import NOERROR, NXDOMAIN, Answer
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
-from meshd.state import pods
+from meshd.state import pods, readiness
 from meshd.state.names import Names, parents_of
 
 DOMAIN = "mesh.internal"
@@ -23,6 +23,8 @@ DOMAIN = "mesh.internal"
 
 TTL_S = 5
 NEGATIVE_TTL_S = 1  # short, because clients often ask for a container just before it starts
+
+BACKENDS_PREFIX = "all."  # before a service's name, asks for its backends instead of its own address
 
 _SUFFIX = f".{DOMAIN}"
 _ADDRESS_BYTES = {message.A: 4, message.AAAA: 16}
@@ -39,6 +41,22 @@ class Client(NamedTuple):
     search: tuple[str, ...] = ()  # suffixes that its resolver tries before the bare name, each with a dot
 
 
+class ServiceNames(Protocol):
+    """The services that have names in the zone."""
+
+    def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
+        """Return a service's own addresses, or nothing if the network has no such service."""
+        ...
+
+    def backend_addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
+        """Return the addresses of the backends that get an existing service's new connections."""
+        ...
+
+    def name_at(self, network: NetworkId, ip: bytes) -> str:
+        """Return the name of the service with this address, or ""."""
+        ...
+
+
 @dataclass
 class Zone:
     """A view of the cluster's names. Make a new one after every change."""
@@ -48,6 +66,7 @@ class Zone:
     networks: Mapping[NetworkId, Network]
     records: Mapping[str, Collection[bytes]]  # from `meshctl dns add`
     failed: Collection[HostId]  # their endpoints are answered only if no other endpoint has the name
+    services: ServiceNames | None = None
 
     def answer(self, name: str, kind: int, client: Client) -> Answer | None:
         """Return the cluster's answer, or None if the query is to be relayed."""
@@ -68,30 +87,49 @@ class Zone:
             if records is not None:
                 return _answer(NOERROR, records)
         if client.internal:
-            return _answer(NOERROR if self._holders(name, client) or name in self.records else NXDOMAIN, [])
+            known = self._cluster_addresses(name, client) is not None or name in self.records
+            return _answer(NOERROR if known else NXDOMAIN, [])
         return None
 
     def _addresses(self, name: str, kind: int, client: Client) -> list[bytes] | None:
         """Return the address records of a short name, or None if it has no address of either family."""
         if kind not in _ADDRESS_BYTES:
             return None
-        ips = self.records.get(name, ())
-        if holders := [self.endpoints[id_] for id_ in self._holders(name, client) if id_ in self.endpoints]:
-            living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
-            ips = dict.fromkeys(ip for endpoint in living or holders for ip in endpoint.ips)
-        if not ips:
+        ips = self._cluster_addresses(name, client)
+        if ips is None:
+            ips = self.records.get(name) or None
+        if ips is None:
             return None
         return [message.pack_record(kind, TTL_S, ip) for ip in ips if len(ip) == _ADDRESS_BYTES[kind]]
 
-    def _holders(self, name: str, client: Client) -> list[EndpointId]:
-        """Return the endpoints called ``name``. If there are none, read it as NAME.NETWORK."""
-        found = self._named(name, client.networks, client.namespace)
-        if not found:
-            for network in client.networks:
-                short = name.removesuffix(self._suffix(network))
-                if short != name:
-                    found += self._named(short, (network,), client.namespace)
+    def _cluster_addresses(self, name: str, client: Client) -> Collection[bytes] | None:
+        """Return the addresses of the services or endpoints called ``name``, or None if there are none.
+
+        A name that nothing has is read as NAME.NETWORK.
+        """
+        found = self._lookup(name, client.networks, client.namespace)
+        if found is not None:
+            return found
+        for network in client.networks:
+            short = name.removesuffix(self._suffix(network))
+            if short != name and (more := self._lookup(short, (network,), client.namespace)) is not None:
+                found = [*(found or ()), *more]
         return found
+
+    def _lookup(self, name: str, networks: Collection[NetworkId], namespace: str) -> Collection[bytes] | None:
+        """Look up one name: first among the services, then among the endpoints, then as all.SERVICE."""
+        services = self.services
+        if services and (ips := [ip for network in networks for ip in services.addresses(network, name)]):
+            return ips
+        named = self._named(name, networks, namespace)
+        if holders := [self.endpoints[id_] for id_ in named if id_ in self.endpoints]:
+            living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
+            ready = [endpoint for endpoint in living if readiness.overall(endpoint) is readiness.READY]
+            return dict.fromkeys(ip for endpoint in ready or living or holders for ip in endpoint.ips) or None
+        short = name.removeprefix(BACKENDS_PREFIX)
+        if services and (having := [network for network in networks if services.addresses(network, short)]):
+            return [ip for network in having for ip in services.backend_addresses(network, short)]
+        return None
 
     def _named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[EndpointId]:
         for candidate in pods.candidates(name, namespace):
@@ -101,7 +139,7 @@ class Zone:
 
     def _exists(self, name: str, client: Client) -> bool:
         """Return whether a short name has records or names below it. NXDOMAIN denies both (RFC 8020)."""
-        if not name or name in self._record_names or self._holders(name, client):
+        if not name or name in self._record_names or self._cluster_addresses(name, client) is not None:
             return True
         return any(
             self._suffix(network).endswith(f".{name}")
@@ -125,11 +163,13 @@ class Zone:
             return None
         records = []
         for network in networks:
-            for id_ in self.names.at(network, ip):
-                if id_ in self.endpoints:
-                    full = f"{self.endpoints[id_].name}.{self.networks[network].name}{_SUFFIX}"
-                    with suppress(ValueError):  # "a..b" is a valid endpoint name
-                        records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
+            found = [self.endpoints[id_].name for id_ in self.names.at(network, ip) if id_ in self.endpoints]
+            if self.services and (service := self.services.name_at(network, ip)):
+                found.append(service)
+            for short in found:
+                full = f"{short}.{self.networks[network].name}{_SUFFIX}"
+                with suppress(ValueError):  # "a..b" is a valid endpoint name
+                    records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
         return records
 
 

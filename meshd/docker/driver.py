@@ -33,6 +33,7 @@ from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
 from meshd.plan.source_routing import leads_out
 from meshd.runtime.cluster import Cluster
+from meshd.state import labels
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.docker import SHORT_ID, Wanted
 from meshd.state.networks.lan import LAN_DRIVERS
@@ -46,7 +47,7 @@ NAME_SERVER_PREFIX = "169.254.53.52/31"
 """Covers meshd's name server. Networks without a default route use its /32, so the routes never collide."""
 
 PREFIX = "eth"
-ENDPOINT_OPTIONS = ("name", "alias", "allow")
+ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 
 
@@ -121,7 +122,9 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
     ips = layout.wanted(wanted.request.ips)
     await _replace(cluster, network, ips, ask)
     kept = await reserved.take(cluster, network, ips)
-    wanted = wanted._replace(owner=docker.owner(ask.NetworkID, ask.EndpointID), reserved=kept)
+    wanted = wanted._replace(
+        owner=docker.owner(ask.NetworkID, ask.EndpointID), reserved=kept, labels_pending=True
+    )
     if kept is not None and kept.container and "name" not in (ask.Options or {}):
         wanted = wanted._replace(request=msgspec.structs.replace(wanted.request, name=kept.container))
     try:
@@ -154,13 +157,21 @@ def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint)
 
 
 def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
-    """Read the endpoint's name, aliases and allowed traffic from --driver-opt. Raises BadRequest."""
+    """Read the endpoint's name, aliases, labels and allowed traffic from --driver-opt. Raises BadRequest."""
     if (ask.Options or {}).get(cnm.IFNAME):
         what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
         raise BadRequest(what, "leave it out (in Compose: interface_name)")
-    texts = convert(own_options(ask.Options, "driver-opt", ENDPOINT_OPTIONS), cnm.Strings, "--driver-opt")
+    said = ask.Options or {}
+    labelled = {key: value for key, value in said.items() if key.startswith(labels.OPTION_PREFIX)}
+    others = own_options({key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS)
+    texts = convert(others | labelled, cnm.Strings, "--driver-opt")
     aliases, allow = ([*filter(None, texts.get(key, "").split(","))] for key in ("alias", "allow"))
-    return {"name": texts.get("name", ask.EndpointID[:SHORT_ID]), "aliases": aliases, "allow": allow}
+    return {
+        "name": texts.get("name", ask.EndpointID[:SHORT_ID]),
+        "aliases": aliases,
+        "allow": allow,
+        "labels": labels.with_prefix(texts, labels.OPTION_PREFIX),
+    }
 
 
 def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str]) -> dict[str, Any]:

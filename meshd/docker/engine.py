@@ -1,13 +1,15 @@
-"""Reads container names from the Docker engine, and follows changes to them.
+"""Reads containers' names, labels and health from the Docker engine, and follows changes to them.
 
-It makes only GET requests, and passes on only names, endpoint ids and the engine's version, because a
-container's description also contains its secrets.
+It makes only GET requests, and passes on only the fields of ``Called``, because a container's description
+also contains its secrets. For the same reason, it drops the labels that are meant for other programs.
 """
 
 import contextlib
+import itertools
 import re
+import signal
 from collections.abc import AsyncGenerator
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
 import h11
@@ -16,6 +18,7 @@ import structlog
 import trio
 
 from meshd.config import API_READ_BYTES
+from meshd.state.readiness import Health
 
 log = structlog.get_logger("meshd.docker")
 
@@ -26,16 +29,29 @@ ALIASES_MAX = 64  # as in model.Endpoint
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 SERVER = re.compile(rb"Docker/(\d{1,4})\.")  # the Server header of each response
-FILTERS = '{"type":["network","container"],"event":["connect","start","rename"]}'
+FILTERS = '{"type":["network","container"],"event":["connect","start","rename","health_status","kill","die"]}'
+
+LABEL_PREFIX = "meshd."
+COMPOSE_SERVICE = "com.docker.compose.service"
+COMPOSE_LABELS = (COMPOSE_SERVICE, "com.docker.compose.project")
+COMPOSE_ONE_OFF = "com.docker.compose.oneoff"  # "True" on the containers of `docker compose run`
+COMPOSE_HASH = "com.docker.compose.config-hash"  # Compose sets it on containers, but not on images
+LABELS_MAX, LABEL_MAX_CHARS = 64, 1024  # bounds for one line; the daemon's own limits are lower
+HEALTH = (Health.STARTING, Health.HEALTHY, Health.UNHEALTHY)
+SIGRTMIN = 34  # as Docker numbers it, whatever this host's libc reserves
 
 
 class Called(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The name and aliases of an endpoint's container."""
+    """The description of an endpoint's container."""
 
     endpoint: str  # Docker's id
     name: str = ""  # "" if the endpoint keeps its current name
     aliases: tuple[str, ...] = ()
     docker: int = 0  # the engine's major version, 0 if unknown
+    # The container's own labels that concern meshd. None if they cannot be told apart from its image's.
+    labels: dict[str, str] | None = {}
+    health: str = ""  # a value of readiness.Health
+    mac: str = ""  # identifies an endpoint whose Docker id was lost with meshd's state
 
 
 class Plugged(msgspec.Struct, frozen=True):
@@ -46,6 +62,7 @@ class Plugged(msgspec.Struct, frozen=True):
     # From Docker 25 on. Later engines list the hostname and short id only here.
     DNSNames: list[str] | None = None
     DriverOpts: dict[str, str] | None = None
+    MacAddress: str = ""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -54,11 +71,39 @@ class Settings(msgspec.Struct, frozen=True):
     Networks: dict[str, Plugged] | None = None
 
 
+class Configuration(msgspec.Struct, frozen=True):
+    """The configuration of a container or image. A container's includes its image's labels."""
+
+    Labels: dict[str, str] | None = None
+    StopSignal: str = ""
+
+
+class Checked(msgspec.Struct, frozen=True):
+    """The result of a container's health check."""
+
+    Status: str = ""
+
+
+class Status(msgspec.Struct, frozen=True):
+    """A container's state."""
+
+    Health: Checked | None = None
+
+
+class Image(msgspec.Struct, frozen=True):
+    """GET /images/ID/json."""
+
+    Config: Configuration | None = None
+
+
 class Container(msgspec.Struct, frozen=True):
     """GET /containers/ID/json; ``Name`` begins with a slash."""
 
     Name: str = ""
     NetworkSettings: Settings = Settings()
+    Image: str = ""
+    Config: Configuration = Configuration()
+    State: Status = Status()
 
 
 class Listed(msgspec.Struct, frozen=True):
@@ -78,6 +123,7 @@ class Event(msgspec.Struct, frozen=True):
     """A line of GET /events."""
 
     Type: str = ""
+    Action: str = ""
     Actor: Subject = Subject()
 
     @property
@@ -93,35 +139,93 @@ class Refused(Exception):
 UNANSWERED = (OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceError, msgspec.DecodeError)
 
 
+class _Running(NamedTuple):
+    """A container, as it was last inspected."""
+
+    endpoints: list[Called]
+    stop_signal: int = signal.SIGTERM
+
+    def signalled(self, number: str) -> list[Called]:
+        """Return the endpoints as stopping if the signal with this number stops the container, else []."""
+        if number not in (f"{self.stop_signal:d}", f"{signal.SIGKILL:d}"):
+            return []
+        return [msgspec.structs.replace(each, health=Health.STOPPING) for each in self.endpoints]
+
+
 async def follow(path: str) -> AsyncGenerator[list[Called], None]:
-    """Yield the names of each container's endpoints, until the engine's event stream ends.
+    """Yield the description of each container's endpoints, until the engine's event stream ends.
 
     Yields [] once the engine answers, then a list for each running container, and then one whenever a
-    container is started, connected or renamed. Raises UNANSWERED, trio.TooSlowError.
+    container is started, connected, renamed or signalled, or its health changes. Raises UNANSWERED,
+    trio.TooSlowError.
     """
+    running: dict[str, _Running] = {}
     async with _Exchange(path) as events:
         version = await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
         for listed in await _get(path, "/containers/json", list[Listed]):
-            yield await _look(path, listed.Id, version)
+            running[listed.Id] = await _inspect(path, listed.Id, version)
+            yield running[listed.Id].endpoints
         async with contextlib.aclosing(events.lines()) as lines:
             async for line in lines:
-                container = msgspec.json.decode(line, type=Event).container
-                if container:
-                    yield await _look(path, container, version)
+                event = msgspec.json.decode(line, type=Event)
+                if event.Action == "die":
+                    running.pop(event.container, None)
+                elif event.Action == "kill":  # not inspected again, because every millisecond loses requests
+                    if event.container in running:
+                        yield running[event.container].signalled(event.Actor.Attributes.get("signal", ""))
+                elif event.container:
+                    found = await _inspect(path, event.container, version)
+                    if found.endpoints:
+                        running[event.container] = found
+                    yield found.endpoints
 
 
-async def _look(path: str, container: str, version: int) -> list[Called]:
-    """Inspect a container. Return [] if it no longer exists or the engine does not answer."""
+async def _inspect(path: str, container: str, version: int) -> _Running:
+    """Inspect a container. It has no endpoints if it no longer exists or the engine does not answer."""
     try:
         found = await _get(path, f"/containers/{quote(container, safe='')}/json", Container)
     except Refused:
-        return []
+        return _Running([])
     except trio.TooSlowError:  # dockerd is in the middle of starting or stopping it, perhaps for ever
         log.info("container not named", container=container, error=f"no answer within {ANSWER_S:g} s")
-        return []
-    plugged = (found.NetworkSettings.Networks or {}).values()
-    return [_called(found.Name.removeprefix("/"), each, version) for each in plugged if each.EndpointID]
+        return _Running([])
+    status = found.State.Health.Status if found.State.Health else ""
+    labels, health = await _own_labels(path, found), status if status in HEALTH else ""
+    plugged = [each for each in (found.NetworkSettings.Networks or {}).values() if each.EndpointID]
+    named = (_called(found.Name.removeprefix("/"), each, version) for each in plugged)
+    endpoints = [msgspec.structs.replace(each, labels=labels, health=health) for each in named]
+    return _Running(endpoints, _signal_number(found.Config.StopSignal))
+
+
+async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
+    """Return the labels for meshd that a container does not inherit. None if its image cannot be read.
+
+    An image's labels are chosen by its publisher, who must not be able to join a service or pass a policy.
+    """
+    labels = container.Config.Labels or {}
+    if COMPOSE_HASH not in labels and not any(key.startswith(LABEL_PREFIX) for key in labels):
+        return {}
+    try:
+        image = await _get(path, f"/images/{quote(container.Image, safe=':')}/json", Image)
+    except (Refused, trio.TooSlowError):
+        return None
+    inherited = (image.Config.Labels if image.Config else None) or {}
+    own = {key: value for key, value in labels.items() if inherited.get(key) != value}
+    # An image that Compose built has the same project and service labels as its containers.
+    found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
+    found = found if COMPOSE_HASH in own else {}
+    found |= {key: value for key, value in own.items() if key.startswith(LABEL_PREFIX)}
+    first = itertools.islice(found.items(), LABELS_MAX)
+    return {key[:LABEL_MAX_CHARS]: value[:LABEL_MAX_CHARS] for key, value in first}
+
+
+def _signal_number(text: str) -> int:
+    """Parse a stop signal such as "SIGQUIT", "QUIT", "3" or "SIGRTMIN+3". The default is SIGTERM."""
+    name = text.upper().removeprefix("SIG")
+    if found := re.fullmatch(r"(RTMIN\+)?([0-9]{1,2})", name):
+        return int(found[2]) + (SIGRTMIN if found[1] else 0)
+    return signal.Signals.__members__.get(f"SIG{name}", signal.SIGTERM)
 
 
 def _called(name: str, plugged: Plugged, version: int) -> Called:
@@ -129,8 +233,8 @@ def _called(name: str, plugged: Plugged, version: int) -> Called:
     options = plugged.DriverOpts or {}
     told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]
     aliases = [alias for alias in dict.fromkeys(told) if NAME.fullmatch(alias) and alias != name]
-    own = "name" in options or not NAME.fullmatch(name)
-    return Called(plugged.EndpointID, "" if own else name, tuple(aliases[:ALIASES_MAX]), version)
+    name = "" if "name" in options or not NAME.fullmatch(name) else name
+    return Called(plugged.EndpointID, name, tuple(aliases[:ALIASES_MAX]), version, mac=plugged.MacAddress)
 
 
 async def _get(path: str, what: str, form: type[T]) -> T:

@@ -1,6 +1,6 @@
-"""Changes the name, aliases or published ports of an existing endpoint."""
+"""Changes the name, aliases, labels, health or published ports of an existing endpoint."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 
 import msgspec
@@ -76,12 +76,18 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
     await cluster.reconciler.settled()
 
 
-async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
-    """Rewrite the endpoint's record if ``fields`` change it. Raises NotFound."""
+async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[Endpoint], Endpoint]) -> None:
+    """Rewrite a local endpoint's record if ``change``, which gets the current record, alters it.
+
+    Raises NotFound, or Unavailable on a disk error.
+    """
     async with cluster.locks.plugging(endpoint_id):
         item = own_item(cluster, endpoint_id)
         if item is None or not isinstance(item.body, Endpoint):
             raise NotFound(f"endpoint {text_id(endpoint_id)} is not on this host any more")
-        changed = msgspec.structs.replace(item.body, **fields)
-        if changed != item.body:
+        if (changed := change(item.body)) != item.body:
             await cluster.commit([following(cluster, item, changed)])
+
+
+async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
+    await update(cluster, endpoint_id, lambda endpoint: msgspec.structs.replace(endpoint, **fields))

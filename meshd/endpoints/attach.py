@@ -203,6 +203,8 @@ def _described(cluster: Cluster, network: Item, wanted: Wanted, reserved: _Reser
         published=tuple(map(str, wanted.published)),
         created_ms=cluster.wall_ms(),
         apart=reserved.allotted.apart,
+        labels=wanted.labels,
+        labels_pending=wanted.labels_pending,
     )
     attachment = Attachment(
         boot_id=cluster.boot_id,

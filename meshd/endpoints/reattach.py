@@ -37,6 +37,8 @@ def same(cluster: Cluster, there: EndpointId, network: Item, wanted: Wanted) -> 
         "alias": (_sorted(request.aliases), _sorted(endpoint.aliases)),
         "publish": (_sorted(map(str, wanted.published)), _sorted(endpoint.published)),
         "allow": (_sorted(wanted.allow), _sorted(attachment.allow) or "nothing"),
+        # A runtime may repeat a request that an earlier version, which ignored labels, has served.
+        "label": ("" if wanted.owner else _sorted(wanted.labels), _sorted(endpoint.labels) or "not set"),
     }
     differing = [f"{key} is {is_}, not {want}" for key, (want, is_) in asked.items() if want and want != is_]
     if differing:

@@ -14,6 +14,7 @@ from meshd.errors import BadRequest
 from meshd.model import Attachment, Endpoint, EndpointId, Item
 from meshd.plan.publish import Publication
 from meshd.runtime.locks import Reserved
+from meshd.state.labels import Labels, from_mapping
 from meshd.state.networks import allowed
 
 EndpointName = Annotated[
@@ -68,6 +69,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     published: tuple[Text, ...] = ()  # publish.read limits their number
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
     cluster_search: bool = False  # see model.Attachment
+    labels: dict[str, str] = {}  # services and policies select endpoints by them
 
 
 class Wanted(NamedTuple):
@@ -82,6 +84,8 @@ class Wanted(NamedTuple):
     # Inodes of sockets that hold the published ports on behalf of this endpoint.
     own_sockets: Set[int] = frozenset()
     reserved: Reserved | None = None  # an earlier reservation of the requested addresses
+    labels: Labels = ()
+    labels_pending: bool = False  # see model.Endpoint
 
 
 class Attached(NamedTuple):
@@ -102,7 +106,8 @@ async def check(request: AttachRequest) -> Wanted:
         raise BadRequest(what, "use eth0 or the like")
     mac = None if request.mac is None else _parse_mac(request.mac)
     allow = allowed.parse(",".join(request.allow)) if request.allow else ()
-    return Wanted(request, mac, await publish.read(request.published), allow)
+    labels = from_mapping(request.labels)
+    return Wanted(request, mac, await publish.read(request.published), allow, labels=labels)
 
 
 def _parse_mac(text: str) -> bytes:

@@ -35,6 +35,7 @@ from meshd.plan import publish
 from meshd.plan.source_routing import Way, ways
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.singleflight import SharedBy
+from meshd.state import labels, readiness
 from meshd.state.addresses.layout import Layout
 from meshd.swim.members import State
 
@@ -48,8 +49,10 @@ class EndpointShape(msgspec.Struct, frozen=True):
 
     ``host`` is a host's name, which need not be unique. ``state`` is "up", or "stale" if the host has failed
     or the device was deleted with its parent interface; ``why`` then gives the reason.
+    ``readiness`` is "ready", "unhealthy" or "draining", and ``readiness_reason`` explains the last two.
+    ``labels_pending`` is true while its runtime has not yet revealed all of its ``labels``.
 
-    Only the endpoint's own host fills in the remaining fields. ``runtime`` is the runtime that created it,
+    Only the endpoint's own host fills in the following fields. ``runtime`` is the runtime that created it,
     such as "docker", and is empty for meshctl. ``runtime_id`` is that runtime's id for it. ``allow`` lists
     the traffic that it may send beyond its network's defaults.
     """
@@ -70,6 +73,10 @@ class EndpointShape(msgspec.Struct, frozen=True):
     runtime: str
     runtime_id: str
     allow: list[str]
+    labels: dict[str, str]
+    labels_pending: bool
+    readiness: str
+    readiness_reason: str
 
 
 class AttachedShape(EndpointShape, frozen=True):
@@ -115,8 +122,9 @@ class EndpointView:
     def _fields(
         self, endpoint_id: EndpointId, endpoint: Endpoint
     ) -> tuple[
-        str, str, str, str, list[str], list[str], str, str, str, list[str], str, str, str, str, str, list[str]
-    ]:
+        str, str, str, str, list[str], list[str], str, str, str, list[str], str, str, str, str, str,
+        list[str], dict[str, str], bool, str, str,
+    ]:  # fmt: skip
         """Return the fields of EndpointShape, in order."""
         host, host_id, failed = self._hosts.get(endpoint.host) or self._host(endpoint.host)
         network, network_id = self._networks.get(endpoint.network) or self._network(endpoint.network)
@@ -138,6 +146,9 @@ class EndpointView:
             why,
             *(("", "") if attachment is None else _runtime(attachment)),
             [] if attachment is None else list(attachment.allow),
+            labels.to_mapping(endpoint.labels) if endpoint.labels else {},
+            endpoint.labels_pending,
+            *readiness.overall(endpoint),
         )
 
     def _host(self, host: HostId) -> tuple[str, str, str]:

@@ -1,7 +1,7 @@
 """Lets an operator on one host query another's daemon: `doctor --host`, `trace`, `report --all`.
 
-Except for `token revoke`, queries change nothing. They use the encrypted streams between members, so any user
-who may read one host's API can read every host's.
+Except for `token revoke` and `endpoint drain`, queries change nothing. They use the encrypted streams between
+members, so any user who may read one host's API can read every host's.
 """
 
 from typing import TypeVar
@@ -9,7 +9,7 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from meshd.errors import MeshdError, Unavailable
+from meshd.errors import BadRequest, MeshdError, Unavailable
 from meshd.messages import QUERY_MAX_BYTES, Query, Reply
 from meshd.model import HostId
 from meshd.runtime.cluster import Cluster
@@ -34,6 +34,14 @@ async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
         return [Reply(b"", f"it found no answer within {ANSWERED_WITHIN_S:g} s")]
     ends = range(QUERY_MAX_BYTES, len(found) + QUERY_MAX_BYTES, QUERY_MAX_BYTES)
     return [Reply(found[end - QUERY_MAX_BYTES : end], more=end < len(found)) for end in ends]
+
+
+def read(body: bytes, shape: type[T]) -> T:
+    """Decode a query's JSON. Raises BadRequest."""
+    try:
+        return msgspec.json.decode(body, type=shape)
+    except msgspec.DecodeError as error:
+        raise BadRequest(f"its version does not understand the question: {error}") from None
 
 
 async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape: type[T]) -> T:

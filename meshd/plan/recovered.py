@@ -175,7 +175,7 @@ def endpoint(found: Running, layout: Layout, me: HostId, now_ms: int) -> Endpoin
         apart = tuple(number(layout, ip) for ip in ips)
     return Endpoint(
         found.network, me, name(found.id), index, ips, found.mac, found.ifname,
-        published=found.published, created_ms=now_ms, apart=apart,
+        published=found.published, created_ms=now_ms, apart=apart, labels_pending=not found.own,
     )  # fmt: skip
 
 

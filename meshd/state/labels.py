@@ -15,6 +15,9 @@ LABELS_MAX = 32  # per endpoint
 LABEL_MAX_CHARS = 255  # of "key=value"
 TOTAL_MAX_CHARS = 2048  # every host keeps every endpoint's labels in memory
 
+OPTION_PREFIX = "label."  # of the network options of Docker and podman that set a label
+CONTAINER_PREFIX = "meshd.label."  # of the container labels that become endpoint labels
+
 # Neither has commas, spaces or "=", so a selector such as "app=web,tier=front" needs no quoting.
 _KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_./-]*[A-Za-z0-9])?")
 _VALUE = re.compile(r"[A-Za-z0-9_.:/@+-]*")
@@ -42,6 +45,27 @@ def from_mapping(labels: Mapping[str, str]) -> Labels:
     if (total := sum(map(len, found))) > TOTAL_MAX_CHARS:
         raise BadRequest(f"the labels have {total} characters in total; the limit is {TOTAL_MAX_CHARS}")
     return found
+
+
+def split_invalid(labels: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return the valid labels, and an error message for each of the others.
+
+    This is for labels that must not make a container fail. Dropping an invalid label is safe, because no
+    selector can name it.
+    """
+    valid, problems = {}, []
+    for key, value in labels.items():
+        try:
+            check_label(key, value)
+            valid[key] = value
+        except BadRequest as error:
+            problems.append(error.what)
+    return valid, problems
+
+
+def with_prefix(options: Mapping[str, str], prefix: str) -> dict[str, str]:
+    """Return the labels among a runtime's options: those whose key has ``prefix``, which is removed."""
+    return {key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)}
 
 
 def parse(texts: Iterable[str]) -> Labels:

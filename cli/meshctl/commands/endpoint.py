@@ -8,7 +8,7 @@ from meshctl import batch
 from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.group import Group
-from meshctl.listing import Column, Listing, Record
+from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, MEMBER, NETWORK
 from meshctl.table import pairs
@@ -26,21 +26,27 @@ def _runtime(found: Record) -> str:
     return f"{found.get('runtime', '')} {found.get('runtime_id', '')[:RUNTIME_ID]}".strip()
 
 
+def _state(found: Record) -> object:
+    readiness = found.get("readiness", "ready")
+    return found.get("state") if readiness == "ready" else [found.get("state"), readiness]
+
+
 ENDPOINTS = Listing(
     Column("NAME", "name", cut=True),
     Column("ID", "id", wide=True),
     Column("NETWORK", "network", cut=True),
     Column("HOST", "host", cut=True),
     Column("IPS", _addresses),
-    Column("STATE", "state"),
+    Column("STATE", _state),
     Column("ALIASES", "aliases", wide=True),
     Column("MAC", "mac", wide=True),
     Column("PUBLISHED", "published", wide=True),
     Column("RUNTIME", _runtime, wide=True),
+    LABELS,
     quiet="ID",
 )
 # the keys that the default table and --quiet need
-PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state")
+PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state", "readiness")
 
 
 @click.group(cls=Group)
@@ -100,6 +106,6 @@ def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
 
 def lines(found: dict[str, Any]) -> list[str]:
     """Format an endpoint's details as text."""
-    optional = ("why", "runtime", "runtime_id", "allow")
+    optional = ("why", "runtime", "runtime_id", "allow", "labels", "labels_pending", "readiness_reason")
     shown = {name: value for name, value in found.items() if value or name not in optional}
     return pairs((name.replace("_", " "), value) for name, value in shown.items())

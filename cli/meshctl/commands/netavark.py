@@ -29,6 +29,7 @@ API_VERSION = "1.0.0"
 CNI_VERSION = "1.0.0"
 SETTINGS = "meshd/netavark"  # the configuration key that meshd/cni/config.py reads as Netavark
 CONTAINER_OPTIONS = ("allow", "metric")  # of `podman run --network NAME:KEY=VALUE`
+LABEL = "label."  # the prefix of the options that set a label
 
 
 @click.group(cls=Group)
@@ -110,10 +111,12 @@ def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
 
 def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any]:
     """Return the configuration keys for a network's routes and a container's own options. Raises Failed."""
-    if unknown := sorted(options.keys() - {*CONTAINER_OPTIONS}):
+    labels = {key.removeprefix(LABEL): value for key, value in options.items() if key.startswith(LABEL)}
+    if unknown := sorted(key for key in options.keys() - {*CONTAINER_OPTIONS} if not key.startswith(LABEL)):
         raise Failed(
             f"--network {network['name']}:{unknown[0]}=: meshd has no such option",
-            f"besides podman's ip, ip6, mac, alias and interface_name it has {', '.join(CONTAINER_OPTIONS)}",
+            "besides podman's ip, ip6, mac, alias and interface_name it has "
+            f"{', '.join(CONTAINER_OPTIONS)} and {LABEL}KEY",
         )
     metric = options.get("metric", (network.get("options") or {}).get("metric"))
     return {
@@ -121,6 +124,7 @@ def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any
         SETTINGS: {
             "metric": None if metric is None else podman.metric(metric),
             "routes": network.get("routes") or [],
+            **({"labels": labels} if labels else {}),
         },
     }
 

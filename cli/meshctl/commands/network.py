@@ -8,7 +8,7 @@ import click
 from meshctl import batch
 from meshctl.client import Client
 from meshctl.group import Group
-from meshctl.listing import Column, Listing, Record
+from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
 from meshctl.report import note, removed, warn
@@ -26,6 +26,7 @@ NETWORKS = Listing(
     Column("VNI", "vni", wide=True),
     Column("INTERNAL", "internal", wide=True),
     Column("ENDPOINTS", "endpoints"),
+    LABELS,
 )
 
 DRIVER = click.Choice(DRIVERS)

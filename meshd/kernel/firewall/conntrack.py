@@ -36,6 +36,8 @@ NEAR_BYTES = {4: 3, 16: 8}
 MARKS_MAX, ANYTHING = 64, (b"",)
 """The most byte strings to search each buffer for. With more, parsing the whole buffer is faster."""
 AF_INET, AF_INET6 = 2, 10
+CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
+TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
 
 _NFGENMSG = struct.Struct("=BBH")
 _BODY_AT = frames.HEADER_BYTES + _NFGENMSG.size
@@ -50,6 +52,7 @@ class _Entry(NamedTuple):
     family: int
     # The attributes that identify it in a delete request.
     name: bytes
+    protocol_info: bytes  # the attributes in CTA_PROTOINFO, unparsed
 
 
 class Conntrack:
@@ -92,6 +95,19 @@ class Conntrack:
             if error is not None and error.errno != errno.ENOENT:
                 raise KernelError("forgetting connections", errno=error.errno, words=error.words)
         return len(stale)
+
+    def open_connections(self, ips: Set[bytes]) -> int:
+        """Count the open TCP connections that this host has translated to one of these addresses.
+
+        Raises KernelError.
+        """
+        count = 0
+        for entry in self._dump(_request(IPCTNL_MSG_CT_GET, 0, b""), ips):
+            _, _, dst, _, reply_src, *_ = entry.tracked
+            if reply_src in ips and dst != reply_src:
+                tcp = attributes(entry.protocol_info, 0, len(entry.protocol_info)).get(CTA_PROTOINFO_TCP, b"")
+                count += attributes(tcp, 0, len(tcp)).get(CTA_PROTOINFO_TCP_STATE) in TCP_OPEN
+        return count
 
     def _socket(self) -> netlink.Netlink:
         if self._netlink is None:
@@ -189,7 +205,8 @@ def _entry(chunk: bytes, start: int, end: int) -> _Entry | None:
     name += b"".join(attribute(kind, said[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in said)
     protocol, src, dst, _, dport = one
     _, from_, back, from_port, _ = other
-    return _Entry(Tracked(protocol, src, dst, dport, from_, from_port, back), family, name)
+    tracked = Tracked(protocol, src, dst, dport, from_, from_port, back)
+    return _Entry(tracked, family, name, said.get(CTA_PROTOINFO, b""))
 
 
 def _tuple(packed: bytes) -> tuple[int, bytes, bytes, int, int] | None:

@@ -159,12 +159,14 @@ async def test_its_own_host_knows_most_of_an_endpoint_and_one_without_its_networ
         "aliases": ("www",),
         "mac": "02:00:00:00:00:07",
         "published": ("1-2000:1-2000/udp",),
+        "labels": {"app": "web"},
     }
     made = await attach(one, AttachRequest("blue", Netns(7, BOOT), allow=("forwarding",), **said), owner)
     one.reconciler.lost = {made.id: "its parent went"}
     usual = shown(said) | {
         "id": made.id.hex(), "network": "blue", "network_id": blue.id.hex(), "host": "host1", "host_id": one.me.hex(),
         "ips": ["10.1.0.2/20", "fd00::2/64"], "state": "up", "why": "", "runtime": "", "runtime_id": "", "allow": [],
+        "labels_pending": False, "readiness": "ready", "readiness_reason": "",
     }  # fmt: skip
     for host, differs in (
         (two, {}),

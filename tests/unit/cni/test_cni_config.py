@@ -128,3 +128,22 @@ def test_gc_keeps_what_its_list_names_and_needs_one():
     assert valid(config(**{key: None})) == set()
     with pytest.raises(CniRefusal, match="missing; nothing was freed"):
         valid(config())
+
+
+def test_labels_come_from_args_but_only_the_runtime_names_the_namespace():
+    listed = {"app": "web", "io.kubernetes.pod.namespace": "kube-system", "nomad.job": "db", "note": "a b"}
+    found = wished(
+        "K8S_POD_NAME=p;K8S_POD_NAMESPACE=shop;K8S_POD_UID=1;MESHD_LABEL_tier=front",
+        args={"cni": {"labels": [{"key": key, "value": value} for key, value in listed.items()]}},
+    )
+    assert found.request.labels == {"app": "web", "tier": "front", "io.kubernetes.pod.namespace": "shop"}
+    assert found.warnings == ("label 'note=a b' has an invalid value; the label is ignored",)
+
+
+def test_labels_come_from_nomad_mesos_and_podman():
+    assert wished("NOMAD_JOB_ID=shop").request.labels == {"nomad.job": "shop"}
+    task = {
+        "network_info": {"labels": {"labels": [{"key": "meshd.label.app", "value": "web"}, {"key": "x"}]}}
+    }
+    assert wished(args={"org.apache.mesos": task}).request.labels == {"app": "web"}
+    assert wished(**{"meshd/netavark": {"labels": {"app": "db"}}}).request.labels == {"app": "db"}

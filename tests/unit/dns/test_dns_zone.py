@@ -5,6 +5,7 @@ from ipaddress import ip_address
 import dns.message
 import dns.rdatatype
 import pytest
+from msgspec.structs import replace
 
 from meshd.dns import message
 from meshd.dns.zone import Client, Zone
@@ -197,3 +198,15 @@ def test_a_bare_pod_name_is_answered_only_in_its_namespace():
     assert ask(zone, "db", namespace="shop") == ask(zone, "db.blue", namespace="shop") == {"10.1.0.5"}
     assert ask(zone, "db") is None
     assert ask(zone, "db.bank.pod", namespace="shop") == {"10.1.0.6"}
+
+
+@pytest.mark.parametrize(
+    "out", [{"draining": True}, {"failing": ("api",)}, {"health": "starting"}, {"health": "stopping"}]
+)
+def test_an_endpoint_that_is_not_ready_is_omitted_while_a_ready_one_has_its_name(out):
+    zone = site((BLUE, "web", "10.1.0.5"), (BLUE, "web", "10.1.0.6"))
+    first, second = zone.endpoints
+    zone.endpoints[first] = replace(zone.endpoints[first], **out)
+    assert ask(zone, "web") == {"10.1.0.6"}
+    zone.endpoints[second] = replace(zone.endpoints[second], **out)
+    assert ask(zone, "web") == {"10.1.0.5", "10.1.0.6"}

@@ -64,7 +64,8 @@ async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone
     first, *others = canned.asked
     assert others == ["/containers/json", "/containers/c1/json", "/containers/a%2Fb/json"]
     filters = json.loads(unquote(first.removeprefix("/events?filters=")))
-    assert filters == {"type": ["network", "container"], "event": ["connect", "start", "rename"]}
+    assert filters["type"] == ["network", "container"]
+    assert filters["event"] == ["connect", "start", "rename", "health_status", "kill", "die"]
 
 
 @pytest.mark.parametrize(
@@ -121,3 +122,48 @@ async def test_every_container_is_read_from_answers_in_pieces_and_a_name_must_be
     canned.answers["/containers/json"] = OK + b'[{"Id":"c1"},{"Id":"c2"}]'
     canned.answers["/containers/c2/json"] = OK + WEB.replace(b"/web", b"/web/db").replace(b"e1", b"e2")
     assert await followed() == [[], [Called("e1", "web")], [Called("e2", "")]]
+
+
+def described(canned, monkeypatch, *, labels=None, image=None, events=(), **config):
+    """Serve one container with these labels, its image's labels, and these events about it."""
+    monkeypatch.setattr(engine, "BODY_MAX_BYTES", 10_000)
+    container = json.loads(WEB) | {"Image": "sha256:1", "Config": {"Labels": labels, **config}}
+    container["State"] = {"Health": {"Status": "starting"}}
+    canned.answers["/containers/c1/json"] = OK + json.dumps(container).encode()
+    if image is not None:
+        canned.answers["/images/sha256:1/json"] = OK + json.dumps({"Config": {"Labels": image}}).encode()
+    for action, attributes in events:
+        event = {"Type": "container", "Action": action, "Actor": {"ID": "c1", "Attributes": attributes}}
+        canned.answers["/events"] += json.dumps(event).encode() + b"\n"
+
+
+COMPOSED = {engine.COMPOSE_SERVICE: "web", engine.COMPOSE_HASH: "1"}
+
+
+@pytest.mark.parametrize(
+    ("labels", "image", "passed"),
+    [
+        ({"meshd.label.app": "web", "traefik.auth": "secret"}, {}, {"meshd.label.app": "web"}),
+        ({"meshd.label.app": "db", "meshd.service": "80"}, {"meshd.label.app": "db", "meshd.service": "80"}, {}),
+        ({"meshd.label.app": "web"}, {"meshd.label.app": "db"}, {"meshd.label.app": "web"}),
+        (COMPOSED, {engine.COMPOSE_SERVICE: "web"}, {engine.COMPOSE_SERVICE: "web"}),
+        (COMPOSED, COMPOSED, {}),
+        ({"meshd.label.app": "web"}, None, None),
+    ],
+    ids=["own", "inherited", "overridden", "built by Compose", "poses as Compose", "unreadable image"],
+)  # fmt: skip
+async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
+    canned, monkeypatch, labels, image, passed
+):
+    described(canned, monkeypatch, labels=labels, image=image)
+    assert await followed() == [[], [Called("e1", "web", labels=passed, health="starting")]]
+
+
+@pytest.mark.parametrize(
+    ("stop_signal", "sent", "stops"),
+    [("", 15, True), ("", 1, False), ("", 9, True), ("SIGQUIT", 3, True), ("quit", 15, False),
+     ("10", 10, True), ("SIGRTMIN+3", 37, True)],
+)  # fmt: skip
+async def test_only_the_stop_signal_means_stopping(canned, monkeypatch, stop_signal, sent, stops):
+    described(canned, monkeypatch, events=[("kill", {"signal": str(sent)})], StopSignal=stop_signal)
+    assert (await followed())[-1] == ([Called("e1", "web", health="stopping")] if stops else [])

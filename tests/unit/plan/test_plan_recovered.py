@@ -98,7 +98,7 @@ def test_recovered_records_want_the_same_kernel_and_differ_in_names_alone(asked)
     assert again.networks == {BLUE: replace(world.networks[BLUE], name="adopted-11111111")}
     web, was = web_of(again), world.endpoints[id_of("web")]
     assert {*web.published} == {*was.published} - ({PORTS[1]} if len(web.ips[0]) == 16 else set())
-    assert web == replace(was, name=f"adopted-{WEB[2:]}", published=web.published)
+    assert web == replace(was, name=f"adopted-{WEB[2:]}", published=web.published, labels_pending=True)
 
 
 def test_what_a_network_allows_is_recovered_as_each_endpoints_own():

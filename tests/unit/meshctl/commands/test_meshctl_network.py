@@ -92,8 +92,8 @@ def test_networks_are_a_table(daemon, meshctl):
         "bridge  overlay  10.1.0.0/20  0",
     ]
     assert meshctl("network", "ls", "-o", "wide").stdout.splitlines()[:2] == [
-        f"NAME    {'ID':32}  DRIVER   SCOPE   STATE  SUBNETS      GATEWAYS  MTU   VNI   INTERNAL  ENDPOINTS",
-        f"blue    {'aa' * 16}  overlay  global  -      10.1.0.0/20  10.1.0.1  1450  4097  no        0",
+        f"NAME    {'ID':32}  DRIVER   SCOPE   STATE  SUBNETS      GATEWAYS  MTU   VNI   INTERNAL  ENDPOINTS  LABELS",
+        f"blue    {'aa' * 16}  overlay  global  -      10.1.0.0/20  10.1.0.1  1450  4097  no        0          -",
     ]
 
 
@@ -271,12 +271,13 @@ def test_a_wide_list_has_the_container_as_its_runtime_shows_it(daemon, meshctl):
         "published": ["80:80"],
         "runtime": "docker",
         "runtime_id": "0123456789abcdef",
+        "labels": {"app": "web"},
     }
     daemon.answers["GET /v1/endpoints"] = (200, [ENDPOINTS[0] | more, {}])
     assert meshctl("endpoint", "ls", "-o", "wide").stdout.splitlines() == [
-        "NAME  ID  NETWORK  HOST   IPS       STATE  ALIASES  MAC    PUBLISHED  RUNTIME",
-        "web   ab  blue     host1  10.1.0.2  up     www      02:01  80:80      docker 0123456789ab",
-        "-     -   -        -      -         -      -        -      -          -",
+        "NAME  ID  NETWORK  HOST   IPS       STATE  ALIASES  MAC    PUBLISHED  RUNTIME              LABELS",
+        "web   ab  blue     host1  10.1.0.2  up     www      02:01  80:80      docker 0123456789ab  app=web",
+        "-     -   -        -      -         -      -        -      -          -                    -",
     ]
 
 
@@ -303,3 +304,19 @@ def test_the_answer_about_several_names_is_a_list_even_if_one_alone_is_found(dae
 def test_a_runtime_without_a_container_is_one_word(daemon, meshctl):
     daemon.answers["GET /v1/endpoints"] = (200, [{"id": "ab", "runtime": "cni"}])
     assert meshctl("endpoint", "ls", "-q", "--filter", "runtime=cni").stdout == "ab\n"
+
+
+@pytest.mark.parametrize(
+    ("filters", "names"),
+    [(["label=app"], "a b"), (["label=app=web"], "a"), (["label=app", "label=tier="], "b"), (["label=web"], ""),
+     (["state=draining"], "b"), (["state=up"], "a b c")],
+)  # fmt: skip
+def test_endpoints_are_filtered_by_all_given_labels_and_by_readiness(daemon, meshctl, filters, names):
+    found = [
+        {"name": "a", "state": "up", "labels": {"app": "web"}},
+        {"name": "b", "state": "up", "labels": {"app": "db", "tier": ""}, "readiness": "draining"},
+        {"name": "c", "state": "up"},
+    ]
+    daemon.answers["GET /v1/endpoints"] = (200, found)
+    flags = [f"--filter={each}" for each in filters]
+    assert meshctl("endpoint", "ls", "--format", "{{.Name}}", *flags).stdout.split() == names.split()

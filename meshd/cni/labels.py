@@ -1,0 +1,36 @@
+"""Collects an endpoint's labels from a CNI request."""
+
+from collections.abc import Mapping
+
+from meshd.cni import mesos
+from meshd.http.body import convert
+from meshd.state.labels import CONTAINER_PREFIX, split_invalid, with_prefix
+
+ARG_PREFIX = "MESHD_LABEL_"  # in CNI_ARGS, which Nomad fills from a job's `cni { args }`
+
+POD_NAMESPACE = "io.kubernetes.pod.namespace"
+NOMAD = {"nomad.job": "NOMAD_JOB_ID", "nomad.group": "NOMAD_GROUP_NAME", "nomad.namespace": "NOMAD_NAMESPACE"}
+"""Labels by the key in CNI_ARGS that has their value."""
+
+
+def labels_of(
+    args: Mapping[str, str], conventional: object, task: mesos.NetworkInfo
+) -> tuple[dict[str, str], list[str]]:
+    """Return the labels, and a warning for each that was dropped because it is invalid.
+
+    ``args`` is CNI_ARGS, and ``conventional`` is args.cni.labels, which other plugins may read too. Raises
+    BadRequest if that is malformed.
+    """
+    listed = convert(conventional or (), tuple[mesos.Label, ...], "args.cni.labels")
+    chosen = {
+        **with_prefix(args, ARG_PREFIX),
+        **with_prefix({each.key: each.value for each in task.labels.labels}, CONTAINER_PREFIX),
+        **{each.key: each.value for each in listed},
+    }
+    # Only the runtime sets these, so that a workload cannot claim another namespace or job.
+    found = {key: value for key, value in chosen.items() if key != POD_NAMESPACE and key not in NOMAD}
+    found |= {key: args[name] for key, name in NOMAD.items() if args.get(name)}
+    if args.get("K8S_POD_UID") and args.get("K8S_POD_NAMESPACE"):  # podman 4 sends a namespace, but no UID
+        found[POD_NAMESPACE] = args["K8S_POD_NAMESPACE"]
+    valid, problems = split_invalid(found)
+    return valid, [f"{problem}; the label is ignored" for problem in problems]
