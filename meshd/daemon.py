@@ -158,9 +158,8 @@ async def _serve(
             endpoints=len(cluster.attachments),
         )
         await notify_surely("READY=1", status_line(cluster))
-        nursery.start_soon(
-            cluster.part(Resolver).run, dns
-        )  # last: indexing 100,000 names takes 0.25 s; queries queue
+        resolver = cluster.part(Resolver)
+        nursery.start_soon(resolver.run, dns)  # last: indexing 100,000 names takes 0.25 s; queries queue
         nursery.start_soon(watchdog.run, notify, "WATCHDOG=1")
         nursery.start_soon(keep_told, cluster)
         await _until_stopped(cluster)
@@ -172,10 +171,9 @@ async def _serve(
         await cni_server.stop()
         with trio.move_on_after(LEAVE_LINGER_S):
             await cluster.disk.flush()
-        if not cluster.part(
-            Resolver
-        ).waits:  # no socket queues queries until the next start, so stop redirecting them
-            await cluster.reconciler.in_kernel_thread(cluster.kernel.names.clear)
+        await resolver.stop()
+        if cluster.left.is_set():
+            await cluster.reconciler.remove_rulesets()
         nursery.cancel_scope.cancel()
 
 

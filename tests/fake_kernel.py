@@ -12,17 +12,46 @@ from meshd.plan.changes import ops
 from meshd.plan.objects import Dump, FdbKey, Kernel, Link
 
 
+class FakeTables:
+    """The tables of one feature's ruleset: ``elements`` is their content, and ``refusal`` fails each write."""
+
+    def __init__(self):
+        self.elements, self.inherited, self.refusal = {}, {}, None
+
+    def change(self, changes):
+        self.elements = {key: data for key, data in (self.elements | changes).items() if data is not None}
+        self.repair()
+
+    def repair(self, deletions=False):
+        if self.refusal:
+            raise self.refusal
+        return []
+
+    def remove(self):
+        self.elements = {}
+
+    def findings(self, error):
+        return [], []
+
+    def counters(self, name):
+        return {}
+
+
 class FakeKernel:
     """``state`` is the namespace; ``log`` what was applied, call by call; ``refuse`` maps ops to errors."""
 
     def __init__(self, state=None):
         self.state = state or Kernel()
         self.log = []
+        self.tables = {}
         self.dumps = 0
         self.refuse = {}
         self.foreign = []
         self.devices = {}
         self._by_mac = ()
+
+    def tables_of(self, ruleset):
+        return self.tables.setdefault(ruleset.name, FakeTables())
 
     def read_ahead(self, by_mac=()):
         self._by_mac = by_mac

@@ -27,6 +27,7 @@ def _hooks(cluster: Cluster) -> Hooks:
 
     return Hooks(
         parts=[resolver],
+        rulesets=[resolver.redirect],
         on_record={
             Kind.ENDPOINT: endpoint_changed,
             Kind.LOCAL_ENDPOINT: endpoint_changed,

@@ -7,7 +7,7 @@ import itertools
 import resource
 import socket
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from meshd.dns.directory import Directory
+from meshd.dns.redirect import Redirect
 from meshd.dns.relay import Route
 from meshd.dns.resolvconf import HostResolvers, servers
 from meshd.dns.tcp import TcpServer
@@ -33,7 +34,7 @@ log = structlog.get_logger("meshd.dns")
 ALARM = "names"
 
 BEAT_S = 2.0  # between heartbeats, and between looks at resolv.conf; the redirect survives two missed beats
-CHECK_S = 10.0  # between checks that the redirect is still in the kernel
+CHECK_S = 10.0  # between checks that other firewalls still accept the queries
 
 OPEN_QUERIES_MAX = 4096  # sockets for queries relayed over UDP; each holds at most 6 KiB of meshd's memory
 CONNECTIONS_MAX = 512  # each holds two sockets and at most one message in each direction
@@ -52,7 +53,10 @@ class Resolver:
         self._udp: UdpServer | None = None
         self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
+        self.redirect = Redirect()
+        self.listeners: list[Callable[[Sequence[str]], None]] = []  # told when ``redirected`` changes
         self.queries = Counter(answered=0, relayed=0)
+        self._stopping = False
         self.waits = False  # whether queries wait in systemd's sockets while the daemon restarts
         self.changed, self.forget = self._directory.changed, self._directory.forget
 
@@ -121,21 +125,18 @@ class Resolver:
         if changed:
             self._upstream = servers(settings.dns.upstream)
             self._directory.forget()
+            for listener in self.listeners:
+                listener(self.redirected)
         return changed
 
     async def _keep_redirect(self) -> None:
         cluster, check_at, reported = self._cluster, 0.0, self.refused()
-        while True:
+        while not self._stopping:
             if self._refresh() or self._check_now.is_set() or trio.current_time() >= check_at:
                 self._check_now = trio.Event()
                 check_at = trio.current_time() + CHECK_S - BEAT_S / 2
-                opens = cluster.settings.firewall.open_forward
-                reply_rule = not all(map(leads_out, cluster.networks.values()))
-                lead = functools.partial(
-                    cluster.kernel.names.lead, self.redirected, opens=opens, reply_rule=reply_rule
-                )
                 try:
-                    await cluster.reconciler.in_kernel_thread(lead)
+                    await self._start_redirect()
                     cluster.calm(ALARM)
                 except KernelError as error:
                     self._alarm(f"{error.what}: {error.hint}" if error.hint else error.what)
@@ -144,6 +145,33 @@ class Resolver:
                     log.warning("DNS queries were refused; see docs/names.md", reason=reason, seldom=True)
             with trio.move_on_at(wakeups.after(BEAT_S)):
                 await self._check_now.wait()
+
+    async def _start_redirect(self) -> None:
+        """Redirect the queries, or stop doing so if they would not reach this server. Raises KernelError."""
+        cluster = self._cluster
+        opens = cluster.settings.firewall.open_forward
+        reply_rule = not all(map(leads_out, cluster.networks.values()))
+        try:
+            await cluster.reconciler.in_kernel_thread(
+                functools.partial(cluster.kernel.names.open, opens=opens, reply_rule=reply_rule)
+            )
+        except KernelError:
+            self.redirect.stop()
+            raise
+        if not self._stopping:
+            self.redirect.start(self.redirected)
+        await cluster.reconciler.settled()
+        if self.redirect.error is not None:
+            raise self.redirect.error
+
+    async def stop(self) -> None:
+        """End the redirect before the daemon exits, unless queries wait in systemd's sockets."""
+        if self.waits and not self._cluster.left.is_set():
+            return
+        self._stopping = True
+        self.redirect.stop()
+        await self._cluster.reconciler.settled()
+        await self._cluster.reconciler.in_kernel_thread(self._cluster.kernel.names.clear)
 
     def _alarm(self, why: str) -> None:
         self._cluster.alarm(ALARM, f"containers do not find each other by name: {why}")
@@ -160,7 +188,7 @@ def _listen() -> Iterator[socket.socket]:
 
 
 async def _beat(family: int, address: str) -> None:
-    """Send the heartbeat that keeps the redirect active (kernel/firewall/nameredirect.py)."""
+    """Send the heartbeat that keeps the redirect active (redirect.py)."""
     while True:
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.bind((address, 0))  # fails while the host lacks the address, so that nothing leaves the host

@@ -19,7 +19,7 @@ from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
-from meshd.kernel.firewall.nameredirect import NameRedirect
+from meshd.kernel.firewall.nameserver import NameServerAccess
 from meshd.kernel.firewall.nft import Elsewhere, Firewall
 from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.firewall.rulesets import RulesetTables
@@ -71,7 +71,7 @@ class Namespace:
         self._applier = Applier(
             self._netlink, self._links, self._firewall, self._forward_accepts, self._echoes
         )
-        self.names = NameRedirect(self._firewall, self._echoes, self._netlink, self._table)
+        self.names = NameServerAccess(self._firewall.generation, self._echoes, self._netlink)
         self.packets = PacketWatch(self._firewall, self._echoes, self._table)
         self._wireguard: Wireguard | None = None
         self._ahead: Ahead | None = None

@@ -50,6 +50,10 @@ class Ruleset:
                 raise ValueError(f"set {set_name} is in the family {spec.family}, which has no chains")
             if spec.interval and len(spec.key) < 2:
                 raise ValueError(f"the key of the interval set {set_name} needs at least two fields")
+            if spec.interval and {"mark", "classid"} & {*spec.key}:
+                raise ValueError(
+                    f"nft's versions disagree on the byte order of the key of the set {set_name}"
+                )
         self.name = name
         self.sets = sets
         self.chains = chains
@@ -57,11 +61,13 @@ class Ruleset:
         self.from_records = from_records
         self.active = from_records  # whether the reconciler manages the tables yet
         self.error: KernelError | None = None  # why the last write failed, until a retry succeeds
-        self.revision = 0  # counts the calls of ``put`` that changed something
+        self.revision = 0  # counts the calls of ``defer``, and those of ``put`` that changed something
         self.on_change: Callable[[], None] = lambda: None  # set by the reconciler
         self._by_owner: dict[Hashable, Mapping[Element, bytes]] = {}
         self._owners: dict[Element, dict[Hashable, bytes]] = {}
         self._changes: Changes = {}
+        self._deferred: dict[Callable[[], None], None] = {}
+        self._taking = False
 
     def key(self, name: str, *fields: Value | tuple[Value, Value]) -> Element:
         """Build an element of the set ``name``. In an interval set, a field may be an inclusive range."""
@@ -97,9 +103,21 @@ class Ruleset:
                 owners = self._owners.setdefault(element, {})
                 owners[owner] = data
                 self._changes[element] = next(reversed(owners.values()))
+        self._changed()
+
+    def defer(self, compute: Callable[[], None]) -> None:
+        """Call ``compute``, which puts elements, once before the next write, however often it is deferred."""
+        self._deferred[compute] = None
+        self._changed()
+
+    def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
+        """Override this to ``put`` elements that were found at start-up and are about to be deleted."""
+
+    def _changed(self) -> None:
         self.active = True
-        self.revision += 1
-        self.on_change()
+        if not self._taking:
+            self.revision += 1
+            self.on_change()
 
     def wanted(self) -> dict[Element, bytes]:
         """Return the elements of all owners."""
@@ -107,6 +125,10 @@ class Ruleset:
 
     def take_changes(self) -> Changes:
         """Return the changes since the last call. Only the reconciler calls this."""
+        self._taking = True
+        while self._deferred:
+            self._deferred.popitem()[0]()
+        self._taking = False
         changes, self._changes = self._changes, {}
         return changes
 

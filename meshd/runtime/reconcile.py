@@ -182,6 +182,10 @@ class Reconciler:
         """Return the elements that a ruleset's rules have added to a set. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).counters, name)
 
+    async def unlearn(self, ruleset: Ruleset, learned: Iterable[Element]) -> None:
+        """Delete elements that a ruleset's rules have added."""
+        await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
+
     async def remove_rulesets(self) -> None:
         """Delete the features' tables for good, because this host has left. Raises KernelError."""
         for tables in self._rulesets.release():
@@ -513,6 +517,8 @@ class Reconciler:
         self._started = now = trio.current_time()
         view, making, fights = self._seen().frozen(), set(self._making), self._fights
         tunnel_wanted, mended, deleted = self._tunnel(), list[Named](), list[str]()
+        if deletions:
+            self._rulesets.offer_inherited()
         elements, rulesets = self._rulesets.take_changes(), self._rulesets.active()
 
         def work() -> tuple[list[Op], list[PutForwardAccepts | DelForwardAccepts]]:

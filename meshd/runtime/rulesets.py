@@ -41,7 +41,13 @@ class Rulesets:
 
     def inherit(self) -> bool:
         """Return whether any elements wait to be deleted once this host is in sync."""
-        return any(tables.inherits for tables in self._tables.values())
+        return any(tables.inherited for tables in self._tables.values())
+
+    def offer_inherited(self) -> None:
+        """Let the rulesets keep inherited elements. Call this on the event loop, between two writes."""
+        for ruleset, tables in self._tables.items():
+            if tables.inherited:
+                ruleset.keep_inherited(tables.inherited)
 
     def attach(
         self, stack: ExitStack, id_: EndpointId, endpoint: Endpoint, attachment: Attachment

@@ -30,7 +30,8 @@ KERNEL_DEPENDENT = (
     "tests/kernel/test_kernel_apply.py",
     "tests/kernel/devices/test_kernel_links.py",
     "tests/kernel/devices/test_kernel_supported.py",
-    "tests/kernel/firewall/test_kernel_nameredirect.py",
+    "tests/kernel/firewall/test_kernel_nameserver.py",
+    "tests/kernel/firewall/test_kernel_rulesets.py",
     "tests/kernel/firewall/test_kernel_saved_ruleset.py",
 )
 """The tests that depend most on the kernel's version and configuration, as many as CI has time for."""

@@ -1,5 +1,7 @@
 """Keeps the tables of one feature's Ruleset (plan/rulesets.py) in the kernel."""
 
+from collections.abc import Iterable, Mapping
+
 from meshd.errors import KernelError
 from meshd.kernel.firewall.nft import Firewall
 from meshd.plan import elements
@@ -25,9 +27,9 @@ class RulesetTables:
         self._doubted = False  # ``findings`` has read the tables after another program's transaction
 
     @property
-    def inherits(self) -> bool:
-        """Whether elements are kept only because this host is not in sync yet."""
-        return bool(self._inherited)
+    def inherited(self) -> Mapping[Element, bytes]:
+        """The elements that are kept only because this host is not in sync yet."""
+        return self._inherited or {}
 
     def change(self, changes: Changes) -> None:
         """Apply changes in one transaction. Raises KernelError; the next ``change`` or ``repair`` retries."""
@@ -90,6 +92,10 @@ class RulesetTables:
     def counters(self, name: str) -> dict[Element, elements.Usage]:
         """Return the elements that the rules have added to a set, with their use. Raises KernelError."""
         return self._firewall.usage(name)
+
+    def unlearn(self, learned: Iterable[Element]) -> None:
+        """Delete elements that the rules have added."""
+        self._firewall.unlearn(learned)
 
     def _is_needed(self) -> bool:
         return bool(self._wanted or self._inherited)

@@ -158,7 +158,7 @@ def test_after_lost_state_elements_stay_until_the_host_is_in_sync_or_the_feature
     daemon.ports("mh2")
     daemon.ports()
     assert '{ "mh1" }' in listed(netns)
-    assert daemon.tables.inherits
+    assert daemon.tables.inherited
     assert (daemon.repair(), listed(netns)) == ([], "")
 
 

@@ -37,7 +37,7 @@ class Rig:
         self.host, self.peer = World(2).hosts
         self.host.records = {}
         self.host.networks[NET] = Network("blue", "overlay", (Subnet("127.0.0.0/24", "127.0.0.2"),))
-        self.host.kernel.names = SimpleNamespace(lead=lambda resolvers, **_: None)
+        self.host.kernel.names = SimpleNamespace(open=lambda **_: None)
         for last in (1, 3):
             self.plug(last, f"client{last}")
         self.resolver = Resolver(self.host)
@@ -116,15 +116,15 @@ async def rig(monkeypatch, nursery, tmp_path):
 
 
 async def test_an_endpoint_is_named_once_it_is_reachable_and_until_it_is_removed(rig):
-    old, written = rig.put(5, "web", rig.peer), trio.Semaphore(0)
-    rig.host.reconciler.settled = written.acquire
+    old, written = rig.put(5, "web", rig.peer), trio.Event()
+    rig.host.reconciler.settled = written.wait
     await rig.start()
     assert await rig.ask("web") == await rig.ask("web", by_tcp=True) == ["127.0.0.5"]
     rig.resolver.changed(old, rig.host.endpoints.pop(old))
     rig.resolver.changed(rig.put(6, "web", rig.peer), None)
     await settle()
     assert await rig.ask("web.mesh.internal") == "NXDOMAIN"
-    written.release()
+    written.set()
     await settle()
     assert await rig.ask("web") == ["127.0.0.6"]
 
@@ -259,10 +259,10 @@ async def test_a_firewall_that_refuses_the_redirect_is_an_alarm_until_it_accepts
     def refuse(*_, **__):
         raise KernelError("no", "mend it")
 
-    works, rig.host.kernel.names.lead = rig.host.kernel.names.lead, refuse
+    works, rig.host.kernel.names.open = rig.host.kernel.names.open, refuse
     await rig.start()
     assert rig.host.alarms == {"names": "containers do not find each other by name: no: mend it"}
-    rig.host.kernel.names.lead = works
+    rig.host.kernel.names.open = works
     mock_clock.jump(server.CHECK_S)
     await settle()
     assert rig.host.alarms == {}

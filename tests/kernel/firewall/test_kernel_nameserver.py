@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from meshd.dns.redirect import Redirect
 from meshd.errors import KernelError
 from meshd.kernel.firewall.redirected import Flows, send_unreachable
 from meshd.kernel.namespace import Namespace
@@ -47,7 +48,10 @@ def test_a_kept_socket_is_redirected_only_while_heartbeats_come_also_in_a_restor
     netns.run("ip", "address", "add", f"{gateway}/{bits}", "dev", "mo1", *nodad)
     container.run("ip", "address", "add", f"{source}/{bits}", "dev", "eth0", *nodad)
     container.run("ip", "route", "add", "default", "via", gateway)
-    netns.call(kernel.names.lead, [site])
+    redirect = Redirect()
+    redirect.start([site])
+    netns.call(kernel.names.open)
+    netns.call(kernel.tables_of(redirect).change, redirect.take_changes())
     netns.run("sh", "-ec", 'saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -')
     with (
         udp(netns, server, NAME_PORT) as meshd,
@@ -75,18 +79,6 @@ def test_a_kept_socket_is_redirected_only_while_heartbeats_come_also_in_a_restor
             client.recv(99)
 
 
-def test_the_table_is_made_anew_where_somebody_flushed_it_and_for_other_resolvers(host):
-    netns, kernel = host
-    netns.call(kernel.names.lead, [SITE])
-    netns.run("nft", "flush", "ruleset")
-    netns.call(kernel.names.lead, [SITE])
-    assert SITE in netns.run("nft", "list", "ruleset").stdout
-    netns.call(kernel.names.lead, ["2001:db8::53"])
-    found = netns.run("nft", "list", "ruleset").stdout
-    assert "2001:db8::53" in found
-    assert SITE not in found
-
-
 POLICY = "type filter hook input priority filter; policy drop;"
 LAST_RULE = "type filter hook input priority filter; policy accept; tcp dport 22 accept; counter drop;"
 OURS = '-A INPUT -d 169.254.53.53/32 -i mo+ -m comment --comment "meshd: queries" -j ACCEPT'
@@ -104,34 +96,33 @@ def test_a_firewall_that_drops_what_comes_in_is_told_to_take_queries(host, chain
         return netns.run("nft", "list", "ruleset").stdout.count('comment "meshd: queries"')
 
     for _ in range(2):
-        netns.call(kernel.names.lead, [SITE])
+        netns.call(kernel.names.open)
         assert accepts() == 3
         netns.run("nft", "flush", "chain", "inet", "mine", "in")
     if chain == POLICY:
         assert OURS in [*map(str.strip, netns.run("iptables-nft", "-S", "INPUT").stdout.splitlines())]
     with pytest.raises(KernelError, match="drops what containers ask this host"):
-        netns.call(lambda: kernel.names.lead([SITE], opens=False))
+        netns.call(lambda: kernel.names.open(opens=False))
     assert accepts() == 0
-    assert "_names" not in netns.run("nft", "list", "tables").stdout
 
 
 def test_where_an_operator_has_to_allow_queries_they_go_to_the_sites_resolvers_until_he_does(host):
     netns, kernel = host
-    netns.call(lambda: kernel.names.lead([SITE], opens=False))
+    netns.call(lambda: kernel.names.open(opens=False))
     netns.run("nft", f"table ip filter {{ chain INPUT {{ {POLICY} }}; }}")
     with pytest.raises(KernelError, match="chain ip filter INPUT drops") as refused:
-        netns.call(lambda: kernel.names.lead([SITE], opens=False))
-    assert "_names" not in netns.run("nft", "list", "tables").stdout
+        netns.call(lambda: kernel.names.open(opens=False))
+    assert NAME_SERVERS[0] not in netns.run("ip", "address").stdout
     netns.run(*refused.value.hint.partition(",")[0].split())
-    netns.call(lambda: kernel.names.lead([SITE], opens=False))
-    assert SITE in netns.run("nft", "list", "ruleset").stdout
+    netns.call(lambda: kernel.names.open(opens=False))
+    assert NAME_SERVERS[0] in netns.run("ip", "address").stdout
 
 
 def test_where_nothing_changed_nothing_is_asked_again(host, monkeypatch):
     netns, kernel = host
-    netns.call(kernel.names.lead, [SITE])
+    netns.call(kernel.names.open)
     monkeypatch.setattr("meshd.kernel.firewall.nfttool.run", None)
-    netns.call(kernel.names.lead, [SITE])
+    netns.call(kernel.names.open)
 
 
 def test_routing_rules_are_repaired_and_clear_leaves_nothing(host):
@@ -141,31 +132,26 @@ def test_routing_rules_are_repaired_and_clear_leaves_nothing(host):
         return netns.run("sh", "-c", "ip -o address; ip rule; ip -6 rule; nft list ruleset").stdout
 
     before = state()
-    netns.call(kernel.names.lead, [SITE])
+    netns.call(kernel.names.open)
     for family, server in zip(("-4", "-6"), NAME_SERVERS, strict=True):
         netns.run("ip", family, "rule", "delete", "priority", "53")
-        netns.call(kernel.names.lead, [SITE])
+        netns.call(kernel.names.open)
         assert f"from {server} lookup 7953" in state()
     netns.call(kernel.names.clear)
     assert state() == before
 
 
-def test_a_commit_of_somebody_else_leaves_the_table_and_a_changed_setting_counts_at_once(host):
+def test_a_changed_setting_counts_at_once(host):
     netns, kernel = host
-    netns.call(kernel.names.lead, [SITE])
-    netns.run("nft", f"table ip filter {{ chain INPUT {{ {POLICY} }}; }}; add chain inet meshd_names kept")
-    netns.call(kernel.names.lead, [SITE])
-    netns.run("nft", "list chain inet meshd_names kept")
+    netns.call(kernel.names.open)
+    netns.run("nft", f"table ip filter {{ chain INPUT {{ {POLICY} }}; }}")
+    netns.call(kernel.names.open)
     with pytest.raises(KernelError, match="drops what containers ask"):
-        netns.call(lambda: kernel.names.lead([SITE], opens=False))
+        netns.call(lambda: kernel.names.open(opens=False))
 
 
-def test_the_servers_addresses_go_though_nft_fails_and_come_back(host, monkeypatch):
+def test_the_servers_addresses_come_back_after_they_were_cleared(host):
     netns, kernel = host
-    netns.call(kernel.names.lead, [SITE])
-    with monkeypatch.context() as patch:
-        patch.setattr("shutil.which", lambda *_, **__: None)
-        netns.call(kernel.names.clear)
-    assert NAME_SERVERS[0] not in netns.run("ip", "address").stdout
-    netns.call(kernel.names.lead, [SITE])
+    for step in (kernel.names.open, kernel.names.clear, kernel.names.open):
+        netns.call(step)
     assert NAME_SERVERS[0] in netns.run("ip", "address").stdout

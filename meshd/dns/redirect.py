@@ -1,0 +1,80 @@
+"""The ruleset that redirects containers' DNS queries to this host's name server.
+
+The redirect is active while the set ``m_alive`` has its element. The server renews it by sending an empty
+datagram to port 53 of its own address, so the redirect ends ALIVE_S after the daemon dies or hangs. The
+heartbeat is a packet because other programs react to changes of the ruleset.
+
+NAT is decided once for each connection, and nginx keeps one UDP socket for ever. Redirected UDP queries are
+therefore tracked in a conntrack zone of their own. When the redirect starts or ends, the next query falls
+into the other zone and counts as a new connection.
+"""
+
+from collections.abc import Iterable
+from ipaddress import ip_address
+
+from meshd.kernel.firewall.redirected import UNREACHABLE_PRIORITY
+from meshd.plan.elements import SetSpec
+from meshd.plan.names import BRIDGE, FORWARDED_QUERY, NAME_PORT, NAME_SERVERS
+from meshd.plan.rulesets import Ruleset
+
+ALIVE_S = 6
+"""Longer than a restart, and shorter than the total timeout of a container's resolver (glibc: 10 s)."""
+
+ZONE = 7953
+
+_V4, _V6 = NAME_SERVERS
+_UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
+
+_SETS = {
+    "alive": SetSpec("inet", ("inet_service",), learned=True, size=4, timeout_s=ALIVE_S, initial=("53",)),
+    "resolvers4": SetSpec("inet", ("ipv4_addr",)),
+    "resolvers6": SetSpec("inet", ("ipv6_addr",)),
+}
+
+_CHAINS = f"""\
+	chain m_raw {{
+		type filter hook prerouting priority raw + 5; policy accept;
+		udp dport 53 iifname "{BRIDGE}*" udp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_zone
+	}}
+
+	chain m_zone {{
+		ip daddr @m_resolvers4 ct original zone set {ZONE}
+		ip6 daddr @m_resolvers6 ct original zone set {ZONE}
+	}}
+
+	chain m_containers {{
+		type nat hook prerouting priority dstnat - 5; policy accept;
+		udp dport 53 ct original zone {ZONE} goto m_redirect
+		iifname "{BRIDGE}*" tcp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_redirect
+	}}
+
+	chain m_host {{
+		type nat hook output priority -105; policy accept;
+		ip daddr {_V4} udp dport 53 udp length 8 update @m_alive {{ udp dport }}
+		ip6 daddr {_V6} udp dport 53 udp length 8 update @m_alive {{ udp dport }}
+		udp dport 53 meta priority {_UNREACHABLE} reject
+		ip daddr {_V4} meta l4proto {{ tcp, udp }} th dport 53 goto m_redirect
+		ip6 daddr {_V6} meta l4proto {{ tcp, udp }} th dport 53 goto m_redirect
+	}}
+
+	chain m_redirect {{
+		ip daddr @m_resolvers4 meta l4proto {{ tcp, udp }} dnat ip to {_V4}:{NAME_PORT}
+		ip6 daddr @m_resolvers6 meta l4proto {{ tcp, udp }} dnat ip6 to [{_V6}]:{NAME_PORT}
+	}}
+"""
+
+
+class Redirect(Ruleset):
+    """The table ``inet meshd_names``."""
+
+    def __init__(self) -> None:
+        super().__init__("names", _SETS, {"inet": _CHAINS}, from_records=False)
+
+    def start(self, resolvers: Iterable[str]) -> None:
+        """Redirect the queries for these resolvers, and those for the server's own addresses."""
+        addresses = map(ip_address, (*resolvers, *NAME_SERVERS))
+        self.put("resolvers", {self.key(f"resolvers{ip.version}", ip.packed): b"" for ip in addresses})
+
+    def stop(self) -> None:
+        """Remove the table, so that the resolvers answer for themselves."""
+        self.put("resolvers", {})
