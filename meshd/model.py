@@ -114,6 +114,7 @@ class Kind(enum.IntEnum):
     RING_KEY = 8
     ROLL = 9  # id: hash of its content; the hosts and records that stay after an expulsion; never dead
     ADMISSION = 10  # id: host id; a member let this host in; never dead
+    SERVICE = 11  # id: hash of network and name; version (creation, update, writer)
     RULE = 12  # id: hash of its content; traffic that isolated endpoints may send and receive
     ISOLATION = 13  # id: hash of its content; endpoints whose traffic needs a rule
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
@@ -126,6 +127,7 @@ class Kind(enum.IntEnum):
     TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
     NOTICED = 40  # id: host id; written only by earlier versions
     UNCHECKED = 45  # id: this host's id; its state may be a backup, and these hosts could tell
+    LOCAL_SERVICE = 41  # a SERVICE of a `bridge` network
     LOCAL_RULE = 43  # a RULE of a `bridge` network
     LOCAL_ISOLATION = 44  # an ISOLATION of one
 
@@ -134,7 +136,15 @@ FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
 
 POLICY_KINDS = (Kind.RULE, Kind.ISOLATION)
 
-SIGNED = (*POLICY_KINDS, Kind.ADMISSION, Kind.FORGOTTEN, Kind.RING_KEY, Kind.NETWORK, Kind.RECORD)
+SIGNED = (
+    *POLICY_KINDS,
+    Kind.ADMISSION,
+    Kind.FORGOTTEN,
+    Kind.RING_KEY,
+    Kind.NETWORK,
+    Kind.RECORD,
+    Kind.SERVICE,
+)
 """The kinds that carry authority. Their bodies have a ``proof``, and node/authority.py decides whether they
 count."""
 
@@ -392,6 +402,26 @@ class Record(Extensible, frozen=True, array_like=True, gc=False):
     proof: Proof = b""
 
 
+class Service(Extensible, frozen=True, array_like=True, gc=False):
+    """An address that balances connections over endpoints (services/records.py)."""
+
+    network: Id16
+    name: Name  # lower case
+    index: U64  # its allocation in the network's index space
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]  # derived from ``index``
+    creator: Id16  # the host that the index came from, and returns to
+    # The id of the grant that set the index aside; b"" on a `bridge` network.
+    grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    created_ms: U64 = 0
+    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "80:8000/tcp"
+    # The labels that a backend must have. Without any, backends have the service's name or alias.
+    selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+    published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "8080:80/tcp"
+    check: Short = ""  # services/checkspec.py
+    affinity: bool = False  # a client's address alone decides its backend
+    proof: Proof = b""
+
+
 class Rule(Extensible, frozen=True, array_like=True, gc=False):
     """Allows connections from one selector to another (policy/selectors.py)."""
 
@@ -556,6 +586,7 @@ Body = (
     | Confirmed
     | Forgotten
     | Record
+    | Service
     | Rule
     | Isolation
     | RingKeyFacts
@@ -590,6 +621,8 @@ LIVE_BODY: dict[int, type] = {
     Kind.INVITATION: Invitation,
     Kind.TAKEOVER: Takeover,
     Kind.NOTICED: Noticed,
+    Kind.SERVICE: Service,
+    Kind.LOCAL_SERVICE: Service,
     Kind.UNCHECKED: Unchecked,
     Kind.RULE: Rule,
     Kind.ISOLATION: Isolation,
@@ -604,6 +637,7 @@ DEAD_BODY: dict[int, type] = {
     Kind.RECORD: Record,
     Kind.LOCAL_NETWORK: Removed,
     Kind.LOCAL_ENDPOINT: Released,
+    Kind.SERVICE: Service,
     Kind.RULE: Rule,
     Kind.ISOLATION: Isolation,
     Kind.LOCAL_RULE: Rule,

@@ -39,6 +39,7 @@ REVERSIBLE = (
     *POLICY_KINDS,
     Kind.NETWORK,
     Kind.RECORD,
+    Kind.SERVICE,
     Kind.FORGOTTEN,
 )  # kinds whose replaced records are kept
 HISTORY_KEYS = 1024  # the most recently changed keys; for older ones, a withdrawal relies on peers

@@ -33,6 +33,7 @@ from meshd.model import (
     MemberFacts,
     Opaque,
     Record,
+    Service,
     Version,
 )
 from meshd.wire.errors import WireError
@@ -74,6 +75,7 @@ _RULES: dict[type, Callable[[Any], bool]] = {
     MemberFacts: lambda facts: is_ip(facts.address),
     HostFacts: lambda facts: is_ip(facts.vtep),
     Endpoint: lambda endpoint: all(map(is_ip, endpoint.ips)),
+    Service: lambda service: all(map(is_ip, service.ips)),
     Record: lambda record: is_ip(record.ip),
 }
 """Extra validation, by body type, that the type annotations cannot express."""

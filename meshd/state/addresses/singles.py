@@ -22,6 +22,9 @@ PLACE_BITS = 62
 BEYOND = 1 << PLACE_BITS
 """``number`` maps addresses without an index to values from here up. All indices are lower."""
 
+SERVICES: HostId = b"meshd services".ljust(ID_BYTES, b"\0")
+"""Another placeholder that is not a host. It owns the indices of services (meshd/services/records.py)."""
+
 
 class Allotted(msgspec.Struct, frozen=True):
     """The addresses allocated to an endpoint, in the same form as in model.Endpoint."""

@@ -67,6 +67,7 @@ from meshd.model import (
     RingKeyFacts,
     Roll,
     Rule,
+    Service,
     Subnet,
     Takeover,
     Unchecked,
@@ -142,6 +143,13 @@ ITEMS: dict[str, Item] = {
         Kind.GRANT, b"\xf0" * 16, Version(0, 0, bytes(16)), Grant(NET, 0, 4096, A, A, NO_PARENT, (B, SESSION))
     ),
     "record": Item(Kind.RECORD, b"\x2a" * 16, Version(0, 0, A), Record(name="printer.lan", ip=bytes((192, 0, 2, 9)))),
+    "service": Item(
+        Kind.SERVICE, b"\x2c" * 16, Version(1 << 32 | 7, 2, B),
+        Service(NET, "web", 5, (V4, V6), A, b"\xf1" * 16, 1_790_000_000_004, ("80:8000/tcp",), ("app=web",), ("8080:80/tcp",), "http:/ready", True),
+    ),
+    "service-removed": Item(
+        Kind.SERVICE, b"\x2d" * 16, Version(7, 1 << 62, B), Service(NET, "db", 5, (V4,), A, b"\xf1" * 16), dead=True
+    ),
     "record-removed": Item(Kind.RECORD, b"\x2b" * 16, Version(0, 1, A), Record(name="nas.lan", ip=bytes((192, 0, 2, 8))), dead=True),
     "rule": Item(Kind.RULE, END, Version(0, 0, A), RULE),
     "rule-removed": Item(Kind.RULE, B, Version(0, 1, A), RULE, dead=True),
@@ -199,6 +207,7 @@ LOCAL_ITEMS: dict[str, Item] = {
         Kind.INVITATION, B, Version(0, 2, A), Invitation(0x3F2B, b"\xa7" * 32, False, 2, (),
         b"\xa5" * 8, 1, True)
     ),
+    "local-service": Item(Kind.LOCAL_SERVICE, END, Version(7, 0, A), Service(NET, "db", 5, (V4,), A, ports=("53:53/udp",))),
     "local-rule": Item(Kind.LOCAL_RULE, END, Version(0, 0, A), RULE),
     "local-rule-removed": Item(Kind.LOCAL_RULE, B, Version(0, 1, A), RULE, dead=True),
     "local-isolation": Item(Kind.LOCAL_ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),

@@ -1,0 +1,71 @@
+"""Builds the records of a service, and the grants that reserve and release its address. No I/O.
+
+The host that creates a service grants one of its own indices to SERVICES, a placeholder that is not a host.
+From then on no host owns the address, so none assigns it to an endpoint, even one whose version does not know
+services. When the service ends, a second grant returns the index. That grant depends only on the service's
+record, so any host may write it, and all write the same one.
+
+A version is (creation, update, writer). Concurrent creations differ in ``creation``, and a removal outranks
+every update. So a creation that has been superseded never wins again, and its address can safely be returned.
+"""
+
+import msgspec
+
+from meshd.model import Grant, HostId, Item, Kind, Service, Version
+from meshd.services.spec import Settings
+from meshd.services.table import service_id
+from meshd.state.addresses.grants import GrantBook, grant_item
+from meshd.state.addresses.singles import SERVICES
+
+TIE_BITS = 32  # the random part of a creation's number; the bits above count creations of the same name
+REMOVAL = 1 << 62  # the ``Version.counter`` of a tombstone
+
+
+def reservation(book: GrantBook, network: bytes, index: int, me: HostId) -> Item:
+    """Build the grant that sets an index aside for a service. ``me`` must own the index."""
+    owner, leaf = book.block_of(network, index) or (None, None)
+    if leaf is None or owner != me:
+        raise ValueError("only its owner can reserve an index")
+    return grant_item(Grant(network, index, 1, SERVICES, me, leaf.grant))
+
+
+def release(service: Service) -> Item:
+    """Build the grant that returns a service's index to the host that created the service."""
+    return grant_item(Grant(service.network, service.index, 1, service.creator, SERVICES, service.grant))
+
+
+def created(service: Service, before: Item | None, random: int) -> Item:
+    """Build the first record of a service. ``before`` is the tombstone of an earlier one with that name."""
+    generation = 0 if before is None else (before.version.incarnation >> TIE_BITS) + 1
+    version = Version(generation << TIE_BITS | random % (1 << TIE_BITS), 0, service.creator)
+    kind = Kind.SERVICE if service.grant else Kind.LOCAL_SERVICE
+    return Item(kind, service_id(service.network, service.name), version, service)
+
+
+def updated(item: Item, settings: Settings, me: HostId) -> Item:
+    """Build the next version of a service's record."""
+    body = msgspec.structs.replace(body_of(item), **settings._asdict(), proof=b"")
+    return Item(item.kind, item.id, Version(item.version.incarnation, item.version.counter + 1, me), body)
+
+
+def removed(item: Item, me: HostId) -> Item:
+    """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
+    empty = Settings((), (), (), "", affinity=False)
+    body = msgspec.structs.replace(body_of(item), **empty._asdict(), proof=b"")
+    return Item(item.kind, item.id, Version(item.version.incarnation, REMOVAL, me), body, dead=True)
+
+
+def ended(before: Item | None, after: Item | None) -> Service | None:
+    """Return the service whose address can be released now that ``after`` has replaced ``before``."""
+    if before is None or after is None or before.dead or before.kind != Kind.SERVICE:
+        return None
+    superseded = after.version.incarnation > before.version.incarnation
+    same_removed = after.dead and after.version.incarnation == before.version.incarnation
+    return body_of(before) if superseded or same_removed else None
+
+
+def body_of(item: Item) -> Service:
+    """Return the body of a service's record or tombstone."""
+    if not isinstance(item.body, Service):
+        raise TypeError("not a service's record")
+    return item.body

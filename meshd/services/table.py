@@ -1,0 +1,210 @@
+"""The services that this host knows, and their backends. No I/O.
+
+No record lists a service's backends: every host derives them from the endpoint records. The cost of a change
+depends only on the services and endpoints that it concerns.
+"""
+
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from typing import Literal, NamedTuple, TypeVar, cast
+
+from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
+from meshd.plan import names
+from meshd.state import labels, readiness
+from meshd.state.endpoints import Roster
+from meshd.state.names import names_of
+
+K = TypeVar("K")
+
+ServiceId = bytes
+State = Literal["ready", "unhealthy", "draining", "failed"]
+
+_Index = dict[NetworkId, dict[str, set[bytes]]]
+"""Ids by network and term. A term is a label or a name; only labels contain "="."""
+
+
+class Backend(NamedTuple):
+    """An endpoint that a service selects."""
+
+    id: EndpointId
+    endpoint: Endpoint
+    state: State
+    reason: str  # why it is not ready
+    active: bool  # it gets new connections
+
+
+def service_id(network: NetworkId, name: str) -> ServiceId:
+    """Return a service's id. Hosts that create the same service concurrently write the same record key."""
+    return hashlib.blake2b(network + name.encode(), digest_size=ID_BYTES, person=b"meshd service").digest()
+
+
+def selects(service: Service, endpoint: Endpoint) -> bool:
+    """Return whether an endpoint is one of the service's backends. A host's own endpoint never is."""
+    if endpoint.network != service.network or endpoint.ifname == names.host(service.network):
+        return False
+    if service.selector:
+        return labels.matches(endpoint.labels, service.selector)
+    return service.name in names_of(endpoint)
+
+
+class ServiceTable(Mapping[ServiceId, Service]):
+    """The services of all live networks, by id.
+
+    ``networks`` and ``endpoints`` are the host's live tables. Call the ``*_changed`` methods after each
+    change to them.
+    """
+
+    def __init__(self, networks: Mapping[NetworkId, Network], endpoints: Roster) -> None:
+        self._networks = networks
+        self._endpoints = endpoints
+        self._records: dict[NetworkId, dict[ServiceId, Service]] = {}  # including unknown networks'
+        self._services: dict[ServiceId, Service] = {}
+        self._by_term: _Index = {}  # each service, under one term that all its backends have
+        self._endpoints_by_term: _Index = {}  # only for networks that have services
+        self._backends: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
+        self._on_host: dict[HostId, set[EndpointId]] = {}  # the endpoints in ``_selected_by``
+        self._selected_by: dict[EndpointId, set[ServiceId]] = {}
+        self._failed: Set[HostId] = frozenset()
+        self.listeners: list[Callable[[ServiceId], None]] = []
+        """Called when a service was created, updated or removed, or its backends may have changed."""
+
+    def __getitem__(self, id_: ServiceId) -> Service:
+        return self._services[id_]
+
+    def __iter__(self) -> Iterator[ServiceId]:
+        return iter(self._services)
+
+    def __len__(self) -> int:
+        return len(self._services)
+
+    def named(self, network: NetworkId, name: str) -> Service | None:
+        """Return a network's service with this name, which must be in lower case."""
+        return self._services.get(service_id(network, name)) if network in self._by_term else None
+
+    def on(self, network: NetworkId) -> Mapping[ServiceId, Service]:
+        """Return a network's services. The caller must not modify the result."""
+        return self._records.get(network, {}) if network in self._by_term else {}
+
+    def selecting(self, endpoint: EndpointId) -> Set[ServiceId]:
+        """Return the services that have this endpoint as a backend."""
+        return self._selected_by.get(endpoint, frozenset())
+
+    def backends(self, id_: ServiceId) -> list[Backend]:
+        """Return a service's backends with their states, sorted by id.
+
+        If none is ready, two kinds of backends that probably work are active instead: first those whose first
+        health check has not finished, then those of failed hosts, where only the daemon may be down.
+        """
+        service = self._services[id_]
+        found: list[tuple[int | None, Backend]] = []
+        for endpoint_id, endpoint in sorted(self._backends[id_].items()):
+            own = readiness.as_backend(endpoint, service.name, checked=bool(service.check))
+            state, reason = cast("State", own.state), own.reason
+            rank = {readiness.READY: 0, readiness.UNCHECKED: 1}.get(own)
+            if endpoint.host in self._failed:
+                state, reason, rank = "failed", "its host has failed", None if rank is None else rank + 2
+            found.append((rank, Backend(endpoint_id, endpoint, state, reason, active=False)))
+        best = min((rank for rank, _ in found if rank is not None), default=-1)
+        return [backend._replace(active=True) if rank == best else backend for rank, backend in found]
+
+    def service_changed(self, network: NetworkId, id_: ServiceId, service: Service | None) -> None:
+        """Add or update a service, or remove it if ``service`` is None."""
+        records = self._records.setdefault(network, {})
+        if service is not None:
+            records[id_] = service
+        else:
+            records.pop(id_, None)
+        if not records:
+            del self._records[network]
+        self._put(id_, service if network in self._networks else None)
+
+    def network_changed(self, network: NetworkId) -> None:
+        """Show a network's services once its record has arrived, and drop them when it is removed."""
+        for id_, service in self._records.get(network, {}).items():
+            self._put(id_, service if network in self._networks else None)
+
+    def endpoint_changed(self, id_: EndpointId, before: Endpoint | None, after: Endpoint | None) -> None:
+        """Follow an endpoint that was added, changed or removed."""
+        if not self._services:
+            return
+        affected = set(self.selecting(id_))
+        for service in affected:
+            self._deselect(service, id_)
+        if before is not None and before.network in self._by_term:
+            for term in _terms(before):
+                _discard(self._endpoints_by_term[before.network], term, id_)
+        if after is not None and after.network in self._by_term:
+            self._index_endpoint(id_, after)
+            for term in _terms(after):
+                for service in self._by_term[after.network].get(term, ()):
+                    if selects(self._services[service], after):
+                        self._select(service, id_, after)
+        self._notify(affected | self.selecting(id_))
+
+    def set_failed(self, hosts: Set[HostId]) -> None:
+        """Set the hosts that are considered failed."""
+        changed, self._failed = self._failed ^ hosts, frozenset(hosts)
+        endpoints = (id_ for host in changed for id_ in self._on_host.get(host, ()))
+        self._notify({service for id_ in endpoints for service in self._selected_by[id_]})
+
+    def _put(self, id_: ServiceId, service: Service | None) -> None:
+        before = self._services.get(id_)
+        if before == service:
+            return
+        if before is not None:
+            for endpoint_id in list(self._backends[id_]):
+                self._deselect(id_, endpoint_id)
+            del self._services[id_], self._backends[id_]
+            _discard(self._by_term[before.network], _term(before), id_)
+            if service is None and not self._by_term[before.network]:
+                del self._by_term[before.network], self._endpoints_by_term[before.network]
+        if service is not None:
+            self._add(id_, service)
+        self._notify([id_])
+
+    def _add(self, id_: ServiceId, service: Service) -> None:
+        network = service.network
+        if network not in self._by_term:
+            self._by_term[network], self._endpoints_by_term[network] = {}, {}
+            for endpoint_id in self._endpoints.on(network):
+                self._index_endpoint(endpoint_id, self._endpoints[endpoint_id])
+        self._services[id_], self._backends[id_] = service, {}
+        self._by_term[network].setdefault(_term(service), set()).add(id_)
+        for endpoint_id in self._endpoints_by_term[network].get(_term(service), ()):
+            if selects(service, endpoint := self._endpoints[endpoint_id]):
+                self._select(id_, endpoint_id, endpoint)
+
+    def _index_endpoint(self, id_: EndpointId, endpoint: Endpoint) -> None:
+        for term in _terms(endpoint):
+            self._endpoints_by_term[endpoint.network].setdefault(term, set()).add(id_)
+
+    def _select(self, service: ServiceId, id_: EndpointId, endpoint: Endpoint) -> None:
+        self._backends[service][id_] = endpoint
+        self._selected_by.setdefault(id_, set()).add(service)
+        self._on_host.setdefault(endpoint.host, set()).add(id_)
+
+    def _deselect(self, service: ServiceId, id_: EndpointId) -> None:
+        endpoint = self._backends[service].pop(id_)
+        _discard(self._selected_by, id_, service)
+        if id_ not in self._selected_by:
+            _discard(self._on_host, endpoint.host, id_)
+
+    def _notify(self, services: Iterable[ServiceId]) -> None:
+        for id_ in services:
+            for listener in self.listeners:
+                listener(id_)
+
+
+def _term(service: Service) -> str:
+    return service.selector[0] if service.selector else service.name
+
+
+def _terms(endpoint: Endpoint) -> tuple[str, ...]:
+    return (*endpoint.labels, *names_of(endpoint))
+
+
+def _discard(index: dict[K, set[bytes]], key: K, id_: bytes) -> None:
+    if key in index:
+        index[key].discard(id_)
+        if not index[key]:
+            del index[key]
