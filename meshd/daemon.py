@@ -20,6 +20,7 @@ import trio
 from meshd import housekeeping, startup
 from meshd import log as logging
 from meshd.addresses.confirmations import Holds
+from meshd.alarms import AlarmKind
 from meshd.api import metricsport, server
 from meshd.bridges import ports
 from meshd.cni.server import open_cni
@@ -207,14 +208,14 @@ def _docker(cluster: Cluster, passed: Passed, watchdog: Watchdog) -> DockerServe
 
     def troubled(why: str) -> None:
         if why:
-            cluster.alarm(NO_DOCKER, f"{why}: systemctl restart meshd, which brings it")
+            cluster.alarms.report(NO_DOCKER(why, remedy="systemctl restart meshd"))
         else:
-            cluster.calm(NO_DOCKER)
+            cluster.alarms.clear(NO_DOCKER)
 
     return DockerServer(cluster, path, passed.take("docker"), troubled, watchdog.loop("docker"))
 
 
-NO_DOCKER = "no-docker"
+NO_DOCKER = AlarmKind("no-docker", check="Docker")
 
 
 async def _until_stopped(cluster: Cluster) -> None:

@@ -92,7 +92,11 @@ class KernelError(MeshdError):
 
     code = "kernel"
 
-    def __init__(self, what: str, hint: str = "", *, errno: int = 0, words: str = "") -> None:
-        super().__init__(f"{what}: {words}" if words else what, hint)
+    def __init__(
+        self, what: str, hint: str = "", *, errno: int = 0, words: str = "", remedy: str = ""
+    ) -> None:
+        self.problem = f"{what}: {words}" if words else what  # ``what`` without the remedy
+        super().__init__(f"{self.problem}; run: {remedy}" if remedy else self.problem, hint)
         self.errno = errno  # positive
         self.words = words  # the kernel's extended acknowledgement, or strerror
+        self.remedy = remedy  # the command that fixes the cause, or ""

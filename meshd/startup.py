@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from meshd import __version__
+from meshd.alarms import AlarmKind
 from meshd.api import report
 from meshd.config import Settings, own_name
 from meshd.endpoints.adopt import undecided
@@ -56,6 +57,9 @@ from meshd.wire.proofs import Signer
 from meshd.wire.stream import Channel
 
 log = structlog.get_logger()
+
+RESTORED = AlarmKind("state-restored", check="state")
+CLONED_IMAGE = AlarmKind("cloned-image", check="identity")
 
 
 class Host(NamedTuple):
@@ -223,19 +227,18 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:
-        anew = (
-            "; for a new host instead, whose containers may lose their names: "
-            f"{duplicate_id.how_to_begin_anew(cluster.settings)}"
-        )
-        cluster.alarm(
-            "state-restored",
+        summary = (
             f"the state in {journal.directory} was replaced by the copy that meshd keeps until a reboot: "
-            f"{journal.restored}; "
-            f"nothing was lost; look after that disk{anew if journal.restored == restore.EMPTY else ''}",
+            f"{journal.restored}; nothing was lost"
         )
+        hint = "look after that disk"
+        if journal.restored == restore.EMPTY:
+            anew = duplicate_id.how_to_begin_anew(cluster.settings)
+            hint += f"; for a new host instead, whose containers may lose their names: {anew}"
+        cluster.alarms.report(RESTORED(summary, hint))
     if who.cloned:
-        cluster.alarm(
-            "cloned-image", "the state on this disk was another machine's: this host has a new identity"
+        cluster.alarms.report(
+            CLONED_IMAGE("the state on this disk was another machine's: this host has a new identity")
         )
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
@@ -56,3 +57,8 @@ def write(text: str) -> None:
         if isinstance(error, BrokenPipeError):
             raise ReaderGone from None
         raise Failed(f"standard output cannot be written: {reason(error)}") from None
+
+
+def forget_command(host: str) -> str:
+    """Return the command that removes a host that is permanently off, quoted for a shell."""
+    return f"meshctl forget {shlex.quote(host)} --fenced"

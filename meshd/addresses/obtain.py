@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from meshd import shell
 from meshd.addresses.confirmations import Holds
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, Conflict, Unavailable
@@ -95,7 +96,7 @@ async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
             f"{unconfirmed.what}: {named}, to whom it may come back, must have that on disk first",
             f"bring {named} back, or attach on a host that has addresses already; "
             f"if {missing[0]} is off for good: "
-            f"meshctl forget {missing[0]} --fenced",
+            f"{shell.forget(missing[0])}",
         )
 
 

@@ -4,6 +4,7 @@ The index must first be split, after which its addresses are only allocated indi
 or asks its owner to. state/addresses/singles.py has the rules; this module sends the requests and waits.
 """
 
+from meshd import shell
 from meshd.addresses import obtain
 from meshd.addresses.obtain import Recipient
 from meshd.errors import InUse, Unavailable
@@ -74,7 +75,7 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
         raise Unavailable(
             f"host {name}, which made the network and hands on addresses by themselves, is not alive",
             f"bring {name} back, or leave --ip out for one family; "
-            f"if it is off for good: meshctl forget {name} --fenced",
+            f"if it is off for good: {shell.forget(name)}",
         )
 
 

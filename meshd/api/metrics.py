@@ -108,7 +108,8 @@ class _Collector:
         text = "Unix time at which this host first saw each failed host as failed."
         yield labelled(GaugeMetricFamily, "member_failed_since_seconds", text, "host", failed_since(cluster))
         text = "1 for each active alarm. `meshctl doctor` explains them."
-        yield labelled(GaugeMetricFamily, "alarm", text, "kind", dict.fromkeys(cluster.alarms, 1))
+        codes = {alarm.kind.code: 1 for alarm in cluster.alarms.active()}
+        yield labelled(GaugeMetricFamily, "alarm", text, "kind", codes)
         text = "Number of this host's endpoints on each network."
         yield labelled(GaugeMetricFamily, "network_endpoints", text, "network", endpoints_here(cluster))
         for metric in (metric for feature in FEATURES for metric in feature.metrics):

@@ -5,6 +5,7 @@ import socket
 import trio
 
 from meshd import seed
+from meshd.alarms import AlarmKind
 from meshd.api import metrics
 from meshd.config import METRICS_PORT
 from meshd.errors import NotFound
@@ -15,7 +16,7 @@ from meshd.model import Address
 from meshd.runtime import sockets
 from meshd.runtime.cluster import Cluster
 
-ALARM = "metrics"
+ALARM = AlarmKind("metrics", check="settings")
 SOMEBODY = Peer(uid=65534, gid=65534, pid=0)  # a remote peer has no local ids, so use those of `nobody`
 
 
@@ -25,9 +26,11 @@ async def serve(cluster: Cluster) -> None:
     try:
         listener = sockets.bind(Address(at.host, at.port), socket.SOCK_STREAM)
     except OSError as error:
-        cluster.alarm(
-            ALARM,
-            f"metrics are not served at {at.host} port {at.port}: {error.strerror}; set [metrics] listen",
+        cluster.alarms.report(
+            ALARM(
+                f"metrics are not served at {at.host} port {at.port}: {error.strerror}",
+                "set [metrics] listen",
+            )
         )
         return
 

@@ -56,7 +56,8 @@ class Keeper:
                     await self._look(bridge_id, port.name)
                 except MeshdError as error:
                     log.warning("bridge port", port=port.name, error=error.what, seldom=True)
-                    self._cluster.alarm(f"bridge-port {port.name}", f"bridge port {port.name}: {error.what}")
+                    broken = ports.port_alarm(port.name)
+                    self._cluster.alarms.report(broken(f"bridge port {port.name}: {error.what}"))
 
     async def _look(self, bridge_id: bytes, name: str) -> None:
         cluster = self._cluster
@@ -72,12 +73,12 @@ class Keeper:
                 return
             trouble = wrong(bridge, card) if not port.deadline_ms else ""
             if trouble:
-                cluster.alarm(f"bridge-port {name}", trouble)
+                cluster.alarms.report(ports.port_alarm(name)(trouble))
             if card.missing or device.missing or (out and card.master):
                 return
             had = await ports.device_configuration(cluster, card.index)
             if not out and not had.count:
-                cluster.calm(f"bridge-port {name}")
+                cluster.alarms.clear(ports.port_alarm(name))
                 return
             if self._may_repair(name):
                 await self._join(bridge_id, bridge, port, card, device)
@@ -116,7 +117,7 @@ class Keeper:
             await kernel(bridging.join, ports.move(bridge, port, restore=lost))
             if changed != bridge:
                 await save(cluster, bridge_id, changed)
-        cluster.calm(f"bridge-port {port.name}")
+        cluster.alarms.clear(ports.port_alarm(port.name))
         publish("bridge-port-repaired", cluster, bridge=bridge.name, port=port.name)
 
 

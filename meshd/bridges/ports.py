@@ -14,6 +14,7 @@ from shlex import quote
 import msgspec
 import trio
 
+from meshd.alarms import Alarm, AlarmKind
 from meshd.bridges.bridges import Found, boottime_ms, find, found, look, owner_of, publish, save, taken
 from meshd.endpoints import lan
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
@@ -31,7 +32,8 @@ DEADLINE_STEP_S = 10.0  # how often the deadline is checked, in case the host wa
 REVERT_RETRY_S = 1.0
 STOP_S = 5.0  # out of the 10 s that systemd gives a stopping daemon
 
-ALARM, WAITS = "bridge-revert", "bridge-unconfirmed"
+ALARM = AlarmKind("bridge-revert", check="bridges")
+WAITS = AlarmKind("bridge-unconfirmed", check="bridges")
 REFUSED_NAMED = 3  # kernel errors listed in one alarm
 PORTS_MAX = 64  # the limit of model.Bridge
 
@@ -115,7 +117,7 @@ async def add(cluster: Cluster, request: PortRequest) -> Added:
                 await save(cluster, bridge_id, bridge)
                 raise
         cluster.background(expire, cluster, bridge_id, port)
-        cluster.alarm(WAITS, _waits(bridge.name, port))
+        cluster.alarms.report(_waits(bridge.name, port))
         within_s = request.confirm_within_s
         publish("bridge-port-added", cluster, bridge=bridge.name, port=port.name, confirm_within_s=within_s)
         return Added(await found(cluster, bridge_id), tuple(told))
@@ -269,8 +271,15 @@ def move(bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes 
     )
 
 
-def _waits(bridge: str, port: BridgePort) -> str:
-    return f"{port.name} leaves bridge {bridge} again unless it is confirmed: meshctl bridge confirm"
+def port_alarm(name: str) -> AlarmKind:
+    """Return the alarm about a port that is not in its bridge. The code includes the port's name."""
+    return AlarmKind(f"bridge-port {name}", check="bridges")
+
+
+def _waits(bridge: str, port: BridgePort) -> Alarm:
+    return WAITS(
+        f"{port.name} leaves bridge {bridge} again unless it is confirmed", remedy="meshctl bridge confirm"
+    )
 
 
 async def confirm(cluster: Cluster) -> Found:
@@ -286,7 +295,7 @@ async def confirm(cluster: Cluster) -> Found:
             raise Conflict(f"too late: {waiting.port.name} is going back out of {waiting.bridge.name}")
         kept = msgspec.structs.replace(waiting.port, deadline_ms=0)
         await save(cluster, waiting.id, with_port(waiting.bridge, kept))
-        cluster.calm(WAITS)
+        cluster.alarms.clear(WAITS)
         publish("bridge-port-confirmed", cluster, bridge=waiting.bridge.name, port=kept.name)
         return await found(cluster, waiting.id)
 
@@ -360,9 +369,9 @@ async def _take_out(
             await kernel(bridging.join, move(bridge, port))
             return refused
         await save(cluster, bridge_id, msgspec.structs.replace(bridge, mac=mac, ports=left))
-    cluster.calm(f"bridge-port {port.name}")
+    cluster.alarms.clear(port_alarm(port.name))
     if port.deadline_ms:
-        cluster.calm(WAITS)
+        cluster.alarms.clear(WAITS)
     return refused
 
 
@@ -384,7 +393,9 @@ async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str)
                 await go_back(cluster, bridge_id, port, why)
             return
         except MeshdError as error:
-            cluster.alarm(ALARM, f"{port.name} should leave its bridge again, and cannot: {error.what}")
+            cluster.alarms.report(
+                ALARM(f"{port.name} should leave its bridge again, and cannot: {error.what}")
+            )
             await trio.sleep(REVERT_RETRY_S)
 
 
@@ -400,9 +411,9 @@ async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str
     refused = await _take_out(cluster, bridge_id, port)
     if refused:
         told = "; ".join(error.what for error in refused[:REFUSED_NAMED])
-        cluster.alarm(ALARM, f"{port.name} left its bridge, but not all came back with it: {told}")
+        cluster.alarms.report(ALARM(f"{port.name} left its bridge, but not all came back with it: {told}"))
     else:
-        cluster.calm(ALARM)
+        cluster.alarms.clear(ALARM)
     publish("bridge-port-reverted", cluster, bridge=cluster.bridges[bridge_id].name, port=port.name, why=why)
 
 
@@ -420,7 +431,7 @@ async def recover(cluster: Cluster) -> None:
     if port.boot_id != cluster.boot_id:
         why = "the host was restarted before anybody confirmed it"
     elif waiting.left_s > 0 and card.master == waiting.bridge.name:
-        cluster.alarm(WAITS, _waits(waiting.bridge.name, port))
+        cluster.alarms.report(_waits(waiting.bridge.name, port))
         cluster.background(expire, cluster, waiting.id, port)
         return
     else:

@@ -1,10 +1,9 @@
 """``meshctl doctor``: checks a host and suggests a remedy for each problem.
 
-Most conditions are monitored continuously, and their alarms are grouped into checks here (``WATCHED``). The
-other checks run on request (``LOOKED_AT``).
+Most conditions are monitored continuously, and each alarm names the check that lists it (meshd/alarms.py).
+The other checks run on request (``LOOKED_AT``).
 """
 
-import re
 import shutil
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
@@ -12,11 +11,11 @@ from pathlib import Path
 import msgspec
 import trio
 
-from meshd import __version__
+from meshd import __version__, shell
 from meshd.diagnose import kubernetes
 from meshd.errors import MeshdError
 from meshd.hosts import queries
-from meshd.hosts.health import health
+from meshd.hosts.health import problems
 from meshd.model import HostId, text_first
 from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
@@ -30,59 +29,23 @@ AGREED_S = 60.0  # digests are compared every second or two
 ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
 
-COMMAND = re.compile(
-    r"\b(?:meshctl|systemctl|sysctl|chmod|ethtool|rm|ip6?tables\S*|nft|ip) [^:;,()]*[^:;,() ]"
-)
-"""Matches a command in an alarm's text that the operator can paste."""
 
-FIREWALL_COMMANDS = re.compile(r"(?<=: )(?:firewall-cmd|ufw|nft|ip6?tables\S*) (?:-|allow|').*")
-"""Matches firewall commands. They end an alarm's text, may be several, and may contain colons and
-semicolons.
-"""
-
-
-WATCHED: dict[str, tuple[str, ...]] = {
-    "address": ("underlay", "two-networks", "shared-address", "translated-address", "address-families"),
-    "peers": ("alone", "seeds", "unanswered-seeds", "invitation"),
-    "identity": ("cloned", "cloned-image", "namesakes", "replaced-hosts", "forgotten"),
-    "state": ("rolled-back", "state-restored", "adopting", "adopted", "unknown-networks", "cut-off", "disk"),
-    "keys": ("exposed-secrets", "operators"),
-    "networks": ("rival-networks", "rival-lan-networks", "withdrawn-networks", "no-bridge", "parent-gone"),
-    "bridges": ("bridge-revert", "bridge-unconfirmed"),
-    "other firewalls": ("forward-chain",),
-    "other programs": ("kernel-fight", "shadowed-sockets"),
-    "neighbour tables": ("neighbours",),
-    "checksums": ("checksum-offload",),
-    "names": ("names", "docker-names", "docker-dns"),
-    "settings": ("restart-needed", "metrics"),
-    "Docker": ("no-docker",),
-}
-"""The alarm kinds that belong to each check."""
-
-FATAL = frozenset({"underlay", "cloned", "rolled-back", "disk", "forgotten", "invitation"})
-"""Alarms that mean that the host cannot do its work."""
+WATCHED = (
+    "address", "peers", "identity", "state", "keys", "networks", "bridges", "other firewalls",
+    "other programs", "neighbour tables", "checksums", "names", "settings", "Docker",
+)  # fmt: skip
+"""The checks that are listed as ok while they have no alarm. An alarm may also name any other check."""
 
 
 def watched(cluster: Cluster) -> Iterator[Finding]:
-    """Group the warnings of `status` into checks. Those without a check are reported under "health"."""
-    missing = encryption.missing_barriers(cluster)
-    told = set(missing)
-    yield from (said("encryption", FAIL, text) for text in missing)
-    if not missing and encryption.in_use(cluster):
+    """Turn the warnings of `status` into findings."""
+    alarms = problems(cluster)
+    for alarm in alarms:
+        yield Finding(alarm.kind.check, FAIL if alarm.kind.fatal else WARN, alarm.text, alarm.remedy)
+    troubled = {alarm.kind.check for alarm in alarms}
+    if encryption.BARRIER_LOST.check not in troubled and encryption.in_use(cluster):
         yield Finding("encryption", OK, "the routing and firewall barriers against clear text are in place")
-    for check, kinds in WATCHED.items():
-        raised = [(kind, cluster.alarms[kind]) for kind in kinds if kind in cluster.alarms]
-        told |= {text for _, text in raised}
-        yield from (said(check, FAIL if kind in FATAL else WARN, text) for kind, text in raised)
-        if not raised:
-            yield Finding(check, OK, "no problem found")
-    yield from (said("health", WARN, text) for text in health(cluster) if text not in told)
-
-
-def said(check: str, state: str, text: str) -> Finding:
-    """Turn an alarm's text into a finding, with the first command in the text as its remedy."""
-    found = FIREWALL_COMMANDS.search(text) or COMMAND.search(text)
-    return Finding(check, state, text, found[0] if found else "")
+    yield from (Finding(check, OK, "no problem found") for check in WATCHED if check not in troubled)
 
 
 def hosts(cluster: Cluster) -> Finding:
@@ -90,7 +53,7 @@ def hosts(cluster: Cluster) -> Finding:
     failed = sorted(cluster.host_name(m.id) for m in cluster.members.values() if m.state == State.FAILED)
     alive = len(cluster.alive())
     if failed:
-        remedy = f"meshctl ping {failed[0]}"
+        remedy = shell.meshctl("ping", failed[0])
         return Finding("hosts", WARN, f"{alive} alive; failed: {text_first(failed, NAMED_MAX)}", remedy)
     return Finding("hosts", OK, f"{alive} alive")
 
@@ -148,7 +111,10 @@ def room(cluster: Cluster) -> Finding:
         return Finding("room on disk", FAIL, f"{folder}: {error.strerror}")
     state = OK if free >= ROOM_MIN_BYTES else WARN
     return Finding(
-        "room on disk", state, f"{free // 2**20} MiB free at {folder}", "" if state == OK else f"df {folder}"
+        "room on disk",
+        state,
+        f"{free // 2**20} MiB free at {folder}",
+        "" if state == OK else shell.command("df", folder),
     )
 
 
@@ -218,7 +184,7 @@ async def examine_all(cluster: Cluster, wanted: Sequence[HostId]) -> list[Findin
         try:
             findings = await queries.ask(cluster, host, "doctor", None, list[Finding])
         except MeshdError as error:
-            findings = [Finding("daemon", FAIL, error.what, f"meshctl ping {name}")]
+            findings = [Finding("daemon", FAIL, error.what, shell.meshctl("ping", name))]
         found[host] = [msgspec.structs.replace(each, host=name) for each in findings]
 
     async with trio.open_nursery() as nursery:

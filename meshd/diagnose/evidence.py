@@ -119,7 +119,7 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
     target = asked.ends[1]
     other = asked.other(cluster.me).host
     found: dict[str, Any] = {
-        "versions": dict(_versions(cluster, asked)), "checksums": cluster.alarms.get(checksums.ALARM, "")
+        "versions": dict(_versions(cluster, asked)), "checksums": cluster.alarms.get(checksums.ALARM.code, "")
     }  # fmt: skip
 
     async def note(field: str, look_at: Callable[..., Awaitable[object]], *about: object) -> None:

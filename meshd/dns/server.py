@@ -14,6 +14,7 @@ from typing import Any
 import structlog
 import trio
 
+from meshd.alarms import AlarmKind
 from meshd.dns.directory import Directory
 from meshd.dns.redirect import Redirect
 from meshd.dns.relay import Route
@@ -31,7 +32,7 @@ from meshd.runtime.sockets import bind
 
 log = structlog.get_logger("meshd.dns")
 
-ALARM = "names"
+ALARM = AlarmKind("names", check="names")
 
 BEAT_S = 2.0  # between heartbeats, and between looks at resolv.conf; the redirect survives two missed beats
 CHECK_S = 10.0  # between checks that other firewalls still accept the queries
@@ -137,9 +138,9 @@ class Resolver:
                 check_at = trio.current_time() + CHECK_S - BEAT_S / 2
                 try:
                     await self._start_redirect()
-                    cluster.calm(ALARM)
+                    cluster.alarms.clear(ALARM)
                 except KernelError as error:
-                    self._alarm(f"{error.what}: {error.hint}" if error.hint else error.what)
+                    self._alarm(error.problem, error.hint, error.remedy)
                 before, reported = reported, self.refused()
                 for reason in (each for each in REFUSALS if reported[each] > before[each]):
                     log.warning("DNS queries were refused; see docs/names.md", reason=reason, seldom=True)
@@ -173,8 +174,9 @@ class Resolver:
         await self._cluster.reconciler.settled()
         await self._cluster.reconciler.in_kernel_thread(self._cluster.kernel.names.clear)
 
-    def _alarm(self, why: str) -> None:
-        self._cluster.alarm(ALARM, f"containers do not find each other by name: {why}")
+    def _alarm(self, why: str, hint: str = "", remedy: str = "") -> None:
+        summary = f"containers do not find each other by name: {why}"
+        self._cluster.alarms.report(ALARM(summary, hint, remedy=remedy))
 
 
 def _listen() -> Iterator[socket.socket]:

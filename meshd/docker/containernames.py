@@ -17,6 +17,7 @@ import msgspec
 import structlog
 import trio
 
+from meshd.alarms import AlarmKind
 from meshd.config import API_READ_BYTES, Settings
 from meshd.docker import engine
 from meshd.docker.binding import OWNER
@@ -33,7 +34,7 @@ log = structlog.get_logger("meshd.docker")
 SOCKET = "docker-names.sock"
 RETRY_S = 5.0
 LINE_MAX_BYTES = 1 << 20
-ALARM = "docker-names"
+ALARM = AlarmKind("docker-names", check="names")
 
 
 def is_dockers(attachment: Attachment) -> bool:
@@ -58,7 +59,7 @@ class ContainerNames:
             try:
                 async with contextlib.aclosing(_source(self._cluster.settings)) as told:
                     async for some in told:
-                        self._cluster.calm(ALARM)
+                        self._cluster.alarms.clear(ALARM)
                         for called in some:
                             await self._name(called)
             except engine.UNANSWERED as error:
@@ -73,11 +74,13 @@ class ContainerNames:
         """Raise an alarm if access to the socket is denied. Other errors are temporary and only logged."""
         settings = self._cluster.settings.docker
         if settings.names and isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM):
-            self._cluster.alarm(
-                ALARM,
-                f"container names are not read: {settings.socket}: {error.strerror}; "
-                "set [docker] names = false, or let the "
-                "daemon's user be in that socket's group (systemctl edit meshd: SupplementaryGroups=docker)",
+            self._cluster.alarms.report(
+                ALARM(
+                    f"container names are not read: {settings.socket}: {error.strerror}",
+                    "set [docker] names = false, or add the daemon's user to the socket's group "
+                    "with SupplementaryGroups=docker",
+                    remedy="systemctl edit meshd",
+                )
             )
         else:
             log.info("container names are not read for now", error=str(error), seldom=True)

@@ -7,13 +7,14 @@ from the container. A driver cannot set them, but CreateEndpoint shows whether t
 
 import structlog
 
+from meshd.alarms import AlarmKind
 from meshd.model import EndpointId
 from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger("meshd.docker")
 
 FIRST_AFFECTED = 28
-ALARM = "docker-dns"
+ALARM = AlarmKind("docker-dns", check="names")
 REMEDY = (
     'add "dns": ["RESOLVER"] to /etc/docker/daemon.json and restart Docker, '
     "or use docker run --dns RESOLVER; "
@@ -42,15 +43,17 @@ class DnsWarning:
         endpoints = self._cluster.endpoints
         self._logged = {id_: logged for id_, logged in self._logged.items() if id_ in endpoints}
         if self._version < FIRST_AFFECTED or not self._logged:
-            self._cluster.calm(ALARM)
+            self._cluster.alarms.clear(ALARM)
             return
         for id_ in [id_ for id_, logged in self._logged.items() if not logged]:
             log.warning(
                 "container will not find the cluster's names", container=endpoints[id_].name, hint=REMEDY
             )
             self._logged[id_] = True
-        self._cluster.alarm(
-            ALARM,
-            "some Docker containers cannot resolve the names of other hosts' containers, because Docker "
-            f"{FIRST_AFFECTED} and later send their DNS queries from the host: {REMEDY}",
+        self._cluster.alarms.report(
+            ALARM(
+                "some Docker containers cannot resolve the names of other hosts' containers, because Docker "
+                f"{FIRST_AFFECTED} and later send their DNS queries from the host",
+                REMEDY,
+            )
         )

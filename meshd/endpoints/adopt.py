@@ -108,7 +108,7 @@ async def adopt(cluster: Cluster) -> None:
         await _decide(cluster, in_sync=True)
         unknown = {each.network for each in adoption.waiting.values()}
         cluster.keep(unknown, encrypted=bool(unknown & adoption.encrypted))
-        cluster.calm(ADOPTING)
+        cluster.alarms.clear(ADOPTING)
     await _settle_lost(cluster)
     tell_outcome(cluster)
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 import structlog
 
+from meshd.alarms import AlarmKind
 from meshd.endpoints.adoption import Adoption
 from meshd.model import Endpoint, Network, text_first, text_id
 from meshd.networks import networks
@@ -12,16 +13,18 @@ from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger()
 
-ADOPTING, ADOPTED, KEPT, CUT_OFF = "adopting", "adopted", "unknown-networks", "cut-off"
+ADOPTING = AlarmKind("adopting", check="state", stops_allocation=True)
+ADOPTED = AlarmKind("adopted", check="state")
+KEPT = AlarmKind("unknown-networks", check="state")
+CUT_OFF = AlarmKind("cut-off", check="state")
 """The alarms that this module raises."""
 NAMED_MAX = 4
 
 
 def tell_waiting(cluster: Cluster) -> None:
-    """Raise the ADOPTING alarm, and stop allocating addresses until it is cleared."""
+    """Raise the ADOPTING alarm, which stops the allocation of addresses."""
     why = "this host runs containers that it has no record of, and asks the other hosts first"
-    cluster.stop_allocation(ADOPTING, why)
-    cluster.alarm(ADOPTING, f"{why}; until then no endpoint is added here")
+    cluster.alarms.report(ADOPTING(f"{why}; until then no endpoint is added here"))
 
 
 def tell_outcome(cluster: Cluster) -> None:
@@ -32,21 +35,23 @@ def tell_outcome(cluster: Cluster) -> None:
     if named := _nameless(cluster, cluster.endpoints):
         said.append(f"endpoints {named} (a container gets its name back when it is started anew)")
     if said:
-        cluster.alarm(
-            ADOPTED, f"records were lost, and written anew from the kernel without names: {'; '.join(said)}"
+        cluster.alarms.report(
+            ADOPTED(f"records were lost, and written anew from the kernel without names: {'; '.join(said)}")
         )
     else:
-        cluster.calm(ADOPTED)
+        cluster.alarms.clear(ADOPTED)
     if cluster.kept:
-        cluster.alarm(
-            KEPT,
-            "containers run on networks or subnets that no host has a record of "
-            f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}), "
-            "and keep their traffic: start a host that knows these networks, "
-            "or end the containers and then create the networks anew",
+        cluster.alarms.report(
+            KEPT(
+                "containers run on networks or subnets that no host has a record of "
+                f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}), "
+                "and keep their traffic",
+                "start a host that knows these networks, "
+                "or end the containers and then create the networks anew",
+            )
         )
     else:
-        cluster.calm(KEPT)
+        cluster.alarms.clear(KEPT)
 
 
 def _nameless(cluster: Cluster, records: Mapping[bytes, Network | Endpoint]) -> str:
@@ -66,9 +71,12 @@ def cut_off(cluster: Cluster, devices: Sequence[str]) -> None:
     named = text_first(devices, NAMED_MAX)
     log.warning("deleted devices of containers that no record explains", devices=named)
     if cluster.lost_state:
-        cluster.alarm(
-            CUT_OFF,
-            "containers have lost their network, since their endpoint or network was removed, "
-            "or their address is another's "
-            f"(devices {named}): start them anew, then systemctl restart meshd",
+        cluster.alarms.report(
+            CUT_OFF(
+                "containers have lost their network, since their endpoint or network was removed, "
+                "or their address is another's "
+                f"(devices {named})",
+                "recreate them, then",
+                remedy="systemctl restart meshd",
+            )
         )

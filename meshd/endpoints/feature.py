@@ -10,10 +10,10 @@ from meshd.endpoints.adopt import adopt
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.limits import NeighbourWatch
-from meshd.endpoints.orphans import Orphans
+from meshd.endpoints.orphans import PARENT_GONE, Orphans
 from meshd.endpoints.propagation import Reach
 from meshd.endpoints.routes import ROUTES
-from meshd.endpoints.shadowed import shadowed
+from meshd.endpoints.shadowed import SHADOWED, shadowed
 from meshd.feature import Feature
 from meshd.model import Endpoint, Kind, Network, NetworkId
 from meshd.networks.removal import on_endpoint_gone
@@ -21,8 +21,6 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.store import Change
-
-PARENT_GONE, SHADOWED = "parent-gone", "shadowed-sockets"
 
 
 def _hooks(cluster: Cluster) -> Hooks:
@@ -37,10 +35,10 @@ def _hooks(cluster: Cluster) -> Hooks:
             cluster.background(_endpoint_gone, cluster, change.former.network)
 
     async def check_orphans() -> None:
-        cluster.tell(PARENT_GONE, await orphans.look(cluster))
+        cluster.alarms.update(PARENT_GONE, await orphans.look(cluster))
 
     async def check_sockets() -> None:
-        cluster.tell(SHADOWED, await shadowed(cluster))
+        cluster.alarms.update(SHADOWED, await shadowed(cluster))
 
     async def recover() -> None:
         await cluster.revive()  # first, or else adoption would take the voided records for lost

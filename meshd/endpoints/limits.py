@@ -8,6 +8,8 @@ import socket
 from collections import Counter
 from collections.abc import Mapping
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.errors import Unavailable
 from meshd.kernel.host.neighlimits import NeighLimit
 from meshd.model import NetworkId
@@ -15,6 +17,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.state.networks.lan import LAN_DRIVERS
 
 BRIDGE_PORTS_MAX = 1023  # BR_MAX_PORTS is 1 << BR_PORT_BITS (10), and port 0 is not used
+NEIGHBOURS = AlarmKind("neighbours", check="neighbour tables")
 NEIGHBOURS_ALARM = 0.8  # fraction of the kernel's gc_thresh3
 
 _SYSCTL: dict[int, str] = {
@@ -49,8 +52,8 @@ def neighbours_needed(cluster: Cluster) -> dict[int, int]:
 
 def neighbour_trouble(
     needed: Mapping[int, int], limits: Mapping[int, NeighLimit], before: Mapping[int, NeighLimit]
-) -> str:
-    """Return a warning if the neighbour tables are too small, otherwise an empty string.
+) -> Alarm | None:
+    """Return an alarm if the neighbour tables are too small.
 
     ``before`` holds the limits and counters from when the daemon started.
     """
@@ -58,20 +61,20 @@ def neighbour_trouble(
         name = _SYSCTL.get(family)
         if name is None:
             continue
-        since = limit.refused - before.get(family, limit).refused
+        since, count = limit.refused - before.get(family, limit).refused, needed.get(family, 0)
         if since > 0:
-            return (
-                f"the kernel's table of learned neighbours was full {since} times since meshd started:"
-                f" raise {name} from {limit.most} (the package's sysctl.d sets 32768)"
-            )
-        count = needed.get(family, 0)
-        if count >= NEIGHBOURS_ALARM * limit.most:
-            return (
+            summary = f"the kernel's table of learned neighbours was full {since} times since meshd started"
+        elif count >= NEIGHBOURS_ALARM * limit.most:
+            summary = (
                 f"{count} hosts and endpoints may have to be learned "
-                f"and the kernel keeps {limit.most} neighbours:"
-                f" raise {name} (the package's sysctl.d sets 32768)"
+                f"and the kernel keeps {limit.most} neighbours"
             )
-    return ""
+        else:
+            continue
+        hint = f"raise {name} from {limit.most} (the package's sysctl.d sets 32768)"
+        enough = max(32768, 2 * limit.most, 2 * count)
+        return NEIGHBOURS(summary, hint, remedy=shell.command("sysctl", "-w", f"{name}={enough}"))
+    return None
 
 
 class NeighbourWatch:
@@ -86,4 +89,4 @@ class NeighbourWatch:
         cluster = self._cluster
         limits = await cluster.reconciler.in_kernel_thread(cluster.kernel.neighbour_limits)
         self._first = self._first or limits
-        cluster.tell("neighbours", neighbour_trouble(neighbours_needed(cluster), limits, self._first))
+        cluster.alarms.update(NEIGHBOURS, neighbour_trouble(neighbours_needed(cluster), limits, self._first))

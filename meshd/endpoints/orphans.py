@@ -9,6 +9,7 @@ from pathlib import Path
 
 import structlog
 
+from meshd.alarms import Alarm, AlarmKind
 from meshd.endpoints import lan
 from meshd.endpoints.detach import release_vanished
 from meshd.model import EndpointId
@@ -16,6 +17,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import endpoint_fields
 
 log = structlog.get_logger("meshd.orphans")
+PARENT_GONE = AlarmKind("parent-gone", check="networks")
 NAMED_MAX = 5  # endpoints listed in one line of `status`
 
 
@@ -25,8 +27,8 @@ class Orphans:
     def __init__(self) -> None:
         self._told: set[EndpointId] = set()
 
-    async def look(self, cluster: Cluster) -> str:
-        """Release or report orphaned endpoints, and return a warning for the operator, or "" if none is left.
+    async def look(self, cluster: Cluster) -> Alarm | None:
+        """Release or report orphaned endpoints, and return an alarm if any are left.
 
         Raises Unavailable on a disk error.
         """
@@ -40,7 +42,7 @@ class Orphans:
             log.warning("endpoint-stale", **told, why=lost[id_])
             cluster.events.publish("endpoint-stale", **told, why=lost[id_])
         self._told = set(lost)
-        return _said(cluster, lost, lost.values())
+        return PARENT_GONE(_said(cluster, lost, lost.values())) if lost else None
 
 
 def _said(cluster: Cluster, lost: Iterable[EndpointId], why: Iterable[str]) -> str:

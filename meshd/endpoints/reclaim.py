@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
+from meshd import shell
 from meshd.endpoints.detach import release_vanished
 from meshd.errors import InUse
 from meshd.model import HOST_NETNS, EndpointId
@@ -48,7 +49,7 @@ def _forget_hint(cluster: Cluster, holders: Iterable[EndpointId]) -> str:
         member = cluster.members.get(host)
         if member is not None and member.state == State.FAILED:
             name = shlex.quote(member.facts.name)
-            return f"; its host {name} has failed, and if it is off for good: meshctl forget {name} --fenced"
+            return f"; its host {name} has failed, and if it is off for good: {shell.forget(name)}"
     return ""
 
 

@@ -6,6 +6,7 @@ They receive nothing, because the firewall redirects the traffic to the endpoint
 import ipaddress
 from collections.abc import Iterator
 
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.endpoints.publish import PROTOCOL_NAMES
 from meshd.kernel.host.sockets import Listener
@@ -13,21 +14,23 @@ from meshd.model import text_first, text_ip
 from meshd.plan.publish import Publication
 from meshd.runtime.cluster import Cluster
 
+SHADOWED = AlarmKind("shadowed-sockets", check="other programs")
 _LOOPBACK_V6 = ipaddress.ip_address("::1").packed
 
 
-async def shadowed(cluster: Cluster) -> str:
-    """Return a warning listing shadowed sockets and their endpoints, or "" if none. Raises KernelError."""
+async def shadowed(cluster: Cluster) -> Alarm | None:
+    """Return an alarm that lists shadowed sockets and their endpoints. Raises KernelError."""
     if not any((found := cluster.endpoints.get(id_)) and found.published for id_ in cluster.attachments):
-        return ""
+        return None
     sockets = await cluster.reconciler.in_kernel_thread(cluster.kernel.listeners)
     told = sorted({text for socket in sockets for text in _before(cluster, socket)})
     if not told:
-        return ""
-    return (
+        return None
+    return SHADOWED(
         "sockets of this host are behind published ports and get nothing: "
-        f"{text_first(told, PEERS_NAMED_MAX)}; give that "
-        "service another port (ss -lntup names it), or attach the endpoint anew without that --publish"
+        f"{text_first(told, PEERS_NAMED_MAX)}",
+        "give that service another port (ss -lntup names it), "
+        "or attach the endpoint anew without that --publish",
     )
 
 

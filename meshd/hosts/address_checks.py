@@ -7,35 +7,38 @@ authenticated datagrams.
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Generic, TypeVar
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.hosts.peers import forget_command
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import Member
 
 T = TypeVar("T", bound=Hashable)
 
-SHARED, TRANSLATED, FAMILIES = "shared-address", "translated-address", "address-families"
-"""Kinds of alarms."""
+SHARED = AlarmKind("shared-address", check="address", conflict=True)
+TRANSLATED = AlarmKind("translated-address", check="address")
+FAMILIES = AlarmKind("address-families", check="address")
+TCP_ONLY = AlarmKind("tcp-only")
 
 HEARD_S = 60.0
 """A host heard within this time counts as running. Even one that gets no answers sends every few seconds."""
 
 
-def families(me: Member, others: Iterable[Member]) -> str:
-    """Return a warning about hosts that use the other address family, or ""."""
+def families(me: Member, others: Iterable[Member]) -> Alarm | None:
+    """Return an alarm about hosts that use the other address family."""
     apart = [member for member in others if len(member.facts.address) != len(me.facts.address)]
     if not apart:
-        return ""
+        return None
     here, there = ("IPv4", "IPv6") if len(me.facts.address) == 4 else ("IPv6", "IPv4")
-    return (
+    return FAMILIES(
         f"this host has an {here} address and these an {there} one, so that they never meet: "
-        f"{_listed(apart)}; set [gossip] "
-        f"bind to addresses of one family; where one is off for good: {forget_command(apart)}"
+        f"{_listed(apart)}",
+        "set [gossip] bind to addresses of one family",
     )
 
 
-def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes]) -> list[str]:
+def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes]) -> list[Alarm]:
     """Explain, as far as possible, why some hosts answer only over TCP.
 
     ``seen`` is this host's packed address as each peer last saw it.
@@ -45,29 +48,27 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
     rest = [member for member in silent if member not in astray]
     heard = [member for member in rest if _spoke(member, member.unanswered_since)]
     unheard = [member for member in rest if member not in heard]
-    lines = []
+    alarms = []
     if astray:
         there = text_ip(seen[astray[0].id])
-        lines.append(
+        summary = (
             f"NAT changes this host's address: it says that it is at {text_ip(me.facts.address)}, "
-            f"and is seen at {there} by "
-            f"{_listed(astray)}; where {there} leads to this host from there, "
-            f'set [gossip] advertise = "{there}", then '
-            "meshctl reload"
+            f"and is seen at {there} by {_listed(astray)}"
         )
+        hint = f'where {there} leads to this host from there, set [gossip] advertise = "{there}", then'
+        alarms.append(TCP_ONLY(summary, hint, remedy="meshctl reload"))
     if heard:
-        lines.append(
+        summary = (
             f"datagrams to {_listed(heard)} are not answered, TCP is, and datagrams from there arrive: "
-            "what this host sends by "
-            "UDP is lost on the way; look at firewalls there, here and in between"
+            "what this host sends by UDP is lost on the way"
         )
+        alarms.append(TCP_ONLY(summary, "look at firewalls there, here and in between"))
     if unheard:
-        lines.append(
-            f"datagrams to {_listed(unheard)} are not answered, TCP is, and none has come from there since: "
-            "look whether firewalls "
-            "let UDP pass, both ways"
+        summary = (
+            f"datagrams to {_listed(unheard)} are not answered, TCP is, and none has come from there since"
         )
-    return lines
+        alarms.append(TCP_ONLY(summary, "look whether firewalls let UDP pass, both ways"))
+    return alarms
 
 
 class Lasting(Generic[T]):
@@ -94,8 +95,8 @@ class Translated:
         self._looked = float("-inf")
         self._astray: Lasting[tuple[HostId, bytes, bytes]] = Lasting()
 
-    def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> str:
-        """Return a warning about such hosts, or "". ``heard`` has the source of each host's last datagram."""
+    def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
+        """Return an alarm about such hosts. ``heard`` has the source of each host's last datagram."""
         addresses = {member.id: member.facts.address for member in others}
         names = {member.id: member.facts.name for member in others}
         found = [
@@ -111,11 +112,11 @@ class Translated:
             if addresses.get(id_) == ip
         ]
         if not moved:
-            return ""
-        return (
-            f"NAT changes addresses: {text_first(sorted(moved), PEERS_NAMED_MAX)}; "
-            "there, set [gossip] advertise to the address "
-            "that leads to it from here, then meshctl reload"
+            return None
+        return TRANSLATED(
+            f"NAT changes addresses: {text_first(sorted(moved), PEERS_NAMED_MAX)}",
+            "there, set [gossip] advertise to the address that leads to it from here, then",
+            remedy="meshctl reload",
         )
 
 
@@ -128,8 +129,8 @@ class Shared:
         self._claims: dict[HostId, tuple[int, bytes]] | None = None
         self._after_me: set[HostId] = set()
 
-    def look(self, me: Member, others: Collection[Member], now: float, *, settled: bool) -> str:
-        """Return a warning about hosts that alternate at one address or use this host's, or "".
+    def look(self, me: Member, others: Collection[Member], now: float, *, settled: bool) -> Alarm | None:
+        """Return an alarm about hosts that alternate at one address or use this host's.
 
         A reinstall does not match, because the old host is never heard again after the new one. ``settled``
         means that this host is in sync, so that any record it receives is really new.
@@ -143,11 +144,11 @@ class Shared:
         found = [_listed(at[ip]) for ip in self._by_turns.look(both, now) if len(at.get(ip, ())) > 1]
         found += self._taken(mine, others, settled=settled)
         if not found:
-            return ""
-        return (
+            return None
+        return SHARED(
             f"several hosts have one address: {text_first(sorted(found), PEERS_NAMED_MAX)}; "
-            "what is sent there reaches one or the "
-            "other: give each its own; where one is off for good: meshctl forget HOST --fenced"
+            "what is sent there reaches one or the other",
+            f"give each its own; where one is off for good: {shell.forget()}",
         )
 
     def _taken(self, mine: Collection[Member], others: Collection[Member], *, settled: bool) -> list[str]:
@@ -178,12 +179,10 @@ class Whereabouts:
     def __init__(self) -> None:
         self._shared, self._translated = Shared(), Translated()
 
-    def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> dict[str, str]:
-        """Return the warning for each alarm kind, or "". The arguments are as in Translated and Shared."""
+    def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
+        """Raise or clear the alarms. The arguments are as in Translated and Shared."""
         me, now, gone = cluster.members[cluster.me], cluster.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
-        return {
-            SHARED: self._shared.look(me, others, now, settled=settled),
-            TRANSLATED: self._translated.look(others, heard, now),
-            FAMILIES: families(me, others),
-        }
+        cluster.alarms.update(SHARED, self._shared.look(me, others, now, settled=settled))
+        cluster.alarms.update(TRANSLATED, self._translated.look(others, heard, now))
+        cluster.alarms.update(FAMILIES, families(me, others))

@@ -8,7 +8,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from meshd import seed
+from meshd import seed, shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import ConfigError
 from meshd.hosts.duplicate_id import how_to_begin_anew
@@ -18,12 +19,13 @@ from meshd.storage import files, founding
 from meshd.wire import keys
 from meshd.wire.key_exchange import Answer
 
-REFUSED = "invitation"
-STRANDED = "withdrawn-networks"
+REFUSED = AlarmKind("invitation", check="peers", fatal=True)
+STRANDED = AlarmKind("withdrawn-networks", check="networks")
 UNANSWERED_S = 10.0  # a host that has heard no peer for this long raises an alarm
 UNREADABLE_S = 60.0  # for this long, a datagram under an unknown key explains why a host is alone
 
-REJOIN = "get a new token with `meshctl token` on a member, then run here: meshctl join TOKEN"
+REJOIN = "get a new token with `meshctl token` on a member, then run here"
+JOIN = "meshctl join TOKEN"
 # `meshctl join` recognises the following texts by their first words.
 TOKENS = {
     Answer.USED_UP: "the token was for one host, and another one has joined by it",
@@ -43,54 +45,56 @@ class NewToken(NamedTuple):
 
 def look(cluster: Cluster) -> None:
     """Raise or clear the alarm that this host is not admitted. Call periodically, and after a refusal."""
-    if text := _refused(cluster) or _unanswered(cluster):
-        cluster.alarm(REFUSED, text)
-    else:
-        cluster.calm(REFUSED)
+    cluster.alarms.update(REFUSED, _refused(cluster) or _unanswered(cluster))
 
 
-def _refused(cluster: Cluster) -> str:
+def _refused(cluster: Cluster) -> Alarm | None:
     """Explain the latest refusal, unless a member has talked to this host since."""
     refusal = cluster.node.ring_talk.refusal
     if refusal is None or refusal.at < cluster.node.heard_at:
-        return ""
+        return None
     answer, host = refusal.reply
     if answer is None:
-        return (
-            f"{OTHER_OPERATOR} (it trusts {cluster.operator.hex() or 'none'}); `meshctl key operator` "
-            "on a member shows the right one; then run here: meshctl key trust KEY"
+        return REFUSED(
+            f"{OTHER_OPERATOR} (it trusts {cluster.operator.hex() or 'none'})",
+            "`meshctl key operator` on a member shows the right one; then run here",
+            remedy="meshctl key trust KEY",
         )
     if answer in TOKENS:
-        return f"{TOKENS[answer]}; {REJOIN}"
+        return _rejoin(TOKENS[answer])
     says = f"{cluster.host_name(host)} says" if host else "the token was refused: its maker says"
     if answer == Answer.NOT_ADMITTED:
-        return f"{says} that this host is not admitted: it was not listed at the latest expulsion; {REJOIN}"
-    how = "expelled" if answer == Answer.EXPELLED else "forgotten"
-    return (
-        f"{says} that this host was {how}; to make it a new host: "
-        f"{how_to_begin_anew(cluster.settings)}; {REJOIN}"
+        return _rejoin(f"{says} that this host is not admitted: it was not listed at the latest expulsion")
+    return REFUSED(
+        f"{says} that this host was {'expelled' if answer == Answer.EXPELLED else 'forgotten'}",
+        f"to make it a new host, {REJOIN}",
+        remedy=f"{how_to_begin_anew(cluster.settings)}; {JOIN}",
     )
 
 
-def _unanswered(cluster: Cluster) -> str:
+def _unanswered(cluster: Cluster) -> Alarm | None:
     """Explain why this host gets no answers. Peers that lack its key cannot send it a refusal."""
     node, now = cluster.node, cluster.now()
     if now - max(node.heard_at, cluster.started_at) < UNANSWERED_S:
-        return ""
+        return None
     knows_nobody = len(cluster.members) == 1
     source, at = node.ring_talk.last_unreadable
     member_there = source in node.swim.addresses.values()
     if now - at < UNREADABLE_S and (knows_nobody or member_there):
-        return (
-            f"{source} uses a key that this host does not have, so this host's key may be outdated; {REJOIN}"
+        return _rejoin(
+            f"{source} uses a key that this host does not have, so this host's key may be outdated"
         )
     seeds = [str(address) for address in node.greetings.seeds if address != node.greetings.own]
     if knows_nobody and seeds:
-        return (
+        return _rejoin(
             f"this host was never admitted: no seed has answered ({', '.join(seeds[:3])}); if meshd "
-            f"runs there and UDP and TCP are open both ways, this host's token is outdated; {REJOIN}"
+            "runs there and UDP and TCP are open both ways, this host's token is outdated"
         )
-    return ""
+    return None
+
+
+def _rejoin(summary: str) -> Alarm:
+    return REFUSED(summary, REJOIN, remedy=JOIN)
 
 
 def look_for_stranded(cluster: Cluster) -> None:
@@ -99,14 +103,17 @@ def look_for_stranded(cluster: Cluster) -> None:
     gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)
     endpoints = [(network, id_) for network in gone for id_ in cluster.endpoints.at(network, cluster.me)]
     if not endpoints:
-        cluster.calm(STRANDED)
+        cluster.alarms.clear(STRANDED)
         return
     names = text_first([cluster.endpoints[id_].name for _, id_ in endpoints], PEERS_NAMED_MAX)
     network, first = map(text_id, endpoints[0])
-    cluster.alarm(
-        STRANDED,
-        f"{names}: the network was withdrawn, because the host that made it was expelled or is not "
-        f"admitted; detach each endpoint, starting with: meshctl detach {network} --endpoint {first}",
+    cluster.alarms.report(
+        STRANDED(
+            f"{names}: the network was withdrawn, because the host that made it was expelled or is not "
+            "admitted",
+            "detach each endpoint, starting with",
+            remedy=shell.meshctl("detach", network, "--endpoint", first),
+        )
     )
 
 

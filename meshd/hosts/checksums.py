@@ -19,6 +19,8 @@ from typing import Literal
 
 import trio
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.kernel.host.offload import CHECKSUMS, TUNNELS, Device
 from meshd.model import HostId, NetworkId, text_first, text_ip
 from meshd.plan import names
@@ -33,7 +35,7 @@ OFFLOAD_ANSWER_S = 0.5  # wait for "port unreachable", which takes one round tri
 OFFLOAD_HOSTS_NAMED = 4  # in one line of `status`
 
 Outcome = Literal["right", "wrong", "untested"]
-ALARM = "checksum-offload"
+ALARM = AlarmKind("checksum-offload", check="checksums")
 FAMILIES = {4: "IPv4", 16: "IPv6"}
 """Family names, by address length in bytes."""
 SO_NO_CHECK = 11  # asm-generic/socket.h
@@ -68,10 +70,7 @@ class Offload:
             self._found[way] = await trial(*ways[way], ask)
             self._turn[way] = cluster.now()
         wrong = self._hosts("wrong", cluster.host_name)
-        if wrong:
-            cluster.alarm(ALARM, trouble(self.devices, wrong))
-        else:
-            cluster.calm(ALARM)
+        cluster.alarms.update(ALARM, trouble(self.devices, wrong) if wrong else None)
 
     @property
     def outcome(self) -> Outcome:
@@ -171,18 +170,20 @@ async def answered(source: bytes, target: bytes, offload: bool) -> bool:
     return False
 
 
-def trouble(devices: Sequence[Device], wrong: Sequence[str]) -> str:
+def trouble(devices: Sequence[Device], wrong: Sequence[str]) -> Alarm:
     """Describe the fault and the commands that disable checksum offload."""
     off = [
-        f"ethtool -K {each.name} "
-        f"{' '.join(f'{name} off' for name in CHECKSUMS + TUNNELS if name in each.active)}"
+        shell.command("ethtool", "-K", each.name)
+        + "".join(f" {name} off" for name in CHECKSUMS + TUNNELS if name in each.active)
         for each in devices
         if each.active
     ]
     by = ", ".join(f"{each.name} ({each.driver})" if each.driver else each.name for each in devices)
-    does = f"run: {' && '.join(off)}" if off else "no card here computes any: look at what is between them"
+    hint = "" if off else "no card here computes any: look at what is between them"
     where = text_first(wrong, OFFLOAD_HOSTS_NAMED)
-    return (
+    return ALARM(
         f"checksums of overlay packets that leave by {by or 'this host'} arrive wrong at {where}: "
-        f"TCP and UDP do not pass; {does}"
+        "TCP and UDP do not pass",
+        hint,
+        remedy=" && ".join(off),
     )

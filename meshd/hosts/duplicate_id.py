@@ -6,13 +6,13 @@ learn of each other through their records, and swim/own.py decides which one con
 """
 
 import os
-import shlex
 import socket
 from contextlib import suppress
 from pathlib import Path
 
 import trio
 
+from meshd import shell
 from meshd.config import DATAGRAM_MAX_BYTES, Settings
 from meshd.errors import StateError
 from meshd.model import Address, HostId, Item, MemberFacts, Rank, text_ip
@@ -42,18 +42,20 @@ def found(cluster: Cluster, event: Cloned) -> None:
     if event.yields:
         cluster.spawn(give_way, state, where)
         return
-    cluster.alarm(
-        CLONED,
-        f"another daemon with this host's identity runs at {where}: one disk is a copy of the other; on "
-        f"the host that is the copy: {how_to_begin_anew(cluster.settings)}; "
-        "a minute later the other gives addresses again",
+    cluster.alarms.report(
+        CLONED(
+            f"another daemon with this host's identity runs at {where}: one disk is a copy of the other, "
+            "and the original gives out addresses again a minute after the copy has stopped",
+            "on the host that is the copy",
+            remedy=how_to_begin_anew(cluster.settings),
+        )
     )
 
 
 def how_to_begin_anew(settings: Settings) -> str:
     """Return the commands that give this host a new identity, even while it has containers."""
-    both = shlex.join([settings.host.state_dir, str(Path(settings.host.run_dir) / "state")])
-    return f"systemctl stop meshd; rm -r {both}; systemctl start meshd"
+    remove = shell.command("rm", "-r", settings.host.state_dir, Path(settings.host.run_dir) / "state")
+    return f"systemctl stop meshd; {remove}; systemctl start meshd"
 
 
 async def give_way(state_dir: str, where: str) -> None:

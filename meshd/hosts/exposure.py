@@ -4,8 +4,11 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import Settings
 
+EXPOSED = AlarmKind("exposed-secrets", check="keys")
 OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
@@ -15,19 +18,17 @@ def secrets(settings: Settings) -> list[Path]:
     return [Path(settings.gossip.keyring), state / "keyring", state / "identity"]
 
 
-def exposed(files: Iterable[Path]) -> str:
-    """Return a warning about the files that other users can access, or ""."""
-    found = []
+def exposed(files: Iterable[Path]) -> Alarm | None:
+    """Return an alarm about the files that other users can access."""
+    found = {}
     for file in files:
         try:
             mode = stat.S_IMODE(file.stat().st_mode)
         except OSError:
             continue
         if mode & OTHERS:
-            found.append(f"{file} (mode {mode:04o})")
+            found[file] = f"{file} (mode {mode:04o})"
     if not found:
-        return ""
-    return (
-        f"others than its owner may open {', '.join(found)}: "
-        "who reads that is a member of the cluster; chmod 600"
-    )
+        return None
+    summary = f"other users can open {', '.join(found.values())}, and so act as a member of the cluster"
+    return EXPOSED(summary, remedy=shell.command("chmod", "600", *found))

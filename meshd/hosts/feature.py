@@ -17,10 +17,10 @@ from meshd.hosts import (
 )
 from meshd.hosts.address_checks import Whereabouts
 from meshd.hosts.checksums import Offload
-from meshd.hosts.exposure import exposed, secrets
+from meshd.hosts.exposure import EXPOSED, exposed, secrets
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.hosts.ownaddress import OwnAddress
-from meshd.hosts.peers import Solitude, namesakes
+from meshd.hosts.peers import ALONE, NAMESAKES, Solitude, namesakes
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
 from meshd.model import Forgotten, Kind
@@ -29,8 +29,6 @@ from meshd.runtime.events import DevicesChanged
 from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
 from meshd.swim import events as swim
-
-EXPOSED, NAMESAKES, ALONE, REPLACED = "exposed-secrets", "namesakes", "alone", "replaced-hosts"
 
 
 def _hooks(cluster: Cluster) -> Hooks:
@@ -47,7 +45,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             cluster.background(operators.learn_operator, cluster)
 
     def recheck_admission(_: object) -> None:
-        if admission_checks.REFUSED in cluster.alarms:
+        if cluster.alarms.is_active(admission_checks.REFUSED):
             admission_checks.look(cluster)
 
     def ring_changed(event: node.RingChanged) -> None:
@@ -60,8 +58,7 @@ def _hooks(cluster: Cluster) -> Hooks:
 
     def check_addresses() -> None:
         settled = cluster.node.in_sync(cluster.now())
-        for kind, said in whereabouts.look(cluster, cluster.node.heard_from, settled=settled).items():
-            cluster.tell(kind, said)
+        whereabouts.look(cluster, cluster.node.heard_from, settled=settled)
 
     return Hooks(
         parts=[mtu, offload, own_address, ring_file],
@@ -81,14 +78,14 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(partial(health.check_disk, cluster)),
             Job(cluster.look_for_twin),
             Job(cluster.check_bridge_netfilter),
-            Job(lambda: cluster.tell(EXPOSED, exposed(secrets(cluster.settings)))),
-            Job(lambda: cluster.tell(NAMESAKES, namesakes(cluster.members.values()))),
-            Job(lambda: cluster.tell(ALONE, solitude.look(cluster))),
-            Job(lambda: cluster.tell(health.SHUT, health.shut(cluster.reconciler.failures()))),
+            Job(lambda: cluster.alarms.update(EXPOSED, exposed(secrets(cluster.settings)))),
+            Job(lambda: cluster.alarms.update(NAMESAKES, namesakes(cluster.members.values()))),
+            Job(lambda: cluster.alarms.update(ALONE, solitude.look(cluster))),
+            Job(lambda: cluster.alarms.update(health.SHUT, health.shut(cluster.reconciler.failures()))),
             Job(partial(admission_checks.look, cluster)),
             Job(partial(operators.look, cluster)),
             Job(check_addresses),
-            Job(lambda: cluster.tell(REPLACED, reinstalled.unsettled(cluster))),
+            Job(lambda: cluster.alarms.update(reinstalled.REPLACED, reinstalled.unsettled(cluster))),
             Job(cluster.uphold_facts),
             Job(partial(ring_file.keep, cluster)),
             Job(partial(ringkeys.change_if_due, cluster)),

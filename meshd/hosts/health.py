@@ -4,9 +4,10 @@ from collections.abc import Mapping
 
 import trio
 
-from meshd.errors import MeshdError
+from meshd.alarms import Alarm, AlarmKind
+from meshd.errors import KernelError, MeshdError
 from meshd.hosts.address_checks import unanswered
-from meshd.hosts.mtuwatch import MtuWatch
+from meshd.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.networks import encryption
 from meshd.plan import desired
 from meshd.plan.changes.ops import Op, PutForwardAccepts
@@ -16,22 +17,29 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.notify import notify
 from meshd.swim.members import State
 
+DISK = AlarmKind("disk", check="state", fatal=True)
+SHUT = AlarmKind("forward-chain", check="other firewalls")
+UNSENT = AlarmKind("send-errors")
 STATUS_S = 5.0  # between checks whether the service manager's status line has changed
 
-DISK, SHUT = "disk", "forward-chain"
 
-
-def health(cluster: Cluster) -> list[str]:
-    """Return the problems that need an operator's attention, one line each."""
-    found = [*cluster.alarms.values(), *cluster.part(MtuWatch).lines(), *encryption.health(cluster)]
+def problems(cluster: Cluster) -> list[Alarm]:
+    """Return the active alarms, and the problems that are worked out at the time of the question."""
+    found = [*cluster.alarms.active(), *map(MISMATCH, cluster.part(MtuWatch).lines())]
+    found += encryption.health(cluster)
     if cluster.forwarding is not None:
         networks = cluster.networks
         here = [networks[id_] for id_ in cluster.endpoints.networks_of(cluster.me) if id_ in networks]
         found += advice(cluster.forwarding, *(desired.outward(here, version) for version in (4, 6)))
     if trouble := cluster.gossip.trouble():
-        found.append(trouble)
+        found.append(UNSENT(trouble))
     found += unanswered(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
     return found
+
+
+def health(cluster: Cluster) -> list[str]:
+    """Return the problems that need an operator's attention, one line each."""
+    return [alarm.text for alarm in problems(cluster)]
 
 
 def status_line(cluster: Cluster) -> str:
@@ -64,18 +72,23 @@ def check_disk(cluster: Cluster) -> None:
     """Raise or clear the disk alarm. While the disk is failing, make the writer retry."""
     if trouble := cluster.disk.trouble:
         where = cluster.settings.host.state_dir
-        cluster.alarm(
-            DISK, f"the state cannot be written to {where}: {trouble}; until it can, nothing new is made here"
+        cluster.alarms.report(
+            DISK(
+                f"the state cannot be written to {where}: {trouble}", "until it can, nothing new is made here"
+            )
         )
         cluster.disk.look_again()
     else:
-        cluster.calm(DISK)
+        cluster.alarms.clear(DISK)
 
 
-def shut(failures: Mapping[Op, MeshdError]) -> str:
-    """Describe a foreign chain that drops forwarded packets and refused our accept rules, or return ""."""
+def shut(failures: Mapping[Op, MeshdError]) -> Alarm | None:
+    """Describe a foreign chain that drops forwarded packets and refused our accept rules."""
     found = [(op, error) for op, error in failures.items() if isinstance(op, PutForwardAccepts)]
     for op, error in found[:1]:
         more = f" (meshctl diff has {len(found) - 1} more)" if len(found) > 1 else ""
-        return f"{op.named[1]} are missing{more}: {error.what}"
-    return ""
+        problem, remedy = (
+            (error.problem, error.remedy) if isinstance(error, KernelError) else (error.what, "")
+        )
+        return SHUT(f"{op.named[1]} are missing{more}: {problem}", remedy=remedy)
+    return None

@@ -11,6 +11,7 @@ import msgspec
 import structlog
 import trio
 
+from meshd import shell
 from meshd.addresses.split import creator, write_root
 from meshd.config import BLOCK_ASK_TIMEOUT_S, LEAVE_ASK_S
 from meshd.endpoints.adopt import adopt_no_more
@@ -19,6 +20,7 @@ from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.model import Forgotten, Grant, HostId, Item, Key, Kind, Rank, Takeover, Version, text_id
 from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import relied_on
+from meshd.node.dismissal import FORGOTTEN
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
@@ -39,8 +41,6 @@ LEAVE_REST_S = 30.0  # wait for attaches in progress; one that queries a LAN and
 LEAVE_REST_STEP_S = 0.02
 LEAVE_CONFIRM_S = 5.0  # wait for the successors to confirm this host's address blocks
 FORGOTTEN_LINGER_S = 30.0  # the most time that a forgotten host takes to remove its kernel objects
-
-LEAVING = "leaving"
 
 
 class Handed(msgspec.Struct, frozen=True):
@@ -72,14 +72,14 @@ async def leave(cluster: Cluster) -> Farewell:
     Raises Unavailable if the disk fails or an attach does not finish.
     """
     async with cluster.locks.planning:
-        cluster.stop_allocation(LEAVING, "this host is leaving the cluster")
+        cluster.alarms.suspend_allocation("this host is leaving the cluster")
         try:
             await _at_rest(cluster)
             adopt_no_more(cluster)
             await detach_all(cluster, [*cluster.attachments])
             handed = await hand_on(cluster)
         except BaseException:
-            cluster.resume_allocation(LEAVING)
+            cluster.alarms.resume_allocation()
             raise
     for each in handed.handed_on:
         log.info("addresses handed on", network=each.network, block=each.block, to=each.to)
@@ -113,7 +113,7 @@ def _good_bye(cluster: Cluster) -> None:
 
 async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
     """Shut down this host, which was forgotten: wait until in sync, remove its kernel objects, and leave."""
-    cluster.alarm("forgotten", told(forgotten))
+    cluster.alarms.report(FORGOTTEN(told(forgotten)))
     adopt_no_more(cluster)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
         while not cluster.node.in_sync(cluster.now()):  # noqa: ASYNC110 - changes with each probe
@@ -341,7 +341,7 @@ def named(cluster: Cluster, host: str) -> Member:
     if len(named) > 1:
         ids = ", ".join(f"{text_id(member.id)} ({member.state})" for member in named)
         failed = [text_id(member.id) for member in named if member.state == State.FAILED]
-        hint = f"say which by its id: meshctl forget {failed[0]} --fenced" if failed else "say the id"
+        hint = f"say which by its id: {shell.forget(failed[0])}" if failed else "say the id"
         raise Conflict(f"{host} is {len(named)} hosts: {ids}; nothing was changed", hint)
     return named[0]
 

@@ -5,11 +5,14 @@ state/pathcheck.py finds the mismatches.
 
 import structlog
 
+from meshd.alarms import AlarmKind
 from meshd.config import MTU_HOSTS_NAMED
 from meshd.runtime.cluster import Cluster
 from meshd.state.pathcheck import Mismatch, mismatches
 
 log = structlog.get_logger("meshd.mtu")
+
+MISMATCH = AlarmKind("mtu-mismatch")
 
 
 class MtuWatch:

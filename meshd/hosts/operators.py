@@ -8,6 +8,7 @@ from typing import Annotated
 
 import msgspec
 
+from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import BadRequest, Conflict
 from meshd.hosts.expel import Draft, Signature
@@ -16,7 +17,7 @@ from meshd.node import expulsion
 from meshd.runtime.cluster import Cluster
 from meshd.wire.hostkeys import signed
 
-DISAGREE = "operators"
+DISAGREE = AlarmKind("operators", check="keys")
 
 Key = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
 
@@ -122,13 +123,15 @@ def look(cluster: Cluster) -> None:
         if host != cluster.me and facts is not None and facts.operator not in (b"", cluster.operator):
             others.setdefault(facts.operator, []).append(cluster.host_name(host))
     if len(others) + bool(cluster.operator) < 2:
-        cluster.calm(DISAGREE)
+        cluster.alarms.clear(DISAGREE)
         return
     theirs = [f"{key.hex()} on {text_first(sorted(others[key]), PEERS_NAMED_MAX)}" for key in sorted(others)]
-    cluster.alarm(
-        DISAGREE,
-        "hosts trust different operators' keys, so `expel` is refused: "
-        f"{cluster.operator.hex() or 'none'} here, "
-        f"{text_first(theirs, PEERS_NAMED_MAX)}; on each host whose key does not belong to your code: "
-        "meshctl key trust KEY",
+    cluster.alarms.report(
+        DISAGREE(
+            "hosts trust different operators' keys, so `expel` is refused: "
+            f"{cluster.operator.hex() or 'none'} here, "
+            f"{text_first(theirs, PEERS_NAMED_MAX)}",
+            "on each host whose key does not belong to your code",
+            remedy="meshctl key trust KEY",
+        )
     )

@@ -13,6 +13,8 @@ import msgspec
 import structlog
 import trio
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, UNDERLAY_CHECK_S, Settings
 from meshd.errors import ConfigError, KernelError, MeshdError
 from meshd.hosts.checksums import Offload
@@ -33,8 +35,8 @@ log = structlog.get_logger()
 HOST_ROUTES_MAX = 64  # routed prefixes that a host publishes: the limit of HostFacts.routes
 UNDERLAY_RETRY_S = 1.0  # while this host has no usable address; a restored default route sends no event
 
-ALARM = "underlay"
-TWO_NETWORKS = "two-networks"
+ALARM = AlarmKind("underlay", check="address", fatal=True)
+TWO_NETWORKS = AlarmKind("two-networks", check="address")
 CARD_WAIT_S = 60.0  # wait for a NIC's address: DHCP takes seconds, a booting switch almost a minute
 
 
@@ -139,7 +141,7 @@ class OwnAddress:
             await self._look()
             took = trio.current_time() - began
             await trio.sleep(COMPARE_REST * took)
-            lost = ALARM in self._cluster.alarms
+            lost = self._cluster.alarms.is_active(ALARM)
             rest = UNDERLAY_RETRY_S if lost else max(UNDERLAY_CHECK_S, RECONCILE_REST * took)
             with trio.move_on_after(rest):
                 await self._wake.wait()
@@ -161,32 +163,34 @@ class OwnAddress:
             cluster.part(Offload).devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
         except KernelError as error:
-            cluster.alarm(ALARM, f"whether peers can reach this host is not known: {error.what}")
+            cluster.alarms.report(ALARM(f"whether peers can reach this host is not known: {error.what}"))
             return
         except MeshdError as error:
             if isinstance(error, ConfigError) and self._lost_at is None:
                 self._lost_at = trio.current_time()
-            remedy = f": {error.hint}" if error.hint else ""
-            cluster.alarm(ALARM, f"peers cannot reach this host: {error.what}{remedy}")
+            cluster.alarms.report(ALARM(f"peers cannot reach this host: {error.what}", error.hint))
             return
-        if warning := self._two_networks(underlay):
-            cluster.alarm(TWO_NETWORKS, warning)
-        else:
-            cluster.calm(TWO_NETWORKS)
+        cluster.alarms.update(TWO_NETWORKS, self._two_networks(underlay))
         if underlay.up:
-            cluster.calm(ALARM)
+            cluster.alarms.clear(ALARM)
         else:
-            cluster.alarm(ALARM, f"peers cannot reach this host: {underlay.device} is down or has no carrier")
+            cluster.alarms.report(
+                ALARM(
+                    f"peers cannot reach this host: {underlay.device} is down or has no carrier",
+                    "check the cable, or run",
+                    remedy=shell.command("ip", "link", "set", underlay.device, "up"),
+                )
+            )
 
-    def _two_networks(self, underlay: Underlay) -> str:
-        """Return a warning if a peer is on a subnet in which this host has another address, or "".
+    def _two_networks(self, underlay: Underlay) -> Alarm | None:
+        """Return an alarm if a peer is on a subnet in which this host has another address.
 
         This host does not switch to that address by itself, since peers know it by its current one. There is
         no warning if the operator has set ``bind``.
         """
         cluster = self._cluster
         if cluster.settings.gossip.bind is not None:
-            return ""
+            return None
         alive = {
             member.facts.address: member.facts.name
             for member in cluster.members.values()
@@ -194,14 +198,14 @@ class OwnAddress:
         }
         found = beside(self._bound.packed, underlay.held, alive)
         if found is None:
-            return ""
+            return None
         peer, here = found
-        return (
+        return TWO_NETWORKS(
             f"{alive[peer]} is at {text_ip(peer)}, in the network of {here.card}, "
             f"and this host is at {underlay.address} "
-            f"({underlay.device}): the overlay between them takes both networks; "
-            f"set [gossip] bind to {here.card}, or, if it is "
-            f"to be so, to {underlay.device}, then: systemctl restart meshd"
+            f"({underlay.device}): the overlay between them takes both networks",
+            f"set [gossip] bind to {here.card}, or, if it is to be so, to {underlay.device}, then",
+            remedy="systemctl restart meshd",
         )
 
     def _wanted(self) -> Wanted:

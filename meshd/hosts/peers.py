@@ -1,16 +1,20 @@
 """Warnings about peers: live hosts that share a name, and losing contact with all other hosts."""
 
-import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX, SOLITUDE_TOLD_S
 from meshd.model import text_first, text_id, text_ip
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import Member, State
 
+NAMESAKES = AlarmKind("namesakes", check="identity", conflict=True)
+ALONE = AlarmKind("alone", check="peers")
 
-def namesakes(members: Iterable[Member]) -> str:
-    """Return a warning about live hosts that share a name, or "".
+
+def namesakes(members: Iterable[Member]) -> Alarm | None:
+    """Return an alarm about live hosts that share a name.
 
     Suspect hosts, and hosts with the same address, are ignored because they may just have been reinstalled.
     """
@@ -24,11 +28,11 @@ def namesakes(members: Iterable[Member]) -> str:
             hosts = sorted(f"{text_id(each.id)[:8]} at {text_ip(each.facts.address)}" for each in found)
             shared.append(f"{name} ({', '.join(hosts)})")
     if not shared:
-        return ""
-    return (
+        return None
+    return NAMESAKES(
         f"several hosts have one name: {text_first(shared, PEERS_NAMED_MAX)}; "
-        "they are told apart by id alone: give each its own hostname, or "
-        "[host] name, and restart meshd there"
+        "they are told apart by id alone",
+        "give each its own hostname, or [host] name, and restart meshd there",
     )
 
 
@@ -38,33 +42,28 @@ class Solitude:
     def __init__(self) -> None:
         self._since: float | None = None
 
-    def look(self, cluster: Cluster) -> str:
-        """Return a warning if no known host has been alive for SOLITUDE_TOLD_S, or else ""."""
+    def look(self, cluster: Cluster) -> Alarm | None:
+        """Return an alarm if no known host has been alive for SOLITUDE_TOLD_S."""
         mine, gone = cluster.members[cluster.me], cluster.gone()
         others = [member for member in cluster.members.values() if member.id not in {cluster.me, *gone}]
         if not others or len(cluster.alive()) > 1:
             self._since = None
-            return ""
+            return None
         now = cluster.now()
         if self._since is None:
             self._since = now
         if now - self._since < SOLITUDE_TOLD_S:
-            return ""
+            return None
         names = text_first(sorted(cluster.host_name(member.id) for member in others), PEERS_NAMED_MAX)
-        text = (
-            f"none of the other hosts is heard: {names}; where they run, "
-            "look whether UDP and TCP to them are open; "
+        forget = shell.forget(others[0].facts.name) if len(others) == 1 else shell.forget()
+        hint = (
+            "where they run, look whether UDP and TCP to them are open; "
             "where all got other addresses or another port, name one as it is "
-            "now in [gossip] seeds, then meshctl reload; "
-            f"where they are off for good: {forget_command(others)}"
+            f"now in [gossip] seeds, then meshctl reload; where they are off for good: {forget}"
         )
         twins = [cluster.host_name(each.id) for each in others if each.facts.address == mine.facts.address]
         if twins:
-            own = f"this host's own address, {mine.address.host}"
-            text += f"; {min(twins)} has {own}: give one of them another"
-        return text
-
-
-def forget_command(members: Sequence[Member]) -> str:
-    """Return the command that forgets one of ``members``. It names the host if there is only one."""
-    return f"meshctl forget {shlex.quote(members[0].facts.name) if len(members) == 1 else 'HOST'} --fenced"
+            hint += (
+                f"; {min(twins)} has this host's own address, {mine.address.host}: give one of them another"
+            )
+        return ALONE(f"none of the other hosts is heard: {names}", hint)

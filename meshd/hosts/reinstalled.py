@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator
 
 import structlog
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.hosts import leave
 from meshd.hosts.address_checks import HEARD_S, SHARED
@@ -20,6 +22,8 @@ from meshd.plan import names
 from meshd.plan.changes.kinds import LINK
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import PARTICIPATES, Member, State
+
+REPLACED = AlarmKind("replaced-hosts", check="identity")
 
 log = structlog.get_logger()
 
@@ -47,7 +51,7 @@ def same_machine(cluster: Cluster, before: Member, now: Member) -> bool:
 
 async def succeed(cluster: Cluster) -> None:
     """Forget the hosts that this one has replaced. Call periodically while in sync. Raises MeshdError."""
-    if SHARED in cluster.alarms:
+    if cluster.alarms.is_active(SHARED):
         return
     found = [
         before
@@ -64,23 +68,28 @@ async def succeed(cluster: Cluster) -> None:
         await leave.forget(cluster, leave.ForgetRequest(text_id(before.id), fenced=True))
 
 
-def unsettled(cluster: Cluster) -> str:
-    """Return a warning about replaced hosts that an operator must confirm are off, or "".
+def unsettled(cluster: Cluster) -> Alarm | None:
+    """Return an alarm about replaced hosts that an operator must confirm are off.
 
     A host that was heard recently is not off. There is no warning while two hosts share an address, or while
     this host is alone and cannot know.
     """
-    if SHARED in cluster.alarms or len(cluster.alive()) < 2:
-        return ""
+    if cluster.alarms.is_active(SHARED) or len(cluster.alive()) < 2:
+        return None
     lately = cluster.now() - HEARD_S
-    found = []
+    found = {}
     for before, now in replaced(cluster.members.values()):
         silent = before.last_seen is None or before.last_seen < lately
         if silent and not same_machine(cluster, before, now):
             name = cluster.host_name(before.id)
-            found.append(
+            found[name] = (
                 f"{cluster.host_name(now.id)} at {now.address.host} has taken the place of {name}, "
-                "which failed and still owns "
-                f"addresses: if no copy of its disk runs elsewhere: meshctl forget {name} --fenced"
+                "which failed and still owns addresses"
             )
-    return text_first(sorted(found), PEERS_NAMED_MAX)
+    if not found:
+        return None
+    return REPLACED(
+        text_first(sorted(found), PEERS_NAMED_MAX, found.__getitem__),
+        "if no copy of its disk runs elsewhere",
+        remedy="; ".join(map(shell.forget, sorted(found)[:PEERS_NAMED_MAX])),
+    )

@@ -14,6 +14,7 @@ import trio
 
 from meshd import config
 from meshd import log as logging
+from meshd.alarms import AlarmKind
 from meshd.config import Settings
 from meshd.hosts import admission_checks
 from meshd.hosts.ownaddress import OwnAddress
@@ -38,7 +39,7 @@ LIVE = frozenset(
 )
 """Settings that are read each time they matter, so that a change takes effect at once."""
 
-RESTART = "restart-needed"
+RESTART = AlarmKind("restart-needed", check="settings")
 
 T = TypeVar("T")
 _one_reader = trio.CapacityLimiter(1)  # so that reloads are applied in the order they were read
@@ -112,9 +113,14 @@ async def reload(cluster: Cluster) -> Reloaded:
     cluster.part(OwnAddress).changed()
     if restart:
         text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} then)" for c in restart)
-        cluster.alarm(RESTART, f"{source} has settings that need a restart of meshd: {text}")
+        cluster.alarms.report(
+            RESTART(
+                f"{source} has settings that need a restart of meshd: {text}",
+                remedy="systemctl restart meshd",
+            )
+        )
     else:
-        cluster.calm(RESTART)
+        cluster.alarms.clear(RESTART)
     used, later = {each.key: each.after for each in changed}, [each.key for each in restart]
     log.info("reloaded", config=str(source), changed=used, restart_needed=later, notes=notes)
     if changed:

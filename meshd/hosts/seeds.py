@@ -11,6 +11,7 @@ from ipaddress import ip_address
 import structlog
 import trio
 
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import GOSSIP_PORT, PEERS_NAMED_MAX, SOLITUDE_TOLD_S
 from meshd.model import Address, text_first
 from meshd.runtime.cluster import Cluster
@@ -18,7 +19,8 @@ from meshd.seed import Seed, parse
 
 log = structlog.get_logger()
 
-ALARM, UNANSWERED = "seeds", "unanswered-seeds"
+ALARM = AlarmKind("seeds", check="peers")
+UNANSWERED = AlarmKind("unanswered-seeds", check="peers")
 """Kinds of alarms."""
 FIRST_S = 3.0  # how long a start waits for names that it depends on; a resolver on the LAN takes milliseconds
 LOOKUP_S = 20.0  # glibc tries two name servers twice, 5 s each
@@ -120,8 +122,8 @@ class Seeds:
                 self._found[seed] = tuple(Address(host, seed.port) for host in hosts)
             self._why.pop(seed, None)
 
-    def trouble(self) -> str:
-        """Return a warning about the seeds that cannot be resolved, or ""."""
+    def trouble(self) -> Alarm | None:
+        """Return an alarm if some seeds cannot be resolved."""
         missing = [f"{seed.host} ({why})" for seed, why in sorted(self._why.items()) if seed in self._found]
         missing += [
             f"{seed.host} (has no IPv{self.family} address, as this host has)"
@@ -129,11 +131,12 @@ class Seeds:
             if found and self.family and all(_family(address) != self.family for address in found)
         ]
         if not missing:
-            return ""
-        return (
-            f"seeds are not found by their names: {text_first(missing, PEERS_NAMED_MAX)}; "
+            return None
+        return ALARM(
+            f"seeds are not found by their names: {text_first(missing, PEERS_NAMED_MAX)}",
             "mend the name or the resolver (getent ahosts "
-            "NAME shows what it says), or write an address in [gossip] seeds, then meshctl reload"
+            "NAME shows what it says), or write an address in [gossip] seeds, then",
+            remedy="meshctl reload",
         )
 
     def _tell(self, cluster: Cluster) -> None:
@@ -145,17 +148,15 @@ class Seeds:
         elif self._alone_since is None:
             self._alone_since = cluster.now()
         silent = self._alone_since is not None and cluster.now() - self._alone_since >= SOLITUDE_TOLD_S
-        unanswered = (
-            f"none of the seeds answers: {text_first(away, PEERS_NAMED_MAX)}; "
+        unanswered = UNANSWERED(
+            f"none of the seeds answers: {text_first(away, PEERS_NAMED_MAX)}",
             "look whether meshd runs there, with the key that "
             "this host has, and whether UDP and TCP to it are open; "
-            "or name a living host in [gossip] seeds, then meshctl reload"
+            "or name a living host in [gossip] seeds, then",
+            remedy="meshctl reload",
         )
-        for kind, text in ((ALARM, self.trouble()), (UNANSWERED, unanswered if silent else "")):
-            if text:
-                cluster.alarm(kind, text)
-            else:
-                cluster.calm(kind)
+        cluster.alarms.update(ALARM, self.trouble())
+        cluster.alarms.update(UNANSWERED, unanswered if silent else None)
 
     async def run(self, cluster: Cluster, tell: Callable[[Sequence[Address]], None]) -> None:
         """Resolve the names for ever, and pass the addresses to ``tell`` after each round."""

@@ -2,12 +2,14 @@
 
 from collections.abc import Sequence
 
+from meshd.alarms import AlarmKind
 from meshd.model import Network, NetworkId, text_first
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.conflicts import Rivals, lan_rivals, rivals
 
 RIVALS_NAMED_MAX = 4  # pairs of networks, in one line of `status`
-RIVALS, LAN_RIVALS = "rival-networks", "rival-lan-networks"
+RIVALS = AlarmKind("rival-networks", check="networks", conflict=True)
+LAN_RIVALS = AlarmKind("rival-lan-networks", check="networks", conflict=True)
 
 
 class ConflictWatch:
@@ -24,11 +26,13 @@ class ConflictWatch:
             return
         self._compared = dict(cluster.networks)
         apart = self._named(rivals(cluster.networks))
-        remedy = "remove one of two, and make it anew without --subnet and --vni"
-        cluster.tell(RIVALS, apart and f"networks that no host can be on both of: {apart}; {remedy}")
+        hint = "remove one of two, and make it anew without --subnet and --vni"
+        alarm = RIVALS(f"networks that no host can be on both of: {apart}", hint)
+        cluster.alarms.update(RIVALS, alarm if apart else None)
         twice = self._named(lan_rivals(cluster.networks))
-        remedy = "two containers on one LAN may collide: move one network's to the other, and remove it"
-        cluster.tell(LAN_RIVALS, twice and f"networks that give out the same addresses: {twice}; {remedy}")
+        hint = "two containers on one LAN may collide: move one network's to the other, and remove it"
+        alarm = LAN_RIVALS(f"networks that give out the same addresses: {twice}", hint)
+        cluster.alarms.update(LAN_RIVALS, alarm if twice else None)
 
     def _named(self, found: Sequence[Rivals]) -> str:
         shown = self._cluster.networks.shown

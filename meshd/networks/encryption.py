@@ -1,5 +1,6 @@
 """Checks that this host supports encrypted networks, and reports problems with them."""
 
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import KernelError, Unavailable
 from meshd.model import Network, text_first
@@ -27,6 +28,10 @@ async def check(cluster: Cluster, network: Network) -> None:
         raise Unavailable(what, REMEDY)
 
 
+BARRIER_LOST = AlarmKind("encryption-barrier", check="encryption", fatal=True)
+TUNNEL_DOWN = AlarmKind("tunnel-down")
+
+
 def trouble(cluster: Cluster, network: Network) -> KernelError | None:
     """Return the tunnel error that keeps a network's packets from leaving this host, if any."""
     return cluster.reconciler.tunnel_trouble() if is_encrypted(network) else None
@@ -38,8 +43,8 @@ def in_use(cluster: Cluster) -> bool:
     return any(network is not None and is_encrypted(network) for network in here)
 
 
-def missing_barriers(cluster: Cluster) -> list[str]:
-    """Return a line for each barrier against clear text that the daemon could not put in place."""
+def missing_barriers(cluster: Cluster) -> list[Alarm]:
+    """Return an alarm for each barrier against clear text that the daemon could not put in place."""
     reconciler = cluster.reconciler
     faults: dict[str, tuple[str, str]] = {}
     if fault := reconciler.tunnel_barrier_fault():
@@ -48,27 +53,27 @@ def missing_barriers(cluster: Cluster) -> list[str]:
         if isinstance(op, SetFirewall) and in_use(cluster):
             faults["firewall"] = error.what, "nft list ruleset"
     effect = "traffic may leave this host unencrypted" if len(faults) > 1 else "the other barrier still holds"
-    lines = [
-        f"encrypted networks have lost their {barrier} barrier against clear text ({effect}); "
-        f"check {command}: {fault}"
+    lost = "encrypted networks have lost their {} barrier against clear text ({}): {}"
+    alarms = [
+        BARRIER_LOST(lost.format(barrier, effect, fault), "check", remedy=command)
         for barrier, (fault, command) in faults.items()
     ]
     if reconciler.trouble is not None and in_use(cluster):
-        lines.append(f"the barriers of encrypted networks cannot be checked: {reconciler.trouble.what}")
-    return lines
+        why = reconciler.trouble.what
+        alarms.append(BARRIER_LOST(f"the barriers of encrypted networks cannot be checked: {why}"))
+    return alarms
 
 
-def health(cluster: Cluster) -> list[str]:
-    """Return the lines that `status` shows about encrypted networks."""
+def health(cluster: Cluster) -> list[Alarm]:
+    """Return the problems that `status` shows about encrypted networks."""
     return [*missing_barriers(cluster), *_outages(cluster)]
 
 
-def _outages(cluster: Cluster) -> list[str]:
-    """Return a line if encrypted networks reach no other host, or do not reach some hosts."""
+def _outages(cluster: Cluster) -> list[Alarm]:
+    """Return an alarm if encrypted networks reach no other host, or do not reach some hosts."""
     error = cluster.reconciler.tunnel_trouble()
     if error is not None:
-        remedy = f"; {error.hint}" if error.hint else ""
-        return [f"encrypted networks reach no other host: {error.what}{remedy}"]
+        return [TUNNEL_DOWN(f"encrypted networks reach no other host: {error.what}", error.hint)]
     silent, alive = (
         cluster.reconciler.tunnel_unanswered(),
         cluster.alive() if cluster.settings.gossip.advertise else (),
@@ -84,4 +89,4 @@ def _outages(cluster: Cluster) -> list[str]:
         f"encrypted networks do not reach {text_first(found, PEERS_NAMED_MAX)}: "
         "two hosts behind NAT have no way to each other"
     )
-    return [f"{what}; forward UDP {cluster.settings.wireguard.port} to this host"]
+    return [TUNNEL_DOWN(what, f"forward UDP {cluster.settings.wireguard.port} to this host")]

@@ -6,6 +6,7 @@ state/networks/matching.py decides whether an existing network matches the reque
 
 import trio
 
+from meshd.alarms import AlarmKind
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Item
 from meshd.networks import networks
@@ -18,7 +19,7 @@ from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 TWIN_S = 0.1  # wait for a network created concurrently on another host; updates take a few ms
 YOUNG_MS = 60_000  # older networks need no such wait; allows for clock skew between hosts
 
-NO_BRIDGE = "no-bridge"
+NO_BRIDGE = AlarmKind("no-bridge", check="networks")
 
 
 async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Item, bool]:
@@ -83,6 +84,6 @@ async def ensure_bridge(cluster: Cluster) -> None:
     try:
         await networks.ensure_default_bridge(cluster)
     except Unavailable as error:
-        cluster.alarm(NO_BRIDGE, f"there is no network bridge on this host: {error.what}")
+        cluster.alarms.report(NO_BRIDGE(f"there is no network bridge on this host: {error.what}"))
     else:
-        cluster.calm(NO_BRIDGE)
+        cluster.alarms.clear(NO_BRIDGE)

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from meshd import shell
 from meshd.errors import BadRequest, InUse
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, Version
 from meshd.networks import networks
@@ -45,7 +46,7 @@ async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
             total, told = len(users), ", ".join(_told(cluster, by_host))
             raise InUse(
                 f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}",
-                f"detach them first; meshctl endpoint ls --network {name} lists them",
+                f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
                 users,
             )
         with cluster.locks.closing(item.id, name):

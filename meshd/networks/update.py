@@ -7,6 +7,7 @@ accepted or rejected as a whole, except that a disk error can fail the labels af
 
 import msgspec
 
+from meshd import shell
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.messages import SubnetAsk
 from meshd.model import Grant, HostId, Item, Kind, Network, Subnet, Version
@@ -156,7 +157,7 @@ def reachable_opener(cluster: Cluster, item: Item) -> HostId:
             f"host {name}, which adds subnets to network {network}, is not alive; nothing was changed",
             f"bring {name} back: only it adds them, so that no address is ever given twice; "
             "if it is off for good: "
-            f"meshctl forget {name} --fenced",
+            f"{shell.forget(name)}",
         )
     return opener
 

@@ -4,7 +4,6 @@ from meshd.node.authority import Trust
 from meshd.node.core import Node
 from meshd.node.events import (
     AdmissionChanged,
-    Alarm,
     BlockAnswered,
     BlockAsked,
     Changed,
@@ -28,7 +27,6 @@ from meshd.node.sync import SyncSession
 
 __all__ = [
     "AdmissionChanged",
-    "Alarm",
     "BlockAnswered",
     "BlockAsked",
     "Changed",

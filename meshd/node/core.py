@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 
+from meshd.alarms import AlarmKind
 from meshd.config import (
     DATAGRAM_MAX_BYTES,
     HEADER_BYTES,
@@ -67,7 +68,6 @@ from meshd.node import key_exchange
 from meshd.node.authority import Authority, Trust
 from meshd.node.dismissal import Dismissal
 from meshd.node.events import (
-    Alarm,
     BlockAnswered,
     BlockAsked,
     Changed,
@@ -109,6 +109,9 @@ from meshd.wire.key_exchange import Answer
 from meshd.wire.keys import Keyring
 from meshd.wire.opened import Data, Greeted, Greeting, Who
 from meshd.wire.seal import Sealer
+
+ROLLED_BACK = AlarmKind("rolled-back", check="state", fatal=True, stops_allocation=True, doubts_state=True)
+RELEARNT = AlarmKind("relearnt", ends=ROLLED_BACK)
 
 ALONE_S = 60.0  # without peers for this long, a host trusts its own state enough to delete
 
@@ -413,7 +416,7 @@ class Node:
         """
         self._relearning, self._in_sync, self._started = True, False, now
         self._equal.clear()
-        self._events.append(Alarm("rolled-back", why))
+        self._events.append(ROLLED_BACK(why))
 
     # --- outputs --------------------------------------------------------------------------------------------
     def take_datagrams(self) -> list[tuple[bytes, Address]]:
@@ -831,7 +834,7 @@ class Node:
         if self._relearning and self.in_sync(now):
             self._relearning = False
             text = "this host has learnt what its peers, if it has any, know of its lost or rolled-back state"
-            self._events.append(Alarm("relearnt", text))
+            self._events.append(RELEARNT(text))
         self.ring_talk.settle(now)
         if (ring := self.ring.ring(now)) != self.sealer.keyring:
             rotated = ring.primary != self.sealer.keyring.primary

@@ -10,15 +10,18 @@ confirmed, the forgotten host only stops giving out addresses.
 import math
 from typing import TYPE_CHECKING
 
+from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.model import Forgotten, HostId, Item, Kind, Rng, text_first
-from meshd.node.events import Alarm
 from meshd.node.ringkeys import FOUNDING
 from meshd.swim.members import Member, State
 from meshd.wire.key_exchange import Answer
 
 if TYPE_CHECKING:
     from meshd.node.core import Node
+
+FORGOTTEN = AlarmKind("forgotten", check="identity", fatal=True, stops_allocation=True, doubts_state=True)
+REINSTATED = AlarmKind("reinstated", ends=FORGOTTEN)
 
 ASK_EVERY_S = 0.5
 ASKED_AT_ONCE = 128
@@ -72,7 +75,7 @@ class Dismissal:
         """Discard the record. If it is still valid, it will arrive again."""
         if self.record is not None:
             self._clear()
-            self._node.emit(Alarm("reinstated", "the report that this host was forgotten is not confirmed"))
+            self._node.emit(REINSTATED("the report that this host was forgotten is not confirmed"))
 
     def tick(self, now: float) -> None:
         """Ask the members that have not confirmed, and accept the record once all have.
@@ -102,10 +105,9 @@ class Dismissal:
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
             f"{record.body.by} says that this host was forgotten, so it gives out no addresses; it stops "
-            f"once all other hosts confirm that (waiting for: {names or 'none'}); to join as a new host, "
-            "stop meshd and empty its state_dir"
+            f"once all other hosts confirm that (waiting for: {names or 'none'})"
         )
-        node.emit(Alarm("forgotten", text))
+        node.emit(FORGOTTEN(text, "to join as a new host, stop meshd and empty its state_dir"))
 
     def _some(self, members: list[Member], most: int) -> list[Member]:
         return self._rng.sample(members, min(len(members), most))

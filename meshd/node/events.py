@@ -2,6 +2,7 @@
 
 import msgspec
 
+from meshd.alarms import Alarm
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, RowsAsk, RowsTold, SubnetAsk
 from meshd.model import Address, HostId, Item, Key
 from meshd.state.store import Change
@@ -121,13 +122,6 @@ class Renewed(msgspec.Struct, frozen=True):
     """This host has switched to a new session. Open streams still use the previous one."""
 
     why: str
-
-
-class Alarm(msgspec.Struct, frozen=True):
-    """A problem for the operator. ``kind`` is a stable identifier, and ``text`` describes it."""
-
-    kind: str
-    text: str
 
 
 NodeEvent = (

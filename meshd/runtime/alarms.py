@@ -20,10 +20,10 @@ class Alarms(Mapping[str, str]):
         self._active: dict[str, Alarm] = {}
         self._suspended = ""
 
-    def report(self, alarm: Alarm, *, event: bool = True, **fields: object) -> None:
+    def report(self, alarm: Alarm, *, event: bool = True) -> None:
         """Raise an alarm, or update its text. Repeating an active alarm does nothing.
 
-        ``fields`` are added to the event. Pass ``event=False`` if the caller publishes an event of its own.
+        Pass ``event=False`` if the caller publishes an event of its own.
         """
         kind, key = alarm.kind, _key(alarm.kind, alarm.subject)
         if self._active.get(key) == alarm:
@@ -34,9 +34,7 @@ class Alarms(Mapping[str, str]):
             self._active.pop(kind.ends.code, None)
         log.warning("alarm", kind=kind.code, text=alarm.text)
         if event:
-            self._publish(
-                "conflict" if kind.conflict else "alarm", alarm=kind.code, **fields, text=alarm.text
-            )
+            self._publish("conflict" if kind.conflict else "alarm", alarm=kind.code, text=alarm.text)
 
     def clear(self, kind: AlarmKind, subject: str = "") -> None:
         """Clear an alarm, if it is active."""

@@ -17,6 +17,7 @@ import msgspec
 import structlog
 import trio
 
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import Settings
 from meshd.errors import MeshdError
 from meshd.kernel.host import brnetfilter
@@ -46,7 +47,6 @@ from meshd.model import (
 )
 from meshd.node import (
     AdmissionChanged,
-    Alarm,
     Changed,
     FetchWanted,
     Node,
@@ -56,12 +56,14 @@ from meshd.node import (
     SyncWanted,
     Withdrawn,
 )
+from meshd.node.core import ROLLED_BACK
 from meshd.node.pathmtu import Path as NetworkPath
 from meshd.plan import tunnel
 from meshd.plan.expiry import aged, failed_since
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.publish import Published
 from meshd.plan.view import View
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.eventlog import EventLog
 from meshd.runtime.events import EventBus
@@ -91,17 +93,10 @@ log = structlog.get_logger()
 
 T = TypeVar("T")
 
-CLONED = "cloned"
+CLONED = AlarmKind(
+    "cloned", check="identity", fatal=True, stops_allocation=True, doubts_state=True, conflict=True
+)
 TWIN_SILENT_S = 10.0  # a running daemon with the same identity is heard every second or two
-STOPS_ALLOCATION = ("rolled-back", CLONED, "forgotten")
-"""Alarms that stop allocation, because this host might hand out the same addresses twice."""
-
-CONFLICTS = (CLONED, "rival-networks", "rival-lan-networks", "namesakes", "shared-address")
-"""Alarms about a duplicate of something that must be unique. They are published as ``conflict`` events."""
-
-ENDS = {"relearnt": "rolled-back", "reinstated": "forgotten"}
-"""Maps each all-clear alarm to the alarm that it clears."""
-
 OPERATOR_SPREADS_S = 5.0  # time for the other hosts to learn that this host trusts a new operator key
 
 SHORT_ID = 8  # hex digits of an id shown in listings
@@ -176,8 +171,7 @@ class Cluster:
         self._make_views()
         self.events = EventBus(time.time)
         self.eventlog = EventLog(self)
-        self.alarms: dict[str, str] = {}
-        self._stopped: dict[str, str] = {}  # why allocation is stopped: alarm kind -> text
+        self.alarms = Alarms(self.events.publish)
         self.aged: frozenset[HostId] = frozenset()
         self.failed_since: dict[HostId, float] = {}
         """When ``age_rows`` first saw each failed host as failed."""
@@ -258,20 +252,12 @@ class Cluster:
         Allocation stops when the host is leaving, when its identity was cloned, and when it has lost state
         and not yet learnt from its peers which addresses it handed out (Node.in_sync).
         """
-        return next(iter(self._stopped.values()), "")
-
-    def stop_allocation(self, kind: str, why: str) -> None:
-        """Stop allocating addresses until ``resume_allocation`` is called with the same ``kind``."""
-        self._stopped[kind] = why
-
-    def resume_allocation(self, kind: str) -> None:
-        """Remove one reason for stopping allocation. Allocation resumes when none is left."""
-        self._stopped.pop(kind, None)
+        return self.alarms.allocation_stopped
 
     @property
     def doubtful(self) -> bool:
         """Whether this host's state may be wrong, so that peers must not rely on its disk."""
-        return any(kind in self._stopped for kind in STOPS_ALLOCATION)
+        return self.alarms.state_in_doubt
 
     @property
     def knows_what_was_left(self) -> bool:
@@ -519,7 +505,8 @@ class Cluster:
             case Changed():
                 self._changed(event)
             case Alarm():
-                self.alarm(event.kind, event.text)
+                self.lost_state |= event.kind is ROLLED_BACK
+                self.alarms.report(event)
             case Withdrawn():
                 log.warning(
                     "record withdrawn after an expulsion", kind=event.item.kind, id=text_id(event.item.id)
@@ -542,41 +529,13 @@ class Cluster:
                     self.age_rows()
         self.hooks.on_event(event)
 
-    def alarm(self, kind: str, text: str) -> None:
-        """Raise an alarm: show it in ``status``, log it and publish an event. Repeats are ignored."""
-        if kind in STOPS_ALLOCATION:
-            self._stopped[kind] = text
-        self.lost_state |= kind == "rolled-back"
-        if self.alarms.get(kind) == text:
-            return
-        if kind in ENDS:
-            self.alarms.pop(ENDS[kind], None)
-            self._stopped.pop(ENDS[kind], None)
-        else:
-            self.alarms[kind] = text
-        log.warning("alarm", kind=kind, text=text)
-        self.events.publish("conflict" if kind in CONFLICTS else "alarm", alarm=kind, text=text)
-
-    def tell(self, kind: str, text: str) -> None:
-        """Raise an alarm, or clear it if the text is empty."""
-        if text:
-            self.alarm(kind, text)
-        else:
-            self.calm(kind)
-
-    def calm(self, kind: str) -> None:
-        """Clear an alarm."""
-        if self.alarms.pop(kind, None) is not None:
-            self._stopped.pop(kind, None)
-            log.info("alarm over", kind=kind)
-
     def look_for_twin(self) -> None:
         """Clear the clone alarm once the other daemon with this identity is silent. Call periodically."""
-        if CLONED in self.alarms and self._twin_silent_s > CLONE_QUIET_S:
+        if self.alarms.is_active(CLONED) and self._twin_silent_s > CLONE_QUIET_S:
             why = "another daemon had this host's identity: what it gave away is not known here yet"
             self.node.distrust(why, self.now())
             self.gossip.pump()
-            self.calm(CLONED)
+            self.alarms.clear(CLONED)
 
     @property
     def _twin_silent_s(self) -> float:
@@ -620,7 +579,7 @@ class Cluster:
         This is skipped while a clone is running, because the two daemons would keep overwriting each other's
         address on all hosts.
         """
-        if CLONED not in self.alarms or self._twin_silent_s > TWIN_SILENT_S:
+        if not self.alarms.is_active(CLONED) or self._twin_silent_s > TWIN_SILENT_S:
             await self.publish_facts(self.own_facts)
 
     own_facts: HostFacts

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from meshd.alarms import AlarmKind
 from meshd.model import (
     ID_BYTES,
     Endpoint,
@@ -37,7 +38,8 @@ log = structlog.get_logger()
 REPAIRS_NAMED_MAX = 8  # objects listed in a kernel-repaired or kernel-fight event; the rest are counted
 STALE_EVENTS_MAX = 32  # endpoints listed when their host fails or returns; the rest are counted
 
-FIGHT = "kernel-fight"
+FIGHT = AlarmKind("kernel-fight", check="other programs")
+QUARANTINE = AlarmKind("quarantine", conflict=True)
 
 
 class EventLog:
@@ -76,15 +78,17 @@ class EventLog:
         alarms = self._cluster.alarms
         self.fights = len(objects)
         if not objects:
-            del alarms[FIGHT]
+            alarms.clear(FIGHT)
             self._publish("kernel-fight-over")
             return
         shown = [kinds.text(each, self._table) for each in sorted(objects)[:REPAIRS_NAMED_MAX]]
         more = len(objects) - len(shown)
         rest = f" and {more} more" if more else ""
-        alarms[FIGHT] = f"another program changes what meshd sets: {'; '.join(shown)}{rest}"
+        alarms.report(
+            FIGHT(f"another program changes what meshd sets: {'; '.join(shown)}{rest}"), event=False
+        )
         log.warning("kernel fight", objects=shown, count=len(objects))
-        self._publish(FIGHT, count=len(objects), objects=shown)
+        self._publish("kernel-fight", count=len(objects), objects=shown)
 
     # --- records --------------------------------------------------------------------------------------------
     def changed(self, change: Change) -> None:
@@ -127,8 +131,8 @@ class EventLog:
         """
         cluster = self._cluster
         for bad in cluster.grants.quarantined(network_id):
-            kind = f"quarantine {bad.grants[0].hex()} {bad.grants[1].hex()}"
-            if kind in cluster.alarms:
+            grants = f"{bad.grants[0].hex()} {bad.grants[1].hex()}"
+            if cluster.alarms.is_active(QUARANTINE, grants):
                 continue
             names = {singles_of(id_): network.name for id_, network in cluster.networks.items()}
             network = cluster.networks.get(network_id)
@@ -139,9 +143,8 @@ class EventLog:
                 f"host {cluster.host_name(bad.donor)} gave it to both {one} and {other}, from old or "
                 "cloned state; nobody gives these addresses out any more, endpoints that have one stay"
             )
-            cluster.alarms[kind] = text
-            log.warning("alarm", kind="quarantine", text=text)
-            self._publish("conflict", alarm="quarantine", network=name, hosts=[one, other], text=text)
+            cluster.alarms.report(QUARANTINE(text, subject=grants), event=False)
+            self._publish("conflict", alarm=QUARANTINE.code, network=name, hosts=[one, other], text=text)
 
     def _range(self, network_id: NetworkId, start: int, size: int) -> str:
         """Return a range of indices as its first and last address."""

@@ -13,6 +13,7 @@ from meshd.bridges.ports import PortRequest
 from meshd.errors import KernelError
 from meshd.plan import names
 from meshd.plan.host.bridges import Card, DeviceConfiguration
+from meshd.runtime.alarms import Alarms
 from tests.support.world import World
 
 ETH_MAC, OTHER_MAC = bytes.fromhex("0200000000e0"), bytes.fromhex("0200000000e1")
@@ -69,7 +70,7 @@ class Site:
     def restarted(self, boot=None):
         """Another daemon with the same disk."""
         other = self.world.hosts[0]
-        other.alarms.clear()
+        other.alarms = Alarms(other.events.publish)
         if boot:
             other.boot_id = boot
 

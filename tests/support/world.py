@@ -27,6 +27,7 @@ from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
 from meshd.networks.grant_requests import Asks
+from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
 from meshd.state.store import Store
@@ -211,6 +212,7 @@ class World:
         host.holds = SimpleNamespace(settled=lambda _, grants: host.asks.confirmed(grants))
         host.asked, host.drop_answers = [], False
         host.events = EventBus(lambda: 1234.5)
+        host.alarms = Alarms(host.events.publish)
         host.own_facts, host.ready = record.body, True
         host.node.take_events()
         host.start(self)

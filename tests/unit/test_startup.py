@@ -298,7 +298,7 @@ async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock
         with capture_logs() as logged:
             startup.tell_of_state(cluster, server.host)
         assert [line["note"] for line in logged if line["event"] == "state"] == journal.notes
-        assert [*cluster.alarms, *(alarm.kind for alarm in cluster.node.take_events())] == [
+        assert [*cluster.alarms, *(alarm.kind.code for alarm in cluster.node.take_events())] == [
             "state-restored",
             "rolled-back",
         ]

@@ -6,7 +6,7 @@ import click
 
 from meshctl.client import Client
 from meshctl.errors import Unreachable
-from meshctl.output import Invocation
+from meshctl.output import Invocation, forget_command
 from meshctl.params import MEMBER
 from meshctl.progress import progress
 from meshctl.report import note
@@ -134,7 +134,7 @@ def handed_lines(found: dict[str, Any]) -> list[str]:
         *(f"handed on: {_handed(each)}" for each in blocks),
         *(
             f"{name} has {state}: nobody uses what goes to it until it is back; if it never will be: "
-            f"meshctl forget {name} --fenced"
+            f"{forget_command(name)}"
             for name, state in sorted(away.items())
         ),
     ]

@@ -1,13 +1,12 @@
 """``meshctl status``: summarises the health of this host and the cluster, with a remedy for each problem."""
 
-import shlex
 from typing import Any
 
 import click
 
 from meshctl import terminal
 from meshctl.client import Client
-from meshctl.output import Invocation
+from meshctl.output import Invocation, forget_command
 from meshctl.table import coloured_state, measure, pairs, printable
 
 DRIFT = ("missing", "stale")
@@ -54,7 +53,7 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
         if failed := _names(members, "failed"):
-            forget = f"meshctl forget {_failed_host(members)} --fenced"
+            forget = forget_command(_failed_host(members))
             remedy = f"start meshd there, or open UDP and TCP 7947 both ways; off for good: {forget}"
             lines.append(f"failed: {failed}: {remedy}")
         if suspect := _names(members, "suspect"):
@@ -69,7 +68,7 @@ def _failed_host(members: list[dict[str, Any]]) -> str:
     """Name the failed host for a command line: by id if its name is ambiguous, or HOST if several failed."""
     first, *others = [each for each in members if each.get("state") == "failed"]
     namesakes = sum(each.get("name") == first.get("name") for each in members)
-    return "HOST" if others else shlex.quote(printable(first.get("name" if namesakes == 1 else "id")))
+    return "HOST" if others else printable(first.get("name" if namesakes == 1 else "id"))
 
 
 def _names(members: list[dict[str, Any]], state: str) -> str:

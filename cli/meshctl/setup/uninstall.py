@@ -10,7 +10,7 @@ import click
 from meshctl.client import Client
 from meshctl.errors import CommandError, Failed, reason
 from meshctl.lab.cluster import here as lab_host
-from meshctl.output import Invocation
+from meshctl.output import Invocation, forget_command
 from meshctl.report import warn
 from meshctl.setup import systemd
 from meshctl.setup.install import (
@@ -65,7 +65,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool) -> None:
     elif here and (left := len(list(Path("/sys/class/net").glob("mh*")))):
         warn(f"{left} endpoint(s) on this host keep their traffic for now, but nothing repairs it any more")
     if name:
-        warn(f"{name} had not left its cluster; on another host: meshctl forget {name} --fenced")
+        warn(f"{name} had not left its cluster; on another host: {forget_command(name)}")
     kept = "nothing is left" if purge else "/etc/meshd, /var/lib/meshd and the user meshd stay"
     document = {"removed": [str(path) for path in removed]}
     invocation.emit(document, lambda: [f"removed {len(removed)} files; {kept}"])

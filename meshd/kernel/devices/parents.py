@@ -5,6 +5,7 @@ import socket
 from collections.abc import Collection, Sequence
 from typing import Literal
 
+from meshd import shell
 from meshd.errors import Conflict, Unavailable
 from meshd.kernel.devices import lanlinks, linkdump
 from meshd.kernel.devices.bridging import described
@@ -71,9 +72,8 @@ def check_new_vlan(link: netlink.Netlink, name: str, parent: int, number: int) -
     devices = linkdump.read(link)
     if other := _vlan_on(devices, parent, number):
         what = f"parent {name} exists on this host as {other.name}; nothing was changed"
-        raise Conflict(
-            what, f"use --parent {other.name}, or: ip link property add dev {other.name} altname {name}"
-        )
+        alias = shell.command("ip", "link", "property", "add", "dev", other.name, "altname", name)
+        raise Conflict(what, f"use --parent {other.name}, or: {alias}")
     master = next((seen.master for seen in devices if seen.ifindex == parent), 0)
     if master and (other := _vlan_on(devices, master, number)):
         what = f"{name} would take the frames of {other.name}, the same VLAN on its bridge or bond"

@@ -21,7 +21,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool
 from meshd.kernel.netlink.own_events import Echoes
 from meshd.plan import names
-from meshd.plan.changes.kinds import opened_by_hand
+from meshd.plan.changes.kinds import WHY_LEGACY, opened_by_hand
 from meshd.plan.host import remedies, verdicts
 from meshd.plan.objects import FORWARD_ACCEPTS, ForwardChain, ForwardState
 
@@ -65,7 +65,7 @@ class ForwardAccepts:
     def open(self, chain: ForwardChain) -> None:
         """Insert our accept rules at the head of a chain, replacing any old ones. Raises KernelError."""
         if by_hand := opened_by_hand(chain):
-            raise KernelError(by_hand)
+            raise KernelError(WHY_LEGACY, remedy=by_hand)
         self._write(
             chain, [f'{way} "{device}" counter accept comment "{self._comment}"' for way, device in PLACES]
         )
@@ -92,7 +92,7 @@ class ForwardAccepts:
             except KernelError as error:
                 if error.errno != errno.EPERM:
                     raise
-                raise KernelError(f"{OWNED}; {self._remedy(chain)}", errno=error.errno) from None
+                raise self._owned(chain) from None
 
     def _look(self) -> dict[ForwardChain, ForwardState]:
         chains = foreign.listing(self._echoes, "chain", "chains")
@@ -133,10 +133,14 @@ class ForwardAccepts:
                     return verdicts.judge(table.rules, chain, packets[0])
         return None
 
-    def _remedy(self, chain: ForwardChain) -> str:
+    def _owned(self, chain: ForwardChain) -> KernelError:
+        """Return the error for a chain in a table that another program owns."""
         if chain.table == remedies.FIREWALLD:
-            return f"run: {remedies.trust_bridges(outranked=self._outranked)}"
-        return f"let that program forward packets from {names.BRIDGE}*"
+            remedy = remedies.trust_bridges(outranked=self._outranked)
+            return KernelError(OWNED, errno=errno.EPERM, remedy=remedy)
+        return KernelError(
+            f"{OWNED}; let that program forward packets from {names.BRIDGE}*", errno=errno.EPERM
+        )
 
     def _readable(self, chain: ForwardChain) -> list[dict[str, Any]]:
         """Return a chain's rules, or none if nft cannot list them.

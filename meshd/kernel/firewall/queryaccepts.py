@@ -22,7 +22,7 @@ DROPS = "drops what containers ask this host"
 def allow(echoes: Echoes, *, write: bool) -> None:
     """Insert the accept rules where they are needed, or with ``write`` false remove them.
 
-    Raises KernelError if a firewall still drops the queries. Its hint has the commands to run."""
+    Raises KernelError if a firewall still drops the queries. Its remedy has the commands to run."""
     problems = [
         (f"{program} {DROPS}", remedies.iptables_accept_queries(program)) for program in legacy.closed_input()
     ]
@@ -37,8 +37,8 @@ def allow(echoes: Echoes, *, write: bool) -> None:
             problems += _open(echoes, chain, neighbours, write=write)
     if problems:
         commands = dict.fromkeys(command for _, command in problems if command)
-        hint = " && ".join(commands) or f"let that program accept input from {BRIDGE}*"
-        raise KernelError(problems[-1][0], hint)
+        hint = "" if commands else f"let that program accept input from {BRIDGE}*"
+        raise KernelError(problems[-1][0], hint, remedy=" && ".join(commands))
 
 
 def _open(

@@ -63,7 +63,9 @@ def _missing(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
         yield from _otherwise(kinds.ELEMENT, desired, actual)
     for chain, state in desired.forward_chains.items():
         if state.accepts and actual.forward_chains.get(chain) != state:
-            yield kinds.FORWARD_CHAIN.named(chain), kinds.opened_by_hand(chain) or WHY_SHUT
+            by_hand = kinds.opened_by_hand(chain)
+            why = f"{kinds.WHY_LEGACY}; run: {by_hand}" if by_hand else WHY_SHUT
+            yield kinds.FORWARD_CHAIN.named(chain), why
 
 
 def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:

@@ -88,20 +88,18 @@ ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
 """The kinds that the kernel deletes along with their device."""
 
 FIREWALL = TABLES.named("")
+WHY_LEGACY = "that chain drops what is forwarded for our networks, and meshd does not write such tables"
 
 
 def opened_by_hand(value: ForwardChain) -> str:
-    """Return instructions for opening an iptables-legacy chain, which meshd reads but does not write.
+    """Return the commands that open an iptables-legacy chain, which meshd reads but does not write.
 
     Returns "" for other chains.
     """
     if not value.family.endswith("-legacy"):
         return ""
     rules = (f"{value.family} -I {value.chain} {way} {BRIDGE}+ -j ACCEPT" for way in ("-i", "-o"))
-    return (
-        "that chain drops what is forwarded for our networks, and meshd does not write such "
-        f"tables; run: {'; '.join(rules)}"
-    )
+    return "; ".join(rules)
 
 
 def in_table(named: Named, table: str) -> Named:

@@ -10,6 +10,12 @@ from collections.abc import Iterable
 
 import msgspec
 
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+
+NOT_FORWARDING = AlarmKind("not-forwarding")
+IGNORES_ADVERTISEMENTS = AlarmKind("router-advertisements")
+
 ACCEPT_UNLESS_FORWARDING = 1
 """accept_ra: 0 never, 1 unless forwarding, 2 always."""
 
@@ -32,13 +38,13 @@ class Forwarding(msgspec.Struct, frozen=True):
     devices: tuple[Device, ...] = ()
 
 
-def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[str]:
-    """Return one line per problem, including the command that fixes it.
+def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[Alarm]:
+    """Return one alarm per problem, including the command that fixes it.
 
     ``v4_networks`` and ``v6_networks`` name the local networks that need external access. Each is iterated
     only if forwarding is off for its family.
     """
-    lines = []
+    alarms = []
     for family, on, knob, networks in (
         ("IPv4", seen.v4, "net/ipv4/ip_forward=1", v4_networks),
         ("IPv6", seen.v6, "net/ipv6/conf/all/forwarding=1", v6_networks),
@@ -46,17 +52,21 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
         if not on and (names := sorted(networks)):
             first = _keeping(seen) if family == "IPv6" else []
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
-            lines.append(
+            summary = (
                 f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} do "
-                f"not reach the outside; run: sysctl -w {' '.join([*first, knob])}"
+                "not reach the outside"
             )
-    lines += [
-        f"{device.name} ignores router advertisements since this host forwards IPv6: the default "
-        f"route or the addresses that it had from them are gone or will be; run: sysctl -w {_always(device)}"
+            alarms.append(NOT_FORWARDING(summary, remedy=shell.command("sysctl", "-w", *first, knob)))
+    alarms += [
+        IGNORES_ADVERTISEMENTS(
+            f"{device.name} ignores router advertisements since this host forwards IPv6: the default "
+            "route or the addresses that it had from them are gone or will be",
+            remedy=shell.command("sysctl", "-w", _always(device)),
+        )
         for device in seen.devices
         if device.forwarding and _learns(device)
     ]
-    return lines
+    return alarms
 
 
 def _learns(device: Device) -> bool:

@@ -14,6 +14,8 @@ from shlex import quote
 
 import msgspec
 
+from meshd import shell
+
 NETWORKD, NETWORK_MANAGER, IFUPDOWN, NETPLAN = "systemd-networkd", "NetworkManager", "ifupdown", "netplan"
 KEEPS_AT_IT = (NETWORKD, NETWORK_MANAGER, NETPLAN)
 """The managers that revert changes made by other programs."""
@@ -164,7 +166,8 @@ def _before(file: str, *names: str) -> str:
 def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
     """Return instructions, one per line, for adding a NIC to a bridge that meshd does not manage."""
     if owner is None:
-        return [f"ip link set {card} master {bridge} adds a port to it; or meshctl bridge create another"]
+        add = shell.command("ip", "link", "set", card, "master", bridge)
+        return [f"{add} adds a port to it; or meshctl bridge create another"]
     if owner.program == NETPLAN:
         return [f"add {card} to bridges: {bridge}: interfaces: in /etc/netplan, then netplan try"]
     if owner.program == NETWORK_MANAGER:
@@ -187,7 +190,7 @@ def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
 def take_port_out(owner: Owner | None, bridge: str, card: str) -> str:
     """Return instructions for removing a NIC from a bridge that meshd does not manage."""
     if owner is None:
-        return f"ip link set {card} nomaster takes it out"
+        return f"ip link set {quote(card)} nomaster takes it out"
     return f"take {card} out of {bridge} where {owner.program} is told to put it there"
 
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
+from meshd import shell
 from meshd.config import COOLDOWN_S, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, InUse, Unavailable
 from meshd.model import EndpointId, HostId, NetworkId
@@ -220,7 +221,7 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
 
 def _back(name: str) -> str:
     """Return the end of a hint: bring the host back, or forget it."""
-    return f"{name} back; if it is off for good: meshctl forget {name} --fenced"
+    return f"{name} back; if it is off for good: {shell.forget(name)}"
 
 
 def _exhausted(

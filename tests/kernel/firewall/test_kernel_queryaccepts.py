@@ -74,7 +74,7 @@ def test_a_chain_that_refuses_the_accept_is_named_with_the_reason(netns, monkeyp
     monkeypatch.setattr(nfttool, "run", read_only)
     with pytest.raises(KernelError, match="EINVAL") as refused:
         allow(netns)
-    assert refused.value.hint.startswith("nft ")
+    assert refused.value.remedy.startswith("nft ")
     monkeypatch.setattr(foreign, "is_owned", lambda *_: True)
     with pytest.raises(KernelError, match=r"chain ip t one drops .* owns its table") as refused:
         allow(netns)
@@ -88,7 +88,7 @@ def test_one_printed_command_line_opens_every_firewall(netns):
     netns.run("sh", "-c", "iptables -P INPUT DROP; ip6tables -A INPUT -j REJECT")
     with pytest.raises(KernelError) as refused:
         allow(netns, write=False)
-    netns.run("sh", "-c", refused.value.hint)
+    netns.run("sh", "-c", refused.value.remedy)
     allow(netns, write=False)
 
 

@@ -14,6 +14,7 @@ from meshd.kernel.namespace import Namespace
 from meshd.plan.host.forwarding import Device, Forwarding, advice
 from tests.kernel.layout import ALIAS
 from tests.kernel.scripted import several_buffers
+from tests.support.alarms import texts_of
 
 ADVERTISE = """
 import socket, struct, sys
@@ -73,7 +74,7 @@ class Learner:
         return self.netns.call(read)
 
     def advice(self):
-        return advice(self.read(), (), ("blue",))
+        return texts_of(advice(self.read(), (), ("blue",)))
 
 
 @pytest.fixture

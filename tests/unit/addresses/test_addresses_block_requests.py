@@ -14,6 +14,7 @@ from meshd.errors import Conflict, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
 from meshd.networks.grant_requests import Asks
+from meshd.node.core import ROLLED_BACK
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.singles import filed
 from tests.support.world import attach
@@ -86,7 +87,7 @@ async def test_silence_and_refusal_name_the_host_and_write_nothing(hosts, autoju
 
 async def test_a_refusal_is_cut_to_what_a_message_holds(hosts):
     one, two, *_ = hosts
-    one.stop_allocation("test", "x" * 300)
+    one.alarms.suspend_allocation("x" * 300)
     answer = await answer_for(one, two.me, BlockAsk(7, NET, 4, exact=False, start=0))
     assert answer == BlockAnswer(7, (), "host1 gives nothing: ".ljust(200, "x"))
 
@@ -159,15 +160,15 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
     grant = give(two, 8, 4)
 
     async def on_disk():
-        three.resume_allocation("rolled-back")
+        three.alarms.clear(ROLLED_BACK)
         if meanwhile == "doubt begins":
-            three.stop_allocation("rolled-back", "state lost")
+            three.alarms.report(ROLLED_BACK("state lost"))
         if meanwhile == "given twice":
             three.take(grant_item(Grant(NET, 8, 4, four.me, one.me, grant.body.parent)))
 
     three.on_disk = on_disk
     if meanwhile == "doubt ends":
-        three.stop_allocation("rolled-back", "state lost")
+        three.alarms.report(ROLLED_BACK("state lost"))
     await answers.vouch(three, two.me, Hold((grant.id,)))
     assert three.said == ([("host2", [Held((grant.id,))])] if meanwhile == "nothing" else [])
 

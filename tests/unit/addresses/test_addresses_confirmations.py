@@ -20,7 +20,8 @@ from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Released, Subnet, Version
 from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import create_network
-from meshd.node import Alarm, HeldTold, HoldAsked
+from meshd.node import HeldTold, HoldAsked
+from meshd.node.core import ROLLED_BACK
 from meshd.state.addresses.grants import grant_id, grant_item
 from meshd.state.addresses.singles import singles_of
 from meshd.state.networks.request import NetworkRequest
@@ -327,7 +328,7 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
     confirmed = giver.asks.confirmed
 
     async def learnt(grants):
-        giver.stop_allocation("test", "state lost")
+        giver.alarms.suspend_allocation("state lost")
         return await confirmed(grants)
 
     giver.asks.confirmed = learnt
@@ -337,7 +338,7 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
     )
     assert answer.refusal.endswith("gives nothing: state lost")
     assert giver.grants.owned(network.id, giver.me) == before
-    giver.resume_allocation("test")
+    giver.alarms.resume_allocation()
     giver.grants.confirmed.clear()
     with pytest.raises(Unavailable, match="no address can be given: state lost"):
         await attach(giver, ask())
@@ -345,7 +346,7 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
 
 async def test_a_host_that_doubts_its_own_state_is_no_confirmer(cluster, said, autojump_clock):
     told(cluster, GENESIS, MINE)
-    cluster.on_event(Alarm("rolled-back", "lost"))
+    cluster.on_event(ROLLED_BACK("lost"))
     cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == []

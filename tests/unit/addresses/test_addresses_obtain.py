@@ -237,7 +237,7 @@ async def test_of_a_range_own_addresses_come_first_then_random_ones_that_are_fre
 
 async def test_sixteen_addresses_of_a_range_are_asked_for_and_the_last_refusal_is_told():
     one, two = blue(2)
-    one.stop_allocation("test", "state lost")
+    one.alarms.suspend_allocation("state lost")
     with pytest.raises(Unavailable, match=r"no free address in 10.1.0.16/29: .* state lost"):
         await reserve_within(recipient(two), ip_network("10.1.0.16/29"))
     assert len(two.asked) == 16
@@ -266,7 +266,7 @@ async def test_confirmers_are_not_waited_for_again_after_an_owner_gave_nothing(a
         await trio.sleep(2)
         return {three.me}
 
-    one.stop_allocation("test", "state lost")
+    one.alarms.suspend_allocation("state lost")
     two.asks.confirmed = confirmed
     with pytest.raises(Unavailable, match="may not be used yet: host3"):
         await reserve(recipient(two))

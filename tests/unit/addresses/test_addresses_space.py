@@ -54,7 +54,7 @@ async def test_a_host_without_space_fetches_some_where_there_are_eight_addresses
 def test_a_host_that_drains_lost_its_state_or_is_alone_fetches_nothing():
     _, two, three, four = blue(4)
     trio.run(two.drain, True)
-    three.stop_allocation("test", "state lost")
+    three.alarms.suspend_allocation("state lost")
     four.world.cut_off.add(four.me)
     assert [fetched(fetch_first, host) for host in (two, three, four)] == [[], [], []]
 

@@ -7,6 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshd import __version__
+from meshd.alarms import AlarmKind
 from meshd.api.metrics import render
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.model import Rank
@@ -59,11 +60,9 @@ async def test_each_figure_comes_from_its_own_source():
         last = await attach(host, AttachRequest(name, Netns(cookie, BOOT)))
     here.endpoints.pop(last.id)
     here.networks.pop(made[1].id)
-    here.alarms, here.failed_since, here.ready = (
-        {"disk": "full", "names": "none"},
-        {there.me: 900.5, bytes(16): 7},
-        False,
-    )
+    here.failed_since, here.ready = {there.me: 900.5, bytes(16): 7}, False
+    for code, subject in (("disk", ""), ("names", "one"), ("names", "other")):  # subjects are no labels
+        here.alarms.report(AlarmKind(code)("broken", subject=subject))
     here.figures = lambda: Figures(
         sent=0,
         received=0,
@@ -79,7 +78,7 @@ async def test_each_figure_comes_from_its_own_source():
     samples = page(here)[1]
     del samples["meshd_networks",]
     assert {key: value for key, value in samples.items() if value} == {
-        ("meshd_info", __version__): 1, ("meshd_endpoints",): 5, ("meshd_local_endpoints",): 4, ("meshd_health_findings",): 2,
+        ("meshd_info", __version__): 1, ("meshd_endpoints",): 5, ("meshd_local_endpoints",): 4, ("meshd_health_findings",): 3,
         ("meshd_kernel_fights",): 12, ("meshd_disagreement_seconds",): 13, ("meshd_ring_keys",): 1, ("meshd_members", "alive"): 2,
         ("meshd_datagrams_send_errors_total",): 11, ("meshd_member_failed_since_seconds", "host2"): 1_700_000_900.5,
         ("meshd_member_failed_since_seconds", "00000000"): 1_700_000_007,

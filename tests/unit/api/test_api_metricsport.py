@@ -52,6 +52,6 @@ async def test_a_port_that_another_has_is_an_alarm_and_no_end():
         port = taken.getsockname()[1]
         cluster = cluster_at(port)
         await metricsport.serve(cluster)
-    (kind, text), _ = cluster.alarm.call_args
-    assert kind == "metrics"
-    assert text.startswith(f"metrics are not served at 127.0.0.1 port {port}: Address already in use")
+    (alarm,), _ = cluster.alarms.report.call_args
+    assert alarm.kind.code == "metrics"
+    assert alarm.text.startswith(f"metrics are not served at 127.0.0.1 port {port}: Address already in use")

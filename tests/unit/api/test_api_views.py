@@ -9,6 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from meshd.alarms import AlarmKind
 from meshd.api.status import status as status_of
 from meshd.bridges import views as bridge_views
 from meshd.bridges.bridges import Found
@@ -95,7 +96,8 @@ def test_status_counts_each_thing_in_its_own_field():
     for host, rank in zip(others, (Rank.FAILED, Rank.FAILED, Rank.LEFT), strict=False):
         ranked(one, host, rank)
     one.reconciler.found |= {"missing": ["a"], "stale": ["b", "c"]}
-    one.reconciler.tunnel_by, one.ready, one.alarms = lambda: "kernel", False, {"disk": "full"}
+    one.reconciler.tunnel_by, one.ready = lambda: "kernel", False
+    one.alarms.report(AlarmKind("disk")("full"))
     one.endpoints[b"e" * 16] = Endpoint(b"n" * 16, others[0].me, "db", 2, (), bytes(6), "eth0")
     for lag_s in (0.25, 0.0015):
         one.lag.note(one.now(), lag_s)

@@ -5,6 +5,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from meshd.alarms import AlarmKind
 from meshd.bridges import bridges, managers, ports
 from meshd.bridges.keeper import Keeper
 from meshd.bridges.ports import PortRequest
@@ -426,7 +427,7 @@ async def test_a_port_that_was_out_already_gets_back_what_it_had_within_one_boot
     await ports.confirm(site.cluster)
     site.restarted(boot)
     site.change("eth0", master="")
-    site.cluster.alarm("bridge-port eth0", "it is no port")
+    site.cluster.alarms.report(AlarmKind("bridge-port eth0")("it is no port"))
     await ports.remove(site.cluster, "br0", "eth0")
     what, move = site.kernel.moves[-1]
     assert (what, move.restore, site.cluster.alarms) == ("leave", restore, {})

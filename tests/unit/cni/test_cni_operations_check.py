@@ -148,9 +148,9 @@ async def test_what_only_keeps_new_containers_away_does_not_have_kubelet_evict_t
     runtime.cookie = 8
     assert (await runtime.code("ADD", tiny, container="c2"))[0] == 11
     assert (await runtime.code("STATUS", tiny))[0] == 0
-    host.stop_allocation("test", "its state was lost")
+    host.alarms.suspend_allocation("its state was lost")
     assert (await runtime.code("STATUS"))[0] == 0
-    host.resume_allocation("test")
+    host.alarms.resume_allocation()
     await host.drain(True)
     assert (await runtime.code("ADD", container="c2"))[0] == 11
     assert (await runtime.code("STATUS"))[0] == 0

@@ -1,64 +1,18 @@
 """Alarms are sorted into checks, worst first, and what can be pasted is found in them."""
 
-import ast
-import re
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from meshd import __version__
+from meshd.alarms import AlarmKind
 from meshd.diagnose import doctor
 from meshd.diagnose.doctor import Finding
+from meshd.hosts.health import DISK
 from meshd.model import Rank
 from tests.support.world import World
 from tests.unit.diagnose.asking import connected, ranked
-
-SOURCE = Path(doctor.__file__).parents[1]
-
-
-@pytest.mark.parametrize(
-    ("text", "remedy"),
-    [
-        ("the disk is bad: it is", ""),
-        ("IPv4 is not forwarded; run: sysctl -w net/ipv4/ip_forward=1", "sysctl -w net/ipv4/ip_forward=1"),
-        ("others may open /a/b (mode 0644): who reads that is in; chmod 600", "chmod 600"),
-        ("say which: meshctl key trust KEY; then", "meshctl key trust KEY"),
-        ("queries are dropped: ufw allow in on mo+ to fd53::53", "ufw allow in on mo+ to fd53::53"),
-        ("(meshctl diff has 1 more); run: iptables -I A; iptables -I B", "iptables -I A; iptables -I B"),
-    ],
-)
-def test_the_command_in_a_sentence_is_its_remedy(text, remedy):
-    assert doctor.said("x", doctor.WARN, text) == doctor.Finding("x", doctor.WARN, text, remedy)
-
-
-def alarm_kinds():
-    """The words by which alarms are raised anywhere: constants in capitals, and texts."""
-    found = set()
-    for path in SOURCE.rglob("*.py"):
-        text = path.read_text()
-        constants = {}
-        for node in ast.parse(text).body:
-            if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name | ast.Tuple):
-                targets = getattr(node.targets[0], "elts", [node.targets[0]])
-                values = getattr(node.value, "elts", [node.value]) if len(targets) > 1 else [node.value]
-                constants |= {
-                    t.id: v.value
-                    for t, v in zip(targets, values, strict=False)
-                    if isinstance(v, ast.Constant)
-                }
-        for raised in re.findall(r'(?:\.alarm\(|_tell\(cluster, |Alarm\()\s*("[a-z-]+"|[A-Z_]+)', text):
-            found.add(raised.strip('"') if raised.startswith('"') else constants.get(raised))
-    return found - {None}
-
-
-def test_each_alarm_belongs_to_one_check():
-    sorted_in = [kind for kinds in doctor.WATCHED.values() for kind in kinds]
-    assert len(sorted_in) == len({*sorted_in})
-    ends = {"relearnt", "reinstated"}
-    assert alarm_kinds() - {*sorted_in} - ends == set()
-    assert {*sorted_in} >= doctor.FATAL
 
 
 @pytest.mark.parametrize(
@@ -191,20 +145,20 @@ async def test_another_clock_is_compared_with_the_middle_of_the_round_trip():
     assert await doctor.clocks(here) == Finding("clock", "warn", "+2.0 s against host2", "timedatectl status")
 
 
-def test_only_an_alarm_with_which_the_host_cannot_work_is_a_failure():
+def test_an_alarm_is_listed_under_its_own_check_with_its_whole_remedy():
     (here,) = World().hosts
-    here.alarms = {kind: kind for kinds in doctor.WATCHED.values() for kind in kinds}
-    found = [*doctor.watched(here)]
-    assert [each.detail for each in found] == [*here.alarms]
-    assert {each.detail: each.check for each in found if each.state != "warn"} == {
-        "underlay": "address", "invitation": "peers", "cloned": "identity", "forgotten": "identity",
-        "rolled-back": "state", "disk": "state",
-    }  # fmt: skip
+    here.alarms.report(
+        AlarmKind("new", check="a new check", fatal=True)("broken", remedy="stop; rm 'a b'; start")
+    )
+    assert [each for each in doctor.watched(here) if each.state != "ok"] == [
+        Finding("a new check", "fail", "broken; run: stop; rm 'a b'; start", "stop; rm 'a b'; start")
+    ]
 
 
 async def test_each_check_has_a_line_and_the_worst_come_first():
     (here,) = World().hosts
-    here.alarms = {"other": "odd", "names": "no names", "disk": "full", "another": "strange"}
+    for kind in (AlarmKind("other"), AlarmKind("names", check="names"), DISK, AlarmKind("another")):
+        here.alarms.report(kind("broken"))
     here.kernel.lacking = lambda: {"ipvlan": "ipvlan networks", "macvlan": "macvlan networks"}
     fine = (
         "hosts", "agreement", "versions", "kernel", "room on disk", "daemon", "clock", "address", "peers", "identity", "keys",
@@ -212,7 +166,7 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
     )  # fmt: skip
     assert [(each.state, each.check) for each in await doctor.examine(here)] == [
         ("fail", "state"),
-        *(("warn", check) for check in ("operator's key", "names", "health", "health")),
+        *(("warn", check) for check in ("operator's key", "health", "names", "health")),
         *(("ok", check) for check in fine),
         ("absent", "kernel: ipvlan"),
         ("absent", "kernel: macvlan"),
@@ -221,7 +175,8 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
 
 async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
     here, two, three = connected(3)
-    two.alarms, here.streams.silent = {"disk": "full"}, {three.me}
+    two.alarms.report(DISK("full"))
+    here.streams.silent = {three.me}
     *lines, last = await doctor.examine_all(here, [two.me, three.me])
     assert lines == [replace(each, host="host2") for each in await doctor.examine(two)]
     assert replace(last, detail="") == Finding("daemon", "fail", "", "meshctl ping host3", "host3")

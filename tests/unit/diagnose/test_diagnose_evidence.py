@@ -8,6 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from meshd.alarms import AlarmKind
 from meshd.diagnose import evidence
 from meshd.diagnose.evidence import BEGIN, LOOK, Question
 from meshd.diagnose.path import End, Facts, Interface, Seen
@@ -158,7 +159,7 @@ async def test_without_a_watch_a_host_tells_what_it_knows_and_sends_no_probe(aut
     one, two, asked = await web_and_db()
     web, db = asked.ends
     two.kernel.far_end = {f"mh{db.id[:8]}": SimpleNamespace(name="eth0", up=False, ips=("10.1.0.9",))}.get
-    two.alarms["checksum-offload"] = "wrong"
+    two.alarms.report(AlarmKind("checksum-offload")("wrong"))
     two.reconciler.found["missing"] = [Finding("nft", "tables meshd", "gone")]
     for end, counter in ((web, 5), (db, 6)):
         item = two.store.get(Kind.ENDPOINT, bytes.fromhex(end.id))

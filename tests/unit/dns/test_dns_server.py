@@ -261,7 +261,7 @@ async def test_a_firewall_that_refuses_the_redirect_is_an_alarm_until_it_accepts
 
     works, rig.host.kernel.names.open = rig.host.kernel.names.open, refuse
     await rig.start()
-    assert rig.host.alarms == {"names": "containers do not find each other by name: no: mend it"}
+    assert rig.host.alarms == {"names": "containers do not find each other by name: no; mend it"}
     rig.host.kernel.names.open = works
     mock_clock.jump(server.CHECK_S)
     await settle()

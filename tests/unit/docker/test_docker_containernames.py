@@ -105,9 +105,6 @@ def shown(name, endpoint=EP, aliases=None, options=None):
 async def site():
     """A host with an endpoint of Docker's, an engine, and the reader of its names."""
     (cluster,) = World().hosts
-    cluster.told = {}
-    cluster.alarm = cluster.told.__setitem__
-    cluster.calm = lambda kind: cluster.told.pop(kind, None)
     await networks.create_network(cluster, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     request = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name=EP[:12])
     await attach(cluster, request, f"docker/{NET}/{EP}")
@@ -204,7 +201,7 @@ async def test_an_engine_that_is_away_or_breaks_off_is_followed_again(autojump_c
         names = ContainerNames(cluster)
         nursery.start_soon(names.run)
         await trio.sleep(3 * containernames.RETRY_S)
-        assert cluster.told == {}  # an engine that is not there is no trouble
+        assert cluster.alarms == {}  # an engine that is not there is no trouble
         engine.containers["c1"] = shown("/web")
         await nursery.start(engine.serve)
         await until(lambda: named(cluster)[0] == "web")
@@ -238,11 +235,11 @@ async def test_a_socket_that_is_closed_to_the_daemon_is_told_with_what_to_do(
 
         monkeypatch.setattr(trio, "open_unix_socket", refused)  # root may open any
         nursery.start_soon(ContainerNames(cluster).run)
-        await until(lambda: cluster.told)
-        assert "SupplementaryGroups=docker" in cluster.told["docker-names"]
+        await until(lambda: cluster.alarms)
+        assert "SupplementaryGroups=docker" in cluster.alarms["docker-names"]
         monkeypatch.setattr(trio, "open_unix_socket", open_)
         await nursery.start(engine.serve)
-        await until(lambda: not cluster.told)
+        await until(lambda: not cluster.alarms)
 
 
 async def test_an_endpoint_that_cannot_be_named_keeps_no_other_of_its_container_from_its_name(
@@ -330,7 +327,7 @@ async def test_the_sender_is_asked_again_after_any_trouble(autojump_clock, sende
         cluster.settings = config.Settings()
         nursery.start_soon(ContainerNames(cluster).run)
         await trio.testing.wait_all_tasks_blocked()
-        assert (len(sender), cluster.told) == (1, {})
+        assert (len(sender), cluster.alarms) == (1, {})
         await trio.sleep(11)
         assert named(cluster) == ("web", ())
 

@@ -27,7 +27,7 @@ async def test_an_endpoint_is_named_after_the_container_that_asked_for_its_addre
     for _ in range(2):
         await engine.well("NetworkDriver.CreateEndpoint", create)
     assert [each for each, _ in engine.endpoints()] == [name]
-    assert ALARM in engine.cluster.alarms, "only Docker 29 passes the name"
+    assert ALARM.code in engine.cluster.alarms, "only Docker 29 passes the name"
 
 
 @pytest.mark.parametrize(
@@ -49,9 +49,9 @@ async def test_docker_28_gets_a_warning_while_a_container_without_resolvers_runs
         await engine.run(name="web", **options)
         await engine.run(EP2, **{cnm.DNS_SERVERS: ["192.0.2.53"]})
     assert [line["container"] for line in logs if "hint" in line] == (["web"] if warned else [])
-    assert (ALARM in engine.cluster.alarms) == warned
+    assert (ALARM.code in engine.cluster.alarms) == warned
     await engine.stop(release=False)
-    assert ALARM not in engine.cluster.alarms
+    assert ALARM.code not in engine.cluster.alarms
 
 
 @pytest.mark.parametrize(("version", "warned"), [(27, False), (28, True)])
@@ -59,7 +59,7 @@ async def test_on_a_network_of_an_earlier_docker_the_engines_version_decides(ver
     engine = await site()
     await engine.run()
     await engine.cluster.part(ContainerNames)._name(Called(EP, "web", docker=version))
-    assert (ALARM in engine.cluster.alarms) == warned
+    assert (ALARM.code in engine.cluster.alarms) == warned
 
 
 async def test_an_interface_name_is_refused_since_docker_would_not_apply_it():

@@ -200,7 +200,7 @@ async def test_a_host_that_must_not_allocate_says_why():
     with pytest.raises(Unavailable, match="draining"):
         await attach(host, ask())
     await host.drain(False)
-    host.stop_allocation("test", "this disk was cloned")
+    host.alarms.suspend_allocation("this disk was cloned")
     with pytest.raises(Unavailable, match="this disk was cloned"):
         await attach(host, ask())
 

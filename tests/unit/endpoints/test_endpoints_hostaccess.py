@@ -89,10 +89,10 @@ async def test_a_host_that_must_not_allocate_gives_itself_no_address_either():
     network = await made(one.world)
     await attach(one, ask(1))
     await detach(one, *own(one), force=True)
-    one.stop_allocation("test", "state lost")
+    one.alarms.suspend_allocation("state lost")
     await hostaccess.keep(one, network)
     assert own(one) == []
-    one.resume_allocation("test")
+    one.alarms.resume_allocation()
     await hostaccess.keep(one, network)
     assert len(own(one)) == 1
 

@@ -28,6 +28,7 @@ from meshd.plan.host.parents import Upper
 from meshd.plan.objects import Route
 from meshd.plan.recovered import Running
 from meshd.state.networks.request import NetworkRequest
+from tests.support.alarms import text_of
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
 from tests.support.lan import ETH, OTHERS, STRANGER, ask, lab, make, packed
@@ -433,10 +434,10 @@ async def test_who_lost_a_device_is_told_of_once_and_released_with_its_namespace
     cluster.reconciler.lost = {made.id: WHY}
     orphans = Orphans()
     for _ in range(2):
-        assert await orphans.look(cluster) == f"{made.endpoint.name}: {WHY}"
+        assert text_of(await orphans.look(cluster)) == f"{made.endpoint.name}: {WHY}"
     assert [event["kind"] for event in cluster.events.kept()].count("endpoint-stale") == 1
     here.unlink()
-    assert await orphans.look(cluster) == ""
+    assert text_of(await orphans.look(cluster)) == ""
     assert made.id not in cluster.endpoints
 
 

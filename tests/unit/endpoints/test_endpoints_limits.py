@@ -12,6 +12,7 @@ from meshd.kernel.host.neighlimits import NeighLimit
 from meshd.model import Attachment, Endpoint
 from meshd.networks import networks
 from meshd.state.networks.request import NetworkRequest
+from tests.support.alarms import text_of
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
@@ -66,16 +67,16 @@ async def test_other_hosts_and_own_endpoints_count_as_neighbours_to_learn():
 
 def test_a_small_table_is_named_with_the_setting_that_makes_it_larger():
     limits = {V4: NeighLimit(1024, 0), V6: NeighLimit(1024, 0)}
-    assert neighbour_trouble({V4: 819, V6: 0}, limits, limits) == ""
-    assert "820 hosts" in neighbour_trouble({V4: 820, V6: 0}, limits, limits)
-    assert "net.ipv6.neigh.default.gc_thresh3" in neighbour_trouble({V4: 0, V6: 900}, limits, limits)
-    assert neighbour_trouble({V4: 900}, {V4: NeighLimit(32768, 0)}, {}) == ""
+    assert text_of(neighbour_trouble({V4: 819, V6: 0}, limits, limits)) == ""
+    assert "820 hosts" in text_of(neighbour_trouble({V4: 820, V6: 0}, limits, limits))
+    assert "net.ipv6.neigh.default.gc_thresh3" in text_of(neighbour_trouble({V4: 0, V6: 900}, limits, limits))
+    assert text_of(neighbour_trouble({V4: 900}, {V4: NeighLimit(32768, 0)}, {})) == ""
 
 
 def test_a_table_that_was_full_is_named_but_not_for_what_was_before_the_start():
     before = {V4: NeighLimit(1024, 5)}
-    assert neighbour_trouble({}, {V4: NeighLimit(1024, 5)}, before) == ""
-    assert "was full 2 times" in neighbour_trouble({}, {V4: NeighLimit(1024, 7)}, before)
+    assert text_of(neighbour_trouble({}, {V4: NeighLimit(1024, 5)}, before)) == ""
+    assert "was full 2 times" in text_of(neighbour_trouble({}, {V4: NeighLimit(1024, 7)}, before))
 
 
 def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighbour(monkeypatch):
@@ -89,7 +90,7 @@ def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighb
 
 def test_tables_of_other_families_and_overflows_of_unknown_age_are_passed_over():
     limits = {socket.AF_BRIDGE: NeighLimit(0, 0), V4: NeighLimit(1000, 9)}
-    assert neighbour_trouble({V4: 799}, limits, {}) == ""
-    assert "keeps 1000 neighbours: raise net.ipv4.neigh.default.gc_thresh3" in neighbour_trouble(
-        {V4: 800}, limits, {}
+    assert text_of(neighbour_trouble({V4: 799}, limits, {})) == ""
+    assert "keeps 1000 neighbours; raise net.ipv4.neigh.default.gc_thresh3" in text_of(
+        neighbour_trouble({V4: 800}, limits, {})
     )

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from meshd.endpoints.detach import release
 from meshd.endpoints.orphans import Orphans, namespace_ended
 from meshd.errors import Conflict
+from tests.support.alarms import text_of
 from tests.support.lan import ETH, ask, lab, make
 from tests.support.world import attach
 from tests.unit.interleave import before, waits_for
@@ -23,14 +24,16 @@ async def orphaned(count=1):
 @pytest.mark.parametrize(("count", "more"), [(5, []), (7, ["and 2 more endpoints"])])
 async def test_five_are_named_and_the_others_counted(autojump_clock, count, more):
     cluster, _ = await orphaned(count)
-    assert (await Orphans().look(cluster)).split("; ") == [f"e{n}: no parent" for n in range(5)] + more
+    assert (text_of(await Orphans().look(cluster))).split("; ") == [
+        f"e{n}: no parent" for n in range(5)
+    ] + more
 
 
 @pytest.mark.parametrize("record", ["endpoints", "attachments"])
 async def test_one_whose_record_is_gone_is_not_named(autojump_clock, record):
     cluster, made = await orphaned()
     del getattr(cluster, record)[made.id]
-    assert await Orphans().look(cluster) == ""
+    assert text_of(await Orphans().look(cluster)) == ""
 
 
 async def test_each_loss_of_the_device_is_an_event(autojump_clock):

@@ -15,7 +15,7 @@ JOIN = "meshctl join TOKEN"
 
 def said(host):
     admission_checks.look(host)
-    return host.alarms.get(admission_checks.REFUSED, "")
+    return host.alarms.get(admission_checks.REFUSED.code, "")
 
 
 @pytest.mark.parametrize(

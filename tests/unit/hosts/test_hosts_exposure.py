@@ -1,5 +1,7 @@
 """A key that others may read is told."""
 
+import subprocess
+
 import pytest
 
 from meshd.config import parse
@@ -20,19 +22,17 @@ def files(tmp_path):
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620, 0o644])
 def test_a_secret_that_others_may_open_is_told_until_it_is_closed(files, mode):
-    assert exposed(files) == ""
+    assert exposed(files) is None
     for file in files:
         file.chmod(mode)
-        assert exposed(files) == (
-            f"others than its owner may open {file} (mode {mode:04o}): who reads that is a member of the cluster; chmod 600"
-        )
+        assert f"can open {file} (mode {mode:04o})" in exposed(files).summary
         file.chmod(0o400)
-    assert exposed(files) == ""
+    assert exposed(files) is None
 
 
 def test_one_that_is_not_there_is_nobodys_to_read(files):
     files[0].unlink()
-    assert exposed(files) == ""
+    assert exposed(files) is None
 
 
 def test_both_keyrings_and_the_identity_are_secrets_and_all_open_ones_are_named(files, tmp_path):
@@ -40,4 +40,6 @@ def test_both_keyrings_and_the_identity_are_secrets_and_all_open_ones_are_named(
     for file in files:
         file.chmod(0o602)
     files[0].unlink()
-    assert f"{files[1]} (mode 0602), {files[2]} (mode 0602):" in exposed(files)
+    assert f"{files[1]} (mode 0602), {files[2]} (mode 0602)," in exposed(files).summary
+    subprocess.run(["sh", "-c", exposed(files).remedy], check=True)
+    assert exposed(files) is None

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from meshd.alarms import AlarmKind
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
 from meshd.hosts import health, mtuwatch, rollback
@@ -22,7 +23,7 @@ def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_
     assert status_line(host) == "STATUS=host1: hosts: 4 alive; 0 endpoints here; kernel in sync"
     for other, rank in zip(world.hosts[2:], (Rank.FAILED, Rank.LEFT), strict=True):
         host.sees(other, rank)
-    host.alarms["disk"] = "full"
+    host.alarms.report(AlarmKind("disk")("full"))
     host.reconciler.found |= {"missing": ["a", "b"], "stale": ["c"]}
     assert status_line(host) == (
         "STATUS=host1: hosts: 2 alive, 1 failed; 0 endpoints here; kernel 2 missing, 1 stale; 1 to see to (meshctl status)"
@@ -47,7 +48,7 @@ async def test_the_manager_is_told_what_has_changed_and_again_what_did_not_reach
     told.clear()
     await trio.sleep(3 * STATUS_S)
     assert told == []
-    host.alarms["disk"] = "full"
+    host.alarms.report(AlarmKind("disk")("full"))
     await trio.sleep(3 * STATUS_S)
     assert told == [status_line(host)]
 
@@ -90,7 +91,8 @@ async def test_health_has_a_line_from_each_source():
         await attach(host, AttachRequest(name, Netns(cookie)))
     del host.networks[last.id]
     await create_network(host, NetworkRequest("elsewhere"))
-    host.alarms["disk"], host.gossip.trouble = "the disk is full", lambda: "nothing can be sent"
+    host.alarms.report(AlarmKind("disk")("the disk is full"))
+    host.gossip.trouble = lambda: "nothing can be sent"
     host.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
     host.part(MtuWatch).look(host)
     host.reconciler.trouble_of_tunnel = KernelError("no tunnel")

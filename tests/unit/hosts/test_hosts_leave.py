@@ -275,7 +275,7 @@ async def test_a_host_that_must_not_allocate_takes_nothing_over():
     record = Item(Kind.FORGOTTEN, two.me, Version(0, 1, one.me), Forgotten("host2", "host1"))
     one.take(record)
     owned = free_at(one, network)
-    one.stop_allocation("test", "state lost")
+    one.alarms.suspend_allocation("state lost")
     await take_over(one)
     assert free_at(one, network) == owned
 
@@ -351,7 +351,7 @@ async def test_nobody_is_named_while_space_is_given_away_that_the_successors_wer
 async def test_a_host_that_must_not_allocate_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
-    one.stop_allocation("test", "state lost")
+    one.alarms.suspend_allocation("state lost")
     await name_successors(one)
     assert one.grants.successors(network) == ()
 
@@ -392,8 +392,8 @@ async def leaving():
     await blue(world)
     host = world.hosts[1]
     await attach(host, ask())
-    host.stop_allocation = lambda kind, why: steps.append(("stop", kind, len(host.endpoints)))
-    host.resume_allocation = lambda kind: steps.append(("resume", kind))
+    host.alarms.suspend_allocation = lambda why: steps.append(("stop", "leaving", len(host.endpoints)))
+    host.alarms.resume_allocation = lambda: steps.append(("resume", "leaving"))
     pump = host.gossip.pump
     host.node.leave = lambda now: steps.append("leave")
     host.gossip.pump = lambda: steps.append("pump") if steps[-1:] == ["leave"] else pump()
@@ -526,7 +526,7 @@ async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_rec
 async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
-    before(one.asks, "held_by", lambda: one.stop_allocation("test", "state lost"))
+    before(one.asks, "held_by", lambda: one.alarms.suspend_allocation("state lost"))
     await name_successors(one)
     assert one.grants.successors(network) == ()
 

@@ -51,7 +51,7 @@ async def test_without_an_address_the_host_looks_every_second_and_else_seldom(au
     async with trio.open_nursery() as nursery:
         nursery.start_soon(own.run)
         for lost, expected in ((False, 2), (True, 60)):
-            (host.alarm if lost else host.calm)(ownaddress.ALARM, *["lost"] * lost)
+            host.alarms.update(ownaddress.ALARM, ownaddress.ALARM("lost") if lost else None)
             own.changed()
             await trio.sleep(1)
             looks.clear()
@@ -278,7 +278,7 @@ def failing(host, error):
     [
         (
             ConfigError("no address", "set one"),
-            "peers cannot reach this host: no address: set one",
+            "peers cannot reach this host: no address; set one",
             [True] * 2,
         ),
         (Unavailable("no disk"), "peers cannot reach this host: no disk", [False] * 2),

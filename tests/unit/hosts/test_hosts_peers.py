@@ -10,6 +10,7 @@ from meshd.hosts.peers import Solitude, namesakes
 from meshd.model import Rank
 from meshd.swim.members import bearers
 from meshd.swim.suspicion import Suspicion
+from tests.support.alarms import text_of
 from tests.support.world import World
 
 
@@ -24,20 +25,20 @@ def called(world, number, name, rank=Rank.ALIVE):
 def test_living_hosts_of_one_name_are_named_with_what_tells_them_apart():
     world = World(4)
     members = world.hosts[0].members
-    assert namesakes(members.values()) == ""
+    assert text_of(namesakes(members.values())) == ""
     called(world, 2, "host2")
-    said = namesakes(members.values())
+    said = text_of(namesakes(members.values()))
     assert said.startswith("several hosts have one name: host2 (")
     for host, address in ((world.hosts[1], "192.0.2.2"), (world.hosts[2], "192.0.2.3")):
         assert f"{host.me.hex()[:8]} at {address}" in said
     members[world.hosts[2].me].suspicion = Suspicion(1, 0.0, 1)
-    assert namesakes(members.values()) == "", "it may just have been set up anew"
+    assert text_of(namesakes(members.values())) == "", "it may just have been set up anew"
     called(world, 2, "host2", Rank.FAILED)
-    assert namesakes(members.values()) == "", "it was set up anew"
+    assert text_of(namesakes(members.values())) == "", "it was set up anew"
     called(world, 2, "host2")
     before = members[world.hosts[2].me]
     before.facts = msgspec.structs.replace(before.facts, address=bytes((192, 0, 2, 2)))
-    assert namesakes(members.values()) == "", "nobody has noticed yet that the one before is gone"
+    assert text_of(namesakes(members.values())) == "", "nobody has noticed yet that the one before is gone"
 
 
 @pytest.mark.parametrize(
@@ -71,18 +72,18 @@ def test_a_host_that_hears_none_of_those_it_knows_says_so_after_a_while_and_unti
     world = World(3)
     one, two, three = world.hosts
     solitude = Solitude()
-    assert solitude.look(one) == ""
+    assert text_of(solitude.look(one)) == ""
     world.down |= {two.me, three.me}
-    assert solitude.look(one) == ""
+    assert text_of(solitude.look(one)) == ""
     world.time += SOLITUDE_TOLD_S - 1
-    assert solitude.look(one) == ""
+    assert text_of(solitude.look(one)) == ""
     world.time += 1
-    assert solitude.look(one).startswith("none of the other hosts is heard: host2, host3; ")
-    assert "own address" not in solitude.look(one)
+    assert text_of(solitude.look(one)).startswith("none of the other hosts is heard: host2, host3; ")
+    assert "own address" not in text_of(solitude.look(one))
     world.down.remove(two.me)
-    assert solitude.look(one) == ""
+    assert text_of(solitude.look(one)) == ""
     world.down.add(two.me)
-    assert solitude.look(one) == "", "it begins anew"
+    assert text_of(solitude.look(one)) == "", "it begins anew"
 
 
 def test_a_host_whose_others_have_all_gone_for_good_is_no_lonely_one():
@@ -92,7 +93,7 @@ def test_a_host_whose_others_have_all_gone_for_good_is_no_lonely_one():
     world.down.add(two.me)
     called(world, 1, "host2", Rank.LEFT)
     for _ in range(2):
-        assert solitude.look(one) == ""
+        assert text_of(solitude.look(one)) == ""
         world.time += SOLITUDE_TOLD_S
 
 
@@ -107,8 +108,8 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     solitude.look(one)
     world.time += SOLITUDE_TOLD_S
     one.members[two.me] = one.members.pop(two.me)  # behind host3
-    assert solitude.look(one).startswith("none of the other hosts is heard: host2, host3; ")
-    assert solitude.look(one).endswith(
+    assert text_of(solitude.look(one)).startswith("none of the other hosts is heard: host2, host3; ")
+    assert text_of(solitude.look(one)).endswith(
         "; host2 has this host's own address, 192.0.2.1: give one of them another"
     )
 
@@ -117,14 +118,14 @@ def test_a_host_that_hears_one_other_is_never_lonely():
     one, _ = (world := World(2)).hosts
     solitude = Solitude()
     for world.time in (0, 1000):
-        assert solitude.look(one) == ""
+        assert text_of(solitude.look(one)) == ""
 
 
 def test_shared_names_are_in_order_and_four_at_most():
     world = World(10)
     for number, name in enumerate("eeddccbbaa"):
         called(world, number, name)
-    said = namesakes(world.hosts[0].members.values())
+    said = text_of(namesakes(world.hosts[0].members.values()))
     assert re.findall(r"(\w) \(", said) == ["a", "b", "c", "d"]
     assert ") and 1 more;" in said
-    assert namesakes(reversed(world.hosts[0].members.values())) == said
+    assert text_of(namesakes(reversed(world.hosts[0].members.values()))) == said

@@ -12,6 +12,7 @@ from meshd.plan import names
 from meshd.plan.objects import Finding
 from meshd.swim.members import Member
 from meshd.swim.suspicion import Suspicion
+from tests.support.alarms import text_of
 from tests.support.world import World
 
 CARD, OTHER_CARD = b"\2" + bytes(5), b"\2" + bytes(4) + b"\1"
@@ -37,7 +38,7 @@ async def test_it_gives_up_the_one_before_and_nobody_else_does():
     world, old, new = reinstalled()
     for host in world.hosts[:2]:
         await succeed(host)
-        assert unsettled(host) == "", "it is being settled"
+        assert text_of(unsettled(host)) == "", "it is being settled"
         assert not host.forgotten
     await succeed(new)
     for host in (*world.hosts[:2], new):
@@ -58,21 +59,21 @@ async def test_where_it_may_be_another_machine_an_operator_is_asked_with_the_com
         assert not host.forgotten
         called = "host3" if "name" in differs else old.me.hex()[:8]
         place = f"{differs.get('name', 'host3')} at 192.0.2.3 has taken the place of {called}, "
-        assert unsettled(host).startswith(place)
-        assert unsettled(host).endswith(f": meshctl forget {called} --fenced")
+        assert text_of(unsettled(host)).startswith(place)
+        assert text_of(unsettled(host)).endswith(f": meshctl forget {called} --fenced")
 
 
 def test_nobody_is_asked_to_forget_a_host_that_may_run():
     world, old, new = reinstalled(name="host9")
     host = world.hosts[0]
     host.members[old.me].last_seen = host.now() - 1
-    assert unsettled(host) == "", "it was just heard"
+    assert text_of(unsettled(host)) == "", "it was just heard"
     host.members[old.me].last_seen = host.now() - HEARD_S - 1
-    assert unsettled(host)
-    host.alarms[SHARED] = "two hosts have one address"
-    assert unsettled(host) == ""
+    assert text_of(unsettled(host))
+    host.alarms.report(SHARED("two hosts have one address"))
+    assert text_of(unsettled(host)) == ""
     world.down |= {each.me for each in world.hosts[:2]}
-    assert unsettled(new) == "", "who is alone cannot tell"
+    assert text_of(unsettled(new)) == "", "who is alone cannot tell"
 
 
 @pytest.mark.parametrize("differs", [{"rank": Rank.ALIVE}, {"rank": Rank.LEFT}, {"number": 7}])
@@ -81,7 +82,7 @@ async def test_a_host_that_lives_has_left_or_was_elsewhere_has_no_successor(diff
     for host in (world.hosts[0], new):
         await succeed(host)
         assert not host.forgotten
-        assert unsettled(host) == ""
+        assert text_of(unsettled(host)) == ""
 
 
 @pytest.mark.parametrize("named", [names.veth, names.peer, names.container_device])
@@ -108,7 +109,7 @@ async def test_in_doubt_nobody_is_given_up_and_the_kernel_is_not_read(doubt):
     _, old, new = reinstalled()
     new.reconciler.diff = None
     if doubt == "shared address":
-        new.alarms[SHARED] = "two hosts have one address"
+        new.alarms.report(SHARED("two hosts have one address"))
     else:
         del new.hosts[old.me if doubt == "no old record" else new.me]
     await succeed(new)
@@ -119,9 +120,9 @@ def test_two_living_hosts_are_enough_to_tell_and_a_failed_one_replaces_nobody():
     world, _, new = reinstalled(name="host9")
     host = world.hosts[0]
     world.down.add(world.hosts[1].me)
-    assert unsettled(host)
+    assert text_of(unsettled(host))
     host.knows(new.me, Rank.FAILED, host.members[new.me].facts)
-    assert unsettled(host) == ""
+    assert text_of(unsettled(host)) == ""
 
 
 async def test_of_several_hosts_before_each_is_given_up_or_named():
@@ -130,7 +131,7 @@ async def test_of_several_hosts_before_each_is_given_up_or_named():
         id_ = letter * 16
         new.knows(id_, Rank.FAILED, new.members[old.me].facts)
         new.hosts[id_] = msgspec.structs.replace(new.hosts[old.me], hardware=card)
-    assert re.findall(r"forget (\w+)", unsettled(new)) == ["61616161", "63636363"]
+    assert re.findall(r"forget (\w+)", text_of(unsettled(new))) == ["61616161", "63636363"]
     await succeed(new)
     assert [*new.forgotten] == [old.me, b"b" * 16]
 
@@ -139,6 +140,6 @@ def test_a_suspect_host_replaces_one_and_a_host_at_another_port_does_not():
     world, _, new = reinstalled(name="host9")
     host, member = world.hosts[0], world.hosts[0].members[new.me]
     member.suspicion = Suspicion(1, 0.0, 1)
-    assert unsettled(host)
+    assert text_of(unsettled(host))
     host.members[new.me] = Member(new.me, member.version, msgspec.structs.replace(member.facts, port=7000))
-    assert unsettled(host) == ""
+    assert text_of(unsettled(host)) == ""

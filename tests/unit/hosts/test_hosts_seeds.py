@@ -20,6 +20,7 @@ from meshd.hosts.seeds import (
     resolve,
 )
 from meshd.model import Address
+from tests.support.alarms import text_of
 from tests.support.world import World
 
 ONE, TWO, SIX = (Address(host, 7947) for host in ("192.0.2.2", "192.0.2.3", "2001:db8::2"))
@@ -47,7 +48,7 @@ async def test_a_name_stands_for_all_its_addresses_of_this_hosts_family(autojump
     assert seeds.addresses == [TWO, ONE, SIX]
     seeds.family = 4
     assert seeds.addresses == [TWO, ONE]
-    assert seeds.trouble() == ""
+    assert text_of(seeds.trouble()) == ""
     seeds.use(parse_all(["host2:7000"]))
     assert seeds.addresses == [], "another port is another seed"
 
@@ -60,7 +61,7 @@ async def test_a_name_that_is_not_there_or_hangs_holds_up_no_other_and_is_told(a
     await seeds.look()
     assert trio.current_time() - before == LOOKUP_S
     assert seeds.addresses == [ONE]
-    said = seeds.trouble()
+    said = text_of(seeds.trouble())
     for part in (
         "gone (Name or service not known)", f"slow (no answer within {LOOKUP_S:g} s)",
         "six (has no IPv4 address, as this host has)",
@@ -71,7 +72,7 @@ async def test_a_name_that_is_not_there_or_hangs_holds_up_no_other_and_is_told(a
     await seeds.look()
     assert seeds.addresses == [ONE], "the resolver may be away"
     seeds.use(parse_all(["good"]))
-    assert "gone" not in seeds.trouble()
+    assert "gone" not in text_of(seeds.trouble())
 
 
 async def test_very_many_names_wait_their_turn_and_end_by_the_same_time(autojump_clock):
@@ -94,11 +95,11 @@ async def test_names_are_looked_up_again_while_this_host_is_alone_and_at_a_reloa
     async with trio.open_nursery() as nursery:
         nursery.start_soon(seeds.run, host, told.append)
         await trio.sleep(1)
-        assert "host2 (Name or service not known)" in host.alarms[ALARM]
+        assert "host2 (Name or service not known)" in host.alarms[ALARM.code]
         resolver.names["host2"] = [ONE.host]
         await trio.sleep(AGAIN_S)
         assert told[-1] == [ONE]
-        assert ALARM not in host.alarms
+        assert ALARM.code not in host.alarms
         world.down.clear()
         asked = len(resolver.asked)
         await trio.sleep(REFRESH_S / 2)
@@ -123,13 +124,13 @@ async def test_a_host_that_never_met_anybody_names_its_seeds_after_a_while(autoj
     async with trio.open_nursery() as nursery:
         nursery.start_soon(seeds.run, host, lambda _: None)
         await trio.sleep(1)
-        assert UNANSWERED not in host.alarms
+        assert UNANSWERED.code not in host.alarms
         world.time += SOLITUDE_TOLD_S
         await trio.sleep(AGAIN_S)
-        assert host.alarms[UNANSWERED].startswith(f"none of the seeds answers: host2 ({TWO.host}); ")
+        assert host.alarms[UNANSWERED.code].startswith(f"none of the seeds answers: host2 ({TWO.host}); ")
         seeds.use(parse_all([own]))
         await trio.sleep(0.1)
-        assert UNANSWERED not in host.alarms, "it is the first host"
+        assert UNANSWERED.code not in host.alarms, "it is the first host"
         nursery.cancel_scope.cancel()
 
 
@@ -173,10 +174,10 @@ async def test_an_error_without_a_number_is_told_in_its_words_until_the_seed_is_
     seeds = Seeds(["b", "a"], refuse)
     seeds.family = 4
     await seeds.look()
-    assert "names: a (label too long), b (label too long);" in seeds.trouble()
+    assert "names: a (label too long), b (label too long);" in text_of(seeds.trouble())
     seeds.use(parse_all(["a"]))
     seeds.use(parse_all(["a", "b"]))
-    assert "names: a (label too long);" in seeds.trouble()
+    assert "names: a (label too long);" in text_of(seeds.trouble())
 
 
 @pytest.mark.parametrize("found", [[ONE.host], None])
@@ -187,14 +188,14 @@ async def test_a_seed_that_is_dropped_while_it_is_looked_up_stays_dropped(found)
 
     seeds = Seeds(["host2"], reloaded_meanwhile)
     await seeds.look()
-    assert (seeds.addresses, seeds.trouble()) == ([], "")
+    assert (seeds.addresses, text_of(seeds.trouble())) == ([], "")
 
 
 async def test_a_name_keeps_its_addresses_over_a_reload_and_any_family_will_do_at_first():
     seeds = Seeds(["host2"], Resolver(host2=[SIX.host]))
     await seeds.look()
     seeds.use(parse_all(["host2", "192.0.2.3"]))
-    assert (seeds.addresses, seeds.trouble()) == ([SIX, TWO], "")
+    assert (seeds.addresses, text_of(seeds.trouble())) == ([SIX, TWO], "")
     seeds.family = 6
     assert seeds.addresses == [SIX]
 
@@ -218,7 +219,7 @@ async def test_names_without_any_address_of_this_hosts_family_are_told_in_order(
     seeds = Seeds(["c", "b", "a"], Resolver(c=[ONE.host], b=[ONE.host, SIX.host], a=[TWO.host]))
     seeds.family = 6
     await seeds.look()
-    assert re.findall(r"(\w) \(has no IPv6", seeds.trouble()) == ["a", "c"]
+    assert re.findall(r"(\w) \(has no IPv6", text_of(seeds.trouble())) == ["a", "c"]
 
 
 async def test_a_lookup_takes_none_of_the_threads_that_other_work_shares(monkeypatch):

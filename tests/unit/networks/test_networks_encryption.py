@@ -11,6 +11,7 @@ from meshd.networks import encryption
 from meshd.networks.networks import create_network
 from meshd.plan.changes.ops import SetFirewall
 from meshd.state.networks.request import NetworkRequest
+from tests.support.alarms import texts_of
 from tests.support.world import World
 
 RED = Network("red", "overlay", (), options={"encrypted": "yes"})
@@ -33,15 +34,17 @@ async def test_a_host_without_wireguard_takes_no_encrypted_network(pair):
 
 def test_status_says_what_keeps_encrypted_networks_from_other_hosts(pair):
     one, other = pair
-    assert encryption.health(one) == []
+    assert texts_of(encryption.health(one)) == []
     one.reconciler.trouble_of_tunnel = KernelError("the tunnel is down", "put it up")
-    assert encryption.health(one) == ["encrypted networks reach no other host: the tunnel is down; put it up"]
+    assert texts_of(encryption.health(one)) == [
+        "encrypted networks reach no other host: the tunnel is down; put it up"
+    ]
     assert encryption.trouble(one, RED) is one.reconciler.trouble_of_tunnel
     one.reconciler.trouble_of_tunnel = None
     one.hosts[other.me] = msgspec.structs.replace(one.hosts[other.me], tunnel=b"k" * 32)
     one.reconciler.silent_in_tunnel = frozenset({b"k" * 32})
     one.settings = Settings(gossip=GossipSettings(advertise="203.0.113.7"))
-    (line,) = encryption.health(one)
+    (line,) = texts_of(encryption.health(one))
     assert line.startswith("encrypted networks do not reach host2: two hosts behind NAT")
     assert line.endswith("forward UDP 17947 to this host")
 
@@ -58,7 +61,7 @@ def test_trouble_of_the_tunnel_is_none_of_a_network_in_clear(pair):
     one, _ = pair
     one.reconciler.trouble_of_tunnel = KernelError("the tunnel is down")
     assert encryption.trouble(one, Network("blue", "overlay", ())) is None
-    assert encryption.health(one) == ["encrypted networks reach no other host: the tunnel is down"]
+    assert texts_of(encryption.health(one)) == ["encrypted networks reach no other host: the tunnel is down"]
 
 
 def test_nat_is_blamed_only_behind_nat_and_for_hosts_that_are_alive_and_known():
@@ -66,10 +69,10 @@ def test_nat_is_blamed_only_behind_nat_and_for_hosts_that_are_alive_and_known():
     one.hosts[two.me] = msgspec.structs.replace(one.hosts[two.me], tunnel=b"k" * 32)
     del one.hosts[three.me]
     one.reconciler.silent_in_tunnel = frozenset({b"k" * 32})
-    assert encryption.health(one) == []
+    assert texts_of(encryption.health(one)) == []
     one.settings = Settings(gossip=GossipSettings(advertise="203.0.113.7"))
     one.world.down.add(two.me)
-    assert encryption.health(one) == []
+    assert texts_of(encryption.health(one)) == []
 
 
 def test_status_and_doctor_name_each_missing_barrier_and_warn_when_both_are_lost(pair, monkeypatch):
@@ -79,16 +82,19 @@ def test_status_and_doctor_name_each_missing_barrier_and_warn_when_both_are_lost
         return [(each.state, each.remedy) for each in doctor.watched(one) if "barrier" in each.detail]
 
     one.reconciler.refused = {SetFirewall("rules"): KernelError("nft refused")}
-    assert encryption.health(one) == checks() == [], "no encrypted network is on this host"
+    assert texts_of(encryption.health(one)) == checks() == [], "no encrypted network is on this host"
     monkeypatch.setattr(encryption, "in_use", lambda cluster: True)
-    (line,) = encryption.health(one)
-    assert "firewall barrier against clear text (the other barrier still holds); check nft" in line
+    (line,) = texts_of(encryption.health(one))
+    assert "firewall barrier against clear text (the other barrier still holds): nft refused" in line
     one.reconciler.barrier_fault = "routing table 52 sends the tunnel's packets to eth0"
-    assert ["may leave this host unencrypted" in line for line in encryption.health(one)] == [True, True]
+    assert ["may leave this host unencrypted" in line for line in texts_of(encryption.health(one))] == [
+        True,
+        True,
+    ]
     assert checks() == [("fail", "ip -6 rule"), ("fail", "nft list ruleset")]
     one.reconciler.refused, one.reconciler.barrier_fault = {}, ""
     assert checks() == [("ok", "")]
     one.reconciler.trouble = KernelError("nft is not installed")
-    assert encryption.health(one) == [
+    assert texts_of(encryption.health(one)) == [
         "the barriers of encrypted networks cannot be checked: nft is not installed"
     ]

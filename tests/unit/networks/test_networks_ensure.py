@@ -117,7 +117,7 @@ async def test_one_that_has_an_endpoint_by_then_stays(autojump_clock):
 
 async def test_a_host_that_gives_no_address_still_has_its_default_bridge_and_makes_nothing_else():
     (one,) = World(1).hosts
-    one.stop_allocation("test", "its state was lost")
+    one.alarms.suspend_allocation("its state was lost")
     assert (await ensure_default_bridge(one)).body.name == "bridge"
     with pytest.raises(Unavailable, match="no network can be made: its state was lost"):
         await ensure_network(one, BLUE)
@@ -129,7 +129,7 @@ async def test_two_callers_on_one_host_get_one_network_and_other_conflicts_stay_
     assert (first[1], unsigned(second[0]), second[1]) == (True, first[0], False)
     with pytest.raises(Conflict, match="overlaps network blue"):
         await ensure_network(one, NetworkRequest("red", subnets=BLUE.subnets))
-    one.stop_allocation("test", "state lost")
+    one.alarms.suspend_allocation("state lost")
     assert await ensure_network(one, BLUE) == second
 
 

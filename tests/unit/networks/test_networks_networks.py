@@ -302,7 +302,7 @@ async def test_networks_in_each_others_way_are_an_alarm_until_one_is_gone():
     for host, said in ((one, True), (two, False)):
         ConflictWatch(host).check()
         assert (
-            "networks that no host can be on both of: blue and loc (10.1.0.0/25); " in str(host.alarms)
+            "networks that no host can be on both of: blue and loc (10.1.0.0/25); " in str(dict(host.alarms))
         ) == said
     await remove_network(one, "loc")
     assert mine.id not in one.networks
@@ -398,7 +398,7 @@ def test_a_name_or_a_whole_id_is_found_without_a_walk_and_the_name_goes_first():
 
 def test_a_host_that_lost_its_state_takes_no_endpoints():
     (host,) = World().hosts
-    host.stop_allocation("test", "state lost")
+    host.alarms.suspend_allocation("state lost")
     with pytest.raises(Unavailable, match="no address can be given: state lost"):
         networks.check_takes_endpoints(host, record("01", "red").body)
 

@@ -258,7 +258,7 @@ async def test_a_host_that_lost_its_state_adds_no_subnet():
     world = World(2)
     one, two = world.hosts
     await made(world, "10.1.0.0/24")
-    one.stop_allocation("test", "state lost")
+    one.alarms.suspend_allocation("state lost")
     with pytest.raises(Conflict, match="no subnet can be added: state lost"):
         await update_network(two, "blue", more("10.2.0.0/24"))
 

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from meshd.alarms import Alarm
 from meshd.messages import DIGEST_BYTES, Announce, Nack, News, Stamp, Stamps
 from meshd.model import (
     NO_PARENT,
@@ -18,7 +19,7 @@ from meshd.model import (
     Rank,
     Version,
 )
-from meshd.node import Alarm, Changed, FetchWanted, Node, PathChanged, StreamProbeWanted, SyncWanted, Trust
+from meshd.node import Changed, FetchWanted, Node, PathChanged, StreamProbeWanted, SyncWanted, Trust
 from meshd.node.core import ALONE_S, FETCH_AGAIN_S, SYNCS_AT_ONCE
 from meshd.node.sync import SyncSession
 from meshd.spread.rings import RINGS
@@ -417,7 +418,7 @@ def test_junk_is_counted_and_changes_nothing(net):
 
 
 def alarms(net, name):
-    return [event.kind for event in net.events[name] if isinstance(event, Alarm)]
+    return [event.kind.code for event in net.events[name] if isinstance(event, Alarm)]
 
 
 def own_item(name, kind):

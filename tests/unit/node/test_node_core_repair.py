@@ -6,9 +6,10 @@ import pytest
 from msgspec.structs import replace
 from node_peers import BOOT, Among, address, host, member, record, underlay
 
+from meshd.alarms import Alarm
 from meshd.messages import Buckets, Done, News, Ping, Stamp, Stamps, SyncOpen, View, Want
 from meshd.model import NO_PARENT, Forgotten, Grant, Item, Kind, Opaque, Rank, Released, Version
-from meshd.node import Alarm, SyncWanted
+from meshd.node import SyncWanted
 from meshd.state.addresses.grants import grant_item
 
 
@@ -199,7 +200,7 @@ def test_a_host_is_in_sync_once_two_living_peers_agree_and_after_a_loss_once_two
         here.ping(1, agrees=False)
         assert here.node.in_sync(here.now), "later differences do not undo it"
         here.node.distrust("lost", here.now)
-    assert [alarm.kind for alarm in here.events(Alarm)] == ["rolled-back", "relearnt", "rolled-back"]
+    assert [alarm.kind.code for alarm in here.events(Alarm)] == ["rolled-back", "relearnt", "rolled-back"]
     assert here.node.agreed_at == agreed_at
 
 
@@ -228,7 +229,7 @@ def test_a_minute_alone_is_enough_but_after_a_loss_only_where_all_others_have_le
 def test_news_that_only_this_host_can_have_written_shows_that_its_state_was_lost(item, lost):
     here = Among(1)
     here.news(1, item)
-    assert [alarm.kind for alarm in here.events(Alarm)] == ["rolled-back"] * lost
+    assert [alarm.kind.code for alarm in here.events(Alarm)] == ["rolled-back"] * lost
 
 
 def test_a_record_that_a_floor_makes_void_is_told_as_gone_and_is_no_news_afterwards():

@@ -95,14 +95,16 @@ def test_a_forward_chain_that_takes_no_accepts_is_named_with_what_opens_it():
         ForwardChain(f"{command}-legacy", "filter", "FORWARD") for command in ("iptables", "ip6tables")
     )
     other = {PutLink(Link("mo1", "bridge", "", 1500)): KernelError("device mo1")}
-    assert shut(other) == ""
-    said = shut({**other, PutForwardAccepts(chain): KernelError(kinds.opened_by_hand(chain))})
-    assert said.startswith("accepts for our bridges in chain iptables-legacy filter FORWARD are missing: ")
-    assert said.endswith(
+    assert shut(other) is None
+    said = shut({**other, PutForwardAccepts(chain): KernelError("shut", remedy=kinds.opened_by_hand(chain))})
+    assert said.summary.startswith(
+        "accepts for our bridges in chain iptables-legacy filter FORWARD are missing: "
+    )
+    assert said.remedy == (
         "iptables-legacy -I FORWARD -i mo+ -j ACCEPT; iptables-legacy -I FORWARD -o mo+ -j ACCEPT"
     )
     refused = {PutForwardAccepts(each): KernelError(kinds.opened_by_hand(each)) for each in (chain, second)}
-    assert "missing (meshctl diff has 1 more): " in shut(refused)
+    assert "missing (meshctl diff has 1 more): " in shut(refused).summary
 
 
 @pytest.mark.parametrize("used, rest", [(0.0, 5.0), (0.005, 5.0), (0.02, 20.0), (3.0, 30.0)])

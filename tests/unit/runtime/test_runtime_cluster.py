@@ -32,9 +32,10 @@ from meshd.model import (
 )
 from meshd.networks import networks
 from meshd.networks.grant_requests import Asks
-from meshd.node import Alarm, BlockAnswered
+from meshd.node import BlockAnswered
+from meshd.node.core import RELEARNT, ROLLED_BACK
 from meshd.plan.publish import Publication
-from meshd.runtime.cluster import TWIN_SILENT_S
+from meshd.runtime.cluster import CLONED, TWIN_SILENT_S
 from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.grants import grant_item
 from meshd.state.networks.request import NetworkRequest
@@ -79,13 +80,13 @@ async def test_a_host_that_drains_already_tells_nobody_again(cluster):
 
 
 async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_learnt_what_it_gave(cluster):
-    cluster.on_event(Alarm("rolled-back", "lost"))
+    cluster.on_event(ROLLED_BACK("lost"))
     assert cluster.allocation_stopped == "lost"
-    cluster.on_event(Alarm("rolled-back", "lost"))
-    cluster.on_event(Alarm("relearnt", "learnt"))
+    cluster.on_event(ROLLED_BACK("lost"))
+    cluster.on_event(RELEARNT("learnt"))
     assert cluster.allocation_stopped == ""
     assert health(cluster) == []
-    cluster.on_event(Alarm("rolled-back", "lost"))
+    cluster.on_event(ROLLED_BACK("lost"))
     assert cluster.allocation_stopped == "lost", "a second time is no less than the first"
 
 
@@ -170,8 +171,8 @@ async def test_a_clone_gives_nothing_whatever_it_learns_and_is_told_how_to_becom
     (copied,) = health(cluster)
     assert "runs at 192.0.2.2: " in copied
     assert "systemctl stop meshd; rm -r /var/lib/meshd /run/meshd/state; systemctl start meshd" in copied
-    cluster.on_event(Alarm("rolled-back", "lost"))
-    cluster.on_event(Alarm("relearnt", "learnt"))
+    cluster.on_event(ROLLED_BACK("lost"))
+    cluster.on_event(RELEARNT("learnt"))
     assert cluster.allocation_stopped == copied
 
 
@@ -190,7 +191,7 @@ async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_tha
     cluster.look_for_twin()
     assert "what it gave away is not known here yet" in cluster.allocation_stopped
     assert cluster.doubtful
-    cluster.on_event(Alarm("relearnt", "learnt"))
+    cluster.on_event(RELEARNT("learnt"))
     assert cluster.allocation_stopped == ""
     assert health(cluster) == []
 
@@ -255,7 +256,7 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     twin(1)
     await trio.sleep(0.1)
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "an older life's, as far as is known"
-    cluster.alarm("cloned", "copied")
+    cluster.alarms.report(CLONED("copied"))
     cluster.node.swim._own.twin_heard_at = cluster.now()
     last = twin(9)
     await trio.sleep(0.1)

@@ -241,28 +241,6 @@ async def test_messages_leave_at_once(cluster, monkeypatch):
     assert (steps, steps.args["queue"]) == (["queue", "send"], (PEER, Nack(1), Done()))
 
 
-async def test_an_alarm_is_an_event_once_for_each_text_and_some_stop_allocation(cluster):
-    conflicts = ["cloned", "rival-networks", "rival-lan-networks", "namesakes", "shared-address"]
-    for kind in (*conflicts, "rolled-back", "forgotten", "disk"):
-        before, stops = len(events(cluster)), kind in ("cloned", "rolled-back", "forgotten")
-        for text in "aab":
-            cluster.alarm(kind, text)
-        event = {"kind": "conflict" if kind in conflicts else "alarm", "alarm": kind}
-        assert events(cluster)[before:] == [{**event, "text": "a"}, {**event, "text": "b"}]
-        assert (cluster.alarms, cluster.doubtful, cluster.allocation_stopped) == (
-            {kind: "b"},
-            stops,
-            "b" * stops,
-        )
-        cluster.calm(kind)
-
-
-async def test_a_host_that_leaves_gives_no_address_but_has_no_doubt(cluster):
-    cluster.stop_allocation("leave", "it leaves")
-    cluster.resume_allocation("other")
-    assert (cluster.allocation_stopped, cluster.doubtful) == ("it leaves", False)
-
-
 async def test_each_figure_is_its_own(cluster):
     vars(cluster.gossip).update(sent=1, received=2, send_errors=3)
     cluster.eventlog.repairs["fdb"], cluster.eventlog.fights = 4, 5
@@ -332,15 +310,3 @@ async def test_a_name_has_the_addresses_of_all_its_records_and_goes_with_the_las
         assert cluster.records == {"db": ips[gone:]}
         hear(cluster, record(Kind.RECORD, ip * 4, Record("db", ip), 1, dead=True))
     assert cluster.records == {}
-
-
-async def test_addresses_are_given_again_once_the_last_reason_against_it_has_ended(cluster):
-    cluster.stop_allocation("leave", "it leaves")
-    for kind in ("cloned", "forgotten"):
-        cluster.alarm(kind, kind)
-    assert (cluster.allocation_stopped, cluster.doubtful) == ("it leaves", True)
-    cluster.resume_allocation("leave")
-    for kind in ("cloned", "forgotten"):
-        assert cluster.allocation_stopped == kind
-        cluster.calm(kind)
-    assert cluster.allocation_stopped == ""

@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.plan.changes.findings import WHY_ACCEPTS_NOT_NEEDED, WHY_SHUT, findings
-from meshd.plan.changes.kinds import FIREWALL, opened_by_hand
+from meshd.plan.changes.kinds import FIREWALL, WHY_LEGACY, opened_by_hand
 from meshd.plan.elements import data, element
 from meshd.plan.objects import (
     Dump,
@@ -61,7 +61,7 @@ def bridges(*names):
         (Kernel(), accepts(2), [], []),
         (accepts(2), accepts(1), [WHY_SHUT], []),
         (accepts(0, NFT, LEGACY), accepts(2, NFT, LEGACY), [], [WHY_ACCEPTS_NOT_NEEDED] * 2),
-        (accepts(2, NFT, LEGACY), accepts(0, NFT, LEGACY), [WHY_SHUT, opened_by_hand(LEGACY)], []),
+        (accepts(2, NFT, LEGACY), accepts(0, NFT, LEGACY), [WHY_SHUT, f"{WHY_LEGACY}; run: {opened_by_hand(LEGACY)}"], []),
         (bridges("mo1", "mo2"), bridges("a", "b"), ["is named a", "is named b"], []),
         (tables("a"), Kernel(firewall="a", elements={element("vnis", vni): b"" for vni in (b"1", b"2")}), [], [STALE] * 2),
     ],

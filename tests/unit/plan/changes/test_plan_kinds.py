@@ -46,7 +46,7 @@ def test_only_tables_have_another_name_in_a_cluster_on_another_port():
 def test_a_legacy_chain_comes_with_the_commands_that_open_it():
     assert kinds.opened_by_hand(CHAIN) == ""
     assert kinds.opened_by_hand(ForwardChain("iptables-legacy", "filter", "X")).endswith(
-        "run: iptables-legacy -I X -i mo+ -j ACCEPT; iptables-legacy -I X -o mo+ -j ACCEPT"
+        "iptables-legacy -I X -i mo+ -j ACCEPT; iptables-legacy -I X -o mo+ -j ACCEPT"
     )
 
 

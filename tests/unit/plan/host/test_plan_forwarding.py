@@ -3,17 +3,18 @@
 import pytest
 
 from meshd.plan.host.forwarding import Device, Forwarding, advice
+from tests.support.alarms import texts_of
 
 LEARNS = Device("eth0", False, 1, True, True)
 
 
 @pytest.mark.parametrize("device", [None, LEARNS])
 def test_nothing_is_said_where_no_network_needs_forwarding(device):
-    assert advice(Forwarding(False, False, (device,) if device else ()), (), ()) == []
+    assert texts_of(advice(Forwarding(False, False, (device,) if device else ()), (), ())) == []
 
 
 def test_each_family_that_is_off_is_told_with_its_command():
-    v4, v6 = advice(Forwarding(False, False), ["red", "blue", "bridge"], ["blue"])
+    v4, v6 = texts_of(advice(Forwarding(False, False), ["red", "blue", "bridge"], ["blue"]))
     assert v4 == (
         "IPv4 is not forwarded on this host: endpoints of network blue and 2 more networks do not reach the outside; "
         "run: sysctl -w net/ipv4/ip_forward=1"
@@ -21,12 +22,12 @@ def test_each_family_that_is_off_is_told_with_its_command():
     assert v6.endswith(
         "endpoints of network blue do not reach the outside; run: sysctl -w net/ipv6/conf/all/forwarding=1"
     )
-    assert advice(Forwarding(True, True), ["red"], ["red"]) == []
+    assert texts_of(advice(Forwarding(True, True), ["red"], ["red"])) == []
 
 
 def test_what_keeps_the_default_route_goes_first():
     static = Device("eth1", False, 1, False, False)
-    v4, line = advice(Forwarding(False, False, (LEARNS, static)), ["blue"], ["blue"])
+    v4, line = texts_of(advice(Forwarding(False, False, (LEARNS, static)), ["blue"], ["blue"]))
     assert v4.endswith("run: sysctl -w net/ipv4/ip_forward=1")
     assert line.endswith("run: sysctl -w net/ipv6/conf/eth0/accept_ra=2 net/ipv6/conf/all/forwarding=1")
 
@@ -45,7 +46,7 @@ def test_what_keeps_the_default_route_goes_first():
 )
 def test_a_device_is_told_of_only_if_it_loses_what_it_learnt(forwarding, accept_ra, ra_route, autoconf, told):
     device = Device("eth0", forwarding, accept_ra, ra_route, autoconf)
-    lines = advice(Forwarding(True, True, (device,)), ["blue"], ["blue"])
+    lines = texts_of(advice(Forwarding(True, True, (device,)), ["blue"], ["blue"]))
     assert bool(lines) == told
     assert all("run: sysctl -w net/ipv6/conf/eth0/accept_ra=2" in line for line in lines)
 
@@ -53,7 +54,7 @@ def test_a_device_is_told_of_only_if_it_loses_what_it_learnt(forwarding, accept_
 def test_every_device_that_learns_is_named():
     def told(on):
         devices = tuple(Device(name, on, 1, True, True) for name in ("eth0", "eth1"))
-        return advice(Forwarding(True, on, devices), (), ["red", "blue"])
+        return texts_of(advice(Forwarding(True, on, devices), (), ["red", "blue"]))
 
     assert [line.split()[0] for line in told(True)] == ["eth0", "eth1"]
     (line,) = told(False)
