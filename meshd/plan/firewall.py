@@ -24,7 +24,7 @@ alone does not keep out a LAN host that adds a route. Containers with routed add
 ``closed``: an internal network can reach the host's name server, but no other service on the host. On any
 network, the name server's address offers nothing but DNS, because other firewalls accept all traffic to that
 address (kernel/firewall/queryaccepts.py). Neighbour discovery is allowed so that the name server can be found
-over IPv6. It reveals only the bridge's own addresses.
+over IPv6. It reveals only the bridge's own addresses. TCP replies answer this host's health checks.
 
 ``vxlan``: accepts VXLAN packets whose source address is a member's. Other packets are dropped if their VNI is
 one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
@@ -182,6 +182,8 @@ _INET = """\
 		ip daddr NAME_SERVER4 meta l4proto { tcp, udp } th dport NAME_PORT accept
 		ip6 daddr NAME_SERVER6 meta l4proto { tcp, udp } th dport NAME_PORT accept
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+		ip daddr NAME_SERVER4 meta l4proto tcp ct direction reply accept
+		ip6 daddr NAME_SERVER6 meta l4proto tcp ct direction reply accept
 		drop
 	}
 

@@ -37,6 +37,12 @@ FORWARDED_QUERY = "0:35"
 knows its clients by source address, so such a query is not redirected to it. A packet mark could collide with
 the marks of other programs."""
 
+HEALTH_CHECK, HEALTH_CHECK_PRIORITY = "0:36", 0x36
+"""The packet priority that labels this host's health checks, as nft writes it and as SO_PRIORITY takes it.
+
+A veth clears the priority, so a container cannot forge it.
+"""
+
 BRIDGE = "mo"
 HOST = BRIDGE + "x"
 """Bridges and the host's own devices share a prefix, so one pair of rules in a foreign chain covers both."""

@@ -5,7 +5,7 @@ import itertools
 import re
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import click
@@ -17,7 +17,7 @@ from meshctl.namespaces.netns import Namespace, inside, opened, path_of
 from meshctl.namespaces.plumb import plumb
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
-from meshctl.params import ENDPOINT, IFNAME, IP, MAC, NETWORK, PUBLICATION, WORD
+from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
 from meshctl.report import warn
 from meshctl.table import printable
 
@@ -30,6 +30,15 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def _unless_default(ctx: click.Context, param: click.Parameter, value: str) -> str | None:
     return None if ctx.get_parameter_source(str(param.name)) is click.core.ParameterSource.DEFAULT else value
+
+
+def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
+    """Return the labels by key, or None if there are none, because older daemons have no such field."""
+    labels: dict[str, str] = {}
+    for key, value in given:
+        if labels.setdefault(key, value) != value:
+            raise click.BadParameter(f"label {key} is given twice, with different values")
+    return labels or None
 
 
 def endpoint_options(command: F) -> F:
@@ -68,6 +77,14 @@ def endpoint_options(command: F) -> F:
             type=IP,
             multiple=True,
             help="Use this address from the network's subnet. At most one per IP family.",
+        ),
+        click.option(
+            "--label",
+            "labels",
+            type=KEY_VALUE,
+            multiple=True,
+            callback=_labels,
+            help="Set a label, by which services and policies select the endpoint. Repeatable.",
         ),
         click.option(
             "--alias",
