@@ -191,7 +191,7 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
             own = own_sockets(wanted[0][1])
         else:
             break
-    refused = plumb(wanted, here, inside, namespace)
+    refused = plumb(wanted, here, inside, namespace, posix.environ.get(b"CNI_IFNAME", b""))
     if not refused:
         return output_of(wanted)
     if wanted[0][0] == b"n":
@@ -254,8 +254,13 @@ def open_sockets(process: bytes) -> "Iterator[bytes]":
             yield target[8:-1]
 
 
-def plumb(wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, namespace: int) -> str:
-    """Send the daemon's netlink messages to the kernel. Return an error message, or "" on success."""
+def plumb(
+    wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, namespace: int, ifname: bytes
+) -> str:
+    """Send the daemon's netlink messages to the kernel. Return an error message, or "" on success.
+
+    The calling thread must be in the container's namespace. meshctl attach uses this function too.
+    """
     index = 0
     for tag, value in wanted:
         # h: send on the host. i: send in the container. t: like i, but may fail. d: enable IPv6. g: announce
@@ -265,10 +270,10 @@ def plumb(wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, 
         words, message = step(value, namespace, index)
         try:
             if tag == b"d":
-                set_sysctl(b"ipv6", b"disable_ipv6", b"0")
+                set_sysctl(ifname, b"ipv6", b"disable_ipv6", b"0")
             elif tag == b"g":
-                set_sysctl(b"ipv4", b"arp_notify", b"1")
-                set_sysctl(b"ipv6", b"ndisc_notify", b"1")
+                set_sysctl(ifname, b"ipv4", b"arp_notify", b"1")
+                set_sysctl(ifname, b"ipv6", b"ndisc_notify", b"1")
             else:
                 index = say(here if tag == b"h" else inside, message) or index
         except OSError as error:
@@ -310,12 +315,12 @@ def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]
     told = listed[place]
     if not seen[b"L"]:
         return [f"there is no interface {name}"]
-    ((link, attributes),) = entries(seen[b"L"], 16)
-    wrong = [] if int.from_bytes(link[8:12], sys.byteorder) & IFF_UP else [f"{name} is down"]
+    ((found, attributes),) = entries(seen[b"L"], 16)
+    wrong = [] if int.from_bytes(found[8:12], sys.byteorder) & IFF_UP else [f"{name} is down"]
     if told.get("mac") and attributes[IFLA_ADDRESS].hex(":") != told["mac"].lower():
         wrong.append(f"{name} has MAC {attributes[IFLA_ADDRESS].hex(':')}, not {told['mac']}")
     addresses = {
-        (more.get(IFA_ADDRESS), head[1]) for head, more in entries(seen[b"A"], 8) if head[4:] == link[4:8]
+        (more.get(IFA_ADDRESS), head[1]) for head, more in entries(seen[b"A"], 8) if head[4:] == found[4:8]
     }
     for each in result["ips"]:
         address, _, length = each["address"].partition("/")
@@ -561,38 +566,45 @@ def message(kind: int, flags: int, body: bytes) -> bytes:
 
 def look(there: _socket.socket) -> "Iterator[Record]":
     """Yield the raw netlink replies for the interface (empty if missing), the addresses and the routes."""
-    name = posix.environ.get(b"CNI_IFNAME", b"")
+    yield b"L", link(there, posix.environ.get(b"CNI_IFNAME", b""))
+    yield b"A", dump(there, RTM_GETADDR, 8)
+    yield b"R", dump(there, RTM_GETROUTE, 12)
+
+
+def link(there: _socket.socket, name: bytes) -> bytes:
+    """Return the kernel's message about an interface, or b"" if there is no such interface."""
     named = number(5 + len(name), 2) + number(IFLA_IFNAME, 2) + name + bytes(4 - len(name) % 4)
     there.send(message(RTM_GETLINK, 1, bytes(16) + named))
     found = there.recv(1 << 16)
-    yield b"L", found if number(16, 2) == found[4:6] else b""
-    for tag, kind, length in ((b"A", RTM_GETADDR, 8), (b"R", RTM_GETROUTE, 12)):
-        there.send(message(kind, 0x301, bytes(length)))
-        dump = b""
-        while True:
-            piece = there.recv(1 << 16)
-            dump += piece
-            kinds = set()
-            while len(piece) >= 16:
-                kinds.add(int.from_bytes(piece[4:6], sys.byteorder))
-                piece = piece[(int.from_bytes(piece[:4], sys.byteorder) + 3) & ~3 or 16 :]
-            if kinds & {2, 3}:  # NLMSG_ERROR, NLMSG_DONE
-                break
-        yield tag, dump
+    return found if number(16, 2) == found[4:6] else b""
 
 
-def entries(dump: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, bytes]]]":
+def dump(there: _socket.socket, kind: int, head_bytes: int) -> bytes:
+    """Return the kernel's messages about all links, addresses or routes."""
+    there.send(message(kind, 0x301, bytes(head_bytes)))
+    found, kinds = b"", set[int]()
+    while not kinds & {2, 3}:  # NLMSG_ERROR, NLMSG_DONE
+        piece = there.recv(1 << 16)
+        found += piece
+        while len(piece) >= 16:
+            kinds.add(int.from_bytes(piece[4:6], sys.byteorder))
+            piece = piece[(int.from_bytes(piece[:4], sys.byteorder) + 3) & ~3 or 16 :]
+    return found
+
+
+def entries(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, bytes]]]":
     """Yield the fixed header and the attributes of each link, address or route in a netlink reply."""
-    while len(dump) >= 16:
-        length = max(int.from_bytes(dump[:4], sys.byteorder), 16)
-        if int.from_bytes(dump[4:6], sys.byteorder) >= 16:  # lower types are control messages
-            rest, attributes = dump[16 + head_bytes : length], {}
+    at = 0
+    while len(reply) - at >= 16:
+        length = max(int.from_bytes(reply[at : at + 4], sys.byteorder), 16)
+        if int.from_bytes(reply[at + 4 : at + 6], sys.byteorder) >= 16:  # lower types are control messages
+            rest, attributes = reply[at + 16 + head_bytes : at + length], {}
             while len(rest) >= 4:
                 size = max(int.from_bytes(rest[:2], sys.byteorder), 4)
                 attributes[int.from_bytes(rest[2:4], sys.byteorder)] = rest[4:size]
                 rest = rest[(size + 3) & ~3 :]
-            yield dump[16 : 16 + head_bytes], attributes
-        dump = dump[(length + 3) & ~3 :]
+            yield reply[at + 16 : at + 16 + head_bytes], attributes
+        at += (length + 3) & ~3
 
 
 def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
@@ -606,9 +618,9 @@ def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
     return words, packed
 
 
-def set_sysctl(family: bytes, setting: bytes, value: bytes) -> None:
-    """Change a setting of the interface. /proc/sys/net shows the namespace that this process is in."""
-    path = b"/".join((b"/proc/sys/net", family, b"conf", posix.environ[b"CNI_IFNAME"], setting))
+def set_sysctl(ifname: bytes, family: bytes, setting: bytes, value: bytes) -> None:
+    """Change a setting of an interface. /proc/sys/net shows the namespace that this thread is in."""
+    path = b"/".join((b"/proc/sys/net", family, b"conf", ifname, setting))
     file = posix.open(path, posix.O_WRONLY | posix.O_CLOEXEC)
     posix.write(file, value)
     posix.close(file)

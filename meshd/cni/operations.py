@@ -305,9 +305,11 @@ def _plumbing(
     plumb, host_if = EndpointView(cluster).attached(found).plumb, found.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
     metric, is_way_out = _default_metric(found, asked)
-    ranked = routes.with_metric([routes.parse(each.dst, each.via) for each in plumb.routes], metric, seen)
+    ranked = routes.with_metric(
+        [inside.parse_route(each.dst, each.via) for each in plumb.routes], metric, seen
+    )
     static = [
-        routes.parse(each.destination, each.gateway, metric if each.metric is None else each.metric)
+        inside.parse_route(each.destination, each.gateway, metric if each.metric is None else each.metric)
         for each in (asked.netavark.routes if asked.netavark else ())
     ]
     ranked += static

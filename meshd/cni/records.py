@@ -6,6 +6,7 @@ encoder would slow the executable's start.
 
 import os
 import struct
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Set
 from pathlib import Path
 
@@ -24,7 +25,6 @@ because a reboot ends all attachments anyway.
 """
 PROTOCOL = b"1"
 _HEAD = struct.Struct(">cI")
-_STEP = struct.Struct(">HHH")  # offsets for the ifindex and the namespace, and length of the description
 _KNOWN = b"VECTKLARS"
 
 
@@ -72,16 +72,13 @@ def read(body: bytes) -> CniCall:
         environment={key: value for key, _, value in pairs},
         config=found.get(b"C", b""),
         turn=2 if found.get(b"T") == b"2" else 1,
-        cookie=int.from_bytes(found.get(b"K", b"")[:8], "little" if _LITTLE else "big"),
+        cookie=int.from_bytes(found.get(b"K", b"")[:8], sys.byteorder),
         link=found.get(b"L", b""),
         addresses=found.get(b"A", b""),
         routes=found.get(b"R", b""),
         looks=found.get(b"S") == b"",
         sockets=frozenset(map(int, filter(bytes.isdigit, found.get(b"S", b"").split(b",")))),
     )
-
-
-_LITTLE = struct.pack("=H", 1) == b"\1\0"
 
 
 def _write(records: Iterable[tuple[bytes, bytes]]) -> bytes:
@@ -98,7 +95,7 @@ def done(
     """
     existed = [] if created else [(b"n", b"")]
     lines = [(b"w", _line(warning).encode()) for warning in warnings]
-    return _write([*existed, *map(_step, steps), *lines, (b"O", output)])
+    return _write([*existed, *map(Step.record, steps), *lines, (b"O", output)])
 
 
 def refused(code: int, what: str, hint: str) -> bytes:
@@ -122,13 +119,6 @@ def whose(inodes: Iterable[int]) -> bytes:
 
 def _line(text: str) -> str:
     return " ".join(text.replace("\0", " ").split())
-
-
-def _step(step: Step) -> tuple[bytes, bytes]:
-    required, optional = (b"i", b"t") if step.message else (b"d", b"g")
-    tag = b"h" if not step.inside else optional if step.optional else required
-    words = step.what.encode()
-    return tag, _STEP.pack(step.index_at, step.namespace_at, len(words)) + words + step.message
 
 
 def queued(run_dir: Path) -> Iterator[tuple[Path, bytes]]:

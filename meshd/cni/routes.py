@@ -4,7 +4,6 @@ podman sets up a container's networks in random order, so the metric follows fro
 from the existing routes: eth0 is the primary interface, and eth1, eth2 and so on take over in that order.
 """
 
-import ipaddress
 import re
 import socket
 import zlib
@@ -12,7 +11,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from meshd.errors import BadRequest
 from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, Route, Seen, Step, pack_rule
 from meshd.plan.source_routing import SERVERS, Way
 
@@ -20,17 +18,6 @@ PRIMARY = "eth0"
 PODMAN_PRIMARY_METRIC = 1  # ahead of podman's own networks, which use 100 in both families
 SECONDARY_METRIC = 1025  # behind podman's networks, DHCP clients and the kernel's defaults
 UNNUMBERED_RANKS = range(10_000, 20_000)
-
-
-def parse(destination: str, gateway: str | None, metric: int | None = None) -> Route:
-    """Read a route whose destination is a prefix or "default". Raises BadRequest."""
-    try:
-        via = ipaddress.ip_address(gateway) if gateway else None
-        everything = "::/0" if via is not None and via.version == 6 else "0.0.0.0/0"
-        prefix = ipaddress.ip_network(everything if destination == "default" else destination, strict=False)
-    except ValueError as error:
-        raise BadRequest(f"route: {error}") from None
-    return Route(prefix, via.packed if via else None, metric)
 
 
 def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step]:

@@ -7,7 +7,8 @@ from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, find
 from meshd.endpoints.propagation import Reach
 from meshd.endpoints.reclaim import make_way
-from meshd.endpoints.request import AttachRequest, check
+from meshd.endpoints.request import Attached, AttachRequest, check
+from meshd.endpoints.steps import NamespaceState, StepShape, steps_for
 from meshd.endpoints.views import AttachedShape, EndpointShape, ReachedShape
 from meshd.errors import BadRequest, NotFound
 from meshd.http.exchange import Response
@@ -59,6 +60,18 @@ async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
     return Made(views.EndpointView(call.cluster).attached(found), found.created)
 
 
+async def _get_steps(call: Call, body: NamespaceState) -> list[StepShape]:
+    """Return the netlink messages that apply a local endpoint's `plumb` description. Nothing is changed.
+
+    This is for `meshctl attach` of the same version. Other callers should follow `plumb` themselves."""
+    cluster, id_ = call.cluster, find(call.cluster, call.part)
+    if id_ not in cluster.attachments:
+        raise NotFound(f"endpoint {id_.hex()} is on another host")
+    endpoint = cluster.endpoints[id_]
+    found = Attached(id_, endpoint, cluster.attachments[id_], networks.by_id(cluster, endpoint.network))
+    return steps_for(views.EndpointView(cluster).attached(found).plumb, body)
+
+
 async def _get_endpoint(call: Call) -> EndpointShape:
     """Get an endpoint."""
     endpoint_id = find(call.cluster, call.part)
@@ -88,6 +101,7 @@ ROUTES = (
     Route("DELETE", "/v1/networks/{network}", _remove_network, "network-remove"),
     Route("GET", "/v1/endpoints", _list_endpoints, query=ENDPOINT_FILTERS),
     Route("POST", "/v1/endpoints", _attach, "attach"),
+    Route("POST", "/v1/endpoints/steps/{endpoint}", _get_steps, "attach-steps"),
     Route("GET", "/v1/endpoints/{endpoint}", _get_endpoint),
     Route("GET", "/v1/endpoints/reached/{endpoint}", _wait_for_endpoint),
     Route("DELETE", "/v1/endpoints/{endpoint}", _detach, "detach"),

@@ -5,7 +5,7 @@ belongs to only one network, so the reply might leave through a different networ
 forged. This module computes the policy routing tables and rules that prevent this.
 
 It does not decide whether a container needs them. A container with a single uplink does not, and only code
-that can see its namespace knows that (cli/meshctl/namespaces/plumb.py, kernel/devices/inside.py).
+that can see its namespace knows that (kernel/devices/inside.py).
 
 The rules come after the container's own rules and just before the main table, in this order:
 

@@ -13,8 +13,8 @@ import click
 from meshctl.client import Client
 from meshctl.commands import endpoint as endpoints
 from meshctl.errors import CommandError, Failed, WrongUsage
+from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import Namespace, inside, opened, path_of
-from meshctl.namespaces.plumb import plumb
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
@@ -173,7 +173,7 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
             # If a signal made us miss the response, we would not know which endpoint to remove.
             with interrupts.deferred():
                 status, made = _ask(client, namespace, body)
-            plumb(made["plumb"], namespace)
+            configure(client, made, namespace)
             _wait_until_reached(client, made["id"])
             for warning in made["plumb"].get("warnings", ()):
                 warn(warning)

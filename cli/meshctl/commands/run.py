@@ -13,8 +13,8 @@ from meshctl.client import Client
 from meshctl.commands.attach import DEFAULT_NETWORK, attach_to, endpoint_options, remove_endpoint
 from meshctl.errors import CommandError, Failed, WrongUsage
 from meshctl.namespaces import resolver
-from meshctl.namespaces.netns import opened
-from meshctl.namespaces.plumb import loopback_up
+from meshctl.namespaces.interface import loopback_up
+from meshctl.namespaces.netns import inside, opened
 from meshctl.namespaces.process import Child, signals_held, signals_raised
 from meshctl.output import Invocation
 from meshctl.params import NETWORK
@@ -89,7 +89,7 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
             try:
                 if network == "none":
                     with opened(child.namespace) as namespace:
-                        loopback_up(namespace)
+                        inside(namespace.fd, namespace.path, loopback_up)
                 elif network != "host":
                     if resolver.search_domains():
                         wanted = {**wanted, "cluster_search": True}

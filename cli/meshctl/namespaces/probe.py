@@ -13,12 +13,12 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from meshcni import plugin
 from meshctl.errors import CommandError
-from meshctl.namespaces.netlink import Netlink
 from meshctl.namespaces.netns import NAMED, inside, opened
 
 T = TypeVar("T")
@@ -32,7 +32,8 @@ ECHO_REQUEST, ECHO_REPLY, IP_HEADER, ICMP_HEADER = {4: 8, 6: 128}, {4: 0, 6: 129
 _ECHO = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence
 NO_WAY = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
 PLACES = (f"{NAMED}/*", "/run/docker/netns/*", "/proc/[0-9]*/ns/net")
-LAN_ALIAS = re.compile(r"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})")  # of an endpoint's macvlan or ipvlan
+LAN_ALIAS = re.compile(rb"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})\0")  # of an endpoint's macvlan or ipvlan
+IFLA_IFALIAS, IFINFOMSG_BYTES, IFADDRMSG_BYTES = 20, 16, 8  # both headers have the ifindex in bytes 4 to 7
 
 
 class Within(Protocol):
@@ -73,15 +74,17 @@ def _has_interface(end: Mapping[str, str]) -> bool:
     """Return whether the current namespace has the endpoint's interface.
 
     The MAC alone does not identify it, because an ipvlan shares its MAC with its parent and its siblings."""
-    with Netlink() as link:
-        for index, interface in link.interfaces().items():
-            if marked := LAN_ALIAS.fullmatch(interface.alias):
-                if marked["endpoint"] == end["id"]:
-                    return True
-            elif interface.mac.hex(":") == end["mac"] and any(
-                each.ifindex == index and str(each.at.ip) == end["ip"] for each in link.addresses()
-            ):
+    with closing(plugin.netlink()) as sock:
+        links = plugin.dump(sock, plugin.RTM_GETLINK, IFINFOMSG_BYTES)
+        addresses = plugin.entries(plugin.dump(sock, plugin.RTM_GETADDR, IFADDRMSG_BYTES), IFADDRMSG_BYTES)
+    ip = plugin.packed_ip(end["ip"])
+    holders = {head[4:8] for head, attributes in addresses if attributes.get(plugin.IFA_ADDRESS) == ip}
+    for head, attributes in plugin.entries(links, IFINFOMSG_BYTES):
+        if marked := LAN_ALIAS.fullmatch(attributes.get(IFLA_IFALIAS, b"")):
+            if marked["endpoint"].decode() == end["id"]:
                 return True
+        elif attributes.get(plugin.IFLA_ADDRESS, b"").hex(":") == end["mac"] and head[4:8] in holders:
+            return True
     return False
 
 

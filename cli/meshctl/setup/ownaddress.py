@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from meshctl.errors import Failed
-from meshctl.namespaces.netlink import Address, Interface, Netlink
 from meshctl.params import INTERFACE, IP, Value
+from meshctl.setup.interfaces import Address, HostNetwork, Interface, host_network
 from meshctl.setup.token import address_and_port
 
 SHOW_ADDRESSES = "this host's addresses: ip -br address"
@@ -42,19 +42,19 @@ def of_first_host(bind: str | None) -> Chosen:
 
     Raises Failed if there is no clear choice, or if ``bind`` does not belong to this host.
     """
-    with Netlink() as link:
-        interfaces, addresses = link.interfaces(), link.addresses()
+    with host_network() as host:
+        interfaces, addresses = host.interfaces(), host.addresses()
         if bind is not None and not is_interface(bind):
             _check_own(bind, addresses)
             return Chosen(bind, "", [])
         addresses = [each for each in addresses if not each.at.is_loopback]
         if bind is not None:
-            here = _on(bind, interfaces, addresses, link)
-            return Chosen(_source(here, link, here[0].ifindex) or _first(here), bind, [])
+            here = _on(bind, interfaces, addresses)
+            return Chosen(_source(here, host, here[0].ifindex) or _first(here), bind, [])
         offered = [each for each in addresses if each.stable and _leads_out(each.ifindex, interfaces)]
-        address = _source(addresses, link)
+        address = _source(addresses, host)
         if address is None and len({each.ifindex for each in offered}) == 1:
-            address = _source(offered, link, offered[0].ifindex) or _first(offered)
+            address = _source(offered, host, offered[0].ifindex) or _first(offered)
     shown = {each: f"{each.at.ip} ({interfaces[each.ifindex].name})" for each in addresses}
     if address is None:
         raise Failed(
@@ -70,10 +70,10 @@ def of_first_host(bind: str | None) -> Chosen:
 def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
     """Raise Failed if this host and the seeds could not reach each other. ``port`` is our gossip port."""
     places = [address_and_port(seed) for seed in seeds]
-    with Netlink() as link:
-        addresses = link.addresses()
+    with host_network() as host:
+        addresses = host.addresses()
         if bind is not None:
-            _check_family(bind, {ip.version for ip, _ in places}, addresses, link)
+            _check_family(bind, {ip.version for ip, _ in places}, addresses, host)
         own = {each.at.ip for each in addresses if not each.at.is_loopback}
         if all(ip in own and number == port for ip, number in places):
             raise Failed(
@@ -84,16 +84,16 @@ def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
                 "both share, then: "
                 "systemctl restart meshd; meshctl token",
             )
-        if not any(ip.is_loopback or ip in own or link.source(str(ip)) for ip, _ in places):
+        if not any(ip.is_loopback or ip in own or host.source(str(ip)) for ip, _ in places):
             those = ", ".join(str(ip) for ip, _ in places)
             what = f"no route leads from this host to the token's: {those}; nothing was changed"
             raise Failed(what, "see: ip route")
 
 
-def _check_family(bind: str, families: set[int], addresses: Sequence[Address], link: Netlink) -> None:
+def _check_family(bind: str, families: set[int], addresses: Sequence[Address], host: HostNetwork) -> None:
     """Raise Failed if ``bind`` does not belong to this host, or is of a different family than the seeds."""
     if is_interface(bind):
-        own = {each.at.version for each in _on(bind, link.interfaces(), addresses, link)}
+        own = {each.at.version for each in _on(bind, host.interfaces(), addresses)}
     else:
         _check_own(bind, addresses)
         own = {ipaddress.ip_address(bind).version}
@@ -112,30 +112,27 @@ def _check_own(bind: str, addresses: Sequence[Address]) -> None:
         raise Failed(f"--bind {bind} is not an address of this host; nothing was changed", SHOW_ADDRESSES)
 
 
-def _on(
-    name: str, interfaces: Mapping[int, Interface], addresses: Sequence[Address], link: Netlink
-) -> list[Address]:
+def _on(name: str, interfaces: Mapping[int, Interface], addresses: Sequence[Address]) -> list[Address]:
     """Return the addresses of an interface and of its bridge or bond. Raises Failed if there are none."""
-    found = link.link(name)
     indexes: list[int] = []
-    index = found.ifindex if found else 0
+    index = next((index for index, each in interfaces.items() if name in (each.name, *each.altnames)), 0)
     while index in interfaces and index not in indexes:
         indexes.append(index)
         index = interfaces[index].master
     here = [each for each in addresses if each.ifindex in indexes and not each.at.is_loopback]
     if not here:
-        what = "has no address" if found else "is no interface of this host"
+        what = "has no address" if indexes else "is no interface of this host"
         raise Failed(f"--bind {name}: {name} {what}; nothing was changed", SHOW_ADDRESSES)
     return here
 
 
-def _source(addresses: Sequence[Address], link: Netlink, index: int = 0) -> str | None:
+def _source(addresses: Sequence[Address], host: HostNetwork, index: int = 0) -> str | None:
     """Return the default route's source address, considering only the link ``index`` if it is given.
 
     A temporary address is replaced by the stable address in the same subnet.
     """
     for elsewhere in ELSEWHERE:
-        source = link.source(elsewhere, index)
+        source = host.source(elsewhere, index)
         for found in addresses:
             if str(found.at.ip) == source:
                 network = (found.ifindex, found.at.network)

@@ -1,7 +1,7 @@
 """Builds the netlink messages that configure an endpoint's device inside its container.
 
-The daemon never enters the namespace. The CNI executable, a short-lived root process, sends the messages one
-by one (cli/meshcni/plugin.py). `meshctl attach` does the same job with cli/meshctl/namespaces/plumb.py.
+The daemon never enters the namespace. A short-lived root process, the CNI executable or `meshctl attach`,
+sends the messages one by one (cli/meshcni/plugin.py).
 
 Layouts: linux/if_link.h, linux/if_addr.h, linux/rtnetlink.h, linux/fib_rules.h.
 """
@@ -12,30 +12,24 @@ import struct
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from meshd.kernel.devices import linkdump, shaping
-from meshd.kernel.devices.linkdump import (
-    IFF_UP,
-    IFLA_ADDRESS,
-    IFLA_AF_SPEC,
-    IFLA_IFNAME,
-    IFLA_MTU,
-    RTM_NEWLINK,
-)
+from meshd.errors import BadRequest
+from meshd.kernel.devices import linkdump, linkwrite, shaping
+from meshd.kernel.devices.linkdump import IFF_UP, IFLA_ADDRESS, RTM_NEWLINK
 from meshd.kernel.netlink import frames
 from meshd.kernel.rows import addresses, hostroutes
+from meshd.kernel.rows.addresses import SCOPE_GLOBAL, SCOPE_LINK
 from meshd.plan import names
 from meshd.plan.source_routing import Rule, Way
 
 RTM_NEWRULE, RTM_DELRULE = 32, 33
 IFLA_NET_NS_FD = 28
-IFLA_INET6_ADDR_GEN_MODE, ADDR_GEN_NONE = 8, 1
 FRA_SRC, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE, FRA_IP_PROTO, FRA_SPORT_RANGE = 2, 6, 14, 15, 22, 23
 FRA_DST, FRA_DPORT_RANGE, FIB_RULE_FIND_SADDR = 1, 24, 0x10000
 FR_ACT_TO_TBL = 1
 RTPROT_STATIC = 4
-SCOPE_GLOBAL, SCOPE_LINK = 0, 253
 KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # default for a route added without a metric
 
+_STEP = struct.Struct(">HHH")  # offsets for the ifindex and the namespace, and length of the description
 _INDEX_OF_LINK = frames.HEADER_BYTES + 4  # offset of the ifindex in ifinfomsg and ifaddrmsg
 
 
@@ -55,6 +49,13 @@ class Step(NamedTuple):
     namespace_at: int = 0
     # True if a failure is ignored.
     optional: bool = False
+
+    def record(self) -> tuple[bytes, bytes]:
+        """Return the step's kind and data, as the sender reads them (cli/meshcni/plugin.py, plumb)."""
+        required, optional = (b"i", b"t") if self.message else (b"d", b"g")
+        kind = b"h" if not self.inside else optional if self.optional else required
+        words = self.what.encode()
+        return kind, _STEP.pack(self.index_at, self.namespace_at, len(words)) + words + self.message
 
 
 class Route(NamedTuple):
@@ -93,14 +94,22 @@ class Seen(NamedTuple):
     interfaces: Mapping[bytes, int]
 
 
+def parse_route(destination: str, gateway: str | None, metric: int | None = None) -> Route:
+    """Read a route whose destination is a prefix or "default". Raises BadRequest."""
+    try:
+        via = ipaddress.ip_address(gateway) if gateway else None
+        everything = "::/0" if via is not None and via.version == 6 else "0.0.0.0/0"
+        prefix = ipaddress.ip_network(everything if destination == "default" else destination, strict=False)
+    except ValueError as error:
+        raise BadRequest(f"route: {error}") from None
+    return Route(prefix, via.packed if via else None, metric)
+
+
 def seen(link: bytes, addrs: bytes, routes: bytes) -> Seen:
     """Parse the answer to a link lookup (empty if the link is missing), and the address and route dumps."""
     index, mac, up = 0, b"", False
-    for kind, _, start, end in frames.split(link):
-        if kind == RTM_NEWLINK:
-            _, _, index, flags, _ = linkdump.IFINFOMSG.unpack_from(link, start + frames.HEADER_BYTES)
-            found = frames.attributes(link, start + frames.HEADER_BYTES + linkdump.IFINFOMSG.size, end)
-            mac, up = found.get(IFLA_ADDRESS, b""), bool(flags & IFF_UP)
+    for head, found in frames.parse([link], RTM_NEWLINK, linkdump.IFINFOMSG):
+        index, mac, up = head[2], found.get(IFLA_ADDRESS, b""), bool(head[3] & IFF_UP)
     everywhere = list(addresses.parse([addrs]))
     here = frozenset((a.ip, a.prefix) for a in everywhere if a.ifindex == index)
     return Seen(index, mac, up, here, tuple(_defaults(routes)), {a.ip: a.ifindex for a in everywhere})
@@ -138,12 +147,17 @@ def plumb(
     if any(len(ip) == 16 for ip, _ in addrs):
         steps.append(Step(True, f"IPv6 cannot be turned on for {ifname}", b""))
     else:
-        steps.append(_without_link_local())
+        steps.append(Step(True, "", _link(0, linkwrite.NO_LINK_LOCAL), _INDEX_OF_LINK, optional=True))
     steps += [_address(ifname, ip, prefix) for ip, prefix in addrs]
     steps.append(Step(True, f"{ifname} cannot be set up", _link(IFF_UP, b""), _INDEX_OF_LINK))
-    named = frames.attribute(IFLA_IFNAME, b"lo\0")
-    steps.append(Step(True, "lo cannot be set up", _link(IFF_UP, named)))
+    steps.append(Step(True, "lo cannot be set up", _link(IFF_UP, linkwrite.named("lo"))))
     return steps + [_route(ifname, route) for route in routes]
+
+
+def set_mtu(ifname: str, mtu: int) -> Step:
+    """Return the step that sets the MTU of an interface that is already in the container."""
+    message = _link(0, linkwrite.named(ifname) + linkwrite.sized(mtu))
+    return Step(True, f"{ifname} cannot have an MTU of {mtu}", message)
 
 
 def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int, int]) -> list[Step]:
@@ -169,17 +183,8 @@ def _link(flags: int, more: bytes) -> bytes:
 
 def _move(what: str, ifname: str, mtu: int) -> Step:
     """Move and rename a link and set its MTU in one message, so that a crash cannot leave it half done."""
-    more = frames.attribute(IFLA_IFNAME, ifname.encode() + b"\0") + frames.u32(IFLA_MTU, mtu)
-    message = _link(0, more + frames.attribute(IFLA_NET_NS_FD, bytes(4)))
+    message = _link(0, linkwrite.named(ifname) + linkwrite.sized(mtu) + frames.u32(IFLA_NET_NS_FD, 0))
     return Step(False, what, message, _INDEX_OF_LINK, len(message) - 4)
-
-
-def _without_link_local() -> Step:
-    """Stop the kernel from generating an IPv6 link-local address for the link."""
-    mode = frames.attribute(IFLA_INET6_ADDR_GEN_MODE, bytes([ADDR_GEN_NONE]))
-    family = frames.nested(socket.AF_INET6, mode)
-    message = _link(0, frames.nested(IFLA_AF_SPEC, family))
-    return Step(True, "", message, _INDEX_OF_LINK, optional=True)
 
 
 def _address(ifname: str, ip: bytes, prefix: int) -> Step:

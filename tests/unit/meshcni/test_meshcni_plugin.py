@@ -400,7 +400,7 @@ def test_what_is_in_the_container_already_is_no_refusal(monkeypatch, tag, code, 
 
     monkeypatch.setattr(plugin, "say", say)
     steps = [(tag, bytes(4) + b"\0\x0aan address" + number) for number in (b"1", b"2")]
-    assert plugin.plumb(steps, None, None, 0) == (refused and f"{refused}: no")
+    assert plugin.plumb(steps, None, None, 0, b"eth0") == (refused and f"{refused}: no")
     assert sent == ([b"1"] if refused else [b"1", b"2"])
 
 
@@ -413,7 +413,7 @@ def test_a_step_is_about_the_interface_that_an_answer_named_last(monkeypatch):
 
     monkeypatch.setattr(plugin, "say", say)
     step = b"\0\4" + bytes(4) + bytes(8)  # the interface's number goes to byte 4 of a message
-    assert plugin.plumb([(b"n", b""), *[(b"i", step)] * 3], None, None, 0) == ""
+    assert plugin.plumb([(b"n", b""), *[(b"i", step)] * 3], None, None, 0, b"eth0") == ""
     assert [message[4:] for message in sent] == [plugin.number(index) for index in (0, 7, 7)]
 
 

@@ -15,7 +15,7 @@ from meshctl.__main__ import main
 CLI = Path(__file__).parents[3] / "cli"
 COSTLY = {
     "asyncio", "concurrent.futures", "ctypes", "dataclasses", "difflib", "importlib.metadata", "logging", "meshctl.commands.attach",
-    "meshctl.lab.commands", "meshctl.namespaces.netlink", "meshctl.namespaces.netns", "meshctl.commands.network", "meshctl.namespaces.process", "meshctl.commands.run",
+    "meshctl.lab.commands", "pyroute2", "meshctl.namespaces.netns", "meshctl.commands.network", "meshctl.namespaces.process", "meshctl.commands.run",
     "meshctl.setup.join", "meshd", "msgspec", "pathlib", "rich", "subprocess", "tempfile", "trio", "unittest",
 }  # fmt: skip
 

@@ -15,7 +15,8 @@ import pytest
 
 from meshctl.client import Client
 from meshctl.errors import Failed
-from meshctl.namespaces import plumb as plumbing
+from meshctl.namespaces import netns
+from tests.support.steps import steps_answer
 
 pytestmark = [
     pytest.mark.kernel,
@@ -24,6 +25,7 @@ pytestmark = [
 
 MAC = "02:11:22:33:44:55"
 ENDPOINT = "ab" * 16
+STEPS = f"POST /v1/endpoints/steps/{ENDPOINT}"
 COOKIE = "import socket; print(int.from_bytes(socket.socket().getsockopt(1, 71, 8), 'little'))"
 
 
@@ -91,8 +93,13 @@ def on_this_host(name: str) -> bool:
 
 
 @pytest.fixture
-def site() -> Iterator[Site]:
+def site(daemon) -> Iterator[Site]:
+    def steps(request):
+        attached = daemon.answers["POST /v1/endpoints"]
+        return steps_answer(made.plumb() if callable(attached) else attached[1]["plumb"], request.body)
+
     made = Site()
+    daemon.answers[STEPS] = steps
     yield made
     made.remove()
 
@@ -173,7 +180,7 @@ def test_without_ipv6_the_link_has_no_link_local_address(daemon, meshctl, pair):
 def test_ipv6_addresses_are_usable_at_once(daemon, meshctl, pair):
     wanted = pair.endpoint(
         ipv6=True, addresses=["10.1.0.2/20", "fd00:1::2/64"],
-        routes=[{"dst": "default", "via": "10.1.0.1"}, {"dst": "default", "via": "fd00:1::1"}, {"dst": "192.0.2.0/24"}],
+        routes=[{"dst": "default", "via": "10.1.0.1"}, {"dst": "default", "via": "fd00:1::1"}, {"dst": "192.0.2.0/24", "via": None}],
     )  # fmt: skip
     daemon.answers["POST /v1/endpoints"] = (201, wanted)
     assert meshctl("attach", "blue", "--netns", pair.netns).exit_code == 0
@@ -209,7 +216,7 @@ def test_the_daemon_is_told_which_namespace_it_is_and_what_is_wanted(daemon, mes
         "forwarding",
     )
     assert meshctl("attach", "blue", "--netns", path, *flags).exit_code == 0
-    asked, _ = daemon.requests
+    asked = daemon.requests[0]
     inside = subprocess.run(
         ["ip", "netns", "exec", pair.netns, sys.executable, "-c", COOKIE],
         capture_output=True,
@@ -291,11 +298,11 @@ def test_a_name_taken_in_the_namespace_is_refused_and_the_new_endpoint_removed(d
 
 
 REFUSED_BY_THE_KERNEL = [
-    ({"mtu": 200000}, "error: eth0 cannot have an MTU of 200000: "),
-    ({"addresses": ["fd00:1::2/64"], "mtu": 1000}, "error: eth0 cannot have the address fd00:1::2/64: "),
+    ({"mtu": 200000}, "cannot be moved into the namespace as eth0: mtu greater"),
+    ({"addresses": ["fd00:1::2/64"], "mtu": 1000}, "error: eth0 cannot have the address fd00:1::2: "),
     (
         {"routes": [{"dst": "default", "via": "10.99.0.1"}]},
-        "error: the route default via 10.99.0.1 cannot be added: ",
+        "error: eth0 cannot have the route 0.0.0.0/0: ",
     ),
 ]
 
@@ -309,8 +316,7 @@ def test_what_the_kernel_refuses_is_said_in_its_words_and_the_endpoint_removed(
     result = meshctl("attach", "blue", "--netns", pair.netns)
     assert (result.exit_code, result.stdout) == (1, "")
     (line,) = result.stderr.splitlines()
-    assert line.startswith(said)
-    assert len(line) > len(said)
+    assert line.partition(said)[2]
     assert daemon.asked()[-1] == f"DELETE /v1/endpoints/{ENDPOINT}"
 
 
@@ -326,7 +332,7 @@ def test_the_kernel_s_extended_words_are_shown(daemon, meshctl, pair):
 def test_an_endpoint_that_existed_is_not_removed_by_a_failure(daemon, meshctl, pair):
     daemon.answers["POST /v1/endpoints"] = (200, pair.endpoint(existing=True, mtu=200000))
     assert meshctl("attach", "blue", "--netns", pair.netns).exit_code == 1
-    assert daemon.asked() == ["POST /v1/endpoints"]
+    assert daemon.asked() == ["POST /v1/endpoints", STEPS]
 
 
 def test_an_endpoint_that_cannot_be_removed_again_is_named_with_the_remedy(daemon, meshctl, pair):
@@ -383,18 +389,13 @@ def test_a_warning_of_the_daemon_is_said_and_changes_nothing_else(daemon, meshct
     )
 
 
-def test_a_link_that_the_kernel_moved_and_did_not_name_is_named_in_a_second_step(pair, monkeypatch):
-    """Kernels move first and rename afterwards, and may fail in between: then the link is there under its old name."""
-    move = plumbing.Netlink.move
-
-    def move_alone(self, what, index, namespace_fd, name):
-        move(self, what, index, namespace_fd, pair.link)
-        raise plumbing.KernelRefused(what, 22, "")
-
-    monkeypatch.setattr(plumbing.Netlink, "move", move_alone)
-    with plumbing.netns.opened(f"/run/netns/{pair.netns}") as namespace:
-        plumbing.plumb(pair.plumb(), namespace)
-    assert pair.addresses() == {"10.1.0.2/20"}
+def test_a_daemon_that_is_older_than_meshctl_is_named_and_the_endpoint_removed(daemon, meshctl, pair):
+    daemon.answers["POST /v1/endpoints"] = (201, pair.endpoint())
+    daemon.answers[STEPS] = (404, {"error": "no such path: /v1/endpoints/steps/ab", "code": "not-found"})
+    result = meshctl("attach", "blue", "--netns", pair.netns)
+    assert (result.exit_code, daemon.asked()[-1]) == (1, f"DELETE /v1/endpoints/{ENDPOINT}")
+    assert "meshd is older than this meshctl" in result.stderr
+    assert "hint: systemctl restart meshd" in result.stderr
 
 
 def test_this_host_s_own_namespace_is_refused_before_the_daemon_is_asked(daemon, meshctl):
@@ -476,10 +477,10 @@ def test_a_failure_inside_the_namespace_reaches_the_caller_as_it_is(site):
         raise Failed("as it is")
 
     with (
-        plumbing.netns.opened(f"/run/netns/{site.netns}") as namespace,
+        netns.opened(f"/run/netns/{site.netns}") as namespace,
         pytest.raises(Failed, match="as it is"),
     ):
-        plumbing.netns.inside(namespace.fd, namespace.path, fail)
+        netns.inside(namespace.fd, namespace.path, fail)
 
 
 def test_opening_a_namespace_leaves_no_descriptor_behind(site):
@@ -489,7 +490,7 @@ def test_opening_a_namespace_leaves_no_descriptor_behind(site):
     before = descriptors()
     for path in (f"/run/netns/{site.netns}", "/proc/self/ns/mnt", "/proc/self/ns/net", "/dev/null"):
         try:
-            with plumbing.netns.opened(path):
+            with netns.opened(path):
                 pass
         except Failed:
             pass
@@ -509,7 +510,7 @@ def test_detach_removes_what_the_namespace_has_on_the_network(daemon, meshctl, s
         "removed": True,
         "endpoints": [ENDPOINT, "ef" * 16],
     }  # the other one was gone by then
-    with plumbing.netns.opened(f"/run/netns/{site.netns}") as namespace:
+    with netns.opened(f"/run/netns/{site.netns}") as namespace:
         query = f"network=blue&netns_cookie={namespace.cookie}"
     assert daemon.asked()[0] == f"GET /v1/endpoints?{query}"
 

@@ -17,6 +17,7 @@ import pytest
 from meshctl.commands import attach
 from meshctl.namespaces import resolver
 from meshctl.namespaces.process import Child
+from tests.support.steps import steps_answer
 
 pytestmark = [
     pytest.mark.kernel,
@@ -27,6 +28,7 @@ CLI = Path(__file__).parents[4] / "cli"
 ENDPOINT = "ab" * 16
 MAC = "02:11:22:33:44:55"
 GIVE_UP_S = 60  # only a child that never ends takes this long
+STEPS = f"POST /v1/endpoints/steps/{ENDPOINT}"
 ASKED = ["POST /v1/endpoints", f"GET /v1/endpoints/reached/{ENDPOINT}", f"DELETE /v1/endpoints/{ENDPOINT}"]
 
 
@@ -37,6 +39,7 @@ class Runner:
         suffix = secrets.token_hex(4)
         self.daemon, self.host_end, self.link = daemon, f"mh{suffix}", f"mp{suffix}"
         daemon.answers["POST /v1/endpoints"] = self.attach
+        daemon.answers[STEPS] = lambda request: steps_answer(self.plumb, request.body)
         daemon.answers[ASKED[1]] = (200, {"silent": []})
         daemon.answers[ASKED[2]] = (200, {"removed": True})
 
@@ -56,9 +59,9 @@ class Runner:
             MAC,
         ]
         subprocess.run(pair, check=True, capture_output=True)
-        plumb = {"link": self.link, "ifname": "eth0", "mac": MAC, "mtu": 1400, "addresses": ["10.1.0.2/20"], "routes": [],
+        self.plumb = {"link": self.link, "ifname": "eth0", "mac": MAC, "mtu": 1400, "addresses": ["10.1.0.2/20"], "routes": [],
                  "ipv6": False, "existing": False}  # fmt: skip
-        return 201, {"id": ENDPOINT, "network": "blue", "plumb": plumb}
+        return 201, {"id": ENDPOINT, "network": "blue", "plumb": self.plumb}
 
     def start(self, *args: str, **kwargs: Any) -> subprocess.Popen[str]:
         env = {**os.environ, "PYTHONPATH": str(CLI), "MESHD_SOCKET": str(self.daemon.path)}
@@ -89,7 +92,7 @@ def test_the_command_has_the_endpoint_and_nothing_else(runner):
     assert set(links) - {"lo"} >= {"eth0"}
     assert [a["local"] for a in links["eth0"]["addr_info"]] == ["10.1.0.2"]
     assert "UP" in links["lo"]["flags"]
-    assert runner.daemon.asked() == ASKED
+    assert runner.daemon.asked() == [ASKED[0], STEPS, *ASKED[1:]]
 
 
 @pytest.mark.parametrize(
@@ -140,7 +143,7 @@ STATUSES = [
 def test_the_exit_status_is_the_command_s_and_the_endpoint_goes(runner, command, status, said):
     done = runner.run("run", "blue", "--", *command)
     assert (done.returncode, done.stdout, done.stderr) == (status, "", said)
-    assert runner.daemon.asked() == ASKED
+    assert runner.daemon.asked() == [ASKED[0], STEPS, *ASKED[1:]]
 
 
 @pytest.mark.parametrize(
@@ -162,7 +165,7 @@ def test_signals_go_to_the_command_and_the_endpoint_still_goes(runner, number, s
         process.send_signal(number)
         process.communicate()
     assert process.returncode == status
-    assert runner.daemon.asked() == ASKED
+    assert runner.daemon.asked() == [ASKED[0], STEPS, *ASKED[1:]]
 
 
 def test_ctrl_c_reaches_the_command_once(runner):
@@ -365,7 +368,7 @@ def test_the_waiting_child_ends_with_its_parent(runner, tmp_path):
 def unplumbed(daemon, monkeypatch):
     """For a run in this process: the endpoint has a name server and no link, and each child is waited for."""
     daemon.answers["POST /v1/endpoints"] = (201, {"id": ENDPOINT, "plumb": {"name_server": "169.254.53.53"}})
-    monkeypatch.setattr(attach, "plumb", lambda *_: None)
+    monkeypatch.setattr(attach, "configure", lambda *_: None)
     yield
     with pytest.raises(ChildProcessError):
         os.waitpid(int(daemon.requests[0].body["netns"]["path"].split("/")[2]), os.WNOHANG)

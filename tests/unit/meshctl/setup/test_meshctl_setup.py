@@ -15,8 +15,8 @@ from typing import Self
 
 import pytest
 
-from meshctl.namespaces.netlink import Address, Interface, Link
 from meshctl.setup import files, join, ownaddress
+from meshctl.setup.interfaces import Address, Interface
 from meshctl.setup.operator import public_key
 from meshctl.setup.token import Token, decode, encode, new_key
 
@@ -63,9 +63,6 @@ class Kernel:
     def addresses(self) -> list[Address]:
         return [Address(ipaddress.ip_interface(at), self._numbers()[card], True) for at, card in self._all()]
 
-    def link(self, name: str) -> Link | None:
-        return Link(self._numbers()[name], b"") if name in self._numbers() else None
-
     def source(self, destination: str, index: int = 0) -> str | None:
         source = self.ways.get(destination)
         there = [
@@ -78,7 +75,7 @@ class Kernel:
 def kernel(monkeypatch):
     """What this machine has does not matter."""
     made = Kernel()
-    monkeypatch.setattr(ownaddress, "Netlink", lambda: made)
+    monkeypatch.setattr(ownaddress, "host_network", lambda: made)
     return made
 
 
@@ -608,8 +605,8 @@ def test_of_equal_addresses_on_a_card_the_first_is_taken_unless_the_kernel_choos
 
 def test_a_card_in_a_bond_in_a_bridge_has_the_bridges_address(kernel):
     kernel.held = ["10.0.0.2/24 br0"]
-    links = kernel.interfaces() | {3: Interface("bond0", "bond", 2), 4: Interface("10g", "", 3)}
-    kernel.interfaces, kernel.link = lambda: links, {"10g": Link(4, b"")}.get
+    links = kernel.interfaces() | {3: Interface("bond0", "bond", 2), 4: Interface("eth9", "", 3, ("10g",))}
+    kernel.interfaces = lambda: links
     assert ownaddress.of_first_host("10g") == ("10.0.0.2", "10g", [])
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from meshctl.lab import cluster
 from meshctl.namespaces import resolver
-from meshctl.namespaces.netlink import Netlink
+from meshctl.namespaces.interface import loopback_up
 from meshctl.setup import distribution, install, join, uninstall
 from meshctl.setup.operator import public_key
 from meshctl.setup.token import Token, encode, new_key
@@ -69,8 +69,7 @@ def within(tmp_path):
         assert LIBC.mount(b"none", b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None) == 0
         os.chroot(tmp_path)
         os.chdir("/")
-        with Netlink() as link:
-            link.up("lo", 1)
+        loopback_up()
 
     tmp_path.chmod(0o755)
     with concurrent.futures.ThreadPoolExecutor(1, initializer=shut_in) as thread:
@@ -82,6 +81,7 @@ def within(tmp_path):
 def meshctl(meshctl, within, programs, booted, tmp_path, monkeypatch):
     public_key("A" * 24)  # imports what the thread could not find
     importlib.import_module("meshctl.commands.token")
+    importlib.import_module("pyroute2")
     shutil.copytree(TEXTS, tmp_path / TEXTS.relative_to("/"))
     make(tmp_path / "srv/bin/meshd")
     monkeypatch.setattr(sysconfig, "get_path", {"scripts": "/srv/bin"}.get)

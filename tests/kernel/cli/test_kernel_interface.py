@@ -1,15 +1,26 @@
 """Routes and rules that `meshctl attach` gives a container on several networks; ip(8) reads them."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from meshctl.errors import Failed
-from meshctl.namespaces.netlink import KernelRefused, Netlink
+from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import opened
-from meshctl.namespaces.plumb import plumb
+from meshctl.setup.interfaces import host_network
+from tests.support.steps import steps_answer
 
 LINKS = "".join(f"link add far{n} up type veth peer net{n} address 02:00:00:00:00:0{n}\n" for n in (1, 2, 3))
 PREFIX, LENGTH = {4: "10.{}.0.", 6: "fd0{}::"}, {4: 24, 6: 64}
 families = pytest.mark.parametrize("version", [4, 6])
+
+
+def plumb(wanted, namespace):
+    defaults = {"mac": "", "mtu": 1400, "addresses": [], "routes": [], "ipv6": False, "existing": False}
+    wanted = defaults | wanted
+    wanted["routes"] = [{"via": None} | route for route in wanted["routes"]]
+    daemon = SimpleNamespace(post=lambda *_, body: steps_answer(wanted, body))
+    configure(daemon, {"id": "ab", "plumb": wanted}, namespace)
 
 
 @pytest.fixture
@@ -117,7 +128,7 @@ def test_a_link_that_cannot_be_moved_is_not_said_to_be_gone(netns, make_netns):
     netns.run("ip", "link", "add", "mp1", "type", "bridge")
     with (
         opened(f"/run/netns/{make_netns().name}") as namespace,
-        pytest.raises(KernelRefused, match="mp1 cannot be moved"),
+        pytest.raises(Failed, match="mp1 cannot be moved"),
     ):
         netns.call(plumb, {"link": "mp1", "ifname": "eth0"}, namespace)
 
@@ -128,9 +139,17 @@ def test_ipv4_needs_no_ipv6_in_the_kernel(netns, attach):
     assert routes(netns, 4) == {("10.1.0.0/24", None, "net1", 0)}
 
 
-def test_netlink_reads_links_addresses_and_sources_as_they_are(netns):
+def read(netns, query):
+    def opened_there():
+        with host_network() as host:
+            return query(host)
+
+    return netns.call(opened_there)
+
+
+def test_init_reads_links_addresses_and_sources_as_they_are(netns):
     script = """
-        link add br0 up type bridge
+        link add br0 index 49 up type bridge
         link add eth0 index 50 type veth peer far0 index 51
         link set eth0 master br0
         address add 10.1.0.2/24 dev br0
@@ -142,19 +161,15 @@ def test_netlink_reads_links_addresses_and_sources_as_they_are(netns):
         address add fd00::4/64 dev eth0
     """
     netns.run("ip", "-batch", "-", input=script)
-    with netns.call(Netlink) as link:
-        assert link.interfaces()[50][:3] == ("eth0", "veth", link.link("br0").ifindex)
-        assert {str(each.at): each.stable for each in link.addresses() if not each.at.is_loopback} == {
-            "10.1.0.2/24": True, "10.1.0.3/24": True, "10.2.0.2/32": True,
-            "fd00::2/64": True, "fd00::3/64": False, "fd00::4/64": False,
-        }  # fmt: skip
-        assert [link.source(to) for to in ("10.1.0.9", "10.1.0.2", "192.0.2.1")] == ["10.1.0.2", None, None]
-        assert link.source("192.0.2.1", link.link("br0").ifindex) == "10.1.0.2"
-        with pytest.raises(KernelRefused, match=r"^up: no such device$"):
-            link.up("up", 99)
-        with pytest.raises(KernelRefused, match="cannot be looked up"):
-            link.link("a" * 200)
-    assert link.socket.fileno() == -1
+    assert read(netns, lambda host: host.interfaces()[50]) == ("eth0", "veth", 49, ())
+    addresses = read(netns, lambda host: host.addresses())
+    assert {str(each.at): each.stable for each in addresses if not each.at.is_loopback} == {
+        "10.1.0.2/24": True, "10.1.0.3/24": True, "10.2.0.2/32": True,
+        "fd00::2/64": True, "fd00::3/64": False, "fd00::4/64": False,
+    }  # fmt: skip
+    lookups = [("10.1.0.9", 0), ("10.1.0.2", 0), ("192.0.2.1", 0), ("192.0.2.1", 49), ("fd00::2", 0)]
+    sources = read(netns, lambda host: [host.source(*each) for each in lookups])
+    assert sources == ["10.1.0.2", None, None, "10.1.0.2", None]
 
 
 def test_a_table_has_all_prefixes_and_a_rule_all_its_conditions_and_each_old_rule_goes(netns, attach):
@@ -183,8 +198,7 @@ def test_the_link_attached_first_keeps_its_routes_whatever_its_index(netns, atta
 def test_a_route_by_a_device_without_an_address_has_no_source(netns):
     netns.run("ip", "link", "add", "bare0", "up", "type", "bridge")
     netns.run("ip", "route", "add", "192.0.2.0/24", "dev", "bare0")
-    with netns.call(Netlink) as link:
-        assert link.source("192.0.2.1") is None
+    assert read(netns, lambda host: host.source("192.0.2.1")) is None
 
 
 def test_only_an_interface_on_the_lan_announces_its_addresses(netns, attach):
@@ -199,5 +213,4 @@ def test_only_an_interface_on_the_lan_announces_its_addresses(netns, attach):
 def test_a_link_is_found_by_an_alternative_name(netns, name):
     netns.run("ip", "link", "add", "eth0", "index", "50", "type", "bridge")
     netns.run("ip", "link", "property", "add", "dev", "eth0", "altname", name)
-    with netns.call(Netlink) as link:
-        assert (link.link(name).ifindex, link.link(f"{name}x")) == (50, None)
+    assert read(netns, lambda host: host.interfaces()[50].altnames) == (name,)

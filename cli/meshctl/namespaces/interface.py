@@ -1,0 +1,102 @@
+"""Configures an endpoint's interface inside its namespace, which the daemon never enters.
+
+The daemon packs the netlink messages (meshd/endpoints/steps.py), and the CNI executable's code sends them.
+Each step can be repeated, so repeating an interrupted attach completes it.
+"""
+
+import fcntl
+import socket
+import struct
+import sys
+from contextlib import closing
+from typing import Any
+
+from meshcni import plugin
+from meshctl.client import Client
+from meshctl.errors import Failed
+from meshctl.namespaces import netns
+
+RTM_NEWLINK, REQUEST_WITH_ACK, LOOPBACK_IFINDEX = 16, 0x5, 1
+IFINFOMSG = struct.Struct("=4xiII")  # ifindex, flags, mask of the flags to change
+RTMSG = struct.Struct("=BB2xB2xB4x")  # family, prefix length, table, type
+RTA_OIF, RTA_PRIORITY, RTN_UNICAST = 4, 6, 1
+
+
+def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespace) -> None:
+    """Move an endpoint's link into the namespace and configure it. ``endpoint``: the response to its attach.
+
+    Raises Failed with the kernel's message. Earlier steps are not undone; the caller removes the endpoint.
+    """
+    plumb = endpoint["plumb"]
+    fcntl.flock(namespace.fd, fcntl.LOCK_EX)  # concurrent attaches would choose the same route metric
+    try:
+        with (
+            closing(plugin.netlink()) as host,
+            closing(netns.inside(namespace.fd, namespace.path, plugin.netlink)) as inside,
+        ):
+            holder = _holder(plumb, namespace.path, host, inside)
+            names = netns.inside(namespace.fd, namespace.path, socket.if_nameindex)
+            state = {
+                "moved": holder is None,
+                "interfaces": {name: index for index, name in names if name.isprintable()},
+                "default_routes": _default_routes(inside),
+            }
+            steps, ifname = _steps(client, endpoint["id"], state), plumb["ifname"].encode()
+            refused = netns.inside(
+                namespace.fd,
+                namespace.path,
+                lambda: plugin.plumb(steps, holder or host, inside, namespace.fd, ifname),
+            )
+    finally:
+        fcntl.flock(namespace.fd, fcntl.LOCK_UN)
+    if refused:
+        raise Failed(refused)
+
+
+def loopback_up() -> None:
+    """Bring up the current namespace's loopback interface. Raises OSError."""
+    up = IFINFOMSG.pack(LOOPBACK_IFINDEX, plugin.IFF_UP, plugin.IFF_UP)
+    with closing(plugin.netlink()) as sock:
+        plugin.say(sock, plugin.message(RTM_NEWLINK, REQUEST_WITH_ACK, up))
+
+
+def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
+    """Return the socket of the namespace that has the link under its first name, or None if it is in place.
+
+    The kernel moves a link before it renames it, so an earlier attempt may have left it inside.
+    """
+    made, name = plumb["link"], plumb["ifname"]
+    holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)
+    for _, attributes in plugin.entries(plugin.link(inside, name.encode()), IFINFOMSG.size):
+        if holder is host or attributes.get(plugin.IFLA_ADDRESS, b"").hex(":") != plumb["mac"]:
+            raise Failed(f"{path} has an interface {name} already", "--ifname names another")
+        return None
+    if holder is None:
+        what = f"the link {made} of this endpoint is gone: neither on this host nor in {path}"
+        raise Failed(what, "detach the endpoint and attach again")
+    return holder
+
+
+def _default_routes(inside: Any) -> list[dict[str, int]]:
+    found = []
+    for head, attributes in plugin.entries(plugin.dump(inside, plugin.RTM_GETROUTE, RTMSG.size), RTMSG.size):
+        family, *kind = RTMSG.unpack(head)
+        if kind == [0, plugin.MAIN_TABLE, RTN_UNICAST]:
+            ifindex, metric = (
+                int.from_bytes(attributes.get(each, b""), sys.byteorder) for each in (RTA_OIF, RTA_PRIORITY)
+            )
+            found.append(
+                {"version": 4 if family == socket.AF_INET else 6, "ifindex": ifindex, "metric": metric}
+            )
+    return found
+
+
+def _steps(client: Client, endpoint: str, state: dict[str, Any]) -> list[tuple[bytes, bytes]]:
+    try:
+        _, steps = client.post("endpoints", "steps", endpoint, body=state)
+    except Failed as error:
+        if error.status == 404 and error.what.startswith("no such path"):
+            what = "the running meshd is older than this meshctl, which cannot configure an interface with it"
+            raise Failed(what, "systemctl restart meshd") from None
+        raise
+    return [(step["kind"].encode(), bytes.fromhex(step["data"])) for step in steps]

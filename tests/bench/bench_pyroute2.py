@@ -1,0 +1,96 @@
+"""What the hand-packed netlink code saves: CPU time against pyroute2, and the cost of importing it.
+
+    python tests/bench/bench_pyroute2.py
+
+Only encoding and decoding are timed. The one request that is sent reads the loopback interface.
+"""
+
+import statistics
+import subprocess
+import sys
+import time
+from contextlib import closing
+
+from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
+from pyroute2.netlink.rtnl.ndmsg import ndmsg
+
+from meshd.kernel.devices import linkdump, linkwrite
+from meshd.kernel.netlink import netlink
+from meshd.kernel.rows import rows
+from meshd.plan.objects import FdbKey, FdbTarget, NeighKey
+
+COUNT, ROUNDS = 1000, 9
+VTEP = bytes((10, 0, 0, 2))
+MACS = [b"\2\0" + number.to_bytes(4) for number in range(COUNT)]
+IMPORT = """
+import time, meshd.daemon
+def resident(): return int(open("/proc/self/statm").read().split()[1]) * 4096
+size, began = resident(), time.process_time()
+import pyroute2
+print(f"import into the daemon: {(time.process_time() - began) * 1e3:.0f} ms, {(resident() - size) / 1e6:.0f} MB")
+"""
+
+
+def encode(form, **fields):
+    message = form()
+    message.update(fields)
+    message.encode()
+
+
+def decode(form, data, *keys):
+    message = form(data)
+    message.decode()
+    return [message.get(key) for key in keys]
+
+
+def cases():
+    """Yield (operation, our code, pyroute2's). Each function does the operation COUNT times."""
+    entries = [(FdbKey("vx0", mac, "self"), FdbTarget(dst=VTEP)) for mac in MACS]
+    yield (
+        "encode an FDB entry",
+        lambda: rows.put_fdb(entries, {"vx0": 7}),
+        lambda: [
+            encode(ndmsg, ifindex=7, attrs=[("NDA_LLADDR", mac.hex(":")), ("NDA_DST", "10.0.0.2")])
+            for mac in MACS
+        ],
+    )
+    events = rows.put_neigh([(NeighKey("br0", VTEP), mac) for mac in MACS], {"br0": 7})
+    yield (
+        "decode a neighbour event",
+        lambda: [list(rows.parse(event)) for event in events],
+        lambda: [decode(ndmsg, event, "lladdr", "dst") for event in events],
+    )
+    info = ("IFLA_LINKINFO", {"attrs": [("IFLA_INFO_KIND", "veth")]})
+    yield (
+        "encode a new interface",
+        lambda: [linkwrite.new_device("mh0", "veth", mtu=1450, mac=mac, master=7) for mac in MACS],
+        lambda: [
+            encode(ifinfmsg, attrs=[("IFLA_IFNAME", "mh0"), ("IFLA_MTU", 1450), ("IFLA_ADDRESS", mac.hex(":")), info, ("IFLA_MASTER", 7)])
+            for mac in MACS
+        ],
+    )  # fmt: skip
+    with closing(netlink.Netlink()) as link:
+        (loopback,) = link.get([linkdump.get_request("lo")])
+    yield (
+        "decode an interface",
+        lambda: [linkdump.parse(loopback, 0, len(loopback)) for _ in MACS],
+        lambda: [decode(ifinfmsg, loopback, "ifname", "mtu", "address", "af_spec") for _ in MACS],
+    )
+
+
+def microseconds(work):
+    began = time.process_time()
+    work()
+    return (time.process_time() - began) / COUNT * 1e6
+
+
+def main():
+    for operation, *ways in cases():
+        rounds = [[microseconds(way) for way in ways] for _ in range(ROUNDS)]
+        ours, theirs = map(statistics.median, zip(*rounds, strict=True))
+        print(f"{operation}: {ours:.1f} us by hand, {theirs:.0f} us with pyroute2, ratio {theirs / ours:.0f}")
+    subprocess.run([sys.executable, "-c", IMPORT], check=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,11 @@
+"""The daemon's answer to POST /v1/endpoints/steps/ID, for tests of meshctl that have no daemon."""
+
+import msgspec
+
+from meshd.endpoints.interface import PlumbShape
+from meshd.endpoints.steps import NamespaceState, steps_for
+
+
+def steps_answer(plumb, state):
+    steps = steps_for(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
+    return 200, msgspec.to_builtins(steps)
