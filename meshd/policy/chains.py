@@ -1,0 +1,342 @@
+"""The constant rules of the table ``bridge meshd_policy``. docs/dataplane.md explains the design.
+
+Packets are judged at the isolated endpoint's own bridge port, without conntrack. "in" means towards the
+endpoint and "out" away from it. Every chain and set name starts with ``m_``, which is omitted below.
+
+``sent``, ``bridged``, ``delivered``: the hooks. ``sent`` runs before any address translation, and the other
+two run after the host has routed a packet, so the rules see the addresses that the container sees. A port
+that is not isolated costs one lookup.
+
+``stray``: drops the traffic of an isolated endpoint whose port has been renamed, and so is in no set.
+
+``requests``: a peer belongs to up to three classes (classes.py): that of its names and labels (``who``), the
+class of all peers, and that of its address range (``ranges``). ``request`` looks each up together with the
+port and the destination. The class is held in the packet's priority, because the mark belongs to services
+and to other programs. A veth clears the priority, so a container cannot choose its class.
+
+``reply``: a reply passes if the flow that it answers is still allowed. TCP needs no entry per connection: a
+segment without SYN is a reply if it goes to one of the container's client ports, or comes from one of its
+server ports. Ports from 32768 up count as client ports and lower ones as server ports, unless ``roles`` has
+seen the opposite (``serving``, ``calling``). UDP flows are remembered (``flows``).
+
+``translated``: with br_netfilter, the bridge translates a packet for a published port of the same network,
+and restores the reply's address only after the last hook. So the translated flow is remembered too.
+"""
+
+from string import Template
+
+from meshd.plan import names
+from meshd.plan.elements import SetSpec
+
+FAMILY = "bridge"
+IN, OUT = "in", "out"
+
+ALL_PEERS = {4: 4, 6: 6}
+"""The number of the class of all peers, by IP version."""
+OUTCOMES = {(IN, False): 1, (IN, True): 2, (OUT, False): 3, (OUT, True): 5}
+"""The numbers under which denied packets are recorded, by direction and by whether they were only audited."""
+OVERFLOW = 7
+"""The number under which packets are counted whose flow or port role did not fit into its set."""
+FIRST_CLASS = 0x10000
+"""Lower numbers have fixed meanings."""
+
+BLOCK_PORTS = 256  # a long range of ports is stored as aligned blocks of this size
+FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range
+FLOW_S = 180
+FLOWS_MAX = 262_144  # for each direction and IP version
+ROLES_MAX = 262_144
+DENIED_S = 3600
+DENIED_MAX = 16_384  # for each IP version
+
+_PORT, _CLASS, _PROTOCOL, _NUMBER = "ifname", "classid", "inet_proto", "inet_service"
+_ADDRESSES = {4: "ipv4_addr", 6: "ipv6_addr"}
+
+
+def _set(*key: str) -> SetSpec:
+    return SetSpec(FAMILY, key)
+
+
+def _sets() -> dict[str, SetSpec]:
+    roles = _set(_PORT, _NUMBER)._replace(learned=True, size=ROLES_MAX)
+    sets = {
+        "watched": _set(_PORT),  # the ports that are isolated in any direction and mode
+        "macs": _set("ether_addr"),  # the MACs of the endpoints that are in enforced_in or enforced_out
+        "related": _set(_PORT, _CLASS),  # the classes that have any permit, in either direction
+        "serving": roles,
+        "calling": roles,
+        "totals": _set(_CLASS)._replace(learned=True, counted=True, size=16),
+    }
+    for way in (IN, OUT):
+        sets |= {
+            f"isolated_{way}": _set(_PORT),  # enforced or audited
+            f"enforced_{way}": _set(_PORT),
+            f"ports_{way}": _set(_PORT, _CLASS, _PROTOCOL, _NUMBER),
+            f"blocks_{way}": _set(_PORT, _CLASS, _PROTOCOL, _NUMBER),
+            f"pings_{way}": _set(_PORT, _CLASS),
+            f"all_{way}": _set(_PORT, _CLASS),
+        }
+    for version, address in _ADDRESSES.items():
+        denied = {"learned": True, "counted": True, "timeout_s": DENIED_S, "size": DENIED_MAX}
+        flows = _set(_PORT, address, _NUMBER, _NUMBER)._replace(
+            learned=True, timeout_s=FLOW_S, size=FLOWS_MAX
+        )
+        sets |= {
+            f"addresses{version}": _set(address),  # of the endpoints in macs
+            f"resolvers{version}": _set(address),
+            f"checkers{version}": _set(address),  # the sources of health checks
+            f"services{version}": _set(address),
+            f"who{version}": SetSpec(FAMILY, (address,), (_CLASS,)),
+            # The key is the endpoint's own subnet, and then the peer's range.
+            f"ranges{version}": SetSpec(FAMILY, (address, address), (_CLASS,), interval=True),
+            # The key ends with the endpoint's own port number, and then the peer's.
+            f"flows_{IN}{version}": flows,
+            f"flows_{OUT}{version}": flows,
+            f"denied{version}": _set(_PORT, _CLASS, address, _PROTOCOL, _NUMBER)._replace(**denied),  # type: ignore[arg-type]
+            f"denied_portless{version}": _set(_PORT, _CLASS, address, _PROTOCOL)._replace(**denied),  # type: ignore[arg-type]
+        }
+    return sets
+
+
+SETS = _sets()
+
+_HOOKS = Template("""
+	chain m_sent {
+		type filter hook prerouting priority filter - 20; policy accept;
+		iifname "$vxlans*" accept
+		iifname @m_watched goto m_out
+		iifname != "$veths*" ether saddr @m_macs drop
+	}
+
+	chain m_bridged {
+		type filter hook forward priority filter + 20; policy accept;
+		meta l4proto udp iifname @m_watched jump m_translated
+		oifname "$vxlans*" accept
+		oifname @m_watched goto m_in
+		oifname != "$veths*" goto m_stray
+	}
+
+	chain m_delivered {
+		type filter hook output priority filter + 20; policy accept;
+		oifname @m_watched goto m_in
+		oifname != "$veths*" goto m_stray
+	}
+
+	chain m_stray {
+		ip daddr @m_addresses4 drop
+		ip6 daddr @m_addresses6 drop
+	}
+
+	chain m_translated {
+		udp dport 53 return
+		iifname . ip daddr . udp sport . udp dport != @m_flows_in4 \
+update @m_flows_out4 { iifname . ip daddr . udp sport . udp dport }
+		iifname . ip6 daddr . udp sport . udp dport != @m_flows_in6 \
+update @m_flows_out6 { iifname . ip6 daddr . udp sport . udp dport }
+	}
+
+	chain m_in {
+		meta priority $health accept
+		meta protocol ip goto m_in4
+		meta protocol ip6 goto m_in6
+		meta protocol != arp oifname @m_enforced_in drop
+	}
+
+	chain m_out {
+		tcp flags & syn == syn jump m_roles
+		meta l4proto != udp iifname != @m_isolated_out accept
+		meta protocol ip goto m_out4
+		meta protocol ip6 goto m_out6
+		meta protocol != arp iifname @m_enforced_out drop
+	}
+
+	chain m_roles {
+		tcp flags & ack == ack goto m_server
+		tcp sport >= $client delete @m_serving { iifname . tcp sport }
+		tcp sport >= $client return
+		add @m_calling { iifname . tcp sport } return
+		goto m_overflow
+	}
+
+	chain m_server {
+		tcp sport < $client delete @m_calling { iifname . tcp sport }
+		tcp sport < $client return
+		add @m_serving { iifname . tcp sport } return
+		goto m_overflow
+	}
+
+	chain m_overflow {
+		meta priority set 0:$overflow update @m_totals { meta priority }
+		meta priority set 0:0
+	}
+""")
+
+_DIRECTION = Template("""
+	chain m_$here {
+		$not_syn $usual_reply goto m_reply_$here
+		meta l4proto udp jump m_datagram_$here
+		jump m_requests_$here
+		$device != @m_isolated_$way goto m_allow_$here
+		$not_syn $unusual_reply goto m_reply_$here
+		$icmp type echo-reply goto m_reply_$here
+		jump m_exempt_$here
+		jump m_count_$way
+		meta l4proto $ported update @m_denied$v { $device . $cls . $peer . meta l4proto . th dport }
+		meta l4proto != $ported update @m_denied_portless$v { $device . $cls . $peer . meta l4proto }
+		$device @m_enforced_$way drop
+		goto m_allow_$here
+	}
+
+	chain m_datagram_$here {
+		udp dport 53 $ip daddr @m_resolvers$v accept
+		udp sport 53 $ip saddr @m_resolvers$v accept
+		$flow @m_flows_$back$v goto m_reply_$here
+	}
+
+	chain m_requests_$here {
+		$cls set $peer map @m_who$v jump m_request_$here
+		$peer @m_services$v return
+		$cls set 0:$all jump m_request_$here
+		$cls set $own . $peer map @m_ranges$v jump m_request_$here
+	}
+
+	chain m_request_$here {
+		$device . $cls . meta l4proto . th dport @m_ports_$way goto m_allow_$here
+		$device . $cls @m_all_$way goto m_allow_$here
+		$device . $cls . meta l4proto . th dport & $block @m_blocks_$way goto m_allow_$here
+		$icmp type echo-request $device . $cls @m_pings_$way goto m_allow_$here
+	}
+
+	chain m_allow_$here {
+		$cls set 0:0
+		meta l4proto != udp accept
+		update @m_flows_$way$v { $flow } accept
+		jump m_overflow
+		accept
+	}
+
+	chain m_reply_$here {
+		$device != @m_enforced_$back goto m_answer_$here
+		$device != @m_isolated_$way goto m_answer_$here
+		$cls set $peer map @m_who$v jump m_asked_$here
+		$peer != @m_services$v $cls set 0:$all jump m_asked_$here
+		$peer != @m_services$v $cls set $own . $peer map @m_ranges$v jump m_asked_$here
+		jump m_requests_$here
+		jump m_exempt_$here
+		$checked
+		jump m_count_$way
+		$device @m_enforced_$way drop
+		goto m_answer_$here
+	}
+
+	chain m_asked_$here {
+		$device . $cls . meta l4proto . th sport @m_ports_$back goto m_answer_$here
+		$device . $cls @m_all_$back goto m_answer_$here
+		$device . $cls . meta l4proto . th sport & $block @m_blocks_$back goto m_answer_$here
+		$icmp type echo-reply $device . $cls @m_pings_$back goto m_answer_$here
+	}
+
+	chain m_answer_$here {
+		meta l4proto udp update @m_flows_$back$v { $flow }
+		$cls set 0:0 accept
+	}
+
+	chain m_exempt_$here {
+		$cls set 0:0
+		tcp dport 53 $ip daddr @m_resolvers$v accept
+		$not_syn tcp sport 53 $ip saddr @m_resolvers$v accept
+		$exempt
+		$icmp type $errors $accessory
+		$later_fragment $accessory
+	}
+""")
+
+_COUNT = Template("""
+	chain m_count_$way {
+		$cls set 0:$audited
+		$device @m_enforced_$way $cls set 0:$dropped
+		update @m_totals { $cls }
+	}
+""")
+
+_ACCESSORY = Template("""
+	chain m_accessory$v {
+		iifname != @m_enforced_in accept
+		$cls set $peer map @m_who$v iifname . $cls @m_related $cls set 0:0 accept
+		$cls set 0:$all iifname . $cls @m_related $cls set 0:0 accept
+		$cls set $own . $peer map @m_ranges$v iifname . $cls @m_related $cls set 0:0 accept
+	}
+""")
+"""ICMP errors and later fragments have no ports. They may go to any peer that has a permit."""
+
+_DISCOVERY = (
+    "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, "
+    "mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report } accept"
+)
+_VERSIONS = {
+    4: {
+        "ip": "ip",
+        "icmp": "icmp",
+        "errors": "{ destination-unreachable, time-exceeded, parameter-problem }",
+        "later_fragment": "ip frag-off & 0x1fff != 0",
+    },
+    6: {
+        "ip": "ip6",
+        "icmp": "icmpv6",
+        "errors": "{ destination-unreachable, packet-too-big, time-exceeded, parameter-problem }",
+        "later_fragment": "frag frag-off != 0",
+    },
+}
+_NOT_SYN = "tcp flags & (syn | ack) != syn"
+
+
+def _direction(way: str, version: int) -> str:
+    """Return the chains for one direction and IP version."""
+    words, inbound = _VERSIONS[version], way == IN
+    device, own, peer = ("oifname", "daddr", "saddr") if inbound else ("iifname", "saddr", "daddr")
+    own_port, peer_port = ("dport", "sport") if inbound else ("sport", "dport")
+    own, peer = f"{words['ip']} {own}", f"{words['ip']} {peer}"
+    high, low = (
+        f"tcp {own_port} {test} {FIRST_CLIENT_PORT} {device} . tcp {own_port}" for test in (">=", "<")
+    )
+    exempt = ["ip protocol igmp accept" if version == 4 else _DISCOVERY]
+    if inbound:
+        exempt.append(f"{peer} {names.NAME_SERVERS[version == 6]} accept")
+    words = words | {
+        "v": str(version),
+        "way": way,
+        "back": OUT if inbound else IN,
+        "here": f"{way}{version}",
+        "device": device,
+        "own": own,
+        "peer": peer,
+        "cls": "meta priority",
+        "all": f"{ALL_PEERS[version]:x}",
+        "block": str(0x10000 - BLOCK_PORTS),
+        "flow": f"{device} . {peer} . udp {own_port} . udp {peer_port}",
+        "ported": "{ tcp, udp, sctp }",
+        "not_syn": _NOT_SYN,
+        "usual_reply": f"{high} != @m_serving" if inbound else f"{low} != @m_calling",
+        "unusual_reply": f"{low} @m_calling" if inbound else f"{high} @m_serving",
+        "exempt": "\n\t\t".join(exempt),
+        "checked": "" if inbound else f"meta l4proto tcp {peer} @m_checkers{version} accept",
+        "accessory": "accept" if inbound else f"jump m_accessory{version}",
+    }
+    return _DIRECTION.substitute(words) + ("" if inbound else _ACCESSORY.substitute(words))
+
+
+def _chains() -> str:
+    text = _HOOKS.substitute(
+        vxlans=names.VXLAN,
+        veths=names.VETH,
+        health=names.HEALTH_CHECK,
+        client=FIRST_CLIENT_PORT,
+        overflow=OVERFLOW,
+    )
+    for way, device in ((IN, "oifname"), (OUT, "iifname")):
+        numbers = {"audited": OUTCOMES[way, True], "dropped": OUTCOMES[way, False]}
+        text += _COUNT.substitute(numbers, way=way, device=device, cls="meta priority")
+        text += "".join(_direction(way, version) for version in _VERSIONS)
+    return text
+
+
+CHAINS = _chains()

@@ -1,0 +1,374 @@
+"""Turns one network's permits into set elements for the isolated endpoints on this host. No I/O.
+
+Peers that the same selectors match have the same rights, so they form a class, which has a number in the
+kernel. A new peer then adds one element for its address, and a new permit one element for each pair of a
+local endpoint and a class that it matches. Neither depends on the number of other peers and permits.
+"""
+
+import hashlib
+import ipaddress
+import itertools
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Set
+from typing import Generic, NamedTuple, TypeVar
+
+from meshd.model import Network, NetworkId, Subnet
+from meshd.plan.elements import PROTOCOLS, Element, Elements
+from meshd.plan.rulesets import Ruleset
+from meshd.policy.chains import ALL_PEERS, BLOCK_PORTS, FIRST_CLASS, IN, OUT
+from meshd.policy.decide import Policy
+from meshd.policy.peers import Peer, Role
+from meshd.policy.rules import Permit
+from meshd.policy.selectors import ANY, HOST, ICMP, OUTSIDE, Form, Ports, Selector, prefix_of
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.PREFIX)
+"""These selectors match unknown addresses too, so they have classes of their own."""
+
+_NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")))
+"""These addresses reach a network's own endpoints (see also peers.address_peer)."""
+
+Targets = tuple[tuple[tuple[str, int], int], ...]
+"""The sorted items of Served.targets."""
+
+
+class Class(NamedTuple):
+    """The peers of one IP version that have the same rights."""
+
+    version: int
+    selectors: frozenset[Selector]
+    targets: Targets | None = None  # for a service's address, the backends' port for each of its ports
+
+
+class Side(NamedTuple):
+    """One address of a local endpoint, in a direction in which it is isolated."""
+
+    port: str  # the name of its bridge port
+    way: str  # IN or OUT
+    peer: Peer
+
+
+class Opening(NamedTuple):
+    """What one permit opens between a local endpoint and a class. It is the owner of its elements."""
+
+    side: Side
+    peers: Class
+    permit: Permit
+
+
+class Index(Generic[K, V]):
+    """Maps keys to sets of values."""
+
+    def __init__(self) -> None:
+        self._sets: dict[K, set[V]] = {}
+
+    def __getitem__(self, key: K) -> Set[V]:
+        return self._sets.get(key, frozenset())
+
+    def add(self, keys: Iterable[K], value: V) -> None:
+        """File a value under each key."""
+        for key in keys:
+            self._sets.setdefault(key, set()).add(value)
+
+    def remove(self, keys: Iterable[K], value: V) -> None:
+        """Reverse ``add``."""
+        for key in keys:
+            self._sets[key].discard(value)
+            if not self._sets[key]:
+                del self._sets[key]
+
+
+class ClassNumbers:
+    """Numbers the classes of all networks.
+
+    A number is a hash of its class, so a restarted daemon agrees with the elements that are in the kernel.
+    """
+
+    def __init__(self) -> None:
+        self._taken: set[int] = set()
+
+    def take(self, network: NetworkId, peers: Class) -> int:
+        """Return an unused number for a class."""
+        if peers.selectors == {ANY} and peers.targets is None:
+            return ALL_PEERS[peers.version]
+        text = repr((peers.version, sorted(map(str, peers.selectors)), peers.targets))
+        number = int.from_bytes(hashlib.blake2b(network + text.encode(), digest_size=4).digest(), "big")
+        while number < FIRST_CLASS or number in self._taken or number >= 0xFFFF0000:
+            number = (number + FIRST_CLASS + 1) % (1 << 32)
+        self._taken.add(number)
+        return number
+
+    def release(self, number: int) -> None:
+        """Make a number available again."""
+        self._taken.discard(number)
+
+
+class NetworkElements:
+    """The elements of one network. Report changes with the ``put`` methods, and then call ``flush``."""
+
+    def __init__(self, ruleset: Ruleset, numbers: ClassNumbers, id_: NetworkId, policy: Policy) -> None:
+        self._ruleset = ruleset
+        self._numbers = numbers
+        self._id = id_
+        self._policy = policy
+        self._subnets: tuple[Subnet, ...] = ()
+        self._peers: dict[Hashable, tuple[tuple[Peer, ...], Targets | None]] = {}
+        self._by_term: Index[str, Hashable] = Index()  # peers, by each of their names and labels
+        self._services: set[Hashable] = set()
+        self._selectors = set(policy.selectors)  # the selectors that the peers were classified by
+        self._classes_of: dict[Hashable, tuple[Class, ...]] = {}
+        self._members: Index[Class, Hashable] = Index()
+        self._number_of: dict[Class, int] = {}
+        self._classes_with: Index[Selector, Class] = Index()
+        self._sides: dict[Side, frozenset[Selector]] = {}
+        self._sides_with: Index[tuple[str, Selector], Side] = Index()
+        self._openings: Index[Side | Class | Permit, Opening] = Index()  # by each of their three fields
+        self._stale_peers: set[Hashable] = set()
+        self._stale_permits: set[Permit] = set()
+        self._stale_ranges = True
+        self._new_sides: set[Side] = set()
+        self._new_classes: list[Class] = []
+        self._join(ANY, [Class(version, frozenset([ANY])) for version in ALL_PEERS])
+
+    def put_network(self, network: Network | None) -> bool:
+        """Note the network's subnets, which define ``host`` and ``outside``. Return whether they changed."""
+        subnets = network.subnets if network else ()
+        if subnets == self._subnets:
+            return False
+        self._subnets, self._stale_ranges = subnets, True
+        gateways = [ipaddress.ip_address(subnet.gateway) for subnet in subnets if subnet.gateway]
+        self.put_peer(HOST, [Peer(Role.HOST, each.packed) for each in gateways])
+        return True
+
+    def put_peer(self, key: Hashable, peers: Iterable[Peer], targets: Targets | None = None) -> None:
+        """Note the addresses of an endpoint, or those of a service with its ``targets``. None remove it."""
+        if key in self._peers:
+            self._by_term.remove(_terms(self._peers.pop(key)[0]), key)
+            self._services.discard(key)
+        if addresses := tuple(peers):
+            self._peers[key] = addresses, targets
+            self._by_term.add(_terms(addresses), key)
+            if targets is not None:
+                self._services.add(key)
+        self._stale_peers.add(key)
+
+    def put_permits(self, permits: Iterable[Permit]) -> None:
+        """Note permits that were added to the policy or removed from it."""
+        self._stale_permits.update(permits)
+
+    def put_sides(self, before: Set[Side], after: Set[Side]) -> None:
+        """Replace the sides of a local endpoint."""
+        for side in before - after:
+            self._close(side)
+            self._new_sides.discard(side)
+            self._match_side(side, frozenset())
+            del self._sides[side]
+        for side in after - before:
+            self._match_side(side, self._policy.selectors.matching(side.peer))
+            self._new_sides.add(side)
+
+    def flush(self) -> None:
+        """Put the elements that follow from the changes since the last call."""
+        permits, self._stale_permits = self._stale_permits, set()
+        for permit in permits - {each for each in permits if each in self._policy.permits}:
+            self._close(permit)
+        self._follow_selectors({end for permit in permits for end in permit[:2]})
+        while self._stale_peers:
+            self._classify(self._stale_peers.pop())
+        if self._stale_ranges:
+            self._put_ranges()
+        sides, self._new_sides = self._new_sides, set()
+        classes, self._new_classes = self._new_classes, []
+        for opening in {*self._of_permits(permits), *self._of_sides(sides), *self._of_classes(classes)}:
+            self._openings.add(opening, opening)
+            self._ruleset.put(opening, self._elements(opening))
+
+    def clear(self) -> None:
+        """Remove all elements. The object cannot be used afterwards."""
+        self.put_sides(set(self._sides), set())
+        for key in [*self._classes_of]:
+            self._join(key, ())
+            self._ruleset.put((self._id, key), {})
+
+    def _follow_selectors(self, selectors: Iterable[Selector]) -> None:
+        """Mark the peers whose class changes because a selector came into use or went out of use."""
+        changed = {
+            each for each in selectors if (each in self._selectors) != (each in self._policy.selectors)
+        }
+        self._selectors ^= changed
+        for selector in changed:
+            if selector.form in _BY_ADDRESS:
+                self._stale_ranges |= selector != ANY
+                self._stale_peers |= self._services
+            else:
+                candidates = [self._by_term[term] for term in selector.value.split(",")]
+                self._stale_peers |= min(candidates, key=len)
+        for side in self._sides if changed else ():
+            self._match_side(side, self._policy.selectors.matching(side.peer))
+
+    def _match_side(self, side: Side, selectors: frozenset[Selector]) -> None:
+        before = self._sides.get(side, frozenset())
+        self._sides[side] = selectors
+        self._sides_with.remove(((side.way, each) for each in before - selectors), side)
+        self._sides_with.add(((side.way, each) for each in selectors - before), side)
+
+    def _classify(self, key: Hashable) -> None:
+        """Put a peer's addresses into their classes. A peer without rights of its own needs no element."""
+        addresses, targets = self._peers.get(key, ((), None))
+        classes: dict[bytes, Class] = {}
+        wanted: Elements = {}
+        for peer in addresses:
+            selectors, version = self._policy.selectors.matching(peer), version_of(peer.ip)
+            if targets is None:
+                selectors = frozenset(each for each in selectors if each.form not in _BY_ADDRESS)
+            else:  # only its own class applies, because the others know nothing of its targets
+                wanted[self._ruleset.key(f"services{version}", peer.ip)] = b""
+            if key == HOST:
+                wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
+            if selectors:
+                classes[peer.ip] = Class(version, selectors, targets)
+        self._join(key, classes.values())
+        for ip, peers in classes.items():
+            name = f"who{peers.version}"
+            wanted[self._ruleset.key(name, ip)] = self._ruleset.value(name, self._number_of[peers])
+        if wanted:
+            self._classes_of.setdefault(key, ())
+        self._ruleset.put((self._id, key), wanted)
+
+    def _put_ranges(self) -> None:
+        """Put the classes of the address ranges that CIDRs and ``outside`` match."""
+        self._stale_ranges = False
+        subnets = [ipaddress.ip_network(each.cidr) for each in self._subnets]
+        selectors = [each for each in self._selectors if each.form in (Form.PREFIX, Form.OUTSIDE)]
+        ranges = [each for version in ALL_PEERS for each in address_ranges(version, selectors, subnets)]
+        self._join(OUTSIDE, [peers for _, _, peers in ranges])
+        wanted: Elements = {}
+        for subnet, (first, last, peers) in itertools.product(subnets, ranges):
+            if subnet.version == peers.version:
+                name, own = f"ranges{peers.version}", (subnet[0].packed, subnet[-1].packed)
+                key = self._ruleset.key(name, own, (first, last))
+                wanted[key] = self._ruleset.value(name, self._number_of[peers])
+        self._ruleset.put((self._id, OUTSIDE), wanted)
+
+    def _join(self, key: Hashable, classes: Iterable[Class]) -> None:
+        """Make ``key`` a member of exactly these classes. A class exists while it has a member."""
+        before, after = set(self._classes_of.pop(key, ())), set(classes)
+        if after:
+            self._classes_of[key] = tuple(after)
+        self._members.add(after - before, key)
+        self._members.remove(before - after, key)
+        for peers in after - before:
+            if peers not in self._number_of:
+                self._number_of[peers] = self._numbers.take(self._id, peers)
+                self._classes_with.add(peers.selectors, peers)
+                self._new_classes.append(peers)
+        for peers in before - after:
+            if not self._members[peers]:
+                self._close(peers)
+                self._classes_with.remove(peers.selectors, peers)
+                self._numbers.release(self._number_of.pop(peers))
+
+    def _close(self, part: Side | Class | Permit) -> None:
+        for opening in [*self._openings[part]]:
+            self._openings.remove(opening, opening)
+            self._ruleset.put(opening, {})
+
+    def _of_permits(self, permits: Iterable[Permit]) -> Iterator[Opening]:
+        for permit in permits:
+            for way in (IN, OUT) if permit in self._policy.permits else ():
+                own, other = _ends(permit, way)
+                for side in self._sides_with[way, own]:
+                    yield from (Opening(side, peers, permit) for peers in self._classes_for(side, other))
+
+    def _of_sides(self, sides: Iterable[Side]) -> Iterator[Opening]:
+        for side in sides:
+            permits_of = self._policy.permits_to if side.way == IN else self._policy.permits_from
+            for permit in itertools.chain.from_iterable(map(permits_of, self._sides[side])):
+                _, other = _ends(permit, side.way)
+                yield from (Opening(side, peers, permit) for peers in self._classes_for(side, other))
+
+    def _of_classes(self, classes: Iterable[Class]) -> Iterator[Opening]:
+        for peers in (each for each in classes if each in self._number_of):
+            for way, permits_of in ((IN, self._policy.permits_from), (OUT, self._policy.permits_to)):
+                for permit in itertools.chain.from_iterable(map(permits_of, peers.selectors)):
+                    for side in self._sides_with[way, _ends(permit, way)[0]]:
+                        if version_of(side.peer.ip) == peers.version:
+                            yield Opening(side, peers, permit)
+
+    def _classes_for(self, side: Side, selector: Selector) -> Iterator[Class]:
+        version = version_of(side.peer.ip)
+        return (peers for peers in self._classes_with[selector] if peers.version == version)
+
+    def _elements(self, opening: Opening) -> Mapping[Element, bytes]:
+        (port, way, _), peers, (_, _, ports) = opening
+        key, number = self._ruleset.key, self._number_of[peers]
+        found = [key("related", port, number)]
+        if not ports.protocol:
+            found.append(key(f"all_{way}", port, number))
+        elif ports.protocol == ICMP:
+            found.append(key(f"pings_{way}", port, number))
+        else:
+            for name, first in _port_keys(ports, peers.targets if way == OUT else None):
+                found.append(key(f"{name}_{way}", port, number, PROTOCOLS[ports.protocol], first))
+        return dict.fromkeys(found, b"")
+
+
+def version_of(ip: bytes) -> int:
+    """Return the IP version of a packed address."""
+    return 4 if len(ip) == 4 else 6
+
+
+def _ends(permit: Permit, way: str) -> tuple[Selector, Selector]:
+    """Return a permit's selectors for the local endpoint and for its peer."""
+    return (permit.destination, permit.source) if way == IN else (permit.source, permit.destination)
+
+
+def _terms(peers: tuple[Peer, ...]) -> set[str]:
+    """Return the words of the selectors, other than those for addresses, that can match a peer."""
+    first = peers[0]
+    return {HOST.value} if first.role is Role.HOST else {*first.names, *first.labels}
+
+
+def _port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]]:
+    """Yield the set and the port number of each element that a range of ports needs.
+
+    A caller addresses a service by its own ports, whereas permits name the ports of its backends.
+    """
+    if targets is not None:
+        yield from (("ports", own) for (protocol, own), target in targets if ports.covers(protocol, target))
+        return
+    port = ports.first
+    while port <= ports.last:
+        whole_block = port % BLOCK_PORTS == 0 and port + BLOCK_PORTS - 1 <= ports.last
+        yield "blocks" if whole_block else "ports", port
+        port += BLOCK_PORTS if whole_block else 1
+
+
+def address_ranges(
+    version: int,
+    selectors: Iterable[Selector],
+    subnets: Iterable[ipaddress.IPv4Network | ipaddress.IPv6Network],
+) -> Iterator[tuple[bytes, bytes, Class]]:
+    """Split the addresses that CIDRs and ``outside`` match into disjoint ranges, each with its class."""
+    size = 4 if version == 4 else 16
+    spans: list[tuple[int, int, Selector | None]] = []  # None marks addresses that are not outside
+    for selector in selectors:
+        if selector == OUTSIDE:
+            spans.append((0, 1 << 8 * size, OUTSIDE))
+            spans += (
+                (int(p[0]), int(p[-1]) + 1, None) for p in (*subnets, *_NOT_OUTSIDE) if p.version == version
+            )
+        elif (prefix := prefix_of(selector)).version == version:
+            spans.append((int(prefix[0]), int(prefix[-1]) + 1, selector))
+    edges: dict[int, list[int]] = {}  # address -> the spans that start or end there
+    for index, (start, end, _) in enumerate(spans):
+        edges.setdefault(start, []).append(index)
+        edges.setdefault(end, []).append(index)
+    active: set[int] = set()
+    for start, end in itertools.pairwise(sorted(edges)):
+        active.symmetric_difference_update(edges[start])
+        found = {spans[index][2] for index in active}
+        matching = frozenset(each for each in found if each and (each != OUTSIDE or None not in found))
+        if matching:
+            yield start.to_bytes(size, "big"), (end - 1).to_bytes(size, "big"), Class(version, matching)

@@ -1,0 +1,149 @@
+"""Feeds the cluster's records to the policy's table, and reads back what the kernel has denied."""
+
+import sys
+from collections import Counter
+
+from meshd import shell
+from meshd.alarms import AlarmKind
+from meshd.dns.server import Resolver
+from meshd.feature import Feature
+from meshd.model import Endpoint, Grant, Isolation, Kind, NetworkId, text_id
+from meshd.plan.elements import Element, Usage
+from meshd.policy.chains import OUTCOMES, OVERFLOW
+from meshd.policy.records import Policies
+from meshd.policy.tables import DENIED_SETS, DIRECTIONS, Denied, PolicyTables, parse_denied, port_of
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+from meshd.state.store import Change
+
+__all__ = ["FEATURE", "Denied", "Enforcer"]
+
+REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
+LOST = AlarmKind("policy-lost", check="policy")
+FULL = AlarmKind("policy-flows-full", check="policy")
+
+PRUNE_S = 600.0  # between removals of the TCP port roles of endpoints that are no longer isolated
+FULL_SHOWN_S = 300.0  # how long the alarm stays after the last flow that could not be remembered
+
+
+class Enforcer:
+    """This host's enforcement of all networks' policies."""
+
+    def __init__(self, cluster: Cluster, policies: Policies) -> None:
+        self._cluster = cluster
+        self.tables = PolicyTables(
+            cluster.me, policies, cluster.networks, cluster.endpoints, cluster.attachments
+        )
+        self._totals = Counter[int]()  # packets since the daemon started, by their number in OUTCOMES
+        self._last_read: dict[int, int] | None = None
+        self._full_at = float("-inf")
+
+    def totals(self) -> dict[tuple[str, bool], int]:
+        """Return how many packets were denied, by direction and by whether they were only audited.
+
+        The numbers are a few seconds old, and start at 0 with the daemon.
+        """
+        return {(DIRECTIONS[way], audit): self._totals[number] for (way, audit), number in OUTCOMES.items()}
+
+    async def denied(self) -> list[Denied]:
+        """Return the flows of local endpoints that were denied within the last hour. Raises KernelError."""
+        found: dict[Element, Usage] = {}
+        for name in DENIED_SETS if self.tables.ports else ():
+            found |= await self._cluster.reconciler.learned(self.tables, name)
+        return [*parse_denied(found, {port.name: id_ for id_, port in self.tables.ports.items()})]
+
+    async def maintain(self) -> None:
+        """Forget deleted ports, read the counters and update the alarms. Raises KernelError."""
+        cluster, tables = self._cluster, self.tables
+        tables.release_lost()
+        self._update_alarms()
+        if leaving := set(tables.leaving):
+            for name in leaving - await cluster.reconciler.in_kernel_thread(
+                cluster.kernel.links_exist, leaving
+            ):
+                tables.port_deleted(name)
+        in_use = bool(tables.ports or tables.lost)
+        found = await cluster.reconciler.learned(tables, "totals") if in_use else {}
+        counters = {int.from_bytes(each.key, sys.byteorder): usage.packets for each, usage in found.items()}
+        for number, packets in counters.items() if self._last_read is not None else ():
+            before = (self._last_read or {}).get(number, 0)
+            added = packets - before if packets >= before else packets  # a recreated table starts at 0
+            self._totals[number] += added
+            if added and number == OVERFLOW:
+                self._full_at = cluster.now()
+        self._last_read = counters
+
+    async def prune(self) -> None:
+        """Delete the TCP port roles of ports that are no longer isolated. Raises KernelError."""
+        reconciler, tables = self._cluster.reconciler, self.tables
+        for name in ("serving", "calling") if tables.ports else ():
+            found = await reconciler.learned(tables, name)
+            kept = {port.name for port in tables.ports.values()}.union(*tables.lost.values())
+            await reconciler.unlearn(tables, [each for each in found if port_of(each) not in kept])
+
+    def _update_alarms(self) -> None:
+        cluster, error, refused, lost, full = self._cluster, self.tables.error, None, None, None
+        if error is not None:
+            refused = REFUSED(
+                f"network policy is not up to date on this host: {error.what}",
+                "isolated endpoints cannot be attached; to see the difference",
+                remedy=shell.meshctl("diff"),
+            )
+        if self.tables.lost:
+            shown = ", ".join(sorted(cluster.networks.shown(id_) or text_id(id_) for id_ in self.tables.lost))
+            lost = LOST(
+                f"the policy records of {shown} are lost: running endpoints keep the rules that they had, "
+                "but new ones are not isolated",
+                "isolate the network again, or run meshctl apply",
+            )
+        if cluster.now() - self._full_at < FULL_SHOWN_S:
+            full = FULL(
+                "isolated endpoints have more flows than this host can remember, so some replies are dropped",
+                "find the endpoint that opens them: nft list table bridge meshd_policy",
+            )
+        for kind, alarm in ((REFUSED, refused), (LOST, lost), (FULL, full)):
+            cluster.alarms.update(kind, alarm)
+
+
+def _hooks(cluster: Cluster) -> Hooks:
+    enforcer = Enforcer(cluster, cluster.part(Policies))
+    tables = enforcer.tables
+    cluster.part(Resolver).listeners.append(tables.set_resolvers)
+
+    def endpoint_changed(change: Change) -> None:
+        networks: set[NetworkId] = {
+            e.network for e in (change.former, change.body) if isinstance(e, Endpoint)
+        }
+        for network in networks:
+            tables.endpoint_changed(change.key.id, network)
+
+    def attachment_changed(change: Change) -> None:
+        tables.endpoint_changed(change.key.id, None)
+
+    def network_changed(change: Change) -> None:
+        tables.network_changed(change.key.id)
+
+    def grant_changed(change: Change) -> None:
+        if isinstance(grant := change.body or change.former, Grant):  # it may add a subnet
+            tables.network_changed(grant.network)
+
+    def isolation_changed(change: Change) -> None:
+        if change.item is not None and isinstance(change.item.body, Isolation):
+            tables.recorded.add(change.item.body.network)
+            tables.release_lost()
+
+    return Hooks(
+        parts=[enforcer],
+        rulesets=[tables],
+        index=dict.fromkeys((Kind.ISOLATION, Kind.LOCAL_ISOLATION), isolation_changed),
+        on_record={
+            **dict.fromkeys((Kind.ENDPOINT, Kind.LOCAL_ENDPOINT), endpoint_changed),
+            **dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), network_changed),
+            Kind.ATTACHMENT: attachment_changed,
+            Kind.GRANT: grant_changed,
+        },
+        jobs=[Job(enforcer.maintain), Job(enforcer.prune, needs_sync=True, every_s=PRUNE_S)],
+    )
+
+
+FEATURE = Feature(_hooks)

@@ -1,0 +1,298 @@
+"""The ruleset that enforces policy: which local ports are isolated, and on which networks. No I/O."""
+
+import contextlib
+import ipaddress
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
+from meshd.plan import names
+from meshd.plan.elements import Element, Elements, Usage, key_fields
+from meshd.plan.rulesets import Ruleset
+from meshd.policy.chains import CHAINS, FAMILY, IN, OUT, OUTCOMES, SETS
+from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, version_of
+from meshd.policy.decide import EGRESS, INGRESS, Mode
+from meshd.policy.peers import endpoint_peer
+from meshd.policy.records import Policies, Update
+from meshd.state.endpoints import Roster
+
+DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
+
+
+class Port(NamedTuple):
+    """The bridge port of an isolated local endpoint."""
+
+    name: str
+    network: NetworkId
+    sides: frozenset[Side]
+
+
+class PolicyTables(Ruleset):
+    """The table ``bridge meshd_policy``. It exists while this host has an isolated endpoint.
+
+    The mappings are the cluster's live views. Changes are only noted when they are reported, and turned into
+    elements before the next write, so a burst of records costs one transaction.
+    """
+
+    def __init__(
+        self,
+        me: HostId,
+        policies: Policies,
+        networks: Mapping[NetworkId, Network],
+        endpoints: Roster,
+        attachments: Mapping[EndpointId, Attachment],
+    ) -> None:
+        super().__init__("policy", SETS, {FAMILY: CHAINS}, on_attach=self._attaching)
+        self.ports: dict[EndpointId, Port] = {}
+        self.leaving: set[str] = set()
+        """The ports of removed endpoints. They stay closed until ``port_deleted`` is called."""
+        self.lost: dict[NetworkId, set[str]] = {}
+        """The ports that keep the rules found at start-up, because their policy's records are lost."""
+        self.recorded: set[NetworkId] = set()
+        """The networks for which this host has an isolation record, even a tombstone."""
+        self._me = me
+        self._policies = policies
+        self._networks = networks
+        self._endpoints = endpoints
+        self._attachments = attachments
+        self._coming: dict[EndpointId, tuple[Endpoint, Attachment]] = {}
+        self._numbers = ClassNumbers()
+        self._elements: dict[NetworkId, NetworkElements] = {}  # of the networks that have isolated ports
+        self._ports_on: Index[NetworkId, EndpointId] = Index()
+        self._stale_ports: set[EndpointId] = set()
+        self._stale_isolations: set[NetworkId] = set()
+        self._stale_networks: set[NetworkId] = set()
+        self._resolvers: tuple[str, ...] = ()
+        self._put_resolvers: tuple[str, ...] = ()
+        policies.listeners.append(self._policy_changed)
+
+    def endpoint_changed(self, id_: EndpointId, network: NetworkId | None) -> None:
+        """Note that the record or the attachment of an endpoint on ``network`` has changed."""
+        endpoint = self._endpoint(id_)
+        if network in self._elements:
+            self._put_peer(network, id_, endpoint if endpoint and endpoint.network == network else None)
+            self._flush_soon(network)
+        local = endpoint is not None and endpoint.host == self._me
+        if id_ in self.ports or (local and endpoint and self._policies.of(endpoint.network).isolations):
+            self._stale_ports.add(id_)
+            self.defer(self._flush)
+
+    def network_changed(self, network: NetworkId) -> None:
+        """Note that a network's record or subnets have changed."""
+        if network in self._elements and self._elements[network].put_network(self._networks.get(network)):
+            self._flush_soon(network)
+
+    def set_resolvers(self, resolvers: Iterable[str]) -> None:
+        """Set the DNS servers of this host, which every endpoint may query."""
+        self._resolvers = tuple(resolvers)
+        if self._elements:
+            self.defer(self._flush)
+
+    def port_deleted(self, name: str) -> None:
+        """Forget a port in ``leaving`` whose device no longer exists."""
+        if name in self.leaving:
+            self.leaving.remove(name)
+            self.put(name, {})
+
+    def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
+        """Keep the rules of ports that were isolated although no host has a record of any isolation.
+
+        The records were lost, because ending an isolation leaves a tombstone.
+        """
+        watched = {port_of(element) for element in inherited if element.set == "watched"}
+        for id_, attachment in self._attachments.items():
+            endpoint = self._endpoints.get(id_)
+            if attachment.host_if in watched and endpoint and endpoint.network not in self.recorded:
+                self.lost.setdefault(endpoint.network, set()).add(attachment.host_if)
+        for network in self.lost:
+            kept = {each: data for each, data in inherited.items() if self._belongs(each, network)}
+            self.put(("lost", network), kept)
+
+    def release_lost(self) -> None:
+        """Drop the kept rules of the networks that have records again, or none of those ports any more."""
+        ports = {each.host_if for each in self._attachments.values()} if self.lost else set()
+        for network in [*self.lost]:
+            if network in self.recorded or ports.isdisjoint(self.lost[network]):
+                del self.lost[network]
+                self.put(("lost", network), {})
+
+    def _belongs(self, element: Element, network: NetworkId) -> bool:
+        """Return whether the lost ports of a network need an inherited element."""
+        if port := port_of(element):
+            return port in self.lost[network]
+        if element.set == "macs" or element.set.startswith(("resolvers", "checkers")):
+            return True
+        ip = ipaddress.ip_address(key_fields(element, SETS)[0])
+        subnets = self._networks[network].subnets if network in self._networks else ()
+        return any(ip in ipaddress.ip_network(subnet.cidr) for subnet in subnets)
+
+    def _policy_changed(self, update: Update) -> None:
+        if update.isolations:
+            self._stale_isolations.add(update.network)
+            self.defer(self._flush)
+        if (elements := self._elements.get(update.network)) is not None:
+            elements.put_permits((*update.permits.added, *update.permits.removed))
+            if update.service:
+                self._put_service(update.network, update.service)
+            self._flush_soon(update.network)
+
+    @contextlib.contextmanager
+    def _attaching(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
+        self._coming[id_] = endpoint, attachment
+        self.endpoint_changed(id_, endpoint.network)
+        try:
+            yield
+        finally:
+            del self._coming[id_]
+            if id_ not in self._endpoints:
+                self.endpoint_changed(id_, endpoint.network)
+
+    def _flush_soon(self, network: NetworkId) -> None:
+        self._stale_networks.add(network)
+        self.defer(self._flush)
+
+    def _endpoint(self, id_: EndpointId) -> Endpoint | None:
+        return self._coming[id_][0] if id_ in self._coming else self._endpoints.get(id_)
+
+    def _on(self, network: NetworkId, recorded: Iterable[EndpointId]) -> set[EndpointId]:
+        """Return ``recorded`` and the endpoints that are being attached to a network."""
+        return {*recorded, *(id_ for id_, (each, _) in self._coming.items() if each.network == network)}
+
+    def _flush(self) -> None:
+        while self._stale_isolations:
+            network = self._stale_isolations.pop()
+            self._stale_ports |= self._on(network, self._endpoints.at(network, self._me))
+        while self._stale_ports:
+            self._put_port(self._stale_ports.pop())
+        while self._stale_networks:
+            network = self._stale_networks.pop()
+            if self._ports_on[network]:
+                self._elements[network].flush()
+            else:
+                self._elements.pop(network).clear()
+        resolvers = (*names.NAME_SERVERS, *self._resolvers) if self._elements else ()
+        if resolvers != self._put_resolvers:
+            self._put_resolvers = resolvers
+            self.put("resolvers", self._resolver_elements(resolvers))
+
+    def _resolver_elements(self, resolvers: Iterable[str]) -> Elements:
+        found: Elements = {}
+        for text in resolvers:
+            ip = ipaddress.ip_address(text)
+            for name in ("resolvers", "checkers") if text in names.NAME_SERVERS else ("resolvers",):
+                found[self.key(f"{name}{ip.version}", ip.packed)] = b""
+        return found
+
+    def _put_port(self, id_: EndpointId) -> None:
+        """Bring the elements of a local endpoint's port in line with its records and the isolations."""
+        endpoint = self._endpoint(id_)
+        attachment = self._coming[id_][1] if id_ in self._coming else self._attachments.get(id_)
+        before, port = self.ports.pop(id_, None), None
+        if endpoint is None or attachment is None or endpoint.host != self._me:
+            self.leaving.update([before.name] if before else [])
+        elif attachment.host_if.startswith(names.VETH):
+            port = self._isolate(endpoint, attachment.host_if)
+        if before is not None:
+            self._ports_on.remove([before.network], id_)
+            staying = port.sides if port and port.network == before.network else frozenset()
+            self._elements[before.network].put_sides(before.sides, staying & before.sides)
+            self._stale_networks.add(before.network)
+        if port is not None:
+            self.ports[id_] = port
+            self._ports_on.add([port.network], id_)
+            stayed = before.sides if before and before.network == port.network else frozenset()
+            self._elements_of(port.network).put_sides(stayed & port.sides, port.sides)
+            self._stale_networks.add(port.network)
+
+    def _isolate(self, endpoint: Endpoint, name: str) -> Port | None:
+        """Put the elements that say how a port is isolated. Return None if it is open in both directions."""
+        policy = self._policies.of(endpoint.network)
+        modes = {way: policy.mode(endpoint_peer(endpoint), each) for way, each in DIRECTIONS.items()}
+        isolated = [way for way, mode in modes.items() if mode is not Mode.OPEN]
+        enforced = [way for way, mode in modes.items() if mode is Mode.ENFORCE]
+        wanted = [self.key("watched", name)] if isolated else []
+        wanted += (self.key(f"isolated_{way}", name) for way in isolated)
+        wanted += (self.key(f"enforced_{way}", name) for way in enforced)
+        if enforced:
+            wanted.append(self.key("macs", endpoint.mac))
+            wanted += (self.key(f"addresses{version_of(ip)}", ip) for ip in endpoint.ips)
+        self.leaving.discard(name)
+        self.put(name, dict.fromkeys(wanted, b""))
+        sides = (Side(name, way, endpoint_peer(endpoint, ip)) for way in isolated for ip in endpoint.ips)
+        return Port(name, endpoint.network, frozenset(sides)) if isolated else None
+
+    def _elements_of(self, network: NetworkId) -> NetworkElements:
+        """Return a network's elements. For its first isolated port, all its peers have to be classified."""
+        if network not in self._elements:
+            policy = self._policies.of(network)
+            self._elements[network] = NetworkElements(self, self._numbers, network, policy)
+            self._elements[network].put_network(self._networks.get(network))
+            for id_ in self._on(network, self._endpoints.on(network)):
+                self._put_peer(network, id_, self._endpoint(id_))
+            for name in policy.services:
+                self._put_service(network, name)
+        return self._elements[network]
+
+    def _put_peer(self, network: NetworkId, id_: EndpointId, endpoint: Endpoint | None) -> None:
+        peers = [endpoint_peer(endpoint, ip) for ip in endpoint.ips] if endpoint else []
+        self._elements[network].put_peer(id_, peers)
+
+    def _put_service(self, network: NetworkId, name: str) -> None:
+        if (service := self._policies.of(network).services.get(name)) is None:
+            self._elements[network].put_peer(name, ())
+        else:
+            targets = tuple(sorted(service.targets.items()))
+            self._elements[network].put_peer(name, map(service.peer, service.ips), targets)
+
+
+class Denied(NamedTuple):
+    """The packets of one kind that no rule allowed, within the last hour."""
+
+    endpoint_id: EndpointId  # the isolated local endpoint
+    direction: str  # INGRESS or EGRESS
+    peer_ip: bytes
+    protocol: str  # "tcp", "udp", "icmp", "sctp", or the number of another IP protocol
+    port: int  # the destination port, or 0
+    packets: int
+    audit: bool  # they were delivered, because the isolation is in audit mode
+    age_s: float  # the time since the last of them
+
+
+DENIED_SETS = ("denied4", "denied6", "denied_portless4", "denied_portless6")
+_PROTOCOLS = {1: "icmp", 6: "tcp", 17: "udp", 58: "icmp", 132: "sctp"}
+_OUTCOME_OF = {number: (DIRECTIONS[way], audit) for (way, audit), number in OUTCOMES.items()}
+
+
+def outcome_of(field: bytes) -> tuple[str, bool]:
+    """Return the direction of denied packets and whether they were only audited, given their class field."""
+    return _OUTCOME_OF[int.from_bytes(field, sys.byteorder)]
+
+
+def port_of(element: Element) -> str:
+    """Return the name of the bridge port that an element is about, or "" if it is about none."""
+    if SETS[element.set].key[0] != "ifname":
+        return ""
+    return key_fields(element, SETS)[0].rstrip(b"\0").decode(errors="replace")
+
+
+def parse_denied(found: Mapping[Element, Usage], ports: Mapping[str, EndpointId]) -> Iterator[Denied]:
+    """Describe the elements of DENIED_SETS that belong to ``ports``, which maps port names to endpoints."""
+    for element, usage in found.items():
+        if (id_ := ports.get(port_of(element))) is not None and usage.packets:
+            _, outcome, ip, (number,), *port = key_fields(element, SETS)
+            direction, audit = outcome_of(outcome)
+            protocol, age_s = (
+                _PROTOCOLS.get(number, str(number)),
+                SETS[element.set].timeout_s - usage.expires_s,
+            )
+            yield Denied(
+                id_,
+                direction,
+                ip,
+                protocol,
+                int.from_bytes(b"".join(port), "big"),
+                usage.packets,
+                audit,
+                age_s,
+            )
