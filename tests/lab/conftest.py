@@ -1,11 +1,11 @@
 """Real daemons for tests: one lab a module, endpoints that go again, and an empty diff after each test."""
 
 import itertools
+import os
 import shutil
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
-from subprocess import CompletedProcess
+from contextlib import nullcontext, suppress
 
 import pytest
 
@@ -29,15 +29,9 @@ def _tools() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _commands_for_json_are_forked() -> Iterator[None]:
-    started = Host.meshctl
-
-    def meshctl(host: Host, *args: str) -> CompletedProcess[str]:
-        for_json = args[:2] == ("-o", "json") and len(args) > 2 and args[2] in forked.COMMANDS
-        return server.run(host, *args) if for_json else started(host, *args)
-
-    with closing(forked.Forked()) as server, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Host, "meshctl", meshctl)
+def _programs_are_forked() -> Iterator[None]:
+    normally = any(os.environ.get(name) == "1" for name in ("MESHD_NO_FORK", "MESHD_REAL", "MESHD_SOAK"))
+    with nullcontext() if normally else forked.programs():
         yield
 
 

@@ -1,94 +1,126 @@
-"""Runs meshctl on a lab's host by a fork of a process that has imported it. Imports are three quarters of a short
-command's time, and the labs' tests run over a thousand just to get networks and containers.
+"""Starts the labs' daemons and commands by forking a process that has already imported them (forkserver.py).
 
-Run as a program it is that process. Its standard input is a socket, on which each request is one message: JSON, and the
-descriptors of standard output, standard error and a pipe for the exit status."""
+Imports are most of the cost of either, and the lab tests start hundreds of daemons and thousands of commands.
+A forked daemon has the same namespaces, mounts, user and capabilities as any other. These start normally:
 
-import ctypes
-import gc
-import importlib
+- a daemon with its own package, mounts or service manager;
+- the commands in NOT_FORKED, and anything started with ``host.run``;
+- everything in `make test-real` and `make soak`, or if MESHD_NO_FORK=1.
+"""
+
 import json
 import os
-import signal
+import select
 import socket
 import subprocess
 import sys
 import tempfile
-import traceback
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 
-COMMANDS = ("attach", "detach", "network", "bridge", "init", "token", "join")
-"""What is run this way if it is asked for JSON."""
+import pytest
 
-REQUEST_BYTES = 1 << 17
-TIMEOUT_S = 60
+import meshd
+from meshctl.errors import Failed
+from meshctl.lab import daemon
+from meshctl.lab.files import LAB_UID
+from meshctl.lab.host import Host
+
+SERVER = Path(__file__).with_name("forkserver.py")
+NOT_FORKED = {"run", "lab", "install", "uninstall"}
+"""Commands that start other programs, or look at how they were started themselves."""
 
 
-class Forked:
-    """The tests' side. Any thread may call ``run``."""
+class Child:
+    """A forked process, with the part of Popen's interface that a lab uses."""
 
-    def __init__(self):
+    def __init__(self, report):
+        self._report = open(report, "rb", buffering=0)  # noqa: SIM115 - closed when the process has ended
+        self.pid = int(self._report.readline())
+        self.returncode = None
+
+    def poll(self):
+        if self.returncode is None and select.select([self._report], [], [], 0)[0]:
+            self.wait()
+        return self.returncode
+
+    def wait(self, timeout=None):
+        if self.returncode is None:
+            if not select.select([self._report], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(f"pid {self.pid}", timeout)
+            with self._report:
+                self.returncode = int(self._report.readline())
+        return self.returncode
+
+
+class Server:
+    """A running forkserver.py. Any thread may call ``fork``."""
+
+    def __init__(self, program):
         self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            self._server = subprocess.Popen([sys.executable, "-P", __file__], stdin=theirs)
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", SERVER, program], stdin=theirs, start_new_session=True
+            )
 
     def close(self):
         self._requests.close()
-        self._server.wait()
+        self._process.wait()
 
-    def run(self, host, *args):
-        request = json.dumps([host.keeper, args, host.environment()]).encode()
-        status, its_end = os.pipe()
-        with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err, open(status) as said:
-            with open(its_end, "w"):
-                socket.send_fds(self._requests, [request], [out.fileno(), err.fileno(), its_end])
-            code = int(said.read() or -signal.SIGALRM)
-            out.seek(0)
-            err.seek(0)
-            return subprocess.CompletedProcess(args, code, out.read(), err.read())
+    def fork(self, argv, environment, out, err, *, beside, uid=0):
+        """Run the program in the namespaces of the process ``beside``."""
+        request = json.dumps({"argv": argv, "environment": environment, "beside": beside, "uid": uid})
+        report, their_end = os.pipe()
+        with open(their_end, "wb"):
+            socket.send_fds(self._requests, [request.encode()], [out.fileno(), err.fileno(), their_end])
+        return Child(report)
 
 
-def serve():
-    from meshctl import main
-
-    for command in COMMANDS:
-        importlib.import_module(f"meshctl.{main.COMMANDS[command][0]}")
-    gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps them
-    with socket.socket(fileno=0) as requests:
-        while (received := socket.recv_fds(requests, REQUEST_BYTES, 3))[0]:
-            request, (out, err, status), *_ = received
-            if os.fork() == 0:
-                os.set_inheritable(status, False)
-                for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), out, err)):
-                    os.dup2(fd, number)
-                os.write(status, b"%d" % be_command(main.main, *json.loads(request)))
-                os._exit(0)
-            for fd in (out, err, status):
-                os.close(fd)
+def run_command(server, host, args):
+    with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
+        argv = ["meshctl", *map(os.fsdecode, args)]
+        status = server.fork(argv, host.environment(), out, err, beside=host.keeper).wait()
+        out.seek(0)
+        err.seek(0)
+        return subprocess.CompletedProcess(args, status, out.read(), err.read())
 
 
-def be_command(main, keeper, args, environment):
-    """Run in the child, as ``Host.meshctl`` would in a new process. Return the exit status."""
-    try:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        signal.alarm(TIMEOUT_S)
-        for fd in [os.open(f"/proc/{keeper}/ns/{kind}", os.O_RDONLY) for kind in ("uts", "net", "mnt")]:
-            if ctypes.CDLL(None, use_errno=True).setns(fd, 0):
-                raise OSError(ctypes.get_errno(), "setns")
-        os.environ.clear()
-        os.environ.update(environment)
-        sys.argv = ["meshctl", *args]
-        main()
-    except SystemExit as end:
-        return end.code or 0
-    except BaseException:
-        traceback.print_exc()
-        return 1
-    finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
-    return 0
+def start_daemon(server, keeper, host_dir, config, log):
+    """Let the lab's own command set up the mounts, and fork the daemon into them."""
+    command = daemon._command(keeper, host_dir, config, {}, Path(meshd.__file__).parent)
+    hold = [*command[: command.index("setpriv")], "sh", "-c", "echo; read _"]
+    environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "PYTHONDONTWRITEBYTECODE": "1"}
+    with (
+        log.open("ab") as output,
+        subprocess.Popen(
+            hold, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=output
+        ) as holder,
+    ):
+        if not holder.stdout.readline():
+            raise Failed(f"the daemon's mounts could not be set up: {daemon.tail(log)}")
+        argv = ["meshd", "--config", str(config)]
+        return server.fork(argv, environment, output, output, beside=holder.pid, uid=LAB_UID)
 
 
-if __name__ == "__main__":
-    serve()
+@contextmanager
+def programs():
+    """Make all labs fork their daemons and commands."""
+    with ExitStack() as stack:
+        # Two servers for daemons, so that neighbouring hosts have different hash seeds, as real ones do.
+        commands, *daemons = (
+            stack.enter_context(closing(Server(each))) for each in ("meshctl", "meshd", "meshd")
+        )
+        normal_meshctl, normal_start = Host.meshctl, daemon.start
+
+        def meshctl(host, *args):
+            return normal_meshctl(host, *args) if NOT_FORKED & {*args} else run_command(commands, host, args)
+
+        def start(keeper, host_dir, config, log, **special):
+            if any(special.values()):
+                return normal_start(keeper, host_dir, config, log, **special)
+            return start_daemon(daemons[ord(host_dir.name[-1]) % 2], keeper, host_dir, config, log)
+
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(Host, "meshctl", meshctl)
+        patch.setattr(daemon, "start", start)
+        yield
