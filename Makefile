@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE  # as images of Python set it: compiling took a
 PREFIX ?= /opt/meshd
 export PREFIX
 
-.PHONY: help setup demo test test-platforms test-real check reference offered format bench soak mutants deb install clean
+.PHONY: help setup demo quick test test-platforms test-real check reference offered format bench soak mutants deb install clean
 
 help:  ## show this
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 23
@@ -25,9 +25,13 @@ setup:  ## install what is missing: Debian packages, .venv with meshd and meshct
 demo: setup  ## three hosts on this machine, told step by step
 	@$(BIN)/python -m meshctl.lab.demo
 
-# Files in the folders' order: those of labs, which take longest, come before units, so that all workers end together.
+quick: setup  ## the unit tests, without the property tests and those marked slow
+	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 2 --dist loadfile -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
+
+# Six workers keep two cores busy, because lab tests often wait. Files run in the order of their folders, which
+# puts the short unit tests last, so that all workers finish together.
 test: setup  ## every test, with one line of summary
-	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 4 --dist loadfile --no-loadscope-reorder $(ARGS)
+	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 6 --dist loadfile --no-loadscope-reorder $(ARGS)
 
 test-platforms: setup  ## the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
 	@$(BIN)/python -m tests.platforms.suites quick

@@ -27,8 +27,8 @@ from meshctl.lab.files import LAB_UID
 from meshctl.lab.host import Host
 
 SERVER = Path(__file__).with_name("forkserver.py")
-NOT_FORKED = {"run", "lab", "install", "uninstall"}
-"""Commands that start other programs, or look at how they were started themselves."""
+NOT_FORKED = {"lab", "install", "uninstall"}
+"""Commands that start daemons, or look at how they were installed."""
 
 
 class Child:

@@ -16,9 +16,10 @@ def trace(world):
     return [(at, n, repr(event)) for at, n, event in world.log]
 
 
-def test_a_hundred_hosts_that_join_in_one_second_all_see_each_other():
-    world = cluster(1, 100)
-    print(f"\njoin of 100: settled {world.now:.2f} s after the first start, {dict(world.carried)}")
+@pytest.mark.parametrize("hosts", [50, pytest.param(100, marks=pytest.mark.long)])
+def test_many_hosts_that_join_in_one_second_all_see_each_other(hosts):
+    world = cluster(1, hosts)
+    print(f"\njoin of {hosts}: settled {world.now:.2f} s after the first start, {dict(world.carried)}")
     assert not world.happened(MemberFailed)
     assert world.now < 10
 

@@ -1,13 +1,14 @@
 """Servers in containers and clients on the LAN, for lab tests of published ports."""
 
 import contextlib
-import json
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 
 from meshctl.lab import wires
 from meshctl.lab.host import Host
+from meshctl.namespaces.netns import inside
 from tests.lab.labtools import Attached
 
 SERVER = """
@@ -39,28 +40,7 @@ while True:
 """
 """Answers with the address that it is asked from."""
 
-CLIENT = """
-import json, socket, sys
 TRIES = {"tcp": 1, "udp": 3}  # a datagram may be lost
-def ask(kind, host, port):
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as sock:
-        sock.settimeout(SECONDS)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(("", FROM_PORT))
-        try:
-            sock.connect((host, port))
-            for left in reversed(range(TRIES[kind])):
-                sock.send(b"who am I")
-                try:
-                    return sock.recv(100).decode()
-                except TimeoutError:
-                    if not left:
-                        raise
-        except OSError as error:
-            return type(error).__name__
-print(json.dumps([ask(*one) for one in json.loads(sys.argv[1])]))
-"""
 NOTHING = ("TimeoutError", "ConnectionRefusedError")
 LAN_V4, LAN_V6 = wires.address(wires.GATEWAY_NUMBER), wires.address(wires.GATEWAY_NUMBER, 6)
 V4, V6 = wires.address(1), wires.address(1, 6)
@@ -69,12 +49,25 @@ BOTH = ("tcp", "udp")
 
 def asked(ns: str, *questions: tuple[str, str, int], seconds: float = 15.0, from_port: int = 0) -> list[str]:
     """Ask servers from a namespace; return who they say is asking, or the error's name."""
-    code = CLIENT.replace("SECONDS", str(seconds)).replace("FROM_PORT", str(from_port))
-    done = subprocess.run(
-        ["ip", "netns", "exec", ns, sys.executable, "-c", code, json.dumps(questions)],
-        capture_output=True, text=True, check=True,
-    )  # fmt: skip
-    return list(json.loads(done.stdout))
+
+    def ask(kind: str, host: str, port: int) -> str:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        with socket.socket(family, socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as sock:
+            sock.settimeout(seconds)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(("", from_port))
+            try:
+                sock.connect((host, port))
+                for _ in range(TRIES[kind]):
+                    sock.send(b"who am I")
+                    with contextlib.suppress(TimeoutError):
+                        return sock.recv(100).decode()
+            except OSError as error:
+                return type(error).__name__
+            return "TimeoutError"
+
+    with open(f"/run/netns/{ns}") as namespace:
+        return inside(namespace.fileno(), ns, lambda: [ask(*question) for question in questions])
 
 
 @contextlib.contextmanager

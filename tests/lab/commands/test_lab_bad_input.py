@@ -304,20 +304,9 @@ def test_a_pool_without_a_free_prefix_leaves_all_but_the_default_bridge(tmp_path
         lab.down()
 
 
-@pytest.mark.parametrize(
-    ("text", "line"),
-    [
-        ("[gossip]\nprot = 1\n", "gossip.prot: unknown key (allowed here: bind, advertise, port, seeds, keyring, failed_rows_age_h)"),
-        ("[gossip]\nport = 'x'\n", "gossip.port: expected `int`, got `str`"),
-        ("[gossip]\nport = 70000\n", "gossip.port: expected `int` <= 65535"),
-        ("[gossip]\nbind = '192.0.2.300'\n", "gossip.bind: '192.0.2.300' is not an IPv4 or IPv6 address"),
-        ("[gossip]\nseeds = ['192.0.2.1:x']\n", "gossip.seeds: '192.0.2.1:x' is not HOST:PORT, e.g. 192.0.2.2:7947, [2001:db8::2]:7947 or host2.example.com"),
-        ("[pools]\nv4 = ['fd00::/48']\n", "pools.v4: fd00::/48 is not an IPv4 prefix"),
-        ("[log]\nlevel = 'loud'\n", "log.level: invalid enum value 'loud' (allowed: debug, info, warning, error)"),
-        ("gossip", "not TOML: Expected '=' after a key in a key/value pair (at line 1, column 7)"),
-    ],
-)  # fmt: skip
-def test_a_mistake_in_the_configuration_is_one_line(tmp_path: Path, text: str, line: str) -> None:
+def test_a_mistake_in_the_configuration_is_one_line(tmp_path: Path) -> None:
+    """tests/unit/test_config.py has the other kinds of mistake."""
+    text, line = "[gossip]\nport = 70000\n", "gossip.port: expected `int` <= 65535"
     path = tmp_path / "meshd.toml"
     path.write_text(text)
     for arguments in (["--check"], []):

@@ -6,6 +6,10 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import dns.exception
+import dns.message
+import dns.query
+import dns.rcode
 import pytest
 
 from meshctl.lab.cluster import Lab
@@ -35,13 +39,6 @@ except OSError as error:
     print(error)
 """
 
-ASK = """
-import sys, dns.message, dns.query, dns.rcode
-server, name, kind = sys.argv[1:]
-reply = dns.query.udp(dns.message.make_query(name, kind), server, timeout=5)
-print(*sorted(each.to_text() for found in reply.answer for each in found) or [dns.rcode.to_text(reply.rcode())])
-"""
-
 RESOLVER = """
 import socket, dns.message, dns.rrset
 sock = socket.socket(type=socket.SOCK_DGRAM)
@@ -57,8 +54,17 @@ while True:
 
 def ask(asker: Attached, name: str, kind: str = "A", server: str = SITE) -> list[str]:
     """Ask from a container; the addresses answered, or why there are none. [] where nobody answers."""
-    argv = ["ip", "netns", "exec", asker.ns, sys.executable, "-c", ASK, server, name, kind]
-    return subprocess.run(argv, capture_output=True, text=True, check=False).stdout.split()
+
+    def query() -> list[str]:
+        try:
+            reply = dns.query.udp(dns.message.make_query(name, kind), server, timeout=5)
+        except (OSError, dns.exception.DNSException):
+            return []
+        addresses = sorted(each.to_text() for found in reply.answer for each in found)
+        return addresses or [dns.rcode.to_text(reply.rcode())]
+
+    with open(asker.path) as namespace:
+        return inside(namespace.fileno(), asker.path, query)
 
 
 @pytest.fixture(scope="module")

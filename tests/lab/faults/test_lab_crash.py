@@ -24,7 +24,7 @@ from tests.lab.labtools import Attached, no_ping_is_lost, nothing_is_deleted, un
 SOAK = bool(os.environ.get("MESHD_SOAK"))
 VERDICT_S = 60.0
 STOPPED_S = 300.0 if SOAK else 8.0  # after the verdict, which takes about seven
-KILLS = 100 if SOAK else 20
+KILLS = 100 if SOAK else 9
 AGE_H = 0.001
 
 

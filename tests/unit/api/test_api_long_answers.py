@@ -3,7 +3,6 @@
 import tracemalloc
 from contextlib import AsyncExitStack, asynccontextmanager
 
-import pytest
 import trio.testing
 
 from meshd.http import server
@@ -12,8 +11,6 @@ from tests.support.http_site import serving
 
 LONG = 2 << 20
 SHARED = bytes(range(251)) * (LONG // 251)
-
-pytestmark = pytest.mark.usefixtures("mock_clock")
 
 
 async def handle(request):

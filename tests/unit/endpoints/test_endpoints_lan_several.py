@@ -1,4 +1,4 @@
-"""Several networks, cards and addresses on one host's LAN. The fake kernel is that of test_endpoints_lan.py."""
+"""Several networks, cards and addresses on one host's LAN. The fake LAN is in tests/support/lan.py."""
 
 import pytest
 from msgspec.structs import replace
@@ -10,8 +10,6 @@ from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
 from tests.support.lan import ETH, STRANGER, ask, lab, make, packed
 from tests.support.world import attach
-
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 async def network(cluster, name, parent, **more):
@@ -34,12 +32,12 @@ async def attached(**parents):
     return cluster, made
 
 
-async def test_all_users_of_a_parent_are_named_in_order():
+async def test_all_users_of_a_parent_are_named_in_order(autojump_clock):
     cluster, _ = await attached(yard="eth0", lawn="eth1", barn="eth0")
     assert await lan.users(cluster, "eth0") == ["barn", "yard"]
 
 
-async def test_neither_an_endpoint_without_a_device_nor_one_on_another_card_is_in_the_way():
+async def test_neither_an_endpoint_without_a_device_nor_one_on_another_card_is_in_the_way(autojump_clock):
     cluster, made = await attached(lawn="eth1", barn="eth0", yard="eth0")
     cluster.reconciler.lost = {made["barn"].id: "no parent"}
     await network(cluster, "shed", None, mode="vepa")
@@ -48,7 +46,7 @@ async def test_neither_an_endpoint_without_a_device_nor_one_on_another_card_is_i
     assert caught.value.holders == (made["yard"].id,)
 
 
-async def test_every_other_user_of_a_parent_must_have_the_same_mode():
+async def test_every_other_user_of_a_parent_must_have_the_same_mode(autojump_clock):
     cluster, made = await attached(barn="eth0", yard="eth0")
     yard = made["yard"].network
     cluster.networks[yard.id] = replace(yard.body, options=yard.body.options | {"mode": "vepa"})
@@ -56,7 +54,7 @@ async def test_every_other_user_of_a_parent_must_have_the_same_mode():
         await attach(cluster, ask("barn", 9))
 
 
-async def test_each_missing_vlan_sub_interface_is_made_again_whose_card_is_there():
+async def test_each_missing_vlan_sub_interface_is_made_again_whose_card_is_there(autojump_clock):
     cluster, _ = await attached(yard="eth0.10", lawn="eth1.11", barn="eth0.12", shed="eth0.13")
     fake = cluster.kernel.lan
     fake.devices = {name: fake.devices[name] for name in ("eth0", "eth0.10")}
@@ -64,14 +62,14 @@ async def test_each_missing_vlan_sub_interface_is_made_again_whose_card_is_there
     assert [*fake.devices] == ["eth0", "eth0.10", "eth0.12", "eth0.13"]
 
 
-async def test_each_vlan_sub_interface_goes_that_is_not_in_use():
+async def test_each_vlan_sub_interface_goes_that_is_not_in_use(autojump_clock):
     cluster, made = await attached(yard="eth0.10", barn="eth0.12", shed="eth0.13")
     await detach_all(cluster, [made[name].id for name in ("blue", "barn", "shed")])
     assert [*cluster.kernel.links] == ["eth0.10", made["yard"].attachment.host_if]
 
 
 @pytest.mark.parametrize("holder", [STRANGER, ETH.mac], ids=["a stranger", "this host"])
-async def test_the_addresses_of_both_families_are_named_that_somebody_has(holder):
+async def test_the_addresses_of_both_families_are_named_that_somebody_has(holder, autojump_clock):
     cluster, ips = lab(), ("10.44.0.9", "fd44::9")
     await make(cluster, subnets=("10.44.0.0/24", "fd44::/64"), gateways=())
     if holder == STRANGER:

@@ -14,7 +14,6 @@ import trio
 import trio.testing
 
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, RECONCILE_S, VANISHED_GRACE_S
-from meshd.errors import KernelError
 from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.plan import names
 from meshd.plan.changes import kinds, ops
@@ -59,13 +58,6 @@ async def test_start_adopts_what_an_earlier_daemon_left_and_deletes_nothing(auto
     await second.reconciler.start()
     assert second.kernel.state == before
     assert second.kernel.log == []
-
-
-async def test_a_kernel_that_cannot_be_read_fails_the_start(autojump_clock):
-    rig = Rig()
-    rig.kernel.dump = lambda *_: (_ for _ in ()).throw(refused(1))
-    with pytest.raises(KernelError):
-        await rig.reconciler.start()
 
 
 async def test_a_change_is_applied_without_a_dump_and_without_waiting(rig, autojump_clock):

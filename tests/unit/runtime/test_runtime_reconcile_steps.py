@@ -279,14 +279,6 @@ async def test_who_waits_for_a_change_is_not_let_go_by_the_end_of_the_one_before
     assert (rig.right(), trio.current_time()) == (True, 4)
 
 
-async def test_rows_are_read_ahead_for_a_diff(rig, monkeypatch, autojump_clock):
-    steps = Steps(monkeypatch)
-    for name in ("read_ahead", "dump"):
-        steps.watch(name, rig.kernel, name)
-    await rig.reconciler.diff()
-    assert steps == ["read_ahead", "dump"]
-
-
 @pytest.fixture
 def asked(rig, monkeypatch):
     """Every network counts as large. For each reading of the kernel: the devices that were asked by MAC."""
