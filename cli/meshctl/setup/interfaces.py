@@ -3,6 +3,7 @@
 import ipaddress
 import os
 import socket
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
@@ -34,6 +35,8 @@ class Address(NamedTuple):
 @contextmanager
 def host_network() -> Iterator["HostNetwork"]:
     """Open the current network namespace for reading. The kernel's errors are raised as Failed."""
+    if sys.modules.get("ssl") is None:
+        sys.modules.pop("ssl", None)  # __main__.py blocks it to save time, but pyroute2 imports it
     import pyroute2  # takes longer than most commands, and only init and join need it
 
     try:

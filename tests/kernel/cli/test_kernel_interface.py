@@ -1,5 +1,6 @@
 """Routes and rules that `meshctl attach` gives a container on several networks; ip(8) reads them."""
 
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -214,3 +215,10 @@ def test_a_link_is_found_by_an_alternative_name(netns, name):
     netns.run("ip", "link", "add", "eth0", "index", "50", "type", "bridge")
     netns.run("ip", "link", "property", "add", "dev", "eth0", "altname", name)
     assert read(netns, lambda host: host.interfaces()[50].altnames) == (name,)
+
+
+def test_init_finds_its_address_when_started_as_a_program(netns, tmp_path):
+    """The entry point blocks modules that it expects no command to import."""
+    netns.run("ip", "-batch", "-", input=LINKS + "link set net1 up\naddress add 10.1.0.2/24 dev net1")
+    done = netns.run(sys.executable, "-m", "meshctl", "init", "--config-dir", str(tmp_path / "meshd"))
+    assert "10.1.0.2" in done.stdout + done.stderr
