@@ -8,6 +8,7 @@ from meshd.docker.feature import FEATURE as DOCKER
 from meshd.endpoints.feature import FEATURE as ENDPOINTS
 from meshd.hosts.feature import FEATURE as HOSTS
 from meshd.networks.feature import FEATURE as NETWORKS
+from meshd.services.feature import FEATURE as SERVICES
 
 FEATURES = (
     NETWORKS,
@@ -16,6 +17,7 @@ FEATURES = (
     ENDPOINTS,
     HOSTS,
     BRIDGES,
+    SERVICES,
     DIAGNOSE,
     DOCKER,
 )

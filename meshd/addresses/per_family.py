@@ -140,6 +140,9 @@ def _check(to: Recipient, ip: bytes) -> None:
     reason = to.layout.why_reserved(ip)
     if reason is not None:
         raise BadRequest(f"{told} cannot be given to an endpoint: it is {reason}", "choose another address")
+    for id_ in to.cluster.usage.of(to.network.id).holders.get(number(to.layout, ip), ()):
+        if (service := to.cluster.served.services.get(id_)) is not None:
+            raise Conflict(f"{told} is the address of service {service.name}", "choose another address")
     holders = [id_ for id_ in who_has(to.cluster, to.network, ip) if id_ not in to.mine]
     if holders:
         raise InUse(f"{told} is in use by endpoint {min(holders).hex()}", "choose another address", holders)

@@ -178,6 +178,7 @@ async def choose(
                 and next(taken.clashing(one), None) is None
                 and next(cluster.locks.publishing.clashing(one), None) is None
                 and next(cluster.published.clashing(one), None) is None
+                and (one.protocol, port) not in cluster.served.ports
             ):
                 if choice.anywhere:
                     begin += step + 1  # keep the chosen ports adjacent
@@ -221,6 +222,8 @@ def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: Endpoint
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
     coming = cluster.locks.publishing
     for one in wanted:
+        if (service := _service_at(cluster, one)) is not None:
+            raise Conflict(f"published: {service}", "choose another host port, or unpublish that service")
         for id_, other in cluster.published.clashing(one):
             raise InUse(_has(one, other, f"endpoint {cluster.endpoints[id_].name}"), OTHER_PORT, [id_])
         for id_, other in coming.clashing(one):
@@ -232,6 +235,14 @@ def reserved(cluster: Cluster, wanted: Sequence[Publication], endpoint: Endpoint
     finally:
         for one in wanted:
             coming.remove(endpoint, one)
+
+
+def _service_at(cluster: Cluster, one: Publication) -> str | None:
+    """Describe a port of ``one`` that a service publishes on all hosts, if there is any."""
+    for (protocol, port), name in cluster.served.ports.items():
+        if protocol == one.protocol and one.first <= port < one.first + one.count:
+            return f"port {port}/{PROTOCOL_NAMES[protocol]} is published on all hosts by service {name}"
+    return None
 
 
 def _has(one: Publication, other: Publication, holder: str) -> str:

@@ -4,7 +4,7 @@ All methods block (deleting a device takes 20-40 ms), so a single worker thread 
 in the namespace in which the object was created.
 """
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Self
 
 from meshd.config import VXLAN_PORT
@@ -18,6 +18,7 @@ from meshd.kernel.devices.lan import Lan
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.devices.vxlans import ForeignVxlan
 from meshd.kernel.firewall import nfttool
+from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nameserver import NameServerAccess
 from meshd.kernel.firewall.nft import Elsewhere, Firewall
@@ -28,11 +29,12 @@ from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.netlink import netlink
 from meshd.kernel.netlink.own_events import Echoes
 from meshd.kernel.netlink.watch import Watch
-from meshd.kernel.rows import addresses
+from meshd.kernel.rows import addresses, bridgerules
 from meshd.kernel.rows.prefetch import Ahead
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
+from meshd.plan.changes.stale_flows import Doubt, Tracked
 from meshd.plan.elements import Elements
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.host.ownaddress import Wanted
@@ -73,6 +75,7 @@ class Namespace:
         )
         self.names = NameServerAccess(self._firewall.generation, self._echoes, self._netlink)
         self.packets = PacketWatch(self._firewall, self._echoes, self._table)
+        self._conntrack = Conntrack()
         self._wireguard: Wireguard | None = None
         self._ahead: Ahead | None = None
 
@@ -81,6 +84,7 @@ class Namespace:
         self._netlink.close()
         self._firewall.close()
         self._applier.close()
+        self._conntrack.close()
         if self._wireguard is not None:
             self._wireguard.close()
 
@@ -180,6 +184,19 @@ class Namespace:
     def local_addresses(self) -> set[bytes]:
         """Return every address of this namespace, packed. Raises KernelError."""
         return {seen.ip for seen in addresses.read(self._netlink)}
+
+    def route_within(self, bridges: Set[str], ours: Set[str]) -> None:
+        """Let the host route within these internal networks' bridges, and not within the rest of ``ours``."""
+        bridgerules.ensure(self._netlink, bridges, ours)
+
+    def forget_connections(self, changed: Doubt) -> None:
+        """Delete the conntrack entries that ``changed`` has made stale."""
+        self._conntrack.forget(changed, self.local_addresses)
+
+    def forget_udp_flows(self, ports: Set[int], is_stale: Callable[[Tracked, Set[bytes]], bool]) -> None:
+        """Delete the stale UDP flows to ``ports``. ``is_stale`` also receives this host's addresses."""
+        local = self.local_addresses()
+        self._conntrack.forget_udp(ports, lambda flow: is_stale(flow, local))
 
     def published_elsewhere(self) -> list[Elsewhere]:
         """Return the ports that other clusters' daemons publish on this host. Raises KernelError."""

@@ -2,10 +2,12 @@
 
 This module must not depend on the kernel's actual state, or on when changes are applied.
 
-An overlay network is programmed only on hosts where it has a local endpoint. A ``bridge`` network is always
-programmed. If a network provides no default route, its bridge gets the name server's addresses. An internal
-network's bridge has no gateway address. The route into such a network is in a table that only the name
-server's answers use, so no other traffic from this host can enter.
+An overlay network is programmed only on hosts where it has a local endpoint, or on all hosts if it has a
+published service. A ``bridge`` network is always programmed.
+
+If a network provides no default route, its bridge gets the name server's addresses. An internal network's
+bridge has no gateway address. The route into such a network is in a table that only the name server's
+answers and the network's own services use, so no other traffic from this host can enter.
 """
 
 import ipaddress
@@ -20,7 +22,8 @@ from meshd.plan import firewall, lanroutes, names, objects, tunnel
 from meshd.plan.changes import kernels
 from meshd.plan.elements import Elements
 from meshd.plan.host.bridges import lan_link
-from meshd.plan.part import Part, add_local, add_remotes
+from meshd.plan.part import Part, add_local, add_remotes, add_service, add_service_macs
+from meshd.plan.served import SERVICES_MAC
 from meshd.plan.source_routing import leads_out
 from meshd.plan.view import View
 from meshd.state.networks import routed, vips
@@ -57,6 +60,9 @@ VXLAN_PORT_WITH_VIPS = objects.Port(learning=False, flood=False, neigh_suppress=
 Every container must see gratuitous ARP, which the kernel does not forward to a port with neigh_suppress
 (br_do_proxy_suppress_arp).
 """
+
+SERVICES_PORT = objects.Port(mcast_flood=False, bcast_flood=False, neigh_suppress=True)
+"""The flags of the port that stands for a ``bridge`` network's services."""
 
 LINK_LOCAL_PREFIX = 64
 """The prefix length of a link-local address (RFC 4291).
@@ -177,11 +183,11 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
         if is_routed(network):
             part.kernel.routes |= dict.fromkeys(lanroutes.routes(view, members))
         return part
-    if network.driver not in BRIDGED_DRIVERS or (overlay and not local):
+    if network.driver not in BRIDGED_DRIVERS or (overlay and not local and not view.served.get(network_id)):
         return part
     if overlay and view.me not in view.hosts:
         return _unknown(view, network_id, local, WHY_ME_UNKNOWN)
-    part.broadcast = overlay and network.broadcast
+    part.broadcast, part.served = overlay and network.broadcast, network_id in view.served
     for id_ in local:
         add_local(part, id_, view.endpoints[id_])
         add_end(part, view, id_, view.endpoints[id_], network)
@@ -192,7 +198,24 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
         _open_loopback(part.kernel, (names.host(network_id),))
     if overlay:
         add_remotes(part, view, members)
+    if part.served:
+        _services(part, view, network)
     return part
+
+
+def _services(part: Part, view: View, network: Network) -> None:
+    """Add the entries from which the bridge answers for the services' addresses (plan/served.py)."""
+    for id_, service in view.services.items():
+        if service.network == part.id:
+            add_service(part, id_, service)
+    if network.driver == "overlay":
+        add_service_macs(part, view)
+        return
+    alias, mtu, far = names.alias(view.cluster, part.id), network_mtu(view, network), names.peer(part.id)
+    part.kernel.links[far] = objects.Link(far, "veth", alias, mtu, peer=part.device, up=False)
+    part.kernel.links[part.device] = objects.Link(
+        part.device, "veth", alias, mtu, SERVICES_MAC, part.bridge, SERVICES_PORT, up=False, peer=far
+    )
 
 
 def _unknown(view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str) -> Part:
@@ -278,6 +301,7 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     bridge = names.bridge(network_id)
     mac = names.gateway_mac(network_id)
     netfilter = is_kubernetes(network) and view.bridge_netfilter
+    publishes = bool(part.publishing) or view.served.get(network_id, False)
     kernel.links[bridge] = objects.Link(
         bridge,
         "bridge",
@@ -285,8 +309,9 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
         mtu,
         mac=mac,
         narrow=host,
-        localnet=bool(part.publishing),
-        accept_local=bool(part.publishing),
+        localnet=publishes,
+        accept_local=publishes,
+        quiet=network_id in view.served,
         netfilter=netfilter,
     )
     if is_kubernetes(network):
@@ -352,13 +377,15 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
         return kernel  # attached before the last reboot and about to be released, so it has no device
     alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
     is_host, far = attachment.netns_cookie == HOST_NETNS, names.host(endpoint.network)
+    # Any endpoint may become a backend, which br_netfilter sends its own calls of the service back to.
+    hairpin = bool(endpoint.published) or (endpoint.network in view.served and not is_host)
     kernel.links[attachment.host_if] = objects.Link(
         attachment.host_if,
         "veth",
         names.alias(view.cluster, endpoint.network, id_),
         mtu,
         master=names.bridge(endpoint.network),
-        port=objects.Port(isolated=firewall.isolates_ports(network), hairpin=bool(endpoint.published)),
+        port=objects.Port(isolated=firewall.isolates_ports(network), hairpin=hairpin),
         peer=far if is_host else None,
     )
     if is_host:
@@ -380,6 +407,7 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
     kernel.elements.update(firewall.routed_elements(endpoint, routed.families(network.options)))
     if endpoint.published:
         kernel.elements.update(firewall.published_elements(endpoint))
+    if hairpin:
         kernel.elements.update(firewall.loop_elements(attachment.host_if, endpoint))
     return kernel
 

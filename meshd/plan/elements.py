@@ -73,6 +73,7 @@ FIELDS: dict[str, Field] = {
     "ipv6_addr": Field(16, text_ip),
     "mark": Field(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
     "classid": Field(4, _classid),
+    "ct zone": Field(2, lambda value: str(int.from_bytes(value, sys.byteorder))),
     "inet_proto": Field(1, lambda value: _PROTOCOL_NAMES.get(value[0], str(value[0]))),
     "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
     "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
@@ -157,9 +158,12 @@ def encode(kinds: tuple[str, ...], values: Sequence[Value]) -> bytes:
     return _pack(kinds, tuple(_encoded(kind, value) for kind, value in zip(kinds, values, strict=True)))
 
 
+_HOST_ORDER = ("mark", "classid", "ct zone")
+
+
 def _encoded(kind: str, value: Value) -> bytes:
     if isinstance(value, int):
-        return value.to_bytes(FIELDS[kind].size, sys.byteorder if kind in ("mark", "classid") else "big")
+        return value.to_bytes(FIELDS[kind].size, sys.byteorder if kind in _HOST_ORDER else "big")
     packed = value.encode() if isinstance(value, str) else value
     if len(packed) != FIELDS[kind].size and not ("ifname" in kind and len(packed) < IFNAME_BYTES):
         raise ValueError(f"{value!r} is not a value of the type {kind}")
@@ -230,7 +234,7 @@ def _ranges(kinds: tuple[str, ...], packed: bytes) -> str:
     return " . ".join("-".join(map(FIELDS[kind].text, dict.fromkeys(ends))) for kind, *ends in fields)
 
 
-_UNNAMED = ("fib saddr oifname",)
+_UNNAMED = ("fib saddr oifname", "ct zone")
 """nft has no name for these types, nor for raw packet fields, so their sets are declared with ``typeof``."""
 
 _LIKE = {"ifname": "iifname", "mark": "meta mark", "ether_addr": "ether saddr"}
@@ -243,10 +247,11 @@ def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[st
         if spec.family != family:
             continue
         sort = "map" if spec.data else "set"
-        unnamed = any(kind in _UNNAMED or kind[0] == "@" for kind in spec.key)
+        unnamed = any(kind in _UNNAMED or kind[0] == "@" for kind in (*spec.key, *spec.data))
         like = (_LIKE.get(kind, kind) for kind in spec.key)
         kind = f"typeof {_join(like)}" if unnamed else f"type {_join(spec.key)}"
-        leads = f" : {_join(spec.data)}" if spec.data else ""
+        data_like = (_LIKE.get(kind, kind) if unnamed else kind for kind in spec.data)
+        leads = f" : {_join(data_like)}" if spec.data else ""
         lines = "".join(f"\t\t{line}\n" for line in (kind + leads, *_options(spec)))
         yield f"\t{sort} {PREFIX}{name} {{\n{lines}\t}}\n"
 

@@ -25,6 +25,7 @@ alone does not keep out a LAN host that adds a route. Containers with routed add
 network, the name server's address offers nothing but DNS, because other firewalls accept all traffic to that
 address (kernel/firewall/queryaccepts.py). Neighbour discovery is allowed so that the name server can be found
 over IPv6. It reveals only the bridge's own addresses. TCP replies answer this host's health checks.
+Connections to an internal network's empty service are sent to port 0, so that the kernel refuses them.
 
 ``vxlan``: accepts VXLAN packets whose source address is a member's. Other packets are dropped if their VNI is
 one of meshd's, and otherwise left to other programs. Encrypted networks accept packets only from the tunnel.
@@ -179,8 +180,8 @@ _INET = """\
 	}
 
 	chain m_closed {
-		ip daddr NAME_SERVER4 meta l4proto { tcp, udp } th dport NAME_PORT accept
-		ip6 daddr NAME_SERVER6 meta l4proto { tcp, udp } th dport NAME_PORT accept
+		ip daddr NAME_SERVER4 meta l4proto { tcp, udp } th dport { 0, NAME_PORT } accept
+		ip6 daddr NAME_SERVER6 meta l4proto { tcp, udp } th dport { 0, NAME_PORT } accept
 		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
 		ip daddr NAME_SERVER4 meta l4proto tcp ct direction reply accept
 		ip6 daddr NAME_SERVER6 meta l4proto tcp ct direction reply accept

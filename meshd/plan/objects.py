@@ -73,6 +73,7 @@ class Link(msgspec.Struct, frozen=True):
     narrow: bool = False
     localnet: bool = False  # route_localnet, which ports published on 127.0.0.0/8 need
     accept_local: bool = False  # routes packets with one of the host's addresses as source (chain uplink)
+    quiet: bool = False  # sends no ICMP redirects, which would use up the rate limit of ICMP errors
     netfilter: bool = False  # a bridge passes its packets to br_netfilter, whatever the sysctls say
     parent: str | None = None  # the parent of the host's own macvlan or ipvlan
     mode: str | None = None  # the macvlan or ipvlan mode, as ip-link(8) names it

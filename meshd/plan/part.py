@@ -11,9 +11,10 @@ from collections.abc import Mapping
 
 import msgspec
 
-from meshd.model import Endpoint, EndpointId, HostId, NetworkId, text_ip
+from meshd.model import Endpoint, EndpointId, HostId, NetworkId, Service, text_ip
 from meshd.plan import names, tunnel
 from meshd.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, Kernel, NeighKey
+from meshd.plan.served import SERVICES_MAC, entry_mac
 from meshd.plan.view import View
 from meshd.state.networks.encrypted import is_encrypted
 
@@ -48,6 +49,8 @@ class Part(msgspec.Struct):
     users: dict[HostId, int] = {}  # how many of ``remote`` each host has
     broadcast: bool = False  # broadcast and multicast frames are copied to each host in ``users``
     vteps: dict[HostId, bytes] = {}  # with ``broadcast``: the addresses of those hosts
+    served: bool = False  # the network has services
+    services: dict[bytes, list[NeighKey]] = {}  # the neighbour entries in ``kernel`` of each service
     device: str = ""
     bridge: str = ""
 
@@ -157,6 +160,30 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
     if len(facts.vtep) != len(own_vtep):
         return WHY_FAMILY
     return FdbTarget(dst=facts.vtep)
+
+
+def add_service(part: Part, id_: bytes, service: Service) -> Kernel:
+    """Add the neighbour entries of a service's addresses, and return them. An endpoint wins any conflict."""
+    keys = [NeighKey(part.bridge, ip) for ip in service.ips if ip not in part.claims]
+    part.services[id_] = [key for key in keys if key not in part.kernel.neigh]
+    rows = Kernel(neigh=dict.fromkeys(part.services[id_], SERVICES_MAC))
+    part.kernel.neigh.update(rows.neigh)
+    return rows
+
+
+def remove_service(part: Part, id_: bytes) -> Kernel:
+    """Remove a service's neighbour entries and return them."""
+    return Kernel(neigh={key: part.kernel.neigh.pop(key) for key in part.services.pop(id_, ())})
+
+
+def add_service_macs(part: Part, view: View) -> None:
+    """Add an overlay's FDB entries for the services' MAC and, if any is published, the hosts' entry MACs."""
+    fdb = part.kernel.fdb
+    fdb[FdbKey(part.device, SERVICES_MAC, "master")] = _ON_BRIDGE
+    for host in view.hosts if view.served[part.id] else ():
+        if isinstance(target := _target(part, view, host), FdbTarget):
+            fdb[FdbKey(part.device, entry_mac(host), "self")] = target
+            fdb[FdbKey(part.device, entry_mac(host), "master")] = _ON_BRIDGE
 
 
 def remove_remote(part: Part, id_: EndpointId) -> Kernel:

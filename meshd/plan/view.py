@@ -10,7 +10,17 @@ from typing import TypeVar
 
 import msgspec
 
-from meshd.model import Attachment, Bridge, Endpoint, EndpointId, HostFacts, HostId, Network, NetworkId
+from meshd.model import (
+    Attachment,
+    Bridge,
+    Endpoint,
+    EndpointId,
+    HostFacts,
+    HostId,
+    Network,
+    NetworkId,
+    Service,
+)
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -37,6 +47,8 @@ class View(msgspec.Struct, frozen=True):
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
     kept: frozenset[NetworkId] = frozenset()  # networks that have running containers but no record
     bridge_netfilter: bool = False  # the kernel has br_netfilter
+    services: Mapping[bytes, Service] = {}  # by id; a narrow view selects among them as among endpoints
+    served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
 
     def frozen(self) -> "View":
         """Return a view with copies of the mappings, for use on another thread.
@@ -44,7 +56,8 @@ class View(msgspec.Struct, frozen=True):
         This takes 2 ms for 100,000 endpoints. Unlike iteration, ``dict.copy`` cannot be interrupted by other
         threads, and it is 7 times faster than ``dict()`` once any key has been deleted.
         """
-        return self._copy(_copy(self.endpoints), _copy(self.attachments), self.coming, None)
+        copy = self._copy(_copy(self.endpoints), _copy(self.attachments), self.coming, None)
+        return msgspec.structs.replace(copy, services=_copy(self.services))
 
     def narrow(self, endpoints: Iterable[EndpointId]) -> "View":
         """Return a copy that has only the given endpoints and their attachments.
@@ -55,7 +68,9 @@ class View(msgspec.Struct, frozen=True):
         some = set(endpoints)
         found = {id_: self.endpoints[id_] for id_ in some if id_ in self.endpoints}
         plugged = {id_: self.attachments[id_] for id_ in some if id_ in self.attachments}
-        return self._copy(found, plugged, some & self.coming.keys(), self)
+        services = {id_: self.services[id_] for id_ in some if id_ in self.services}
+        copy = self._copy(found, plugged, some & self.coming.keys(), self)
+        return msgspec.structs.replace(copy, services=services)
 
     def whole(self) -> "View":
         """Return a complete view. For a narrow view, this copies the current state. Safe on any thread."""
@@ -77,6 +92,7 @@ class View(msgspec.Struct, frozen=True):
             hosts=_copy(self.hosts),
             attachments=attachments,
             bridges=_copy(self.bridges),
+            served=_copy(self.served),
             coming={},
             source=source,
         )

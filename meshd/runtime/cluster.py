@@ -62,6 +62,7 @@ from meshd.plan import tunnel
 from meshd.plan.expiry import aged, failed_since
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.publish import Published
+from meshd.plan.served import Served
 from meshd.plan.view import View
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.diskwriter import DiskWriter
@@ -215,6 +216,7 @@ class Cluster:
         self.hosts: dict[HostId, HostFacts] = {}
         self.attachments = Plugged()
         self.published = Published()
+        self.served = Served()
         self.bridges: dict[bytes, Bridge] = {}
         self.records: dict[str, tuple[bytes, ...]] = {}
         """DNS records added by the operator: name -> addresses."""
@@ -332,6 +334,8 @@ class Cluster:
             open_forward=self.settings.firewall.open_forward,
             bridges=self.bridges,
             kept=self.kept,
+            services=self.served.services,
+            served=self.served.networks,
             bridge_netfilter=self.bridge_netfilter,
         )
 
@@ -339,14 +343,14 @@ class Cluster:
         """Reprogram the kernel if br_netfilter was loaded or unloaded. Call periodically."""
         if (loaded := brnetfilter.is_loaded()) != self.bridge_netfilter:
             self.bridge_netfilter = loaded
-            self._dirty(None)
+            self.reprogram(None)
 
     def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
         """Return the desired state of the WireGuard tunnel, or None if no encrypted network is in use here.
 
         ``coming`` lists networks whose first local endpoint has no record yet.
         """
-        here = {*self.endpoints.networks_of(self.me), *coming}
+        here = {*self.endpoints.networks_of(self.me), *coming, *self.served.published()}
         encrypted = [id_ for id_ in here if id_ in self.networks and is_encrypted(self.networks[id_])]
         if not encrypted and not self._keeps_tunnel:
             return None
@@ -362,7 +366,7 @@ class Cluster:
         """
         before, self.kept, self._keeps_tunnel = self.kept, frozenset(networks), encrypted
         for network in before ^ self.kept:
-            self._dirty(network)
+            self.reprogram(network)
 
     def own_vtep(self, packed: bytes) -> None:
         """Set this host's VTEP to its local address.
@@ -374,13 +378,13 @@ class Cluster:
         self._own_vtep = packed
         if (facts := self.hosts.get(self.me)) is not None:
             self.hosts[self.me] = msgspec.structs.replace(facts, vtep=packed)
-            self._dirty(None)
+            self.reprogram(None)
 
     def use(self, settings: Settings) -> None:
         """Apply new settings. hosts/reload.py lists those that can change at run time."""
         before, self.settings = self.settings, settings
         if before.firewall != settings.firewall:
-            self._dirty(None)
+            self.reprogram(None)
         self.age_rows()
 
     # --- changing -------------------------------------------------------------------------------------------
@@ -462,7 +466,7 @@ class Cluster:
             log.info("rows of a failed host aged", host=self.bare_name(host), id=text_id(host))
             self.events.publish("rows-aged", host=self.bare_name(host), id=text_id(host))
         self.aged = old
-        self._dirty(None)
+        self.reprogram(None)
 
     # --- other hosts ----------------------------------------------------------------------------------------
     def send(self, to: HostId, messages: Sequence[Message]) -> None:
@@ -664,7 +668,7 @@ class Cluster:
                 known = None if recorded is None else self._known(item_id, recorded)
                 _set(self.claims, item_id, known or recorded)
                 _set(self.networks, item_id, known)
-                self._dirty(item_id)
+                self.reprogram(item_id)
             case Kind.ATTACHMENT:
                 _set(self.attachments, item_id, body if isinstance(body, Attachment) else None)
             case Kind.RECORD if isinstance(record := getattr(item or change.before, "body", None), Record):
@@ -672,7 +676,7 @@ class Cluster:
                 _set(self.records, record.name, (*others, *(() if body is None else (record.ip,))) or None)
             case Kind.LOCAL_BRIDGE:
                 _set(self.bridges, item_id, body if isinstance(body, Bridge) else None)
-                self._dirty(item_id)
+                self.reprogram(item_id)
         self.hooks.index(change)
 
     def _follow_host(self, host: HostId, item: Item | None = None) -> None:
@@ -691,7 +695,7 @@ class Cluster:
             facts = msgspec.structs.replace(facts, vtep=self._own_vtep)
         _set(self.hosts, host, facts)
         if _programmed(before) != _programmed(facts):
-            self._dirty(None)
+            self.reprogram(None)
 
     def _derive_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         before = self.endpoints.get(id_)
@@ -700,7 +704,7 @@ class Cluster:
         self.published.put(id_, endpoint.published if endpoint is not None and here else ())
         if self._nursery is not None:
             for network in {each.network for each in (before, endpoint) if each is not None}:
-                self._dirty(network, id_)
+                self.reprogram(network, id_)
 
     def _known(self, network_id: NetworkId, network: Network) -> Network | None:
         """Return the network including the subnets that grants have added.
@@ -721,11 +725,12 @@ class Cluster:
         network = self._known(network_id, item.body)
         if network is not None and network != self.networks.get(network_id):
             self.networks[network_id] = self.claims[network_id] = network
-            self._dirty(network_id)
+            self.reprogram(network_id)
             if self._nursery is not None:
                 self.eventlog.network_updated(network_id, network)
 
-    def _dirty(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
+    def reprogram(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
+        """Update the kernel for a network (None: all networks), or for one of its endpoints or services."""
         if self._nursery is not None:
             self.reconciler.changed(network, endpoint)
 

@@ -53,6 +53,8 @@ class Locks:
         """The pid of the process that will move each endpoint's device into its container, if known."""
         self.planning = trio.Lock()
         """Held from planning a network until its commit, so that no two get the same name or prefix."""
+        self.services = trio.Lock()
+        """Held while a service is created, updated or removed."""
         self.bridging = trio.Lock()
         """Held while LAN bridges or their ports are changed."""
         self.lan = trio.Lock()

@@ -14,6 +14,7 @@ from meshd.swim.members import Member, State
 SUPPORTED: tuple[str, ...] = (
     # One name per line. Keep names short, because every suspicion of a host carries them in one datagram.
     "health",  # runs health checks, and drains endpoints on another host's request
+    "services",  # balances connections to services, and publishes their ports
 )
 
 HOSTS_NAMED = 5  # in one error message

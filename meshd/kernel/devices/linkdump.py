@@ -35,6 +35,8 @@ answering ARP on every device for all of the host's addresses.
 ACCEPT_LOCAL = {8: 2, 23: 1}
 """The settings behind Link.accept_local: accept_local, and the loose rp_filter that it needs to work."""
 
+QUIET = {6: 0}  # the setting behind Link.quiet: send_redirects
+
 NETFILTER_FLAGS = (36, 37)  # Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
 
 OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
@@ -279,6 +281,7 @@ def to_link(seen: Seen, master: str | None, parent: str | None = None) -> Link |
         up=seen.up,
         narrow=all(seen.knob(at) == value for at, value in NARROW.items()),
         accept_local=all(seen.knob(at) == value for at, value in ACCEPT_LOCAL.items()),
+        quiet=all(seen.knob(at) == value for at, value in QUIET.items()),
         parent=parent if seen.kind in CONTAINER_DEVICE_KINDS else None,
         mode=seen.mode or None,
         localnet=seen.localnet and (seen.kind == "bridge" or seen.name.startswith(names.HOST)),

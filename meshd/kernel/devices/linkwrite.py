@@ -188,6 +188,7 @@ def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
         change(name + more, index),
         *([_inet(link.name, linkdump.NARROW)] if link.narrow else []),
         *([_inet(link.name, linkdump.ACCEPT_LOCAL)] if link.accept_local else []),
+        *([_inet(link.name, linkdump.QUIET)] if link.quiet else []),
         change(name, index, up=link.up),
     ]
 

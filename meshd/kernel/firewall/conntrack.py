@@ -11,7 +11,7 @@ Layouts: linux/netfilter/nfnetlink_conntrack.h.
 
 import errno
 import struct
-from collections.abc import Callable, Collection, Iterator, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from typing import NamedTuple
 
 from meshd.errors import KernelError
@@ -36,6 +36,7 @@ NEAR_BYTES = {4: 3, 16: 8}
 MARKS_MAX, ANYTHING = 64, (b"",)
 """The most byte strings to search each buffer for. With more, parsing the whole buffer is faster."""
 AF_INET, AF_INET6 = 2, 10
+UDP = 17
 CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
 TCP_OPEN = (b"\x02", b"\x03")  # TCP_CONNTRACK_SYN_RECV and TCP_CONNTRACK_ESTABLISHED
 
@@ -88,6 +89,25 @@ class Conntrack:
             for entry in self._dump(request, marks)
             if is_stale(entry.tracked, changed._replace(published=at.get(_asked(entry.tracked), ())), here)
         }
+        return self._delete(stale)
+
+    def forget_udp(self, ports: Set[int], stale: Callable[[Tracked], bool]) -> int:
+        """Delete the ``stale`` UDP flows to ``ports``, and return their number. Raises KernelError."""
+        if self._count() == 0:
+            return 0
+        udp = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((UDP,))))
+        marks = [attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big")) for port in ports]
+        entries = (
+            entry
+            for family in (AF_INET, AF_INET6)
+            for entry in self._dump(
+                _filtered(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL),
+                marks if len(marks) <= MARKS_MAX else ANYTHING,
+            )
+        )
+        return self._delete({e.name: e for e in entries if e.tracked.protocol == UDP and stale(e.tracked)})
+
+    def _delete(self, stale: Mapping[bytes, _Entry]) -> int:
         if not stale:
             return 0
         deletes = [_request(IPCTNL_MSG_CT_DELETE, entry.family, name) for name, entry in stale.items()]

@@ -8,9 +8,9 @@ from meshd.plan.objects import Link
 MAC_BYTES = 6
 FIELDS = (
     "kind", "vxlan", "parent", "mode", "alias", "mtu", "mac", "master", "port", "narrow", "localnet", "up",
-    "netfilter", "accept_local",
+    "netfilter", "accept_local", "quiet",
 )  # fmt: skip
-_OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter", "accept_local")
+_OPTIONAL = ("mac", "port", "narrow", "mtu", "netfilter", "accept_local", "quiet")
 """Fields that are not compared if their desired value is None, False or 0."""
 
 

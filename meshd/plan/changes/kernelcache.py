@@ -24,7 +24,17 @@ from meshd.plan.changes.flapping import Fights
 from meshd.plan.changes.rowevents import RowKey, Told
 from meshd.plan.elements import Elements
 from meshd.plan.host.orphans import orphans
-from meshd.plan.part import Part, add_local, add_remote, has_rival, remote_rows, remove_local, remove_remote
+from meshd.plan.part import (
+    Part,
+    add_local,
+    add_remote,
+    add_service,
+    has_rival,
+    remote_rows,
+    remove_local,
+    remove_remote,
+    remove_service,
+)
 from meshd.plan.view import View
 from meshd.state.networks.lan import is_routed
 
@@ -318,8 +328,8 @@ class KernelCache:
         """
         if self.failed or self._unwanted.fdb:
             return set()
-        parts = self._want.values()
-        return {part.device for part in parts if len(part.remote) >= LARGE_ENDPOINTS and not part.broadcast}
+        parts = (part for part in self._want.values() if not (part.broadcast or part.served))
+        return {part.device for part in parts if len(part.remote) >= LARGE_ENDPOINTS}
 
     def inspect(
         self, view: View, parts: Mapping[NetworkId, Part], dump: objects.Dump
@@ -372,14 +382,14 @@ class KernelCache:
         wanted: objects.Kernel,
         touched: objects.Kernel,
     ) -> bool:
-        """Recompute the kernel objects of only these endpoints.
+        """Recompute the kernel objects of only these endpoints and services.
 
         Returns False, leaving ``wanted`` unchanged, if the whole network must be recomputed.
         """
         part, rows = self._want.get(network_id), objects.Kernel()
         if part is None and not any(_is_local(view, id_) for id_ in endpoints):
             return True  # the network is not programmed here, and remote endpoints do not change that
-        if part is None or part.unknown or not part.local:
+        if part is None or part.unknown or not (part.local or part.served):
             return False
         if network_id not in view.networks or view.me not in view.hosts:
             return False
@@ -395,6 +405,11 @@ class KernelCache:
                 endpoint = None
             if has_rival(part, id_, endpoint):
                 return False
+            if id_ in part.services or id_ in view.services:
+                kernels.join(touched, remove_service(part, id_))
+                if id_ in view.services:
+                    kernels.join(rows, add_service(part, id_, view.services[id_]))
+                continue
             here = endpoint is not None and endpoint.host == view.me
             if here or id_ in part.local:
                 local[id_] = endpoint if here else None

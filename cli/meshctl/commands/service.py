@@ -1,0 +1,180 @@
+"""``meshctl service``: sends requests to the daemon, which validates them."""
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any
+
+import click
+
+from meshctl import batch
+from meshctl.client import Client
+from meshctl.group import Group
+from meshctl.listing import Column, Listing, Record
+from meshctl.output import Invocation
+from meshctl.params import NETWORK, WORD
+from meshctl.report import note, removed, warn
+from meshctl.table import moment, pairs, table
+
+
+def _ready(service: Record) -> str:
+    backends = service["backends"]
+    return f"{sum(backend['state'] == 'ready' for backend in backends)}/{len(backends)}"
+
+
+SERVICES = Listing(
+    Column("NAME", "name", cut=True),
+    Column("ID", "id", wide=True),
+    Column("NETWORK", "network"),
+    Column("IPS", "ips"),
+    Column("PORTS", "ports"),
+    Column("PUBLISHED", "published"),
+    Column("READY", _ready),
+    Column("SELECTOR", "selector", wide=True),
+    Column("CHECK", "check", wide=True),
+    Column("AFFINITY", "affinity", wide=True),
+)
+SETTINGS = ("ports", "selector", "published", "check", "affinity")
+AFFINITY = "Send all connections from one client address to the same backend."
+
+
+def _settings(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that create and update share."""
+    for option in (
+        click.option(
+            "--check",
+            metavar="tcp|http:/PATH",
+            help="Check each backend every second, on the first TCP port. tcp:PORT and http:PORT:/PATH "
+            "name another port.",
+        ),
+        click.option(
+            "-p",
+            "--publish",
+            "published",
+            metavar="HOST_PORT:PORT[/udp]",
+            multiple=True,
+            help="Open HOST_PORT on every host, and forward it to the service's PORT. Repeatable.",
+        ),
+        click.option(
+            "--port",
+            "ports",
+            metavar="PORT[:BACKEND_PORT][/udp]",
+            multiple=True,
+            help="A port of the service, and the backends' port if that differs. Repeatable.",
+        ),
+        click.option(
+            "--select",
+            "selector",
+            metavar="KEY=VALUE",
+            multiple=True,
+            help="Use the endpoints that have this label as backends. Repeatable; all must match.",
+        ),
+    ):
+        command = option(command)
+    return command
+
+
+@click.group(cls=Group)
+def service() -> None:
+    """Create, list, inspect, update and remove load-balanced services.
+
+    A service has a stable address and a DNS name on its network. The kernel distributes connections to that
+    address over the service's healthy backends. If several networks have a service with the same name, write
+    NETWORK/NAME.
+    """
+
+
+@service.command()
+@click.argument("network", type=NETWORK)
+@click.argument("name", type=WORD)
+@_settings
+@click.option("--affinity", is_flag=True, help=AFFINITY)
+@click.pass_obj
+def create(invocation: Invocation, /, **wanted: Any) -> None:
+    """Create the service NAME on NETWORK.
+
+    Without --select, its backends are the endpoints whose name or alias is NAME. It is not an error if the
+    service already exists with the same settings.
+    """
+    if not wanted["ports"]:
+        raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
+    body = {**wanted, "check": wanted["check"] or ""}
+    status, found = Client(invocation.socket).post("services", body=body)
+    if status == HTTPStatus.OK:
+        note(f"service {found['name']} already exists with these settings")
+    _show(invocation, found)
+
+
+@service.command("ls")
+@click.option("--network", type=NETWORK, help="List only the services of this network.")
+@SERVICES.command
+def list_services(invocation: Invocation, network: str | None) -> list[Record]:
+    """List services, and how many of their backends are ready."""
+    found: list[Record] = Client(invocation.socket).get("services", network=network)
+    return found
+
+
+@service.command()
+@batch.names("names", WORD)
+@click.pass_context
+def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
+    """Show details of services, including their backends."""
+    client = Client(ctx.obj.socket)
+    batch.for_each(ctx, names, lambda name: client.get("services", name), _inspect_lines)
+
+
+@service.command()
+@click.argument("name", type=WORD)
+@_settings
+@click.option("--affinity/--no-affinity", default=None, help=AFFINITY)
+@click.option("--no-select", is_flag=True, help="Select backends by the service's name again.")
+@click.option("--no-publish", is_flag=True, help="Close all published ports.")
+@click.option("--no-check", is_flag=True, help="Remove the health check.")
+@click.pass_obj
+def update(invocation: Invocation, /, name: str, **given: Any) -> None:
+    """Change the settings of the service NAME. Its address stays the same.
+
+    An option replaces the whole setting: to add a port, give --port for the existing ports too.
+    """
+    changes = {key: given[key] for key in SETTINGS if given[key] not in (None, ())}
+    for option, key, empty in (
+        ("select", "selector", ()),
+        ("publish", "published", ()),
+        ("check", "check", ""),
+    ):
+        if given[f"no_{option}"]:
+            if key in changes:
+                raise click.UsageError(f"--{option} and --no-{option} exclude each other")
+            changes[key] = empty
+    if not changes:
+        raise click.UsageError("nothing to change: give --select, --port, --publish, --check or --affinity")
+    _show(invocation, Client(invocation.socket).patch("services", name, body=changes))
+
+
+@service.command()
+@batch.names("names", WORD)
+@click.pass_context
+def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
+    """Remove services. Their backends keep running.
+
+    It is not an error if a service does not exist.
+    """
+    client = Client(ctx.obj.socket)
+    batch.for_each(ctx, names, lambda name: removed(lambda: client.delete("services", name)), lambda _: [])
+
+
+def _show(invocation: Invocation, found: Record) -> None:
+    for warning in found["warnings"]:
+        warn(warning)
+    invocation.emit(found, lambda: SERVICES.lines(invocation, [found]))
+
+
+def _inspect_lines(found: Record) -> list[str]:
+    shown = {**found, "created": moment(found["created"])}
+    backends = shown.pop("backends")
+    if not shown["warnings"]:
+        del shown["warnings"]
+    lines = pairs(shown.items())
+    if not backends:
+        return [*lines, "", "No endpoint matches this service."]
+    head = ("ENDPOINT", "HOST", "IPS", "STATE", "REASON")
+    return [*lines, "", *table(head, [[backend[column.lower()] for column in head] for backend in backends])]

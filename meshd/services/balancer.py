@@ -1,0 +1,196 @@
+"""Keeps the rulesets' elements in step with the services and their backends. No I/O.
+
+``refresh`` recomputes one service. Elements are grouped by owner, so that only those that differ are written.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Set
+from contextlib import contextmanager
+
+from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
+from meshd.plan.served import Served
+from meshd.services import elements, flows, rules
+from meshd.services.hostports import HostPort, published_ports
+from meshd.services.spec import PROTOCOLS, PortMap, port_maps
+from meshd.services.table import Backend, ServiceId, ServiceTable
+from meshd.state.endpoints import Roster
+
+
+class Balancer:
+    """The desired state of this host's load balancing."""
+
+    def __init__(
+        self,
+        me: HostId,
+        table: ServiceTable,
+        served: Served,
+        networks: Mapping[NetworkId, Network],
+        endpoints: Roster,
+    ) -> None:
+        self._me = me
+        self._table = table
+        self._served = served
+        self._networks = networks
+        self._endpoints = endpoints
+        self.rules = rules.services(me, self._attaching)
+        self.published = rules.published()
+        self.rulesets = (self.rules, self.published)
+        self.publishers: dict[HostPort, set[ServiceId]] = {}
+        """The services that publish each port. There are several only if hosts acted concurrently."""
+        self.closed: set[HostPort] = set()
+        """The published ports that this host leaves to their present user. Call ``refresh_port`` after."""
+        self.stale_flows = flows.StaleFlows()
+        self.gone: set[bytes] = set()
+        """The addresses of other hosts' backends that were detached since conntrack was last swept."""
+        # Each service's present and former backends. An endpoint that a new selector leaves out stays here
+        # until it is detached, because its open connections still need their way back.
+        self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
+        self._routed_for: dict[EndpointId, set[ServiceId]] = {}
+        self._udp: dict[ServiceId | HostPort, flows.Targets] = {}
+        self._entry_hosts: Set[HostId] = frozenset()
+
+    def refresh(self, id_: ServiceId) -> None:
+        """Recompute the elements of a service that has changed, or whose backends have."""
+        before, service = self._served.services.get(id_), self._table.get(id_)
+        if before is not service:
+            self._replace(id_, before, service)
+        if service is None:
+            self.rules.put(id_, {})
+            self._note_udp(id_, {})
+        else:
+            self._balance(id_, service, self._table.backends(id_))
+        for port in {
+            port for each in (before, service) if each is not None for port in published_ports(each)
+        }:
+            self.refresh_port(port)
+
+    def owner(self, port: HostPort) -> ServiceId | None:
+        """Return the service that gets a published port: the oldest one."""
+        services = self._served.services
+        return min(
+            self.publishers.get(port, ()), key=lambda id_: (services[id_].created_ms, id_), default=None
+        )
+
+    def refresh_port(self, port: HostPort) -> None:
+        """Recompute the elements of a published port."""
+        id_, key = self.owner(port), (PROTOCOLS[port[1]], port[0])
+        service = None if id_ is None else self._table.get(id_)
+        if service is None:
+            self._served.ports.pop(key, None)
+        else:
+            self._served.ports[key] = service.name
+        mapped = None if service is None or port in self.closed else _to_backends(service, port)
+        if id_ is None or service is None or mapped is None:
+            self.rules.put(port, {})
+            self._note_udp(port, {})
+            return
+        backends = self._table.backends(id_)
+        self.rules.put(port, elements.of_host_port(self.rules, service, mapped, backends, self._me))
+        self._note_udp(port, flows.targets(service, [mapped], backends, host=True))
+
+    def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
+        """Follow an endpoint that was added, changed or removed. Its services need a ``refresh`` too."""
+        after = self._endpoints.get(id_)
+        if any(each is not None and each.host == self._me for each in (before, after)):
+            self._put_local(id_, after)
+        if id_ in self._routed_for and before is not None and _place(before) != _place(after):
+            for service in list(self._routed_for[id_]):
+                self._unroute(service, id_)
+            if before.host != self._me:  # the reconciler does this for local endpoints
+                self.gone.update(before.ips)
+        if after is not None and self.gone:
+            self.gone.difference_update(after.ips)
+
+    def set_hosts(self, hosts: Iterable[HostId]) -> None:
+        """Set the cluster's hosts, any of which may forward a client to a published service."""
+        overlays = any(self._is_overlay(network) for network in self._served.published())
+        others = {*hosts} - {self._me} if overlays else frozenset()
+        if others != self._entry_hosts:
+            self._entry_hosts = others
+            in_rules, in_published = elements.of_entry_hosts(self.rules, self.published, others)
+            self.rules.put("hosts", in_rules)
+            self.published.put("hosts", in_published)
+
+    def _replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> None:
+        """Follow a change of the service's own record."""
+        known = service or before
+        if known is None:
+            return
+        was_served = known.network in self._served.networks
+        self._served.put(id_, service)
+        if was_served != (known.network in self._served.networks):
+            for local in self._endpoints.at(known.network, self._me):
+                self._put_local(local, self._endpoints[local])
+        for port in published_ports(before) if before is not None else ():
+            self.publishers[port].discard(id_)
+            if not self.publishers[port]:
+                del self.publishers[port]
+        for port in published_ports(service) if service is not None else ():
+            self.publishers.setdefault(port, set()).add(id_)
+        for endpoint_id, endpoint in list(self._routed.get(id_, {}).items()):
+            if service is None:
+                self._unroute(id_, endpoint_id)
+            else:
+                self._route(id_, service, endpoint_id, endpoint)
+
+    def _balance(self, id_: ServiceId, service: Service, backends: list[Backend]) -> None:
+        network = self._networks[service.network]
+        self.rules.put(id_, elements.of_service(self.rules, service, network, backends))
+        for backend in backends:
+            if backend.id not in self._routed.get(id_, ()):
+                self._route(id_, service, backend.id, backend.endpoint)
+        self._note_udp(id_, flows.targets(service, port_maps(service.ports), backends, host=False))
+
+    def _route(self, id_: ServiceId, service: Service, endpoint_id: EndpointId, endpoint: Endpoint) -> None:
+        self._routed.setdefault(id_, {})[endpoint_id] = endpoint
+        self._routed_for.setdefault(endpoint_id, set()).add(id_)
+        self.rules.put((id_, endpoint_id), elements.of_backend(self.rules, service, endpoint, self._me))
+        returns = service.published and endpoint.host == self._me and self._is_overlay(service.network)
+        hops = elements.next_hops(self.published, service, endpoint) if returns else {}
+        self.published.put((id_, endpoint_id), hops)
+
+    def _unroute(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
+        del self._routed[id_][endpoint_id]
+        if not self._routed[id_]:
+            del self._routed[id_]
+        self._routed_for[endpoint_id].discard(id_)
+        if not self._routed_for[endpoint_id]:
+            del self._routed_for[endpoint_id]
+        self.rules.put((id_, endpoint_id), {})
+        self.published.put((id_, endpoint_id), {})
+
+    def _put_local(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
+        if endpoint is not None and endpoint.host == self._me and endpoint.network in self._served.networks:
+            self.rules.put(("local", id_), elements.of_local(self.rules, endpoint.network, endpoint))
+        else:
+            self.rules.put(("local", id_), {})
+
+    @contextmanager
+    def _attaching(self, id_: EndpointId, endpoint: Endpoint, _: Attachment) -> Iterator[None]:
+        """Program a new endpoint before its port exists, so that its first packet can reach a service."""
+        self._put_local(id_, endpoint)
+        try:
+            yield
+        finally:
+            self._put_local(id_, self._endpoints.get(id_))
+
+    def _note_udp(self, owner: ServiceId | HostPort, targets: flows.Targets) -> None:
+        self.stale_flows.note(self._udp.pop(owner, {}), targets)
+        if targets:
+            self._udp[owner] = targets
+
+    def _is_overlay(self, network: NetworkId) -> bool:
+        return network in self._networks and self._networks[network].driver == "overlay"
+
+
+def _place(endpoint: Endpoint | None) -> tuple[object, ...]:
+    """Return the fields of a backend that its elements depend on."""
+    return () if endpoint is None else (endpoint.network, endpoint.host, endpoint.mac, endpoint.ips)
+
+
+def _to_backends(service: Service, port: HostPort) -> PortMap | None:
+    """Map a published port to the backends' port."""
+    own = {(each.port, each.protocol): each.target for each in port_maps(service.ports)}
+    for each in port_maps(service.published):
+        if (each.port, each.protocol) == port and (each.target, each.protocol) in own:
+            return each._replace(target=own[each.target, each.protocol])
+    return None

@@ -1,0 +1,198 @@
+"""Carries the balancer's decisions to the kernel, and does the work that set elements cannot express."""
+
+import itertools
+
+import structlog
+import trio
+
+from meshd import shell
+from meshd.alarms import AlarmKind
+from meshd.errors import KernelError
+from meshd.plan import names
+from meshd.plan.changes.stale_flows import Doubt
+from meshd.runtime.cluster import Cluster
+from meshd.services import flows, hostports
+from meshd.services.balancer import Balancer
+from meshd.services.elements import family
+from meshd.services.hostports import HostPort
+from meshd.services.table import ServiceId, ServiceTable
+
+log = structlog.get_logger("meshd.services")
+
+PORT_TAKEN = AlarmKind("service-port-taken", check="services", conflict=True)
+REFRESHED_AT_ONCE = 200  # services recomputed before yielding to the event loop
+
+
+class DataPlane:
+    """Programs this host's services. There is one per daemon."""
+
+    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
+        self._cluster = cluster
+        self._table = table
+        self.balancer = Balancer(cluster.me, table, cluster.served, cluster.networks, cluster.endpoints)
+        self._running = False
+        self._dirty: dict[ServiceId, None] = {}
+        self._changed = trio.Event()
+        self._chores = trio.Event()
+        self._tidying = trio.Lock()
+        self._free: set[HostPort] = set()  # published ports that were free when this daemon opened them
+        self._ports_due = False
+        self._alarmed: set[HostPort] = set()
+        self._ruled: set[str] | None = None  # the bridges that have routing rules; None until it is known
+        table.listeners.append(self._note)
+
+    def _note(self, id_: ServiceId) -> None:
+        if self._running:  # a burst of endpoint records then recomputes each service once
+            self._dirty[id_] = None
+            self._changed.set()
+        else:  # at start-up, the elements must be complete before the kernel is compared
+            self._refresh(id_)
+
+    def follow_hosts(self) -> None:
+        """Follow the cluster's hosts."""
+        self.balancer.set_hosts(self._cluster.hosts)
+
+    def _refresh(self, id_: ServiceId) -> None:
+        served, balancer = self._cluster.served, self.balancer
+        before, service = served.services.get(id_), self._table.get(id_)
+        known = service or before
+        if known is None or before is service:
+            balancer.refresh(id_)
+            return
+        added = {*hostports.published_ports(service)} - balancer.publishers.keys() if service else set()
+        if self._running:
+            balancer.closed |= added  # until they are known to be free
+            self._free -= added
+        self._ports_due |= any(each is not None and each.published for each in (before, service))
+        state = served.networks.get(known.network)
+        balancer.refresh(id_)
+        if state != served.networks.get(known.network):
+            self.follow_hosts()
+            self._cluster.reprogram(known.network)
+        else:
+            self._cluster.reprogram(known.network, id_)
+
+    async def follow(self) -> None:
+        """Recompute the services that have changed, until cancelled."""
+        self._running = True
+        while True:
+            self._changed = trio.Event()
+            await self._refresh_all()
+            self._chores.set()
+            await self._changed.wait()
+
+    async def _refresh_all(self) -> None:
+        while self._dirty:
+            for id_ in list(itertools.islice(self._dirty, REFRESHED_AT_ONCE)):
+                del self._dirty[id_]
+                self._refresh(id_)
+            await trio.lowlevel.checkpoint()
+
+    async def do_chores(self) -> None:
+        """Check new ports and sweep conntrack after each change, until cancelled."""
+        while True:
+            await self._chores.wait()
+            self._chores = trio.Event()
+            try:
+                await self._tidy()
+            except KernelError as error:
+                log.warning("services not fully programmed", error=error.what, seldom=True)
+
+    async def settled(self) -> list[str]:
+        """Wait until this host's kernel reflects all changes so far. Return warnings about failures."""
+        await self._refresh_all()
+        try:
+            await self._tidy()
+        except KernelError as error:
+            errors = [error]
+        else:
+            await self._cluster.reconciler.settled()
+            errors = [each.error for each in self.balancer.rulesets if each.error is not None]
+        return [f"this host's kernel refused a change, which is retried: {error.what}" for error in errors]
+
+    async def recheck(self) -> None:
+        """Look for new conflicts over published ports, and restore the routing rules. Raises KernelError."""
+        self.follow_hosts()
+        self._ports_due = bool(self.balancer.publishers)
+        self._ruled = None if self._ruled else self._ruled
+        await self._tidy()
+
+    async def _tidy(self) -> None:
+        async with self._tidying:
+            await self._route_internal_networks()
+            if self._ports_due:
+                self._ports_due = False
+                await self._check_ports()
+            await self._sweep()
+
+    async def _route_internal_networks(self) -> None:
+        cluster = self._cluster
+        served = ((id_, cluster.networks.get(id_)) for id_ in cluster.served.networks)
+        wanted = {names.bridge(id_) for id_, network in served if network is not None and network.internal}
+        if wanted != self._ruled:
+            ours = {names.bridge(id_) for id_ in cluster.networks} | (self._ruled or set())
+            await cluster.reconciler.in_kernel_thread(cluster.kernel.route_within, wanted, ours)
+            self._ruled = wanted
+
+    async def _check_ports(self) -> None:
+        """Open the published ports that are free on this host, and report the others.
+
+        A port that was free stays open if a program binds it later. Otherwise any local user could take it.
+        """
+        balancer, services = self.balancer, self._cluster.served.services
+        asked: dict[tuple[int, ...], list[HostPort]] = {}
+        for port in balancer.publishers:
+            if (id_ := balancer.owner(port)) is not None:
+                asked.setdefault(tuple(map(family, services[id_].ips)), []).append(port)
+        taken: dict[HostPort, str] = {}
+        for families, ports in asked.items():
+            found = await hostports.taken_here(self._cluster, hostports.Question(ports, [*families]))
+            taken |= {each.port: each.holder for each in found}
+        checked = {port for ports in asked.values() for port in ports} & balancer.publishers.keys()
+        self._free = (self._free | (checked - taken.keys())) & balancer.publishers.keys()
+        closed = (balancer.closed - checked) & balancer.publishers.keys() | (checked - self._free)
+        changed, balancer.closed = closed ^ balancer.closed, closed
+        for port in changed:
+            balancer.refresh_port(port)
+        self._report({port: taken.get(port, "") for port in checked})
+
+    def _report(self, holders: dict[HostPort, str]) -> None:
+        """Raise an alarm for each port that has another holder or a second service, and clear the others."""
+        cluster, balancer, services = self._cluster, self.balancer, self._cluster.served.services
+        alarms = {}
+        for port, holder in holders.items():
+            owner = balancer.owner(port)
+            if owner is None:
+                continue
+            where = f"port {port[0]}/{port[1]} on {cluster.host_name(cluster.me)}"
+            loser = min(balancer.publishers[port] - {owner}, default=owner)
+            name = services[loser].name
+            if loser != owner:
+                summary = f"service {name} cannot publish {where}: service {services[owner].name} has it"
+            elif holder and port in balancer.closed:
+                summary = f"service {name} cannot publish {where}: it is taken by {holder}"
+            elif holder:
+                summary = f"{holder} gets no traffic to {where}: service {name} publishes it"
+            else:
+                continue
+            remedy = shell.meshctl("service", "inspect", loser.hex())
+            hint = "free the port, or publish the service on another one; see"
+            alarms[port] = PORT_TAKEN(summary, hint, remedy=remedy, subject=f"{port[0]}/{port[1]}")
+        for port in self._alarmed - alarms.keys():
+            cluster.alarms.clear(PORT_TAKEN, f"{port[0]}/{port[1]}")
+        for alarm in alarms.values():
+            cluster.alarms.report(alarm)
+        self._alarmed = {*alarms}
+
+    async def _sweep(self) -> None:
+        """Delete the conntrack entries that lead to former backends, once the rules no longer choose them."""
+        balancer, kernel, reconciler = self.balancer, self._cluster.kernel, self._cluster.reconciler
+        if not (balancer.stale_flows or balancer.gone):
+            return
+        stale, balancer.stale_flows = balancer.stale_flows, flows.StaleFlows()
+        gone, balancer.gone = frozenset(balancer.gone), set()
+        await reconciler.settled()
+        if gone:
+            await reconciler.in_kernel_thread(kernel.forget_connections, Doubt(given_up=gone))
+        if stale:
+            await reconciler.in_kernel_thread(kernel.forget_udp_flows, stale.ports(), stale.is_stale)

@@ -1,0 +1,158 @@
+"""Computes the set elements of services, backends and hosts. rules.py declares the sets. No I/O."""
+
+import hashlib
+import struct
+from collections.abc import Iterable, Sequence
+
+from meshd.model import Endpoint, HostId, Network, NetworkId, Service
+from meshd.plan import names
+from meshd.plan.elements import Elements, Value
+from meshd.plan.rulesets import Ruleset
+from meshd.plan.served import SERVICES_MAC, entry_mac
+from meshd.services.rules import AFFINITY, AFFINITY_SLOTS, EXACT_MAX, WIDE_SLOTS
+from meshd.services.spec import PROTOCOLS, PortMap, port_maps
+from meshd.services.table import Backend
+
+ZONES = range(0x1000, 0x4000)
+"""The conntrack zones that stand for hosts. They double as packet marks, and avoid kube-proxy's bits."""
+
+_SCORES = struct.Struct(f"!{AFFINITY_SLOTS}I")
+
+
+def family(ip: bytes) -> int:
+    """Return a packed address's IP version."""
+    return 4 if len(ip) == 4 else 6
+
+
+def address_in(endpoint: Endpoint, version: int) -> bytes | None:
+    """Return an endpoint's address of one IP version."""
+    return next((ip for ip in endpoint.ips if family(ip) == version), None)
+
+
+def slots(backends: Iterable[Backend], version: int, *, affinity: bool) -> tuple[int, list[bytes]]:
+    """Distribute the active backends over slots. Return the value for ``sizes``, and each slot's address.
+
+    With ``affinity``, each slot goes to the backend with the highest hash (rendezvous hashing). All hosts
+    choose the same one, and when a backend comes or goes, only its own clients move.
+    """
+    active = {each.id: ip for each in backends if each.active and (ip := address_in(each.endpoint, version))}
+    ips = list(active.values())
+    if affinity and len(ips) > 1:
+        scores = (_SCORES.unpack(hashlib.shake_128(id_).digest(_SCORES.size)) for id_ in active)
+        return AFFINITY, [ips[column.index(max(column))] for column in zip(*scores, strict=True)]
+    if len(ips) > EXACT_MAX:
+        return WIDE_SLOTS, [ips[slot % len(ips)] for slot in range(WIDE_SLOTS)]
+    return len(ips), ips
+
+
+def of_service(rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]) -> Elements:
+    """Return the elements that lead a service's addresses to its active backends."""
+    bridge = names.bridge(service.network)
+    found = {rules.key("watched", SERVICES_MAC): b""}
+    if network.internal:
+        found[rules.key("internal", bridge)] = b""
+    for ip in service.ips:
+        version = family(ip)
+        found[rules.key(f"targets{version}", SERVICES_MAC, ip)] = b""
+        found[rules.key(f"addresses{version}", ip)] = b""
+        found[rules.key(f"reachable{version}", bridge, ip)] = b""
+        if network.host_access or (network.driver == "bridge" and not network.internal):
+            found[rules.key(f"from_host{version}", ip)] = b""
+        size, ips = slots(backends, version, affinity=service.affinity)
+        for port in port_maps(service.ports):
+            key = (ip, PROTOCOLS[port.protocol], port.port)
+            found |= _balanced(rules, f"sizes{version}", f"slots{version}", key, size, ips, port.target)
+    return found
+
+
+def of_host_port(
+    rules: Ruleset, service: Service, port: PortMap, backends: Sequence[Backend], me: HostId
+) -> Elements:
+    """Return the elements of a published port. ``port`` maps it to the backends' port.
+
+    This host's own backends are preferred, except with affinity, where all hosts must choose alike.
+    """
+    found: Elements = {}
+    key = (PROTOCOLS[port.protocol], port.port)
+    local = [] if service.affinity else [each for each in backends if each.endpoint.host == me]
+    for version in map(family, service.ips):
+        size, ips = slots(local, version, affinity=False)
+        if not size:
+            size, ips = slots(backends, version, affinity=service.affinity)
+        found[rules.key(f"ports{version}", *key)] = b""
+        found |= _balanced(rules, f"port_sizes{version}", f"port_slots{version}", key, size, ips, port.target)
+    return found
+
+
+def _balanced(
+    rules: Ruleset, sizes: str, name: str, key: tuple[Value, ...], size: int, ips: Sequence[bytes], port: int
+) -> Elements:
+    targets = {ip: rules.value(name, ip, port) for ip in set(ips)}
+    found = {rules.key(name, *key, slot): targets[ip] for slot, ip in enumerate(ips)}
+    if size:
+        found[rules.key(sizes, *key)] = rules.value(sizes, size)
+    return found
+
+
+def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
+    """Return the elements that route a backend's packets through this host, whatever its state."""
+    found = {rules.key("watched", endpoint.mac): b""}
+    own = {family(ip): ip for ip in service.ips}
+    for ip in endpoint.ips:
+        version = family(ip)
+        found[rules.key(f"targets{version}", endpoint.mac, ip)] = b""
+        if service.published:
+            found[rules.key(f"backends{version}", ip)] = b""
+        if endpoint.host == me:
+            found[rules.key(f"selves{version}", ip, ip)] = b""
+            if service.published and version in own:
+                found[rules.key(f"self_sources{version}", ip, ip)] = own[version]
+        elif service.published:
+            found[rules.key(f"remote{version}", ip)] = b""
+            found[rules.key("gateways", names.vxlan(service.network))] = names.gateway_mac(service.network)
+    return found
+
+
+def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Elements:
+    """Return the elements that send a local backend's replies to other hosts' clients into the tunnel."""
+    return {
+        published.key(f"next_hops{family(ip)}", own): ip
+        for ip in service.ips
+        if (own := address_in(endpoint, family(ip))) is not None
+    }
+
+
+def of_local(rules: Ruleset, network: NetworkId, endpoint: Endpoint) -> Elements:
+    """Return the elements of a local endpoint on a network that has services."""
+    found: Elements = {}
+    for ip in endpoint.ips:
+        found[rules.key(f"locals{family(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
+        found[rules.key(f"macs{family(ip)}", ip)] = endpoint.mac
+    if endpoint.ifname == names.host(network):
+        found |= {rules.key(name, endpoint.mac): b"" for name in ("watched", "own")}
+    return found
+
+
+def zones(hosts: Iterable[HostId]) -> dict[HostId, int]:
+    """Give each host a conntrack zone. It is derived from the id, so a restart does not change it."""
+    owners: dict[int, HostId] = {}
+    for host in sorted(hosts)[: len(ZONES)]:
+        at = int.from_bytes(host[-4:], "big")
+        while ZONES[at % len(ZONES)] in owners:
+            at += 1
+        owners[ZONES[at % len(ZONES)]] = host
+    return {host: zone for zone, host in owners.items()}
+
+
+def of_entry_hosts(rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]) -> tuple[Elements, Elements]:
+    """Return each ruleset's elements for the other hosts that forward clients to this host's backends."""
+    in_rules: Elements = {}
+    in_published: Elements = {}
+    for host, zone in zones(hosts).items():
+        mac = entry_mac(host)
+        in_rules |= {rules.key(name, mac): b"" for name in ("watched", "entries")}
+        in_rules[rules.key("marked", zone)] = mac
+        for version in (4, 6):
+            in_published[published.key(f"zones{version}", mac)] = published.value(f"zones{version}", zone)
+            in_published[published.key(f"marks{version}", zone)] = published.value(f"marks{version}", zone)
+    return in_rules, in_published

@@ -1,0 +1,82 @@
+"""Connects services to the daemon: their table, data plane, routes and periodic jobs."""
+
+import functools
+
+import msgspec
+
+from meshd.feature import Feature
+from meshd.model import Endpoint, HostId, Kind, Rank, Service
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+from meshd.services import hostports, manage, records
+from meshd.services.dataplane import DataPlane
+from meshd.services.routes import ROUTES
+from meshd.services.table import ServiceTable
+from meshd.state.store import Change
+
+RECHECK_S = 10.0
+
+
+def _hooks(cluster: Cluster) -> Hooks:
+    table = ServiceTable(cluster.networks, cluster.endpoints)
+    plane = DataPlane(cluster, table)
+    failed: set[HostId] = set()
+
+    def index_service(change: Change) -> None:
+        service = change.body if isinstance(change.body, Service) else None
+        known = service or change.former
+        if isinstance(known, Service):
+            manage.index_address(cluster, change)
+            table.service_changed(known.network, change.key.id, service)
+
+    def index_endpoint(change: Change) -> None:
+        before = change.former if isinstance(change.former, Endpoint) else None
+        table.endpoint_changed(change.key.id, before, cluster.endpoints.get(change.key.id))
+        plane.balancer.endpoint_changed(change.key.id, before)
+
+    def index_network(change: Change) -> None:
+        table.network_changed(change.key.id)
+
+    def release_address(change: Change) -> None:
+        if (ended := records.ended(change.before, change.item)) is not None:
+            cluster.background(manage.release_address, cluster, ended)
+
+    def index_member(change: Change) -> None:
+        host, item = change.key.id, change.item
+        if (item is not None and item.version.counter != Rank.ALIVE and host != cluster.me) != (
+            host in failed
+        ):
+            failed.symmetric_difference_update({host})
+            table.set_failed(failed)
+
+    def index_host(_: Change) -> None:
+        plane.follow_hosts()
+
+    async def answer_ports(body: bytes) -> list[hostports.Taken]:
+        return await hostports.taken_here(cluster, msgspec.json.decode(body, type=hostports.Question))
+
+    return Hooks(
+        parts=[table, plane],
+        index={
+            Kind.SERVICE: index_service,
+            Kind.LOCAL_SERVICE: index_service,
+            Kind.ENDPOINT: index_endpoint,
+            Kind.LOCAL_ENDPOINT: index_endpoint,
+            Kind.MEMBER: index_member,
+            Kind.HOST: index_host,
+            Kind.FORGOTTEN: index_host,
+            Kind.NETWORK: index_network,
+            Kind.LOCAL_NETWORK: index_network,
+        },
+        on_record={Kind.SERVICE: release_address},
+        tasks=[plane.follow, plane.do_chores],
+        jobs=[
+            Job(plane.recheck, every_s=RECHECK_S),
+            Job(functools.partial(manage.tidy_local, cluster), every_s=RECHECK_S),
+        ],
+        rulesets=plane.balancer.rulesets,
+        queries={hostports.QUERY: answer_ports},
+    )
+
+
+FEATURE = Feature(_hooks, ROUTES)

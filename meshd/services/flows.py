@@ -1,0 +1,79 @@
+"""Decides which UDP flows must leave their backend. No I/O.
+
+UDP has no end of a connection: a client that keeps sending from one port keeps its conntrack entry, and with
+it its backend. Deleting the entry makes the next datagram choose again.
+"""
+
+from collections.abc import Iterable, Mapping, Set
+from typing import NamedTuple
+
+from meshd.model import Service
+from meshd.plan.changes.stale_flows import Tracked
+from meshd.services.elements import address_in, family
+from meshd.services.spec import PortMap
+from meshd.services.table import Backend
+
+LOOPBACK_V4 = 127
+
+Target = tuple[bytes, int]
+"""A backend's address and port."""
+
+
+class Frontend(NamedTuple):
+    """A UDP port that clients send to."""
+
+    version: int  # 4 or 6
+    ip: bytes | None  # a service's address, or None for all addresses of this host
+    port: int
+
+
+Targets = dict[Frontend, frozenset[Target]]
+
+
+def targets(
+    service: Service, ports: Iterable[PortMap], backends: Iterable[Backend], *, host: bool
+) -> Targets:
+    """Return the backends on which flows to these ports may stay. ``host``: they are published ports."""
+    udp = [port for port in ports if port.protocol == "udp"]
+    staying = [each.endpoint for each in backends if each.active or each.state == "draining"] if udp else []
+    return {
+        Frontend(family(ip), None if host else ip, port.port): frozenset(
+            (own, port.target) for endpoint in staying if (own := address_in(endpoint, family(ip)))
+        )
+        for ip in service.ips
+        for port in udp
+    }
+
+
+class StaleFlows:
+    """Collects the changes since conntrack was last swept."""
+
+    def __init__(self) -> None:
+        self._allowed: Targets = {}  # for open ports: the only targets whose flows stay
+        self._closed: Targets = {}  # for closed ports: the targets whose flows end
+
+    def __bool__(self) -> bool:
+        return bool(self._allowed or self._closed)
+
+    def note(self, before: Mapping[Frontend, frozenset[Target]], after: Targets) -> None:
+        """Note a change of a service or a published port."""
+        for frontend, allowed in after.items():
+            self._closed.pop(frontend, None)
+            if frontend not in before or frontend in self._allowed or before[frontend] - allowed:
+                self._allowed[frontend] = allowed
+        for frontend in before.keys() - after.keys():
+            self._allowed.pop(frontend, None)
+            self._closed[frontend] = before[frontend]
+
+    def ports(self) -> set[int]:
+        """Return the destination ports of the flows that may be stale."""
+        return {frontend.port for frontend in (*self._allowed, *self._closed)}
+
+    def is_stale(self, flow: Tracked, local: Set[bytes]) -> bool:
+        """Return whether a UDP flow must be deleted. ``local`` holds this host's addresses."""
+        version, target = family(flow.dst), (flow.from_, flow.from_port)
+        to_host = flow.dst in local or (version == 4 and flow.dst[0] == LOOPBACK_V4)
+        frontend = Frontend(version, None if to_host else flow.dst, flow.dport)
+        if frontend in self._allowed:
+            return target not in self._allowed[frontend]
+        return frontend in self._closed and (not to_host or target in self._closed[frontend])

@@ -1,0 +1,224 @@
+"""Creates, finds, updates and removes services. records.py explains their versions and addresses."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgspec
+
+from meshd.addresses import obtain, space
+from meshd.errors import BadRequest, Conflict, NotFound
+from meshd.model import ID_BYTES, Item, Kind, Service
+from meshd.networks import encryption, networks
+from meshd.runtime.cluster import Cluster
+from meshd.services import hostports, records, spec
+from meshd.services.dataplane import DataPlane
+from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
+from meshd.services.table import ServiceId, ServiceTable, service_id
+from meshd.state import capabilities
+from meshd.state.addresses.layout import Layout
+from meshd.state.store import Change
+
+CAPABILITY = "services"
+LIST_THEM = "meshctl service ls lists the services"
+HIGHEST_TRIES = 1 << 16  # how many addresses of a bridge network are examined, from the top
+
+
+class Outcome(NamedTuple):
+    """The result of a create or an update."""
+
+    id: ServiceId
+    changed: bool  # False if the service already had these settings
+    warnings: list[str]
+
+
+async def create(cluster: Cluster, request: ServiceRequest) -> Outcome:
+    """Create a service, unless it exists with the same settings.
+
+    Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
+    """
+    name, settings = spec.parse_name(request.name), spec.parse_settings(request)
+    table = cluster.part(ServiceTable)
+    async with cluster.locks.services:
+        network = networks.resolve(cluster, request.network)
+        facts, id_ = networks.facts(network), service_id(network.id, name)
+        spec.check_network(facts, settings)
+        if id_ not in table:
+            _check_new(cluster, network, name)
+            warnings = await check_published(cluster, network, settings, ())
+            if await _write_new(cluster, network, name, settings):
+                return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
+        if spec.settings_of(table[id_]) != settings:
+            raise Conflict(
+                f"network {facts.name} already has a service {name}, with other settings",
+                f"change it with: meshctl service update {facts.name}/{name}",
+            )
+    return Outcome(id_, False, [])
+
+
+async def update(cluster: Cluster, name: str, changes: ServiceUpdate) -> Outcome:
+    """Change a service's settings. Raises as ``create`` does."""
+    given = {key: value for key, value in msgspec.structs.asdict(changes).items() if value is not None}
+    async with cluster.locks.services:
+        id_ = find(cluster, name)
+        item = _record(cluster, id_)
+        service = records.body_of(item)
+        settings = spec.parse_settings(spec.settings_of(service)._replace(**given))
+        if settings == spec.settings_of(service):
+            return Outcome(id_, False, [])
+        network = networks.by_id(cluster, service.network)
+        spec.check_network(networks.facts(network), settings)
+        warnings = await check_published(cluster, network, settings, hostports.published_ports(service))
+        if _record(cluster, id_) != item:
+            raise Conflict(f"another host has just changed service {service.name}", "try again")
+        await cluster.commit([records.updated(item, settings, cluster.me)])
+    return Outcome(id_, True, warnings + await cluster.part(DataPlane).settled())
+
+
+async def remove(cluster: Cluster, name: str) -> None:
+    """Remove a service and release its address. Raises NotFound, Conflict, Unavailable (disk)."""
+    async with cluster.locks.services:
+        item = _record(cluster, find(cluster, name))
+        if item.kind == Kind.LOCAL_SERVICE:
+            await cluster.commit([], forget=[item.key])
+        else:
+            await cluster.commit([records.removed(item, cluster.me), records.release(records.body_of(item))])
+    await cluster.part(DataPlane).settled()
+
+
+def find(cluster: Cluster, text: str) -> ServiceId:
+    """Find a service by NAME, NETWORK/NAME or id. Raises NotFound, or Conflict if the name is ambiguous."""
+    table = cluster.part(ServiceTable)
+    network, slash, name = text.rpartition("/")
+    try:
+        among = [networks.resolve(cluster, network).id] if slash else list(cluster.networks)
+    except BadRequest:  # "host" or "none"
+        among = []
+    found = (
+        [id_ for each in among if (id_ := service_id(each, name.lower())) in table] if name.isascii() else []
+    )
+    if not found and not slash:
+        found = [id_ for id_ in table if id_.hex() == text]
+    if not found:
+        raise NotFound(f"there is no service {text[:140]!r}", LIST_THEM)
+    if found[1:]:
+        choices = sorted(f"{cluster.networks[table[id_].network].name}/{table[id_].name}" for id_ in found)
+        raise Conflict(f"several networks have a service {name}", f"write {' or '.join(choices)}")
+    return found[0]
+
+
+def index_address(cluster: Cluster, change: Change) -> None:
+    """Mark a service's address as used, and let it cool down like an endpoint's when the service ends."""
+    before, after = change.former, change.body
+    if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
+        cluster.usage.unreserve(change.key.id)
+        cluster.usage.rest(before.network, before.index, cluster.now())
+    if isinstance(after, Service):
+        cluster.usage.reserve(after.network, after.index, change.key.id)
+
+
+async def release_address(cluster: Cluster, service: Service) -> None:
+    """Release the address of a service that has ended, unless another host has done so."""
+    grant = records.release(service)
+    if cluster.store.get(grant.kind, grant.id) is None:
+        await cluster.commit([grant])
+
+
+async def tidy_local(cluster: Cluster) -> None:
+    """Delete the services of removed bridge networks, and move those whose address an endpoint has.
+
+    An earlier version does not know that a bridge network's address belongs to a service, so it may have
+    assigned the address while this host was rolled back.
+    """
+    async with cluster.locks.services:
+        for item in list(cluster.store.live(Kind.LOCAL_SERVICE)):
+            service = records.body_of(item)
+            holders = cluster.usage.of(service.network).holders.get(service.index, ())
+            if service.network not in cluster.claims:
+                await cluster.commit([], forget=[item.key])
+            elif any(id_ in cluster.endpoints for id_ in holders):
+                network = networks.by_id(cluster, service.network)
+                await _write_new(cluster, network, service.name, spec.settings_of(service), replace=True)
+
+
+def _record(cluster: Cluster, id_: ServiceId) -> Item:
+    item = cluster.store.get(Kind.SERVICE, id_) or cluster.store.get(Kind.LOCAL_SERVICE, id_)
+    if item is None or item.dead:
+        raise NotFound("the service has been removed", LIST_THEM)
+    return item
+
+
+def _check_new(cluster: Cluster, network: Item, name: str) -> None:
+    facts = networks.facts(network)
+    if facts.removing:
+        raise Conflict(f"network {facts.name} is being removed", "choose another network")
+    if len(cluster.part(ServiceTable)) >= spec.SERVICES_MAX:
+        raise Conflict(f"there are {spec.SERVICES_MAX} services, which is the limit", "remove unused ones")
+    if not networks.is_local(network):
+        capabilities.require(CAPABILITY, cluster.members.values(), cluster.gone(), f"create service {name}")
+
+
+async def check_published(
+    cluster: Cluster, network: Item, settings: Settings, had: Iterable[hostports.HostPort]
+) -> list[str]:
+    """Check the host ports that ``settings`` add to ``had``, and return warnings. Raises Conflict."""
+    wanted = {(each.port, each.protocol) for each in spec.port_maps(settings.published)}
+    added = wanted.difference(had)
+    if not added:
+        return []
+    for other in cluster.part(ServiceTable).values():
+        for port, protocol in added.intersection(hostports.published_ports(other) if other.published else ()):
+            name = f"{cluster.networks[other.network].name}/{other.name}"
+            raise Conflict(
+                f"publish: port {port}/{protocol} is published by service {name}; nothing was changed",
+                "choose another host port",
+            )
+    await encryption.check(cluster, networks.facts(network))
+    hosts = {cluster.me} if networks.is_local(network) else cluster.members.keys() - cluster.gone()
+    question = hostports.Question(sorted(added), hostports.families_of(networks.facts(network)))
+    return await hostports.check(cluster, hosts, question)
+
+
+async def _write_new(
+    cluster: Cluster, network: Item, name: str, settings: Settings, *, replace: bool = False
+) -> bool:
+    """Allocate an address and write a service's first record.
+
+    Returns False, with nothing written, if another host's record of the service has arrived meanwhile.
+    """
+    layout, local, id_ = Layout.of(network), networks.is_local(network), service_id(network.id, name)
+    to = obtain.Recipient(cluster, network, layout, cluster.entropy(ID_BYTES))
+    try:
+        index = await obtain.reserve(to, _highest_free(cluster, layout, network) if local else None)
+        networks.by_id(cluster, network.id)
+        if id_ in cluster.part(ServiceTable) and not replace:
+            return False
+        grants = [] if local else [records.reservation(cluster.grants, network.id, index, cluster.me)]
+        service = Service(
+            network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
+            cluster.wall_ms(), **settings._asdict(),
+        )  # fmt: skip
+        before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
+        item = records.created(service, before, int.from_bytes(cluster.entropy(8), "big"))
+        await cluster.commit([*grants, item])
+    finally:
+        cluster.usage.unreserve(to.endpoint)
+    if grants and _lost(cluster, item):
+        await release_address(cluster, service)
+    space.fetch_ahead(cluster, network)
+    return True
+
+
+def _lost(cluster: Cluster, item: Item) -> bool:
+    """Return whether another host's creation arrived during the commit, and superseded this one."""
+    return records.ended(item, cluster.store.get(item.kind, item.id)) is not None
+
+
+def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
+    """Return a bridge network's highest free index, which an earlier version would assign last."""
+    use, now = cluster.usage.of(network.id), cluster.now()
+    for part in layout.spaces:
+        for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
+            free = index not in use.holders and not use.cooling(index, now)
+            if free and part.why_reserved(index) is None and not part.looks_like_network(index):
+                return index
+    return None

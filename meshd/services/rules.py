@@ -1,0 +1,242 @@
+"""The nftables rules of services. They never change: services and backends are set elements. No I/O.
+
+docs/dataplane.md follows a packet through them. There are two rulesets, so that a host pays only for the
+hooks that it needs. In the text below, a line with ``IPV`` or a suffix ``V`` stands for a rule per family.
+
+``services``, bridge table. Conntrack must see both directions of a translated connection, but the bridge
+would deliver replies without involving the host. So ``detour`` addresses each IP packet between a local
+endpoint and a service or backend to the gateway's MAC, and the host routes it. Direct connections to a
+backend take the same way in both directions, because other firewalls drop a connection of which they see only
+half. Other frames cost two lookups in ``watched``. A routed frame has the MAC of the gateway or of the host's
+own endpoint as its source, so ``sending`` restores its sender's MAC, by which the other host recognises it.
+
+``services``, inet table. It has only nat chains, which see just the first packet of a connection. ``sizes``
+gives the number of slots of a service's port, ``draw`` hashes the connection to one of them, and ``slots``
+gives that slot's backend. Both numbers pass through the packet's priority, because its mark may select a
+route. A verdict map with an entry per service would be simpler, but the kernel validates all of it at every
+change. The hash has a fixed seed, so connections keep their backends even if conntrack is flushed. A
+``reject`` has no route into an internal network, so there the connection goes to port 0 of the name server's
+address, which no socket can have.
+
+``published``. A host forwards a client's packet to another host's backend with its *entry MAC* as the source.
+The backend's host tracks the connection in a conntrack zone that stands for that MAC. Replies must return
+through the entry host, whatever the route to the client is. So ``replies`` sends a copy of each towards a
+service's address, which leads into the VXLAN device, and ``sending`` addresses the copy to the entry MAC.
+``dup`` exists only in the ip and ip6 families.
+"""
+
+import functools
+import re
+
+from meshd.model import HostId, text_mac
+from meshd.plan import names
+from meshd.plan.elements import SetSpec
+from meshd.plan.rulesets import OnAttach, Ruleset
+from meshd.plan.served import SERVICES_MAC, entry_mac
+
+EXACT_MAX = 64  # up to this many backends, each has one slot
+WIDE_SLOTS = 1024  # more backends share this many slots in turn
+AFFINITY_SLOTS = 256
+AFFINITY = 0xFFFE  # the value in ``sizes`` that selects AFFINITY_SLOTS and hashes only the client's address
+
+_VERSION = re.compile(r"(?<=[a-z])V\b")
+_FAMILIES = {"4": ("ip", "ipv4_addr"), "6": ("ip6", "ipv6_addr")}
+
+_BRIDGE = """\
+	chain m_detour {
+		type filter hook prerouting priority filter + 10; policy accept;
+		ether saddr @m_watched jump m_from_watched
+		iifname "PORTS*" ether daddr @m_watched goto m_to_watched
+	}
+
+	chain m_from_watched {
+		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+		ether saddr . IPV saddr @m_targetsV goto m_from_backend
+		iifname "VXLANS*" ether saddr @m_entries goto m_to_local
+		ether saddr @m_own goto m_sending
+	}
+
+	chain m_from_backend {
+		ether daddr ENTRY_MAC ether daddr set iifname map @m_gateways meta pkttype set host accept
+		goto m_to_local
+	}
+
+	chain m_to_local {
+		ether daddr set ether daddr . IPV daddr map @m_localsV meta pkttype set host accept
+	}
+
+	chain m_to_watched {
+		icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+		ether daddr . IPV daddr @m_targetsV \
+ether daddr set ether saddr . IPV saddr map @m_localsV meta pkttype set host accept
+	}
+
+	chain m_routed {
+		type filter hook output priority filter; policy accept;
+		oifname "VXLANS*" goto m_sending
+	}
+
+	chain m_sending {
+		ether daddr SERVICES_MAC ether daddr set meta mark map @m_marked meta mark set 0
+		ether saddr set IPV saddr map @m_macsV accept
+		IPV daddr @m_remoteV ether saddr set ENTRY_MAC
+		accept
+	}
+"""
+
+_INET = """\
+	chain m_prerouting {
+		type nat hook prerouting priority dstnat - 10; policy accept;
+		iifname . IPV daddr @m_reachableV goto m_service
+		jump m_host_port
+	}
+
+	chain m_output {
+		type nat hook output priority -110; policy accept;
+		IPV daddr @m_from_hostV goto m_service
+		ip6 daddr ::1 accept
+		jump m_host_port
+	}
+
+	chain m_host_port {
+		IPV daddr NAME_SERVERV return
+		meta nfproto ipvV meta l4proto . th dport @m_portsV fib daddr type local goto m_published
+	}
+
+	chain m_service {
+		meta priority set IPV daddr . meta l4proto . th dport map @m_sizesV jump m_draw
+		meta l4proto { tcp, udp } \
+dnat IPV to IPV daddr . meta l4proto . th dport . meta priority map @m_slotsV
+		meta l4proto { tcp, udp } iifname @m_internal dnat IPV to NAME_SERVERV:0
+		iifname @m_internal drop
+		goto m_refuse
+	}
+
+	chain m_published {
+		meta nfproto ipvV meta priority set meta l4proto . th dport map @m_port_sizesV jump m_draw
+		meta nfproto ipvV meta l4proto { tcp, udp } \
+dnat IPV to meta l4proto . th dport . meta priority map @m_port_slotsV
+		goto m_refuse
+	}
+
+	chain m_refuse {
+		meta l4proto tcp reject with tcp reset
+		reject
+	}
+
+	chain m_postrouting {
+		type nat hook postrouting priority srcnat - 10; policy accept;
+		ct status dnat goto m_translated
+	}
+
+	chain m_translated {
+		ct original IPV daddr @m_addressesV goto m_called_service
+		IPV daddr @m_backendsV meta l4proto { tcp, udp } \
+meta l4proto . ct original proto-dst @m_portsV goto m_called_port
+	}
+
+	chain m_called_service {
+		IPV saddr . IPV daddr @m_selvesV snat IPV to ct original IPV daddr
+		snat IPV to IPV saddr
+	}
+
+	chain m_called_port {
+		snat IPV to IPV saddr . IPV daddr map @m_self_sourcesV
+		iifname "BRIDGES*" snat IPV to IPV saddr
+	}
+"""
+
+_PUBLISHED = """\
+	chain m_requests {
+		type filter hook prerouting priority raw; policy accept;
+		iifname "BRIDGES*" ct original zone set ether saddr map @m_zonesV
+	}
+
+	chain m_replies {
+		type filter hook prerouting priority dstnat + 10; policy accept;
+		iifname "BRIDGES*" ct direction reply meta mark set ct original zone map @m_marksV \
+dup to IPV saddr map @m_next_hopsV drop
+	}
+"""
+
+
+def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
+    """Create the ruleset that every host with services has."""
+    mac, port = "ether_addr", ("inet_proto", "inet_service")
+    sets = {
+        "watched": SetSpec("bridge", (mac,)),  # the MACs in ``targets``, ``entries`` and ``own``
+        "entries": SetSpec("bridge", (mac,)),  # other hosts' entry MACs
+        "own": SetSpec("bridge", (mac,)),  # the host's own endpoints (--host-access)
+        "gateways": SetSpec("bridge", ("ifname",), (mac,)),  # VXLAN device -> gateway
+        "marked": SetSpec("bridge", ("mark",), (mac,)),  # a reply's mark -> entry MAC
+        "internal": SetSpec("inet", ("ifname",)),  # bridges of internal networks
+    }
+    for version, (_, ip) in _FAMILIES.items():
+        backend = (ip, "inet_service")
+        per_family = {
+            "targets": SetSpec("bridge", (mac, ip)),  # services and backends
+            "locals": SetSpec("bridge", (mac, ip), (mac,)),  # local endpoint -> gateway
+            "macs": SetSpec("bridge", (ip,), (mac,)),  # of local endpoints
+            "remote": SetSpec("bridge", (ip,)),  # other hosts' backends of published services
+            "addresses": SetSpec("inet", (ip,)),  # of services
+            "reachable": SetSpec("inet", ("ifname", ip)),  # services, with their network's bridge
+            "from_host": SetSpec("inet", (ip,)),  # services that the host's own processes can call
+            "sizes": SetSpec("inet", (ip, *port), ("classid",)),
+            "slots": SetSpec("inet", (ip, *port, "classid"), backend),
+            "ports": SetSpec("inet", port),  # published ports
+            "port_sizes": SetSpec("inet", port, ("classid",)),
+            "port_slots": SetSpec("inet", (*port, "classid"), backend),
+            "backends": SetSpec("inet", (ip,)),  # of published services
+            "selves": SetSpec("inet", (ip, ip)),  # a local backend's address, twice
+            "self_sources": SetSpec("inet", (ip, ip), (ip,)),  # the same -> its published service
+        }
+        sets |= {name + version: spec for name, spec in per_family.items()}
+    bridge = _render(_BRIDGE).replace("ENTRY_MAC", text_mac(entry_mac(me)))
+    return Ruleset("services", sets, {"bridge": bridge, "inet": _inet()}, on_attach=on_attach)
+
+
+def published() -> Ruleset:
+    """Create the ruleset that returns a published service's replies to the host that the client called."""
+    sets = {}
+    for version, (family, ip) in _FAMILIES.items():
+        sets[f"zones{version}"] = SetSpec(family, ("ether_addr",), ("ct zone",))  # entry MAC -> zone
+        sets[f"marks{version}"] = SetSpec(family, ("ct zone",), ("mark",))
+        sets[f"next_hops{version}"] = SetSpec(family, (ip,), (ip,))  # local backend -> its service
+    chains = {family: _render(_PUBLISHED, version) for version, (family, _) in _FAMILIES.items()}
+    return Ruleset("published", sets, chains)
+
+
+@functools.cache
+def _inet() -> str:
+    draws = {size: f"IPV saddr . th sport mod {size}" for size in (*range(2, EXACT_MAX + 1), WIDE_SLOTS)}
+    draws[AFFINITY] = f"IPV saddr mod {AFFINITY_SLOTS}"
+    chains = "".join(
+        f"\n\tchain m_of{size} {{\n\t\tmeta priority set jhash {draw} seed 0x1\n\t}}\n"
+        for size, draw in draws.items()
+    )
+    verdicts = ", ".join(f"0:{size:x} : goto m_of{size}" for size in draws)
+    draw = f"\n\tchain m_draw {{\n\t\tmeta priority vmap {{ {verdicts} }}\n\t\tmeta priority set 0:0\n\t}}\n"
+    return _render(_INET + draw + chains)
+
+
+def _render(text: str, versions: str = "46") -> str:
+    """Write out each family's version of the lines that need one, and fill in the constants."""
+    lines = []
+    for line in text.splitlines():
+        if "IPV" not in line and not _VERSION.search(line):
+            lines.append(line)
+            continue
+        for version in versions:
+            server = names.NAME_SERVERS[version == "6"]
+            one = line.replace("NAME_SERVERV:", f"[{server}]:") if version == "6" else line
+            one = one.replace("NAME_SERVERV", server)
+            lines.append(_VERSION.sub(version, one.replace("IPV", _FAMILIES[version][0])))
+    constants = {
+        "BRIDGES": names.BRIDGE,
+        "PORTS": names.VETH,
+        "VXLANS": names.VXLAN,
+        "SERVICES_MAC": text_mac(SERVICES_MAC),
+    }
+    return functools.reduce(
+        lambda done, word: done.replace(word, constants[word]), constants, "\n".join(lines)
+    )
