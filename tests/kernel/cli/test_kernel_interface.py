@@ -9,6 +9,7 @@ from meshctl.errors import Failed
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import opened
 from meshctl.setup.interfaces import host_network
+from meshctl.setup.token import decode
 from tests.support.steps import steps_answer
 
 LINKS = "".join(f"link add far{n} up type veth peer net{n} address 02:00:00:00:00:0{n}\n" for n in (1, 2, 3))
@@ -220,5 +221,7 @@ def test_a_link_is_found_by_an_alternative_name(netns, name):
 def test_init_finds_its_address_when_started_as_a_program(netns, tmp_path):
     """The entry point blocks modules that it expects no command to import."""
     netns.run("ip", "-batch", "-", input=LINKS + "link set net1 up\naddress add 10.1.0.2/24 dev net1")
-    done = netns.run(sys.executable, "-m", "meshctl", "init", "--config-dir", str(tmp_path / "meshd"))
-    assert "10.1.0.2" in done.stdout + done.stderr
+    said = netns.json(
+        sys.executable, "-m", "meshctl", "-o", "json", "init", "--config-dir", str(tmp_path / "etc")
+    )
+    assert decode(said["token"]).seeds == ("10.1.0.2:7947",)
