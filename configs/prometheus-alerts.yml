@@ -22,6 +22,13 @@ groups:
           action: >-
             Test the connection with `meshctl ping {{ $labels.host }}`. If the host is permanently off,
             run `meshctl forget {{ $labels.host }} --fenced`
+      - alert: MeshdPathBroken
+        expr: max by (from, to, transport) (meshd_path_broken) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No container traffic passes from {{ $labels.from }} to {{ $labels.to }} ({{ $labels.transport }})"
+          action: "On {{ $labels.from }}, run: meshctl ping {{ $labels.to }}"
       - alert: MeshdKernelDiffers
         expr: meshd_kernel_missing + meshd_kernel_stale > 0
         for: 5m

@@ -7,6 +7,7 @@ from meshd.dns.feature import FEATURE as DNS
 from meshd.docker.feature import FEATURE as DOCKER
 from meshd.endpoints.feature import FEATURE as ENDPOINTS
 from meshd.hosts.feature import FEATURE as HOSTS
+from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
 from meshd.services.feature import FEATURE as SERVICES
 
@@ -15,6 +16,7 @@ FEATURES = (
     ADDRESSES,
     DNS,
     ENDPOINTS,
+    MONITOR,
     HOSTS,
     BRIDGES,
     SERVICES,

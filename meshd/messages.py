@@ -5,7 +5,7 @@ the tag below. Receivers ignore messages with a tag they do not know and fields 
 that a newer host can add both. All limits are checked before a message reaches the core (wire/codec.py).
 """
 
-from typing import Annotated
+from typing import Annotated, get_args
 
 import msgspec
 
@@ -259,14 +259,28 @@ class MtuAck(msgspec.Struct, frozen=True, array_like=True, tag=20):
     nonce: U64
 
 
+class PathAsk(msgspec.Struct, frozen=True, array_like=True, tag=28):
+    """Asks whether the probe with this nonce has arrived over the data path of ``network`` (meshd/monitor).
+
+    If ``last`` is set, all earlier attempts have failed, so the path is broken if this one has too.
+    """
+
+    nonce: Annotated[bytes, msgspec.Meta(min_length=5, max_length=5)]
+    network: Id16
+    last: bool
+
+
+class PathAnswer(msgspec.Struct, frozen=True, array_like=True, tag=29):
+    """Answers PathAsk."""
+
+    nonce: Annotated[bytes, msgspec.Meta(min_length=5, max_length=5)]
+    arrived: bool
+
+
 Message = (
     Ping | Ack | PingReq | Nack | IndirectAck | Suspect | Restarting | News | Announce | Buckets | Stamps
     | Want | BlockAsk | BlockAnswer | SyncOpen | StreamPing | StreamPong | Done | MtuProbe | MtuAck
-    | SubnetAsk | Hold | Held | RowsAsk | RowsTold | Query | Reply
+    | SubnetAsk | Hold | Held | RowsAsk | RowsTold | Query | Reply | PathAsk | PathAnswer
 )  # fmt: skip
 
-MESSAGE_TYPES: tuple[type[Message], ...] = (
-    Ping, Ack, PingReq, Nack, IndirectAck, Suspect, Restarting, News, Announce, Buckets, Stamps, Want,
-    BlockAsk, BlockAnswer, SyncOpen, StreamPing, StreamPong, Done, MtuProbe, MtuAck, SubnetAsk, Hold, Held,
-    RowsAsk, RowsTold, Query, Reply,
-)  # fmt: skip
+MESSAGE_TYPES: tuple[type[Message], ...] = get_args(Message)

@@ -2,10 +2,10 @@
 
 from functools import partial
 
-from meshd import node
 from meshd.addresses import answers, space
 from meshd.addresses.confirmations import Holds
 from meshd.feature import Feature
+from meshd.messages import BlockAsk, Held, Hold, SubnetAsk
 from meshd.model import Kind
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
@@ -22,10 +22,11 @@ def _hooks(cluster: Cluster) -> Hooks:
     return Hooks(
         parts=[holds],
         index={Kind.GRANT: grant_changed},
-        on_event={
-            node.BlockAsked: lambda event: cluster.spawn(answers.answer, cluster, event.peer, event.ask),
-            node.HoldAsked: lambda event: cluster.background(answers.vouch, cluster, event.peer, event.hold),
-            node.HeldTold: lambda event: holds.heard(event.peer, event.held),
+        on_message={
+            BlockAsk: partial(cluster.background, answers.answer, cluster),
+            SubnetAsk: partial(cluster.background, answers.answer, cluster),
+            Hold: partial(cluster.background, answers.vouch, cluster),
+            Held: holds.heard,
         },
         jobs=[Job(partial(space.fetch_first, cluster), needs_sync=True)],
     )

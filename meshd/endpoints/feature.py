@@ -2,7 +2,6 @@
 
 from functools import partial
 
-from meshd import node
 from meshd.config import UNDERLAY_CHECK_S
 from meshd.endpoints import hostaccess, inherited, reserved, views
 from meshd.endpoints.abandoned import Abandoned
@@ -15,6 +14,7 @@ from meshd.endpoints.propagation import Reach
 from meshd.endpoints.routes import ROUTES
 from meshd.endpoints.shadowed import SHADOWED, shadowed
 from meshd.feature import Feature
+from meshd.messages import RowsAsk, RowsTold
 from meshd.model import Endpoint, Kind, Network, NetworkId
 from meshd.networks.removal import on_endpoint_gone
 from meshd.runtime.cluster import Cluster
@@ -52,10 +52,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.ENDPOINT: endpoint_changed,
             Kind.LOCAL_ENDPOINT: endpoint_changed,
         },
-        on_event={
-            node.RowsAsked: lambda event: cluster.background(reach.asked, event.peer, event.ask),
-            node.RowsHeard: lambda event: reach.told(event.peer, event.told),
-        },
+        on_message={RowsAsk: partial(cluster.background, reach.asked), RowsTold: reach.told},
         jobs=[
             Job(lambda: release_vanished(cluster, cluster.reconciler.vanished(cluster.now()))),
             Job(abandoned.release),

@@ -8,6 +8,7 @@ import trio
 from meshd.errors import MeshdError
 from meshd.hosts import queries
 from meshd.model import HostId, text_id
+from meshd.monitor.prober import Prober, transport
 from meshd.runtime.cluster import Cluster
 
 
@@ -18,6 +19,7 @@ class Measured(msgspec.Struct, frozen=True, array_like=True):
     mtu: int = 0  # the path MTU; 0 if not measured
     tried: int = 0  # the largest packet that both hosts' NICs allow
     degraded: bool = False  # UDP to the other host is lost
+    broken: tuple[str, ...] = ()  # the transports on which no container traffic passes
 
 
 class Flaw(msgspec.Struct, frozen=True):
@@ -26,6 +28,14 @@ class Flaw(msgspec.Struct, frozen=True):
     start: str = msgspec.field(name="from")
     to: str = msgspec.field()
     mtu: int = msgspec.field()
+
+
+class BrokenPath(msgspec.Struct, frozen=True):
+    """A direction in which no container traffic passes. ``transport`` is vxlan or wireguard."""
+
+    start: str = msgspec.field(name="from")
+    to: str = msgspec.field()
+    transport: str = msgspec.field()
 
 
 class Paths(msgspec.Struct, frozen=True):
@@ -38,17 +48,19 @@ class Paths(msgspec.Struct, frozen=True):
     hosts: list[str]
     rtt_ms: list[list[float | None]]
     flaws: list[Flaw]
+    broken: list[BrokenPath]
 
 
 async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
     """Answer another host's query for this host's paths to the live hosts."""
-    found = {}
+    found, outages = {}, cluster.part(Prober).outages()
     for host in cluster.alive():
         if host != cluster.me:
             member, path = cluster.members[host], cluster.paths.get(host)
             rtt_ms = None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
-            found[text_id(host)] = Measured(rtt_ms, *sizes, member.degraded)
+            broken = tuple(transport(each.encrypted) for each in outages if each.target == host)
+            found[text_id(host)] = Measured(rtt_ms, *sizes, member.degraded, broken)
     return found
 
 
@@ -67,11 +79,14 @@ async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
             nursery.start_soon(ask, host)
     ids = [*map(text_id, hosts)]
     rows, flaws = [], []
+    broken: list[BrokenPath] = []
     for host, start in zip(hosts, ids, strict=True):
         known = [told[host].get(to) for to in ids]
         rows.append([None if each is None else each.rtt_ms for each in known])
         for to, path in zip(ids, known, strict=True):
             if path is not None and (path.degraded or path.mtu < path.tried):
                 flaws.append(Flaw(start, to, 0 if path.degraded else path.mtu))
+            if path is not None and path.broken:
+                broken += [BrokenPath(start, to, each) for each in path.broken]
         await trio.lowlevel.checkpoint()  # 300 hosts have 90,000 paths
-    return Paths(ids, rows, flaws)
+    return Paths(ids, rows, flaws, broken)

@@ -2,8 +2,8 @@
 
 from functools import partial
 
-from meshd import node
 from meshd.feature import Feature
+from meshd.messages import BlockAnswer, Held
 from meshd.model import Kind, Network
 from meshd.networks.conflicts import ConflictWatch
 from meshd.networks.ensure import ensure_bridge
@@ -24,10 +24,7 @@ def _hooks(cluster: Cluster) -> Hooks:
 
     return Hooks(
         parts=[asks],
-        on_event={
-            node.BlockAnswered: lambda event: asks.answered(event.peer, event.answer),
-            node.HeldTold: lambda event: asks.held(event.peer, event.held),
-        },
+        on_message={BlockAnswer: asks.answered, Held: asks.held},
         on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
         jobs=[
             Job(ConflictWatch(cluster).check),

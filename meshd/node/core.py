@@ -24,11 +24,8 @@ from meshd.config import (
 from meshd.messages import (
     Ack,
     Announce,
-    BlockAnswer,
-    BlockAsk,
     Buckets,
-    Held,
-    Hold,
+    Done,
     IndirectAck,
     Message,
     MtuAck,
@@ -37,13 +34,15 @@ from meshd.messages import (
     News,
     Ping,
     PingReq,
+    Query,
+    Reply,
     Restarting,
-    RowsAsk,
-    RowsTold,
     Stamp,
     Stamps,
-    SubnetAsk,
+    StreamPing,
+    StreamPong,
     Suspect,
+    SyncOpen,
     Want,
 )
 from meshd.model import (
@@ -68,20 +67,15 @@ from meshd.node import key_exchange
 from meshd.node.authority import Authority, Trust
 from meshd.node.dismissal import Dismissal
 from meshd.node.events import (
-    BlockAnswered,
-    BlockAsked,
     Changed,
     FetchWanted,
-    HeldTold,
-    HoldAsked,
     JoinAsked,
     NodeEvent,
     PathChanged,
+    Received,
     Refused,
     Renewed,
     RingChanged,
-    RowsAsked,
-    RowsHeard,
     StreamProbeWanted,
     SyncWanted,
 )
@@ -622,26 +616,16 @@ class Node:
             case Want():
                 for item in repair.wanted(self.store, message):
                     self._news([sender], item, own=False)
-            case BlockAsk() | SubnetAsk():
-                self._events.append(BlockAsked(sender, message))
-            case BlockAnswer():
-                self._events.append(BlockAnswered(sender, message))
-            case Hold():
-                self._events.append(HoldAsked(sender, message))
-            case Held():
-                self._events.append(HeldTold(sender, message))
-            case RowsAsk():
-                self._events.append(RowsAsked(sender, message))
-            case RowsTold():
-                self._events.append(RowsHeard(sender, message))
             case MtuProbe():
                 self._outbox.urgent(sender, encode_message(MtuAck(message.nonce)))
             case MtuAck():
                 self._path_mtu.answered(sender, message.nonce, now)
             case _ if isinstance(message, _SWIM_MESSAGES):
                 self.swim.receive(sender, message, now)
-            case _:
+            case SyncOpen() | StreamPing() | StreamPong() | Query() | Reply() | Done():
                 self.counters["refused stream message in datagram"] += 1
+            case _:
+                self._events.append(Received(sender, message))
 
     def _announced(self, sender: HostId, message: Announce, now: float) -> None:
         """Fetch missing records from the first of the neighbours that announce them."""

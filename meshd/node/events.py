@@ -3,7 +3,7 @@
 import msgspec
 
 from meshd.alarms import Alarm
-from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, RowsAsk, RowsTold, SubnetAsk
+from meshd.messages import Message
 from meshd.model import Address, HostId, Item, Key
 from meshd.state.store import Change
 from meshd.swim.events import SwimEvent
@@ -40,46 +40,11 @@ class StreamProbeWanted(msgspec.Struct, frozen=True):
     nonce: int
 
 
-class BlockAsked(msgspec.Struct, frozen=True):
-    """A peer requests an address block or a new subnet. Answer with Node.send once the grant is on disk."""
+class Received(msgspec.Struct, frozen=True):
+    """A peer has sent a message that is meant for a feature (Hooks.on_message). Answer with Node.send."""
 
     peer: HostId
-    ask: BlockAsk | SubnetAsk
-
-
-class BlockAnswered(msgspec.Struct, frozen=True):
-    """The answer to our BlockAsk or SubnetAsk."""
-
-    peer: HostId
-    answer: BlockAnswer
-
-
-class HoldAsked(msgspec.Struct, frozen=True):
-    """A peer asks whether this host has its grants on disk."""
-
-    peer: HostId
-    hold: Hold
-
-
-class HeldTold(msgspec.Struct, frozen=True):
-    """A peer confirms that it has this host's grants on disk."""
-
-    peer: HostId
-    held: Held
-
-
-class RowsAsked(msgspec.Struct, frozen=True):
-    """A peer asks whether this host has programmed its endpoint into the kernel."""
-
-    peer: HostId
-    ask: RowsAsk
-
-
-class RowsHeard(msgspec.Struct, frozen=True):
-    """A peer confirms that it has programmed one of this host's endpoints."""
-
-    peer: HostId
-    told: RowsTold
+    message: Message
 
 
 class PathChanged(msgspec.Struct, frozen=True):
@@ -129,12 +94,7 @@ NodeEvent = (
     | SyncWanted
     | FetchWanted
     | StreamProbeWanted
-    | BlockAsked
-    | BlockAnswered
-    | HoldAsked
-    | HeldTold
-    | RowsAsked
-    | RowsHeard
+    | Received
     | PathChanged
     | RingChanged
     | JoinAsked

@@ -284,6 +284,7 @@ dnat ip6 to meta l4proto . th dport map @m_everywhere6
 		meta oifkind "vrf" accept
 		oif "lo" accept
 		oifname "BRIDGES*" accept
+		meta priority PATH_PROBE accept
 		fib saddr type local drop
 		meta skuid >= 0 drop
 	}
@@ -417,6 +418,7 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "NAME_SERVER6": names.NAME_SERVERS[1],
         "NAME_PORT": str(names.NAME_PORT),
         "FORWARDED_QUERY": names.FORWARDED_QUERY,
+        "PATH_PROBE": names.PATH_PROBE,
         "PORTS": names.VETH,
         "VXLANS": names.VXLAN,
         "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",

@@ -43,6 +43,10 @@ HEALTH_CHECK, HEALTH_CHECK_PRIORITY = "0:36", 0x36
 A veth clears the priority, so a container cannot forge it.
 """
 
+PATH_PROBE = "0:3f"
+"""The packet priority that lets the daemon's probes reach another host's VXLAN port, which is closed to all
+other local processes. Setting it takes CAP_NET_ADMIN, and a veth clears it."""
+
 BRIDGE = "mo"
 HOST = BRIDGE + "x"
 """Bridges and the host's own devices share a prefix, so one pair of rules in a foreign chain covers both."""

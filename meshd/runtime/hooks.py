@@ -7,9 +7,12 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from meshd.model import HostId
+from meshd.node import Received
 from meshd.plan.rulesets import Ruleset
 from meshd.state.store import Change
 
+K = TypeVar("K")
 T = TypeVar("T")
 
 OK, WARN, FAIL, ABSENT = "ok", "warn", "fail", "absent"
@@ -52,6 +55,8 @@ class Hooks:
     """By record kind: reacts to a change, once all lookup tables reflect it. It is not called at start-up."""
     on_event: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
     """By class: reacts to an event of the gossip core (node/events.py, swim/events.py) or the reconciler."""
+    on_message: Mapping[type, Callable[[HostId, Any], None]] = field(default_factory=dict)
+    """By class: handles a message (messages.py) that a peer has sent with ``cluster.send``."""
     tasks: Sequence[Callable[[], Awaitable[None]]] = ()
     """Run from the moment that the kernel's state is adopted until the daemon stops."""
     jobs: Sequence[Job] = ()
@@ -72,6 +77,7 @@ class Registry:
         self._index: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
         self._on_record: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
+        self._on_message: dict[type, list[Callable[[HostId, Any], None]]] = defaultdict(list)
         self.tasks: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
@@ -80,12 +86,10 @@ class Registry:
     def add(self, hooks: Hooks) -> None:
         """Register one feature."""
         self._parts |= {type(part): part for part in hooks.parts}
-        for kind, index in hooks.index.items():
-            self._index[kind].append(index)
-        for kind, react in hooks.on_record.items():
-            self._on_record[kind].append(react)
-        for form, handle in hooks.on_event.items():
-            self._on_event[form].append(handle)
+        _extend(self._index, hooks.index)
+        _extend(self._on_record, hooks.on_record)
+        _extend(self._on_event, hooks.on_event)
+        _extend(self._on_message, hooks.on_message)
         self.tasks += hooks.tasks
         self.jobs += hooks.jobs
         self.checks += hooks.checks
@@ -109,3 +113,11 @@ class Registry:
         """Let the features react to an event."""
         for handle in self._on_event[type(event)]:
             handle(event)
+        if isinstance(event, Received):
+            for receive in self._on_message[type(event.message)]:
+                receive(event.peer, event.message)
+
+
+def _extend(handlers: dict[K, list[T]], added: Mapping[K, T]) -> None:
+    for key, handler in added.items():
+        handlers[key].append(handler)

@@ -15,6 +15,7 @@ SUPPORTED: tuple[str, ...] = (
     # One name per line. Keep names short, because every suspicion of a host carries them in one datagram.
     "health",  # runs health checks, and drains endpoints on another host's request
     "services",  # balances connections to services, and publishes their ports
+    "probes",  # answers tests of the data path
 )
 
 HOSTS_NAMED = 5  # in one error message

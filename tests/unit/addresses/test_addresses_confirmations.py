@@ -20,7 +20,7 @@ from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Released, Subnet, Version
 from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import create_network
-from meshd.node import HeldTold, HoldAsked
+from meshd.node import Received
 from meshd.node.core import ROLLED_BACK
 from meshd.state.addresses.grants import grant_id, grant_item
 from meshd.state.addresses.singles import singles_of
@@ -138,7 +138,7 @@ async def test_confirmers_are_asked_again_until_they_speak_and_what_they_said_su
     assert said[:2] == [(PEER, [News((grant_item(MINE),)), Hold((key,))])] * 2
     assert not cluster.grants.valid(key)
     assert await cluster.part(Holds).settled(cluster, [key]) == {PEER}
-    cluster.on_event(HeldTold(PEER, Held((key,))))
+    cluster.on_event(Received(PEER, Held((key,))))
     assert await cluster.part(Holds).settled(cluster, [key]) == set()
     assert cluster.grants.valid(key)
     before = len(said)
@@ -173,7 +173,7 @@ async def test_who_waits_for_two_grants_goes_on_once_both_are_confirmed(
     async def speak():
         for key in keys:
             await trio.sleep(0.4)
-            cluster.on_event(HeldTold(PEER, Held((key,))))
+            cluster.on_event(Received(PEER, Held((key,))))
 
     nursery.start_soon(cluster.part(Holds).run, cluster)
     told(cluster, GENESIS, *grants)
@@ -196,9 +196,9 @@ async def test_a_confirmer_s_word_that_comes_while_the_disk_writes_is_not_waited
     nursery.start_soon(cluster.part(Holds).run, cluster)
     told(cluster, GENESIS, first, second)
     monkeypatch.setattr(cluster, "commit", slowly)
-    cluster.on_event(HeldTold(PEER, Held((grant_id(first),))))
+    cluster.on_event(Received(PEER, Held((grant_id(first),))))
     await writing.wait()
-    cluster.on_event(HeldTold(PEER, Held((grant_id(second),))))
+    cluster.on_event(Received(PEER, Held((grant_id(second),))))
     await trio.testing.wait_all_tasks_blocked()
     written.set()
     await trio.sleep(HOLD_RETRY_S / 2)
@@ -218,12 +218,12 @@ async def test_a_confirmer_answers_once_the_grant_is_on_its_disk_and_only_what_i
     cluster.disk.commit = watched
     key = grant_id(MINE)
     told(cluster, GENESIS, MINE)
-    cluster.on_event(HoldAsked(PEER, Hold((key, b"?" * 16))))
+    cluster.on_event(Received(PEER, Hold((key, b"?" * 16))))
     await answered(cluster)
     assert said == [(PEER, [Held((key,))])]
     assert written[0] == 0, "on disk before it was said"
     told(cluster, TWICE)
-    cluster.on_event(HoldAsked(PEER, Hold((key,))))
+    cluster.on_event(Received(PEER, Hold((key,))))
     await answered(cluster)
     assert len(said) == 1
 
@@ -249,7 +249,7 @@ async def test_with_a_confirmer_s_word_goes_who_was_named_a_successor_since(clus
     """Else space could be used that a successor, whom its holder has not heard of, does not know to be given away."""
     named = Grant(NET, 0, 1, OTHER, OTHER, grant_id(GENESIS), (b"h" * 16,))
     told(cluster, GENESIS, MINE, named)
-    cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == [(PEER, [News((grant_item(named),)), Held((grant_id(MINE),))])]
 
@@ -270,10 +270,10 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
     )
     nursery.start_soon(ask, 0.4)
     await trio.sleep(0.1)
-    cluster.on_event(HeldTold(PEER, Held((b"?" * 16,))))  # the answer to another question
+    cluster.on_event(Received(PEER, Held((b"?" * 16,))))  # the answer to another question
     await trio.sleep(0.1)
     assert said == [question]
-    cluster.on_event(HeldTold(PEER, Held((grant_id(MINE),))))
+    cluster.on_event(Received(PEER, Held((grant_id(MINE),))))
     await trio.sleep(0.1)
     assert said == [question, (PEER, [News((grant_item(GENESIS),)), Hold((grant_id(GENESIS),))])]
     await trio.sleep(0.2)
@@ -281,7 +281,7 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
     nursery.start_soon(ask, 0.4)
     nursery.start_soon(ask, 0.4)
     await trio.sleep(0.1)
-    cluster.on_event(HeldTold(PEER, Held((grant_id(MINE), grant_id(GENESIS)))))
+    cluster.on_event(Received(PEER, Held((grant_id(MINE), grant_id(GENESIS)))))
     await trio.sleep(0.1)
     assert silent == [[PEER], [], []]
 
@@ -295,10 +295,10 @@ async def test_a_grant_that_comes_while_the_disk_writes_is_not_vouched_for(clust
         told(cluster, GENESIS, MINE)
 
     cluster.disk.commit = slow
-    cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == []
-    cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == [(PEER, [Held((grant_id(MINE),))])]
 
@@ -312,7 +312,7 @@ async def test_a_confirmer_whose_disk_refuses_says_nothing_neither_to_who_asks_n
     told(cluster, GENESIS, MINE)
     cluster.disk.commit = refuse
     with capture_logs() as logged:
-        cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
+        cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
         await trio.testing.wait_all_tasks_blocked()
     assert said == []
     assert logged == []
@@ -347,7 +347,7 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
 async def test_a_host_that_doubts_its_own_state_is_no_confirmer(cluster, said, autojump_clock):
     told(cluster, GENESIS, MINE)
     cluster.on_event(ROLLED_BACK("lost"))
-    cluster.on_event(HoldAsked(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == []
 

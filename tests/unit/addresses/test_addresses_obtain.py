@@ -16,7 +16,7 @@ from meshd.model import Grant, Kind
 from meshd.networks import networks
 from meshd.networks.grant_requests import Asks
 from meshd.networks.removal import remove_network
-from meshd.node import BlockAnswered
+from meshd.node import Received
 from meshd.state.addresses.allocation import holdings
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
@@ -62,7 +62,7 @@ async def test_what_is_granted_is_on_disk_before_who_asked_goes_on_and_silence_n
     async def answers():
         await trio.sleep(0.01)
         (request,) = cluster.part(Asks)._open
-        cluster.on_event(BlockAnswered(PEER, BlockAnswer(request, (grant,))))
+        cluster.on_event(Received(PEER, BlockAnswer(request, (grant,))))
 
     grant = grant_item(Grant(b"n" * 16, 0, 4, ME, PEER, b"p" * 16))
     async with trio.open_nursery() as nursery:

@@ -23,6 +23,8 @@ from meshd.messages import (
     MtuProbe,
     Nack,
     News,
+    PathAnswer,
+    PathAsk,
     Ping,
     PingReq,
     Query,
@@ -269,6 +271,8 @@ MESSAGES: dict[str, Message] = {
     "held": Held((b"\xf1" * 16,)),
     "rows-ask": RowsAsk(b"\xd0" * 16, 7),
     "rows-told": RowsTold(b"\xd0" * 16, 7),
+    "path-ask": PathAsk(b"nonce", b"\xb0" * 16, last=True),
+    "path-answer": PathAnswer(b"nonce", arrived=True),
 }
 
 KEY = RingKey(0x3F2A, bytes(range(32)))

@@ -45,7 +45,9 @@ async def test_a_path_that_is_not_measured_or_loses_udp_is_told_so_and_a_dead_ho
     first, second, dead = World(3).hosts
     first.world.down.add(dead.me)
     first.members[second.me].unanswered_since = 1
-    assert await queries.ask(first, first.me, "paths", None, dict) == {text_id(second.me): [None, 0, 0, True]}
+    assert await queries.ask(first, first.me, "paths", None, dict) == {
+        text_id(second.me): [None, 0, 0, True, []]
+    }
 
 
 async def test_the_loop_gets_its_turn_after_each_row(monkeypatch, nursery):

@@ -29,17 +29,12 @@ from meshd.messages import (
 )
 from meshd.model import Item, Kind, Network, Rank, Version
 from meshd.node import (
-    BlockAnswered,
-    BlockAsked,
     Changed,
     FetchWanted,
-    HeldTold,
-    HoldAsked,
     Path,
     PathChanged,
+    Received,
     Renewed,
-    RowsAsked,
-    RowsHeard,
     StreamProbeWanted,
     SyncWanted,
 )
@@ -60,13 +55,13 @@ def announced(*items):
 @pytest.mark.parametrize(
     ("message", "event"),
     [
-        (BlockAsk(1, ID, 8, False, 0), BlockAsked),
-        (SubnetAsk(1, ID, ("10.0.0.0/24",)), BlockAsked),
-        (BlockAnswer(1, ()), BlockAnswered),
-        (Hold((ID,)), HoldAsked),
-        (Held((ID,)), HeldTold),
-        (RowsAsk(ID, 1), RowsAsked),
-        (RowsTold(ID, 1), RowsHeard),
+        (BlockAsk(1, ID, 8, False, 0), Received),
+        (SubnetAsk(1, ID, ("10.0.0.0/24",)), Received),
+        (BlockAnswer(1, ()), Received),
+        (Hold((ID,)), Received),
+        (Held((ID,)), Received),
+        (RowsAsk(ID, 1), Received),
+        (RowsTold(ID, 1), Received),
     ],
 )
 def test_a_message_of_a_feature_goes_to_the_driver_with_its_sender_and_is_counted(message, event):

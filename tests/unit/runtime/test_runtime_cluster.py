@@ -32,7 +32,7 @@ from meshd.model import (
 )
 from meshd.networks import networks
 from meshd.networks.grant_requests import Asks
-from meshd.node import BlockAnswered
+from meshd.node import Received
 from meshd.node.core import RELEARNT, ROLLED_BACK
 from meshd.plan.publish import Publication
 from meshd.runtime.cluster import CLONED, TWIN_SILENT_S
@@ -208,7 +208,7 @@ async def test_only_the_host_that_was_asked_answers_and_a_second_answer_is_nothi
         await trio.sleep(0.01)
         (request,) = cluster.part(Asks)._open
         for peer, why in ((OTHER, "no such"), (PEER, "busy"), (PEER, "busy again")):
-            cluster.on_event(BlockAnswered(peer, BlockAnswer(request, (), why)))
+            cluster.on_event(Received(peer, BlockAnswer(request, (), why)))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)

@@ -1,0 +1,53 @@
+"""The probe frame: how a host sends one through VXLAN, and how the receiver's kernel records it.
+
+The sender builds the VXLAN packet itself and sends it from its VTEP, so the packet meets the same routes,
+firewalls and tunnel as containers' traffic. The receiver's VXLAN device decapsulates it. The inner frame goes
+to a reserved link-local MAC, which no bridge forwards: containers neither see probes nor can forge them.
+"""
+
+import socket
+
+from meshd.model import Address
+from meshd.plan import names
+from meshd.plan.elements import SetSpec
+from meshd.plan.rulesets import Ruleset
+
+DESTINATION = bytes.fromhex("0180c200000f")  # reserved by IEEE 802.1Q
+ETHER_TYPE = bytes.fromhex("88b5")  # for local experiments
+NONCE_BYTES = 5  # the source MAC's last bytes
+VNI_VALID = 0x08  # VXLAN's I flag (RFC 7348)
+REMEMBERED_S = 10  # longer than all attempts of one test
+
+CHAINS = f"""\
+	chain m_probes {{
+		type filter hook input priority filter - 10; policy accept;
+		ether daddr @m_probed iifname "{names.VXLAN}*" update @m_arrived {{ ether saddr }} drop
+	}}"""
+
+
+def ruleset() -> Ruleset:
+    """Return the rules that note the source MAC of each probe in the set ``arrived``."""
+    sets = {
+        "probed": SetSpec("bridge", key=("ether_addr",)),  # DESTINATION, while probes are expected
+        "arrived": SetSpec("bridge", key=("ether_addr",), learned=True, size=8192, timeout_s=REMEMBERED_S),
+    }
+    return Ruleset("probes", sets, {"bridge": CHAINS}, from_records=False)
+
+
+def source_mac(nonce: bytes) -> bytes:
+    """Return the locally administered MAC that carries a probe's nonce."""
+    return b"\x02" + nonce
+
+
+def send(source: str, target: Address, vni: int, nonce: bytes) -> None:
+    """Send one probe. Raises OSError if this host's routes or firewall refuse it.
+
+    Each probe has a new socket, so that no earlier probe's conntrack entry lets it past a new firewall rule.
+    """
+    header = bytes((VNI_VALID, 0, 0, 0)) + (vni << 8).to_bytes(4, "big")
+    major, minor = (int(part, 16) for part in names.PATH_PROBE.split(":"))
+    with socket.socket(socket.AF_INET6 if ":" in source else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, major << 16 | minor)
+        sock.bind((source, 0))
+        sock.sendto(header + DESTINATION + source_mac(nonce) + ETHER_TYPE, tuple(target))

@@ -1,0 +1,215 @@
+"""Tests the data paths to the hosts that share an overlay network with this one, and answers their tests.
+
+A host sends a probe over the data path (frames.py), and asks by gossip whether it arrived. So each test
+covers one direction, and both hosts learn its result. A test without an answer has no result: failure
+detection reports hosts that gossip cannot reach. Nothing here affects membership.
+"""
+
+import contextlib
+import itertools
+from collections import Counter, defaultdict
+from typing import NamedTuple
+
+import trio
+
+from meshd import shell
+from meshd.alarms import AlarmKind
+from meshd.config import PEERS_NAMED_MAX
+from meshd.errors import KernelError
+from meshd.messages import PathAnswer, PathAsk
+from meshd.model import Address, HostId, NetworkId, text_first, text_ip
+from meshd.monitor import frames
+from meshd.monitor.schedule import Path, Schedule
+from meshd.plan import tunnel
+from meshd.runtime import wakeups
+from meshd.runtime.cluster import Cluster
+from meshd.state.networks.encrypted import is_encrypted
+
+CAPABILITY = "probes"
+ROUND_S = 3.0  # 15 peers are tested within 45 s
+NEW_AFTER_S = 1.0  # lets both hosts program a new path before it is tested
+ATTEMPTS, ATTEMPT_S = 4, 1.0
+RETRY_FRAMES = 3  # probes in each attempt after the first, so that partial loss does not count as an outage
+ARRIVAL_S = 0.05  # how long the receiver lets a probe lag behind the question
+
+BROKEN_PATH = AlarmKind("broken-path", check="data plane", fatal=True)
+
+
+class Outage(NamedTuple):
+    """One direction of a path on which no probe arrives."""
+
+    source: HostId
+    target: HostId
+    encrypted: bool
+    refusal: str = ""  # the error with which this host's kernel refuses to send
+
+
+class Prober:
+    """Probes paths, and keeps the list of outages."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._schedule = Schedule()
+        self._networks: dict[Path, list[NetworkId]] = {}  # the networks that use each path
+        self._stale = True  # whether ``_networks`` must be recomputed
+        self._turns = itertools.count()  # rotates the tests through a path's networks
+        self._testing: set[Path] = set()
+        self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}  # by host and nonce
+        self._outgoing: dict[Path, Outage] = {}
+        self._incoming: dict[Path, Outage] = {}
+        self.ruleset = frames.ruleset()
+        self.results = Counter(arrived=0, lost=0, unanswered=0)
+
+    def changed(self, _: object = None) -> None:
+        """Note that the endpoints, networks or members have changed."""
+        self._stale = True
+
+    def outages(self) -> list[Outage]:
+        """Return the broken paths from and to this host."""
+        return [*self._outgoing.values(), *self._incoming.values()]
+
+    async def run(self) -> None:
+        """Test paths until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._refresh()
+                await trio.sleep_until(wakeups.after(NEW_AFTER_S if self._schedule.has_new else ROUND_S))
+                for path in (*self._schedule.take_round(self._outgoing), *self._schedule.take_new()):
+                    if path not in self._testing:
+                        self._testing.add(path)
+                        nursery.start_soon(self._test, path)
+
+    def _refresh(self) -> None:
+        """Work out which paths are in use, and forget the outages of all others."""
+        if not self._stale:
+            return
+        cluster, self._stale = self._cluster, False
+        able = {host for host in cluster.alive() if CAPABILITY in cluster.members[host].facts.features}
+        able = (able & cluster.hosts.keys()) - {cluster.me}
+        networks = defaultdict(list)
+        for id_ in sorted(cluster.endpoints.networks_of(cluster.me)):
+            network = cluster.networks.get(id_)
+            if network is not None and network.driver == "overlay":
+                for host in able & cluster.endpoints.hosts_on(id_):
+                    networks[Path(host, is_encrypted(network))].append(id_)
+        self._networks = dict(networks)
+        self._schedule.update(self._networks.keys())
+        self.ruleset.put(None, {self.ruleset.key("probed", frames.DESTINATION): b""} if networks else {})
+        for outages in (self._outgoing, self._incoming):
+            for path in outages.keys() - self._networks.keys():
+                del outages[path]
+        self._report()
+
+    async def _test(self, path: Path) -> None:
+        """Probe one path until a probe arrives or ATTEMPTS have failed, and record the result."""
+        cluster, networks = self._cluster, self._networks.get(path, [])
+        nonce, lost, refusal = cluster.entropy(frames.NONCE_BYTES), 0, ""
+        network = networks[next(self._turns) % len(networks)] if networks else b""
+        self._answers[path.host, nonce], answers = trio.open_memory_channel[bool](1)
+        try:
+            for attempt in range(2 * ATTEMPTS):  # a peer that is still setting up does not answer
+                if network not in cluster.networks or not cluster.hosts.keys() >= {cluster.me, path.host}:
+                    return
+                refusal = self._send(path, network, nonce, RETRY_FRAMES if attempt else 1)
+                cluster.send(path.host, [PathAsk(nonce, network, last=lost == ATTEMPTS - 1)])
+                with trio.move_on_after(ATTEMPT_S):
+                    if await answers.receive():
+                        self._arrived(path)
+                        return
+                    lost += 1
+                    if lost == ATTEMPTS:
+                        break
+                    await trio.sleep_forever()
+        finally:
+            del self._answers[path.host, nonce]
+            self._testing.discard(path)
+        self.results["lost" if lost == ATTEMPTS else "unanswered"] += 1
+        if lost == ATTEMPTS and path in self._networks:
+            self._outgoing[path] = Outage(cluster.me, path.host, path.encrypted, refusal)
+            self._report()
+
+    def _send(self, path: Path, network: NetworkId, nonce: bytes, count: int) -> str:
+        """Send probes, and return the error if the kernel refuses them."""
+        cluster = self._cluster
+        source, target = (
+            text_ip(tunnel.address(cluster.mark, host) if path.encrypted else cluster.hosts[host].vtep)
+            for host in (cluster.me, path.host)
+        )
+        to = Address(target, cluster.settings.vxlan.port)
+        try:
+            for _ in range(count):
+                frames.send(source, to, cluster.networks[network].vni, nonce)
+        except OSError as error:
+            return error.strerror or str(error)
+        return ""
+
+    def _arrived(self, path: Path) -> None:
+        self.results["arrived"] += 1
+        if self._outgoing.pop(path, None) is not None:
+            self._schedule.retest(self._outgoing)  # they probably had the same cause
+            self._report()
+
+    def answered(self, peer: HostId, answer: PathAnswer) -> None:
+        """Pass a peer's answer to the test that waits for it."""
+        if (waiting := self._answers.get((peer, answer.nonce))) is not None:
+            with contextlib.suppress(trio.WouldBlock):
+                waiting.send_nowait(answer.arrived)
+
+    async def answer(self, peer: HostId, ask: PathAsk) -> None:
+        """Tell a peer whether its probe has arrived. Stay silent if this host cannot know."""
+        cluster = self._cluster
+        if not cluster.ready:
+            return
+        was_listening = bool(self.ruleset.wanted())
+        self._refresh()
+        network = cluster.networks.get(ask.network)
+        if network is None or ask.network not in self._networks.get(Path(peer, is_encrypted(network)), ()):
+            return
+        await trio.sleep(ARRIVAL_S)
+        if not was_listening or self.ruleset.error is not None:
+            return
+        try:
+            seen = await cluster.reconciler.learned(self.ruleset, "arrived")
+        except KernelError:
+            return
+        path = Path(peer, is_encrypted(network))
+        arrived = self.ruleset.key("arrived", frames.source_mac(ask.nonce)) in seen
+        cluster.send(peer, [PathAnswer(ask.nonce, arrived)])
+        if arrived and self._incoming.pop(path, None) is not None:
+            self._schedule.retest(self._outgoing)  # a repair often mends both directions
+            self._report()
+        elif not arrived and ask.last and path in self._networks and path not in self._incoming:
+            self._incoming[path] = Outage(peer, cluster.me, path.encrypted)
+            self._schedule.retest([path])  # the way back is probably broken too
+            self._report()
+
+    def _report(self) -> None:
+        """Raise or clear the alarms: one for each direction and transport."""
+        cluster = self._cluster
+        for way, outages in (("to", self._outgoing), ("from", self._incoming)):
+            for encrypted in (False, True):
+                subject = f"{way} {transport(encrypted)}"
+                found = {path.host: each for path, each in outages.items() if path.encrypted == encrypted}
+                if not found:
+                    cluster.alarms.clear(BROKEN_PATH, subject)
+                    continue
+                others = sorted(map(cluster.host_name, found))
+                ends = cluster.host_name(cluster.me), text_first(others, PEERS_NAMED_MAX)
+                source, target = ends if way == "to" else ends[::-1]
+                summary = f"no container traffic passes from {source} to {target} ({self._port(encrypted)})"
+                if refusal := next((each.refusal for each in found.values() if each.refusal), ""):
+                    summary += f": this host's kernel refuses to send it ({refusal})"
+                remedy = shell.meshctl("ping", others[0])
+                alarm = BROKEN_PATH(summary, "to find the cause, run", remedy=remedy, subject=subject)
+                cluster.alarms.report(alarm)
+
+    def _port(self, encrypted: bool) -> str:
+        settings = self._cluster.settings
+        if encrypted:
+            return f"WireGuard, UDP port {settings.wireguard.port}"
+        return f"VXLAN, UDP port {settings.vxlan.port}"
+
+
+def transport(encrypted: bool) -> str:
+    """Name a path's transport, for metrics and the API."""
+    return "wireguard" if encrypted else "vxlan"

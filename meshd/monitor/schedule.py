@@ -1,0 +1,61 @@
+"""Decides which paths are tested next. No I/O.
+
+A new path is tested at once. After that, each round tests one host in turn and one whose path is broken,
+however large the cluster is.
+"""
+
+from collections.abc import Collection, Set
+from typing import NamedTuple
+
+from meshd.model import HostId
+
+NEW_PER_ROUND = 32  # limits the burst when a host attaches its first endpoint in a large cluster
+
+
+class Path(NamedTuple):
+    """The data path between this host and another."""
+
+    host: HostId
+    encrypted: bool  # through WireGuard, rather than plain VXLAN
+
+
+class Schedule:
+    """The paths to test, in the order in which they are due."""
+
+    def __init__(self) -> None:
+        self._new: dict[Path, None] = {}
+        self._known: dict[Path, None] = {}  # least recently tested first
+
+    @property
+    def has_new(self) -> bool:
+        """Whether a path waits for its first test."""
+        return bool(self._new)
+
+    def update(self, paths: Set[Path]) -> None:
+        """Set the paths that are in use."""
+        self._known = {path: None for path in self._known if path in paths}
+        self._new = dict.fromkeys(sorted(paths - self._known.keys()))
+
+    def retest(self, paths: Collection[Path]) -> None:
+        """Treat these paths as new."""
+        for path in self._known.keys() & set(paths):
+            del self._known[path]
+            self._new[path] = None
+
+    def take_new(self) -> list[Path]:
+        """Return the paths that wait for their first test."""
+        return self._take([*self._new][:NEW_PER_ROUND])
+
+    def take_round(self, broken: Collection[Path]) -> list[Path]:
+        """Return the paths to the next host, and the next broken path."""
+        first = next(iter(self._known), None)
+        due = [path for path in self._known if first is not None and path.host == first.host]
+        due += [path for path in self._known if path in broken and path not in due][:1]
+        return self._take(due)
+
+    def _take(self, paths: list[Path]) -> list[Path]:
+        for path in paths:
+            self._new.pop(path, None)
+            self._known.pop(path, None)
+            self._known[path] = None
+        return paths

@@ -1,0 +1,110 @@
+"""A data path that is broken while gossip works shows on both hosts, with its direction."""
+
+import contextlib
+import json
+
+import pytest
+
+from meshctl.lab.host import SETTLE_S, wait_for
+from tests.lab import wireguard
+from tests.support.alerts import firing, page
+
+FOUND_S = 3 * SETTLE_S
+
+
+@contextlib.contextmanager
+def dropping(host, hook, rule):
+    chain = f"chain c {{ type filter hook {hook} priority 0; {rule} drop; }}"
+    host.run("nft", f"table inet theirs {{ {chain}; }}")
+    try:
+        yield
+    finally:
+        host.run("nft", "delete table inet theirs")
+
+
+def outages(host):
+    return [line for line in host.status()["health"] if "no container traffic" in line]
+
+
+def reported(host):
+    wait_for("the outage is reported", FOUND_S, lambda: outages(host))
+    (line,) = outages(host)
+    return line
+
+
+def count(host, result):
+    return float(page(host).partition(f'meshd_path_tests_total{{result="{result}"}} ')[2].split()[0])
+
+
+def healed(lab):
+    wait_for("the alarms are over", FOUND_S, lambda: not any(map(outages, lab.hosts)))
+
+
+def test_a_closed_port_shows_everywhere_with_its_direction(lab3, overlay, attach, tmp_path):
+    first, second, third = lab3.hosts
+    with dropping(second, "input", "udp dport 4789"):
+        attach(first, overlay), attach(second, overlay)
+        wait_for("both ends report it", FOUND_S, lambda: outages(first) and outages(second))
+        said = (
+            "no container traffic passes from host1 to host2 (VXLAN, UDP port 4789); to find the cause, run:"
+        )
+        assert [outages(host) for host in lab3.hosts] == [
+            [f"{said} meshctl ping host2"],
+            [f"{said} meshctl ping host1"],
+            [],
+        ]
+        doctor = third.run("meshctl", "-o", "json", "doctor", "--all")
+        failed = [
+            (each["host"], each["check"]) for each in json.loads(doctor.stdout) if each["state"] == "fail"
+        ]
+        assert (doctor.returncode, sorted(failed)) == (1, [("host1", "data plane"), ("host2", "data plane")])
+        ids = {each["name"]: each["id"] for each in third.get("members")}
+        assert third.get("paths")["broken"] == [
+            {"from": ids["host1"], "to": ids["host2"], "transport": "vxlan"}
+        ]
+        assert 'meshd_path_broken{from="host1",to="host2",transport="vxlan"} 1' in page(second)
+        assert "MeshdPathBroken" in firing(page(first), tmp_path)
+        assert {each["state"] for each in first.get("members")} == {"alive"}
+    healed(lab3)
+
+
+@pytest.mark.long
+def test_an_established_path_that_the_senders_firewall_breaks_is_found(lab3, overlay, attach):
+    first, second, _ = lab3.hosts
+    before = count(first, "arrived")
+    attach(first, overlay), attach(second, overlay)
+    wait_for("the path is tested", FOUND_S, lambda: count(first, "arrived") > before)
+    with dropping(first, "output", "udp dport 4789"):
+        line = reported(first)
+        assert "from host1 to host2" in line
+        assert "this host's kernel refuses to send it" in line
+    healed(lab3)
+
+
+@pytest.mark.long
+def test_partial_loss_is_no_outage(lab3, overlay, attach):
+    first, second, _ = lab3.hosts
+    before, lost = count(first, "arrived"), count(first, "lost")
+    with dropping(second, "input", "udp dport 4789 numgen inc mod 3 != 2"):
+        attach(first, overlay), attach(second, overlay)
+        wait_for("the path is tested often", FOUND_S, lambda: count(first, "arrived") >= before + 3)
+    assert count(first, "lost") == lost
+
+
+@pytest.fixture(scope="module")
+def tunnels(lab3):
+    with wireguard.on_hosts(*lab3.hosts[:2]):
+        yield
+
+
+@pytest.mark.long
+@pytest.mark.guest
+def test_an_encrypted_path_is_tested_through_the_tunnel(lab3, tunnels, new_network, attach):
+    first, second, _ = lab3.hosts
+    network, before = new_network("--encrypted"), count(first, "arrived")
+    attach(first, network), attach(second, network)
+    wait_for("the path is tested", FOUND_S, lambda: count(first, "arrived") > before)
+    with dropping(second, "input", "udp dport 17947"):
+        line = reported(first)
+        assert "from host1 to host2 (WireGuard, UDP port 17947)" in line
+    healed(lab3)
