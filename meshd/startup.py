@@ -224,6 +224,8 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
             "this host has an identity but neither journal nor snapshot: its state was lost", now
         )
     cluster.part(Adoption).may_be_old = not journal.had_copy
+    if not journal.had_copy or journal.lost:  # a reboot, which looks the same as a restore
+        cluster.node.freshness.doubt(now)
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:

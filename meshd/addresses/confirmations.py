@@ -1,6 +1,7 @@
 """Gets this host's grants confirmed, so that it may use them, and records the confirmations.
 
-state/addresses/confirm.py decides which hosts must confirm a grant.
+state/addresses/confirm.py decides which hosts must confirm a grant: none, unless a member runs an earlier
+version. The result is stored either way, so that a block stays usable if such a host joins later.
 """
 
 from collections.abc import Collection
@@ -13,7 +14,7 @@ from meshd.errors import MeshdError
 from meshd.messages import Held, Hold, News
 from meshd.model import Confirmed, Grant, HostId, Item, Kind, Version
 from meshd.runtime.cluster import Cluster
-from meshd.state.addresses.confirm import Confirming
+from meshd.state.addresses.confirm import Confirming, excused
 from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
 log = structlog.get_logger("meshd.holds")
@@ -47,9 +48,9 @@ class Holds:
         """Ask for missing confirmations until cancelled. Results are persisted to survive a restart."""
         while True:
             self._wake, self._awaited = trio.Event(), trio.Event()
-            gone = cluster.gone()
-            done = self._waiting.take_confirmed(gone)
-            for confirmer, keys in self._waiting.due(cluster.now(), cluster.alive(), gone).items():
+            unasked = _excused(cluster)
+            done = self._waiting.take_confirmed(unasked)
+            for confirmer, keys in self._waiting.due(cluster.now(), cluster.alive(), unasked).items():
                 along = [
                     News((grant_item(grant),)) for key in keys if (grant := self._book.grant(key)) is not None
                 ]
@@ -86,8 +87,13 @@ class Holds:
             while True:
                 changed = self._changed
                 unconfirmed = [key for key in keys if not self._book.valid(key)]
-                missing = {host for key in unconfirmed for host in self._waiting.missing(key, cluster.gone())}
+                unasked = _excused(cluster)
+                missing = {host for key in unconfirmed for host in self._waiting.missing(key, unasked)}
                 if not unconfirmed or (missing and missing.isdisjoint(cluster.alive())):
                     break
                 await changed.wait()
         return missing
+
+
+def _excused(cluster: Cluster) -> set[HostId]:
+    return excused(cluster.members.values(), cluster.gone())

@@ -19,9 +19,15 @@ def _hooks(cluster: Cluster) -> Hooks:
         if change.item is not None:
             holds.watch(change.key.id)
 
+    def takeover_changed(change: Change) -> None:
+        if change.item is None:
+            cluster.grants.provisional.discard(change.key.id)
+        else:
+            cluster.grants.provisional.add(change.key.id)
+
     return Hooks(
         parts=[holds],
-        index={Kind.GRANT: grant_changed},
+        index={Kind.GRANT: grant_changed, Kind.TAKEOVER: takeover_changed},
         on_message={
             BlockAsk: partial(cluster.background, answers.answer, cluster),
             SubnetAsk: partial(cluster.background, answers.answer, cluster),

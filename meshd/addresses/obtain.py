@@ -14,10 +14,11 @@ from meshd.addresses.confirmations import Holds
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import EndpointId, HostId, Item, NetworkId
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import Asks, Refusal
 from meshd.networks.networks import book_for, check_gives_addresses
+from meshd.networks.peer_waits import not_taken_over
 from meshd.runtime.cluster import Cluster
-from meshd.state.addresses.allocation import Full, NeedBlock, choose
+from meshd.state.addresses.allocation import Full, NeedBlock, choose, holdings
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.layout import IndexSpace, Layout, Prefix
 
@@ -72,10 +73,7 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, Unconfirmed):
             await wait(to.cluster, found)
         elif found.owners[0] in to.cluster.forgotten:
-            raise Unavailable(
-                f"{found.what}, which was forgotten; the block has not been taken over yet",
-                "try again in a minute; the host that inherits it must be running",
-            )
+            raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
         elif not number:  # skip unreachable owners only until a host has granted the index
             tried |= unreachable(to.cluster, space.network)
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
@@ -108,6 +106,7 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
     cluster, network = to.cluster, to.network.id
     tried = unreachable(cluster, network)
     unconfirmed: Unavailable | None = None
+    refusals: list[Unavailable] = []
     async with cluster.locks.asking(network):
         try:
             for number in range(BLOCK_ASKS_MAX + len(cluster.members)):
@@ -125,8 +124,9 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                 owner = found.owners[0]
                 try:
                     given = await cluster.part(Asks).block(owner, network, found.size, near=space.start)
-                except Unavailable:
+                except Unavailable as error:
                     given = []
+                    refusals += [error] if isinstance(error, Refusal) else []
                 if given and cluster.me in tried:
                     tried.discard(cluster.me)  # the new block may be confirmed even if the old ones are not
                     tried.add(owner)
@@ -134,7 +134,21 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     tried.add(owner)  # otherwise ask it again if other attaches use up the block
             return _index(_take(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
-            raise unconfirmed or error from None
+            raise unconfirmed or _explained(cluster, space, error, refusals) from None
+
+
+def _explained(
+    cluster: Cluster, space: IndexSpace, error: Unavailable, refusals: list[Unavailable]
+) -> Unavailable:
+    """Improve the error that no free address is in reach, if an owner has refused or was forgotten."""
+    if isinstance(error, Full) or cluster.allocation_stopped:
+        return error
+    for holding in holdings(space, cluster.grants, cluster.usage):
+        if holding.free and holding.owner in cluster.forgotten:
+            name = cluster.host_name(holding.owner)
+            what = f"no free address of network {space.name} in reach: {name} holds {holding.free}"
+            return not_taken_over(cluster, f"{what} and was forgotten")
+    return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint) if refusals else error
 
 
 async def reserve_within(to: Recipient, within: Prefix) -> int:

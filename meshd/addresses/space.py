@@ -13,6 +13,7 @@ from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
 from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import facts, is_local, known, live
+from meshd.networks.peer_waits import check_fresh
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses import blocks
 from meshd.state.addresses.allocation import holdings, low_water
@@ -82,6 +83,7 @@ async def hand_on(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
     This host stops using the space as soon as it is chosen, and writes the grants to disk before it answers.
     If the answer is lost, the space arrives late, but is never granted twice.
     """
+    await check_fresh(cluster)
     space = await _asked(cluster, ask)
     if ask.exact and ask.size == 1 and (grant := await split.split_for(cluster, ask.network, ask.start)):
         return [grant]

@@ -11,6 +11,7 @@ from meshd.errors import InUse, Unavailable
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
 from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import by_id, is_local
+from meshd.networks.peer_waits import not_taken_over
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
@@ -68,6 +69,8 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
         raise Unavailable("who made the network is not known here yet", hint)
     if host == cluster.me:
         await write_root(cluster, network)
+    elif host in cluster.forgotten:
+        raise not_taken_over(cluster, f"host {cluster.host_name(host)} made the network and was forgotten")
     elif host in cluster.alive():
         await cluster.part(Asks).block(host, singles_of(network), 1, place)
     else:
@@ -102,7 +105,10 @@ async def _split(to: Recipient, index: int) -> None:
         else:
             name = cluster.host_name(owner)
             what = f"{told} are host {name}'s, which is not alive"
-            raise Unavailable(what, f"bring {name} back, or choose another address")
+            raise Unavailable(
+                what,
+                f"choose another address, or bring {name} back; if it is off for good: {shell.forget(name)}",
+            )
     key = split_grant(cluster.grants, network, index)
     if key is None:
         raise Unavailable(f"{told} are not to be had one by one", "choose another address")

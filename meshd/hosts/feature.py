@@ -39,6 +39,8 @@ def _hooks(cluster: Cluster) -> Hooks:
     def forgotten(change: Change) -> None:
         if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
             cluster.background(leave.end_forgotten, cluster, change.body)
+        elif change.body is not None and cluster.node.in_sync(cluster.now()):
+            cluster.background(leave.take_over, cluster)
 
     def host_changed(_: Change) -> None:
         if not cluster.operator:

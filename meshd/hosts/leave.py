@@ -1,11 +1,13 @@
 """Removes a host from the cluster permanently, and transfers its address blocks.
 
 A host leaves by itself (``leave``), or an operator declares that it is off (``forget``) and its successors
-take its blocks (``take_over``). state/addresses/successors.py decides which hosts inherit.
+take its blocks (``take_over``). state/addresses/successors.py decides which hosts inherit, and
+node/takeover.py when.
 """
 
 import time
 from collections.abc import Collection, Iterable, Sequence
+from functools import partial
 
 import msgspec
 import structlog
@@ -13,13 +15,16 @@ import trio
 
 from meshd import shell
 from meshd.addresses.split import creator, write_root
+from meshd.alarms import Alarm, AlarmKind
 from meshd.config import BLOCK_ASK_TIMEOUT_S, LEAVE_ASK_S
 from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.detach import detach_all
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.model import Forgotten, Grant, HostId, Item, Key, Kind, Rank, Takeover, Version, text_id
+from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, text_first, text_id
+from meshd.networks import peer_waits
 from meshd.networks.grant_requests import Asks
 from meshd.networks.networks import relied_on
+from meshd.node import takeover
 from meshd.node.dismissal import FORGOTTEN
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.grants import grant_item
@@ -41,6 +46,8 @@ LEAVE_REST_S = 30.0  # wait for attaches in progress; one that queries a LAN and
 LEAVE_REST_STEP_S = 0.02
 LEAVE_CONFIRM_S = 5.0  # wait for the successors to confirm this host's address blocks
 FORGOTTEN_LINGER_S = 30.0  # the most time that a forgotten host takes to remove its kernel objects
+
+TAKEOVER_WAITS = AlarmKind("takeover-waits")
 
 
 class Handed(msgspec.Struct, frozen=True):
@@ -130,6 +137,9 @@ async def hand_on(cluster: Cluster) -> Farewell:
     Unavailable (disk), with nothing transferred.
     """
     alive = [host for host in relied_on(cluster) if host != cluster.me]
+    if alive and (await peer_waits.unchecked(cluster) or cluster.doubtful):
+        log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
+        alive = []
 
     def successor(key: bytes) -> HostId | None:
         return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
@@ -208,9 +218,12 @@ async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> 
 
     Raises Unavailable (disk).
     """
-    givers = [member.id, *waiting_for(cluster, member.id)]
+    book, networks, forgotten = cluster.grants, _networks(cluster), cluster.forgotten
+    earlier = [
+        host for host in sorted(forgotten) if takeover.inherited(book, networks, host, member.id, forgotten)
+    ]
     await cluster.commit(records)
-    return [handed for giver in givers for handed in transferred(cluster, giver)]
+    return [handed for giver in (member.id, *earlier) for handed in transferred(cluster, giver)]
 
 
 def transferred(cluster: Cluster, giver: HostId) -> list[Handed]:
@@ -219,39 +232,39 @@ def transferred(cluster: Cluster, giver: HostId) -> list[Handed]:
     return _show(cluster, map(_grant, due)) + _taken_over(cluster, giver)
 
 
-def waiting_for(cluster: Cluster, successor: HostId) -> list[HostId]:
-    """Return the forgotten hosts of which ``successor`` has not taken over everything."""
-
-    def its(key: bytes) -> HostId | None:
-        return successor if _successor(cluster, key) == successor else None
-
-    return [
-        giver
-        for giver in sorted(cluster.forgotten)
-        if transfers(cluster.grants, _networks(cluster), giver, its)
-    ]
+def awaited(cluster: Cluster) -> list[str]:
+    """Return the names of the failed members that hold up a takeover, if one is pending."""
+    networks = _networks(cluster)
+    pending = any(cluster.grants.owned(network, host) for host in cluster.forgotten for network in networks)
+    return peer_waits.absent(cluster) if pending else []
 
 
 async def take_over(cluster: Cluster) -> None:
     """Take over the blocks that this host inherits from forgotten hosts. Raises Unavailable (disk).
 
-    Call when a host was forgotten, and periodically, because a block or network may become known later.
+    Call when a host was forgotten, and periodically, because a member that was off may have returned.
     """
-    if cluster.allocation_stopped or not cluster.knows_what_was_left:
-        return
+    alarm = None
+    if cluster.forgotten and not cluster.allocation_stopped:
+        await _write_roots(cluster, cluster.forgotten)
+        due = partial(takeover.due, cluster.node, cluster.grants)
+        if due(_networks(cluster)):
+            if await peer_waits.unheard(cluster):
+                alarm = _waiting(peer_waits.absent(cluster))
+            elif not cluster.allocation_stopped:
+                await cluster.commit(due(_networks(cluster)))  # the comparison may have brought more grants
+    cluster.alarms.update(TAKEOVER_WAITS, alarm)
 
-    def mine(key: bytes) -> HostId | None:
-        successor = _successor(cluster, key)
-        return successor if successor == cluster.me else None
 
-    await _write_roots(cluster, cluster.forgotten)
-    for host in sorted(cluster.forgotten):
-        grants = transfers(cluster.grants, _networks(cluster), host, mine)
-        if grants and host in cluster.node.authority.expelled:
-            await cluster.commit(grants)
-        elif grants:  # the `forget` may yet be withdrawn
-            marks = [Item(Kind.TAKEOVER, grant.id, grant.version, Takeover(host)) for grant in grants]
-            await cluster.commit([*grants, *marks])
+def _waiting(hosts: Sequence[str]) -> Alarm | None:
+    if not hosts:
+        return None
+    return TAKEOVER_WAITS(
+        "the addresses that this host inherits from a forgotten host stay unused until it has heard from "
+        f"{text_first(hosts, peer_waits.HOSTS_NAMED)}",
+        f"start {hosts[0]}; if it is off for good",
+        remedy=shell.forget(hosts[0]),
+    )
 
 
 async def hand_back(cluster: Cluster) -> None:
@@ -259,19 +272,13 @@ async def hand_back(cluster: Cluster) -> None:
 
     Call periodically. Raises Unavailable (disk).
     """
-    if cluster.allocation_stopped:
+    if cluster.allocation_stopped or not cluster.grants.provisional:
         return
-    owners = {
-        item.id: item.body.forgotten
-        for item in cluster.store.live(Kind.TAKEOVER)
-        if isinstance(item.body, Takeover) and item.body.forgotten not in cluster.forgotten
-    }
-    gone = cluster.gone() if owners else ()
-    if due := {grant: host for grant, host in owners.items() if host not in gone}:
-        grants = transfers(cluster.grants, _networks(cluster), cluster.me, due.get)
-        for grant in grants:
-            cluster.grants.add(grant)  # before anything is awaited, so that no attach uses these blocks
-        await cluster.commit(grants, [Key(Kind.TAKEOVER, grant) for grant in due])
+    grants, marks = takeover.withdrawn(cluster.node, cluster.grants, _networks(cluster))
+    for grant in grants:
+        cluster.grants.add(grant)  # before anything is awaited, so that no attach uses these blocks
+    if marks:
+        await cluster.commit(grants, marks)
 
 
 async def name_successors(cluster: Cluster) -> None:

@@ -60,7 +60,7 @@ async def _list_members(call: Call) -> list[MemberShape]:
 async def _forget_host(call: Call, body: leave.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
     member, blocks = await leave.forget(call.cluster, body)
-    return ForgottenShape(text_id(member.id), member.facts.name, blocks)
+    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited(call.cluster))
 
 
 async def _draft_expulsion(call: Call) -> expel.Draft:
@@ -75,7 +75,8 @@ async def _expel_host(call: Call, body: expel.ExpelRequest) -> ExpelledShape:
     staying = expel.staying(call.cluster, member.id)
     left_out = sorted(map(call.cluster.host_name, (before & call.cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    return ExpelledShape(text_id(member.id), member.facts.name, blocks, staying, earlier, left_out)
+    waiting = leave.awaited(call.cluster)
+    return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 
 async def _get_operator(call: Call) -> operators.Operator:

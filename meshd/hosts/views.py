@@ -63,6 +63,7 @@ class ForgottenShape(msgspec.Struct, frozen=True):
     id: str
     name: str
     blocks: list[Handed]
+    waiting_for: list[str]  # the failed members that must be heard before the blocks are used
 
 
 class ExpelledShape(ForgottenShape, frozen=True):

@@ -22,6 +22,13 @@ def news(item: Item) -> News:
     return News((item,))
 
 
+class Refusal(Unavailable):
+    """An owner has answered a request for addresses, and granted none."""
+
+    def __init__(self, name: str, why: str) -> None:
+        super().__init__(f"host {name} does not hand addresses on: {why}")
+
+
 class Asks:
     """Tracks this host's pending requests. There is one per daemon."""
 
@@ -57,7 +64,7 @@ class Asks:
                 f"host {name} owns the addresses and does not answer; nothing was changed",
                 f"wait until {name} is back, or choose an address without --ip",
             ),
-            lambda why: Unavailable(f"host {name} does not hand addresses on: {why}"),
+            lambda why: Refusal(name, why),
             [*map(news, proof)],
         )
 

@@ -263,11 +263,10 @@ def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> 
 def relied_on(cluster: Cluster) -> list[HostId]:
     """Return the hosts that may receive blocks or become successors: live hosts that are not suspect.
 
-    A host that has just died is suspect for some seconds, and grants that need its confirmation would be
-    unusable until it returns. If all other hosts are suspect, it is more likely that this host is
-    partitioned, so all are returned.
+    A host that has just died is suspect for some seconds, and its blocks would be unusable until it returns.
+    If all other hosts are suspect, it is more likely that this host is partitioned, so all are returned.
     """
-    alive = cluster.alive()
+    alive = [host for host in cluster.alive() if host == cluster.me or host not in cluster.forgotten]
     sure = [host for host in alive if host == cluster.me or cluster.members[host].state != State.SUSPECT]
     return sure if len(sure) > 1 else alive
 

@@ -11,7 +11,7 @@ from meshd import shell
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.messages import SubnetAsk
 from meshd.model import Grant, HostId, Item, Kind, Network, Subnet, Version
-from meshd.networks import networks
+from meshd.networks import networks, peer_waits
 from meshd.networks.grant_requests import Asks
 from meshd.networks.removal import ROUND
 from meshd.runtime.cluster import Cluster
@@ -193,6 +193,12 @@ async def _open(
     for the subnets, the grant is signed second-hand.
     """
     async with cluster.locks.planning:
+        last = cluster.grants.last_root(item.id)
+        if last is not None and last[1].owner in cluster.forgotten and await peer_waits.unheard(cluster):
+            what = f"{cluster.host_name(last[1].owner)} made the network and was forgotten"
+            raise peer_waits.not_taken_over(cluster, f"no subnet can be added: {what}")
+        if not alone:
+            await peer_waits.check_fresh(cluster)
         if cluster.allocation_stopped and not alone:
             what = f"no subnet can be added: {cluster.allocation_stopped}"
             raise Unavailable(what, "meshctl status says more")
@@ -202,8 +208,6 @@ async def _open(
         if last is None or _opener(cluster, last) != cluster.me:
             raise Conflict("only the host that made a network, or its successor, adds subnets to it")
         creator, me = last[1].owner, cluster.me
-        if creator != me and not cluster.knows_what_was_left:
-            raise Unavailable("this host has not yet heard all that the forgotten one had done", "retry")
         size, start = space_size(opens), opens[0].start
         root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
         wider = Layout.build(item.id, with_opened(networks.facts(item), [root]))

@@ -221,7 +221,6 @@ class Cluster:
         self.records: dict[str, tuple[bytes, ...]] = {}
         """DNS records added by the operator: name -> addresses."""
         self.forgotten: dict[HostId, Forgotten] = {}
-        self._forgotten_at = float("-inf")
         self._bearers: dict[str, HostId | None] | None = None  # None if it must be recomputed
 
     def part(self, form: type[T]) -> T:
@@ -260,15 +259,6 @@ class Cluster:
     def doubtful(self) -> bool:
         """Whether this host's state may be wrong, so that peers must not rely on its disk."""
         return self.alarms.state_in_doubt
-
-    @property
-    def knows_what_was_left(self) -> bool:
-        """Whether this host has been in sync with a live peer since a host was last forgotten.
-
-        Also true if there is no live peer. The record of a forgotten host is flooded, so it can arrive before
-        grants that this host missed while it was partitioned.
-        """
-        return self.node.agreed_at > self._forgotten_at or self.alive() == [self.me]
 
     @property
     def paths(self) -> Mapping[HostId, NetworkPath]:
@@ -658,7 +648,6 @@ class Cluster:
                 self._bearers = None
             case Kind.FORGOTTEN:
                 _set(self.forgotten, item_id, body)
-                self._forgotten_at = now
                 self._bearers = None
                 self._follow_host(item_id)
             case Kind.HOST:

@@ -13,6 +13,7 @@ from meshd.swim.members import Member, State
 
 SUPPORTED: tuple[str, ...] = (
     # One name per line. Keep names short, because every suspicion of a host carries them in one datagram.
+    "grants",  # needs no confirmers for grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
     "services",  # balances connections to services, and publishes their ports
     "probes",  # answers tests of the data path

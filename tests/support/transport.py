@@ -6,8 +6,9 @@ from meshd.addresses.answers import answer_for
 from meshd.errors import Conflict, Unavailable
 from meshd.hosts import queries
 from meshd.messages import BlockAsk, SubnetAsk
-from meshd.model import Kind
-from meshd.networks.grant_requests import Asks
+from meshd.model import FIRST_LOCAL_KIND, Kind
+from meshd.networks.grant_requests import Asks, Refusal
+from meshd.state.addresses.confirm import excused
 
 
 class Unplugged:
@@ -55,7 +56,7 @@ class InstantAsks(Asks):
         )
         answer = await answer_for(self.of.world.named(owner), self.of.me, ask)
         if answer.refusal:
-            raise Unavailable(f"host {name} does not hand addresses on: {answer.refusal}")
+            raise Refusal(name, answer.refusal)
         if self.of.drop_answers:
             raise Unavailable(f"host {name} owns the addresses and does not answer; nothing was changed")
         await self.of.commit(answer.grants)
@@ -80,7 +81,7 @@ class InstantAsks(Asks):
         await trio.lowlevel.checkpoint()
         missing = set()
         for key in grants:
-            confirmers = self.of.grants.confirmers(key) - self.of.gone()
+            confirmers = self.of.grants.confirmers(key) - excused(self.of.members.values(), self.of.gone())
             silent = confirmers - set(self.of.alive())
             for confirmer in confirmers - silent:
                 self.of.world.named(confirmer).take(self.of.store.get(Kind.GRANT, key))
@@ -112,6 +113,16 @@ class InstantStreams:
         if host in self.silent or not self.of.world.reaches(self.of, other):
             raise ConnectionRefusedError
         return await queries.answer(other, query.name, query.body)
+
+    def sync(self, host, address):
+        """Give this host the records of another one."""
+        world, node = self.of.world, self.of.node
+        other = next((each for each in world.hosts if each.me == host), None)
+        ok = other is not None and world.gossip and world.reaches(self.of, other)
+        for item in [*other.store.everything()] if ok else ():
+            if item.kind < FIRST_LOCAL_KIND and item.kind != Kind.MEMBER:
+                self.of.take(item)
+        node.sync_ended(host, ok, self.of.now())
 
     def drop(self):
         pass

@@ -9,7 +9,6 @@ run only if ``world.nursery`` is set.
 
 import hashlib
 import itertools
-import math
 from collections.abc import MutableSet
 from functools import cache
 from types import SimpleNamespace
@@ -115,8 +114,6 @@ class Host(Cluster):
         """Merge a record without writing it to disk or passing it on."""
         self.node.merge(item, None, self.now(), flood=False)
         self.gossip.pump()
-        if item.kind == Kind.FORGOTTEN:  # the next probe finds that the hosts agree
-            self.node.agreed_at = math.nextafter(self.now(), math.inf)
 
     def sees(self, other, rank):
         """Make this host believe that another is alive, has failed or has left."""
@@ -219,7 +216,9 @@ class World:
         return host
 
     def start_soon(self, job, *args):
-        if self.nursery is not None:
+        if getattr(job, "__func__", None) is InstantStreams.sync:
+            job(*args)
+        elif self.nursery is not None:
             self.nursery.start_soon(job, *args)
 
     def named(self, host_id):

@@ -113,7 +113,8 @@ def forget(invocation: Invocation, host: str, fenced: bool) -> None:
     """Remove a host that is permanently off from the cluster.
 
     HOST is a name, an id or an id prefix. Its endpoints are removed, and other hosts reuse its addresses
-    immediately. If HOST were still running, addresses would be assigned twice.
+    as soon as all remaining hosts have been heard. If HOST were still running, addresses would be
+    assigned twice.
 
     A forgotten host cannot return with its old identity. To join it as a new host, first remove
     /var/lib/meshd and /run/meshd/state on it.
@@ -136,5 +137,11 @@ def handed_lines(found: dict[str, Any]) -> list[str]:
             f"{name} has {state}: nobody uses what goes to it until it is back; if it never will be: "
             f"{forget_command(name)}"
             for name, state in sorted(away.items())
+        ),
+        *(
+            f"the takeover waits for {name}, which has failed: start it, or if it is off for good: "
+            f"{forget_command(name)}"
+            for name in map(printable, found.get("waiting_for") or [])
+            if name not in away
         ),
     ]

@@ -1,9 +1,8 @@
-"""Addresses that are handed on among four hosts: a chain goes by way of the block's owner, and space is used once those
-to whom it may come back have it on disk."""
+"""Addresses move among four hosts, also while some are off. Only a takeover waits for all of them."""
 
 import itertools
 import json
-import re
+import shutil
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,7 +10,6 @@ import pytest
 
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
-from meshd.state.addresses.blocks import genesis
 
 MOVES = 6
 
@@ -64,43 +62,57 @@ def test_an_address_moves_on_and_on_among_four_hosts(lab4: Lab) -> None:
     )
 
 
+def switch_off(lab: Lab, *hosts: Host) -> None:
+    for host in hosts:
+        host.kill()
+    names = {host.name for host in hosts}
+    for other in (each for each in lab.hosts if each.alive):
+        wait_for(
+            f"{other.name} sees that they have failed",
+            60,
+            lambda other=other: names <= {m["name"] for m in other.get("members") if m["state"] == "failed"},
+        )
+
+
 @pytest.mark.long
-def test_what_is_handed_on_while_a_successor_is_down_waits_for_it_by_name_and_the_rest_goes_on(
-    lab4: Lab,
-) -> None:
-    made = network_on(lab4, "red", "10.92.0.0/24")
-    ids = {member["id"]: member["name"] for member in lab4.hosts[0].get("members")}
-    creator, *hosts = sorted(map(bytes.fromhex, ids), key=lambda host: ids[host.hex()])
-    drawn = genesis(bytes.fromhex(made["id"]), 256, creator, [creator, *hosts]).body
-    successors = [ids[successor.hex()] for successor in drawn.successors]  # type: ignore[union-attr]
-    by_name = {host.name: host for host in lab4.hosts}
-    successor = by_name[successors[0]]
-    taker = next(host for host in lab4.hosts[1:] if host.name not in successors)
-    first, _ = attach(lab4, taker, "red")
-    assert isinstance(first, dict), "what was dealt at creation is confirmed at once"
-    successor.kill()
-    wait_for(
-        "it is seen",
-        60,
-        lambda: any(m["name"] == successor.name and m["state"] == "failed" for m in taker.get("members")),
-    )
-    refused, path = attach(lab4, taker, "red", "--ip", "10.92.0.9")
-    assert refused.startswith(
-        "error: 10.92.0.9 of network red was handed on to this host and may not be used yet: "
-    )
-    # On a busy machine another may not have said so in time either.
-    assert re.search(rf" {successor.name},.* to whom it may come back, must have that on disk first", refused)
-    second, _ = attach(lab4, taker, "red")
-    assert isinstance(second, dict), "its own space is used all the while"
-    taker.kill()
-    taker.start()
-    third, _ = attach(lab4, taker, "red")
-    assert isinstance(third, dict), "and after a restart: what was confirmed stays so"
-    successor.start()
-    wait_for(
-        "it may be used",
-        25,
-        lambda: taker.meshctl("attach", "red", "--netns", path, "--ip", "10.92.0.9").returncode == 0,
-    )
+def test_an_owner_grants_while_all_other_hosts_are_off_unless_it_has_rebooted_since(lab4: Lab) -> None:
+    owner, taker, *others = lab4.hosts
+    network_on(lab4, "red", "10.92.0.0/24")
+    switch_off(lab4, *others)
+    for last in (9, 10):
+        said, _ = attach(lab4, taker, "red", "--ip", f"10.92.0.{last}")
+        assert isinstance(said, dict), said
+        owner.kill()
+        owner.start()
+    switch_off(lab4, taker)
+    owner.kill()
+    shutil.rmtree(owner.dir / "run" / "state")  # as a reboot does
+    owner.start()
+    assert isinstance(attach(lab4, owner, "red")[0], dict), "it uses its own addresses"
+    subnet = ("network", "update", "red", "--add-subnet", "10.93.0.0/24")
+    assert "host1 has not reached host2 and 2 more since it rebooted" in owner.meshctl(*subnet).stderr
+    for host in (taker, *others):
+        host.start()
+    wait_for("it has checked its state", 25, lambda: owner.meshctl(*subnet).returncode == 0)
     for host in lab4.hosts:
+        host.wait_alive(4)
         host.wait_in_sync()
+
+
+@pytest.mark.long
+def test_a_dead_hosts_fixed_address_is_reused_once_every_remaining_host_was_heard(lab4: Lab) -> None:
+    heir, taker, off, dead = lab4.hosts
+    network_on(lab4, "green", "10.94.0.0/24")
+    fixed = ("--ip", "10.94.0.9")
+    assert isinstance(attach(lab4, dead, "green", *fixed)[0], dict)
+    switch_off(lab4, off, dead)
+    said = taker.meshctl("forget", "host4", "--fenced").stdout.splitlines()
+    assert said[-1].startswith("the takeover waits for host3, which has failed")
+    refused, path = attach(lab4, taker, "green", *fixed)
+    assert "the takeover of its addresses waits for host3" in refused
+    wait_for("the heir says so", 25, lambda: "until it has heard from host3" in str(heir.status()["health"]))
+    off.start()
+    wait_for(
+        "it is free", 25, lambda: not taker.meshctl("attach", "green", "--netns", path, *fixed).returncode
+    )
+    assert "inherits" not in str(heir.status()["health"])

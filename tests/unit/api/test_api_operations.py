@@ -179,7 +179,7 @@ async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkey
     site = Site()
     member = site.cluster.members[site.world.hosts[1].me]
     monkeypatch.setattr(module, verb, AsyncMock(return_value=(member, ["a block"])))
-    answer = {"id": member.id.hex(), "name": "host2", "blocks": ["a block"]}
+    answer = {"id": member.id.hex(), "name": "host2", "blocks": ["a block"], "waiting_for": []}
     if verb == "expel":
         old = module.Staying("host3", "", "", "alive", None, "", "", upgraded=False)
         monkeypatch.setattr(module, "staying", lambda *_: [old])

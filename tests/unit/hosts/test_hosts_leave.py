@@ -23,7 +23,6 @@ from meshd.hosts.leave import (
     named,
     take_over,
     told,
-    waiting_for,
 )
 from meshd.messages import BlockAsk
 from meshd.model import Attachment, Endpoint, Forgotten, Item, Kind, MemberFacts, Rank, Version
@@ -144,16 +143,18 @@ async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn(
     network = await blue(world)
     one, two = world.hosts
     before = free_at(one, network), free_at(two, network)
-    one.forgotten[two.me] = Forgotten("host2", "thief")
-    one.node.agreed_at = one.now()
+    record = Item(Kind.FORGOTTEN, two.me, Version(0, 1, b"t" * 16), Forgotten("host2", "thief"))
+    one.take(record)
     await take_over(one)
     await hand_back(one)
     assert free_at(one, network) == sum(before)
-    del one.forgotten[two.me]
+    assert len(one.grants.provisional) == 1
+    one.node._warden._withdraw(record, one.now())
+    one.gossip.pump()
     for _ in range(2):
         await hand_back(one)
     assert (free_at(one, network), free_at(two, network)) == before
-    assert [*one.store.all(Kind.TAKEOVER)] == []
+    assert ([*one.store.all(Kind.TAKEOVER)], one.grants.provisional) == ([], set())
 
 
 async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_the_next_in_line_gets_it():
@@ -475,16 +476,15 @@ async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_a
 
 
 async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
-    one, two, three = (world := World(3)).hosts
+    one, _, three = (world := World(3)).hosts
     await blue(world)
     fail(world, 1)
     _, due = await forget(three, ForgetRequest("host2", fenced=True))
-    assert [waiting_for(three, each.me) for each in (one, three)] == [[two.me], []]
     one.disk.batches.clear()
     for _ in range(2):
         await take_over(one)
     assert (await forget(one, ForgetRequest("host2")))[1] == due
-    assert (waiting_for(three, one.me), len(one.disk.batches)) == ([], 1)
+    assert len(one.disk.batches) == 1
 
 
 async def test_a_failed_successor_is_said_to_be_away():
@@ -590,7 +590,6 @@ async def test_a_successor_takes_over_from_all_forgotten_hosts():
         fail(world, number)
     for id_ in reversed(ids):
         await forget(one, ForgetRequest(id_.hex(), fenced=True))
-    assert waiting_for(one, one.me) == ids
     await take_over(one)
     assert free_at(one, network) == 256
 

@@ -186,15 +186,14 @@ async def test_the_successor_of_a_forgotten_creator_adds_subnets_in_its_name_who
         assert [text_ip(address) for address in found.endpoint.ips] == [ip]
 
 
-async def test_a_successor_adds_nothing_before_it_knows_what_the_creator_did():
+async def test_a_successor_adds_nothing_before_it_knows_what_the_creator_did(autojump_clock):
     world = World(2)
     await made(world, "10.1.0.0/24")
     one, two = world.hosts
     world.down.add(one.me)
     two.take(forgotten(one.me, two.me))
     two.knows(b"p" * 16, Rank.ALIVE, two.members[one.me].facts)  # a peer that it has not compared with yet
-    two.node.agreed_at = one.node.agreed_at = 0.0
-    with pytest.raises(Unavailable, match="not yet heard all"):
+    with pytest.raises(Unavailable, match="not been taken over yet"):
         await update_network(two, "blue", more("10.2.0.0/24"))
     assert subnets(two) == ["10.1.0.0/24"]
     await update_network(one, "blue", more("10.3.0.0/24"))

@@ -16,7 +16,6 @@ from meshd.model import (
     Address,
     Attachment,
     Endpoint,
-    Forgotten,
     Grant,
     HostFacts,
     Item,
@@ -149,20 +148,6 @@ async def test_a_network_that_comes_with_its_grant_is_told_of_once_as_created(cl
     told = [event["kind"] for event in cluster.events.kept() if event.get("network") == "blue"]
     assert told == ["network-created"]
     assert cluster.networks[id_].subnets == network.subnets
-
-
-async def test_what_a_forgotten_host_left_is_known_once_a_peer_agrees(cluster):
-    assert cluster.knows_what_was_left, "nobody else is there"
-    peer = MemberFacts("p", Address("192.0.2.2", 1).packed, 7947, b"t" * 16)
-    gone = Item(Kind.FORGOTTEN, OTHER, Version(0, 1, PEER), Forgotten("o", "p"))
-    for item in (Item(Kind.MEMBER, PEER, Version(1, 0, peer.session), peer), gone):
-        cluster.node._take(item, PEER, cluster.now())
-    cluster.gossip.pump()
-    assert not cluster.knows_what_was_left
-    await trio.sleep(0.01)
-    for digest, known in ((bytes(16), False), (cluster.store.digest, True)):
-        cluster.node._digest_seen(PEER, digest, cluster.now())
-        assert cluster.knows_what_was_left == known
 
 
 async def test_a_clone_gives_nothing_whatever_it_learns_and_is_told_how_to_become_a_host_of_its_own(cluster):

@@ -115,11 +115,10 @@ async def test_a_forgotten_host_leaves_the_kernel_for_good_and_its_name_to_its_n
     cluster, told, mock_clock
 ):
     hear(cluster, member(PEER), member(OTHER), record(Kind.HOST, OTHER, FACTS))
-    cluster.node.agreed_at = cluster.now()
-    assert (cluster.host_name(PEER), cluster.knows_what_was_left) == ("70707070", True)
+    assert cluster.host_name(PEER) == "70707070"
     told.clear()
     hear(cluster, record(Kind.FORGOTTEN, OTHER, Forgotten("p", "h")), record(Kind.HOST, OTHER, FACTS, 1))
-    assert (cluster.host_name(PEER), cluster.knows_what_was_left) == ("p", False)
+    assert cluster.host_name(PEER) == "p"
     assert ([*cluster.hosts], told) == ([ME], [EVERYTHING])
     hear(cluster, member(ID, Rank.LEFT), member(RED, Rank.FAILED), member(b"a" * 16))
     assert cluster.gone() == {OTHER, ID}

@@ -1,0 +1,75 @@
+"""The two cases in which a host waits for other hosts before it changes who owns addresses.
+
+An heir waits for all members (node/takeover.py), and a host that has rebooted waits for hosts that it knew
+before (node/freshness.py). This module waits briefly, and explains a longer wait to the operator.
+"""
+
+from collections.abc import Callable, Iterable
+
+import trio
+
+from meshd import shell
+from meshd.errors import Unavailable
+from meshd.model import text_first
+from meshd.runtime.cluster import Cluster
+from meshd.swim.members import Member, State
+
+WAIT_S = 1.0  # for hosts that are running; less than BLOCK_ASK_TIMEOUT_S, so that a refusal arrives in time
+STEP_S = 0.05
+HOSTS_NAMED = 3  # in one message
+
+
+async def unheard(cluster: Cluster) -> list[Member]:
+    """Compare state with all members, and return those that a takeover must still wait for."""
+    return await _wait(cluster, cluster.node.unheard)
+
+
+async def unchecked(cluster: Cluster) -> list[Member]:
+    """Return the hosts that could show this host's state to be a backup, or [] once it has been checked."""
+    return await _wait(cluster, cluster.node.freshness.waiting_for)
+
+
+async def check_fresh(cluster: Cluster) -> None:
+    """Raise Unavailable if this host's state may be a backup, so that it must not give addresses away."""
+    if missing := names(cluster, await unchecked(cluster)):
+        # The advice is not a hint, because a refusal carries only the description to the host that asked.
+        raise Unavailable(
+            f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
+            f"its state may be outdated; start {missing[0]}, or if it is off for good: "
+            + shell.forget(missing[0])
+        )
+
+
+async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> list[Member]:
+    deadline = trio.current_time() + WAIT_S
+    while True:
+        found = missing(cluster.now())
+        if not found:
+            return found
+        cluster.gossip.pump()
+        if trio.current_time() >= deadline or all(member.state != State.ALIVE for member in found):
+            return found
+        await trio.sleep(STEP_S)
+
+
+def absent(cluster: Cluster) -> list[str]:
+    """Return the names of the members that hold up every takeover, because they have failed."""
+    return names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
+
+
+def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
+    """Return the error for addresses that ``what`` describes, which are still a forgotten host's."""
+    if hosts := absent(cluster):
+        return Unavailable(
+            f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
+            f"start {hosts[0]}; if it is off for good: {shell.forget(hosts[0])}",
+        )
+    return Unavailable(
+        f"{what}; its addresses have not been taken over yet",
+        "try again in a minute; the host that inherits them must be running",
+    )
+
+
+def names(cluster: Cluster, members: Iterable[Member]) -> list[str]:
+    """Return the sorted names of members."""
+    return sorted(cluster.host_name(member.id) for member in members)
