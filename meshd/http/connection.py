@@ -7,9 +7,9 @@ was authorised is the one that is executed (Docker CVE-2024-41110, CVE-2026-3404
 
 import select
 import socket
-from collections.abc import AsyncIterator
-from contextlib import nullcontext
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
 import h11
@@ -19,10 +19,7 @@ from meshd import config
 from meshd.errors import BadRequest, Forbidden, MeshdError
 from meshd.http.credentials import Peer
 from meshd.http.errors import TimedOut, TooLarge
-from meshd.http.exchange import Request, Response, audit
-
-if TYPE_CHECKING:
-    from meshd.http.server import Server
+from meshd.http.exchange import Handler, Request, Response, audit
 
 REQUEST_S = 10.0
 WRITE_S = 5.0
@@ -32,10 +29,30 @@ LINGER_S = 1.0
 QUERY_FIELDS = 16
 
 
+class Owner(Protocol):
+    """What a connection needs from its server (server.py)."""
+
+    handle: Handler
+    admits: Callable[[Peer], bool]
+    refuse: Callable[[MeshdError], Response]
+    log: Any
+    body_max_bytes: int
+    stopping: bool
+
+    def sending(self, response: Response) -> AbstractContextManager[Response]:
+        """Account for a response while it is being sent."""
+
+    def silent(self, peer: Peer) -> AbstractContextManager[trio.CancelScope]:
+        """Limit the wait for the next request."""
+
+    def waiting(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
+        """Limit a wait, which also ends if the server stops."""
+
+
 class Connection:
     """One client connection. Requests are handled one at a time until either side closes it."""
 
-    def __init__(self, server: "Server", stream: trio.SocketStream, sock: socket.socket, peer: Peer) -> None:
+    def __init__(self, server: Owner, stream: trio.SocketStream, sock: socket.socket, peer: Peer) -> None:
         self.server = server
         self.stream = stream
         self.sock = sock
