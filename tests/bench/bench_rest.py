@@ -4,7 +4,8 @@ of a change. Prints; asserts nothing.
     python tests/bench/bench_rest.py [--hosts 16] [--seconds 120]
 
 Both run at the same time. Bytes and packets are what leaves a host, counted by its packet filter, with IP headers and
-whatever goes over TCP. A change is timed from the request until the last host has told of it as an event.
+whatever goes over TCP. They are counted twice: without endpoints, and with one overlay endpoint on each host, so that
+the hosts probe their paths. A change is timed from the request until the last host has told of it as an event.
 """
 
 import argparse
@@ -24,7 +25,7 @@ from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.namespaces.process import signals_raised
 
-PORTS = {"meshd": 7947, "serf": 7946}
+PORTS = {"meshd": "{ 7947, 4789 }", "serf": "7946"}
 SETTLE_S = 30.0  # paths are measured, and serf has compared its state with another's
 CHANGES = 20
 ARRIVE_S = 10.0
@@ -91,15 +92,13 @@ def serf(hosts: list[Host]) -> Iterator[list[int]]:
         yield agents
 
 
-def at_rest(hosts: list[Host], agents: list[int], seconds: float) -> None:
+def at_rest(hosts: list[Host], agents: list[int], seconds: float, what: str) -> None:
     """Count what leaves each host and what its daemons use of the processor."""
-    for host in hosts:
-        subprocess.run(host.argv("nft", "-f", "-"), input=COUNT, text=True, check=True)
     pids = {"meshd": [host.pid for host in hosts], "serf": agents}
     time.sleep(SETTLE_S)
     before = {name: (*traffic(hosts, name), *map(cpu_s, pids[name])) for name in PORTS}
     time.sleep(seconds)
-    print(f"{len(hosts)} hosts at rest for {seconds:.0f} s, a daemon and second:")
+    print(f"{len(hosts)} hosts at rest {what} for {seconds:.0f} s, a daemon and second:")
     for name in PORTS:
         now = (*traffic(hosts, name), *map(cpu_s, pids[name]))
         packets, octets, *used = (after - was for after, was in zip(now, before[name], strict=True))
@@ -120,6 +119,17 @@ def traffic(hosts: list[Host], name: str) -> tuple[int, int]:
     return packets, octets
 
 
+def broken_paths(hosts: list[Host]) -> None:
+    """Close the first host's VXLAN port, and time how long each other host takes to report its path."""
+    closed = "table inet closed { chain c { type filter hook input priority 0; udp dport 4789 drop; }; }"
+    hosts[0].run("nft", closed)
+    began, took = time.time(), []
+    for host in hosts[1:]:
+        wait_for("it is reported", 6 * len(hosts) + 30, lambda host=host: host.get("status")["health"])
+        took += [each["time"] - began for each in host.events() if each.get("alarm") == "broken-path"][:1]
+    show("established path broken -> reported by its sender", took, "s")
+
+
 def main() -> None:
     """Measure at rest, then changes."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -133,7 +143,13 @@ def main() -> None:
         try:
             changes(lab.hosts)
             with serf(lab.hosts) as agents:
-                at_rest(lab.hosts, agents, options.seconds)
+                for host in lab.hosts:
+                    subprocess.run(host.argv("nft", "-f", "-"), input=COUNT, text=True, check=True)
+                at_rest(lab.hosts, agents, options.seconds, "without endpoints")
+                for host in lab.hosts:
+                    host.json("attach", "n0", "--netns", f"/run/netns/{lab.container(host.name + 'c')}")
+                at_rest(lab.hosts, agents, options.seconds, "with an endpoint each")
+            broken_paths(lab.hosts)
         finally:
             lab.down()
 
