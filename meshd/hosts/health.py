@@ -29,7 +29,8 @@ def problems(cluster: Cluster) -> list[Alarm]:
     found += encryption.health(cluster)
     if cluster.forwarding is not None:
         networks = cluster.networks
-        here = [networks[id_] for id_ in cluster.endpoints.networks_of(cluster.me) if id_ in networks]
+        used = cluster.endpoints.networks_of(cluster.me) | cluster.served.published()
+        here = [networks[id_] for id_ in used if id_ in networks]
         found += advice(cluster.forwarding, *(desired.outward(here, version) for version in (4, 6)))
     if trouble := cluster.gossip.trouble():
         found.append(UNSENT(trouble))

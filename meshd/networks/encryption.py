@@ -38,8 +38,8 @@ def trouble(cluster: Cluster, network: Network) -> KernelError | None:
 
 
 def in_use(cluster: Cluster) -> bool:
-    """Return whether this host has an endpoint on an encrypted network."""
-    here = (cluster.networks.get(id_) for id_ in cluster.endpoints.networks_of(cluster.me))
+    """Return whether this host has an endpoint or a published service on an encrypted network."""
+    here = map(cluster.networks.get, cluster.endpoints.networks_of(cluster.me) | cluster.served.published())
     return any(network is not None and is_encrypted(network) for network in here)
 
 

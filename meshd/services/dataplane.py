@@ -38,7 +38,8 @@ class DataPlane:
         self._free: set[HostPort] = set()  # published ports that were free when this daemon opened them
         self._ports_due = False
         self._alarmed: set[HostPort] = set()
-        self._ruled: set[str] | None = None  # the bridges that have routing rules; None until it is known
+        self._ruled: set[str] = set()  # the bridges that have routing rules
+        self._rules_due = True  # the kernel may have other rules than those
         table.listeners.append(self._note)
 
     def _note(self, id_: ServiceId) -> None:
@@ -113,8 +114,8 @@ class DataPlane:
     async def recheck(self) -> None:
         """Look for new conflicts over published ports, and restore the routing rules. Raises KernelError."""
         self.follow_hosts()
-        self._ports_due = bool(self.balancer.publishers)
-        self._ruled = None if self._ruled else self._ruled
+        self._ports_due |= bool(self.balancer.publishers)
+        self._rules_due |= bool(self._ruled)
         await self._tidy()
 
     async def _tidy(self) -> None:
@@ -127,12 +128,12 @@ class DataPlane:
 
     async def _route_internal_networks(self) -> None:
         cluster = self._cluster
-        served = ((id_, cluster.networks.get(id_)) for id_ in cluster.served.networks)
-        wanted = {names.bridge(id_) for id_, network in served if network is not None and network.internal}
-        if wanted != self._ruled:
-            ours = {names.bridge(id_) for id_ in cluster.networks} | (self._ruled or set())
+        internal = {id_ for id_, network in cluster.networks.items() if network.internal}
+        wanted = {names.bridge(id_) for id_ in internal & cluster.served.networks.keys()}
+        ours = {*map(names.bridge, internal), *self._ruled}
+        if ours and (wanted != self._ruled or self._rules_due):
             await cluster.reconciler.in_kernel_thread(cluster.kernel.route_within, wanted, ours)
-            self._ruled = wanted
+            self._ruled, self._rules_due = wanted, False
 
     async def _check_ports(self) -> None:
         """Open the published ports that are free on this host, and report the others.

@@ -16,6 +16,7 @@ from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
 from meshd.services.table import ServiceId, ServiceTable, service_id
 from meshd.state import capabilities
 from meshd.state.addresses.layout import Layout
+from meshd.state.networks.request import ID
 from meshd.state.store import Change
 
 CAPABILITY = "services"
@@ -96,8 +97,8 @@ def find(cluster: Cluster, text: str) -> ServiceId:
     found = (
         [id_ for each in among if (id_ := service_id(each, name.lower())) in table] if name.isascii() else []
     )
-    if not found and not slash:
-        found = [id_ for id_ in table if id_.hex() == text]
+    if not found and ID.fullmatch(text) and bytes.fromhex(text) in table:
+        found = [bytes.fromhex(text)]
     if not found:
         raise NotFound(f"there is no service {text[:140]!r}", LIST_THEM)
     if found[1:]:

@@ -59,7 +59,8 @@ class ServiceTable(Mapping[ServiceId, Service]):
         self._endpoints = endpoints
         self._records: dict[NetworkId, dict[ServiceId, Service]] = {}  # including unknown networks'
         self._services: dict[ServiceId, Service] = {}
-        self._by_term: _Index = {}  # each service, under one term that all its backends have
+        self._by_term: _Index = {}  # each service, under the least shared term that all its backends have
+        self._term: dict[ServiceId, str] = {}
         self._endpoints_by_term: _Index = {}  # only for networks that have services
         self._backends: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._on_host: dict[HostId, set[EndpointId]] = {}  # the endpoints in ``_selected_by``
@@ -155,7 +156,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
             for endpoint_id in list(self._backends[id_]):
                 self._deselect(id_, endpoint_id)
             del self._services[id_], self._backends[id_]
-            _discard(self._by_term[before.network], _term(before), id_)
+            _discard(self._by_term[before.network], self._term.pop(id_), id_)
             if service is None and not self._by_term[before.network]:
                 del self._by_term[before.network], self._endpoints_by_term[before.network]
         if service is not None:
@@ -169,8 +170,11 @@ class ServiceTable(Mapping[ServiceId, Service]):
             for endpoint_id in self._endpoints.on(network):
                 self._index_endpoint(endpoint_id, self._endpoints[endpoint_id])
         self._services[id_], self._backends[id_] = service, {}
-        self._by_term[network].setdefault(_term(service), set()).add(id_)
-        for endpoint_id in self._endpoints_by_term[network].get(_term(service), ()):
+        terms = service.selector or (service.name,)
+        services, endpoints = self._by_term[network], self._endpoints_by_term[network]
+        self._term[id_] = min(terms, key=lambda term: len(services.get(term, ())))
+        services.setdefault(self._term[id_], set()).add(id_)
+        for endpoint_id in min((endpoints.get(term, set()) for term in terms), key=len):
             if selects(service, endpoint := self._endpoints[endpoint_id]):
                 self._select(id_, endpoint_id, endpoint)
 
@@ -193,10 +197,6 @@ class ServiceTable(Mapping[ServiceId, Service]):
         for id_ in services:
             for listener in self.listeners:
                 listener(id_)
-
-
-def _term(service: Service) -> str:
-    return service.selector[0] if service.selector else service.name
 
 
 def _terms(endpoint: Endpoint) -> tuple[str, ...]:

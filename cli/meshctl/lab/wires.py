@@ -94,7 +94,11 @@ def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:
         host = host_namespace(lab, number)
         ip("netns", "add", host)
         # The settings that systemd/90-meshd.conf applies on a real host.
-        settings = {"ipv4/ip_forward": "1", "ipv4/conf/all/arp_notify": "1"}
+        settings = {
+            "ipv4/ip_forward": "1",
+            "ipv4/conf/all/arp_notify": "1",
+            "ipv4/conf/all/send_redirects": "0",
+        }
         if ipv6:
             settings |= {"ipv6/conf/all/forwarding": "1", "ipv6/conf/all/ndisc_notify": "1"}
         set_sysctls(host, settings)

@@ -22,7 +22,7 @@ from meshd.model import EndpointId, HostId, NetworkId
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import Block, GrantBook
 from meshd.state.addresses.layout import IndexSpace
-from meshd.state.addresses.singles import singles_of
+from meshd.state.addresses.singles import SERVICES, singles_of
 from meshd.state.addresses.spans import aligned, count
 from meshd.state.addresses.usage import NetworkUse, Usage
 
@@ -164,6 +164,8 @@ def _explicit(
         if not book.valid(leaf.grant):
             raise Unconfirmed(ip, [leaf.grant])
         return want
+    if owner == SERVICES:
+        raise Unavailable(f"{ip} is set aside for a service", "choose another address")
     if owner == singles_of(space.network):
         raise Unavailable(f"{ip} is given out without what shares its index", "name it alone")
     if leaf.depth >= GRANT_DEPTH_MAX_ONE:
@@ -246,11 +248,11 @@ def _exhausted(
 
 def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[Holding]:
     """Count each owner's free indices in the automatic range. Sorted by most givable, then most free."""
-    used, nobody = usage.of(space.network).used, singles_of(space.network)
+    used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
     free: dict[HostId, int] = {}
     givable: dict[HostId, int] = {}
     for owner, block in book.blocks(space.network):
-        if owner is not None and owner != nobody:
+        if owner is not None and owner not in nobody:
             part = _free(space, used, *space.auto_part(block.start, block.end))
             free[owner] = free.get(owner, 0) + part
             givable[owner] = givable.get(owner, 0) + (part if block.depth < GRANT_DEPTH_MAX else 0)
@@ -284,14 +286,15 @@ def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockV
     """List a space as aligned prefixes in ascending order, each with its owner and free addresses.
 
     Split indices are omitted, because their addresses are owned individually (state/addresses/singles.py).
+    So are the indices of services.
     """
-    used, nobody = usage.of(space.network).used, singles_of(space.network)
+    used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
     runs: list[tuple[HostId | None, int, int]] = []
     for owner, block in book.blocks(space.network):
         start, end = space.part(block.start, block.end)
         if runs and runs[-1][0] == owner and runs[-1][2] == start:  # adjacent, from another grant
             runs[-1] = (owner, runs[-1][1], end)
-        elif start < end and owner != nobody:
+        elif start < end and owner not in nobody:
             runs.append((owner, start, end))
     return [
         BlockView(
