@@ -9,6 +9,8 @@ from meshd.endpoints.feature import FEATURE as ENDPOINTS
 from meshd.hosts.feature import FEATURE as HOSTS
 from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
+from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
+from meshd.policy.feature import FEATURE as POLICY
 from meshd.services.feature import FEATURE as SERVICES
 
 FEATURES = (
@@ -20,6 +22,8 @@ FEATURES = (
     HOSTS,
     BRIDGES,
     SERVICES,
+    POLICY,
+    POLICY_ENFORCEMENT,
     DIAGNOSE,
     DOCKER,
 )

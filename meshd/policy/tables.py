@@ -15,6 +15,7 @@ from meshd.policy.classes import ClassNumbers, Index, NetworkElements, Side, ver
 from meshd.policy.decide import EGRESS, INGRESS, Mode
 from meshd.policy.peers import endpoint_peer
 from meshd.policy.records import Policies, Update
+from meshd.policy.requests import check_attach
 from meshd.state.endpoints import Roster
 
 DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
@@ -139,6 +140,7 @@ class PolicyTables(Ruleset):
 
     @contextlib.contextmanager
     def _attaching(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
+        check_attach(self._policies.of(endpoint.network), endpoint, attachment)
         self._coming[id_] = endpoint, attachment
         self.endpoint_changed(id_, endpoint.network)
         try:

@@ -15,6 +15,7 @@ SUPPORTED: tuple[str, ...] = (
     # One name per line. Keep names short, because every suspicion of a host carries them in one datagram.
     "grants",  # needs no confirmers for grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
+    "policy",  # enforces rules and isolations, and withdraws those of an expelled host
     "services",  # balances connections to services, and publishes their ports
     "probes",  # answers tests of the data path
 )

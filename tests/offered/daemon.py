@@ -92,7 +92,7 @@ def _word(info: inspect.Type) -> str:
 WORDS: dict[type, str] = {
     inspect.StrType: "string", inspect.IntType: "integer", inspect.FloatType: "number", inspect.BoolType: "boolean",
     inspect.NoneType: "null", inspect.StructType: "object", inspect.DictType: "object", inspect.AnyType: "anything",
-    inspect.TupleType: "array", inspect.LiteralType: "string",
+    inspect.TupleType: "array", inspect.LiteralType: "string", inspect.BytesType: "string",
 }  # fmt: skip
 
 

@@ -41,6 +41,13 @@ EVENTS = {
         "key-rotated": ("key", "This host started to encrypt gossip with a new key."),
         "session-renewed": ("why", "This host started a new gossip session, with new session keys."),
     },
+    "Policy": {
+        "policy-added": (
+            "network id entry text",
+            "A rule or an isolation was added. `entry` says which, and `text` describes it.",
+        ),
+        "policy-removed": ("network id entry text", "A rule or an isolation was removed."),
+    },
     "Networks and endpoints": {
         "network-created": ("network id", "A network was created."),
         "network-updated": ("network id subnets labels", "A network's subnets or labels changed."),

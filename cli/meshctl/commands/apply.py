@@ -1,0 +1,93 @@
+"""``meshctl apply`` and ``export``: the cluster as a file. The daemon parses and validates the file."""
+
+import base64
+import io
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from meshctl.client import Client
+from meshctl.errors import Failed, WrongUsage, reason
+from meshctl.output import Invocation, write
+from meshctl.report import warn
+from meshctl.table import escaped
+
+FILE_MAX_BYTES = 750_000  # in base64, it must fit in a request of 1 MiB
+APPLY_S = 600.0  # a large file takes many steps, and each waits for all hosts
+MARKS = {"add": "+", "change": "~", "remove": "-"}
+
+
+@click.command()
+@click.option(
+    "-f",
+    "--file",
+    "files",
+    type=click.Path(readable=False, allow_dash=True),
+    required=True,
+    multiple=True,
+    help="The TOML file, or - for standard input.",
+)
+@click.option(
+    "--dry-run", is_flag=True, help="Show the changes and run the file's tests, but change nothing."
+)
+@click.option("--prune", is_flag=True, help="Also remove everything that the file does not mention.")
+@click.pass_obj
+def apply(invocation: Invocation, files: tuple[str, ...], dry_run: bool, prune: bool) -> None:
+    """Make the cluster's networks, services, DNS records and policy match a file.
+
+    The command prints the differences. If the file has an error or one of its tests fails, nothing is
+    changed. docs/apply.md describes the format, and `meshctl export` writes it.
+    """
+    if files[1:]:
+        raise WrongUsage(
+            f"--file: given {len(files)} times", "join the files: cat a.toml b.toml | meshctl apply -f -"
+        )
+    name = "standard input" if files[0] == "-" else escaped(files[0].encode(errors="replace").decode())
+    content = base64.b64encode(_read(files[0], name)).decode()
+    body = {"name": name[-255:], "content": content, "dry_run": dry_run, "prune": prune}
+    result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body)[1]
+    for warning in result["warnings"]:
+        warn(warning)
+    invocation.emit(result, lambda: _lines(result))
+
+
+def _read(path: str, name: str) -> bytes:
+    try:
+        if path == "-":
+            content = sys.stdin.buffer.read(FILE_MAX_BYTES + 1) if sys.stdin else b""
+        else:
+            with open(path, "rb") as file:
+                content = file.read(FILE_MAX_BYTES + 1)
+    except OSError as error:
+        raise Failed(f"{name} cannot be read: {reason(error)}; nothing was changed") from None
+    if len(content) > FILE_MAX_BYTES:
+        raise Failed(f"{name} is larger than {FILE_MAX_BYTES:,} bytes; nothing was changed", "split the file")
+    return content
+
+
+def _lines(result: dict[str, Any]) -> Iterator[str]:
+    for change in result["changes"]:
+        detail = f": {change['detail']}" if change["detail"] else ""
+        yield f"{MARKS[change['action']]} {change['kind']} {change['name']}{detail}"
+    count, tests = len(result["changes"]), result["tests"]
+    passed = f"{tests} test{'s' * (tests > 1)} passed; " if tests else ""
+    changes = f"{count} change{'s' * (count > 1)} {'would be made' if result['dry_run'] else 'made'}"
+    yield passed + (changes if count else "no changes")
+
+
+@click.command()
+@click.pass_obj
+def export(invocation: Invocation) -> None:
+    """Print the cluster's networks, services, DNS records and policy as a file for `meshctl apply`.
+
+    The output includes this host's bridge networks, but not those of other hosts.
+    """
+    found = Client(invocation.socket).get("export")
+    if invocation.output == "json":
+        invocation.emit(found, list)
+    else:
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(encoding="utf-8")  # TOML's encoding, whatever the locale
+        write(found["toml"])

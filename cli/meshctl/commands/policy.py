@@ -1,0 +1,219 @@
+"""``meshctl policy``: isolate endpoints, allow traffic between them, and see what was denied."""
+
+from collections.abc import Iterator
+from http import HTTPStatus
+from typing import Any
+
+import click
+
+from meshctl import batch
+from meshctl.client import Client
+from meshctl.errors import EXIT_FAILED, WrongUsage
+from meshctl.group import Group
+from meshctl.listing import Choice, Column, Listing, Record
+from meshctl.output import Invocation
+from meshctl.params import NETWORK, WORD, Name
+from meshctl.report import note, removed, warn
+
+SHORT_ID = 8
+END = Name("endpoints", "services")
+
+
+def _end(entry: Record, key: str, direction: str) -> object:
+    """Return a rule's selector at one end. An isolation is shown at the end that it restricts."""
+    return entry["select"] if entry["direction"] == direction else entry[key]
+
+
+def _action(entry: Record) -> str:
+    if entry["kind"] == "rule":
+        return "allow"
+    return f"{'audit' if entry['audit'] else 'isolate'} {entry['direction']}"
+
+
+ENTRIES = Listing(
+    Column("ID", lambda entry: entry["id"][:SHORT_ID]),
+    Column("NETWORK", "network", cut=True),
+    Column("ACTION", _action),
+    Column("FROM", lambda entry: _end(entry, "from", "egress"), cut=True),
+    Column("TO", lambda entry: _end(entry, "to", "ingress"), cut=True),
+    Column("PORTS", lambda entry: "all" if entry["ports"] == [] else entry["ports"], cut=True),
+    quiet="ID",
+)
+
+DENIED = Listing(
+    Column("NETWORK", "network", cut=True),
+    Column("FROM", "from", cut=True),
+    Column("TO", "to", cut=True),
+    Column("PORT", "port"),
+    Column("PACKETS", "packets"),
+    Column("VERDICT", "verdict"),
+    Column("DIRECTION", "direction"),
+    Column("HOST", "host", cut=True),
+    quiet="FROM",
+)
+
+on_network = click.option("--network", type=NETWORK, help="Show only this network.")
+
+
+@click.group(cls=Group)
+def policy() -> None:
+    """Control which endpoints may talk to each other.
+
+    All traffic on a network passes until you isolate endpoints. An isolated endpoint gets only the traffic
+    that a rule allows, plus replies and DNS.
+
+    A selector is an endpoint's name, a service, labels that must all match (app=web,tier=front), a CIDR,
+    host, outside, or '*'.
+    """
+
+
+@policy.command()
+@click.argument("network", type=NETWORK)
+@click.option(
+    "--select",
+    type=WORD,
+    metavar="SELECTOR",
+    multiple=True,
+    help="Isolate only the endpoints with this name, service or labels.  [default: all]",
+)
+@click.option(
+    "--ingress", is_flag=True, help="Restrict the connections that they accept. This is the default."
+)
+@click.option("--egress", is_flag=True, help="Restrict the connections that they open.")
+@click.option("--audit", is_flag=True, help="Count what would be dropped, but drop nothing.")
+@click.pass_obj
+def isolate(invocation: Invocation, /, select: tuple[str, ...], **wanted: Any) -> None:
+    """Drop the traffic of endpoints on NETWORK unless a rule allows it.
+
+    This also applies to endpoints that start later. To end audit mode, repeat the command without --audit.
+    """
+    body = {**wanted, "select": _once("--select", select or ("*",))}
+    _changed(invocation, *Client(invocation.socket).post("policy", "isolations", body=body))
+
+
+@policy.command()
+@click.argument("network", type=NETWORK)
+@click.option(
+    "--from", "source", type=END, metavar="SELECTOR", required=True, multiple=True, help="Who may connect."
+)
+@click.option("--to", type=END, metavar="SELECTOR", required=True, multiple=True, help="To whom.")
+@click.option(
+    "--port",
+    "ports",
+    type=WORD,
+    metavar="PORT",
+    multiple=True,
+    help="Allow only this port: 5432, 53/udp, 8000-8100, or icmp for ping. Repeatable.  [default: all]",
+)
+@click.pass_obj
+def allow(
+    invocation: Invocation, network: str, source: tuple[str, ...], to: tuple[str, ...], ports: tuple[str, ...]
+) -> None:
+    """Allow connections from one selector to another on NETWORK.
+
+    One rule serves both ends: the caller's egress isolation and the callee's ingress isolation.
+    """
+    body = {"network": network, "from": _once("--from", source), "to": _once("--to", to), "ports": ports}
+    _changed(invocation, *Client(invocation.socket).post("policy", "rules", body=body))
+
+
+def _once(option: str, values: tuple[str, ...]) -> str:
+    """Refuse a repeated option, of which click would silently keep the last."""
+    if values[1:]:
+        hint = "run the command once for each selector; join labels that must all match with commas"
+        raise WrongUsage(f"{option}: given {len(values)} times", hint)
+    return values[0]
+
+
+def _changed(invocation: Invocation, status: int, change: Record) -> None:
+    if status == HTTPStatus.OK:
+        note("the policy has this entry already")
+    _warn(change)
+    invocation.emit(change, lambda: ENTRIES.lines(invocation, change["entries"]))
+
+
+def _warn(answer: Record) -> Record:
+    for warning in answer.get("warnings", ()):
+        warn(warning)
+    return answer
+
+
+@policy.command("ls")
+@on_network
+@ENTRIES.command
+def list_entries(invocation: Invocation, network: str | None) -> list[Record]:
+    """List the isolations and rules."""
+    found: list[Record] = Client(invocation.socket).get("policy", network=network)
+    return found
+
+
+@policy.command()
+@batch.names("ids", metavar="ID...")
+@click.pass_context
+def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
+    """Remove rules or isolations.
+
+    Connections that only a removed rule allowed stop at once. It is not an error if an id does not exist.
+    """
+    client = Client(ctx.obj.socket)
+    batch.for_each(
+        ctx, ids, lambda id_: _warn(removed(lambda: client.delete("policy", "entries", id_))), lambda _: []
+    )
+
+
+@policy.command()
+@click.argument("source", type=END, metavar="FROM")
+@click.argument("destination", type=END, metavar="TO")
+@click.option(
+    "--port",
+    type=WORD,
+    metavar="PORT",
+    multiple=True,
+    help="The port: 5432, 53/udp, 8000-8100, or icmp for ping.  [default: all]",
+)
+@click.option("--network", type=NETWORK, help="The network, if FROM and TO share several.")
+@click.pass_context
+def test(
+    ctx: click.Context, source: str, destination: str, port: tuple[str, ...], network: str | None
+) -> None:
+    """Tell whether the policy lets FROM connect to TO, without sending a packet.
+
+    FROM and TO are selectors or addresses. The exit status is 0 if every such connection is allowed, and 1
+    if any is denied.
+    """
+    if port[1:]:
+        raise WrongUsage(f"--port: given {len(port)} times", "run the command once for each port")
+    query = {"from": source, "to": destination, "port": port[0] if port else None, "network": network}
+    found = Client(ctx.obj.socket).get("policy", "test", **query)
+    ctx.obj.emit(found, lambda: _verdict_lines(found))
+    ctx.exit(0 if found["allowed"] else EXIT_FAILED)
+
+
+def _verdict_lines(found: Record) -> Iterator[str]:
+    yield f"{'allowed' if found['allowed'] else 'denied'}: {found['reason']}"
+    if found["remedy"]:
+        yield f"to allow it: {found['remedy']}"
+
+
+@policy.command()
+@on_network
+@click.option("--suggest", is_flag=True, help="Print the commands that would allow these flows.")
+@DENIED.options
+def denied(invocation: Invocation, choice: Choice, network: str | None, suggest: bool) -> None:
+    """Show who tried to reach whom without a rule, on all hosts.
+
+    The verdict is "dropped", or "audit" if the packets were only counted. A flow leaves the list once the
+    policy allows it. Read suggested commands before you run them: they also allow unwanted attempts.
+    """
+    if suggest and choice.write:
+        raise WrongUsage("--suggest excludes --quiet and --format")
+    answer = _warn(Client(invocation.socket).get("policy", "denied", network=network))
+    flows = [flow for flow in answer["flows"] if choice.wanted(flow)]
+    flows = choice.order(flows) if choice.order else flows
+    if suggest:
+        commands = [*dict.fromkeys(flow["remedy"] for flow in flows if flow["remedy"])]
+        invocation.emit(commands, lambda: commands)
+    else:
+        invocation.emit(
+            flows, lambda: choice.write(flows) if choice.write else DENIED.lines(invocation, flows)
+        )

@@ -1,0 +1,174 @@
+"""Parses and validates the file that `meshctl apply` takes (docs/apply.md). No I/O."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from meshd import config
+from meshd.dns.records import read_address, read_name
+from meshd.model import Rule
+from meshd.policy.apply import tables
+from meshd.policy.apply.lines import Place
+from meshd.policy.apply.tables import Source, Table
+from meshd.policy.requests import rule_of
+from meshd.policy.selectors import ALL_PORTS, Ports, Selector, parse_port, parse_ports, parse_selector
+from meshd.services import spec
+from meshd.state.networks.request import NetworkRequest
+
+FORMAT = 1
+SWITCHES = ("encrypted", "kubernetes")  # network options that have a key of their own, as they have a flag
+NETWORK_KEYS = (
+    "driver", "subnets", "gateways", "ip_range", "exclude", "ipv6", "internal", "host_access", "broadcast",
+    *SWITCHES, "mtu", "vni", "parent", "mode", "options", "labels",
+)  # fmt: skip
+
+
+class Isolate(NamedTuple):
+    """The options of one `meshctl policy isolate`."""
+
+    place: Place
+    select: str
+    ingress: bool
+    egress: bool
+    audit: bool
+
+
+class Expectation(NamedTuple):
+    """One of the file's tests."""
+
+    place: Place
+    source: Selector
+    destination: Selector
+    ports: Ports
+    allow: bool  # every such flow must be allowed; otherwise every one must be dropped
+
+
+class Section(NamedTuple):
+    """What the file says about one network."""
+
+    place: Place
+    request: NetworkRequest
+    services: dict[str, spec.Settings]
+    isolate: list[Isolate]
+    rules: list[Rule]  # without the network's id
+    tests: list[Expectation]
+
+
+class Document(NamedTuple):
+    """A whole file."""
+
+    source: Source
+    networks: dict[str, Section]
+    dns: set[tuple[str, bytes]]  # names and addresses
+    empty: bool  # it has only comments and blank lines
+
+
+def parse(name: str, content: bytes) -> Document:
+    """Parse a file. Raises BadRequest."""
+    top = tables.read(name, content)
+    if top.values.get("version", FORMAT) != FORMAT:
+        raise top.error(f"this version of meshd reads only version = {FORMAT}", "", "version")
+    top.only("version", "network", "dns")
+    networks = top.table("network")
+    sections = {each: _section(each, networks.table(each)) for each in networks.values}
+    return Document(top.source, sections, set(_dns(top.table("dns"), "")), empty=not top.values)
+
+
+def _section(name: str, table: Table) -> Section:
+    table.only(*NETWORK_KEYS, "service", "isolate", "allow", "test")
+    request = NetworkRequest(
+        name=name,
+        driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),
+        subnets=table.texts("subnets"),
+        gateways=table.texts("gateways"),
+        ip_range=table.texts("ip_range"),
+        exclude=table.texts("exclude"),
+        ipv6=table.flag("ipv6"),
+        internal=table.flag("internal"),
+        mtu=table.number("mtu", 65535),
+        vni=table.number("vni", config.VNI_MAX),
+        options=table.pairs("options") | {key: "yes" for key in SWITCHES if table.flag(key)},
+        labels=table.pairs("labels"),
+        host_access=table.flag("host_access"),
+        broadcast=table.flag("broadcast"),
+        parent=table.text("parent") or None,
+        mode=table.text("mode") or None,
+    )
+    return Section(
+        table.place,
+        request,
+        _services(table.table("service")),
+        [*map(_isolate, table.tables("isolate"))],
+        [*map(_rule, table.tables("allow"))],
+        [*map(_test, table.tables("test"))],
+    )
+
+
+def _services(services: Table) -> dict[str, spec.Settings]:
+    found = {}
+    for key in services.values:
+        table = services.table(key)
+        table.only("select", "ports", "publish", "check", "affinity", required=("ports",))
+        given = spec.Settings(
+            ports=table.texts("ports"),
+            selector=tuple(part.strip() for text in table.texts("select") for part in text.split(",")),
+            published=table.texts("publish"),
+            check=table.text("check"),
+            affinity=table.flag("affinity"),
+        )
+        with table.source.at(*table.place):
+            name, settings = spec.parse_name(key), spec.parse_settings(given)
+        if name in found:
+            raise table.error(f"service {name} appears twice, because case does not matter in its name")
+        found[name] = settings
+    return found
+
+
+def _isolate(table: Table) -> Isolate:
+    table.only("select", "ingress", "egress", "audit")
+    ingress, egress = table.flag("ingress"), table.flag("egress")
+    if "ingress" in table.values and not (ingress or egress):
+        raise table.error("it isolates neither ingress nor egress", "set one to true, or delete the entry")
+    select = str(_selector(table, "select")) if "select" in table.values else "*"
+    return Isolate(table.place, select, ingress, egress, table.flag("audit"))
+
+
+def _rule(table: Table) -> Rule:
+    table.only("from", "to", "ports", required=("from", "to"))
+    source, destination, ports = _selector(table, "from"), _selector(table, "to"), table.texts("ports")
+    if "ports" in table.values and not ports:
+        raise table.error("the list is empty", "list ports, or delete the key to allow all traffic", "ports")
+    with table.source.at(*table.place, "ports"):
+        parse_ports(ports)
+    with table.source.at(*table.place):
+        return rule_of(b"", str(source), str(destination), ports)
+
+
+def _test(table: Table) -> Expectation:
+    table.only("from", "to", "port", "expect", required=("from", "to", "expect"))
+    port, expect = table.text("port"), table.text("expect").lower()
+    if expect not in ("allow", "deny"):
+        raise table.error(f'expected "allow" or "deny", but found {expect[:80]!r}', "", "expect")
+    with table.source.at(*table.place, "port"):
+        ports = parse_port(port) if port else ALL_PORTS
+    return Expectation(
+        table.place, _selector(table, "from"), _selector(table, "to"), ports, expect == "allow"
+    )
+
+
+def _selector(table: Table, key: str) -> Selector:
+    text = table.text(key)
+    with table.source.at(*table.place, key):
+        return parse_selector(text)
+
+
+def _dns(table: Table, prefix: str) -> Iterator[tuple[str, bytes]]:
+    for key, value in table.values.items():
+        if isinstance(value, dict) and value:  # TOML reads printer.lan without quotes as nested tables
+            yield from _dns(table.table(key), f"{prefix}{key}.")
+            continue
+        addresses = table.texts(key)
+        if not addresses:
+            raise table.error("the name has no address", "add one, or delete the name", key)
+        with table.source.at(*table.place, key):
+            found = [(read_name(prefix + key), read_address(address)) for address in addresses]
+        yield from found

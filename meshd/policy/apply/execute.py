@@ -1,0 +1,130 @@
+"""Carries out a plan, in an order that never opens what both states forbid, nor closes what both allow.
+
+order.py orders each network's policy around the change of its services. In addition:
+
+* Ports stop being published first, and start last, because a published port is a way in from outside.
+* A new network is created after its policy, so that its first endpoint is protected.
+* Networks are removed before others are created, so that a new one can take over a subnet.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import msgspec
+
+from meshd.dns import records as dns
+from meshd.errors import MeshdError
+from meshd.model import Kind, NetworkId, text_ip
+from meshd.networks import networks
+from meshd.networks.removal import remove_network
+from meshd.networks.update import update_network
+from meshd.policy.apply.order import Step, order
+from meshd.policy.apply.plan import Target
+from meshd.policy.apply.survey import Plan
+from meshd.policy.apply.tables import UNCHANGED
+from meshd.policy.editor import Editor
+from meshd.policy.propagation import RECORDS_AT_ONCE, Rollout
+from meshd.runtime.cluster import Cluster
+from meshd.services import manage
+from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
+from meshd.services.table import service_id
+
+
+async def execute(cluster: Cluster, plan: Plan) -> list[str]:
+    """Make the changes and return warnings. Raises MeshdError, after which some may have been made."""
+    run = _Run(cluster, plan.targets)
+    try:
+        await run.all()
+        for name, ip in plan.dns_add:
+            await dns.add(cluster, dns.RecordRequest(name, text_ip(ip)))
+        for name, ip in plan.dns_remove:
+            await dns.remove(cluster, name, text_ip(ip))
+    except MeshdError as error:
+        error.what = f"{error.what.replace(UNCHANGED, '')}; the file may have been applied in part"
+        again = "apply the file again to finish; --dry-run shows what is left"
+        error.hint = f"{error.hint}; then {again}" if error.hint else again
+        raise
+    return [*dict.fromkeys(run.warnings), *run.rollout.warnings()]
+
+
+class _Run:
+    """The changes to networks, services and policy."""
+
+    def __init__(self, cluster: Cluster, targets: Sequence[Target]) -> None:
+        self._cluster, self._targets = cluster, targets
+        self._services: dict[NetworkId, Mapping[str, Settings]] = {}  # as last set
+        self.rollout = Rollout(cluster)
+        self.warnings: list[str] = []
+
+    async def all(self) -> None:
+        for target in self._targets:
+            if target.remove:  # its services and policy end with it
+                await remove_network(self._cluster, target.present.id.hex())
+        self._targets = [target for target in self._targets if not target.remove]
+        orders = [order(target.present.policy, target.policy) for target in self._targets]
+        await self._set_services(lambda target: _narrowed(target.present.services, target.services))
+        for steps in zip(*(each.before for each in orders), strict=True):
+            await self._take(steps)
+        for target in self._targets:
+            await self._change_network(target)
+        await self._set_services(lambda target: _narrowed(target.services, target.present.services))
+        for steps in zip(*(each.after for each in orders), strict=True):
+            await self._take(steps)
+        await self._set_services(lambda target: target.services)
+
+    async def _take(self, steps: Iterable[Step]) -> None:
+        """Take one step on each network."""
+        editor = self._cluster.part(Editor)
+        await self.rollout.commit([
+            item
+            for target, step in zip(self._targets, steps, strict=True)
+            for item in editor.records_of(step, local=target.present.network.driver == "bridge")
+        ])  # fmt: skip
+
+    async def _change_network(self, target: Target) -> None:
+        if target.create is not None:
+            subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)  # as tested
+            request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
+            await networks.create_network(self._cluster, request, network_id=target.present.id)
+        for update in target.updates:
+            await update_network(self._cluster, target.present.id.hex(), update)
+
+    async def _set_services(self, wanted: Callable[[Target], Mapping[str, Settings]]) -> None:
+        """Give each network exactly these services, and wait until all hosts have them."""
+        changed = []
+        for target in self._targets:
+            network, after = target.present.id, wanted(target)
+            before = self._services.get(network, target.present.services)
+            for name in sorted(
+                before.keys() | after.keys(), key=after.__contains__
+            ):  # removals free addresses
+                if before.get(name) != after.get(name):
+                    await self._set_service(network, name, before.get(name), after.get(name))
+                    changed.append(service_id(network, name))
+            self._services[network] = after
+        items = [item for id_ in changed if (item := self._cluster.store.get(Kind.SERVICE, id_))]
+        for start in range(0, len(items), RECORDS_AT_ONCE):
+            await self.rollout.confirm(items[start : start + RECORDS_AT_ONCE])
+
+    async def _set_service(
+        self, network: NetworkId, name: str, before: Settings | None, after: Settings | None
+    ) -> None:
+        cluster, path = self._cluster, f"{network.hex()}/{name}"
+        if after is None:
+            await manage.remove(cluster, path)
+        elif before is None:
+            request = ServiceRequest(network.hex(), name, **after._asdict())
+            self.warnings += (await manage.create(cluster, request)).warnings
+        else:
+            self.warnings += (await manage.update(cluster, path, ServiceUpdate(**after._asdict()))).warnings
+
+
+def _narrowed(services: Mapping[str, Settings], others: Mapping[str, Settings]) -> dict[str, Settings]:
+    """Return ``services`` with only those published ports that ``others`` have too."""
+    return {
+        name: settings._replace(
+            published=tuple(
+                port for port in settings.published if name in others and port in others[name].published
+            )
+        )
+        for name, settings in services.items()
+    }

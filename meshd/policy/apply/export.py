@@ -1,0 +1,90 @@
+"""Writes networks, services, DNS records and policy as a file that document.py accepts. No I/O."""
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from meshd.model import Isolation, Network, text_ip
+from meshd.policy.apply.document import FORMAT, SWITCHES
+from meshd.policy.apply.lines import key, quoted
+from meshd.policy.apply.order import State
+from meshd.policy.apply.plan import Present
+from meshd.policy.selectors import NAME_PREFIX, Form, Selector
+from meshd.state.networks.lan import LAN_DRIVERS, asked_options, mode_of, parent_of
+from meshd.state.networks.request import BUILTIN_NAMES
+
+
+def export(networks: Iterable[Present], dns: Mapping[str, Iterable[bytes]]) -> str:
+    """Return the file's text. Equal states give equal texts."""
+    lines = [f"version = {FORMAT}"]
+    for each in sorted(networks, key=lambda each: each.network.name):
+        unused_builtin = each.network.name in BUILTIN_NAMES and not any(each.policy)
+        if not (unused_builtin or each.network.removing):
+            lines += _section(each)
+    if dns:
+        lines += ["", "[dns]", *_assignments({name: sorted(map(text_ip, dns[name])) for name in sorted(dns)})]
+    return "\n".join(lines) + "\n"
+
+
+def _section(present: Present) -> Iterator[str]:
+    network, services, policy = present.network, present.services, present.policy
+    header = f"network.{key(network.name)}"
+    yield from ("", f"[{header}]")
+    if network.name not in BUILTIN_NAMES:  # each host has chosen its own settings for those
+        yield from _assignments(_settings(network))
+    isolations = sorted(policy.isolations.values(), key=lambda each: (each.selector, each.egress, each.audit))
+    yield from _array("isolate", [_isolation(each, policy) for each in isolations])
+    rules = sorted((rule.source, rule.destination, rule.ports) for rule in policy.rules.values())
+    yield from _array("allow", [dict(zip(("from", "to", "ports"), rule, strict=True)) for rule in rules])
+    for name, service in sorted(services.items()):
+        yield from ("", f"[{header}.service.{key(name)}]")
+        yield from _assignments({
+            "select": ",".join(service.selector), "ports": service.ports, "publish": service.published,
+            "check": service.check, "affinity": service.affinity,
+        })  # fmt: skip
+
+
+def _settings(network: Network) -> dict[str, object]:
+    options, on_lan = asked_options(network), network.driver in LAN_DRIVERS
+    subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)  # as a new network orders them
+    return {
+        "driver": network.driver,
+        "subnets": [subnet.cidr for subnet in subnets],
+        "gateways": [subnet.gateway for subnet in subnets],
+        "ip_range": network.ip_range,
+        "exclude": network.exclude,
+        "internal": network.internal,
+        "host_access": network.host_access,
+        "broadcast": network.broadcast,
+        **{switch: options.pop(switch, None) is not None for switch in SWITCHES},
+        "mtu": network.mtu,
+        "vni": network.vni,
+        "parent": on_lan and parent_of(network),
+        "mode": on_lan and mode_of(network),
+        "options": dict(sorted(options.items())),
+        "labels": dict(sorted(network.labels.items())),
+    }
+
+
+def _isolation(isolation: Isolation, policy: State) -> dict[str, object]:
+    select = isolation.selector
+    service = policy.services.get(select)
+    if service is not None and service.backends != Selector(Form.NAME, select):
+        select = NAME_PREFIX + select  # or `apply` would isolate the service's backends too
+    return {"select": select, "egress": isolation.egress, "audit": isolation.audit}
+
+
+def _array(name: str, entries: list[dict[str, object]]) -> list[str]:
+    rows = [f"  {{ {', '.join(_assignments(entry))} }}," for entry in entries]
+    return [f"{name} = [", *rows, "]"] if rows else []
+
+
+def _assignments(values: Mapping[str, object]) -> list[str]:
+    """Format the values that are not empty, false or zero."""
+    return [f"{key(name)} = {_value(value)}" for name, value in values.items() if value]
+
+
+def _value(value: object) -> str:
+    if isinstance(value, dict):
+        return f"{{ {', '.join(f'{key(name)} = {_value(each)}' for name, each in value.items())} }}"
+    if isinstance(value, (list, tuple)):
+        return f"[{', '.join(map(_value, value))}]"
+    return quoted(value) if isinstance(value, str) else str(value).lower()

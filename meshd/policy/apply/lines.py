@@ -1,0 +1,113 @@
+"""Finds the line of a value in a TOML document, which tomllib does not report. No I/O."""
+
+import re
+import tomllib
+from collections import Counter
+
+Place = tuple[str | int, ...]
+"""The keys and array indices that lead to a value."""
+
+_TOKEN = re.compile(
+    r'''\#[^\n]*|"""(?:\\.|[^\\])*?"{3,5}|'{3}.*?'{3,5}|"(?:\\.|[^"\\])*"|'[^']*'|[^\s\#"'\[\]{}=,]+|\S|\n''',
+    re.DOTALL,
+)
+
+
+def line_of(text: str, place: Place) -> int:
+    """Return the line of a value, or of its nearest parent, or else 0. ``text`` must be valid TOML."""
+    lines = _Scanner(text).lines
+    return next((lines[place[:end]] for end in range(len(place), 0, -1) if place[:end] in lines), 0)
+
+
+def dotted(place: Place) -> str:
+    """Format a place as network.blue.allow[2].from. Arrays count from 1, as lines do."""
+    parts = (f"[{part + 1}]" if isinstance(part, int) else f".{key(part)}" for part in place)
+    return "".join(parts).removeprefix(".")
+
+
+def key(text: str) -> str:
+    """Return a TOML key, quoted if necessary."""
+    return text if re.fullmatch(r"[A-Za-z0-9_-]+", text) else quoted(text)
+
+
+def quoted(text: str) -> str:
+    """Return a TOML string."""
+    escaped = (f"\\{c}" if c in '"\\' else c if c.isprintable() else f"\\U{ord(c):08X}" for c in text)
+    return f'"{"".join(escaped)}"'
+
+
+class _Scanner:
+    """Records the first line on which each place appears."""
+
+    def __init__(self, text: str) -> None:
+        self.lines: dict[Place, int] = {}
+        self._tokens: list[tuple[str, int]] = []  # with their lines; the next token is the last
+        self._lengths: Counter[Place] = Counter()  # of the arrays of tables
+        line = 1
+        for token in _TOKEN.findall(text + "\n"):
+            if not token.startswith("#"):
+                self._tokens.append((token, line))
+            line += token.count("\n")
+        self._tokens.reverse()
+        table: Place = ()
+        while self._tokens:
+            if self._skip("["):
+                table = self._header()
+            elif not self._skip("\n"):
+                self._pair(table)
+
+    def _skip(self, *tokens: str) -> bool:
+        """Consume the next token if it is one of these."""
+        found = self._tokens[-1][0] in tokens
+        if found:
+            self._tokens.pop()
+        return found
+
+    def _note(self, place: Place) -> Place:
+        self.lines.setdefault(place, self._tokens[-1][1])
+        return place
+
+    def _keys(self, end: str) -> list[str]:
+        """Consume a dotted key and the token ``end``, and return the key's parts."""
+        text = ""
+        while not self._skip(end):
+            text += self._tokens.pop()[0]
+        parts: list[str] = []
+        nested: object = tomllib.loads(f"{text} = 0")
+        while isinstance(nested, dict):
+            ((part, nested),) = nested.items()
+            parts.append(part)
+        return parts
+
+    def _header(self) -> Place:
+        is_array = self._skip("[")
+        parts = self._keys("]")
+        place: Place = ()
+        for number, part in enumerate(parts, 1):
+            place = self._note((*place, part))
+            if is_array and number == len(parts):
+                self._lengths[place] += 1
+            if place in self._lengths:
+                place = self._note((*place, self._lengths[place] - 1))
+        self._skip("]")
+        return place
+
+    def _pair(self, place: Place) -> None:
+        for part in self._keys("="):
+            place = self._note((*place, part))
+        self._value(place)
+
+    def _value(self, place: Place) -> None:
+        if self._skip("["):
+            index = 0
+            while not self._skip("]"):
+                if not self._skip(",", "\n"):
+                    self._value(self._note((*place, index)))
+                    index += 1
+        elif self._skip("{"):
+            while not self._skip("}"):
+                if not self._skip(",", "\n"):
+                    self._pair(place)
+        else:
+            while self._tokens[-1][0] not in (",", "]", "}", "\n"):  # a date and a time are two tokens
+                self._tokens.pop()

@@ -1,0 +1,79 @@
+"""Orders the changes that take one network's policy from its present state to another. No I/O.
+
+After any part of the steps, and any part of one step, a flow is allowed if both states allow it, and is
+dropped if both drop it.
+
+A rule that names a service changes its meaning with that service. So while services change, such rules are
+replaced by temporary ones that spell out the old and the new meaning.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from meshd.model import Isolation, Rule
+from meshd.policy import records
+from meshd.policy.decide import Policy
+from meshd.policy.records import Entry
+from meshd.policy.rules import Served, expand
+from meshd.policy.selectors import ALL_PORTS, PORTS_MAX, Ports
+
+
+class State(NamedTuple):
+    """One network's policy. Entries are keyed by record id."""
+
+    isolations: Mapping[bytes, Isolation] = {}
+    rules: Mapping[bytes, Rule] = {}
+    services: Mapping[str, Served] = {}
+
+    def policy(self) -> Policy:
+        """Build the policy, so that flows can be decided."""
+        return Policy.of(*self)
+
+
+class Step(NamedTuple):
+    """Changes that may take effect in any order. Every host must have them before the next step begins."""
+
+    add: tuple[Entry, ...] = ()
+    remove: tuple[Entry, ...] = ()
+
+
+class Order(NamedTuple):
+    """The steps before the services change, and those after."""
+
+    before: tuple[Step, ...]
+    after: tuple[Step, ...]
+
+
+def order(old: State, new: State) -> Order:
+    """Return the steps from ``old`` to ``new``. The numbers of steps are fixed, and a step may be empty."""
+    names = old.services.keys() | new.services.keys()
+    changing = {name for name in names if old.services.get(name) != new.services.get(name)}
+    interim: dict[bytes, Rule] = {}  # allows what either state allows, whatever the services are
+    for state in (old, new):
+        for id_, rule in state.rules.items():
+            if changing & {rule.source, rule.destination}:
+                interim |= {records.id_of(each): each for each in _spelled_out(rule, state.services)}
+            else:
+                interim[id_] = rule
+    before = (
+        Step(add=missing(interim, old.rules)),
+        Step(add=missing(new.isolations, old.isolations)),
+        Step(remove=missing(old.isolations, new.isolations) + missing(old.rules, interim)),
+    )
+    return Order(before, (Step(add=missing(new.rules, interim)), Step(remove=missing(interim, new.rules))))
+
+
+def missing(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
+    """Return the entries of ``wanted`` that are not in ``there``."""
+    return tuple(entry for id_, entry in wanted.items() if id_ not in there)
+
+
+def _spelled_out(rule: Rule, services: Mapping[str, Served]) -> Iterable[Rule]:
+    """Yield rules that allow the same flows as ``rule``, but name no service."""
+    ends: dict[tuple[str, str], list[Ports]] = {}
+    for permit in sorted(expand(rule, services)):
+        ends.setdefault((str(permit.source), str(permit.destination)), []).append(permit.ports)
+    for (source, destination), ports in ends.items():
+        for start in range(0, len(ports), PORTS_MAX):
+            texts = () if ALL_PORTS in ports else tuple(map(str, ports[start : start + PORTS_MAX]))
+            yield Rule(rule.network, source, destination, texts)

@@ -1,0 +1,255 @@
+"""Compares a file with the cluster's state, validates the differences and runs the file's tests. No I/O."""
+
+import ipaddress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from meshd.errors import BadRequest, Conflict
+from meshd.model import Endpoint, Isolation, Network, NetworkId, Rule, Subnet, text_first, text_ip
+from meshd.networks.update import NetworkUpdate
+from meshd.policy import records, requests
+from meshd.policy.apply.document import Document, Section
+from meshd.policy.apply.order import State, missing
+from meshd.policy.apply.tables import UNCHANGED, Source
+from meshd.policy.examine import Scene, explain, imagined_note
+from meshd.policy.served import served
+from meshd.services import spec
+from meshd.state.addresses.layout import parse_address
+from meshd.state.networks.matching import differences
+from meshd.state.networks.request import NetworkRequest, check_labels
+from meshd.state.networks.subnets import choose_gateways, parse_prefix
+
+FAILURES_SHOWN = 20
+SETTING_KEYS = {"selector": "select", "published": "publish"}  # where the file's key differs from the field
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """One difference between the file and the cluster."""
+
+    action: Literal["add", "change", "remove"]
+    kind: Literal["network", "service", "dns", "isolation", "rule"]
+    name: str  # of the network, the service (NETWORK/NAME) or the DNS record
+    detail: str = ""
+
+
+class Present(NamedTuple):
+    """One network as it is, or as it will be right after its creation."""
+
+    id: NetworkId
+    network: Network
+    services: Mapping[str, spec.Settings] = {}
+    policy: State = State()
+    endpoints: Sequence[Endpoint] = ()
+
+
+class Target(NamedTuple):
+    """What one network is to become."""
+
+    present: Present
+    services: Mapping[str, spec.Settings]
+    policy: State
+    create: NetworkRequest | None = None
+    updates: Sequence[NetworkUpdate] = ()
+    remove: bool = False
+
+    def differences(self) -> Iterator[Difference]:
+        """List what changes."""
+        network, old, new = self.present.network, self.present.policy, self.policy
+        name = network.name
+        if self.create is not None:
+            yield Difference("add", "network", name, " ".join((network.driver, *self.create.subnets)))
+        for update in self.updates:
+            words = [f"add subnet {subnet}" for subnet in update.add_subnets]
+            words += (f"label {key}={value}" for key, value in update.labels.items())
+            words += (f"remove label {key}" for key in update.remove_labels)
+            yield Difference("change", "network", name, "; ".join(words))
+        for service in sorted(self.services.keys() | self.present.services.keys()):
+            before, after = self.present.services.get(service), self.services.get(service)
+            if after is None:
+                yield Difference("remove", "service", f"{name}/{service}")
+            elif before != after:
+                action: Literal["add", "change"] = "add" if before is None else "change"
+                yield Difference(action, "service", f"{name}/{service}", _settings_text(before, after))
+        for entry in missing(new.isolations, old.isolations) + missing(new.rules, old.rules):
+            yield Difference("add", _kind(entry), name, requests.described(entry))
+        for entry in missing(old.isolations, new.isolations) + missing(old.rules, new.rules):
+            yield Difference("remove", _kind(entry), name, requests.described(entry))
+        if self.remove:
+            yield Difference("remove", "network", name)
+
+
+def _kind(entry: records.Entry) -> Literal["isolation", "rule"]:
+    return "rule" if isinstance(entry, Rule) else "isolation"
+
+
+def _settings_text(before: spec.Settings | None, after: spec.Settings) -> str:
+    def text(value: object) -> str:
+        return (
+            " ".join(value)
+            if isinstance(value, tuple)
+            else str(value).replace("True", "yes")
+            if value
+            else ""
+        ) or "none"
+
+    parts = []
+    for field, value in after._asdict().items():
+        key = SETTING_KEYS.get(field, field)
+        if before is None and value:
+            parts.append(f"{key} {text(value)}")
+        elif before is not None and (old := getattr(before, field)) != value:
+            parts.append(f"{key} {text(value)} (was {text(old)})")
+    return "; ".join(parts)
+
+
+def dns_differences(
+    add: Iterable[tuple[str, bytes]], remove: Iterable[tuple[str, bytes]]
+) -> list[Difference]:
+    """List the changes to DNS records."""
+    return [
+        *(Difference("add", "dns", name, text_ip(ip)) for name, ip in add),
+        *(Difference("remove", "dns", name, text_ip(ip)) for name, ip in remove),
+    ]
+
+
+def dns_changes(
+    wanted: set[tuple[str, bytes]], there: Mapping[str, Iterable[bytes]], *, prune: bool
+) -> tuple[list[tuple[str, bytes]], list[tuple[str, bytes]]]:
+    """Return the records to add and to remove. A name in the file gets exactly the file's addresses."""
+    names, present = {name for name, _ in wanted}, {(name, ip) for name in there for ip in there[name]}
+    return sorted(wanted - present), sorted(each for each in present - wanted if prune or each[0] in names)
+
+
+def target_of(source: Source, section: Section, present: Present, *, new: bool, prune: bool) -> Target:
+    """Return what a network in the file is to become. Raises BadRequest, Conflict."""
+    network, kept = present.network, State() if prune else present.policy
+    with source.at(*section.place):
+        updates = [] if new else _updates(network, section.request, prune=prune)
+    services = {} if prune else dict(present.services)
+    for name, settings in section.services.items():
+        with source.at(*section.place, "service", name):
+            spec.check_network(network, settings)
+        before = present.services.get(name)
+        services[name] = before if before is not None and _sorted(before) == _sorted(settings) else settings
+    known = present.policy.services
+    meanings = {
+        name: served(name, services[name], known[name].ips if name in known else ()) for name in services
+    }
+    isolations: dict[bytes, Isolation] = {}
+    for place, select, ingress, egress, audit in section.isolate:
+        with source.at(*place):
+            requests.check_enforceable(network)
+            for each in requests.isolations_of(
+                present.id, select, meanings, ingress=ingress, egress=egress, audit=audit
+            ):
+                isolations[records.id_of(each)] = each
+    isolations |= {
+        id_: each
+        for id_, each in kept.isolations.items()
+        if records.id_of(requests.other_mode(each)) not in isolations
+    }
+    rules = [msgspec.structs.replace(rule, network=present.id) for rule in section.rules]
+    policy = State(isolations, {**kept.rules, **{records.id_of(rule): rule for rule in rules}}, meanings)
+    with source.at(*section.place, "allow"):
+        if rules:
+            requests.check_enforceable(network)
+        requests.check_counts(network.name, len(policy.rules), len(isolations))
+    return Target(present, services, policy, section.request if new else None, updates)
+
+
+def _sorted(settings: spec.Settings) -> spec.Settings:
+    """Ignore the order of published ports. That of ``ports`` decides which port is checked."""
+    return settings._replace(published=tuple(sorted(settings.published)))
+
+
+def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[NetworkUpdate]:
+    """Return the updates that make a network match a request. Raises Conflict if it would need recreating."""
+    if network.removing:
+        raise Conflict(f"network {network.name} is being removed", "wait until its last endpoint is detached")
+    there = {ipaddress.ip_network(subnet.cidr) for subnet in network.subnets}
+    asked = [*dict.fromkeys(parse_prefix(text, "subnet") for text in request.subnets)]
+    added = [prefix for prefix in asked if prefix not in there]
+    unlisted = {prefix.version for prefix in there.difference(asked)}
+    if any(prefix.version in unlisted for prefix in added):
+        added = []  # the file replaces a subnet, which ``differences`` reports
+    gateways = {text: parse_address(text, "gateway ") for text in request.gateways}
+    of_added = [text for text, ip in gateways.items() if any(ip in prefix for prefix in added)]
+    chosen = choose_gateways(added, of_added)
+    # ``differences`` knows only the subnets of a new network, so present all of them as such.
+    subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
+    initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
+    if differing := differences(
+        msgspec.structs.replace(network, subnets=initial, labels=request.labels), request
+    ):
+        raise Conflict(
+            f"network {network.name} exists with other settings: {'; '.join(differing)}",
+            "only labels and added subnets can change: copy the settings from meshctl export",
+        )
+    updates = []
+    while added:  # an update takes one subnet of each family
+        some = [*{prefix.version: prefix for prefix in reversed(added)}.values()]
+        updates.append(NetworkUpdate(tuple(map(str, some)), tuple(str(chosen[prefix]) for prefix in some)))
+        added = [prefix for prefix in added if prefix not in some]
+    labels = {key: value for key, value in request.labels.items() if network.labels.get(key) != value}
+    dropped = tuple(sorted(network.labels.keys() - request.labels.keys())) if prune else ()
+    check_labels(request.labels if prune else network.labels | request.labels)
+    if labels or dropped:
+        updates.append(NetworkUpdate(labels=labels, remove_labels=dropped))
+    return updates
+
+
+def check_published(document: Document, targets: Iterable[Target]) -> None:
+    """Raise BadRequest if two services would publish the same port. ``targets`` must cover all networks."""
+    owners: dict[tuple[int, str], tuple[str, str]] = {}
+    for target in targets:
+        for name, settings in target.services.items():
+            for port in spec.port_maps(settings.published):
+                own = target.present.network.name, name
+                other = owners.setdefault((port.port, port.protocol), own)
+                section = document.networks.get(own[0])
+                network, service = own if section is not None and name in section.services else other
+                if other != own and network in document.networks:
+                    with document.source.at("network", network, "service", service, "publish"):
+                        both = f"both {'/'.join(other)} and {'/'.join(own)}"
+                        raise BadRequest(
+                            f"{both} would publish {port.port}/{port.protocol}",
+                            "choose another host port",
+                        )
+
+
+def run_tests(document: Document, targets: Mapping[str, Target], resolvers: Sequence[bytes]) -> int:
+    """Run the file's tests on the future policy, and return their number. Raises Conflict if any fails."""
+    failures, count = [], 0
+    for name, section in document.networks.items():
+        if not section.tests:
+            continue
+        present = targets[name].present
+        scene = Scene(present.network, targets[name].policy.policy(), present.endpoints, resolvers)
+        for test in section.tests:
+            count += 1
+            with document.source.at(*test.place):
+                outcomes = scene.examine(test.source, test.destination, test.ports)
+            wrong = next((each for each in outcomes if each.verdict.allowed != test.allow), None)
+            if wrong is not None:
+                note = imagined_note([wrong])
+                found = f"expected {'allow' if test.allow else 'deny'}, but {explain(wrong)}"
+                failures.append((test.place, f"{found} ({note})" if note else found))
+    if failures:
+        first, *others = (
+            f"{document.source.where(place)}: {text}" for place, text in failures[:FAILURES_SHOWN]
+        )
+        what = f"{first}; {len(failures)} of {count} test{'s' * (count > 1)} failed{UNCHANGED}"
+        raise Conflict(what, "these failed too:" if others else "", code="test-failed", lines=others)
+    return count
+
+
+def check_unused(present: Present, users: Sequence[str]) -> None:
+    """Raise Conflict if a network that --prune would remove has endpoints."""
+    if users:
+        raise Conflict(
+            f"--prune would remove network {present.network.name}, which has endpoints: "
+            f"{text_first(users, 3)}",
+            "add the network to the file (see meshctl export), or detach its endpoints",
+        )

@@ -1,0 +1,142 @@
+"""Reads the cluster's state, and checks a file against everything that can be known before a change."""
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+import msgspec
+import trio
+
+from meshd.errors import Conflict
+from meshd.model import Item, Network, NetworkId, Version
+from meshd.networks import networks, removal, update
+from meshd.policy import enforceable, scenes
+from meshd.policy.apply import plan
+from meshd.policy.apply.document import Document, Section
+from meshd.policy.apply.order import State, missing
+from meshd.policy.apply.plan import Difference, Present, Target
+from meshd.policy.records import Policies
+from meshd.runtime.cluster import Cluster
+from meshd.services import manage, spec
+from meshd.services.table import ServiceTable
+from meshd.state import capabilities
+from meshd.state.networks.added_subnets import plan_opening
+from meshd.state.networks.claims import Claims
+from meshd.state.networks.request import BUILTIN_NAMES, KIND_OF_DRIVER, check_addable
+from meshd.state.networks.subnets import parse_subnets
+
+
+class Plan(NamedTuple):
+    """The changes that make the cluster match a file."""
+
+    targets: list[Target]  # networks are created in this order
+    dns_add: list[tuple[str, bytes]]
+    dns_remove: list[tuple[str, bytes]]
+    tests: int  # all have passed
+
+    def differences(self) -> list[Difference]:
+        """List the changes, network by network."""
+        targets = sorted(self.targets, key=lambda target: target.present.network.name)
+        found = [difference for target in targets for difference in target.differences()]
+        return found + plan.dns_differences(self.dns_add, self.dns_remove)
+
+
+def present(cluster: Cluster) -> Iterator[Present]:
+    """Yield a snapshot of each network. Of several with one name, only the one that keeps the name counts."""
+    for id_, network in cluster.networks.items():
+        if cluster.networks.named(network.name) == id_:
+            policy = cluster.part(Policies).of(id_)
+            yield Present(
+                id_,
+                network,
+                {each.name: spec.settings_of(each) for each in cluster.part(ServiceTable).on(id_).values()},
+                State(dict(policy.isolations), dict(policy.rules), dict(policy.services)),
+                [cluster.endpoints[each] for each in cluster.endpoints.on(id_)],
+            )
+
+
+async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Plan:
+    """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
+    source, there = document.source, {each.network.name: each for each in present(cluster)}
+    with source.at():
+        if prune and document.empty:
+            raise Conflict(
+                "the file is empty, so --prune would remove everything", "to do that, write: version = 1"
+            )
+        targets = {
+            name: _unmentioned(cluster, there[name], prune=prune)
+            for name in there
+            if name not in document.networks
+        }
+    leaving = {target.present.id for target in targets.values() if target.remove}
+    claims = Claims((id_, network) for id_, network in cluster.claims.items() if id_ not in leaving)
+    # Subnets that the file names go first, or one that is drawn from a pool could take them.
+    for name, section in sorted(document.networks.items(), key=lambda each: not each[1].request.subnets):
+        with source.at(*section.place):
+            start = there.get(name) or await _future(cluster, section, claims)
+        targets[name] = plan.target_of(source, section, start, new=name not in there, prune=prune)
+        with source.at(*section.place, "subnets"):
+            _claim_added(cluster, targets[name], claims)
+    plan.check_published(document, targets.values())
+    tests = await trio.to_thread.run_sync(plan.run_tests, document, targets, scenes.resolvers(cluster))
+    await _check_hosts(cluster, document, targets)
+    return Plan([*targets.values()], *plan.dns_changes(document.dns, cluster.records, prune=prune), tests)
+
+
+def _unmentioned(cluster: Cluster, network: Present, *, prune: bool) -> Target:
+    """Return the target of a network that is not in the file."""
+    if not prune or network.network.removing:
+        return Target(network, network.services, network.policy)
+    if network.network.name in BUILTIN_NAMES:
+        return Target(network, {}, State())
+    users = removal.users_of(cluster, networks.by_id(cluster, network.id), cluster.endpoints.on(network.id))
+    plan.check_unused(network, sorted(cluster.endpoints[id_].name for id_ in users))
+    return Target(network, {}, State(), remove=True)
+
+
+async def _future(cluster: Cluster, section: Section, claims: Claims) -> Present:
+    """Validate a new network, and add it to ``claims``."""
+    id_ = networks.fresh_id(cluster)
+    claims[id_] = network = await networks.planned(cluster, section.request, id_, claims)
+    return Present(id_, network)
+
+
+def _claim_added(cluster: Cluster, target: Target, claims: Claims) -> None:
+    """Validate the subnets that are added to an existing network, and add them to ``claims``."""
+    id_ = target.present.id
+    for each in target.updates:
+        if prefixes := parse_subnets(each.add_subnets, "subnet"):
+            if claims[id_].driver != "bridge":
+                update.reachable_opener(cluster, networks.by_id(cluster, id_))
+            check_addable(claims[id_], prefixes, claims, cluster.hosts, cluster.me)
+            opened = plan_opening(id_, claims[id_], prefixes, each.gateways)
+            claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
+
+
+async def _check_hosts(cluster: Cluster, document: Document, targets: dict[str, Target]) -> None:
+    """Check what depends on the other hosts: their versions, their forwarding endpoints and their ports."""
+    published = {port for target in targets.values() for port in _published(target.present.services)}
+    with document.source.at():
+        if sum(len(target.services) for target in targets.values()) > spec.SERVICES_MAX:
+            raise Conflict(f"there would be more than {spec.SERVICES_MAX} services, which is the limit")
+    for name, section in document.networks.items():
+        target = targets[name]
+        id_, network = target.present.id, target.present.network
+        if missing(target.policy.isolations, target.present.policy.isolations):
+            with document.source.at(*section.place, "isolate"):
+                await enforceable.check_isolation(cluster, id_, network)
+        for service, settings in section.services.items():
+            with document.source.at(*section.place, "service", service):
+                if service not in target.present.services and network.driver != "bridge":
+                    action = f"create service {service}"
+                    capabilities.require(manage.CAPABILITY, cluster.members.values(), cluster.gone(), action)
+                await manage.check_published(cluster, _item(id_, network), settings, published)
+
+
+def _published(services: Mapping[str, spec.Settings]) -> Iterator[tuple[int, str]]:
+    return (
+        (port.port, port.protocol) for each in services.values() for port in spec.port_maps(each.published)
+    )
+
+
+def _item(id_: NetworkId, network: Network) -> Item:
+    return Item(KIND_OF_DRIVER[network.driver], id_, Version(0, 0, b""), network)

@@ -1,0 +1,133 @@
+"""Reads typed values from a TOML file. Every error names the file, the line and the key. No I/O."""
+
+import difflib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from meshd import text as texts
+from meshd import toml
+from meshd.errors import BadRequest, ConfigError, Conflict, MeshdError, Unavailable
+from meshd.policy.apply.lines import Place, dotted, line_of
+
+UNCHANGED = "; nothing was changed"
+
+
+class Source(NamedTuple):
+    """A file's name and text."""
+
+    name: str
+    text: str
+
+    def where(self, place: Place) -> str:
+        """Format a place as mesh.toml:12: network.blue.allow[2]."""
+        line = line_of(self.text, place)
+        return f"{self.name}{f':{line}' if line else ''}{f': {dotted(place)}' if place else ''}"
+
+    @contextmanager
+    def at(self, *place: str | int) -> Iterator[None]:
+        """Prefix any error with a place in the file. Use it only before anything has been changed."""
+        try:
+            yield
+        except MeshdError as error:
+            form = next((each for each in (Conflict, Unavailable) if isinstance(error, each)), BadRequest)
+            what = f"{self.where(place)}: {error.what.replace(UNCHANGED, '')}{UNCHANGED}"
+            raise form(what, error.hint, code=None if form is BadRequest else error.code) from None
+
+
+def read(name: str, content: bytes) -> "Table":
+    """Parse a file in any encoding that editors save. Raises BadRequest."""
+    try:
+        source = Source(name, texts.decode(content))
+        return Table(source, (), toml.parse(source.text, name))
+    except ValueError as error:
+        raise BadRequest(f"{name}: {error}{UNCHANGED}", "save the file as UTF-8") from None
+    except ConfigError as error:
+        raise BadRequest(error.what + UNCHANGED, error.hint) from None
+
+
+class Table:
+    """One table of a file."""
+
+    def __init__(self, source: Source, place: Place, values: Any) -> None:
+        self.source, self.place = source, place
+        if not isinstance(values, dict):
+            raise self.error(f"expected a table, but found {_shown(values)}")
+        self.values: dict[str, Any] = values
+
+    def error(self, what: str, hint: str = "", *keys: str | int) -> BadRequest:
+        """Build an error about this table, or about the value at ``keys`` in it."""
+        return BadRequest(f"{self.source.where((*self.place, *keys))}: {what}{UNCHANGED}", hint)
+
+    def only(self, *known: str, required: tuple[str, ...] = ()) -> None:
+        """Refuse unknown keys, so that a typo is never ignored, and missing ones."""
+        for key in self.values:
+            if key not in known:
+                near = difflib.get_close_matches(key[:64].lower(), known, n=1)
+                hint = f"did you mean {near[0]}?" if near else f"the keys here are {', '.join(known)}"
+                raise self.error("unknown key", texts.first_lookalike(key) or hint, key)
+        for key in required:
+            if key not in self.values:
+                raise self.error(f"the key {key} is missing")
+
+    def flag(self, key: str) -> bool:
+        """Return a boolean, which is false by default."""
+        value = self.values.get(key, False)
+        if not isinstance(value, bool):
+            raise self.error(f"expected true or false, but found {_shown(value)}", "", key)
+        return value
+
+    def number(self, key: str, highest: int) -> int | None:
+        """Return a positive whole number, or None."""
+        value = self.values.get(key)
+        if value is not None and (type(value) is not int or not 1 <= value <= highest):
+            raise self.error(f"expected a number from 1 to {highest}, but found {_shown(value)}", "", key)
+        return value
+
+    def text(self, key: str, default: str = "") -> str:
+        """Return a string that is not empty, or ``default``."""
+        return self._text(self.values[key], key) if key in self.values else default
+
+    def texts(self, key: str) -> tuple[str, ...]:
+        """Return a list of strings. A single value needs no brackets."""
+        value = self.values.get(key, [])
+        if not isinstance(value, list):
+            return (self._text(value, key),)
+        return tuple(self._text(each, key, index) for index, each in enumerate(value))
+
+    def _text(self, value: object, *keys: str | int) -> str:
+        if type(value) is int:  # a port needs no quotes
+            return str(value)
+        if not isinstance(value, str) or not value:
+            raise self.error(f"expected text in quotes, but found {_shown(value)}", "", *keys)
+        if blemish := toml.blemish(value):
+            raise self.error(f"{_shown(value)} has {blemish}", "", *keys)
+        return value
+
+    def pairs(self, key: str) -> dict[str, str]:
+        """Return a table of arbitrary strings, such as labels."""
+        table = self.table(key)
+        for name, value in table.values.items():
+            if not isinstance(value, str):
+                hint = "put a key that contains a dot in quotes" if isinstance(value, dict) else ""
+                raise table.error(f"expected text in quotes, but found {_shown(value)}", hint, name)
+        return table.values
+
+    def table(self, key: str) -> "Table":
+        """Return a table, which is empty by default."""
+        return Table(self.source, (*self.place, key), self.values.get(key, {}))
+
+    def tables(self, key: str) -> list["Table"]:
+        """Return a list of tables. A single table needs no brackets."""
+        value = self.values.get(key, [])
+        if not isinstance(value, list):
+            return [self.table(key)]
+        return [Table(self.source, (*self.place, key, index), each) for index, each in enumerate(value)]
+
+
+def _shown(value: object) -> str:
+    if isinstance(value, (dict, list)):
+        return "a table" if isinstance(value, dict) else "a list"
+    if isinstance(value, str):
+        return repr(value[:80])
+    return str(value).lower()[:80]

@@ -1,0 +1,117 @@
+"""Adds and removes rules and isolations."""
+
+import string
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import trio
+
+from meshd.errors import BadRequest, Conflict, NotFound
+from meshd.model import Isolation, Item, NetworkId
+from meshd.networks import networks
+from meshd.policy import enforceable, records, requests
+from meshd.policy.apply.order import Step
+from meshd.policy.propagation import Rollout
+from meshd.policy.records import Entry, Policies
+from meshd.runtime.cluster import Cluster
+from meshd.state.lookup import ID_PREFIX_MIN_CHARS
+
+LIST_THEM = "meshctl policy ls lists the rules and isolations"
+
+
+class Edited(NamedTuple):
+    """The result of a command."""
+
+    entries: Sequence[Entry]
+    changed: bool  # False if they existed already
+    warnings: list[str]
+
+
+class Editor:
+    """Changes the policy on behalf of this host's operator. There is one per daemon."""
+
+    def __init__(self, cluster: Cluster, policies: Policies) -> None:
+        self._cluster, self._policies = cluster, policies
+        self.lock = trio.Lock()
+        """Held from the validation of a change until all hosts have confirmed it."""
+
+    async def isolate(self, network: str, select: str, *, ingress: bool, egress: bool, audit: bool) -> Edited:
+        """Isolate endpoints, or switch audit mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
+        async with self.lock:
+            item = networks.resolve(self._cluster, network)
+            facts, policy = networks.facts(item), self._policies.of(item.id)
+            wanted = requests.isolations_of(
+                item.id, select, policy.services, ingress=ingress, egress=egress, audit=audit
+            )
+            new = tuple(each for each in wanted if not self._is_live(each, local=networks.is_local(item)))
+            replaced = tuple(
+                other
+                for other in map(requests.other_mode, wanted)
+                if records.id_of(other) in policy.isolations
+            )
+            requests.check_counts(facts.name, 0, len(policy.isolations) + len(new) - len(replaced))
+            if new:
+                await enforceable.check_isolation(self._cluster, item.id, facts)
+            warnings = await self._take(item, Step(add=new), Step(remove=replaced))
+        return Edited(wanted, bool(new or replaced), warnings)
+
+    async def allow(self, network: str, source: str, destination: str, ports: Sequence[str]) -> Edited:
+        """Add a rule. Raises as ``isolate`` does."""
+        async with self.lock:
+            item = networks.resolve(self._cluster, network)
+            facts, policy = networks.facts(item), self._policies.of(item.id)
+            rule = requests.rule_of(item.id, source, destination, ports)
+            if records.id_of(rule) in policy.rules:
+                return Edited([rule], False, [])
+            requests.check_enforceable(facts)
+            requests.check_counts(facts.name, len(policy.rules) + 1, 0)
+            return Edited([rule], True, await self._take(item, Step(add=(rule,))))
+
+    async def remove(self, id_prefix: str) -> Edited:
+        """Remove a rule or an isolation. Raises as ``isolate`` does."""
+        start = id_prefix.lower()
+        if len(start) < ID_PREFIX_MIN_CHARS or not set(start) <= set(string.hexdigits):
+            what = f"{id_prefix[:80]!r} is not an id, which has at least {ID_PREFIX_MIN_CHARS} hex digits"
+            raise BadRequest(what, LIST_THEM)
+        async with self.lock:
+            found = [entry for id_, entry in self.entries() if id_.hex().startswith(start)]
+            if not found:
+                raise NotFound(f"there is no rule or isolation {id_prefix[:80]}", LIST_THEM)
+            if found[1:]:
+                raise Conflict(
+                    f"{len(found)} ids begin with {id_prefix}", "meshctl policy ls -o json has whole ids"
+                )
+            item = networks.by_id(self._cluster, found[0].network)
+            return Edited(found, True, await self._take(item, Step(remove=tuple(found))))
+
+    def entries(self, network: NetworkId | None = None) -> Iterator[tuple[bytes, Entry]]:
+        """Yield the isolations and rules of one live network, or of all, with their ids."""
+        for id_, policy in self._policies.networks.items():
+            if id_ in self._cluster.networks and network in (None, id_):
+                yield from policy.isolations.items()
+                yield from policy.rules.items()
+
+    def records_of(self, step: Step, *, local: bool) -> list[Item]:
+        """Return the records that carry out a step on one network."""
+        me = self._cluster.me
+        items = [records.written(each, self._stored(each, local=local), me, local=local) for each in step.add]
+        ending = {records.id_of(each): each for each in step.remove}
+        staying: list[Item] = []
+        if isolation := next((each for each in step.remove if isinstance(each, Isolation)), None):
+            others = self._policies.of(isolation.network).isolations.items()
+            stored = (self._stored(each, local=local) for id_, each in others if id_ not in ending)
+            staying = [item for item in stored if item is not None]
+        stored = (self._stored(each, local=local) for each in ending.values())
+        return items + [records.ended(item, me, staying) for item in stored if item is not None]
+
+    async def _take(self, network: Item, *steps: Step) -> list[str]:
+        rollout = Rollout(self._cluster)
+        for step in steps:
+            await rollout.commit(self.records_of(step, local=networks.is_local(network)))
+        return rollout.warnings()
+
+    def _stored(self, entry: Entry, *, local: bool) -> Item | None:
+        return self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
+
+    def _is_live(self, entry: Entry, *, local: bool) -> bool:
+        return (item := self._stored(entry, local=local)) is not None and not item.dead

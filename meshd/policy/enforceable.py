@@ -1,0 +1,74 @@
+"""Refuses an isolation that could not be enforced, and raises an alarm if one no longer can be."""
+
+import msgspec
+
+from meshd import shell
+from meshd.alarms import AlarmKind
+from meshd.errors import Conflict
+from meshd.hosts import queries
+from meshd.model import Kind, Network, NetworkId, text_first
+from meshd.policy import propagation, requests
+from meshd.policy.propagation import CAPABILITY
+from meshd.policy.records import Policies
+from meshd.policy.requests import POSES
+from meshd.runtime.cluster import Cluster
+from meshd.state import capabilities
+from meshd.state.networks.allowed import FORWARDING
+
+QUERY = "policy-forwarders"
+NAMED_MAX = 5
+
+OLD_MEMBER = AlarmKind("policy-old-version", check="policy", fatal=True)
+FORWARDER = AlarmKind("policy-forwarding", check="policy", fatal=True)
+
+
+async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Network) -> None:
+    """Raise Conflict, with the reason, if an isolation on a network could not be enforced."""
+    requests.check_enforceable(network)
+    action = f"isolate endpoints on {network.name}"
+    if network.driver != "bridge":
+        capabilities.require(CAPABILITY, cluster.members.values(), cluster.gone(), action)
+    hosts = propagation.reachable(cluster, cluster.endpoints.hosts_on(network_id) & cluster.members.keys())
+    answers = await propagation.ask_each(
+        hosts, lambda host: queries.ask(cluster, host, QUERY, network_id, list[str])
+    )
+    found = sorted(f"{name} on {cluster.host_name(host)}" for host in answers for name in answers[host])
+    if found:
+        raise Conflict(
+            f"cannot {action}: {text_first(found, NAMED_MAX)} {POSES} (--allow {FORWARDING}); "
+            "nothing was changed",
+            "move routers and VPN gateways to a network without a policy",
+            code="unenforceable",
+        )
+
+
+async def answer(cluster: Cluster, body: bytes) -> list[str]:
+    """Name this host's forwarding endpoints on a network."""
+    return _forwarders(cluster, msgspec.json.decode(body, type=bytes))
+
+
+def _forwarders(cluster: Cluster, network: NetworkId) -> list[str]:
+    here = (id_ for id_ in cluster.endpoints.at(network, cluster.me) if id_ in cluster.attachments)
+    return sorted(cluster.endpoints[id_].name for id_ in here if FORWARDING in cluster.attachments[id_].allow)
+
+
+def update_alarms(cluster: Cluster, policies: Policies) -> None:
+    """Report what a refusal cannot prevent: a rollback, a join, or changes on both sides of a partition."""
+    isolated = [
+        id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks
+    ]
+    shared = sorted(cluster.networks[id_].name for id_ in isolated if cluster.store.get(Kind.NETWORK, id_))
+    old = capabilities.lacking(CAPABILITY, cluster.members.values(), cluster.gone()) if shared else []
+    alarm = OLD_MEMBER(
+        f"the policy of {text_first(shared, NAMED_MAX)} is not enforced on "
+        f"{propagation.named(cluster, (member.id for member in old))}, whose version of meshd has no policy",
+        "upgrade meshd there",
+    )
+    cluster.alarms.update(OLD_MEMBER, alarm if old else None)
+    found = [name for id_ in isolated for name in _forwarders(cluster, id_)]
+    alarm = FORWARDER(
+        f"{text_first(found, NAMED_MAX)} {POSES} (--allow {FORWARDING}), and so evade the network's policy",
+        "detach it; list this host's endpoints with",
+        remedy=shell.meshctl("endpoint", "ls", "--host", cluster.host_name(cluster.me)),
+    )
+    cluster.alarms.update(FORWARDER, alarm if found else None)

@@ -1,0 +1,242 @@
+"""Answers "may FROM reach TO?", where each end can stand for many endpoints or addresses. No I/O."""
+
+import ipaddress
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from meshd.errors import BadRequest
+from meshd.model import Endpoint, Network, text_ip
+from meshd.policy.decide import EGRESS, INGRESS, Policy, Verdict, decide
+from meshd.policy.peers import Peer, Role, address_peer, endpoint_peer
+from meshd.policy.selectors import (
+    HOST,
+    ICMP,
+    KEYWORDS,
+    TCP,
+    UDP,
+    Form,
+    Ports,
+    Selector,
+    matches,
+    prefix_of,
+)
+
+APP_LABELS = ("app", "app.kubernetes.io/name")
+"""The labels by which a suggested rule selects an endpoint's replicas too."""
+
+_Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
+_EVERYWHERE = {4: ipaddress.ip_network("0.0.0.0/0"), 6: ipaddress.ip_network("::/0")}
+
+
+class Party(NamedTuple):
+    """One end of a flow, with a name for the operator."""
+
+    name: str
+    peer: Peer
+    service: str = ""  # the service through which it is called, if any
+    imagined: bool = False  # no endpoint matched, so this one has only the selector's name or labels
+
+
+class Outcome(NamedTuple):
+    """The verdict on one flow."""
+
+    source: Party
+    destination: Party
+    ports: Ports  # a single port, as the destination sees it
+    verdict: Verdict
+
+
+class Scene(NamedTuple):
+    """A network with its policy and the addresses that are in use."""
+
+    network: Network
+    policy: Policy
+    endpoints: Sequence[Endpoint] = ()
+    resolvers: Sequence[bytes] = ()  # the DNS servers of this host
+
+    def examine(self, source: Selector, destination: Selector, ports: Ports) -> list[Outcome]:
+        """Decide one flow of each kind that the two selectors and ``ports`` include. Raises BadRequest."""
+        callers, called = self.parties(source), self.parties(destination)
+        outcomes = [
+            self.outcome(caller, each, port)
+            for caller in callers
+            for each in called
+            if len({len(caller.peer.ip), len(each.peer.ip)} - {0}) < 2
+            and Role.ENDPOINT in (caller.peer.role, each.peer.role)
+            for port in self._ports(caller, each, ports)
+        ]
+        if not outcomes:
+            what = f"no flow from {source} to {destination} involves an endpoint and a single address family"
+            raise BadRequest(what, "the policy applies only to the traffic of endpoints")
+        return outcomes
+
+    def outcome(self, source: Party, destination: Party, port: Ports) -> Outcome:
+        """Decide one flow. If it is for a port of the destination's service, it goes through the service."""
+        service = self.policy.services.get(destination.service)
+        target = None if service is None else service.targets.get((port.protocol, port.first))
+        verdict = decide(self.policy, source.peer, destination.peer, port.protocol, target or port.first)
+        if service is None or target is None:
+            return Outcome(source, destination._replace(service=""), port, verdict)
+        ips = (ip for ip in service.ips if len(ip) == len(source.peer.ip))
+        first = decide(self.policy, source.peer, service.peer(next(ips, b"")), port.protocol, target)
+        both = Verdict(
+            dropped=first.dropped + tuple(each for each in verdict.dropped if each == INGRESS),
+            audited=first.audited + tuple(each for each in verdict.audited if each == INGRESS),
+            rules=tuple(sorted({*first.rules, *verdict.rules})),
+        )
+        return Outcome(source, destination, Ports(port.protocol, target, target), both)
+
+    def parties(self, selector: Selector) -> list[Party]:
+        """Return one party for each group of a selector's peers that the policy treats alike."""
+        kinds: dict[object, Party] = {}
+        for party in self._all_parties(selector):
+            peer, policy = party.peer, self.policy
+            modes = policy.mode(peer, INGRESS), policy.mode(peer, EGRESS)
+            kind = (
+                peer.role,
+                len(peer.ip),
+                peer.resolver,
+                party.service,
+                policy.selectors.matching(peer),
+                modes,
+            )
+            kinds.setdefault(kind, party)
+        return [*kinds.values()]
+
+    def _all_parties(self, selector: Selector) -> Iterator[Party]:
+        if selector.form is Form.NAME_OR_SERVICE and selector.value in self.policy.services:
+            backends = self.policy.services[selector.value].backends
+            yield from self._backends(selector.value)
+            yield from (each for each in self._endpoints(selector) if not matches(backends, each.peer))
+        elif selector.form in (Form.NAME_OR_SERVICE, Form.NAME, Form.LABELS):
+            yield from [*self._endpoints(selector)] or [_imagined(selector)]
+        else:
+            yield from self._endpoints(selector)
+            yield from self._addresses(selector)
+            if selector.form is Form.ANY:
+                yield Party("a new endpoint", Peer(Role.ENDPOINT), imagined=True)
+
+    def _backends(self, service: str) -> list[Party]:
+        selector = self.policy.services[service].backends
+        found = [*self._endpoints(selector)] or [_imagined(selector)]
+        return [party._replace(service=service) for party in found]
+
+    def _endpoints(self, selector: Selector) -> Iterator[Party]:
+        for endpoint in self.endpoints:
+            for ip in endpoint.ips:
+                if matches(selector, peer := endpoint_peer(endpoint, ip)):
+                    yield Party(endpoint.name, peer)
+
+    def _addresses(self, selector: Selector) -> Iterator[Party]:
+        """Yield addresses that are no endpoint's: at least one from each range between the policy's CIDRs."""
+        subnets = [ipaddress.ip_network(subnet.cidr) for subnet in self.network.subnets]
+        prefixes: list[_Prefix] = [*subnets, *(_EVERYWHERE[each.version] for each in subnets)]
+        prefixes += (
+            prefix_of(each) for each in (selector, *self.policy.selectors) if each.form is Form.PREFIX
+        )
+        ips = [ipaddress.ip_address(subnet.gateway).packed for subnet in self.network.subnets]
+        for prefix in prefixes:
+            ips.append(prefix.network_address.packed)
+            if int(prefix.broadcast_address) + 1 < 2**prefix.max_prefixlen:
+                ips.append((prefix.broadcast_address + 1).packed)
+        taken = {ip for endpoint in self.endpoints for ip in endpoint.ips}
+        services = {ip: name for name, each in self.policy.services.items() for ip in each.ips}
+        for ip in dict.fromkeys(ips):
+            peer = address_peer(self.network, ip)
+            if ip in taken or not matches(selector, peer):
+                continue
+            if ip in services:
+                yield from self._backends(services[ip])
+            elif selector.form is Form.PREFIX:
+                yield Party(text_ip(ip), peer._replace(resolver=ip in self.resolvers))
+            elif peer.role is not Role.UNKNOWN:
+                yield Party(peer.role.value, peer)
+
+    def _ports(self, source: Party, destination: Party, asked: Ports) -> list[Ports]:
+        """Return one port from each range within ``asked`` that the policy treats alike."""
+        policy, service = self.policy, self.policy.services.get(destination.service)
+        flows = {(ICMP, 0), (TCP, 1), (UDP, 1), (asked.protocol or ICMP, asked.first)}
+        flows |= {
+            (protocol, port + n) for protocol, port in (service.targets if service else ()) for n in (0, 1)
+        }
+        for caller in policy.selectors.matching(source.peer):
+            for called in policy.selectors.matching(destination.peer):
+                for each in policy.ports_between(caller, called):
+                    if each.first:
+                        flows |= {(each.protocol, each.first), (each.protocol, min(each.last + 1, 65535))}
+        return [
+            Ports(protocol, port, port) for protocol, port in sorted(flows) if asked.covers(protocol, port)
+        ]
+
+
+def _imagined(selector: Selector) -> Party:
+    if selector.form is Form.LABELS:
+        peer = Peer(Role.ENDPOINT, labels=tuple(selector.value.split(",")))
+    else:
+        peer = Peer(Role.ENDPOINT, names=(selector.value,))
+    return Party(selector.value, peer, imagined=True)
+
+
+def selector_for(peer: Peer, policy: Policy) -> str:
+    """Return the selector by which a new rule would best name a peer, or "" if none is safe to suggest."""
+    if peer.role is Role.HOST:
+        return str(HOST)
+    if peer.role in (Role.OUTSIDE, Role.DAEMON):
+        return text_ip(peer.ip) if peer.ip.strip(b"\0") else peer.role.value
+    if peer.role is Role.UNKNOWN:
+        return ""  # its address will soon be another endpoint's
+    selected = (each.backends for each in policy.services.values() if matches(each.backends, peer))
+    if (backends := max(selected, key=lambda each: (len(each.value), each), default=None)) is not None:
+        return _unambiguous(backends, policy)
+    for label in peer.labels:
+        if label.partition("=")[0] in APP_LABELS:
+            return label
+    return _unambiguous(Selector(Form.NAME, peer.names[0]), policy) if peer.names else ",".join(peer.labels)
+
+
+def _unambiguous(selector: Selector, policy: Policy) -> str:
+    """Return a selector's text. A name keeps its prefix only if it would mean more without."""
+    name = selector.value
+    service = policy.services.get(name)
+    differs = service is not None and (
+        service.backends != selector or any(port != target for (_, port), target in service.targets.items())
+    )
+    return str(selector) if differs or name in KEYWORDS or name[0].isdigit() else name
+
+
+def explain(outcome: Outcome) -> str:
+    """Say in one sentence what happens to a flow, and why."""
+    source, destination, ports, verdict = outcome
+    through = f" through service {destination.service}" if destination.service else ""
+    flow = f"{source.name} to {destination.name}{through}, {ports}"
+    if verdict.exempt:
+        return f"{flow}: DNS queries and health checks always pass"
+    if directions := verdict.dropped or verdict.audited:
+        isolated = " and ".join(
+            f"{(source if each == EGRESS else destination).name} is isolated for {each}"
+            for each in directions
+        )
+        return f"{flow}: {isolated}{'' if verdict.dropped else ' in audit mode'}, and no rule allows it"
+    if verdict.rules:
+        return f"{flow}: rule {short_id(verdict.rules[0])} allows it"
+    return f"{flow}: neither end is isolated in that direction"
+
+
+def imagined_note(outcomes: Iterable[Outcome]) -> str:
+    """Point out ends that were judged without a running endpoint, or return ""."""
+    names = {
+        party.name
+        for each in outcomes
+        for party in each[:2]
+        if party.imagined and party.peer[2:4] != ((), ())
+    }
+    if not names:
+        return ""
+    return (
+        f"no endpoint matches {' or '.join(sorted(names))}, so it was judged as an endpoint with nothing else"
+    )
+
+
+def short_id(id_: bytes) -> str:
+    """Return the start of a rule's or an isolation's id, as listings show it."""
+    return id_.hex()[:8]

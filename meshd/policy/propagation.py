@@ -1,0 +1,121 @@
+"""Waits until the other hosts enforce a change, so that a command returns only when its effect is real."""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from meshd.errors import Unavailable
+from meshd.hosts import queries
+from meshd.model import FIRST_LOCAL_KIND, HostId, Item, Key, text_first
+from meshd.runtime.cluster import Cluster
+from meshd.state import capabilities
+from meshd.swim.members import State
+
+T = TypeVar("T")
+
+CAPABILITY = "policy"
+QUERY = "policy-has"
+ARRIVES_S = 4.0  # long enough for anti-entropy to repair a lost datagram
+ANSWERS_S = ARRIVES_S + 1
+POLL_FIRST_S, POLL_LAST_S = 0.002, 0.1
+HOSTS_AT_ONCE = 64
+RECORDS_AT_ONCE = 250  # signing them blocks the event loop for 30 ms, and their versions fit in one query
+HOSTS_NAMED = 5
+
+_Stamps = list[tuple[int, bytes, int, int]]  # kind, id, and the version's incarnation and counter
+
+
+async def ask_each(hosts: Iterable[HostId], ask: Callable[[HostId], Awaitable[T]]) -> dict[HostId, T]:
+    """Query hosts concurrently, and return the answers of those that gave one in time."""
+    answers: dict[HostId, T] = {}
+    limiter = trio.CapacityLimiter(HOSTS_AT_ONCE)
+
+    async def one(host: HostId) -> None:
+        async with limiter:
+            try:
+                with trio.move_on_after(ANSWERS_S):
+                    answers[host] = await ask(host)
+            except Unavailable:
+                pass  # the caller names the hosts that are missing
+
+    async with trio.open_nursery() as nursery:
+        for host in hosts:
+            nursery.start_soon(one, host)
+    return answers
+
+
+def policy_hosts(cluster: Cluster) -> set[HostId]:
+    """Return the members whose version has network policy, whether or not they are reachable."""
+    gone = cluster.gone()
+    old = capabilities.lacking(CAPABILITY, cluster.members.values(), gone)
+    return (cluster.members.keys() - gone - {member.id for member in old}) | {cluster.me}
+
+
+def reachable(cluster: Cluster, hosts: Iterable[HostId]) -> list[HostId]:
+    """Return those of ``hosts`` that are worth a query."""
+    return [host for host in hosts if host == cluster.me or cluster.members[host].state is State.ALIVE]
+
+
+def named(cluster: Cluster, hosts: Iterable[HostId]) -> str:
+    """List hosts by name, for a message."""
+    return text_first(sorted(map(cluster.host_name, hosts)), HOSTS_NAMED)
+
+
+class Rollout:
+    """The changes of one command. A host that fails to confirm one is not waited for again."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._silent: set[HostId] = set()
+        self._errors: dict[HostId, str] = {}
+
+    async def commit(self, items: Sequence[Item]) -> None:
+        """Write records, and wait until all hosts enforce them. Raises Unavailable on a disk error."""
+        for start in range(0, len(items), RECORDS_AT_ONCE):
+            await self._cluster.commit(items[start : start + RECORDS_AT_ONCE])
+            await self.confirm(items[start : start + RECORDS_AT_ONCE])
+
+    async def confirm(self, items: Sequence[Item]) -> None:
+        """Wait until all hosts enforce records that have been written."""
+        cluster = self._cluster
+        stamps = [(item.kind, item.id, *item.version[:2]) for item in items if item.kind < FIRST_LOCAL_KIND]
+        hosts = (policy_hosts(cluster) if stamps else {cluster.me}) - self._silent
+        answers = await ask_each(
+            reachable(cluster, hosts), lambda host: queries.ask(cluster, host, QUERY, stamps, str)
+        )
+        self._silent |= hosts - answers.keys()
+        self._errors |= answers
+
+    def warnings(self) -> list[str]:
+        """Describe the hosts on which the changes may not be in force."""
+        cluster = self._cluster
+        found = [
+            f"the change is not in force on {cluster.host_name(host)}: {error}"
+            for host, error in self._errors.items()
+            if error
+        ]
+        if self._silent:
+            found.append(
+                f"no confirmation from {named(cluster, self._silent)}: until a host receives the change, "
+                "it enforces the previous policy"
+            )
+        return found
+
+
+async def answer(cluster: Cluster, programmed: Callable[[], Awaitable[str]], body: bytes) -> str:
+    """Wait until this host has the records and has programmed them. Return the kernel's error, or ""."""
+    missing, pause = msgspec.json.decode(body, type=_Stamps), POLL_FIRST_S
+    deadline = trio.current_time() + ARRIVES_S
+    while missing := [stamp for stamp in missing if not _has(cluster, *stamp)]:
+        if trio.current_time() > deadline:
+            raise Unavailable("the change has not arrived")
+        await trio.sleep(pause)
+        pause = min(2 * pause, POLL_LAST_S)
+    return await programmed()
+
+
+def _has(cluster: Cluster, kind: int, id_: bytes, incarnation: int, counter: int) -> bool:
+    item = cluster.store.lookup(Key(kind, id_))
+    return item is not None and item.version[:2] >= (incarnation, counter)

@@ -1,0 +1,126 @@
+"""Turns what an operator asks for into the bodies of rules and isolations, and back into words. No I/O."""
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from meshd import shell
+from meshd.errors import BadRequest, Conflict
+from meshd.model import HOST_NETNS, Attachment, Endpoint, Isolation, Network, NetworkId, Rule
+from meshd.plan import names
+from meshd.policy.decide import EGRESS, INGRESS, ISOLATABLE, Policy
+from meshd.policy.records import Entry
+from meshd.policy.rules import Served
+from meshd.policy.selectors import KEYWORDS, Form, Selector, parse_ports, parse_selector
+from meshd.state.networks import allowed
+from meshd.state.networks.lan import LAN_DRIVERS
+
+RULES_MAX = 20_000  # per network
+ISOLATIONS_MAX = 256  # per network; a tombstone lists them all
+POSES = "can send from other endpoints' addresses"
+
+_NO_ENDPOINT = (Form.HOST, Form.OUTSIDE)
+
+
+def rule_of(network: NetworkId, source: str, destination: str, ports: Iterable[str]) -> Rule:
+    """Validate a rule and return it in canonical form. Raises BadRequest."""
+    ends = parse_selector(source), parse_selector(destination)
+    if all(end.form in _NO_ENDPOINT for end in ends):
+        what = f"a rule from {ends[0]} to {ends[1]} has no effect, because only endpoints are isolated"
+        raise BadRequest(what, "select endpoints on at least one side")
+    return Rule(network, str(ends[0]), str(ends[1]), tuple(map(str, parse_ports(ports))))
+
+
+def isolations_of(
+    network: NetworkId,
+    select: str,
+    services: Mapping[str, Served],
+    *,
+    ingress: bool,
+    egress: bool,
+    audit: bool,
+) -> list[Isolation]:
+    """Validate an isolation and return one body per selector and direction. Raises BadRequest.
+
+    A service is recorded as the selector of its backends, so that they stay isolated whatever happens to the
+    service.
+    """
+    selector = parse_selector(select)
+    if selector.form not in ISOLATABLE:
+        raise BadRequest(f"{selector} cannot be isolated", "select endpoints by name, service, labels or *")
+    selectors = [selector]
+    if selector.form is Form.NAME_OR_SERVICE and selector.value in services:
+        selectors.append(services[selector.value].backends)
+    directions = [False] * (ingress or not egress) + [True] * egress
+    texts = dict.fromkeys(map(_isolated_text, selectors))
+    return [Isolation(network, text, direction, audit) for text in texts for direction in directions]
+
+
+def _isolated_text(selector: Selector) -> str:
+    """In an isolation, a name never means a service. It keeps its prefix only if it is ambiguous."""
+    plain = selector.form is Form.NAME and selector.value not in KEYWORDS and not selector.value[0].isdigit()
+    return selector.value if plain else str(selector)
+
+
+def other_mode(isolation: Isolation) -> Isolation:
+    """Return the isolation that this one replaces: the same, but with audit mode switched."""
+    return msgspec.structs.replace(isolation, audit=not isolation.audit)
+
+
+def check_enforceable(network: Network) -> None:
+    """Raise Conflict if a network's driver or options rule out a policy."""
+    if network.driver in LAN_DRIVERS:
+        raise Conflict(
+            f"network {network.name} cannot have a policy: the packets of {network.driver} endpoints bypass "
+            "the host's firewall; nothing was changed",
+            "use an overlay or bridge network",
+            code="unenforceable",
+        )
+    if allowed.FORWARDING in allowed.allowed(network.options):
+        raise Conflict(
+            f"network {network.name} cannot have a policy: with allow={allowed.FORWARDING}, its endpoints "
+            "can send from each other's addresses; nothing was changed",
+            "use a network without that option",
+            code="unenforceable",
+        )
+
+
+def check_attach(policy: Policy, endpoint: Endpoint, attachment: Attachment) -> None:
+    """Refuse a new endpoint that could evade its network's policy. Raises Conflict, BadRequest."""
+    if endpoint.ifname == names.host(endpoint.network) and attachment.netns_cookie != HOST_NETNS:
+        raise BadRequest(f"the interface name {endpoint.ifname} is reserved for the host", "choose another")
+    if allowed.FORWARDING in attachment.allow and policy.isolations:
+        raise Conflict(
+            f"the network has isolated endpoints, and one with --allow {allowed.FORWARDING} {POSES}; "
+            "nothing was changed",
+            "attach routers and VPN gateways to a network without a policy",
+            code="unenforceable",
+        )
+
+
+def check_counts(name: str, rules: int, isolations: int) -> None:
+    """Raise Conflict if a network would have too many rules or isolations."""
+    for what, count, limit in (("rules", rules, RULES_MAX), ("isolations", isolations, ISOLATIONS_MAX)):
+        if count > limit:
+            raise Conflict(
+                f"network {name} would have {count} {what}, and the limit is {limit}; nothing was changed",
+                "give endpoints a common label, and select that",
+            )
+
+
+def direction_of(isolation: Isolation) -> str:
+    """Return INGRESS or EGRESS."""
+    return EGRESS if isolation.egress else INGRESS
+
+
+def described(entry: Entry) -> str:
+    """Describe a rule or an isolation in a few words."""
+    if isinstance(entry, Rule):
+        return f"from {entry.source} to {entry.destination}, {' '.join(entry.ports) or 'all traffic'}"
+    return f"{entry.selector}, {direction_of(entry)}{', audit' if entry.audit else ''}"
+
+
+def allow_command(network: str, source: str, destination: str, ports: Iterable[str]) -> str:
+    """Return the command that adds a rule."""
+    options = [word for port in ports for word in ("--port", port.removesuffix("/tcp"))]
+    return shell.meshctl("policy", "allow", network, "--from", source, "--to", destination, *options)

@@ -1,0 +1,145 @@
+"""The API's routes for network policy."""
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from meshd.http.route import Call, Made, Query, Route
+from meshd.model import Rule
+from meshd.networks import networks
+from meshd.policy import denied, records, scenes
+from meshd.policy.decide import EGRESS
+from meshd.policy.editor import Edited, Editor
+from meshd.policy.records import Entry
+from meshd.runtime.cluster import Cluster
+
+Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+FROM_TO = {"source": "from", "destination": "to"}
+
+NETWORK = Query("network", "Only this network.")
+TEST = (
+    Query("from", "The selector of the side that opens the connection.", required=True),
+    Query("to", "The selector of the other side.", required=True),
+    Query("port", "PORT[-PORT][/udp] or icmp. By default, all traffic."),
+    Query("network", "The network, if the two selectors leave it open."),
+)
+
+
+class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The endpoints to isolate. If neither direction is true, ingress is isolated."""
+
+    network: Text
+    select: Text = "*"
+    ingress: bool = False
+    egress: bool = False
+    audit: bool = False
+
+
+class AllowRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=FROM_TO):
+    """A rule. Each port is PORT[-PORT][/udp] or icmp. Without ports, the rule allows all traffic."""
+
+    network: Text
+    source: Text
+    destination: Text
+    ports: tuple[Text, ...] = ()
+
+
+class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
+    """An isolation, with ``select``, ``direction`` and ``audit``, or a rule, with the other fields."""
+
+    id: str
+    network: str
+    kind: Literal["isolation", "rule"]
+    select: str | None = None
+    direction: Literal["ingress", "egress"] | None = None
+    audit: bool | None = None
+    source: str | None = None
+    destination: str | None = None
+    ports: list[str] | None = None
+
+
+class PolicyChange(msgspec.Struct, frozen=True):
+    """The entries that a request added or found. ``warnings`` name hosts where they may not be in force."""
+
+    entries: list[PolicyEntry]
+    warnings: list[str]
+
+
+class PolicyRemoval(msgspec.Struct, frozen=True):
+    """The result of removing a rule or an isolation."""
+
+    removed: bool
+    warnings: list[str]
+
+
+def _show(cluster: Cluster, entry: Entry) -> PolicyEntry:
+    id_, network = records.id_of(entry).hex(), cluster.networks.shown(entry.network) or entry.network.hex()
+    if isinstance(entry, Rule):
+        return PolicyEntry(
+            id_, network, "rule", source=entry.source, destination=entry.destination, ports=[*entry.ports]
+        )
+    return PolicyEntry(
+        id_, network, "isolation", entry.selector, "egress" if entry.egress else "ingress", entry.audit
+    )
+
+
+def _made(cluster: Cluster, edited: Edited) -> Made[PolicyChange]:
+    return Made(
+        PolicyChange([_show(cluster, each) for each in edited.entries], edited.warnings), edited.changed
+    )
+
+
+def _network(call: Call) -> bytes | None:
+    name = call.request.query.get("network")
+    return None if name is None else networks.resolve(call.cluster, name).id
+
+
+async def _list_policy(call: Call) -> list[PolicyEntry]:
+    """List the isolations and rules."""
+    found = [_show(call.cluster, entry) for _, entry in call.cluster.part(Editor).entries(_network(call))]
+    return sorted(
+        found,
+        key=lambda each: (
+            each.network, each.kind, each.select or each.destination, each.source, each.ports,
+            each.direction == EGRESS,
+        ),
+    )  # fmt: skip
+
+
+async def _isolate_endpoints(call: Call, body: IsolateRequest) -> Made[PolicyChange]:
+    """Isolate endpoints, so that only rules let their traffic pass."""
+    edited = await call.cluster.part(Editor).isolate(
+        body.network, body.select, ingress=body.ingress, egress=body.egress, audit=body.audit
+    )
+    return _made(call.cluster, edited)
+
+
+async def _add_rule(call: Call, body: AllowRequest) -> Made[PolicyChange]:
+    """Allow connections from one selector to another."""
+    edited = await call.cluster.part(Editor).allow(body.network, body.source, body.destination, body.ports)
+    return _made(call.cluster, edited)
+
+
+async def _remove_policy_entry(call: Call) -> PolicyRemoval:
+    """Remove a rule or an isolation, given its id or the start of it."""
+    return PolicyRemoval(True, (await call.cluster.part(Editor).remove(call.part)).warnings)
+
+
+async def _test_policy(call: Call) -> scenes.Judgement:
+    """Judge a flow by the policy, without sending a packet."""
+    return scenes.judge(call.cluster, *(call.request.query.get(each.name, "") for each in TEST))
+
+
+async def _list_denied(call: Call) -> denied.Denials:
+    """List the flows that no rule allowed, from all hosts, with the rules that would allow them."""
+    return await denied.collect(call.cluster, _network(call))
+
+
+ROUTES = (
+    Route("GET", "/v1/policy", _list_policy, query=(NETWORK,)),
+    Route("POST", "/v1/policy/isolations", _isolate_endpoints, "policy-isolate"),
+    Route("POST", "/v1/policy/rules", _add_rule, "policy-allow"),
+    Route("DELETE", "/v1/policy/entries/{id}", _remove_policy_entry, "policy-remove"),
+    Route("GET", "/v1/policy/test", _test_policy, query=TEST),
+    Route("GET", "/v1/policy/denied", _list_denied, query=(NETWORK,)),
+)

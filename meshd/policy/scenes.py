@@ -1,0 +1,141 @@
+"""Judges flows among the cluster's running endpoints, for `policy test` and `trace`."""
+
+import ipaddress
+from collections.abc import Iterable
+
+import msgspec
+
+from meshd.dns.server import Resolver
+from meshd.errors import Conflict, NotFound
+from meshd.model import Endpoint, NetworkId
+from meshd.networks import networks
+from meshd.plan.firewall import isolates_ports
+from meshd.policy import requests
+from meshd.policy.examine import Outcome, Party, Scene, explain, imagined_note, selector_for
+from meshd.policy.peers import Role, endpoint_peer
+from meshd.policy.records import Policies
+from meshd.policy.selectors import (
+    ALL_PORTS,
+    ICMP,
+    TCP,
+    Form,
+    Ports,
+    Selector,
+    matches,
+    parse_port,
+    parse_selector,
+    prefix_of,
+)
+from meshd.runtime.cluster import Cluster
+
+BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
+
+
+class Judgement(msgspec.Struct, frozen=True):
+    """The policy's verdict on the flows from one end to another.
+
+    ``allowed`` is true only if all of them are delivered. ``audit`` is true if audit mode is all that lets
+    some through. ``rules`` are the ids of the rules that allow any. ``remedy`` is the command that would
+    allow the flow which ``reason`` describes.
+    """
+
+    allowed: bool
+    reason: str
+    network: str = ""
+    audit: bool = False
+    rules: list[str] = []
+    remedy: str = ""
+
+
+def scene_of(cluster: Cluster, network: NetworkId, endpoints: Iterable[Endpoint] | None = None) -> Scene:
+    """Describe a live network as this host knows it, by default with all its endpoints."""
+    if endpoints is None:
+        endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
+    return Scene(
+        cluster.networks[network], cluster.part(Policies).of(network), [*endpoints], resolvers(cluster)
+    )
+
+
+def resolvers(cluster: Cluster) -> list[bytes]:
+    """Return the DNS servers that this host's containers may always query."""
+    return [ipaddress.ip_address(each).packed for each in cluster.part(Resolver).redirected]
+
+
+def judge(cluster: Cluster, source: str, destination: str, port: str, network: str) -> Judgement:
+    """Answer `policy test`. ``port`` and ``network`` may be "". Raises BadRequest, NotFound, Conflict."""
+    ends = parse_selector(source), parse_selector(destination)
+    ports = parse_port(port) if port else ALL_PORTS
+    among = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
+    scenes = {id_: scene_of(cluster, id_) for id_ in among}
+    homes = [{id_ for id_ in among if _is_on(end, scenes[id_])} for end in ends]
+    for end, home in zip(ends, homes, strict=True):
+        if not home and end.form in BY_NAME:
+            where = f" on network {network}" if network else ""
+            raise NotFound(
+                f"there is no endpoint or service {end.value}{where}", "meshctl endpoint ls lists them"
+            )
+    if all(homes) and not homes[0] & homes[1]:
+        return Judgement(False, f"{source} and {destination} share no network, and networks are kept apart")
+    found = set(among) if network else homes[0] & homes[1] or homes[0] | homes[1]
+    if len(found) != 1:
+        choices = " or ".join(sorted(f"--network {cluster.networks.shown(id_)}" for id_ in found))
+        raise Conflict(
+            f"the network of {source} and {destination} is not clear", f"add {choices or '--network'}"
+        )
+    (id_,) = found
+    outcomes = scenes[id_].examine(*ends, ports)
+    return _judgement(scenes[id_], cluster.networks.shown(id_) or "", outcomes)
+
+
+def judge_trace(
+    cluster: Cluster, source: Endpoint, target: Endpoint | None, ip: str, port: int
+) -> Judgement | None:
+    """Judge the flow of a trace: TCP, or a ping if ``port`` is 0. Return None if nothing is isolated."""
+    if not cluster.part(Policies).of(source.network).isolations:
+        return None
+    scene = scene_of(cluster, source.network, None if target is None else [target])
+    called = scene.parties(parse_selector(ip))
+    own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
+    caller = Party(source.name, endpoint_peer(source, own))
+    ports = Ports(TCP, port, port) if port else Ports(ICMP)
+    outcomes = [scene.outcome(caller, each, ports) for each in called]
+    return _judgement(scene, cluster.networks.shown(source.network) or "", outcomes)
+
+
+def _is_on(selector: Selector, scene: Scene) -> bool:
+    """Return whether a selector points to a network: by its endpoints, services, rules or subnets."""
+    if selector.form is Form.PREFIX:
+        prefix, subnets = (
+            prefix_of(selector),
+            (ipaddress.ip_network(each.cidr) for each in scene.network.subnets),
+        )
+        return any(prefix.network_address in each and prefix.broadcast_address in each for each in subnets)
+    if selector.form not in (*BY_NAME, Form.LABELS):
+        return False
+    in_rules = Selector(Form.NAME if selector.form in BY_NAME else selector.form, selector.value)
+    return (
+        (selector.form is Form.NAME_OR_SERVICE and selector.value in scene.policy.services)
+        or in_rules in scene.policy.selectors
+        or any(matches(selector, endpoint_peer(endpoint)) for endpoint in scene.endpoints)
+    )
+
+
+def _judgement(scene: Scene, network: str, outcomes: list[Outcome]) -> Judgement:
+    """Sum up outcomes, and explain the worst."""
+    if isolates_ports(scene.network) and any(
+        each.source.peer.role is each.destination.peer.role is Role.ENDPOINT for each in outcomes
+    ):
+        return Judgement(False, f"network {network} keeps its endpoints apart (isolate-ports)", network)
+    worst = max(outcomes, key=lambda each: [*map(bool, each.verdict[:3])])
+    verdict, reason, remedy = worst.verdict, explain(worst), ""
+    if verdict.dropped and any(each.verdict.allowed for each in outcomes):
+        reason += "; other flows between them are allowed"
+    if note := imagined_note([worst]):
+        reason += f" ({note})"
+    ends = [selector_for(party.peer, scene.policy) for party in worst[:2]]
+    if (verdict.dropped or verdict.audited) and all(ends):
+        remedy = requests.allow_command(network, ends[0], ends[1], [str(worst.ports)])
+    rules = sorted({id_.hex() for each in outcomes for id_ in each.verdict.rules})
+    return Judgement(
+        verdict.allowed, reason, network, verdict.allowed and bool(verdict.audited), rules, remedy
+    )

@@ -1,0 +1,124 @@
+"""`meshctl policy`, `apply` and `export` as an operator uses them, with real packets."""
+
+import shlex
+
+import pytest
+
+from meshctl.lab.host import wait_for
+from tests.lab.labtools import released_package
+from tests.support.published import LAN_V4, asked, served
+
+DROPPED = "TimeoutError"
+BEFORE_POLICY = "829bd4e"
+
+
+@pytest.fixture
+def shop(lab3, overlay, attach):
+    """web, db and cache on three hosts. db answers on port 80 with the caller's address."""
+    web, db, cache = (
+        attach(host, overlay, "--name", name, "--label", f"app={name}")
+        for host, name in zip(lab3.hosts, ("web", "db", "cache"), strict=True)
+    )
+    with served(db):
+        yield web, db, cache
+
+
+def call(client, address, *, passes):
+    (answer,) = asked(client.ns, ("tcp", address, 80), seconds=15 if passes else 0.3)
+    assert (answer != DROPPED) == passes, answer
+
+
+def run(host, line, status=0):
+    done = host.meshctl(*shlex.split(line))
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def counted(host):
+    found = (each for each in host.json("metrics") if each["name"] == "meshd_policy_denied_packets_total")
+    return {each["labels"]["verdict"] for each in found if each["value"]}
+
+
+def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab3, overlay, shop):
+    web, db, cache = shop
+    first = lab3.hosts[0]
+    first.json("policy", "isolate", overlay, "--select", "app=db", "--audit")
+    call(web, db.v4, passes=True)
+    call(web, db.v6, passes=True)
+    (flow,) = first.json("policy", "denied")
+    assert [flow[key] for key in ("from", "to", "port", "verdict", "host")] == [
+        "web",
+        "db",
+        "80/tcp",
+        "audit",
+        "host2",
+    ]
+    suggested = run(first, "policy denied --suggest")
+    assert suggested == f"meshctl policy allow {overlay} --from app=web --to app=db --port 80\n"
+    run(first, suggested.removeprefix("meshctl"))
+    first.json("policy", "isolate", overlay, "--select", "app=db")
+
+    call(cache, db.v4, passes=False)
+    call(web, db.v4, passes=True)
+    assert run(first, "policy test web db --port 80").startswith("allowed: ")
+    assert run(first, "policy test cache db --port 80", 1).startswith("denied: ")
+    assert [(each["from"], each["port"], each["verdict"]) for each in first.json("policy", "denied")] == [
+        ("cache", "80/tcp", "dropped")
+    ]
+    wait_for("the metrics count both verdicts", 30, lambda: counted(db.host) == {"dropped", "audit"})
+
+    rule = run(first, "policy ls -q --filter action=allow").strip()
+    first.json("policy", "rm", rule)
+    call(web, db.v4, passes=False)
+
+
+def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, tmp_path):
+    web, db, _ = shop
+    first, file = lab3.hosts[0], tmp_path / "mesh.toml"
+    text = """
+        [network.NAME]
+        ipv6 = true
+        isolate = [{ ingress = true, egress = true }]
+        allow = [{ from = "web", to = "sql", ports = 5432 }]
+        service.sql = { select = "app=db", ports = "5432:80" }
+        test = [{ from = "outside", to = "sql", expect = "deny" }]
+    """.replace("NAME", overlay)
+    file.write_bytes(text.replace("\n", "\r\n").encode("utf-16"))
+    assert run(first, f"apply -f {file}").endswith("1 test passed; 4 changes made\n")
+    assert run(first, f"apply -f {file}") == "1 test passed; no changes\n"
+    address = first.get("services", "sql")["ips"][0].partition("/")[0]
+    assert asked(web.ns, ("tcp", address, 5432)) == [web.v4]
+    call(shop[2], db.v4, passes=False)
+
+    file.write_text(text.replace('"web"', f'"{LAN_V4}"'))
+    assert f"error: {file}:7: " in run(first, f"apply -f {file}", 1)
+    file.write_text(run(lab3.hosts[2], "export"))
+    assert run(first, f"apply -f {file} --prune") == "no changes\n"
+
+
+@pytest.mark.long
+def test_a_released_version_keeps_the_records_and_is_named(lab3, overlay, shop):
+    _, db, cache = shop
+    first, second, _ = lab3.hosts
+
+    def alarmed():
+        return any("is not enforced on host2" in line for line in first.status()["health"])
+
+    first.json("policy", "isolate", overlay, "--select", "app=db")
+    with released_package(lab3, BEFORE_POLICY) as old:
+        second.stop()
+        second.start(old)
+        try:
+            wait_for("the alarm", 30, alarmed)
+            assert "host2 runs a version of meshd without policy" in run(
+                first, f"policy isolate {overlay}", 1
+            )
+            first.json("policy", "allow", overlay, "--from", "cache", "--to", "db")
+            wait_for("one digest", 30, lambda: first.status()["digest"] == second.status()["digest"])
+        finally:
+            second.stop()
+            second.start()
+    wait_for("the end of the alarm", 30, lambda: not alarmed())
+    assert second.get("policy") == first.get("policy")
+    call(cache, db.v4, passes=True)
+    call(shop[0], db.v4, passes=False)
