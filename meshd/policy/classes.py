@@ -8,6 +8,7 @@ local endpoint and a class that it matches. Neither depends on the number of oth
 import hashlib
 import ipaddress
 import itertools
+import struct
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Set
 from typing import Generic, NamedTuple, TypeVar
 
@@ -28,6 +29,9 @@ _BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.PREFIX)
 
 _NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")))
 """These addresses reach a network's own endpoints (see also peers.address_peer)."""
+
+_NUMBER = struct.Struct("!H2x")
+"""A port number as the last field of a key. Only this field is repacked for each port of a range."""
 
 Targets = tuple[tuple[tuple[str, int], int], ...]
 """The sorted items of Served.targets."""
@@ -309,8 +313,9 @@ class NetworkElements:
         elif ports.protocol == ICMP:
             found.append(key(f"pings_{way}", port, number))
         else:
+            start = key(f"ports_{way}", port, number, PROTOCOLS[ports.protocol], 0).key[: -_NUMBER.size]
             for name, first in _port_keys(ports, peers.targets if way == OUT else None):
-                found.append(key(f"{name}_{way}", port, number, PROTOCOLS[ports.protocol], first))
+                found.append(Element(f"{name}_{way}", start + _NUMBER.pack(first)))
         return dict.fromkeys(found, b"")
 
 

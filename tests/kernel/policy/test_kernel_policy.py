@@ -14,8 +14,9 @@ import pytest
 
 from meshd.kernel.namespace import Namespace
 from meshd.plan import names
+from meshd.policy.records import Policies
 from meshd.policy.tables import DENIED_SETS, parse_denied
-from tests.support.policy import LOCAL, REMOTE, SERVICE, Model, id_of, ips, port
+from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, Model, id_of, ips, port
 
 pytestmark = pytest.mark.guest
 
@@ -223,3 +224,118 @@ def test_real_packets_do_what_the_deciding_function_says(site, seed):
             stays = not site.verdict(*call.flow)[0]
             assert call.completes(stays) == stays, f"open connection: {call.flow}"
         check(site, dice.sample(FLOWS, 100))
+
+
+def isolate_fully(site):
+    site.isolate()
+    site.isolate(egress=True)
+
+
+VERSIONS = pytest.mark.parametrize("version", [4, 6])
+
+
+@VERSIONS
+def test_fragments_errors_and_replies_to_unusual_ports_pass_where_the_flow_is_allowed(site, version):
+    isolate_fully(site)
+    rule = site.allow("c2", "c3", "80/udp", "81/udp", "40000/tcp", "icmp")
+    for protocol, number in (("udp", 80), ("icmp", 0)):
+        assert site.passes(flow(2, 3, protocol, number, version), True, size=5000)
+        assert not site.passes(flow(4, 3, protocol, number, version), False, size=5000)
+    with contextlib.closing(Call(site, flow(2, 3, "udp", 81, version))) as unheard:
+        unheard.client.send(b"anybody?")
+        assert waiting(unheard.client, LIMIT_S)
+        with pytest.raises(ConnectionRefusedError):
+            unheard.client.recv(1)
+    call = site.call(flow(2, 3, "tcp", 40000, version), source_port=700)
+    assert call.completes(True)
+    site.remove(rule)
+    site.write()
+    assert not call.completes(False)
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_a_server_that_may_send_anywhere_cannot_keep_a_flow_open_after_its_rule_is_removed(site, protocol):
+    site.isolate("c3")
+    rule = site.allow("c2", "c3", f"40000/{protocol}")
+    call = site.call(flow(2, 3, protocol, 40000))
+    assert call.completes(True)
+    site.remove(rule)
+    site.write()
+    if protocol == "udp":
+        site.server(*call.flow[1:]).sendto(b"news", call.client.getsockname())
+    assert not call.completes(False)
+
+
+@VERSIONS
+def test_dns_queries_and_health_checks_need_no_rule(site, version):
+    isolate_fully(site)
+    site.tables.set_resolvers(map(text, ADDRESSES[OUTSIDE]))
+    for protocol in ("udp", "tcp"):
+        assert site.passes(flow(2, OUTSIDE, protocol, 53, version), True)
+        assert not site.passes(flow(2, OUTSIDE, protocol, 80, version), False)
+        assert not site.passes(flow(2, REMOTE, protocol, 53, version), False)
+    unmarked = flow(HOST, 2, version=version)
+    assert not site.passes(unmarked, False)
+    with site.socket(unmarked.source, socket.SOCK_STREAM) as checker:
+        checker.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, names.HEALTH_CHECK_PRIORITY)
+        checker.settimeout(LIMIT_S)
+        checker.connect((text(unmarked.destination), 80))
+
+
+def test_a_neighbours_link_local_address_does_not_count_as_outside(site):
+    site.isolate("c3")
+    site.allow("outside", "c3")
+    site.write()
+    ping = ("ping", "-c1", "-W0.5", "fe80::ff:fe00:3%eth0")
+    assert site.spaces[2].run(*ping, check=False).returncode
+    site.allow("*", "c3")
+    site.write()
+    site.spaces[2].run("ping", "-c1", f"-w{LIMIT_S}", ping[-1])
+
+
+@pytest.mark.parametrize("what", ["renamed", "without a record"])
+def test_a_port_stays_closed_when_it_is(site, what):
+    flows = [flow(*ends, "udp", 80, version) for ends in ((2, 3), (3, 2), (HOST, 3)) for version in (4, 6)]
+    assert all(site.passes(each, True) for each in flows)
+    site.isolate("c3")
+    site.isolate("c3", egress=True)
+    site.write()
+    if what == "renamed":
+        site.host.run("ip", "-batch", "-", input=f"link set {port(3)} down\nlink set {port(3)} name eth7 up")
+        site.spaces[2].run("ping", "-c1", "-W0.2", "10.7.0.3", check=False)
+    else:
+        site.remove_endpoint(3)
+    assert not any(site.passes(each, False) for each in flows)
+    site.host.run("nft", "flush", "ruleset")
+    assert all(site.passes(each, True) for each in flows)
+
+
+def test_the_saved_table_loads_without_the_ports_and_still_enforces(site, make_netns):
+    isolate_fully(site)
+    site.allow("c2", "c3", "1-2000/tcp", "80/udp")
+    site.allow("outside", "c3", "icmp")
+    flows = [flow(source, 3, *kind, v) for source in (2, OUTSIDE) for kind in KINDS for v in (4, 6)]
+    check(site, flows)
+    saved = site.host.run("nft", "list", "ruleset").stdout
+    make_netns().run("nft", "-f", "-", input=saved)
+    site.host.run("nft", "-f", "-", input=f"flush ruleset\n{saved}")
+    check(site, flows)
+    assert site.host.call(site.in_kernel.findings, None) == ([], [])
+
+
+def test_a_port_keeps_its_rules_if_their_records_are_lost_until_the_network_is_isolated_again(site):
+    site.isolate("c3")
+    site.allow("c2", "c3", "80/tcp")
+    site.write()
+    site.policies = Policies()
+    site.tables = site.restarted()
+    site.in_kernel = site.kernel.tables_of(site.tables)
+    site.host.call(lambda: site.in_kernel.repair(deletions=False))
+    site.tables.keep_inherited(site.in_kernel.inherited)
+    site.write()
+    site.host.call(lambda: site.in_kernel.repair(deletions=True))
+    assert (site.passes(flow(2, 3), True), site.passes(flow(4, 3), False)) == (True, False)
+    site.isolate("c4")
+    site.tables.recorded.add(NET)
+    site.tables.release_lost()
+    assert site.passes(flow(4, 3), True)
