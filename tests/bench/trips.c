@@ -2,8 +2,9 @@
  * thread on one processor, so that all the kernel does for them on the way is this thread's time (veth hands a packet on
  * in the same softirq, which runs as the sender leaves the kernel). Other load hardly shows: rounds differ by a percent.
  *
- * Usage: trips udp|tcp COUNT ROUNDS CLIENT,SERVER,ADDRESS...; namespaces by name, ADDRESS the server's, IPv4. A trip is 64
- * bytes there and back, or 256 KiB there. The pairs take turns; prints a line for each with nanoseconds a trip, ROUNDS of them. */
+ * Usage: trips udp|tcp|rr COUNT ROUNDS CLIENT,SERVER,ADDRESS...; namespaces by name, ADDRESS the server's, IPv4. A trip is 64
+ * bytes there and back (udp, and rr by TCP), or 256 KiB there (tcp).
+ * The pairs take turns; prints a line for each with nanoseconds a trip, ROUNDS of them. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <fcntl.h>
@@ -95,8 +96,8 @@ static double used_ns(void) {
 
 int main(int argc, char **argv) {
     if (argc < 5) return 2;
-    int stream = !strcmp(argv[1], "tcp"), count = atoi(argv[2]), rounds = atoi(argv[3]), pairs = argc - 4;
-    void (*trip)(struct pair *) = stream ? there : there_and_back;
+    int stream = strcmp(argv[1], "udp") != 0, count = atoi(argv[2]), rounds = atoi(argv[3]), pairs = argc - 4;
+    void (*trip)(struct pair *) = strcmp(argv[1], "tcp") ? there_and_back : there;
     struct pair *all = calloc(pairs, sizeof *all);
     cpu_set_t one;
     CPU_ZERO(&one);
