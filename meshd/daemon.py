@@ -174,6 +174,8 @@ async def _serve(
             await cluster.disk.flush()
         await resolver.stop()
         if cluster.left.is_set():
+            for undo in cluster.hooks.on_leave:
+                await undo()
             await cluster.reconciler.remove_rulesets()
         nursery.cancel_scope.cancel()
 

@@ -59,6 +59,8 @@ class Hooks:
     """By class: handles a message (messages.py) that a peer has sent with ``cluster.send``."""
     tasks: Sequence[Callable[[], Awaitable[None]]] = ()
     """Run from the moment that the kernel's state is adopted until the daemon stops."""
+    on_leave: Sequence[Callable[[], Awaitable[None]]] = ()
+    """Remove the feature's kernel objects, other than its rulesets, after this host has left."""
     jobs: Sequence[Job] = ()
     """Run periodically, in this order."""
     rulesets: Sequence[Ruleset] = ()
@@ -79,6 +81,7 @@ class Registry:
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
         self._on_message: dict[type, list[Callable[[HostId, Any], None]]] = defaultdict(list)
         self.tasks: list[Callable[[], Awaitable[None]]] = []
+        self.on_leave: list[Callable[[], Awaitable[None]]] = []
         self.jobs: list[Job] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
         self.queries: dict[str, Callable[[bytes], Awaitable[object]]] = {}
@@ -91,6 +94,7 @@ class Registry:
         _extend(self._on_event, hooks.on_event)
         _extend(self._on_message, hooks.on_message)
         self.tasks += hooks.tasks
+        self.on_leave += hooks.on_leave
         self.jobs += hooks.jobs
         self.checks += hooks.checks
         self.queries |= hooks.queries

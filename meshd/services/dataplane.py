@@ -111,6 +111,12 @@ class DataPlane:
             errors = [each.error for each in self.balancer.rulesets if each.error is not None]
         return [f"this host's kernel refused a change, which is retried: {error.what}" for error in errors]
 
+    async def withdraw(self) -> None:
+        """Remove all services from this host's kernel, including the devices that published ones needed."""
+        self._table.close()
+        for warning in await self.settled():
+            log.warning(warning)
+
     async def recheck(self) -> None:
         """Look for new conflicts over published ports, and restore the routing rules. Raises KernelError."""
         self.follow_hosts()

@@ -70,6 +70,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         },
         on_record={Kind.SERVICE: release_address},
         tasks=[plane.follow, plane.do_chores],
+        on_leave=[plane.withdraw],
         jobs=[
             Job(plane.recheck, every_s=RECHECK_S),
             Job(functools.partial(manage.tidy_local, cluster), every_s=RECHECK_S),

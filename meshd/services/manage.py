@@ -8,7 +8,7 @@ import msgspec
 from meshd.addresses import obtain, space
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import ID_BYTES, Item, Kind, Service
-from meshd.networks import encryption, networks
+from meshd.networks import encryption, networks, peer_waits
 from meshd.runtime.cluster import Cluster
 from meshd.services import hostports, records, spec
 from meshd.services.dataplane import DataPlane
@@ -188,6 +188,8 @@ async def _write_new(
     """
     layout, local, id_ = Layout.of(network), networks.is_local(network), service_id(network.id, name)
     to = obtain.Recipient(cluster, network, layout, cluster.entropy(ID_BYTES))
+    if not local:
+        await peer_waits.check_fresh(cluster)  # the address is granted, like a block for another host
     try:
         index = await obtain.reserve(to, _highest_free(cluster, layout, network) if local else None)
         networks.by_id(cluster, network.id)

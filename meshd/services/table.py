@@ -148,6 +148,12 @@ class ServiceTable(Mapping[ServiceId, Service]):
         endpoints = (id_ for host in changed for id_ in self._on_host.get(host, ()))
         self._notify({service for id_ in endpoints for service in self._selected_by[id_]})
 
+    def close(self) -> None:
+        """Drop all services and accept no more, because this host has left the cluster."""
+        self._networks = {}
+        for network in self._records:
+            self.network_changed(network)
+
     def _put(self, id_: ServiceId, service: Service | None) -> None:
         before = self._services.get(id_)
         if before == service:
