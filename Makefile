@@ -28,10 +28,10 @@ demo: setup  ## three hosts on this machine, told step by step
 quick: setup  ## the unit tests, without the property tests and those marked slow
 	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 2 --dist loadfile -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
 
-# Six workers keep two cores busy, because lab tests often wait. Files run in the order of their folders, which
+# Eight workers keep two cores busy, because lab tests often wait. Files run in the order of their folders, which
 # puts the short unit tests last, so that all workers finish together.
 test: setup  ## every test, with one line of summary
-	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 6 --dist loadfile --no-loadscope-reorder $(ARGS)
+	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 8 --dist loadfile --no-loadscope-reorder $(ARGS)
 
 test-platforms: setup  ## the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
 	@$(BIN)/python -m tests.platforms.suites quick

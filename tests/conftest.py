@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 
 import pytest
+import structlog
 import trio
 from hypothesis import HealthCheck, settings
 
@@ -32,6 +33,14 @@ settings.register_profile(
     "soak", parent=settings.get_profile("meshd"), derandomize=False, max_examples=SOAK_EXAMPLES
 )
 settings.load_profile("soak" if SOAK else "meshd")
+
+# structlog's default formats tracebacks with rich, which takes half a second each.
+structlog.configure(
+    processors=[
+        structlog.processors.add_log_level,
+        structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_traceback),
+    ]
+)
 
 os.umask(0o022)  # the lab's daemons have a user of their own, whatever who runs the tests keeps to himself
 

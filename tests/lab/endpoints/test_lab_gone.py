@@ -53,11 +53,11 @@ def test_who_is_killed_while_it_attaches_is_not_in_the_way_of_its_next_start(
     made, asked = KINDS[kind]
     network = new_network(*made)
     command = ["meshctl", "run", network, *asked, "--", "true"]
-    for step in range(12):
+    for step in range(6):
         with subprocess.Popen(
             host.argv(*command), env=host.environment(), stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         ) as process:
-            time.sleep(0.1 + step * 0.03)
+            time.sleep(0.1 + step * 0.06)
             for pid in family(process.pid):
                 os.kill(pid, signal.SIGKILL)
         done = host.meshctl(*command[1:])

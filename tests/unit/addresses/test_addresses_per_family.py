@@ -361,6 +361,7 @@ class Trial:
                     await take_over(other)
 
 
+@pytest.mark.slow
 async def test_no_address_is_ever_had_twice_whatever_the_hosts_run_and_hear(seed):
     trial = Trial(seed)
     await blue(trial.world.hosts[0], ("10.1.0.0/27", "fd00:1::/64"))

@@ -19,7 +19,8 @@ from meshd.dns.server import Resolver
 from meshd.errors import KernelError
 from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
 from meshd.runtime.sockets import bind
-from tests.unit.fake_cluster import BOOT, World
+from tests.support.cluster import BOOT
+from tests.support.world import World
 
 NET, CLIENT, OTHER, STRANGER = b"n" * 16, "127.0.0.1", "127.0.0.3", "127.1.0.1"
 FIRST, SECOND = "127.2.0.1", "127.2.0.2"

@@ -46,6 +46,7 @@ async def bridge(cluster):
     await create_network(cluster, NetworkRequest("blue", "bridge", subnets=("10.1.0.0/24",)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "act", "endpoints", "networks"),
     [

@@ -197,6 +197,7 @@ def test_without_a_daemon_it_says_so(run, command, code):
     assert "systemctl start meshd" in told["details"]
 
 
+@pytest.mark.slow
 def test_a_crowded_socket_is_waited_for_and_then_a_busy_daemon(executable, run, tmp_path):
     impatient = tmp_path / "plugin.py"
     impatient.write_text(source().read_text().replace("ANSWER_S = 60.0", "ANSWER_S = 1.0"))

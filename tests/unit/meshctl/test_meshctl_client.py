@@ -65,6 +65,7 @@ def test_a_daemon_that_cannot_start_behind_systemds_socket_is_looked_for_in_the_
     assert len(hints) == more
 
 
+@pytest.mark.slow
 def test_a_crowded_socket_is_a_busy_daemon_and_no_dead_one(meshctl, tmp_path, monkeypatch):
     monkeypatch.setattr(client, "ANSWER_S", 1.0)
     with ExitStack() as stack:

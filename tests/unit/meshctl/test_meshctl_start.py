@@ -12,6 +12,8 @@ import pytest
 import meshctl.main
 from meshctl.__main__ import main
 
+pytestmark = pytest.mark.slow
+
 CLI = Path(__file__).parents[3] / "cli"
 COSTLY = {
     "asyncio", "concurrent.futures", "ctypes", "dataclasses", "difflib", "importlib.metadata", "logging", "meshctl.commands.attach",

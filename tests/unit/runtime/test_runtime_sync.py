@@ -15,6 +15,8 @@ from meshd.state.store import Store
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.stream import Channel
 
+pytestmark = pytest.mark.slow
+
 RING = Keyring(keys=(RingKey(id=0x1234, secret=b"k" * 32),))
 ITEMS = 1500
 

@@ -26,6 +26,8 @@ from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
+pytestmark = pytest.mark.slow
+
 AWAY = b"away" * 4
 
 

@@ -111,6 +111,7 @@ def test_a_record_cut_short_anywhere_is_dropped_whole_and_the_rest_stays(tmp_pat
         assert (tmp_path / "journal").read_bytes() == data[:first], "the torn tail is cut off"
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_costs_its_record_alone_and_is_told_and_the_file_is_kept(tmp_path):
     written(tmp_path, [item(1)], [item(2)], [item(3)])
     data = (tmp_path / "journal").read_bytes()

@@ -146,6 +146,7 @@ async def test_a_key_that_comes_after_the_disk_has_failed_is_restored_too(host, 
     assert host.load().ring == FOREIGN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FILES)
 def test_whichever_byte_is_wrong_a_start_ends_with_the_same_state(host, name):
     before, files = state(host.load()), written(host)

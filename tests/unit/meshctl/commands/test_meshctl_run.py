@@ -20,6 +20,7 @@ from meshctl.namespaces.process import Child
 from tests.support.steps import steps_answer
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.kernel,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it makes network namespaces"),
 ]
