@@ -1,6 +1,7 @@
 """``meshctl attach`` and ``detach``. A failed attach is rolled back."""
 
 import contextlib
+import fcntl
 import itertools
 import re
 import socket
@@ -164,6 +165,9 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
     On failure or on a terminating signal, a newly created endpoint is removed again.
     """
     body = {"network": network, **{key: value for key, value in wanted.items() if value is not None}}
+    # Concurrent attaches would choose the same name and route metric, and see each other's unfinished
+    # interfaces. The CNI plugin takes the same lock. Closing the namespace releases it.
+    fcntl.flock(namespace.fd, fcntl.LOCK_EX)
     if "ifname" not in body:
         body["ifname"] = _default_ifname(client, namespace, network)
     made: dict[str, Any] | None = None

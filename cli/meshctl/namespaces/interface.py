@@ -4,7 +4,6 @@ The daemon packs the netlink messages (meshd/endpoints/steps.py), and the CNI ex
 Each step can be repeated, so repeating an interrupted attach completes it.
 """
 
-import fcntl
 import socket
 import struct
 import sys
@@ -28,27 +27,23 @@ def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespa
     Raises Failed with the kernel's message. Earlier steps are not undone; the caller removes the endpoint.
     """
     plumb = endpoint["plumb"]
-    fcntl.flock(namespace.fd, fcntl.LOCK_EX)  # concurrent attaches would choose the same route metric
-    try:
-        with (
-            closing(plugin.netlink()) as host,
-            closing(netns.inside(namespace.fd, namespace.path, plugin.netlink)) as inside,
-        ):
-            holder = _holder(plumb, namespace.path, host, inside)
-            names = netns.inside(namespace.fd, namespace.path, socket.if_nameindex)
-            state = {
-                "moved": holder is None,
-                "interfaces": {name: index for index, name in names if name.isprintable()},
-                "default_routes": _default_routes(inside),
-            }
-            steps, ifname = _steps(client, endpoint["id"], state), plumb["ifname"].encode()
-            refused = netns.inside(
-                namespace.fd,
-                namespace.path,
-                lambda: plugin.plumb(steps, holder or host, inside, namespace.fd, ifname),
-            )
-    finally:
-        fcntl.flock(namespace.fd, fcntl.LOCK_UN)
+    with (
+        closing(plugin.netlink()) as host,
+        closing(netns.inside(namespace.fd, namespace.path, plugin.netlink)) as inside,
+    ):
+        holder = _holder(plumb, namespace.path, host, inside)
+        names = netns.inside(namespace.fd, namespace.path, socket.if_nameindex)
+        state = {
+            "moved": holder is None,
+            "interfaces": {name: index for index, name in names if name.isprintable()},
+            "default_routes": _default_routes(inside),
+        }
+        steps, ifname = _steps(client, endpoint["id"], state), plumb["ifname"].encode()
+        refused = netns.inside(
+            namespace.fd,
+            namespace.path,
+            lambda: plugin.plumb(steps, holder or host, inside, namespace.fd, ifname),
+        )
     if refused:
         raise Failed(refused)
 
