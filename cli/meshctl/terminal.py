@@ -13,6 +13,11 @@ def shows(stream: TextIO | None) -> bool:
     return stream is not None and stream.isatty()
 
 
+def interactive() -> bool:
+    """Return whether a person can answer a question: nothing is redirected or in the background."""
+    return all(map(shows, (sys.stdin, sys.stdout, sys.stderr))) and _in_foreground(sys.stdin.fileno())
+
+
 def width() -> int:
     """Return the terminal's width, or 0 (no limit) if standard output is not a terminal."""
     if not shows(sys.stdout):

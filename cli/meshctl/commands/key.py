@@ -4,6 +4,7 @@ import os
 
 import click
 
+from meshctl import cutoff
 from meshctl.client import Client
 from meshctl.commands.lifecycle import handed_lines
 from meshctl.errors import Failed
@@ -115,8 +116,8 @@ def trust(invocation: Invocation, key: str) -> None:
 def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
     """Remove a stolen, sold or otherwise untrusted host from the cluster.
 
-    HOST is a name, an id or an id prefix. The command lists the hosts that will get a new ring key, and then
-    asks for the operator code, which `meshctl init` printed.
+    HOST is a name, an id or an id prefix. The command lists its endpoints and the hosts that will get a new
+    ring key, and then asks for the operator code, which `meshctl init` printed.
 
     Within seconds, every other host refuses HOST. Its endpoints are removed, its address blocks are
     transferred to other hosts, and all existing tokens become invalid.
@@ -125,6 +126,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     draft = client.get("expel", host, without=" ".join(without) or None)
     if "staying" in draft:  # older daemons do not send this list
         _show_roll(draft)
+    cutoff.confirm(invocation, draft["id"], yes=True)  # asking for the code is the confirmation
     code = operators.asked_for(draft["operator"])
     body = {
         "host": draft["id"], "number": draft["number"], "signature": operators.sign(code, draft["text"]),

@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from meshctl import cutoff
 from meshctl.client import Client
 from meshctl.errors import Unreachable
 from meshctl.output import Invocation, forget_command
@@ -70,13 +71,16 @@ def _set_draining(client: Client, wanted: bool) -> Any:
 
 
 @click.command()
+@cutoff.yes_option
 @click.pass_obj
-def leave(invocation: Invocation) -> None:
+def leave(invocation: Invocation, yes: bool) -> None:
     """Remove this host from the cluster.
 
-    Its endpoints are removed, its address blocks are transferred to other hosts, and its daemon stops.
+    Its endpoints are removed, its address blocks are transferred to other hosts, and its daemon stops. If
+    it has endpoints, the command lists them and, on a terminal, asks before it continues.
     """
     try:
+        cutoff.confirm(invocation, None, yes=yes)
         with progress("leaving the cluster"):
             _, found = Client(invocation.socket).post("leave")
             if invocation.socket == UNITS_SOCKET:
@@ -108,17 +112,20 @@ def _handed(each: dict[str, Any]) -> str:
 @click.command()
 @click.argument("host", type=MEMBER)
 @click.option("--fenced", is_flag=True, help="Confirm that the host is off and will stay off.")
+@cutoff.yes_option
 @click.pass_obj
-def forget(invocation: Invocation, host: str, fenced: bool) -> None:
+def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
     """Remove a host that is permanently off from the cluster.
 
     HOST is a name, an id or an id prefix. Its endpoints are removed, and other hosts reuse its addresses
     as soon as all remaining hosts have been heard. If HOST were still running, addresses would be
-    assigned twice.
+    assigned twice. If it has endpoints, the command lists them and, on a terminal, asks before it continues.
 
     A forgotten host cannot return with its old identity. To join it as a new host, first remove
     /var/lib/meshd and /run/meshd/state on it.
     """
+    if fenced:  # otherwise the daemon refuses
+        cutoff.confirm(invocation, host, yes=yes)
     _, found = Client(invocation.socket).post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(found, lambda: _forget_lines(found))
 

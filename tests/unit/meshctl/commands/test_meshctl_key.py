@@ -79,7 +79,7 @@ def test_expel_signs_the_daemons_draft_with_the_right_code_alone(daemon, meshctl
     }
     assert (meshctl("expel", "host3", input="A" * 24).exit_code, daemon.asked()) == (
         1,
-        ["GET /v1/expel/host3"],
+        ["GET /v1/expel/host3", "GET /v1/endpoints?host=c3"],
     )
     result = meshctl("expel", "host3", *flags, input=CODE)
     assert result.stdout == "host host3 is expelled\nhanded on: blue: 10.1.0.7 -> host1\n"

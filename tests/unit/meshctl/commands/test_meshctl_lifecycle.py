@@ -69,7 +69,7 @@ def test_to_drain_again_is_said_and_no_error(daemon, meshctl, command, before, s
 def test_leave_waits_for_the_units_daemon_alone_and_after_it_was_told(daemon, meshctl, monkeypatch):
     waited = []
     daemon.answers["POST /v1/leave"] = (200, {})
-    monkeypatch.setattr(systemd, "wait_left", lambda: waited.append(len(daemon.requests)))
+    monkeypatch.setattr(systemd, "wait_left", lambda: waited.append(daemon.asked().count("POST /v1/leave")))
     meshctl("leave")
     monkeypatch.setattr(lifecycle, "UNITS_SOCKET", str(daemon.path))
     meshctl("leave")

@@ -1,0 +1,51 @@
+"""Lists the containers that a command is about to disconnect, and asks first on a terminal."""
+
+import sys
+
+import click
+
+from meshctl import terminal
+from meshctl.client import Client
+from meshctl.errors import Failed
+from meshctl.output import Invocation
+from meshctl.report import warn
+from meshctl.table import printable, table
+
+LISTED_MAX = 20
+
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask before disconnecting containers.")
+
+
+def confirm(invocation: Invocation, host: str | None, *, yes: bool) -> bool:
+    """List the endpoints of ``host`` (None: this host) on standard error. On a terminal, ask to continue.
+
+    Returns False if the daemon refuses to list them. Raises Failed if the answer is no, or Unreachable.
+    """
+    client = Client(invocation.socket)
+    try:
+        host = host or client.get("status")["host"]["id"]
+        endpoints = client.get("endpoints", host=host)
+    except Failed:  # such as an unknown host, which the command itself explains better
+        return False
+    if not endpoints:
+        return True
+    warn(f"this disconnects {len(endpoints)} endpoint(s) on {printable(endpoints[0]['host'])}:")
+    lines = table(
+        ("NAME", "NETWORK", "ADDRESSES"),
+        [(each["name"], each["network"], each["ips"]) for each in endpoints[:LISTED_MAX]],
+    )
+    if len(endpoints) > LISTED_MAX:
+        lines = [*lines, f"and {len(endpoints) - LISTED_MAX} more: meshctl endpoint ls"]
+    click.echo("\n".join(lines), err=True)
+    if not yes:
+        ask(invocation)
+    return True
+
+
+def ask(invocation: Invocation) -> None:
+    """On a terminal, raise Failed unless the user agrees to continue. Scripts are never asked."""
+    if invocation.output == "json" or not terminal.interactive():
+        return
+    click.echo("Continue? [y/N] ", nl=False, err=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise Failed("cancelled; nothing was changed", "stop the containers first, or repeat it with --yes")

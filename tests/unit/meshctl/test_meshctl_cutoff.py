@@ -1,0 +1,72 @@
+"""Commands that disconnect running containers list them, and ask only on a terminal."""
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+
+import pytest
+
+ENDPOINTS = [{"name": "web", "host": "host1", "network": "blue", "ips": ["10.1.0.2/20"]}]
+COMMANDS = pytest.mark.parametrize("command", ["leave", "forget host1 --fenced"])
+
+
+@pytest.fixture(autouse=True)
+def _answers(daemon):
+    daemon.answers |= {
+        "GET /v1/status": (200, {"host": {"id": "ab"}}),
+        "GET /v1/endpoints": (200, ENDPOINTS),
+        "POST /v1/leave": (200, {}),
+        "POST /v1/forget": (200, {"name": "host1"}),
+    }
+
+
+def on_terminal(daemon, command, typed, **redirected):
+    """Run meshctl on a terminal. Return its exit status, the screen, and whether it changed anything."""
+    with ExitStack() as stack:
+        keyboard, device = os.openpty()
+        stack.callback(os.close, keyboard)
+        os.write(keyboard, typed.encode())
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), device) | redirected
+        argv = [sys.executable, "-m", "meshctl", "--socket", str(daemon.path), *command.split()]
+        status = subprocess.run(argv, **streams, timeout=60, check=False).returncode
+        os.close(device)
+        screen = b""
+        with suppress(OSError):  # EIO at the end
+            while more := os.read(keyboard, 4096):
+                screen += more
+    return status, screen.decode(), daemon.asked()[-1].startswith("POST")
+
+
+@COMMANDS
+@pytest.mark.parametrize(("typed", "agreed"), [("Y\n", True), ("\n", False), ("\x04", False)])
+def test_on_a_terminal_only_yes_continues(daemon, command, typed, agreed):
+    status, screen, changed = on_terminal(daemon, command, typed)
+    assert (status, changed) == (0 if agreed else 1, agreed)
+    assert screen.index("10.1.0.2/20") < screen.index("Continue? [y/N]")
+    assert ("nothing was changed" in screen) != agreed
+
+
+@pytest.mark.parametrize(
+    ("command", "redirected"),
+    [("leave --yes", ()), ("-o json leave", ()), ("leave", ("stdin",)), ("leave", ("stdout",))],
+)
+def test_a_script_is_not_asked(daemon, command, redirected):
+    status, screen, changed = on_terminal(
+        daemon, command, "n\n", **dict.fromkeys(redirected, subprocess.DEVNULL)
+    )
+    assert (status, changed, "Continue?" in screen, "web" in screen) == (0, True, False, True)
+
+
+def test_a_host_without_endpoints_leaves_without_a_question(daemon):
+    daemon.answers["GET /v1/endpoints"] = (200, [])
+    status, screen, changed = on_terminal(daemon, "leave", "n\n")
+    assert (status, changed, "Continue?" in screen) == (0, True, False)
+    assert "GET /v1/endpoints?host=ab" in daemon.asked()
+
+
+def test_a_long_list_is_shortened_and_stays_off_standard_output(daemon, meshctl):
+    daemon.answers["GET /v1/endpoints"] = (200, ENDPOINTS * 25)
+    result = meshctl("leave")
+    assert (result.stderr.count("web"), "web" in result.stdout) == (20, False)
+    assert "and 5 more" in result.stderr
