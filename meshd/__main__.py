@@ -43,6 +43,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--version", action="version", version=f"meshd {__version__}")
     parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)  # docker/namesender.py
+    parser.add_argument("--docker-sync", action="store_true", help=argparse.SUPPRESS)  # docker/synccommand.py
     options = parser.parse_args(argv)
     if not options.config:  # usually an unset variable in a script; it would mean the current directory
         parser.error("argument --config: must not be empty")
@@ -57,6 +58,10 @@ def main(argv: list[str] | None = None) -> int:
 
             namesender.main(settings.docker.socket)
             return 0
+        if options.docker_sync:
+            from meshd.docker import synccommand
+
+            synccommand.main(settings)
         gc.disable()  # imports create little garbage, yet collecting took a sixth of start-up
         fips.check()  # before the import, which already computes hashes
         from meshd import daemon  # imported late, because --check does not need it

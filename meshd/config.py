@@ -151,6 +151,7 @@ class DockerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     names: bool = False
     socket: str = "/run/docker.sock"
+    sync_networks: bool = False
 
 
 class PoolSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

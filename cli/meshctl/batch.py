@@ -1,6 +1,7 @@
 """Helpers for commands that take several names, and carry on if one of them fails."""
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import Any
 
 import click
@@ -24,21 +25,25 @@ def for_each(
     given: Sequence[str],
     do: Callable[[str], Answer],
     lines: Callable[[Answer], Iterable[str]],
+    *,
+    as_list: bool = False,
 ) -> None:
     """Call ``do`` for each name, print the results, and exit.
 
-    The JSON output is a single document for one name, and a list for several. If any call fails, the exit
-    status is that of its error.
+    The JSON output is a single document for one name, and a list for several. With ``as_list`` it is always a
+    list, and the text has no empty lines between the results. If any call fails, the exit status is that of
+    its error.
     """
-    answers, status = [], 0
+    answers, status, single = [], 0, len(given) == 1 and not as_list
     for name in given:
         try:
             answers.append(do(name))
         except Failed as error:
-            if len(given) == 1:
+            if single:
                 raise
             status = report(error)
-    ctx.obj.emit(answers if len(given) > 1 else answers[0], lambda: _apart(map(lines, answers)))
+    join = chain.from_iterable if as_list else _apart
+    ctx.obj.emit(answers[0] if single else answers, lambda: join(map(lines, answers)))
     ctx.exit(status)
 
 

@@ -1,21 +1,30 @@
-"""Docker: the task that follows container names. daemon.py starts and stops the plugin's server."""
+"""Docker: container names, and the engine's networks. daemon.py starts and stops the plugin's server."""
+
+from collections.abc import Callable
 
 from meshd.docker.containernames import ContainerNames, is_dockers
+from meshd.docker.networksync import NetworkSync
 from meshd.feature import Feature
 from meshd.model import Attachment, Kind
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.hooks import Hooks
+from meshd.runtime.hooks import Hooks, Job
 from meshd.state.store import Change
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    names = ContainerNames(cluster)
+    names, sync = ContainerNames(cluster), NetworkSync(cluster)
 
     def attachment_changed(change: Change) -> None:
         if isinstance(change.body, Attachment) and is_dockers(change.body):
             names.wanted.set()
 
-    return Hooks(parts=[names], on_record={Kind.ATTACHMENT: attachment_changed}, tasks=[names.run])
+    on_record: dict[int, Callable[[Change], None]] = {
+        Kind.ATTACHMENT: attachment_changed,
+        Kind.NETWORK: sync.network_changed,
+        Kind.LOCAL_NETWORK: sync.network_changed,
+        Kind.DOCKER_NETWORK: sync.docker_changed,
+    }
+    return Hooks(parts=[names, sync], on_record=on_record, tasks=[names.run], jobs=[Job(sync.start_if_due)])
 
 
 FEATURE = Feature(_hooks)

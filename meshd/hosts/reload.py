@@ -27,6 +27,7 @@ log = structlog.get_logger()
 
 LIVE = frozenset(
     {
+        "docker.sync_networks",
         "firewall.open_forward",
         "gossip.advertise",
         "gossip.failed_rows_age_h",

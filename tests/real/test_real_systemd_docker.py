@@ -1,7 +1,8 @@
-"""Docker's own unit beside meshd's on hosts booted by systemd: the lines of docs/docker.md, and each of the two restarted."""
+"""The runtimes' own units beside meshd's on hosts booted by systemd: the lines of docs/docker.md, restarts and reboots."""
 
 import json
 import re
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ from bootedmesh import (
     NETWORK,
     UNIT_S,
     VERSION,
+    Container,
     another_process,
     ask,
     form,
@@ -37,8 +39,8 @@ SITE = "192.0.2.254"
 
 @pytest.fixture(scope="module")
 def lan(packages: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedLan]:
-    """Two booted hosts with Debian's docker.io and the package; one cluster, one overlay, one container on each."""
-    made = BootedLan(2, ["docker.io"])
+    """Two booted hosts with Debian's docker.io, podman and the package; one cluster, one overlay, one container on each."""
+    made = BootedLan(2, ["docker.io", "podman"])
     try:
         archive = image(tmp_path_factory.mktemp("image"))
         form(made, packages[VERSION])
@@ -159,14 +161,142 @@ def runs(host: BootedHost) -> bool:
     return found.stdout.split() == ["true", "false"]
 
 
-def test_a_host_boots_with_both(lan: BootedLan) -> None:
+REQUESTS = (
+    "for n in $(seq 2000); do ping -c 1 -W 1 web >/dev/null 2>&1 && echo ok || echo lost; sleep 0.05; done"
+)
+
+
+def test_a_reboot_loses_no_request_to_a_name_that_another_host_serves_too(
+    lan: BootedLan, record_property: Callable[[str, object], None]
+) -> None:
     first, second = lan.hosts
-    first.power_off()
-    first.boot()
-    wait_for("web to run again", partial(runs, first), DOCKER_S)
-    wait_for("the containers to reach each other", lambda: reach(first, second), UNIT_S)
+    # Through meshctl, because Docker's own resolver would name only the copy on this host.
+    client = Container(second, "client", "sh", "-c", f"trap exit INT; {REQUESTS}")
+    try:
+        wait_for("requests to be answered", lambda: "ok" in client.said, UNIT_S)
+        began = time.monotonic()
+        first.power_off()
+        record_property("figure", f"shutdown with one Docker container: {time.monotonic() - began:.1f} s")
+        left_behind = [each for each in attached(second) if each[0] == first.name]
+        first.boot()
+        wait_for("web to run again", partial(runs, first), DOCKER_S)
+        wait_for("the containers to reach each other", lambda: reach(first, second), UNIT_S)
+    finally:
+        client.end()
+    results = client.said.split()
+    record_property("figure", f"requests during a reboot: {results.count('lost')} of {len(results)} lost")
+    assert left_behind == []
+    assert results.count("lost") <= 1, "only a request that is under way when the container ends may be lost"
     assert attached(second) == [("host1", address(first)), ("host2", address(second))]
 
+
+PODMAN = """[containers]
+default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
+[engine]
+runtime = "runc"
+[network]
+network_backend = "cni"
+cni_plugin_dirs = ["/opt/cni/bin", "/usr/lib/cni"]
+"""
+STORAGE = '[storage]\ndriver = "vfs"\nrunroot = "/run/containers/storage"\ngraphroot = "/var/lib/containers/storage"\n'
+SLOW_EXIT = "trap 'sleep {}; exit' TERM; sleep 100000 & wait"
+TASK = f"""[Unit]
+Requires=containerd.service
+After=containerd.service docker.service
+[Service]
+ExecStart=/usr/bin/ctr run --cni --rm --rootfs /root/rootfs task /bin/sh -c "{SLOW_EXIT.format(1)}"
+Environment=PATH=/usr/sbin:/usr/bin
+[Install]
+WantedBy=multi-user.target
+"""
+"""After docker.service only because that remounts the control groups."""
+
+
+def test_containerd_and_podman_detach_at_shutdown_and_attach_at_boot(lan: BootedLan) -> None:
+    first, second = lan.hosts
+
+    def names() -> set[str]:
+        found = ask(second, "endpoint", "ls", "--host", first.name)
+        assert isinstance(found, list)
+        return {row["name"] for row in found}
+
+    first.write("/etc/containers/containers.conf", PODMAN)
+    first.write("/etc/containers/storage.conf", STORAGE)
+    first.write("/etc/systemd/system/task.service", TASK)
+    first.write("/etc/systemd/system/podman-restart.service.d/cgroups.conf", CGROUPS)
+    first.sh(
+        f"meshctl cni install --network {NETWORK}; mkdir /root/rootfs; tar -xf /root/image.tar -C /root/rootfs"
+    )
+    first.sh(f"podman import /root/image.tar {IMAGE}; systemctl enable --now task podman-restart")
+    try:
+        for name, restart, seconds in (("kept", "always", 1), ("plain", "no", 4)):
+            run = [
+                "podman",
+                "run",
+                "-d",
+                "--pull=never",
+                "--name",
+                name,
+                "--network",
+                NETWORK,
+                f"--restart={restart}",
+            ]
+            first.run(*run, IMAGE, "/bin/sh", "-c", SLOW_EXIT.format(seconds))
+        wait_for("all containers", lambda: names() == {"web", "task", "kept", "plain"}, UNIT_S)
+        first.sh("docker stop -t 0 web")  # Docker would keep meshd running while the others stop
+        first.power_off()
+        left_behind = names()
+        first.boot()
+        assert left_behind == set()
+        wait_for("the containers that start at boot", lambda: names() == {"web", "task", "kept"}, DOCKER_S)
+    finally:
+        first.sh("systemctl disable --now task podman-restart; podman rm --all --force --time 0", check=False)
+
+
+def test_with_sync_networks_docker_follows_the_cluster(lan: BootedLan) -> None:
+    first, second = lan.hosts
+
+    def docker_has(name: str) -> bool:
+        return name in second.sh("docker network ls --format {{.Name}}").split()
+
+    first.run("meshctl", "network", "create", "before")
+    second.sh(
+        f"cp {SETTINGS} /root/settings; printf '[docker]\\nsync_networks = true\\n' >>{SETTINGS}; meshctl reload"
+    )
+    try:
+        first.run("meshctl", "network", "create", "after")
+        wait_for("both networks", lambda: docker_has("before") and docker_has("after"), UNIT_S)
+        second.sh(f"docker run --rm --network after {IMAGE} true; docker network rm before")
+        wait_for("the network to be restored", partial(docker_has, "before"), UNIT_S)
+        first.run("meshctl", "network", "rm", "before", "after")
+        wait_for("their removal", lambda: not docker_has("before") and not docker_has("after"), UNIT_S)
+        assert "Docker's networks" not in second.run("meshctl", "status", check=False).stdout
+    finally:
+        second.sh(f"cat /root/settings >{SETTINGS}; meshctl reload")
+
+
+def test_pyroute2_works_in_the_units_sandbox(lan: BootedLan) -> None:
+    host = lan.hosts[0]
+    host.write("/usr/lib/meshd/lookup.py", LOOKUP)
+    unit = re.sub(
+        r"(?m)^(Exec|Type|Restart|Watchdog|Wants).*\n", "", host.sh("cat /lib/systemd/system/meshd.service")
+    )
+    command = "[Service]\nType=oneshot\nExecStart=/usr/bin/python3 /usr/lib/meshd/lookup.py\n"
+    host.write("/etc/systemd/system/lookup.service", unit + command)
+    done = host.run("systemctl", "start", "lookup", check=False)
+    assert done.returncode == 0, host.sh("journalctl -u lookup")
+
+
+LOOKUP = """import trio
+from meshd.kernel.netlink import iproute
+from meshd.runtime.worker import Worker
+
+def look_up():
+    with iproute.connect() as ip:
+        assert ip.route("get", dst="127.0.0.1")[0].get("oif") == 1
+
+trio.run(Worker("kernel").run, look_up)
+"""
 
 SETTINGS = "/etc/meshd/meshd.toml"
 DROP_IN = "/etc/systemd/system/meshd.service.d/broken.conf"

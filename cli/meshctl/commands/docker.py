@@ -1,22 +1,30 @@
-"""``meshctl docker``: runs ``docker network create`` with the right options for a meshd network."""
+"""``meshctl docker``: creates and removes the Docker networks that stand for the cluster's networks."""
 
 import json
 import shlex
 import subprocess
+from collections.abc import Callable
 from typing import Any
 
 import click
 
+from meshctl import batch
 from meshctl.client import Client
-from meshctl.errors import Failed
+from meshctl.errors import Failed, WrongUsage
 from meshctl.group import Group
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
-from meshctl.report import note
+from meshctl.report import note, report
 from meshctl.table import printable
 
 BUILT_IN = ("bridge", "none", "host")
 """Docker's built-in networks. meshd also has a ``bridge``, but its ``none`` and ``host`` are only names."""
+CREATED_BY_DOCKER = "com.docker.network.id"
+"""The label of a network that `docker network create` created. It is removed with its last Docker network."""
+
+host_option = click.option(
+    "--host", type=WORD, metavar="URL", help="Docker engine to connect to, as in docker --host."
+)
 
 
 @click.group(cls=Group)
@@ -25,17 +33,103 @@ def docker() -> None:
 
 
 @docker.command()
-@click.argument("network", type=NETWORK)
-@click.option("--host", type=WORD, metavar="URL", help="Docker engine to connect to, as in docker --host.")
-@click.option("--name", type=WORD, help="Name of the network in Docker.  [default: NETWORK]")
-@click.pass_obj
-def create(invocation: Invocation, network: str, host: str | None, name: str | None) -> None:
-    """Create a Docker network for NETWORK on this host.
+@click.argument("networks", type=NETWORK, nargs=-1, metavar="[NETWORK]...")
+@click.option("--all", "every", is_flag=True, help="Create all of the cluster's networks that Docker lacks.")
+@host_option
+@click.option("--name", type=WORD, help="Name of the network in Docker, for one NETWORK.  [default: NETWORK]")
+@click.pass_context
+def create(
+    ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | None, name: str | None
+) -> None:
+    """Create a Docker network for each NETWORK on this host.
 
     Run this on every host that will have containers on NETWORK, and then start them with `docker run
     --network NETWORK`. It is not an error if Docker already has the network.
+
+    --all leaves out the built-in networks and those that `docker network create` created.
     """
-    found = Client(invocation.socket).get("networks", network)
+    _check_selection("create", networks, every)
+    if name is not None and len(networks) != 1:
+        raise WrongUsage("--name needs exactly one NETWORK", "meshctl docker create --help")
+    client = Client(ctx.obj.socket)
+    names = _missing(client, _docker_networks(host)) if every else networks
+    if not names:
+        note("Docker already has all networks")
+    batch.for_each(
+        ctx,
+        names,
+        lambda network: _create(client.get("networks", network), host, name),
+        lambda made: [made["id"] if len(networks) == 1 else f"{made['name']} {made['id']}"],
+        as_list=len(networks) != 1,
+    )
+
+
+@docker.command()
+@click.argument("networks", type=WORD, nargs=-1, metavar="[NETWORK]...")
+@click.option("--all", "every", is_flag=True, help="Remove all Docker networks that `create` created.")
+@host_option
+@click.pass_context
+def rm(ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | None) -> None:
+    """Remove the Docker network for each NETWORK from this host. The cluster's network stays.
+
+    NETWORK is the network's name in the cluster or in Docker. A network is not removed while a container uses
+    it, even a stopped one, which could not start again. It is not an error if Docker lacks the network.
+    """
+    _check_selection("rm", networks, every)
+    present = _docker_networks(host)
+
+    def remove(name: str) -> dict[str, Any]:
+        matching = [each for each in present if each["Name"] == name]
+        matching = matching or [each for each in present if each["Options"]["network"] == name]
+        for each in matching:
+            _remove(each, host)
+            present.remove(each)
+        if not matching:
+            note(f"Docker has no network for {name}: nothing was removed")
+        return {"network": name, "removed": bool(matching)}
+
+    batch.for_each(ctx, networks or [each["Name"] for each in present], remove, lambda _: [], as_list=every)
+
+
+@docker.command()
+@host_option
+@click.pass_context
+def sync(ctx: click.Context, host: str | None) -> None:
+    """Make Docker's networks on this host match the cluster's.
+
+    This removes the Docker networks whose cluster network was removed or replaced, unless a container uses
+    them, and then does `create --all`. With the setting [docker] sync_networks, meshd runs it for you.
+    """
+    invocation: Invocation = ctx.obj
+    client, present = Client(invocation.socket), _docker_networks(host)
+    done: dict[str, list[str]] = {"removed": [], "created": []}
+    status = 0
+
+    def attempt(verb: str, name: str, action: Callable[..., object], *args: object) -> None:
+        nonlocal status
+        try:
+            action(*args)
+            done[verb].append(name)
+        except Failed as error:
+            status = report(Failed(f"{name} was not {verb}: {error.what}", error.hint))
+
+    for each in present:
+        if _is_obsolete(client, each):
+            attempt("removed", each["Name"], _remove, each, host)
+    for name in _missing(client, [each for each in present if each["Name"] not in done["removed"]]):
+        attempt("created", name, lambda name: _create(client.get("networks", name), host, None), name)
+    invocation.emit(done, lambda: [f"{verb} {name}" for verb, names in done.items() for name in names])
+    ctx.exit(status)
+
+
+def _check_selection(command: str, networks: tuple[str, ...], every: bool) -> None:
+    if bool(networks) == every:
+        what = "NETWORK and --all exclude each other" if every else "missing argument: NETWORK or --all"
+        raise WrongUsage(what, f"meshctl docker {command} --help")
+
+
+def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[str, Any]:
+    """Create the Docker network for a cluster's network, unless it exists. Raises Failed."""
     command = command_line(found, host, name)
     done = _run(command)
     network_id = done.stdout.strip()
@@ -44,8 +138,62 @@ def create(invocation: Invocation, network: str, host: str | None, name: str | N
         note(f"Docker knows network {found['name']} already, as {command[-1]}")
     elif done.returncode:
         raise _failed(done.stderr, f"docker ended with status {done.returncode}")
-    made = {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
-    invocation.emit(made, lambda: [network_id])
+    return {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
+
+
+def _remove(network: dict[str, Any], host: str | None) -> None:
+    """Remove a Docker network. Raises Failed if any container uses it."""
+    name = network["Name"]
+    # A container that never ran knows its network only by name.
+    filters = [f"--filter=network={each}" for each in (name, network["Id"])]
+    if users := _docker(host, "ps", "--all", "--format={{.Names}}", *filters).split():
+        raise Failed(
+            f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
+            f"remove them, or for each one: docker network disconnect {name} CONTAINER",
+        )
+    _docker(host, "network", "rm", network["Id"])
+
+
+def _docker_networks(host: str | None) -> list[dict[str, Any]]:
+    """Return the Docker networks that name a cluster's network, as `docker network inspect` shows them."""
+    ids = _docker(host, "network", "ls", "--quiet", "--filter=driver=meshd").split()
+    found = json.loads(_docker(host, "network", "inspect", *ids)) if ids else []
+    return [each for each in found if "network" in (each.get("Options") or {})]
+
+
+def _missing(client: Client, present: list[dict[str, Any]]) -> list[str]:
+    """Return the names of the cluster's networks that Docker should have, but are not among ``present``."""
+    known = {each["Options"]["network"] for each in present}
+    return [
+        each["name"]
+        for each in client.get("networks")
+        if each["state"] == "up"
+        and each["name"] not in BUILT_IN
+        and not {each["name"], each["id"]} & known
+        and CREATED_BY_DOCKER not in client.get("networks", each["id"])["labels"]
+    ]
+
+
+def _is_obsolete(client: Client, network: dict[str, Any]) -> bool:
+    """Return whether a Docker network's counterpart in the cluster was removed, or replaced by another."""
+    try:
+        found = client.get("networks", network["Options"]["network"])
+    except Failed as error:
+        return error.code == "not-found"
+    gateways = dict(zip(found["subnets"], found["gateways"], strict=True))
+    return any(
+        pool["Subnet"] not in gateways or pool.get("Gateway", "") not in ("", gateways[pool["Subnet"]])
+        for pool in network["IPAM"].get("Config") or []
+        if network["IPAM"]["Driver"] != "null"
+    )
+
+
+def _docker(host: str | None, *args: str) -> str:
+    """Run docker and return its output. Raises Failed."""
+    done = _run(["docker", *(["--host", host] if host else []), *args])
+    if done.returncode:
+        raise _failed(done.stderr, f"docker ended with status {done.returncode}")
+    return done.stdout
 
 
 def _run(command: list[str]) -> subprocess.CompletedProcess[str]:

@@ -20,18 +20,20 @@ from meshctl.setup import distribution, files, runnable, systemd
 
 LIBRARY = "usr/local/lib"
 DOCKER_DOWN = "meshd-docker-down.socket"
-DOCKER_NAMES = "meshd-docker-names.socket"
+ON_DEMAND = (DOCKER_DOWN, "meshd-docker-names.socket", "meshd-docker-sync.socket", "meshd-runtimes.target")
+"""The units that are never enabled, because other units start them."""
 PLACES = {
     **{
         unit: f"{LIBRARY}/systemd/system/{unit}"
         for unit in (
             *systemd.UNITS,
-            DOCKER_DOWN,
+            *ON_DEMAND,
             "meshd-docker-down@.service",
-            DOCKER_NAMES,
             "meshd-docker-names@.service",
+            "meshd-docker-sync@.service",
         )
     },
+    "meshd.libpod.conf": f"{LIBRARY}/systemd/system/libpod-.scope.d/meshd.conf",
     "00-meshd.network": f"{LIBRARY}/systemd/network/00-meshd.network",
     "00-meshd.link": f"{LIBRARY}/systemd/network/00-meshd.link",
     # NetworkManager does not read /usr/local.

@@ -1,5 +1,6 @@
 """``meshctl uninstall``: removes the installed files, and with --purge all other traces of meshd."""
 
+import contextlib
 import shutil
 import subprocess
 from collections.abc import Iterable
@@ -7,17 +8,17 @@ from pathlib import Path
 
 import click
 
+from meshctl import cutoff
 from meshctl.client import Client
-from meshctl.errors import CommandError, Failed, reason
+from meshctl.errors import CommandError, Failed, Unreachable, reason
 from meshctl.lab.cluster import here as lab_host
 from meshctl.output import Invocation, forget_command
 from meshctl.report import warn
 from meshctl.setup import systemd
 from meshctl.setup.install import (
     ACCEPT_RA,
-    DOCKER_DOWN,
-    DOCKER_NAMES,
     DOCKER_WANTS,
+    ON_DEMAND,
     PLACES,
     check_package,
     root_option,
@@ -41,10 +42,11 @@ STATE = (
     "--purge",
     is_flag=True,
     help="Also remove the configuration, keys, state, the daemon's user and its kernel objects. "
-    "This disconnects all endpoints on this host.",
+    "This disconnects all endpoints on this host: they are listed first, and on a terminal you are asked.",
 )
+@cutoff.yes_option
 @click.pass_obj
-def uninstall(invocation: Invocation, root: Path, purge: bool) -> None:
+def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> None:
     """Stop the daemon and remove the files that `meshctl install` wrote.
 
     The configuration, state and kernel objects are kept unless you give --purge. To remove a host
@@ -53,6 +55,8 @@ def uninstall(invocation: Invocation, root: Path, purge: bool) -> None:
     here = root == Path("/")
     if purge or not any((root / place).exists() for place in PLACES.values()):
         check_package(root, "apt remove meshd, or apt purge meshd")
+    if here and purge:
+        _confirm_purge(invocation, yes)
     name = member(Client(invocation.socket)) if here and purge else ""
     if here:
         _stop()
@@ -62,13 +66,28 @@ def uninstall(invocation: Invocation, root: Path, purge: bool) -> None:
         systemd.call("systemctl", "daemon-reload", hint="the files are removed")
     if purge:
         removed += _purge(root)
-    elif here and (left := len(list(Path("/sys/class/net").glob("mh*")))):
+    elif here and (left := _attached()):
         warn(f"{left} endpoint(s) on this host keep their traffic for now, but nothing repairs it any more")
     if name:
         warn(f"{name} had not left its cluster; on another host: {forget_command(name)}")
     kept = "nothing is left" if purge else "/etc/meshd, /var/lib/meshd and the user meshd stay"
     document = {"removed": [str(path) for path in removed]}
     invocation.emit(document, lambda: [f"removed {len(removed)} files; {kept}"])
+
+
+def _attached() -> int:
+    """Count the endpoints' veth pairs, which needs no daemon."""
+    return len(list(Path("/sys/class/net").glob("mh*")))
+
+
+def _confirm_purge(invocation: Invocation, yes: bool) -> None:
+    with contextlib.suppress(Unreachable):
+        if cutoff.confirm(invocation, None, yes=yes):
+            return
+    if count := _attached():
+        warn(f"this disconnects {count} endpoint(s) on this host; meshd is not there to list them")
+        if not yes:
+            cutoff.ask(invocation)
 
 
 def member(client: Client) -> str:
@@ -85,9 +104,7 @@ def member(client: Client) -> str:
 def _stop() -> None:
     """Stop this host's daemon and its sockets. Raises Failed."""
     if systemd.runs():
-        units = [
-            unit for unit in (*systemd.UNITS, DOCKER_DOWN, DOCKER_NAMES) if Path("/", PLACES[unit]).exists()
-        ]
+        units = [unit for unit in (*systemd.UNITS, *ON_DEMAND) if Path("/", PLACES[unit]).exists()]
         if units:
             systemd.call("systemctl", "disable", "--now", *units, hint="nothing was removed; run as root")
     elif (host := lab_host()) is not None:

@@ -213,3 +213,10 @@ def test_docker_reads_none_of_the_input_of_a_shells_loop(path: Path, programs, m
         lambda command, **more: inputs.append(more.get("stdin")) or programs(command, **more),
     )
     assert (run("blue").exit_code, inputs) == (0, [subprocess.DEVNULL])
+
+
+@pytest.mark.parametrize(
+    "words", ["create", "create blue --all", "create a b --name c", "create --all --name c", "rm"]
+)
+def test_an_unclear_selection_is_refused_before_docker_is_asked(path: Path, programs, words: str) -> None:
+    assert (CliRunner().invoke(cli, ["docker", *words.split()]).exit_code, programs.called) == (2, [])

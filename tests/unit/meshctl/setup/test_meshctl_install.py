@@ -137,7 +137,7 @@ def test_a_unit_runs_programs_whose_folder_is_named_with_what_means_something_to
     for name in ("meshd", "meshctl"):
         (scripts / name).symlink_to("/bin/true")
     write(scripts, tmp_path)
-    units = [tmp_path / place for place in PLACES.values() if "/systemd/system/" in place]
+    units = [tmp_path / place for place in PLACES.values() if Path(place).parent.name == "system"]
     done = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 

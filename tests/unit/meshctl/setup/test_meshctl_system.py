@@ -102,7 +102,7 @@ def test_install_has_systemd_and_the_network_managers_that_run_read_what_it_wrot
     programs.answers["systemctl is-active --quiet systemd-networkd.service"] = (3, "", "")
     done = meshctl("install")
     assert (done.exit_code, done.stderr) == (0, "")
-    assert done.stdout.startswith("wrote 17 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
+    assert done.stdout.startswith("wrote 21 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
     assert programs.called == [
         *APPLIED,
         "systemctl daemon-reload",
@@ -203,7 +203,7 @@ def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
 
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 17 files; /etc/meshd, /var/lib/meshd and the user meshd stay\n"
+    assert done.stdout == "removed 21 files; /etc/meshd, /var/lib/meshd and the user meshd stay\n"
     assert done.stderr == (
         "warning: 1 endpoint(s) on this host keep their traffic for now, but nothing repairs it any more\n"
     )
@@ -213,7 +213,7 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
     assert programs.called == [
         (
             "systemctl disable --now meshd.service meshd.socket meshd-cni.socket meshd-docker.socket meshd-dns.socket "
-            "meshd-docker-down.socket meshd-docker-names.socket"
+            "meshd-docker-down.socket meshd-docker-names.socket meshd-docker-sync.socket meshd-runtimes.target"
         ),
         "systemctl daemon-reload",
         "systemctl daemon-reload",
@@ -239,8 +239,9 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stdout) == (0, "removed 19 files; nothing is left\n")
+    assert (done.exit_code, done.stdout) == (0, "removed 23 files; nothing is left\n")
     assert done.stderr.splitlines() == [
+        "warning: this disconnects 1 endpoint(s) on this host; meshd is not there to list them",
         "warning: br0 stays",
         "warning: br1 too",
         "warning: host1 had not left its cluster; on another host: meshctl forget host1 --fenced",
@@ -279,7 +280,7 @@ def test_a_purge_empties_a_mount_point_and_follows_no_link_on_it(meshctl, within
 def test_what_cannot_be_removed_is_named(installed, meshctl, within, tmp_path):
     (tmp_path / "etc/meshd/busy").mkdir()
     assert within(lambda: LIBC.mount(b"busy", b"/etc/meshd/busy", b"tmpfs", ctypes.c_ulong(0), None)) == 0
-    assert meshctl("uninstall", "--purge").stderr.startswith("error: /etc/meshd cannot be removed: device or")
+    assert "error: /etc/meshd cannot be removed: device or" in meshctl("uninstall", "--purge").stderr
 
 
 def test_init_writes_where_the_unit_reads_and_starts_it_each_time(meshctl, programs):

@@ -1,0 +1,111 @@
+"""Keeps Docker's networks in step with the cluster's, if [docker] sync_networks is set.
+
+The daemon only decides when to run `meshctl docker sync`, because it has no access to Docker's socket.
+systemd runs that command as root whenever the daemon connects to meshd-docker-sync.socket, and passes its
+output back. Without that socket, the daemon runs the command itself.
+"""
+
+import subprocess
+from pathlib import Path
+
+import trio
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.docker import synccommand
+from meshd.errors import MeshdError
+from meshd.runtime.cluster import Cluster
+from meshd.state.store import Change
+
+SOCKET = "docker-sync.sock"
+RECHECK_S = 300.0  # finds changes that meshd does not see, such as a new Docker installation
+RETRY_S = (5.0, 60.0)  # the delay after a failure doubles from the first value to the second
+ANSWER_S = 300.0  # also RuntimeMaxSec= in the unit; at boot the command waits until Docker has started
+OUTPUT_MAX_BYTES = 1 << 20
+
+OUT_OF_STEP = AlarmKind("docker-sync", check="Docker")
+
+
+class NetworkSync:
+    """Runs the command after each change to a network, after a failure, and every RECHECK_S."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._running = False
+        self._due = 0.0
+        self._retry_s = RETRY_S[0]
+
+    def network_changed(self, _change: Change) -> None:
+        """React to a network of the cluster that was created, changed or removed."""
+        self._due = 0.0
+        self.start_if_due()
+
+    def docker_changed(self, change: Change) -> None:
+        """Note that Docker has deleted a network. The command's own deletions must not start it again."""
+        if change.item is None and not self._running:
+            self._due = 0.0
+
+    def start_if_due(self) -> None:
+        """Start the command if it is due."""
+        cluster, now = self._cluster, self._cluster.now()
+        if not cluster.settings.docker.sync_networks:
+            cluster.alarms.clear(OUT_OF_STEP)
+            self._due = 0.0
+        elif now >= self._due and not self._running and cluster.ready and self._knows_all(now):
+            self._running, self._due = True, now + RECHECK_S
+            cluster.background(self._sync)
+
+    def _knows_all(self, now: float) -> bool:
+        """Return whether a network that this host lacks does not exist. A new cluster need not wait."""
+        cluster = self._cluster
+        return cluster.node.in_sync(now) or (len(cluster.members) == 1 and not cluster.settings.gossip.seeds)
+
+    async def _sync(self) -> None:
+        try:
+            with trio.fail_after(ANSWER_S):
+                alarm = _problem(await self._output())
+        except trio.TooSlowError:
+            alarm = _alarm(f"Docker did not answer within {ANSWER_S:g} s")
+        except (OSError, trio.BrokenResourceError, MeshdError) as error:
+            alarm = _alarm(str(error))
+        finally:
+            self._running = False
+        self._cluster.alarms.update(OUT_OF_STEP, alarm)
+        if alarm is None:
+            self._retry_s = RETRY_S[0]
+        else:
+            self._due = min(self._due, self._cluster.now() + self._retry_s)
+            self._retry_s = min(2 * self._retry_s, RETRY_S[1])
+        self.start_if_due()  # a network may have changed meanwhile
+
+    async def _output(self) -> bytes:
+        """Run the command, and return its standard output and error."""
+        settings = self._cluster.settings
+        try:
+            stream = await trio.open_unix_socket(str(Path(settings.host.run_dir, SOCKET)))
+        except FileNotFoundError:
+            done = await trio.run_process(
+                synccommand.command(settings), capture_stdout=True, stderr=subprocess.STDOUT, check=False
+            )
+            return done.stdout
+        output = b""
+        async with stream:
+            while len(output) < OUTPUT_MAX_BYTES and (more := await stream.receive_some()):
+                output += more
+        return output
+
+
+def _problem(output: bytes) -> Alarm | None:
+    """Return the alarm for the command's output, or None if it succeeded."""
+    lines = output.decode(errors="replace").splitlines()
+    errors = [line.removeprefix("error: ") for line in lines if line.startswith("error: ")]
+    if errors:
+        return _alarm(errors[0] + (f" (and {len(errors) - 1} more)" if errors[1:] else ""))
+    if any(line.startswith("{") for line in lines):  # the JSON result
+        return None
+    return _alarm(lines[-1] if lines else "the command ended without a result")
+
+
+def _alarm(reason: str) -> Alarm:
+    summary = f"Docker's networks do not match the cluster's: {reason}"
+    return OUT_OF_STEP(summary, "for details, run", remedy=shell.meshctl("docker", "sync"))

@@ -1,0 +1,87 @@
+"""meshctl docker create, rm and sync against a real engine."""
+
+from collections.abc import Iterator
+from subprocess import CompletedProcess
+
+import pytest
+from realdocker import IMAGE, Engine
+
+from meshctl.lab.cluster import Lab
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def started(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    made = Engine(lab.hosts[0], tmp_path_factory.mktemp("docker") / "host1")
+    try:
+        made.up()
+        yield made
+    finally:
+        made.down()
+
+
+@pytest.fixture
+def engine(started: Engine) -> Iterator[Engine]:
+    """An engine without networks, in a cluster that has blue, green and red."""
+    for name in ("blue", "green", "red"):
+        started.host.json("network", "create", name)
+    yield started
+    started.docker("rm", "-f", "web")
+    started.well("network", "prune", "-f")
+    started.host.json("network", "rm", "blue", "green", "red")
+
+
+def docker(engine: Engine, *args: str) -> CompletedProcess[str]:
+    return engine.host.meshctl("docker", *args, "--host", f"unix://{engine.socket}")
+
+
+def names(engine: Engine) -> set[str]:
+    return set(engine.well("network", "ls", "--filter=driver=meshd", "--format={{.Name}}").split())
+
+
+def test_several_networks_are_created_and_removed_although_one_is_unknown(engine: Engine) -> None:
+    done = docker(engine, "create", "blue", "bleu", "red")
+    assert (done.returncode, "bleu" in done.stderr, names(engine)) == (1, True, {"blue", "red"})
+    done = docker(engine, "rm", "blue", "green", "red")
+    assert (done.returncode, "green" in done.stderr, names(engine)) == (0, True, set())
+    assert engine.host.get("networks", "blue")["state"] == "up"
+
+
+def test_all_leaves_out_what_docker_has_under_another_name_or_made_itself(engine: Engine) -> None:
+    engine.join("blue", "--name", "azure")
+    engine.well("network", "create", "-d", "meshd", "--ipam-driver", "meshd", "own")
+    for _ in range(2):
+        assert docker(engine, "create", "--all").returncode == 0
+        assert names(engine) == {"azure", "green", "red", "own"}
+    assert docker(engine, "rm", "blue").returncode == 0
+    assert names(engine) == {"green", "red", "own"}
+    assert docker(engine, "rm", "--all").returncode == 0
+    assert names(engine) == {"own"}
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_network_stays_while_a_stopped_container_needs_it(engine: Engine, has_run: bool) -> None:
+    engine.join("blue")
+    engine.well("run" if has_run else "create", "--name", "web", "--network", "blue", IMAGE, "true")
+    done = docker(engine, "rm", "blue")
+    assert (done.returncode, "blue: web;" in done.stderr, names(engine)) == (1, True, {"blue"})
+    engine.host.json("network", "rm", "blue")
+    done = docker(engine, "sync")
+    assert (done.returncode, "blue: web;" in done.stderr, names(engine)) == (
+        1,
+        True,
+        {"blue", "green", "red"},
+    )
+    engine.well("network", "disconnect", "blue", "web")  # the hint
+    assert docker(engine, "sync").stdout == "removed blue\n"
+
+
+def test_sync_replaces_a_network_that_was_recreated_with_another_subnet(engine: Engine) -> None:
+    docker(engine, "sync")
+    engine.host.json("network", "rm", "blue")
+    engine.host.json("network", "create", "blue", "--subnet", "10.77.0.0/24")
+    assert docker(engine, "sync").stdout == "removed blue\ncreated blue\n"
+    assert docker(engine, "sync").stdout == ""
+    engine.run("web", "blue")
+    assert engine.ip("web", "blue").startswith("10.77.0.")
