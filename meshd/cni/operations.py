@@ -51,6 +51,7 @@ from meshd.state.networks.lan import LAN_DRIVERS, shares_parents_mac
 _log = structlog.get_logger("meshd.cni")
 
 BINARY = "application/octet-stream"
+START_S = 30.0  # half of the time that the executable waits for an answer
 CODES: tuple[tuple[type[MeshdError], Code], ...] = (
     (BadRequest, Code.INVALID),
     (NotFound, Code.INVALID),
@@ -126,6 +127,8 @@ class Cni:
             what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
             raise CniRefusal(Code.ENVIRONMENT, what)
         config = read_config(call.config, command)
+        if command == "ADD":
+            await self._wait_for_start()
         if not self.cluster.ready and command in ("ADD", "CHECK"):
             raise CniRefusal(Code.AGAIN, "meshd is starting", "try again in a second")
         if command not in ("ADD", "DEL"):
@@ -143,6 +146,12 @@ class Cni:
                     del self._adding[owner]
         what = "a DEL of the same interface came meanwhile; nothing is left of this attempt"
         raise CniRefusal(Code.AGAIN, what)
+
+    async def _wait_for_start(self) -> None:
+        """Wait up to START_S for the daemon to be ready: at boot, podman does not repeat a failed ADD."""
+        with trio.move_on_after(START_S):
+            while not self.cluster.ready:  # noqa: ASYNC110 - only during start-up
+                await trio.sleep(0.05)
 
 
 def code_of(error: MeshdError) -> int:

@@ -471,7 +471,19 @@ async def test_an_endpoint_that_was_there_stays_where_the_answer_to_a_repeated_a
     assert host.attachments == before
 
 
-async def test_while_meshd_starts_add_and_check_are_to_be_tried_again_and_a_del_is_done(host, runtime):
+async def test_an_add_waits_for_a_daemon_that_is_starting(host, runtime, autojump_clock):
+    host.ready = False
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(runtime.call, "ADD")
+        await trio.sleep(5)
+        assert mine(host) == []
+        host.ready = True
+    assert len(mine(host)) == 1
+
+
+async def test_if_the_start_takes_long_add_and_check_are_to_be_tried_again_and_a_del_is_done(
+    host, runtime, autojump_clock
+):
     told = await runtime.call("ADD")
     host.ready = False
     assert (await runtime.code("ADD", container="c2"))[0] == 11
