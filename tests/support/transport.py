@@ -3,11 +3,10 @@
 import trio
 
 from meshd.addresses.answers import answer_for
-from meshd.errors import Conflict, Unavailable
 from meshd.hosts import queries
-from meshd.messages import BlockAsk, SubnetAsk
+from meshd.messages import BlockAsk
 from meshd.model import FIRST_LOCAL_KIND, Kind
-from meshd.networks.grant_requests import Asks, Refusal
+from meshd.networks.grant_requests import Asks
 from meshd.state.addresses.confirm import excused
 
 
@@ -43,36 +42,21 @@ class InstantAsks(Asks):
         super().__init__(cluster)
         self.of = cluster
 
-    async def block(self, owner, network, size, exact_start=None, *, near=0, proof=()):
-        for item in proof:
-            self.of.world.named(owner).take(item)
-        self.of.asked.append((owner, exact_start))
+    async def _granted(self, host, ask, silent, refused, along=()):
+        """Let the other host answer at once. A host that is down, or ``drop_answers``, causes the timeout."""
+        other, request = self.of.world.named(host), ask(1)
+        for item in (item for news in along for item in news.items):
+            other.take(item)
+        if isinstance(request, BlockAsk):
+            self.of.asked.append((host, request.start if request.exact else None))
         await trio.lowlevel.checkpoint()
-        name = self.of.host_name(owner)
-        if owner in self.of.world.down:
-            raise Unavailable(f"host {name} owns the addresses and does not answer; nothing was changed")
-        ask = BlockAsk(
-            1, network, size, exact_start is not None, near if exact_start is None else exact_start
-        )
-        answer = await answer_for(self.of.world.named(owner), self.of.me, ask)
-        if answer.refusal:
-            raise Refusal(name, answer.refusal)
+        if host in self.of.world.down:
+            raise silent
+        answer = await answer_for(other, self.of.me, request)
         if self.of.drop_answers:
-            raise Unavailable(f"host {name} owns the addresses and does not answer; nothing was changed")
-        await self.of.commit(answer.grants)
-        return list(answer.grants)
-
-    async def subnet(self, creator, network, subnets, gateways):
-        await trio.lowlevel.checkpoint()
-        name = self.of.host_name(creator)
-        if creator in self.of.world.down:
-            raise Unavailable(f"host {name}, which adds this network's subnets, does not answer")
-        ask = SubnetAsk(1, network, tuple(subnets), tuple(gateways))
-        answer = await answer_for(self.of.world.named(creator), self.of.me, ask)
-        if self.of.drop_answers:
-            raise Unavailable(f"host {name}, which adds this network's subnets, does not answer")
+            raise silent
         if answer.refusal:
-            raise Conflict(f"host {name}, which adds this network's subnets, refuses: {answer.refusal}")
+            raise refused(answer.refusal)
         await self.of.commit(answer.grants)
         return list(answer.grants)
 
