@@ -86,3 +86,19 @@ async def test_a_failure_is_an_alarm_and_is_retried_ever_later(site, output, rea
 def test_the_root_unit_does_nothing_unless_the_file_allows_it():
     with pytest.raises(ConfigError, match="sync_networks is off"):
         synccommand.main(Settings())
+
+
+async def test_without_the_units_socket_the_daemon_runs_the_meshctl_beside_it(tmp_path, monkeypatch):
+    program = tmp_path / "meshctl"
+    program.write_text('#!/bin/sh\necho "error: $*" >&2\n')
+    program.chmod(0o755)
+    monkeypatch.setattr("sys.argv", [str(tmp_path / "meshd")])
+    world = World(1)
+    (host,) = world.hosts
+    docker = DockerSettings(socket=f"{tmp_path}/docker.sock", sync_networks=True)
+    own = msgspec.structs.replace(host.settings.host, run_dir=str(tmp_path))
+    host.use(msgspec.structs.replace(host.settings, host=own, docker=docker))
+    async with trio.open_nursery() as world.nursery:
+        host.part(networksync.NetworkSync).start_if_due()
+    asked = f"--socket {tmp_path}/api.sock -o json docker sync --host unix://{tmp_path}/docker.sock"
+    assert asked in host.alarms["docker-sync"]
