@@ -39,7 +39,9 @@ def understood(line: str) -> bool:
     """Say whether meshctl takes a command line, as far as that shows without running it."""
     _, *args = shlex.split(line)
     command: click.Command = main.cli
-    ctx = click.Context(command, info_name="meshctl")
+    ctx = click.Context(
+        command, info_name="meshctl", **command.context_settings
+    )  # click caches the help flags
     try:
         while isinstance(command, click.Group):
             if command.invoke_without_command and (not args or args[0].startswith("-")):

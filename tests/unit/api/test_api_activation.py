@@ -13,7 +13,7 @@ from meshd.errors import Unavailable
 from meshd.http.activation import Passed, passed
 from tests.support.world import World
 
-FIRST_FD = 200
+FIRST_FD = 1000  # far above the descriptors that earlier tests in this process have left open
 
 
 def variables(names: str, count: int, pid: int | None = None) -> dict[str, str]:

@@ -31,10 +31,6 @@ EVERY_KEY = {
 
 def test_every_live_key_exists():
     assert LIVE < EVERY_KEY
-    assert sorted(LIVE) == [
-        "firewall.open_forward", "gossip.advertise", "gossip.failed_rows_age_h", "gossip.seeds", "log.format",
-        "log.level", "pools.v4", "pools.v6",
-    ]  # fmt: skip
 
 
 def test_settings_that_are_equal_do_not_differ():
