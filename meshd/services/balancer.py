@@ -3,10 +3,11 @@
 ``refresh`` recomputes one service. Elements are grouped by owner, so that only those that differ are written.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import contextmanager
 
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
+from meshd.plan.elements import Elements
 from meshd.plan.served import Served
 from meshd.services import elements, flows, rules
 from meshd.services.hostports import HostPort, published_ports
@@ -46,7 +47,10 @@ class Balancer:
         self._routed: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._routed_for: dict[EndpointId, set[ServiceId]] = {}
         self._udp: dict[ServiceId | HostPort, flows.Targets] = {}
-        self._entry_hosts: Set[HostId] = frozenset()
+        # The local backends whose replies may have to return through another host, with their services.
+        self._returning: set[tuple[ServiceId, EndpointId]] = set()
+        self._hosts: Collection[HostId] = ()
+        self._entry_hosts: Set[HostId] = frozenset()  # the hosts that have elements
 
     def refresh(self, id_: ServiceId) -> None:
         """Recompute the elements of a service that has changed, or whose backends have."""
@@ -100,10 +104,10 @@ class Balancer:
         if after is not None and self.gone:
             self.gone.difference_update(after.ips)
 
-    def set_hosts(self, hosts: Iterable[HostId]) -> None:
+    def set_hosts(self, hosts: Collection[HostId]) -> None:
         """Set the cluster's hosts, any of which may forward a client to a published service."""
-        overlays = any(self._is_overlay(network) for network in self._served.published())
-        others = {*hosts} - {self._me} if overlays else frozenset()
+        self._hosts = hosts
+        others = {*hosts} - {self._me} if self._returning else frozenset()
         if others != self._entry_hosts:
             self._entry_hosts = others
             in_rules, in_published = elements.of_entry_hosts(self.rules, self.published, others)
@@ -146,7 +150,7 @@ class Balancer:
         self.rules.put((id_, endpoint_id), elements.of_backend(self.rules, service, endpoint, self._me))
         returns = service.published and endpoint.host == self._me and self._is_overlay(service.network)
         hops = elements.next_hops(self.published, service, endpoint) if returns else {}
-        self.published.put((id_, endpoint_id), hops)
+        self._put_next_hops((id_, endpoint_id), hops)
 
     def _unroute(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
         del self._routed[id_][endpoint_id]
@@ -156,7 +160,17 @@ class Balancer:
         if not self._routed_for[endpoint_id]:
             del self._routed_for[endpoint_id]
         self.rules.put((id_, endpoint_id), {})
-        self.published.put((id_, endpoint_id), {})
+        self._put_next_hops((id_, endpoint_id), {})
+
+    def _put_next_hops(self, owner: tuple[ServiceId, EndpointId], hops: Elements) -> None:
+        self.published.put(owner, hops)
+        before = bool(self._returning)
+        if hops:
+            self._returning.add(owner)
+        else:
+            self._returning.discard(owner)
+        if before != bool(self._returning):
+            self.set_hosts(self._hosts)
 
     def _put_local(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         if endpoint is not None and endpoint.host == self._me and endpoint.network in self._served.networks:

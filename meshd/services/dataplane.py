@@ -68,7 +68,6 @@ class DataPlane:
         state = served.networks.get(known.network)
         balancer.refresh(id_)
         if state != served.networks.get(known.network):
-            self.follow_hosts()
             self._cluster.reprogram(known.network)
         else:
             self._cluster.reprogram(known.network, id_)

@@ -1,0 +1,374 @@
+"""The cost of services, and how fast they follow their backends. Prints; asserts nothing.
+
+python tests/bench/bench_services.py [packets] [scale] [published] [updates] [reaction]
+
+  packets    CPU time of a round trip through a service, and beside one, against hosts without services
+  scale      CPU time of a packet, a connection and a change among 10,000 services, against 10
+  published  requests per second through a published port, against HAProxy in TCP mode on the same host
+  updates    requests lost in a rolling update of 10 backends, and while all daemons restart
+  reaction   time until no new connection on 16 hosts goes to a drained or sick backend, or to a dead host
+"""
+
+import argparse
+import itertools
+import re
+import resource
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from benchlib import Unix, show
+from pairs import br_netfilter
+
+from meshctl.lab import wires
+from meshctl.lab.cluster import Lab
+from meshctl.lab.host import wait_for
+from meshctl.namespaces.process import signals_raised
+
+sys.path.append(str(Path(__file__).parents[2]))
+from tests.support.sockets import Server, ask
+
+TRIPS_PORT = "7777"  # trips.c
+WAIT_S = 120.0
+HAPROXY = """\
+global
+    nbthread 1
+defaults
+    mode {mode}
+    timeout connect 5s
+    timeout client 30s
+    timeout server 30s
+listen only
+    bind :{port}
+    {action}
+"""
+
+
+class End(NamedTuple):
+    """An endpoint."""
+
+    ns: str
+    name: str
+    ip: str
+
+
+class Site:
+    """A lab with the overlay network blue."""
+
+    def __init__(self, stack, hosts):
+        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="meshd-bench-")))
+        self.lab = Lab.up(hosts, self.folder / "lab")
+        stack.callback(self.lab.down)
+        self.hosts, self._stack, self._numbers = self.lab.hosts, stack, itertools.count(1)
+        self.network("blue", "--subnet", "10.80.0.0/16")
+
+    def network(self, name, *flags):
+        self.hosts[0].json("network", "create", name, *flags)
+        for host in self.hosts:
+            host.wait_network(name)
+
+    def attach(self, host, app="", network="blue"):
+        name = f"e{next(self._numbers)}"
+        ns, label = self.lab.container(name), ("--label", f"app={app}") if app else ()
+        found = host.json("attach", network, "--netns", ns, "--name", name, *label)
+        return End(ns, name, found["ips"][0].partition("/")[0])
+
+    def serve(self, end):
+        return self._stack.enter_context(closing(Server(end.ns, end.name)))
+
+    def create(self, name, app, *ports, **settings):
+        """Create a service, and return its address."""
+        body = {"network": "blue", "name": name, "selector": [f"app={app}"], "ports": ports, **settings}
+        return call(self.hosts[0], "POST", "/v1/services", body)["ips"][0]
+
+    def wait_ready(self, name, count):
+        """Wait until all hosts have programmed this many ready backends of a service."""
+
+        def ready(host):
+            found = [each for each in host.get("services") if each["name"] == name]
+            return [one["state"] for each in found for one in each["backends"]].count("ready") == count
+
+        for host in self.hosts:
+            wait_for(f"{count} ready backends on {host.name}", WAIT_S, lambda host=host: ready(host))
+        for host in self.hosts:
+            host.wait_in_sync()
+
+
+def call(host, method, target, body=None):
+    with closing(Unix(host.socket)) as api:
+        return api.call(method, target, body)
+
+
+def print_ratio(what, values, baseline, unit, target):
+    """Print the medians of two series that took turns, and the quartiles of their ratios."""
+    low, middle, high = statistics.quantiles([a / b for a, b in zip(values, baseline, strict=True)], n=4)
+    print(
+        f"{what:<58} {statistics.median(values):9.1f} against {statistics.median(baseline):9.1f} {unit:<6}"
+        f" ratio {middle:.3f} ({low:.3f} to {high:.3f})  target: {target}",
+        flush=True,
+    )
+
+
+def round_trips(folder, pairs):
+    """Return each pair's CPU microseconds per TCP round trip. A pair is (client, server, called address)."""
+    program = folder / "trips"
+    if not program.exists():
+        subprocess.run(["cc", "-O2", "-o", program, Path(__file__).with_name("trips.c")], check=True)
+    texts = [f"{client.ns},{server.ns},{server.ip},{called}" for client, server, called in pairs]
+    done = subprocess.run([program, "rr", "300", "101", *texts], capture_output=True, text=True, check=True)
+    return [[int(ns) / 1000 for ns in line.split()] for line in done.stdout.splitlines()]
+
+
+def netfilter_modes(*sites):
+    """Yield "off" and, if the kernel has br_netfilter, "on", with the hosts set accordingly."""
+    for on in (False, True):
+        if br_netfilter([host.ns for site in sites for host in site.hosts], on=on) or not on:
+            yield "on" if on else "off"
+
+
+def packets(stack, _):
+    bare, site = Site(stack, 2), Site(stack, 2)
+    plain, beside = ([each.attach(host) for host in each.hosts] for each in (bare, site))
+    client, backend = site.attach(site.hosts[0]), site.attach(site.hosts[1], "web")
+    address = site.create("web", "web", TRIPS_PORT)
+    site.wait_ready("web", 1)
+    pairs = [(*plain, plain[1].ip), (client, backend, address), (*beside, beside[1].ip)]
+    for mode in netfilter_modes(bare, site):
+        direct, through, uninvolved = round_trips(site.folder, pairs)
+        print_ratio(f"round trip through a service, br_netfilter {mode}", through, direct, "us", 1.5)
+        print_ratio(f"round trip without a service, br_netfilter {mode}", uninvolved, direct, "us", 1.03)
+    site.create("open", "web", "80", published=["8080:80"])
+    site.wait_ready("open", 1)
+    for mode in netfilter_modes(bare, site):
+        direct, uninvolved = round_trips(site.folder, pairs[::2])
+        print_ratio(
+            f"the same while a port is published, br_netfilter {mode}", uninvolved, direct, "us", 1.03
+        )
+
+
+def cpu_us(processes):
+    """Return the CPU time of processes, or of hosts' daemons."""
+    threads = (path for each in processes for path in Path(f"/proc/{each.pid}/task").glob("*/schedstat"))
+    return sum(int(path.read_text().split()[0]) for path in threads) / 1000
+
+
+def scale(stack, options):
+    sites, pairs = [Site(stack, 2), Site(stack, 2)], []
+    for site, count in zip(sites, (10, options.services), strict=True):
+        client, backend = site.attach(site.hosts[0]), site.attach(site.hosts[1], "web")
+        site.attach(site.hosts[1], "other")
+        site.serve(backend)
+        for number in range(count - 1):
+            site.create(f"other{number}", "other", "80")
+        pairs.append((client, backend, site.create("web", "web", TRIPS_PORT, "8000")))
+        site.wait_ready("web", 1)
+    among = f"among {options.services} services"
+    for mode in netfilter_modes(*sites):
+        few, many = round_trips(sites[0].folder, pairs)
+        print_ratio(f"round trip {among}, br_netfilter {mode}", many, few, "us", 1.2)
+
+    def connection(_, pair):
+        begun = time.thread_time()
+        ask(pair[0].ns, pair[2], 8000)
+        return (time.thread_time() - begun) * 1e6
+
+    def drain(site, pair):
+        begun = cpu_us(site.hosts)
+        for verb in ("drain", "undrain"):
+            call(site.hosts[1], "POST", f"/v1/endpoints/{verb}/{pair[1].name}", {})
+        return (cpu_us(site.hosts) - begun) / 2
+
+    def create(site, _):
+        begun = cpu_us(site.hosts)
+        site.create("brief", "web", "80")
+        call(site.hosts[0], "DELETE", "/v1/services/brief")
+        return (cpu_us(site.hosts) - begun) / 2
+
+    for what, measure in (
+        ("new connection", connection),
+        ("backend drained", drain),
+        ("service added", create),
+    ):
+        rounds = [[measure(*each) for each in zip(sites, pairs, strict=True)] for _ in range(201)]
+        few, many = zip(*rounds, strict=True)
+        print_ratio(f"{what} {among}", many, few, "us", 1.2)
+
+
+@contextmanager
+def haproxy(ns, path, **settings):
+    path.write_text(HAPROXY.format(**settings))
+    with subprocess.Popen(["ip", "netns", "exec", ns, "haproxy", "-db", "-q", "-f", path]) as process:
+        try:
+            wait_for("HAProxy", WAIT_S, lambda: listens(ns, settings["port"]))
+            yield process
+        finally:
+            process.kill()
+
+
+def listens(ns, port):
+    return bool(wires.ip("netns", "exec", ns, "ss", "-Hltn", f"sport = :{port}").strip())
+
+
+def request_rates(ns, url, flags, servers):
+    """Return the requests per second of wall time, and per second of CPU time of wrk and the servers."""
+
+    def used_s():
+        children = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return children.ru_utime + children.ru_stime + cpu_us(servers) / 1e6
+
+    command, begun = ["ip", "netns", "exec", ns, "wrk", "-t1", "-c32", "-d1s", *flags, url], used_s()
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    if "errors" in output or "Non-2xx" in output:
+        print(output)
+    requests = int(re.search(r"(\d+) requests in", output)[1])
+    return float(re.search(r"Requests/sec:\s+(\S+)", output)[1]), requests / (used_s() - begun)
+
+
+def published(stack, options):
+    if not (shutil.which("haproxy") and shutil.which("wrk")):
+        print("published: needs haproxy and wrk")
+        return
+    site = Site(stack, 2)
+    entry, far = site.hosts
+    site.network("proxied", "--host-access")
+    site.attach(entry, network="proxied")  # gives the host its own address there, which HAProxy calls from
+    backends = [site.attach(far, "web"), site.attach(far, network="proxied")]
+    reply = {"mode": "http", "port": 8000, "action": "http-request return status 200"}
+    servers = [stack.enter_context(haproxy(end.ns, site.folder / end.name, **reply)) for end in backends]
+    site.create("web", "web", "80:8000", published=["8080:80"])
+    site.wait_ready("web", 1)
+    proxy = {"mode": "tcp", "port": 8081, "action": f"server web {backends[1].ip}:8000"}
+    servers.append(stack.enter_context(haproxy(entry.ns, site.folder / "proxy", **proxy)))
+    urls = [f"http://{entry.address}:{port}/" for port in (8080, 8081)]
+    for mode in netfilter_modes(site):
+        for what, flags in (("open connections", ()), ("a connection each", ("-H", "Connection: close"))):
+            rounds = [
+                [request_rates(site.lab.lan, url, flags, servers) for url in urls]
+                for _ in range(options.rounds)
+            ]
+            for at, unit in enumerate(("/s", "/CPU s")):
+                ours, theirs = zip(*([rates[at] for rates in each] for each in rounds), strict=True)
+                print_ratio(f"requests, {what}, br_netfilter {mode}", ours, theirs, unit, "at least 1.5")
+
+
+@contextmanager
+def load(what, ways):
+    """Make requests on new connections from one thread for each (namespace, address, port)."""
+    stop, counts = threading.Event(), [Counter() for _ in ways]
+
+    def run(way, count):
+        while not stop.wait(0.002):
+            answer = ask(*way, seconds=2)
+            count[answer if isinstance(answer, str) else "answered"] += 1
+
+    threads = [threading.Thread(target=run, args=each) for each in zip(ways, counts, strict=True)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+    total = sum(counts, Counter())
+    lost = total.total() - total["answered"]
+    print(f"{what:<58} {lost} of {total.total()} requests lost {dict(total)}  target: 0", flush=True)
+
+
+def updates(stack, _):
+    site = Site(stack, 3)
+    hosts = [site.hosts[number % 3] for number in range(10)]
+    backends = [(end := site.attach(host, "web"), site.serve(end)) for host in hosts]
+    address = site.create("web", "web", "80:8000", published=["8080:80"], check="tcp")
+    ways = [(site.attach(host).ns, address, 80) for host in site.hosts]
+    ways += [(site.lab.lan, host.address, 8080) for host in site.hosts]
+    site.wait_ready("web", 10)
+    with load("rolling update of 10 backends", ways):
+        for host, (old, server) in zip(hosts, backends, strict=True):
+            site.serve(site.attach(host, "web"))
+            site.wait_ready("web", 11)
+            host.json("endpoint", "drain", old.name, "--wait")
+            server.close()
+            call(host, "DELETE", f"/v1/endpoints/{old.name}")
+    with load("all daemons killed and restarted, in turn", ways):
+        for host in site.hosts:
+            host.kill()
+            host.start()
+            site.wait_ready("web", 10)
+
+
+def seconds_until_avoided(clients, address, healthy, fault):
+    """Cause a fault, and return when the last connection began that the healthy backend did not answer."""
+    begun = time.monotonic()
+    thread, last, streak = threading.Thread(target=fault), begun, 0
+    thread.start()
+    for client in itertools.cycle(clients):
+        now = time.monotonic()
+        if ask(client.ns, address, 80, seconds=0.1)[0] == healthy.name:
+            streak += 1
+        else:
+            last, streak = now, 0
+        if now > begun + WAIT_S or (streak > 20 * len(clients) and not thread.is_alive()):
+            break
+    thread.join()
+    return last - begun
+
+
+def reaction(stack, options):
+    site = Site(stack, options.hosts)
+    *others, victim = site.hosts
+    clients = [site.attach(host) for host in others]
+    healthy, faulty = site.attach(others[0], "web"), site.attach(victim, "web")
+    site.serve(healthy)
+    server = site.serve(faulty)
+    address = site.create("web", "web", "80:8000", check="tcp")
+    took = {"drained backend": [], "sick backend": [], "dead host": []}
+
+    def measure(what, fault):
+        site.wait_ready("web", 2)
+        took[what].append(seconds_until_avoided(clients, address, healthy, fault))
+
+    def power_off():
+        wires.batch(site.lab.lan, [f"link set p{victim.number} nomaster"])
+        victim.kill()
+
+    for _ in range(options.rounds):
+        measure("drained backend", lambda: call(victim, "POST", f"/v1/endpoints/drain/{faulty.name}", {}))
+        call(victim, "POST", f"/v1/endpoints/undrain/{faulty.name}", {})
+        measure("sick backend", server.close)
+        server = site.serve(faulty)
+        measure("dead host", power_off)
+        wires.batch(site.lab.lan, [f"link set p{victim.number} master {wires.LAN_BRIDGE}"])
+        victim.start()
+    for (what, values), target in zip(took.items(), (0.1, 2.5, 5), strict=True):
+        show(f"{options.hosts} hosts avoid a {what}", values, "s", f"target: {target}")
+
+
+PARTS = {part.__name__: part for part in (packets, scale, published, updates, reaction)}
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
+    parser.add_argument("--services", type=int, default=10_000)
+    parser.add_argument("--hosts", type=int, default=16)
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args()
+    if unknown := set(options.parts) - PARTS.keys():
+        parser.error(f"no such part: {min(unknown)}")
+    for name in options.parts or PARTS:
+        with ExitStack() as stack:
+            PARTS[name](stack, options)
+
+
+if __name__ == "__main__":
+    with signals_raised():
+        main()
