@@ -60,3 +60,10 @@ groups:
             meshd on {{ $labels.instance }} is running up to {{ $value | humanizeDuration }} late
             because it does not get enough CPU time
           action: "On that host, run: top"
+      - alert: MeshdServiceDown
+        expr: count by (network, service) (meshd_service_backends{state="ready"} == 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} hosts see no ready backend of service {{ $labels.network }}/{{ $labels.service }}"
+          action: "Run: meshctl service inspect {{ $labels.network }}/{{ $labels.service }}"

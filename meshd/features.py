@@ -11,6 +11,7 @@ from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
 from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
 from meshd.policy.feature import FEATURE as POLICY
+from meshd.services.backend_feature import FEATURE as BACKENDS
 from meshd.services.feature import FEATURE as SERVICES
 
 FEATURES = (
@@ -22,6 +23,7 @@ FEATURES = (
     HOSTS,
     BRIDGES,
     SERVICES,
+    BACKENDS,
     POLICY,
     POLICY_ENFORCEMENT,
     DIAGNOSE,

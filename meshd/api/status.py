@@ -10,6 +10,7 @@ from meshd.hosts.health import health
 from meshd.model import text_id
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
+from meshd.services.table import ServiceTable
 from meshd.swim.members import State
 
 
@@ -90,6 +91,7 @@ class StatusShape(msgspec.Struct, frozen=True):
     loop: LoopShape
     offload: list[OffloadShape]
     encryption: str
+    services: int
 
 
 def status(cluster: Cluster) -> StatusShape:
@@ -113,6 +115,7 @@ def status(cluster: Cluster) -> StatusShape:
         loop=LoopShape(round(figures.lag_s * 1000, 3), round(figures.lag_worst_s * 1000, 3)),
         offload=_offload(cluster),
         encryption=cluster.reconciler.tunnel_by(),
+        services=len(cluster.part(ServiceTable)),
     )
 
 

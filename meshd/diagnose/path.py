@@ -12,7 +12,7 @@ import msgspec
 
 from meshd.plan.names import MARK
 
-State = Literal["ok", "wrong", "unknown"]
+State = Literal["ok", "wrong", "unknown", "out"]  # "out": a backend that gets no new connections
 
 AWAY = ("left", "forgotten")
 OWN_TABLE = re.compile(rf" of table \w+ {MARK}(-\d+)?$")

@@ -3,7 +3,7 @@
 import msgspec
 
 from meshd.bridges import keeper
-from meshd.diagnose import doctor, trace
+from meshd.diagnose import doctor, services, trace
 from meshd.diagnose.path import Verdict
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route
@@ -15,7 +15,7 @@ ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
 HOST = Query("host", "Check the host with this name or id.")
 TRACE_ENDS = (
     Query("from", "An endpoint's name, id or address.", required=True),
-    Query("to", "An endpoint's name or id, or any address.", required=True),
+    Query("to", "An endpoint's name or id, a service's name, or any address.", required=True),
 )
 
 
@@ -56,12 +56,12 @@ async def _list_paths(call: Call) -> paths.Paths:
 
 async def _resolve_trace_ends(call: Call) -> trace.Ends:
     """Resolve the two ends of a trace."""
-    return await trace.ends(call.cluster, call.request.query["from"], call.request.query["to"])
+    return await services.ends(call.cluster, call.request.query["from"], call.request.query["to"])
 
 
 async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
-    """Diagnose the path from an endpoint to another endpoint or an address."""
-    return await trace.trace(call.cluster, body)
+    """Diagnose the path from an endpoint to another endpoint, a service or an address."""
+    return await services.diagnose(call.cluster, body)
 
 
 async def _ping(call: Call, body: trace.PingRequest) -> Verdict:

@@ -3,7 +3,7 @@
 evidence.py collects the evidence, and path.py judges it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Annotated, TypeVar
 
@@ -14,7 +14,7 @@ from meshd.diagnose import evidence
 from meshd.diagnose.path import End, Facts, Path, Reply, Seen, Silence, Verdict, judge, judge_hosts
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.hosts import queries
-from meshd.model import EndpointId, HostId, Item, Network, text_first, text_id, text_ip, text_mac
+from meshd.model import EndpointId, HostId, Item, Network, NetworkId, text_first, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.firewall import isolates_ports
@@ -55,12 +55,14 @@ class Ends(msgspec.Struct, frozen=True):
     """The resolved ends of a path.
 
     ``here`` is true if the source is on this host. ``mtu`` is the MTU of the source's interface.
+    ``port`` is the TCP port to probe by default, if the target is a service.
     """
 
     source: End
     target: End
     here: bool
     mtu: int
+    port: int = 0
 
 
 class _Found(msgspec.Struct, frozen=True):
@@ -128,7 +130,7 @@ def _between(cluster: Cluster, host: HostId, endpoint: EndpointId | None) -> tup
     here = _host_end(cluster, cluster.me)
     if endpoint is None:
         return here, _host_end(cluster, host), None
-    return here, _end(cluster, endpoint), networks.by_id(cluster, on[endpoint].network)
+    return here, end_of(cluster, endpoint), networks.by_id(cluster, on[endpoint].network)
 
 
 def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path:
@@ -175,7 +177,13 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found:
     if ip is None:
         raise NotFound(f"no endpoint {target[:80]!r}", "meshctl endpoint ls lists them; or give an address")
     outside = End(text_ip(ip), text_ip(ip))
-    return _Found(_end(cluster, from_id, len(ip)), outside, item, _barred_outside(cluster, from_id, ip))
+    return _Found(end_of(cluster, from_id, len(ip)), outside, item, _barred_outside(cluster, from_id, ip))
+
+
+async def source_on(cluster: Cluster, text: str, among: Collection[NetworkId]) -> EndpointId | None:
+    """Find a source endpoint on one of these networks, preferring this host's. Raises Conflict."""
+    found = [id_ for id_ in await _meant(cluster, text) if cluster.endpoints[id_].network in among]
+    return _only(cluster, text, _local_first(cluster, found)) if found else None
 
 
 async def _meant(cluster: Cluster, text: str) -> list[EndpointId]:
@@ -237,10 +245,10 @@ def _pair(
         len(each) for each in cluster.endpoints[target].ips
     }
     family = len(ip) if ip is not None else min(common, default=4)
-    return _end(cluster, source, family), _end(cluster, target, family)
+    return end_of(cluster, source, family), end_of(cluster, target, family)
 
 
-def _end(cluster: Cluster, id_: EndpointId, family: int = 0) -> End:
+def end_of(cluster: Cluster, id_: EndpointId, family: int = 0) -> End:
     """Describe an endpoint. ``family`` selects the address by its length in bytes; 0 takes the first."""
     endpoint = cluster.endpoints[id_]
     ip = next(

@@ -60,6 +60,7 @@ class Resolver:
         self._stopping = False
         self.waits = False  # whether queries wait in systemd's sockets while the daemon restarts
         self.changed, self.forget = self._directory.changed, self._directory.forget
+        self.use_services = self._directory.use_services
 
     @property
     def redirected(self) -> Sequence[str]:

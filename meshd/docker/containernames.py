@@ -1,4 +1,4 @@
-"""Names Docker's endpoints after their containers. Docker does not pass these names to a network driver.
+"""Follows the names, labels and health of Docker's containers, which Docker does not pass to a driver.
 
 Docker 29 passes the container's name to the IPAM driver (ipam.py), but neither aliases nor later renames.
 
@@ -20,12 +20,9 @@ import trio
 from meshd.alarms import AlarmKind
 from meshd.config import API_READ_BYTES, Settings
 from meshd.docker import engine
-from meshd.docker.binding import OWNER
+from meshd.docker.describe import Describer, may_be_dockers
 from meshd.docker.dnswarning import DnsWarning
 from meshd.docker.engine import Called
-from meshd.endpoints import amend
-from meshd.errors import MeshdError
-from meshd.model import Attachment, EndpointId
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 
@@ -37,22 +34,18 @@ LINE_MAX_BYTES = 1 << 20
 ALARM = AlarmKind("docker-names", check="names")
 
 
-def is_dockers(attachment: Attachment) -> bool:
-    """Return whether an endpoint belongs to Docker."""
-    return attachment.owner.startswith(f"{OWNER}/")
-
-
 class ContainerNames:
     """Keeps endpoint names in step with Docker. ``wanted`` is set once a Docker endpoint exists."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.wanted = trio.Event()
+        self.describer = Describer(cluster)
         self.dns_warning = DnsWarning(cluster)
 
     async def run(self) -> None:
         """Follow the container names for ever, reconnecting if the engine is down."""
-        if any(map(is_dockers, self._cluster.attachments.values())):
+        if any(map(may_be_dockers, self._cluster.attachments.values())):
             self.wanted.set()
         await self.wanted.wait()
         while True:
@@ -60,8 +53,7 @@ class ContainerNames:
                 async with contextlib.aclosing(_source(self._cluster.settings)) as told:
                     async for some in told:
                         self._cluster.alarms.clear(ALARM)
-                        for called in some:
-                            await self._name(called)
+                        await self._describe(some)
             except engine.UNANSWERED as error:
                 self._trouble(error)
             except trio.TooSlowError:
@@ -85,23 +77,11 @@ class ContainerNames:
         else:
             log.info("container names are not read for now", error=str(error), seldom=True)
 
-    async def _name(self, called: Called) -> None:
-        id_ = self._endpoint(called.endpoint)
-        if id_ is not None:
-            try:
-                name = called.name or self._cluster.endpoints[id_].name
-                await amend.rename(self._cluster, id_, name, called.aliases)
-            except MeshdError as error:
-                log.info("container not named", container=called.name, error=error.what)
-        if called.docker:
-            self.dns_warning.docker_is(called.docker)
+    async def _describe(self, container: list[Called]) -> None:
+        await self.describer.apply(container)
+        if container and container[0].docker:
+            self.dns_warning.docker_is(container[0].docker)
             self.dns_warning.review()
-
-    def _endpoint(self, docker_endpoint: str) -> EndpointId | None:
-        for id_, attachment in self._cluster.attachments.items():
-            if is_dockers(attachment) and attachment.owner.endswith(f"/{docker_endpoint}"):
-                return id_ if id_ in self._cluster.endpoints else None
-        return None
 
 
 def _source(settings: Settings) -> AsyncGenerator[list[Called], None]:

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable
 
-from meshd.docker.containernames import ContainerNames, is_dockers
+from meshd.docker.containernames import ContainerNames
+from meshd.docker.describe import may_be_dockers
 from meshd.docker.networksync import NetworkSync
 from meshd.feature import Feature
 from meshd.model import Attachment, Kind
@@ -15,7 +16,7 @@ def _hooks(cluster: Cluster) -> Hooks:
     names, sync = ContainerNames(cluster), NetworkSync(cluster)
 
     def attachment_changed(change: Change) -> None:
-        if isinstance(change.body, Attachment) and is_dockers(change.body):
+        if isinstance(change.body, Attachment) and may_be_dockers(change.body):
             names.wanted.set()
 
     on_record: dict[int, Callable[[Change], None]] = {
@@ -24,7 +25,8 @@ def _hooks(cluster: Cluster) -> Hooks:
         Kind.LOCAL_NETWORK: sync.network_changed,
         Kind.DOCKER_NETWORK: sync.docker_changed,
     }
-    return Hooks(parts=[names, sync], on_record=on_record, tasks=[names.run], jobs=[Job(sync.start_if_due)])
+    jobs = [Job(sync.start_if_due), Job(names.describer.review)]
+    return Hooks(parts=[names, sync], on_record=on_record, tasks=[names.run], jobs=jobs)
 
 
 FEATURE = Feature(_hooks)

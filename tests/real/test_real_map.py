@@ -175,3 +175,36 @@ def test_the_served_page_follows_the_cluster(window: Browser, lab: Lab) -> None:
         finally:
             serving.send_signal(signal.SIGINT)
     window.wait("byId('title').textContent === '✕ No news from the cluster'")
+
+
+def test_services_show_their_backends_and_those_that_are_out_come_first(
+    window: Browser, tmp_path: Path
+) -> None:
+    told = documents(3, 5)
+
+    def service(name: str, **states: str) -> dict[str, Any]:
+        backends = [
+            {"id": f"{int(web[3:]):032x}", "endpoint": web, "host": f"h{int(web[3:]) % 3 + 1}", "state": state,
+             "reason": "" if state == "ready" else "it was drained"}
+            for web, state in states.items()
+        ]  # fmt: skip
+        return {
+            "id": name, "name": name, "network": "blue", "ips": ["10.1.9.9"], "ports": ["80:80/tcp"],
+            "published": [], "selector": [], "check": "", "backends": backends,
+        }  # fmt: skip
+
+    told["records"]["services"] = [
+        service("api", web2="ready"), service("shop", web0="ready", web1="draining"), service("zoo")
+    ]  # fmt: skip
+    show(window, tmp_path, told)
+    tiles = window.ask("[...byId('service-tiles').children].map(each => [each.className, each.innerText])")
+    assert [(level, text.split()[0]) for level, text in tiles] == [
+        ("fail", "zoo"),
+        ("warn", "shop"),
+        ("ok", "api"),
+    ]
+    assert "1 of 2 backends ready" in tiles[1][1]
+    assert "web1 on h2: draining" in tiles[1][1]
+    window.ask("document.querySelector('[data-service=shop]').click()")
+    assert lit(window) == ["h1", "h2"]
+    assert "web1 on h2: it was drained" in window.ask("byId('found').innerText")

@@ -16,6 +16,7 @@ state again.
 MEMBER = "host id"
 ENDPOINT = "id name network host host_id ips"
 MTU = "mismatch hosts carried needed text"
+SERVICE = "id name network ips"
 PORT = "bridge port"
 
 EVENTS = {
@@ -60,6 +61,17 @@ EVENTS = {
             "An endpoint's host failed or its parent interface disappeared. `more` counts those beyond 32.",
         ),
         "endpoint-up": (f"{ENDPOINT} more", "A stale endpoint is usable again."),
+    },
+    "Services": {
+        "service-created": (SERVICE, "A service was created."),
+        "service-updated": (SERVICE, "A service's settings changed."),
+        "service-removed": (SERVICE, "A service was removed."),
+        "service-down": (SERVICE, "A service lost its last ready backend."),
+        "service-up": (SERVICE, "A service that had no ready backend has one."),
+        "endpoint-readiness": (
+            f"{ENDPOINT} state reason",
+            "An endpoint became `ready`, `unhealthy` or `draining`.",
+        ),
     },
     "Problems": {
         "alarm": ("alarm text", "A problem began that `meshctl status` shows and `meshctl doctor` explains."),

@@ -80,6 +80,15 @@ class FakeKernel:
         self.looked.append((port, bridge))
         return len(self.looked) > self.slow
 
+    def route_within(self, bridges, ours):
+        pass
+
+    def forget_connections(self, changed):
+        pass
+
+    def forget_udp_flows(self, ports, is_stale):
+        pass
+
     def foreign_vxlans(self, cluster_mark):
         return self.vxlans
 

@@ -29,6 +29,7 @@ from meshd.networks.grant_requests import Asks
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
+from meshd.state.capabilities import SUPPORTED
 from meshd.state.store import Store
 from meshd.swim.members import State
 from meshd.wire.hostkeys import public_key
@@ -167,7 +168,14 @@ def _records(number):
     me = hashlib.blake2b(name.encode(), digest_size=16).digest()
     address = Address(f"192.0.2.{number}", 7947).packed
     facts = MemberFacts(
-        name, address, 7947, me, "0.1.0", key=public_key(me * 2), signer=Signer(me * 2).public
+        name,
+        address,
+        7947,
+        me,
+        "0.1.0",
+        key=public_key(me * 2),
+        signer=Signer(me * 2).public,
+        features=SUPPORTED,
     )
     return (
         Item(Kind.MEMBER, me, Version(1, Rank.ALIVE, me), facts),

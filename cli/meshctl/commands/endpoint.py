@@ -1,4 +1,4 @@
-"""``meshctl endpoint``: lists endpoints, and looks them up by id, id prefix or name."""
+"""``meshctl endpoint``: lists and drains endpoints, and looks them up by id, id prefix or name."""
 
 from typing import Any
 
@@ -6,16 +6,20 @@ import click
 
 from meshctl import batch
 from meshctl.client import Client
-from meshctl.errors import Failed
+from meshctl.draining import wait_until_idle
+from meshctl.errors import Failed, WrongUsage
 from meshctl.group import Group
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.params import ENDPOINT, MEMBER, NETWORK
-from meshctl.table import pairs
+from meshctl.params import DURATION, ENDPOINT, MEMBER, NETWORK
+from meshctl.progress import progress
+from meshctl.report import warn
+from meshctl.table import pairs, printable
 
 RUNTIME_ID = 12  # characters of a container's id, as runtimes show it
 SHORT_ID = 8  # hex digits; `endpoint inspect` accepts such a prefix
 SHOWN = 5  # maximum number of endpoints listed in an error
+WAIT_S = 60.0
 
 
 def _addresses(found: Record) -> list[str]:
@@ -51,7 +55,7 @@ PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state", "readiness")
 
 @click.group(cls=Group)
 def endpoint() -> None:
-    """List and inspect endpoints.
+    """List, inspect and drain endpoints.
 
     An endpoint is one container's interface on one network.
     """
@@ -77,6 +81,60 @@ def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Show details of endpoints, given by id, id prefix or name."""
     there = Client(ctx.obj.socket).get("endpoints")
     batch.for_each(ctx, ids, lambda wanted: named(there, wanted), lines)
+
+
+@endpoint.command()
+@click.argument("name", type=ENDPOINT, metavar="ID|NAME")
+@click.option("--network", type=NETWORK, help="Look for the endpoint only on this network.")
+@click.option("--host", type=MEMBER, help="Look for the endpoint only on this host.")
+@click.option("--wait", is_flag=True, help="Wait until its TCP connections through services have ended.")
+@click.option("--timeout", type=DURATION, help="How long --wait waits before it fails.  [default: 60s]")
+@click.pass_obj
+def drain(
+    invocation: Invocation, /, name: str, wait: bool, timeout: float | None, **where: str | None
+) -> None:
+    """Stop sending new connections to an endpoint of any host.
+
+    Services skip the endpoint, and DNS omits it while another endpoint has its name. Open connections
+    continue, and its own address still works.
+    """
+    if timeout is not None and not wait:
+        raise WrongUsage("--timeout has no effect without --wait", "add --wait")
+    client = Client(invocation.socket)
+    found = _set_draining(client, name, where, "drain")
+    if wait:
+        with progress("waiting for its connections to end"):
+            left = wait_until_idle(client, found["id"], WAIT_S if timeout is None else timeout)
+        if left["open"] or left["unanswered"]:
+            why = f"open connections: {left['open']}" if left["open"] else "its connections cannot be counted"
+            silent = f"; no answer from {printable(left['unanswered'])}" if left["unanswered"] else ""
+            raise Failed(
+                f"{found['name']} is still draining ({why}{silent})",
+                "wait longer with --timeout, or stop the container anyway",
+            )
+    state = "is drained and has no connections" if wait else "is draining"
+    invocation.emit(found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} {state}"])
+
+
+@endpoint.command()
+@click.argument("name", type=ENDPOINT, metavar="ID|NAME")
+@click.option("--network", type=NETWORK, help="Look for the endpoint only on this network.")
+@click.option("--host", type=MEMBER, help="Look for the endpoint only on this host.")
+@click.pass_obj
+def undrain(invocation: Invocation, /, name: str, **where: str | None) -> None:
+    """Let a drained endpoint receive new connections again."""
+    found = _set_draining(Client(invocation.socket), name, where, "undrain")
+    invocation.emit(
+        found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} is not draining"]
+    )
+
+
+def _set_draining(client: Client, name: str, where: dict[str, str | None], action: str) -> dict[str, Any]:
+    id_ = named(client.get("endpoints", **where), name)["id"]
+    found: dict[str, Any] = client.post("endpoints", action, id_)[1]
+    if found["unconfirmed"]:
+        warn(f"not yet confirmed by {printable(found['unconfirmed'])} (meshctl members)")
+    return found
 
 
 def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:

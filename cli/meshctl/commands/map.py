@@ -24,7 +24,18 @@ from meshctl.errors import CommandError, Failed, WrongUsage, reason
 from meshctl.output import Invocation
 from meshctl.params import LISTENER
 
-ENDPOINT_FIELDS = ("id", "name", "aliases", "host_id", "network_id", "ips", "mac", "why")
+ENDPOINT_FIELDS = (
+    "id",
+    "name",
+    "aliases",
+    "host_id",
+    "network_id",
+    "ips",
+    "mac",
+    "why",
+    "labels",
+    "readiness_reason",
+)
 REQUEST_S = 10.0  # time limit for a browser to send its request
 
 
@@ -40,7 +51,7 @@ REQUEST_S = 10.0  # time limit for a browser to send its request
 )
 @click.pass_obj
 def map(invocation: Invocation, file: Path | None, serve: tuple[str, int] | None) -> None:  # noqa: A001
-    """Show the cluster's hosts, networks, endpoints and problems as a web page.
+    """Show the cluster's hosts, networks, services, endpoints and problems as a web page.
 
     The page is written to FILE, or served live with --serve. Anyone who has the file or the URL can see all
     names and addresses.
@@ -65,7 +76,7 @@ def _now(client: Client) -> dict[str, Any]:
 
 
 def _records(client: Client) -> dict[str, Any]:
-    """Fetch the networks and endpoints, which change only when an operator or a runtime acts.
+    """Fetch the networks, services and endpoints, which change only with the cluster's records.
 
     Only the fields that the page uses are kept, because there may be 20,000 endpoints.
     """
@@ -73,7 +84,16 @@ def _records(client: Client) -> dict[str, Any]:
         {field: each[field] for field in ENDPOINT_FIELDS if each.get(field)}
         for each in client.get("endpoints")
     ]
-    return {"networks": client.get("networks"), "endpoints": endpoints}
+    return {"networks": client.get("networks"), "endpoints": endpoints, "services": _services(client)}
+
+
+def _services(client: Client) -> Any:
+    try:
+        return client.get("services")
+    except Failed as error:
+        if error.status != 404:  # a daemon that has no services yet
+            raise
+        return []
 
 
 def _checks(client: Client) -> dict[str, Any]:

@@ -4,6 +4,8 @@ The endpoint is removed however the command ends. Only the command writes to sta
 """
 
 import contextlib
+import threading
+from functools import partial
 from typing import Any
 
 import click
@@ -11,6 +13,7 @@ from click.core import ParameterSource
 
 from meshctl.client import Client
 from meshctl.commands.attach import DEFAULT_NETWORK, attach_to, endpoint_options, remove_endpoint
+from meshctl.draining import wait_until_idle
 from meshctl.errors import CommandError, Failed, WrongUsage
 from meshctl.namespaces import resolver
 from meshctl.namespaces.interface import loopback_up
@@ -21,6 +24,8 @@ from meshctl.params import NETWORK
 from meshctl.report import say
 
 COMMAND_LINE = "meshctl.commands.run:argv"
+DRAIN_S = 3.0  # for a backend's connections to end; well below the 10 s after which supervisors kill
+DRAIN_LIMIT_S = DRAIN_S + 1.0  # the longest delay of a stop signal, even if the daemon hangs
 WITHOUT_ENDPOINT = {
     "none": "on network none a process has its loopback alone, nothing that others could reach",
     "host": "on network host a process has this host's own interfaces, addresses and ports: "
@@ -68,6 +73,9 @@ def run(ctx: click.Context, /, network: str, **wanted: Any) -> None:
     The namespace is unnamed. It and its endpoint are removed when COMMAND exits, and meshctl exits with
     COMMAND's status. If you omit NETWORK, put -- before COMMAND.
 
+    If the endpoint is a backend of a service, SIGTERM and SIGINT first drain it. They are passed on to
+    COMMAND when its connections have ended, or after three seconds.
+
     On the network "none", the namespace has only a loopback interface. On "host", COMMAND runs in this host's
     own namespace.
     """
@@ -103,7 +111,7 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
                 _detach(client, endpoint)
                 raise
         try:
-            return child.run(resolv_conf)
+            return child.run(resolv_conf, partial(_drain, client, endpoint) if endpoint else None)
         except Failed as error:
             say(error.what, error.hint)
             return error.status
@@ -117,6 +125,20 @@ def _refuse_endpoint_options(ctx: click.Context, network: str, wanted: dict[str,
         if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT):
             flag = next(p.opts[-1] for p in ctx.command.params if p.name == name)
             raise WrongUsage(f"{flag} cannot be met: {WITHOUT_ENDPOINT[network]}", f"leave {flag} out")
+
+
+def _drain(client: Client, endpoint: str) -> None:
+    """Drain the endpoint if it is a backend, and wait briefly for its connections to end."""
+
+    def drain() -> None:
+        with contextlib.suppress(CommandError):  # the command must get its signal anyway
+            if client.get("endpoints", "services", endpoint):
+                client.post("endpoints", "drain", endpoint)
+                wait_until_idle(client, endpoint, DRAIN_S)
+
+    thread = threading.Thread(target=drain, daemon=True)
+    thread.start()
+    thread.join(DRAIN_LIMIT_S)
 
 
 def _detach(client: Client, endpoint: str) -> None:

@@ -32,6 +32,7 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
     name = printable(host.get("name"))
     hosts, networks = _count(cluster.get("alive"), "host"), _count(found.get("networks"), "network")
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
+    figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
     drained = ["draining: it takes no new endpoints until meshctl undrain"] if host.get("draining") else []
     troubles = _troubles(client, found)
     if not troubles:
@@ -94,6 +95,7 @@ def _details(found: dict[str, Any]) -> list[str]:
             ("digest", found.get("digest")),
             ("networks", found.get("networks")),
             ("endpoints", found.get("endpoints")),
+            *([("services", found["services"])] if found.get("services") else []),
             ("kernel", drift),
             *([("encryption", f"WireGuard by {whose}")] if (whose := found.get("encryption")) else []),
             ("loop", _lag(found.get("loop") or {})),

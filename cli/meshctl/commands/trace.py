@@ -27,14 +27,17 @@ STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?"}
 @click.option("--port", type=click.IntRange(1, 65535), help="Check that this TCP port accepts connections.")
 @click.pass_context
 def trace(ctx: click.Context, source: str, target: str, port: int | None) -> None:
-    """Diagnose the path from an endpoint to another endpoint or an address.
+    """Diagnose the path from an endpoint to another endpoint, a service or an address.
 
     FROM and TO are names, ids or addresses. When run as root on FROM's host, the command also sends test
     packets from FROM. The exit status is 0 if the path works, and 1 if there is a problem.
+
+    For a service, it lists the backends and why each is out, and tests the first TCP port by default.
     """
     client = Client(ctx.obj.socket)
     ends = client.get("trace", **{"from": source, "to": target})
     one, other = ends["source"], ends["target"]
+    port = port or ends.get("port")
     body: dict[str, Any] = {"from": source, "to": target, "port": port or 0}
     mtu = ends["mtu"] if other["id"] else 0  # outside the cluster, path MTU discovery applies
     found = None

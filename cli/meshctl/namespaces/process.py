@@ -9,7 +9,7 @@ import os
 import signal
 import struct
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import NoReturn
 
@@ -19,6 +19,7 @@ from meshctl.namespaces import netns, resolver
 FORWARDED = (
     signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
+STOPPING = (signal.SIGINT, signal.SIGTERM)
 IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)  # an ignored signal stays ignored over exec(3)
 SI_KERNEL = 0x80  # si_code of terminal signals, which the command receives directly
 EXIT_NOT_FOUND = 127  # as in shells
@@ -62,11 +63,13 @@ class Child:
         os.close(self._go)
         os.waitpid(self.pid, 0)
 
-    def run(self, resolv_conf: str | None = None) -> int:
+    def run(self, resolv_conf: str | None = None, before_stop: Callable[[], None] | None = None) -> int:
         """Let the child execute the command, and return its exit status.
 
-        ``resolv_conf`` replaces the host's resolv.conf for the command. Must be called within
-        ``signals_held``. Raises Failed with ``status`` 126 or 127 if the command cannot be executed.
+        ``resolv_conf`` replaces the host's resolv.conf for the command. ``before_stop`` is called before the
+        first SIGTERM or SIGINT is forwarded. Must be called within ``signals_held``.
+
+        Raises Failed with ``status`` 126 or 127 if the command cannot be executed.
         """
         with os.fdopen(self._go, "w") as go:
             go.write(GO + (resolv_conf or ""))
@@ -82,6 +85,9 @@ class Child:
                 return code if code >= 0 else EXIT_SIGNAL - code
             caught = signal.sigwaitinfo((*heeded(), signal.SIGCHLD))
             if caught.si_signo != signal.SIGCHLD and caught.si_code != SI_KERNEL:
+                if before_stop is not None and caught.si_signo in STOPPING:
+                    before_stop()
+                    before_stop = None
                 os.kill(self.pid, caught.si_signo)
 
     def _errno(self) -> int:

@@ -49,6 +49,21 @@ def test_a_device_that_somebody_else_has_put_in_place_of_ours_fires(
         first.run("ip", "link", "delete", device)
 
 
+def test_a_service_without_backends_fires(
+    lab3: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
+) -> None:
+    first, network = lab3.hosts[0], new_network()
+    first.json("service", "create", network, "web", "--port", "80")
+    try:
+        wait_for("it is counted", SETTLE_S, lambda: 'service="web",state="ready"} 0' in page(first))
+        assert "MeshdServiceDown" in firing(page(first), tmp_path)
+        attach(first, network, "--name", "web")
+        wait_for("it has a backend", SETTLE_S, lambda: 'service="web",state="ready"} 1' in page(first))
+        assert "MeshdServiceDown" not in firing(page(first), tmp_path)
+    finally:
+        first.json("service", "rm", "web")
+
+
 def test_an_open_key_fires(lab3: Lab, tmp_path: Path) -> None:
     first = lab3.hosts[0]
     (first.dir / "state" / "keyring").chmod(0o644)

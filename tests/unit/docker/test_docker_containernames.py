@@ -17,6 +17,7 @@ from meshd import config
 from meshd.docker import containernames, namesender
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.engine import BODY_MAX_BYTES
+from meshd.endpoints import amend
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Unavailable
 from meshd.model import UNKNOWN_NETNS
@@ -249,14 +250,14 @@ async def test_an_endpoint_that_cannot_be_named_keeps_no_other_of_its_container_
         (first,) = cluster.endpoints
         more = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name="second")
         second = await attach(cluster, more, f"docker/{NET}/{'f' * 64}")
-        rename = containernames.amend.rename
+        update = amend.update
 
         async def refuses(cluster, id_, *said):
             if id_ == first:
                 raise Unavailable("the disk is full")
-            await rename(cluster, id_, *said)
+            await update(cluster, id_, *said)
 
-        monkeypatch.setattr(containernames.amend, "rename", refuses)
+        monkeypatch.setattr(amend, "update", refuses)
         both = shown("/web")
         both["NetworkSettings"]["Networks"]["red"] = {"EndpointID": "f" * 64}
         engine.containers["c1"] = both

@@ -55,7 +55,11 @@ def test_the_file_has_what_the_daemon_said_and_no_name_can_leave_its_place(clust
     found = data_of(page)
     assert found["now"] == {"time": ANY, "status": STATUS, "members": [HOST1]}
     kept = {field: ENDPOINT[field] for field in ("id", "name", "host_id", "network_id", "ips", "mac")}
-    assert found["records"] == {"networks": [], "endpoints": [kept, {"aliases": ["www"], "why": "gone"}]}
+    assert found["records"] == {
+        "networks": [],
+        "endpoints": [kept, {"aliases": ["www"], "why": "gone"}],
+        "services": [],
+    }
     assert "GET /v1/members?all=0" in cluster.asked()
     assert found["checks"] == {"paths": PATHS, "error": "nothing is at /v1/doctor?all=1"}
 

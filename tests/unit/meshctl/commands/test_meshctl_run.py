@@ -166,7 +166,8 @@ def test_signals_go_to_the_command_and_the_endpoint_still_goes(runner, number, s
         process.send_signal(number)
         process.communicate()
     assert process.returncode == status
-    assert runner.daemon.asked() == [ASKED[0], STEPS, *ASKED[1:]]
+    asked = [each for each in runner.daemon.asked() if "/endpoints/services/" not in each]
+    assert asked == [ASKED[0], STEPS, *ASKED[1:]]
 
 
 def test_ctrl_c_reaches_the_command_once(runner):
@@ -377,7 +378,7 @@ def unplumbed(daemon, monkeypatch):
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_the_command_asks_the_networks_name_server_first(unplumbed, daemon, meshctl, monkeypatch):
-    def run(child, resolv_conf):
+    def run(child, resolv_conf, _before_stop):
         print(resolv_conf.splitlines()[0], signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()))
         child.abandon()
         return 7
@@ -396,7 +397,7 @@ def test_a_signal_between_attach_and_command_removes_the_endpoint(unplumbed, dae
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(("network", "shared"), [("host", True), ("none", False)])
 def test_without_an_endpoint_the_command_keeps_the_hosts_resolv_conf(meshctl, monkeypatch, network, shared):
-    def run(child, resolv_conf):
+    def run(child, resolv_conf, _before_stop):
         print(resolv_conf, os.path.samefile(child.namespace, "/proc/self/ns/net"))
         child.abandon()
         return 0

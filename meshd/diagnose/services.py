@@ -1,0 +1,123 @@
+"""Traces the path to a service: lists its backends and why each is out, and examines the paths to them."""
+
+from ipaddress import ip_address
+from typing import NamedTuple
+
+import msgspec
+
+from meshd import shell
+from meshd.diagnose import trace
+from meshd.diagnose.path import End, Step, Verdict
+from meshd.diagnose.trace import Ends, TraceRequest
+from meshd.model import Service, text_id, text_ip
+from meshd.runtime.cluster import Cluster
+from meshd.services import health, spec
+from meshd.services.table import Backend, ServiceId, ServiceTable
+
+LISTED_MAX = 20  # backends; the rest are counted
+TRACED_MAX = 3  # backends whose path is examined unless the probe succeeded
+
+
+class _Found(NamedTuple):
+    id: ServiceId
+    service: Service
+    source: End
+    target: End
+
+
+async def ends(cluster: Cluster, source: str, target: str) -> Ends:
+    """Resolve the two ends of a trace. As in DNS, a service takes precedence over an endpoint."""
+    found = await _find(cluster, source, target)
+    if found is None:
+        return await trace.ends(cluster, source, target)
+    port = next((each.port for each in spec.port_maps(found.service.ports) if each.protocol == "tcp"), 0)
+    return Ends(found.source, found.target, bool(port) and found.source.host == cluster.me.hex(), 0, port)
+
+
+async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
+    """Diagnose the path to a service, an endpoint or an address. Raises NotFound, Conflict."""
+    found = await _find(cluster, request.source, request.target)
+    if found is None:
+        return await trace.trace(cluster, request)
+    service, source = found.service, found.source
+    network = cluster.networks.shown(service.network)
+    backends = cluster.part(ServiceTable).backends(found.id)
+    steps = [
+        Step("from", "ok", f"{source.name} ({source.ip}) on {network}", source.host_name),
+        Step("to", "ok", f"service {service.name} ({found.target.ip}), {', '.join(service.ports)}"),
+        *await _backend_steps(cluster, service, backends),
+    ]
+    tcp = {each.port: each.target for each in spec.port_maps(service.ports) if each.protocol == "tcp"}
+    port, active = request.port or next(iter(tcp), 0), [each for each in backends if each.active]
+    inspect = shell.meshctl("service", "inspect", f"{network}/{service.name}")
+    if port and port not in tcp:
+        return _wrong(steps, "port", f"service {service.name} has no TCP port {port}", inspect)
+    if not backends:
+        wanted = f"the labels {','.join(service.selector)}" if service.selector else "its name or alias"
+        what = f"service {service.name} has no backend: no endpoint on {network} has {wanted}"
+        return _wrong(steps, "backends", what, f"start one; meshctl endpoint ls -o wide --network {network}")
+    if not active:
+        remedy = "repair a backend, or if one was drained: meshctl endpoint undrain NAME"
+        return _wrong(steps, "backends", f"no backend of service {service.name} is ready", remedy)
+    there = f"service {service.name}{f' port {port}' if port else ''}"
+    if request.reply is not None and request.reply.well:
+        steps.append(Step("reply", "ok", f"a backend answers {source.name}", source.host_name))
+        return Verdict(True, f"{source.name} reaches {there}", "", steps)
+    for backend in [each for each in active if text_id(each.id) != source.id][:TRACED_MAX]:
+        direct = await trace.trace(cluster, TraceRequest(source.id, text_id(backend.id), tcp.get(port, 0)))
+        if not direct.ok:
+            failed = [step for step in direct.steps if step.state == "wrong"]
+            return msgspec.structs.replace(direct, steps=steps + failed)
+    if request.reply is not None:
+        what = f"{there} does not answer {source.name}, although nothing is wrong with the backends examined"
+        return _wrong(steps, "reply", what, f"on {source.host_name}: meshctl doctor; meshctl diff")
+    return Verdict(True, f"nothing wrong was found up to {there}", "", steps)
+
+
+async def _find(cluster: Cluster, source: str, target: str) -> _Found | None:
+    """Find the service that ``target`` names on one of the source's networks. Raises NotFound, Conflict."""
+    table = cluster.part(ServiceTable)
+    try:
+        ip = ip_address(target).packed
+    except ValueError:
+        ip = b""
+    network, _, name = target.rpartition("/")
+    ids = {
+        service.network: id_
+        for id_, service in table.items()
+        if ip in service.ips
+        or (service.name == name.lower() and network in ("", cluster.networks.shown(service.network)))
+    }
+    from_id = await trace.source_on(cluster, source, ids) if ids else None
+    if from_id is None or (id_ := ids[cluster.endpoints[from_id].network]) not in table:
+        return None
+    service = table[id_]
+    ip = ip or next((a for a in service.ips for b in cluster.endpoints[from_id].ips if len(a) == len(b)), b"")
+    ip = ip or service.ips[0]
+    return _Found(id_, service, trace.end_of(cluster, from_id, len(ip)), End(service.name, text_ip(ip)))
+
+
+async def _backend_steps(cluster: Cluster, service: Service, backends: list[Backend]) -> list[Step]:
+    """Describe the backends, beginning with those that are out."""
+    ordered = sorted(backends, key=lambda each: (each.active, each.endpoint.name, each.endpoint.host))
+    listed = ordered[:LISTED_MAX]
+    failures = await health.failures(cluster, service, listed)
+    steps = []
+    for backend in listed:
+        endpoint = backend.endpoint
+        detail = f"{endpoint.name} ({', '.join(map(text_ip, endpoint.ips[:1]))}) is {backend.state}"
+        detail += f": {backend.reason}" if backend.reason else ""
+        detail += f" ({failures[backend.id]})" if failures.get(backend.id) else ""
+        detail += "; it is used because no backend is ready" if backend.active and backend.reason else ""
+        steps.append(
+            Step("backend", "ok" if backend.active else "out", detail, cluster.host_name(endpoint.host))
+        )
+    if rest := ordered[LISTED_MAX:]:
+        steps.append(
+            Step("backend", "unknown", f"{len(rest)} more, of which {sum(b.active for b in rest)} are used")
+        )
+    return steps
+
+
+def _wrong(steps: list[Step], step: str, what: str, remedy: str) -> Verdict:
+    return Verdict(False, what, remedy, [*steps, Step(step, "wrong", what, remedy=remedy)])

@@ -1,0 +1,53 @@
+"""Decides what a Docker container's labels mean for its endpoints. No I/O."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from meshd.docker.engine import COMPOSE_LABELS, COMPOSE_ONE_OFF, COMPOSE_SERVICE, LABEL_PREFIX
+from meshd.errors import BadRequest
+from meshd.model import EndpointId, Network
+from meshd.services import declared
+from meshd.services.declared import Declaration
+from meshd.state import labels
+
+
+class Meaning(NamedTuple):
+    """The effect of one container's labels."""
+
+    labels: dict[str, str]  # for all of its endpoints
+    services: dict[EndpointId, Declaration]
+    problems: list[str]  # one for each label that has no effect
+
+
+def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> Meaning:
+    """Interpret a container's own labels. ``networks`` has the network of each of its endpoints."""
+    compose = {key: given[key] for key in COMPOSE_LABELS if key in given}
+    valid, problems = labels.split_invalid(labels.with_prefix(given, labels.CONTAINER_PREFIX) | compose)
+    problems += [
+        f"label {key[:80]!r} is unknown; meshd reads {declared.LABEL} and {labels.CONTAINER_PREFIX}KEY"
+        for key in given
+        if key.startswith(LABEL_PREFIX)
+        and key != declared.LABEL
+        and not key.startswith(labels.CONTAINER_PREFIX)
+    ]
+    services = {}
+    # `docker compose run` copies a service's labels to a container that runs some other command.
+    if declared.LABEL in given and given.get(COMPOSE_ONE_OFF) != "True":
+        try:
+            services = _place(declared.parse(given[declared.LABEL], given.get(COMPOSE_SERVICE, "")), networks)
+        except BadRequest as error:
+            problems.append(f"label {declared.LABEL}: {error.what} ({error.hint})")
+    return Meaning(valid, services, problems)
+
+
+def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:
+    """Choose the endpoints whose networks get the service. Raises BadRequest.
+
+    A host port can lead to only one network, so it goes to the first by name that is not internal.
+    """
+    ids = [id_ for id_, network in networks.items() if declaration.network in ("", network.name)]
+    if not ids:
+        raise BadRequest(f"the container is not on network {declaration.network[:80]}", "connect it to it")
+    first, *others = sorted(ids, key=lambda id_: (networks[id_].internal, networks[id_].name))
+    unpublished = declaration._replace(settings=declaration.settings._replace(published=()))
+    return {first: declaration} | dict.fromkeys(others, unpublished)

@@ -1,0 +1,110 @@
+"""Writes what Docker says about a container into its endpoints: names, labels, health and its service."""
+
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+import structlog
+
+from meshd.alarms import AlarmKind
+from meshd.docker import containerlabels
+from meshd.docker.binding import OWNER
+from meshd.docker.engine import ALIASES_MAX, Called
+from meshd.endpoints import amend
+from meshd.errors import BadRequest, MeshdError
+from meshd.model import Attachment, Endpoint, EndpointId, text_mac
+from meshd.plan.recovered import is_recovered
+from meshd.runtime.cluster import Cluster
+from meshd.services.declared import Declared
+from meshd.state import labels
+from meshd.state.labels import Labels
+from meshd.state.readiness import Health
+
+log = structlog.get_logger("meshd.docker")
+
+BAD_LABEL = AlarmKind("docker-labels", check="names")
+UNVERIFIED = "its labels are not used, because Docker does not show its image's labels"
+
+
+def may_be_dockers(attachment: Attachment) -> bool:
+    """Return whether an endpoint belongs to Docker, or to an unknown runtime because the state was lost."""
+    return attachment.owner.startswith(f"{OWNER}/") or is_recovered(attachment)
+
+
+class Describer:
+    """Applies the descriptions of containers, and reports labels that have no effect."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._problems: dict[EndpointId, str] = {}
+
+    async def apply(self, described: Sequence[Called]) -> None:
+        """Update the endpoints of one container. Its endpoints on other drivers' networks are skipped."""
+        cluster = self._cluster
+        found = {id_: called for called in described if (id_ := self._endpoint(called)) is not None}
+        if not found:
+            return
+        container = next(iter(found.values()))
+        on = {id_: cluster.endpoints[id_].network for id_ in found}
+        networks = {id_: cluster.networks[on[id_]] for id_ in found if on[id_] in cluster.networks}
+        meaning = containerlabels.interpret(container.labels or {}, networks)
+        problems = meaning.problems if container.labels is not None else [UNVERIFIED]
+        for id_, called in found.items():
+            if (endpoint := cluster.endpoints.get(id_)) is None:
+                continue
+            try:  # the endpoint's present labels come from driver options, which are more specific
+                merged = labels.from_mapping(meaning.labels | labels.to_mapping(endpoint.labels))
+            except BadRequest as error:
+                merged, problems = None, [error.what, *problems]
+            service = meaning.services.get(id_)
+            known = None if container.labels is None else merged
+            try:
+                await amend.update(
+                    cluster, id_, partial(_updated, called, known, service.name if service else "")
+                )
+            except MeshdError as error:
+                log.info("container not named", container=called.name, error=error.what)
+                continue
+            if service is not None and called.health != Health.STOPPING:
+                cluster.part(Declared).declare(id_, service)
+        if problems:
+            self._problems |= dict.fromkeys(found, problems[0])
+            self.review()
+
+    def review(self) -> None:
+        """Keep the alarm up while a container with an ineffective label runs."""
+        endpoints = self._cluster.endpoints
+        self._problems = {id_: text for id_, text in self._problems.items() if id_ in endpoints}
+        hint = "correct the label and recreate the container"
+        alarms = (
+            BAD_LABEL(f"container {endpoints[id_].name}: {text}", hint)
+            for id_, text in self._problems.items()
+        )
+        self._cluster.alarms.update(BAD_LABEL, next(alarms, None))
+
+    def _endpoint(self, called: Called) -> EndpointId | None:
+        """Find an endpoint by Docker's id or, if that was lost, by its MAC."""
+        endpoints, by_mac = self._cluster.endpoints, []
+        for id_, attachment in self._cluster.attachments.items():
+            if id_ not in endpoints or not may_be_dockers(attachment):
+                continue
+            if attachment.owner.endswith(f"/{called.endpoint}"):
+                return id_
+            if is_recovered(attachment) and text_mac(endpoints[id_].mac) == called.mac:
+                by_mac.append(id_)
+        return by_mac[0] if len(by_mac) == 1 else None
+
+
+def _updated(called: Called, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
+    """Return the endpoint as Docker describes it. ``known`` is None if its labels must stay pending."""
+    name = called.name or endpoint.name
+    aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
+    return msgspec.structs.replace(
+        endpoint,
+        name=name,
+        aliases=tuple(aliases)[:ALIASES_MAX],
+        labels=endpoint.labels if known is None else known,
+        labels_pending=endpoint.labels_pending and known is None,
+        # A stopping container may still pass a health check.
+        health=endpoint.health if endpoint.health == Health.STOPPING else called.health,
+    )

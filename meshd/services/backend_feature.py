@@ -1,0 +1,100 @@
+"""The backends' side of services: health checks, draining, DNS names, declarations and monitoring."""
+
+from functools import partial
+
+from meshd.dns.server import Resolver
+from meshd.endpoints.detach import find
+from meshd.feature import Feature, Metric
+from meshd.http.route import Call, Route
+from meshd.model import Kind, Service
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks, Job
+from meshd.services import drain, health
+from meshd.services.checker import Checker
+from meshd.services.declared import Declared
+from meshd.services.dnsnames import DnsNames
+from meshd.services.monitor import Monitor
+from meshd.services.table import ServiceTable
+from meshd.state.store import Change
+
+DECLARED_AGAIN_S = 5.0  # between attempts to create a service that a container declares
+
+
+def _hooks(cluster: Cluster) -> Hooks:
+    table, resolver = cluster.part(ServiceTable), cluster.part(Resolver)
+    checker = Checker(cluster, partial(health.checks_of, table))
+    monitor, declared = Monitor(cluster, table), Declared(cluster, table)
+    resolver.use_services(DnsNames(table))
+    table.listeners.append(lambda _: resolver.forget())
+
+    def endpoint_changed(change: Change) -> None:
+        checker.review(change.key.id)
+        monitor.endpoint_changed(change)
+
+    def service_changed(change: Change) -> None:
+        monitor.service_changed(change)
+        for service in (change.body, change.former):
+            if isinstance(service, Service) and service.check:
+                checker.review_network(service.network)
+
+    def network_changed(change: Change) -> None:
+        checker.review_network(change.key.id)
+
+    return Hooks(
+        parts=[checker, monitor, declared],
+        on_record={
+            Kind.ENDPOINT: endpoint_changed,
+            Kind.LOCAL_ENDPOINT: endpoint_changed,
+            Kind.SERVICE: service_changed,
+            Kind.LOCAL_SERVICE: service_changed,
+            Kind.NETWORK: network_changed,
+        },
+        tasks=[checker.run, monitor.run],
+        jobs=[Job(declared.apply, needs_sync=True, every_s=DECLARED_AGAIN_S)],
+        queries={
+            drain.DRAIN: partial(drain.answer_drain, cluster),
+            drain.CONNECTIONS: partial(drain.answer_connections, cluster),
+            health.QUERY: partial(health.answer, cluster),
+        },
+    )
+
+
+async def _drain_endpoint(call: Call) -> drain.Drained:
+    """Stop sending new connections to an endpoint of any host."""
+    return await drain.set_draining(call.cluster, find(call.cluster, call.part), draining=True)
+
+
+async def _undrain_endpoint(call: Call) -> drain.Drained:
+    """Let a drained endpoint receive new connections again."""
+    return await drain.set_draining(call.cluster, find(call.cluster, call.part), draining=False)
+
+
+async def _count_connections(call: Call) -> drain.Connections:
+    """Count the open TCP connections that reach an endpoint through a service or a published port."""
+    return await drain.connections(call.cluster, find(call.cluster, call.part))
+
+
+async def _list_services_of_endpoint(call: Call) -> list[str]:
+    """List the names of the services that have this endpoint as a backend."""
+    table = call.cluster.part(ServiceTable)
+    return sorted(table[id_].name for id_ in table.selecting(find(call.cluster, call.part)))
+
+
+ROUTES = (
+    Route("POST", "/v1/endpoints/drain/{endpoint}", _drain_endpoint, "endpoint-drain"),
+    Route("POST", "/v1/endpoints/undrain/{endpoint}", _undrain_endpoint, "endpoint-undrain"),
+    Route("GET", "/v1/endpoints/connections/{endpoint}", _count_connections),
+    Route("GET", "/v1/endpoints/services/{endpoint}", _list_services_of_endpoint),
+)
+
+METRICS = (
+    Metric("services", "Services that this host knows.", lambda cluster: len(cluster.part(ServiceTable))),
+    Metric(
+        "service_backends",
+        "Backends of each service by state. States other than `ready` are omitted while they have none.",
+        lambda cluster: cluster.part(Monitor).backends(),
+        ("network", "service", "state"),
+    ),
+)
+
+FEATURE = Feature(_hooks, ROUTES, METRICS)

@@ -1,0 +1,115 @@
+"""Creates the services that containers declare in a label, such as "web 80:8000 publish=8080:80".
+
+A declaration only creates a missing service. It never changes one, because during a rolling update the old
+and the new containers would overwrite each other's settings.
+"""
+
+import re
+from typing import NamedTuple
+
+import msgspec
+
+from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.errors import BadRequest, MeshdError
+from meshd.model import EndpointId, NetworkId, Service, text_id
+from meshd.runtime.cluster import Cluster
+from meshd.services import manage, spec
+from meshd.services.spec import ServiceRequest, Settings
+from meshd.services.table import ServiceTable
+
+LABEL = "meshd.service"
+FORM = "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [check=CHECK] [affinity] [network=NETWORK]"
+NOT_APPLIED = AlarmKind("service-label", check="names")
+
+_PORT = re.compile(r"[0-9]+([:/].*)?")
+
+
+class Declaration(NamedTuple):
+    """A parsed service label."""
+
+    name: str
+    settings: Settings
+    network: str  # "" for every meshd network of the container
+
+
+def parse(text: str, default_name: str) -> Declaration:
+    """Parse a service label. ``default_name`` applies if it names no service. Raises BadRequest."""
+    words, name = text.split(), default_name
+    if words and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity":
+        name = words.pop(0)
+    ports, options = [], dict[str, list[str]](publish=[], check=[], network=[])
+    for word in words:
+        key, _, value = word.partition("=")
+        if _PORT.fullmatch(word):
+            ports.append(word)
+        elif value and key in options and (key == "publish" or not options[key]):
+            options[key].append(value)
+        elif word != "affinity":
+            raise BadRequest(f"{word[:80]!r} is unknown or repeated", f"write {FORM}")
+    if not name or not ports:
+        raise BadRequest(f"it names no {'port' if name else 'service'}", f"write {FORM}")
+    wanted = Settings(
+        tuple(ports), (), tuple(options["publish"]), "".join(options["check"]), "affinity" in words
+    )
+    return Declaration(spec.parse_name(name), spec.parse_settings(wanted), "".join(options["network"]))
+
+
+class Declared:
+    """The declarations of this host's containers that have not taken effect yet."""
+
+    def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
+        self._cluster, self._table = cluster, table
+        self._open: dict[EndpointId, Declaration] = {}
+
+    def declare(self, endpoint: EndpointId, declaration: Declaration) -> None:
+        """Ask for a service on a local endpoint's network."""
+        self._open[endpoint] = declaration
+        self._cluster.background(self.apply)
+
+    async def apply(self) -> None:
+        """Create the missing services, and report the first declaration that cannot take effect.
+
+        It waits until this host is in sync, because a peer may know the service already.
+        """
+        cluster = self._cluster
+        if self._open and not cluster.node.in_sync(cluster.now()):
+            return
+        problems: dict[tuple[NetworkId, Declaration], Alarm | None] = {}
+        for id_, declaration in list(self._open.items()):
+            endpoint = cluster.endpoints.get(id_)
+            if endpoint is not None and (key := (endpoint.network, declaration)) not in problems:
+                problems[key] = await self._apply(*key, endpoint.name)
+            if endpoint is None or problems[endpoint.network, declaration] is None:
+                self._open.pop(id_, None)
+        cluster.alarms.update(NOT_APPLIED, next(filter(None, problems.values()), None))
+
+    async def _apply(self, network: NetworkId, declaration: Declaration, container: str) -> Alarm | None:
+        name, settings, _ = declaration
+        where = f"the label {LABEL} of container {container}"
+        service = self._table.named(network, name)
+        if service is None:
+            request = ServiceRequest(text_id(network), name, **settings._asdict())
+            try:
+                await manage.create(self._cluster, request)
+            except MeshdError as error:
+                return NOT_APPLIED(f"{where} cannot create service {name}: {error.what}", error.hint)
+        elif flags := _differences(service, settings):
+            full = f"{self._cluster.networks.shown(network)}/{name}"
+            remedy = shell.meshctl("service", "update", full, *flags)
+            return NOT_APPLIED(f"{where} differs from service {full}", "to apply the label", remedy=remedy)
+        return None
+
+
+def _differences(service: Service, settings: Settings) -> list[str]:
+    """Return the flags of `meshctl service update` for the declared settings that the service lacks."""
+    has = msgspec.structs.asdict(service)
+    flags = []
+    for field, flag in (("ports", "--port"), ("published", "--publish")):
+        if not {*getattr(settings, field)} <= {*has[field]}:
+            flags += [word for value in getattr(settings, field) for word in (flag, value)]
+    if settings.check not in ("", service.check):
+        flags += ["--check", settings.check]
+    if settings.affinity and not service.affinity:
+        flags.append("--affinity")
+    return flags

@@ -1,0 +1,41 @@
+"""Gives the name server the names and addresses of services (dns.zone.ServiceNames). No I/O."""
+
+from collections.abc import Sequence
+
+from meshd.model import NetworkId
+from meshd.services.table import ServiceId, ServiceTable, service_id
+
+
+class DnsNames:
+    """Looks services up by name and by address."""
+
+    def __init__(self, table: ServiceTable) -> None:
+        self._table = table
+        self._places: dict[ServiceId, list[tuple[NetworkId, bytes]]] = {}
+        self._at: dict[tuple[NetworkId, bytes], ServiceId] = {}
+        table.listeners.append(self._changed)
+        for id_ in table:
+            self._changed(id_)
+
+    def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
+        """Return a service's own addresses, or nothing if the network has no such service."""
+        service = self._table.named(network, name) if name.isascii() else None
+        return () if service is None else service.ips
+
+    def backend_addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
+        """Return the addresses of the backends that get an existing service's new connections."""
+        backends = self._table.backends(service_id(network, name))
+        return [ip for backend in backends if backend.active for ip in backend.endpoint.ips]
+
+    def name_at(self, network: NetworkId, ip: bytes) -> str:
+        """Return the name of the service with this address, or ""."""
+        id_ = self._at.get((network, ip))
+        return "" if id_ is None else self._table[id_].name
+
+    def _changed(self, id_: ServiceId) -> None:
+        for place in self._places.pop(id_, ()):
+            if self._at.get(place) == id_:
+                del self._at[place]
+        if (service := self._table.get(id_)) is not None:
+            self._places[id_] = [(service.network, ip) for ip in service.ips]
+            self._at.update(dict.fromkeys(self._places[id_], id_))

@@ -1,0 +1,130 @@
+"""Drains an endpoint from any host, and counts the connections that it still has.
+
+Only an endpoint's own host writes its record, so other hosts send that host a query. Connections are counted
+on the callers' hosts, because only their conntrack tables see them.
+"""
+
+import contextlib
+from functools import partial
+
+import msgspec
+import trio
+
+from meshd.endpoints import amend
+from meshd.endpoints.propagation import Reach
+from meshd.errors import MeshdError, NotFound, Unavailable
+from meshd.hosts import queries
+from meshd.kernel.firewall.conntrack import Conntrack
+from meshd.model import Endpoint, EndpointId, HostId, Kind, text_id
+from meshd.runtime.cluster import Cluster
+from meshd.services.dataplane import DataPlane
+from meshd.services.table import ServiceTable
+from meshd.state import capabilities
+from meshd.state.readiness import Health
+
+DRAIN, CONNECTIONS = "drain", "connections"  # the names of the queries
+ASKED_AT_ONCE = 16  # hosts
+COUNTED_WITHIN_S = 3.0  # for all hosts together
+
+
+class Drained(msgspec.Struct, frozen=True):
+    """The result of draining or undraining an endpoint.
+
+    ``unconfirmed`` names the hosts on its network that have not yet confirmed the change.
+    """
+
+    id: str
+    name: str
+    host: str
+    draining: bool
+    unconfirmed: list[str]
+
+
+class Connections(msgspec.Struct, frozen=True):
+    """The TCP connections that reach an endpoint through a service or a published port.
+
+    ``unanswered`` names the hosts whose connections could not be counted.
+    """
+
+    open: int
+    unanswered: list[str]
+
+
+class _Question(msgspec.Struct, frozen=True):
+    endpoint: bytes
+    draining: bool  # the state to set, or the state that the asking host knows
+
+
+async def set_draining(cluster: Cluster, id_: EndpointId, *, draining: bool) -> Drained:
+    """Drain or undrain an endpoint of any host. Raises NotFound, Conflict, Unavailable."""
+    endpoint = _endpoint(cluster, id_)
+    if endpoint.host == cluster.me:
+        return await _set_here(cluster, id_, draining)
+    owner = [cluster.members[endpoint.host]] if endpoint.host in cluster.members else []
+    capabilities.require("health", owner, (), f"{'drain' if draining else 'undrain'} {endpoint.name}")
+    return await queries.ask(cluster, endpoint.host, DRAIN, _Question(id_, draining), Drained)
+
+
+async def answer_drain(cluster: Cluster, body: bytes) -> Drained:
+    """Drain or undrain a local endpoint at another host's request."""
+    asked = queries.read(body, _Question)
+    return await _set_here(cluster, asked.endpoint, asked.draining)
+
+
+async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Drained:
+    await amend.update(cluster, id_, partial(_changed, draining))
+    name = _endpoint(cluster, id_).name
+    await cluster.part(DataPlane).settled()
+    silent = await cluster.part(Reach).wait(id_) if id_ in cluster.endpoints else []
+    return Drained(
+        text_id(id_), name, cluster.host_name(cluster.me), draining, [*map(cluster.host_name, silent)]
+    )
+
+
+def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
+    """Set ``draining``. Undraining also revives a container that has survived its stop signal."""
+    survived = not draining and endpoint.health == Health.STOPPING
+    return msgspec.structs.replace(endpoint, draining=draining, health="" if survived else endpoint.health)
+
+
+async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
+    """Count an endpoint's connections on all live hosts that can have some. Raises NotFound."""
+    endpoint, table, hosts = _endpoint(cluster, id_), cluster.part(ServiceTable), {*cluster.alive()}
+    published = any(table[each].published for each in table.selecting(id_))
+    if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:  # the latter on a bridge network
+        hosts &= cluster.endpoints.hosts_on(endpoint.network)
+    question = _Question(id_, endpoint.draining)
+    counts: dict[HostId, int] = {}
+    turns = trio.CapacityLimiter(ASKED_AT_ONCE)
+
+    async def ask(host: HostId) -> None:
+        async with turns:
+            with contextlib.suppress(MeshdError):
+                counts[host] = await queries.ask(cluster, host, CONNECTIONS, question, int)
+
+    with trio.move_on_after(COUNTED_WITHIN_S):
+        async with trio.open_nursery() as nursery:
+            for host in hosts:
+                nursery.start_soon(ask, host)
+    return Connections(sum(counts.values()), sorted(cluster.host_name(h) for h in hosts if h not in counts))
+
+
+async def answer_connections(cluster: Cluster, body: bytes) -> int:
+    """Count the connections that this host has translated to an endpoint."""
+    asked = queries.read(body, _Question)
+    endpoint = _endpoint(cluster, asked.endpoint)
+    if asked.draining and not endpoint.draining:
+        raise Unavailable(f"it has not learnt yet that {endpoint.name} is draining")
+    await cluster.part(DataPlane).settled()  # so that no new connection follows a count of zero
+    return await cluster.reconciler.in_kernel_thread(_count, frozenset(endpoint.ips))
+
+
+def _count(ips: frozenset[bytes]) -> int:
+    with contextlib.closing(Conntrack()) as table:
+        return table.open_connections(ips)
+
+
+def _endpoint(cluster: Cluster, id_: EndpointId) -> Endpoint:
+    if id_ not in cluster.endpoints:
+        raise NotFound(f"no such endpoint: {text_id(id_)}", "meshctl endpoint ls")
+    return cluster.endpoints[id_]

@@ -1,0 +1,105 @@
+"""Runs one health check against an endpoint of this host."""
+
+import ipaddress
+import os
+import re
+import socket
+from typing import NamedTuple
+
+import trio
+
+from meshd.model import Address, Endpoint, Network, text_ip
+from meshd.plan import names
+from meshd.services.checkspec import Check
+
+TIMEOUT_S = 1.0
+BODY_MAX_BYTES = 64 * 1024  # read and discarded, so that the server sees an orderly close
+_STATUS = re.compile(rb"HTTP/1\.[01] ([2-5][0-9]{2})[ \r\n]")
+_STATUS_BYTES = len("HTTP/1.1 200 ")
+
+
+class Route(NamedTuple):
+    """How a check reaches an endpoint."""
+
+    address: str  # the endpoint's
+    source: str  # this host's
+    device: str
+
+
+class NotRun(Exception):
+    """This host could not start the check, which says nothing about the endpoint's health."""
+
+
+def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) -> Route:
+    """Return the route to an endpoint's first address, which is its IPv4 address if it has one.
+
+    The source is the gateway, because a container on several networks then replies through the right one.
+    An internal network has no gateway, but its containers have a route to the name server.
+
+    ``own`` is this host's own endpoint on the network, if it has one. The subnet is then routed through that
+    endpoint, and IPv6, unlike IPv4, cannot send through the bridge without a route.
+    """
+    ip = ipaddress.ip_address(endpoint.ips[0])
+    if own is not None and ip.version == 6:
+        return Route(str(ip), text_ip(own.ips[0]), own.ifname)
+    gateways = [each.gateway for each in network.subnets if ip in ipaddress.ip_network(each.cidr)]
+    source = names.NAME_SERVERS[ip.version == 6] if network.internal or not gateways else gateways[0]
+    return Route(text_ip(ip.packed), source, names.bridge(endpoint.network))
+
+
+async def probe(route: Route, check: Check) -> str:
+    """Return why the endpoint fails the check, or "" if it passes. Raises NotRun."""
+    failure = f"port {check.port} does not answer within {TIMEOUT_S:g} s"
+    with await _socket(route) as sock, trio.move_on_after(TIMEOUT_S):
+        try:
+            await sock.connect((route.address, check.port))
+            if not check.path:
+                return ""
+            stream = trio.SocketStream(sock)
+            failure = await _get(stream, Address(route.address, check.port), check.path)
+        except OSError as error:
+            return f"port {check.port}: {os.strerror(error.errno or 0).lower()}"
+        except trio.BrokenResourceError:
+            return f"port {check.port}: the connection was reset"
+        await _discard_rest(stream)
+    return failure
+
+
+async def _socket(route: Route) -> trio.socket.SocketType:
+    sock = None
+    try:
+        sock = trio.socket.socket(socket.AF_INET6 if ":" in route.address else socket.AF_INET)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, names.HEALTH_CHECK_PRIORITY)
+        # Without this, a check could follow the default route off this host while the bridge is missing.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, route.device.encode())
+        await sock.bind((route.source, 0))
+    except BaseException as error:
+        if sock is not None:
+            sock.close()
+        if isinstance(error, OSError):
+            raise NotRun(f"from {route.source} on {route.device}: {error.strerror}") from None
+        raise
+    return sock
+
+
+async def _get(stream: trio.SocketStream, server: Address, path: str) -> str:
+    """Send a GET request and judge its status. Redirects pass, and are not followed."""
+    await stream.send_all(
+        f"GET {path} HTTP/1.1\r\nHost: {server}\r\nUser-Agent: meshd\r\nConnection: close\r\n\r\n".encode()
+    )
+    head = b""
+    while len(head) < _STATUS_BYTES and (some := await stream.receive_some(_STATUS_BYTES - len(head))):
+        head += some
+    status = _STATUS.match(head)
+    if status is None:
+        return f"port {server.port} sends no HTTP response"
+    return "" if int(status[1]) < 400 else f"GET {path} returns status {int(status[1])}"
+
+
+async def _discard_rest(stream: trio.SocketStream) -> None:
+    left = BODY_MAX_BYTES
+    try:
+        while left > 0 and (some := await stream.receive_some(left)):
+            left -= len(some)
+    except trio.BrokenResourceError:
+        pass  # the status has been read

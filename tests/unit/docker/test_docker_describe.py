@@ -1,0 +1,142 @@
+"""The effect of a Docker container's labels and health on its endpoints and on services."""
+
+import pytest
+
+from meshd.docker.describe import BAD_LABEL, Describer
+from meshd.docker.engine import COMPOSE_ONE_OFF, COMPOSE_SERVICE, Called
+from meshd.endpoints.detach import detach
+from meshd.errors import BadRequest
+from meshd.model import UNKNOWN_NETNS, text_mac
+from meshd.services import declared, manage
+from meshd.services.declared import NOT_APPLIED, Declared
+from meshd.services.spec import ServiceUpdate
+from meshd.services.table import ServiceTable
+from tests.support.attaching import ask, made
+from tests.support.world import World, attach
+
+
+class Container:
+    """A container whose endpoints Docker's driver has attached."""
+
+    @classmethod
+    async def on(cls, host, *networks, owner="docker", **request):
+        self = cls()
+        self.host, self.describer, self.ids = host, Describer(host), {}
+        for network in networks:
+            wanted = ask(network, UNKNOWN_NETNS, **request)
+            self.ids[network] = (await attach(host, wanted, f"{owner}/n/{network}", labels_pending=True)).id
+        return self
+
+    async def has(self, labels, health=""):
+        await self.describer.apply(
+            [Called(each, "shop-1", labels=labels, health=health) for each in self.ids]
+        )
+        await self.host.part(Declared).apply()
+
+    def __getitem__(self, network):
+        return self.host.endpoints[self.ids[network]]
+
+
+@pytest.fixture
+async def host():
+    (found,) = World().hosts
+    found.node.in_sync = lambda _now: True
+    await made(found, "back", subnet="10.2.0.0/24", internal=True)
+    await made(found, "front")
+    return found
+
+
+def services(host):
+    return {(host.networks[each.network].name, each.name): each for each in host.part(ServiceTable).values()}
+
+
+async def test_container_labels_join_those_of_the_driver_options_and_end_the_wait(host):
+    container = await Container.on(host, "front", labels={"tier": "edge"})
+    await container.has({"meshd.label.app": "web", "meshd.label.tier": "any", COMPOSE_SERVICE: "web"})
+    assert container["front"].labels == ("app=web", f"{COMPOSE_SERVICE}=web", "tier=edge")
+    assert not container["front"].labels_pending
+    assert not host.alarms
+
+
+@pytest.mark.parametrize(
+    ("labels", "problem", "pending"),
+    [
+        ({"meshd.label.app": "a b"}, "invalid value", False),
+        ({"meshd.servce": "80"}, "'meshd.servce' is unknown", False),
+        ({"meshd.service": "web"}, "names no port", False),
+        ({"meshd.service": "web 80 network=red"}, "not on network red", False),
+        ({f"meshd.label.k{n}": "" for n in range(33)}, "limit is 32", True),
+        (None, "image's labels", True),
+    ],
+)
+async def test_a_label_without_effect_is_reported_while_its_container_runs(host, labels, problem, pending):
+    container = await Container.on(host, "front")
+    await container.has(labels)
+    assert problem in host.alarms[BAD_LABEL.code]
+    assert (container["front"].name, container["front"].labels_pending) == ("shop-1", pending)
+    await detach(host, container.ids["front"])
+    container.describer.review()
+    assert not host.alarms.is_active(BAD_LABEL)
+
+
+async def test_a_stopping_container_stays_out_whatever_its_health_check_says(host):
+    container = await Container.on(host, "front")
+    for told, kept in (("starting",) * 2, ("healthy",) * 2, ("stopping",) * 2, ("healthy", "stopping")):
+        await container.has({}, told)
+        assert container["front"].health == kept
+
+
+async def test_an_endpoint_recovered_from_the_kernel_gets_its_name_and_labels_back(host):
+    container = await Container.on(host, "front", owner="unknown")
+    mac = text_mac(container["front"].mac)
+    await container.describer.apply([Called("lost-id", "web", labels={"meshd.label.app": "web"}, mac=mac)])
+    assert (container["front"].name, container["front"].labels) == ("web", ("app=web",))
+
+
+async def test_one_label_creates_the_service_on_each_network_and_publishes_it_once(host):
+    container = await Container.on(host, "back", "front")
+    await container.has({"meshd.service": "80:8000 publish=8080:80 check=tcp", COMPOSE_SERVICE: "web"})
+    assert {key: each.published for key, each in services(host).items()} == {
+        ("back", "web"): (),
+        ("front", "web"): ("8080:80/tcp",),
+    }
+    assert all(host.part(ServiceTable).selecting(id_) for id_ in container.ids.values())
+
+
+async def test_a_one_off_container_is_no_backend(host):
+    container = await Container.on(host, "front")
+    await container.has({"meshd.service": "80", COMPOSE_SERVICE: "web", COMPOSE_ONE_OFF: "True"})
+    assert (services(host), container["front"].aliases) == ({}, ())
+
+
+async def test_a_label_never_changes_a_service_but_says_how_to(host):
+    container = await Container.on(host, "front")
+    await container.has({"meshd.service": "web 80"})
+    await container.has({"meshd.service": "web 80:8000 affinity"})
+    assert services(host)["front", "web"].ports == ("80:80/tcp",)
+    assert host.alarms[NOT_APPLIED.code].endswith("service update front/web --port 80:8000/tcp --affinity")
+    await manage.update(host, "web", ServiceUpdate(ports=("80:8000",), affinity=True))
+    await host.part(Declared).apply()
+    assert not host.alarms.is_active(NOT_APPLIED)
+
+
+async def test_a_service_that_cannot_be_created_is_reported_and_tried_again(host):
+    container = await Container.on(host, "front")
+    host.node.in_sync = lambda _now: False
+    await container.has({"meshd.service": "web 80"})
+    assert services(host) == {}
+    host.node.in_sync, host.disk.full = lambda _now: True, True
+    await host.part(Declared).apply()
+    assert "cannot create service web: the disk is full" in host.alarms[NOT_APPLIED.code]
+    host.disk.full = False
+    await host.part(Declared).apply()
+    assert [*services(host)] == [("front", "web")]
+    assert not host.alarms.is_active(NOT_APPLIED)
+
+
+@pytest.mark.parametrize(
+    "text", ["", "80", "web 80 selct=a", "web 80 check=tcp check=tcp", "web 70000", "a.b 80", "web 80 publish=1:81"]
+)  # fmt: skip
+def test_an_invalid_service_label_is_refused(text):
+    with pytest.raises(BadRequest):
+        declared.parse(text, "")

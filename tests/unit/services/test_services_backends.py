@@ -1,0 +1,229 @@
+"""Health, draining, names and reports of backends, on hosts in memory. Only the check's socket is faked."""
+
+from contextlib import asynccontextmanager
+from ipaddress import ip_address
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from meshd.diagnose import services as traced
+from meshd.diagnose.path import Reply
+from meshd.diagnose.trace import TraceRequest
+from meshd.dns import message
+from meshd.dns.zone import Client, Zone
+from meshd.endpoints import amend
+from meshd.endpoints.detach import detach
+from meshd.errors import Conflict, Unavailable
+from meshd.model import Rank, text_ip
+from meshd.services import checker, drain, manage, probe
+from meshd.services.checker import Checker
+from meshd.services.dnsnames import DnsNames
+from meshd.services.monitor import NO_BACKENDS, Monitor
+from meshd.services.spec import ServiceRequest, ServiceUpdate
+from meshd.services.table import ServiceTable
+from meshd.state.names import Names
+from tests.support.attaching import ask, made
+from tests.support.world import World, attach
+
+
+class Site:
+    """Two hosts, each with a backend of the service web."""
+
+    def __init__(self):
+        self.world = World(2)
+        self.one, self.two = self.world.hosts
+        self.results = {}  # by address: why its checks fail, or an exception
+        self.probes = []
+
+    async def probe(self, route, check):
+        self.probes.append((route.address, check))
+        result = self.results.get(route.address, "")
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def fails(self, backend, why="port 8000: connection refused"):
+        self.results[text_ip(backend.endpoint.ips[0])] = why
+
+    def states(self):
+        """Return the states of web1 and web2, as the first host sees them."""
+        backends = self.one.part(ServiceTable).backends(self.service)
+        return [each.state for each in sorted(backends, key=lambda each: each.endpoint.name)]
+
+    def events(self, prefix):
+        return [event["kind"] for event in self.one.events.kept() if event["kind"].startswith(prefix)]
+
+
+@asynccontextmanager
+async def running(monkeypatch, check="tcp"):
+    site = Site()
+    monkeypatch.setattr(probe, "probe", site.probe)
+    site.network = await made(site.one)
+    site.web1 = await attach(site.one, ask(name="web1", labels={"app": "web"}))
+    site.web2 = await attach(site.two, ask(name="web2", labels={"app": "web"}))
+    async with trio.open_nursery() as nursery:
+        for host in site.world.hosts:
+            nursery.start_soon(host.part(Checker).run)
+            nursery.start_soon(host.part(Monitor).run)
+        request = ServiceRequest("blue", "web", ("80:8000",), ("app=web",), check=check)
+        site.service = (await manage.create(site.one, request)).id
+        await trio.sleep(2.5)
+        yield site
+        nursery.cancel_scope.cancel()
+
+
+async def test_each_host_checks_its_own_backends_and_writes_only_changes(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        assert site.states() == ["ready", "ready"]
+        site.probes.clear()
+        written = len(site.two.disk.batches)
+        await trio.sleep(10)
+        assert len(site.probes) == 20
+        assert {check.port for _, check in site.probes} == {8000}
+        site.fails(site.web2)
+        await trio.sleep(10)
+        assert site.states() == ["ready", "unhealthy"]
+        assert len(site.two.disk.batches) == written + 1
+        site.fails(site.web2, "")
+        await trio.sleep(checker.PERIOD_S)
+        assert site.states() == ["ready", "ready"]
+
+
+async def test_a_single_failure_or_a_check_that_cannot_run_changes_nothing(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        written = len(site.two.disk.batches)
+        site.fails(site.web2)
+        await trio.sleep(0.6)  # until just after its next check
+        site.fails(site.web2, "")
+        await trio.sleep(5)
+        site.fails(site.web2, probe.NotRun("too many open files"))
+        await trio.sleep(5)
+        assert len(site.two.disk.batches) == written
+
+
+async def test_a_result_that_the_disk_refused_is_written_later(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        site.two.disk.full = True
+        site.fails(site.web2)
+        await trio.sleep(5)
+        site.two.disk.full = False
+        await trio.sleep(2)
+        assert site.states() == ["ready", "unhealthy"]
+
+
+@pytest.mark.parametrize("how", ["no check", "other selector", "removed"])
+async def test_checks_stop_and_results_are_dropped_when_no_service_needs_them(
+    autojump_clock, monkeypatch, how
+):
+    async with running(monkeypatch) as site:
+        site.fails(site.web2)
+        await trio.sleep(3)
+        if how == "removed":
+            await manage.remove(site.one, "web")
+        else:
+            change = ServiceUpdate(check="") if how == "no check" else ServiceUpdate(selector=("app=db",))
+            await manage.update(site.one, "web", change)
+        await trio.sleep(1)
+        site.probes.clear()
+        await trio.sleep(5)
+        assert site.probes == []
+        assert [(each.passing, each.failing) for each in site.one.endpoints.values()] == [((), ())] * 2
+
+
+async def test_a_changed_check_takes_effect_without_a_gap_and_a_detached_backend_is_not_checked(
+    autojump_clock, monkeypatch
+):
+    async with running(monkeypatch) as site:
+        await detach(site.one, site.web1.id)
+        await manage.update(site.one, "web", ServiceUpdate(check="http:9000:/ready"))
+        assert site.states() == ["ready"]
+        site.probes.clear()
+        await trio.sleep(3)
+        assert {(ip, str(check)) for ip, check in site.probes} == {
+            (text_ip(site.web2.endpoint.ips[0]), "http:9000:/ready")
+        }
+
+
+async def test_the_rate_of_checks_is_bounded(autojump_clock, monkeypatch):
+    monkeypatch.setattr(checker, "CHECKS_PER_S", 0.25)
+    async with running(monkeypatch) as site:
+        site.probes.clear()
+        await trio.sleep(20)
+        assert len(site.probes) == 2 * 5
+
+
+async def test_any_host_drains_and_undrains_a_backend(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        found = await drain.set_draining(site.one, site.web2.id, draining=True)
+        assert (found.name, found.host, site.states()) == ("web2", "host2", ["ready", "draining"])
+        await amend.update(site.two, site.web2.id, lambda endpoint: replace(endpoint, health="stopping"))
+        await drain.set_draining(site.one, site.web2.id, draining=False)
+        assert site.states() == ["ready", "ready"]
+        assert site.events("endpoint-readiness") == ["endpoint-readiness"] * 2
+
+
+async def test_draining_fails_if_the_backends_host_is_down_or_too_old(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        site.one.streams.silent.add(site.two.me)
+        with pytest.raises(Unavailable, match="host host2 does not answer"):
+            await drain.set_draining(site.one, site.web2.id, draining=True)
+        site.one.knows(site.two.me, Rank.ALIVE, replace(site.one.members[site.two.me].facts, features=()))
+        with pytest.raises(Conflict, match="cannot drain web2: host2 runs a version"):
+            await drain.set_draining(site.one, site.web2.id, draining=True)
+        assert site.states() == ["ready", "ready"]
+
+
+async def test_a_service_without_a_ready_backend_is_reported_until_one_is_back(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        assert not site.one.alarms.is_active(NO_BACKENDS)
+        site.fails(site.web1)
+        site.world.down.add(site.two.me)
+        await trio.sleep(3)
+        assert "service blue/web has no ready backend" in site.one.alarms[NO_BACKENDS.code]
+        counts = {state: count for (*_, state), count in site.one.part(Monitor).backends().items()}
+        assert counts == {"ready": 0, "unhealthy": 1, "failed": 1}
+        site.world.down.clear()
+        await trio.sleep(1)
+        assert not site.one.alarms.is_active(NO_BACKENDS)
+        await manage.remove(site.two, "web")
+        await trio.sleep(1)
+        assert site.events("service-")[-3:] == ["service-down", "service-up", "service-removed"]
+        assert site.one.part(Monitor).backends() == {}
+
+
+async def test_dns_gives_the_services_address_and_on_request_its_backends(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        host, names = site.one, Names()
+        namesake = await attach(host, ask(cookie=8, name="web"))
+        names.put(namesake.id, None, namesake.endpoint)
+        zone = Zone(names, host.endpoints, host.networks, {}, (), DnsNames(host.part(ServiceTable)))
+        client, (address,) = Client((site.network.id,)), host.part(ServiceTable)[site.service].ips
+        await drain.set_draining(host, site.web1.id, draining=True)
+        for suffix in ("", ".blue", ".blue.mesh.internal"):
+            for name, ip in (("web", address), ("all.web", site.web2.endpoint.ips[0])):
+                answer = zone.answer(name + suffix, message.A, client)
+                assert (answer.count, answer.data[-4:]) == (1, ip)
+        assert zone.answer("web", message.A, Client(())) is None
+        assert b"\3web\4blue" in zone.answer(ip_address(address).reverse_pointer, message.PTR, client).data
+
+
+async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monkeypatch):
+    async with running(monkeypatch) as site:
+        await attach(site.one, ask(cookie=8, name="client"))
+        site.fails(site.web2)
+        await trio.sleep(3)
+        assert (await traced.ends(site.one, "client", "web")).port == 80
+        found = await traced.diagnose(site.one, TraceRequest("client", "web", reply=Reply("answered")))
+        out, used = (step for step in found.steps if step.step == "backend")
+        assert (found.ok, out.state, out.host, used.state) == (True, "out", "host2", "ok")
+        assert out.detail.endswith("fails the service's health check (port 8000: connection refused)")
+        assert (
+            "no TCP port 81" in (await traced.diagnose(site.one, TraceRequest("client", "web", 81))).verdict
+        )
+        await drain.set_draining(site.one, site.web1.id, draining=True)
+        found = await traced.diagnose(site.one, TraceRequest("client", "blue/web"))
+        assert (found.ok, found.verdict) == (False, "no backend of service web is ready")
+        await manage.update(site.one, "web", ServiceUpdate(selector=("app=wbe",)))
+        found = await traced.diagnose(site.one, TraceRequest("client", "web"))
+        assert found.verdict.endswith("no endpoint on blue has the labels app=wbe")
