@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from meshctl.errors import CommandError, Failed
-from meshctl.lab import wires
+from meshctl.lab import tcp, wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
@@ -24,6 +24,7 @@ from meshctl.output import ReaderGone, write
 
 PINGS = 3
 PING_EVERY_MS = 10
+CALLS = 24  # to a service; enough that each of two backends gets some
 REPAIR_S = 10.0
 VERDICT_S = 20.0  # a silent daemon is suspected, then failed: 2 to 6 s
 BOLD, GREEN, RED, DIM, PLAIN = "\033[1m", "\033[32m", "\033[31m", "\033[2m", "\033[0m"
@@ -84,11 +85,11 @@ class Demo:
         self.story.typed(shlex.join(["meshctl", *args]), host.name)
         return host.json(*args)
 
-    def attach(self, host: Host, network: str, name: str) -> None:
+    def attach(self, host: Host, network: str, name: str, *flags: str) -> None:
         """Create a container's namespace and attach it."""
         self.containers[name] = self.lab.container(name)
         path = f"/run/netns/{self.containers[name]}"
-        endpoint = self.meshctl(host, "attach", network, "--netns", path, "--name", name)
+        endpoint = self.meshctl(host, "attach", network, "--netns", path, "--name", name, *flags)
         self.endpoints[name] = endpoint
         self.addresses[name] = [ip.partition("/")[0] for ip in endpoint["ips"]]
         self.story.saw(f"{name}: {', '.join(endpoint['ips'])}, {endpoint['mac']}")
@@ -152,6 +153,52 @@ class Demo:
         names = {endpoint["name"] for endpoint in self.third.json("endpoint", "ls", "--network", "blue")}
         expect(names == set(self.containers), f"their endpoints are gone again, but there are {names}")
         self.story.saw(f"they have ended, and their endpoints are gone: {', '.join(sorted(names))} are left")
+
+    def service(self) -> None:
+        """Balance connections over two backends, and show that a drained or failing one gets none."""
+        lan, outsider = wires.lan_namespace(self.lab.id), wires.address(wires.GATEWAY_NUMBER)
+        with contextlib.ExitStack() as stack:
+            servers = {}
+            for host, name in ((self.first, "shop1"), (self.second, "shop2")):
+                self.attach(host, "blue", name, "--label", "app=shop")
+                servers[name] = stack.enter_context(tcp.Server(self.containers[name], name, 8000))
+            settings = ("--select", "app=shop", "--port", "80:8000", "--publish", "8080:80", "--check", "tcp")
+            address = self.meshctl(self.first, "service", "create", "blue", "shop", *settings)["ips"][0]
+            from_cache = ("cache", self.containers["cache"], self.addresses["cache"][0], f"{address}:80")
+            self.wait_for_backends(shop1="ready", shop2="ready")
+            self.expect_answers(*from_cache, "shop1", "shop2")
+            self.expect_answers("the LAN", lan, outsider, f"{self.third.address}:8080", "shop1", "shop2")
+            self.meshctl(self.third, "endpoint", "drain", "shop1", "--wait")
+            self.expect_answers(*from_cache, "shop2")
+            self.meshctl(self.third, "endpoint", "undrain", "shop1")
+            servers["shop2"].close()
+            self.story.saw("shop2's server stops")
+            self.wait_for_backends(shop1="ready", shop2="unhealthy")
+            self.expect_answers(*from_cache, "shop1")
+            self.meshctl(self.first, "service", "rm", "shop")
+
+    def wait_for_backends(self, **states: str) -> None:
+        """Wait until all hosts see the backends of the only service in these states, and have acted on it."""
+
+        def sees(host: Host) -> bool:
+            backends = [backend for service in host.get("services") for backend in service["backends"]]
+            return {backend["endpoint"]: backend["state"] for backend in backends} == states
+
+        began, shown = time.monotonic(), ", ".join(f"{name} is {state}" for name, state in states.items())
+        wait_for(shown, VERDICT_S, lambda: all(map(sees, self.lab.hosts)))
+        self.story.saw(f"after {_ms_since(began)}, on every host: {shown}")
+        for host in self.lab.hosts:
+            host.wait_in_sync()
+
+    def expect_answers(self, caller: str, namespace: str, source: str, target: str, *backends: str) -> None:
+        """Call a service. Exactly these backends must answer, and see the caller's address ``source``."""
+        address, _, port = target.partition(":")
+        seen = tcp.call(namespace, address, int(port), CALLS)
+        expect(
+            seen.keys() == {f"{name} {source}" for name in backends}, f"{backends} answer, not {dict(seen)}"
+        )
+        shares = ", ".join(f"{seen[f'{name} {source}']} by {name}" for name in backends)
+        self.story.saw(f"{caller} calls {target} {CALLS} times: answered {shares}; the caller is {source}")
 
     def bridge(self) -> None:
         """Create a bridge network on one host, and reach the outside through its gateway."""
@@ -271,6 +318,7 @@ STEPS: tuple[tuple[str, Callable[[Demo], None]], ...] = (
     ("an overlay network, dual stack, with an endpoint on each host", Demo.overlay),
     ("they reach each other as if they shared a switch, from the first packet on", Demo.reach),
     ("a process joins the network for as long as it runs, and finds the others by name", Demo.run_command),
+    ("a service spreads connections over its healthy backends, also from a port on every host", Demo.service),
     ("a bridge network on host1, with the outside behind it", Demo.bridge),
     ("what is deleted by hand comes back", Demo.repair),
     ("host2's daemon is killed, noticed and started again; traffic does not care", Demo.crash),
