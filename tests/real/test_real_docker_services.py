@@ -1,0 +1,82 @@
+"""Labels, health and service names of real Docker containers."""
+
+from contextlib import ExitStack
+
+import pytest
+from realdocker import IMAGE, image
+
+from meshctl.lab.host import SETTLE_S, wait_for
+from meshd.plan.names import NAME_SERVERS
+
+pytestmark = pytest.mark.long
+
+FOR_EVER = ("sh", "-c", "trap : TERM HUP; while :; do sleep 1; done")
+
+
+@pytest.fixture(scope="module")
+def pair(engines):
+    """Two engines on the network blue."""
+    engines[0].host.json("network", "create", "blue")
+    with ExitStack() as stack:
+        for engine in engines[:2]:
+            engine.host.wait_network("blue")
+            engine.join("blue")
+            stack.enter_context(engine.names_are_read())
+        yield engines[:2]
+
+
+def wait_endpoint(engine, name, **fields):
+    """Wait until an engine's host sees the endpoint with these values, and return the endpoint."""
+
+    def matching():
+        return [e for e in engine.host.get("endpoints") if e | fields | {"name": name} == e]
+
+    wait_for(f"{name} has {fields}", SETTLE_S, matching)
+    return matching()[0]
+
+
+@pytest.mark.conforms("docker", "labels")
+def test_a_containers_own_labels_count_and_its_images_do_not(pair):
+    here, there = pair
+    changes = ("-c", "LABEL meshd.label.role=admin", "-c", 'LABEL meshd.service="db 5432"')
+    here.well("import", *changes, str(image(here.dir.parent)), "labelled")
+    flags = ("--label", "meshd.label.app=web", "--label", "password=secret")
+    network = ("--network", "name=blue,driver-opt=label.tier=front")
+    here.well("run", "-d", "--name", "shop", *network, *flags, "labelled", *FOR_EVER)
+    assert wait_endpoint(there, "shop", labels_pending=False)["labels"] == {"app": "web", "tier": "front"}
+    assert here.host.get("services") == []
+    assert "invalid key" in here.refused("run", "--network", "name=blue,driver-opt=label.-=x", IMAGE, "true")
+    here.well("rm", "-f", "shop")
+
+
+@pytest.mark.conforms("docker", "health status", "stop signal")
+def test_dockers_health_status_and_stop_signal_take_a_container_out(pair):
+    here, there = pair
+    check = ("--health-cmd", "test -e /tmp/up", "--health-interval", "300ms", "--health-retries", "1")
+    here.run("app", "blue", *check, command=FOR_EVER)
+    wait_endpoint(there, "app", readiness="unhealthy")
+    here.well("kill", "-s", "HUP", "app")
+    here.well("exec", "app", "sh", "-c", ">/tmp/up")
+    wait_endpoint(there, "app", readiness="ready")
+    here.well("kill", "-s", "TERM", "app")
+    wait_endpoint(there, "app", readiness="draining")
+    here.well("restart", "-t", "0", "app")
+    wait_endpoint(there, "app", readiness="ready")
+    here.well("rm", "-f", "app")
+
+
+def test_a_caller_beside_a_replica_gets_the_services_address_as_the_manual_says(pair):
+    here, _ = pair
+    here.run("web1", "blue", "--network-alias", "web", "--label", "meshd.service=web 80", command=FOR_EVER)
+    wait_for("the service exists", SETTLE_S, lambda: here.host.get("services"))
+    (service,) = here.host.get("services")
+
+    def resolved(name, *flags):
+        caller = ("run", "--rm", "--network", "blue", "--dns", NAME_SERVERS[0], *flags, IMAGE)
+        return here.docker(*caller, "ping", "-c", "1", "-W", "1", name).stdout.split()[2].strip("():")
+
+    assert resolved("web") == here.ip("web1", "blue")
+    assert resolved("web.blue.mesh.internal") == service["ips"][0]
+    assert resolved("web", "--dns-search", "mesh.internal", "--dns-opt", "ndots:1") == service["ips"][0]
+    here.well("rm", "-f", "web1")
+    here.host.json("service", "rm", "web")
