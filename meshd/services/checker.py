@@ -136,14 +136,14 @@ class Checker:
             self.failures[id_, check] = failure
         else:
             self.failures.pop((id_, check), None)
-        if not services.issubset(endpoint.failing if failure else endpoint.passing):
-            outcome = {"error": failure} if failure else {}
-            event = "health check fails" if failure else "health check passes"
-            log.info(event, endpoint=endpoint.name, check=str(check), **outcome)
-            await self._write(id_, partial(_with_result, services, not failure))
+        known = services.issubset(endpoint.failing if failure else endpoint.passing)
+        if not known and await self._write(id_, partial(_with_result, services, not failure)):
+            log.info("health changed", endpoint=endpoint.name, check=str(check), result=failure or "passes")
 
     async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
         """Change the endpoint's record. Return False if that failed and should be repeated."""
+        if not self._cluster.node.in_sync(self._cluster.now()):
+            return False  # the record may come from a backup, and a new version could outrank its tombstone
         try:
             await amend.update(self._cluster, id_, change)
         except MeshdError as error:

@@ -33,6 +33,9 @@ class Site:
     def __init__(self):
         self.world = World(2)
         self.one, self.two = self.world.hosts
+        self.in_sync = True
+        for host in self.world.hosts:
+            host.node.in_sync = lambda _now: self.in_sync
         self.results = {}  # by address: why its checks fail, or an exception
         self.probes = []
 
@@ -108,6 +111,19 @@ async def test_a_result_that_the_disk_refused_is_written_later(autojump_clock, m
         site.fails(site.web2)
         await trio.sleep(5)
         site.two.disk.full = False
+        await trio.sleep(2)
+        assert site.states() == ["ready", "unhealthy"]
+
+
+async def test_a_host_whose_state_may_be_old_writes_results_only_once_it_is_in_sync(
+    autojump_clock, monkeypatch
+):
+    async with running(monkeypatch) as site:
+        site.in_sync = False
+        site.fails(site.web2)
+        await trio.sleep(5)
+        assert site.states() == ["ready", "ready"]
+        site.in_sync = True
         await trio.sleep(2)
         assert site.states() == ["ready", "unhealthy"]
 
