@@ -32,6 +32,7 @@ from meshd.endpoints import adopt, detach, lan
 from meshd.errors import MeshdError, Unavailable
 from meshd.hosts import invitations, ownaddress, rollback
 from meshd.hosts.health import keep_told, status_line
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.reload import reload
 from meshd.hosts.seeds import Seeds
 from meshd.http import activation
@@ -121,7 +122,7 @@ async def _serve(
         nursery.start_soon(cluster.part(Holds).run, cluster)
         nursery.start_soon(cluster.part(Seeds).run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.streams.serve)
-        await _despite_disk(cluster.publish_facts, facts)
+        await _despite_disk(cluster.part(OwnRecord).publish, facts)
         await _despite_disk(invitations.bind_earlier, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
         await _despite_disk(adopt.at_start, cluster)

@@ -6,15 +6,18 @@ from meshd.diagnose.feature import FEATURE as DIAGNOSE
 from meshd.dns.feature import FEATURE as DNS
 from meshd.docker.feature import FEATURE as DOCKER
 from meshd.endpoints.feature import FEATURE as ENDPOINTS
+from meshd.feature import Feature
 from meshd.hosts.feature import FEATURE as HOSTS
 from meshd.monitor.feature import FEATURE as MONITOR
 from meshd.networks.feature import FEATURE as NETWORKS
 from meshd.policy.enforce import FEATURE as POLICY_ENFORCEMENT
 from meshd.policy.feature import FEATURE as POLICY
+from meshd.runtime import eventlog
 from meshd.services.backend_feature import FEATURE as BACKENDS
 from meshd.services.feature import FEATURE as SERVICES
 
 FEATURES = (
+    Feature(eventlog.hooks),
     NETWORKS,
     ADDRESSES,
     DNS,

@@ -8,7 +8,6 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -23,7 +22,7 @@ from meshd.api import report
 from meshd.config import Settings, own_name
 from meshd.endpoints.adopt import undecided
 from meshd.endpoints.adoption import Adoption
-from meshd.endpoints.adoption_alarms import cut_off
+from meshd.endpoints.voided import Voided
 from meshd.errors import ConfigError, Expelled, StateError
 from meshd.features import FEATURES
 from meshd.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
@@ -36,10 +35,8 @@ from meshd.model import Address, Forgotten, HostId, Kind, MemberFacts
 from meshd.node import Node, Trust
 from meshd.node.expulsion import FORMER_MAX
 from meshd.plan import names
-from meshd.plan.changes.ops import Op
 from meshd.runtime.cluster import Cluster, Drivers, cluster_id
 from meshd.runtime.diskwriter import DiskWriter
-from meshd.runtime.events import DevicesChanged, KernelRepaired
 from meshd.runtime.gossip import Gossip, bind
 from meshd.runtime.hooks import Hooks
 from meshd.runtime.reconcile import Reconciler
@@ -195,19 +192,12 @@ def _drivers(host: Host, place: Place, watch: Watch, watchdog: Watchdog, cluster
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
     streams = Streams(gossip, lambda peer: _channel(node, peer), listener, partial(queries.answer, cluster))
 
-    def repaired(ops: Sequence[Op]) -> None:
-        cluster.eventlog.repaired(op.named for op in ops)
-        cluster.hooks.on_event(KernelRepaired())
-
     reconciler = Reconciler(
         namespace, watch, cluster.view,
         deletions_allowed=lambda: (
-            node.in_sync(cluster.now()) and not cluster.voided and not undecided(cluster)
+            node.in_sync(cluster.now()) and not cluster.part(Voided).records and not undecided(cluster)
         ),
-        on_repair=repaired, on_fight=cluster.eventlog.fought_over,
-        on_others=lambda: cluster.hooks.on_event(DevicesChanged()),
-        on_unrecorded=partial(cut_off, cluster), on_forward_accepts=cluster.eventlog.passed_through,
-        on_tunnel_repair=cluster.eventlog.repaired,
+        report=cluster.hooks.on_event,
         tunnels=Tunnels(wireguard, who.host, cluster.mark, cluster.tunnel),
         loop=watchdog.loop("netlink"),
     )  # fmt: skip

@@ -65,7 +65,7 @@ async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
 
     A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
     """
-    if cluster.doubtful:
+    if cluster.alarms.state_in_doubt:
         return
     sound = cluster.grants.sound
     here = [key for key in hold.grants if sound(key)]  # grants that arrive later may not be on disk yet
@@ -74,5 +74,5 @@ async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
     except Unavailable:
         return
     known = tuple(key for key in here if sound(key))  # a conflicting grant may have arrived
-    if known and not cluster.doubtful:
+    if known and not cluster.alarms.state_in_doubt:
         cluster.send(peer, [*_namings(cluster, known), Held(known)])

@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from meshd import __version__
 from meshd.features import FEATURES
+from meshd.hosts.expiry import Expiry
 from meshd.hosts.health import health
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.eventlog import EventLog
 from meshd.swim.members import State
 
 if TYPE_CHECKING:
@@ -50,8 +52,9 @@ class _Collector:
         """Yield every metric."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 
-        cluster, figures = self._cluster, self._cluster.figures()
-        core, kernel = figures.core, cluster.reconciler.counts()
+        cluster, events, gossip = self._cluster, self._cluster.part(EventLog), self._cluster.gossip
+        lag = cluster.lag
+        core, kernel = cluster.node.counters, cluster.reconciler.counts()
         gauges = (
             ("ready", "1 once the daemon has adopted the kernel's state and started gossip.", cluster.ready),
             ("networks", "Number of networks, as listed by `meshctl network ls`.", networks.count(cluster)),
@@ -64,11 +67,15 @@ class _Collector:
             (
                 "kernel_fights",
                 "Number of kernel objects that another program keeps changing.",
-                figures.fights,
+                events.fights,
             ),
-            ("loop_lag_seconds", "Delay of the event loop's latest wake-up.", figures.lag_s),
-            ("loop_lag_worst_seconds", "Largest event loop delay in the last minute.", figures.lag_worst_s),
-            ("journal_bytes", "Size of the journal on disk.", figures.journal_bytes),
+            ("loop_lag_seconds", "Delay of the event loop's latest wake-up.", lag.last_s),
+            (
+                "loop_lag_worst_seconds",
+                "Largest event loop delay in the last minute.",
+                lag.worst_s(cluster.now()),
+            ),
+            ("journal_bytes", "Size of the journal on disk.", cluster.disk.bytes),
             (
                 "disagreement_seconds",
                 "Time since this host's records last matched a peer's. 0 if no peer is alive.",
@@ -81,15 +88,15 @@ class _Collector:
             ),
         )
         counters = (
-            ("datagrams_sent", "Gossip datagrams sent.", figures.sent),
-            ("datagrams_received", "Gossip datagrams received.", figures.received),
-            ("datagrams_send_errors", "Gossip datagrams that could not be sent.", figures.send_errors),
+            ("datagrams_sent", "Gossip datagrams sent.", gossip.sent),
+            ("datagrams_received", "Gossip datagrams received.", gossip.received),
+            ("datagrams_send_errors", "Gossip datagrams that could not be sent.", gossip.send_errors),
             ("syncs", "Full state syncs over TCP that this host requested.", core.get("syncs", 0)),
             ("digest_repairs", "State repairs over UDP that this host started.", core.get("repairs", 0)),
         )
         states = Counter(str(member.state) for member in cluster.members.values())
         members = {str(state): states[state] for state in State}
-        repairs = {**dict.fromkeys(KINDS, 0), **figures.repairs}
+        repairs = {**dict.fromkeys(KINDS, 0), **events.repairs}
         refused = {key.removeprefix(REFUSED): core[key] for key in core if key.startswith(REFUSED)}
 
         def labelled(form: Any, name: str, text: str, label: str, values: Mapping[str, float]) -> Any:
@@ -131,7 +138,10 @@ def disagreement(cluster: Cluster) -> float:
 def failed_since(cluster: Cluster) -> dict[str, float]:
     """Return the Unix time at which each failed host was first seen as failed."""
     offset = cluster.wall_ms() / 1000 - cluster.now()
-    return {cluster.host_name(host): round(offset + at, 3) for host, at in cluster.failed_since.items()}
+    return {
+        cluster.host_name(host): round(offset + at, 3)
+        for host, at in cluster.part(Expiry).failed_since.items()
+    }
 
 
 def endpoints_here(cluster: Cluster) -> dict[str, int]:

@@ -100,7 +100,6 @@ def status(cluster: Cluster) -> StatusShape:
     states = Counter(found.state for found in cluster.members.values())
     counts = cluster.reconciler.counts()
     missing, stale = counts["missing"], counts["stale"]
-    figures = cluster.figures()
     return StatusShape(
         ready=cluster.ready,
         host=HostShape(text_id(cluster.me), me.facts.name, me.address.host, cluster.draining),
@@ -109,10 +108,12 @@ def status(cluster: Cluster) -> StatusShape:
         networks=networks.count(cluster),
         endpoints=len(cluster.endpoints),
         kernel=KernelShape(not missing and not stale, missing, stale),
-        keys=KeysShape(cluster.primary_key()[0]),
+        keys=KeysShape(f"{cluster.node.sealer.keyring.primary.id:04x}"),
         health=health(cluster),
         version=__version__,
-        loop=LoopShape(round(figures.lag_s * 1000, 3), round(figures.lag_worst_s * 1000, 3)),
+        loop=LoopShape(
+            round(cluster.lag.last_s * 1000, 3), round(cluster.lag.worst_s(cluster.now()) * 1000, 3)
+        ),
         offload=_offload(cluster),
         encryption=cluster.reconciler.tunnel_by(),
         services=len(cluster.part(ServiceTable)),

@@ -4,8 +4,8 @@ from meshd.bridges.keeper import Keeper
 from meshd.bridges.routes import ROUTES
 from meshd.feature import Feature
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.events import DevicesChanged, KernelRepaired
 from meshd.runtime.hooks import Hooks
+from meshd.runtime.reports import DevicesChanged, KernelRepaired
 
 
 def _hooks(cluster: Cluster) -> Hooks:

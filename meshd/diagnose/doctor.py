@@ -120,7 +120,7 @@ def room(cluster: Cluster) -> Finding:
 
 def loop(cluster: Cluster) -> Finding:
     """Check the event loop's lag."""
-    worst = cluster.figures().lag_worst_s
+    worst = cluster.lag.worst_s(cluster.now())
     state = OK if worst < LAG_S else WARN
     return Finding("daemon", state, f"at worst {worst * 1000:.0f} ms late within a minute")
 

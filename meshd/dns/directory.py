@@ -4,6 +4,7 @@ import trio
 
 from meshd.dns import message
 from meshd.dns.message import Answer, Reply
+from meshd.dns.records import StaticNames
 from meshd.dns.resolvconf import HostResolvers
 from meshd.dns.zone import Client, ServiceNames, Zone, contains
 from meshd.model import Address, Attachment, Endpoint, EndpointId, NetworkId
@@ -110,7 +111,12 @@ class Directory:
             cluster = self._cluster
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
             self._zone = Zone(
-                self._names, cluster.endpoints, cluster.networks, cluster.records, failed, self._services
+                self._names,
+                cluster.endpoints,
+                cluster.networks,
+                cluster.part(StaticNames),
+                failed,
+                self._services,
             )
         return self._zone
 

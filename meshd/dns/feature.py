@@ -1,5 +1,6 @@
 """The name server: its state, its routes and metrics, and the changes that invalidate its answers."""
 
+from meshd.dns.records import StaticNames
 from meshd.dns.routes import ROUTES
 from meshd.dns.server import Resolver
 from meshd.feature import Feature, Metric
@@ -12,7 +13,7 @@ from meshd.swim import events as swim
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    resolver = Resolver(cluster)
+    resolver, names = Resolver(cluster), StaticNames()
 
     def forget(_: object) -> None:
         resolver.forget()
@@ -26,7 +27,8 @@ def _hooks(cluster: Cluster) -> Hooks:
         resolver.forget()
 
     return Hooks(
-        parts=[resolver],
+        parts=[resolver, names],
+        index={Kind.RECORD: names.follow},
         rulesets=[resolver.redirect],
         on_record={
             Kind.ENDPOINT: endpoint_changed,

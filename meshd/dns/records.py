@@ -11,6 +11,7 @@ from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, NotFound
 from meshd.model import ID_BYTES, Item, Kind, Record, Version
 from meshd.runtime.cluster import Cluster
+from meshd.state.store import Change
 
 LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 NAME_MAX = 200
@@ -79,3 +80,15 @@ def _id(name: str, ip: bytes) -> bytes:
 def _next(cluster: Cluster, before: Item | None, record: Record, *, dead: bool) -> Item:
     counter = 0 if before is None else before.version.counter + 1
     return Item(Kind.RECORD, _id(record.name, record.ip), Version(0, counter, cluster.me), record, dead)
+
+
+class StaticNames(dict[str, tuple[bytes, ...]]):
+    """The addresses of each name that an operator has added."""
+
+    def follow(self, change: Change) -> None:
+        """Apply a change to a record."""
+        record = getattr(change.item or change.before, "body", None)
+        if isinstance(record, Record):
+            others = tuple(ip for ip in self.pop(record.name, ()) if ip != record.ip)
+            if ips := others if change.body is None else (*others, record.ip):
+                self[record.name] = ips

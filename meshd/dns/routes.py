@@ -3,6 +3,7 @@
 import msgspec
 
 from meshd.dns import records
+from meshd.dns.records import StaticNames
 from meshd.http.route import REMOVED, Call, Made, Query, RemovedShape, Route
 from meshd.model import text_ip
 from meshd.runtime.cluster import Cluster
@@ -19,12 +20,12 @@ class RecordShape(msgspec.Struct, frozen=True):
 
 def _show(cluster: Cluster, name: str) -> RecordShape:
     """Describe one static DNS record."""
-    return RecordShape(name, sorted(map(text_ip, cluster.records.get(name, ()))))
+    return RecordShape(name, sorted(map(text_ip, cluster.part(StaticNames).get(name, ()))))
 
 
 async def _list_dns_records(call: Call) -> list[RecordShape]:
     """List the static DNS records."""
-    return [_show(call.cluster, name) for name in sorted(call.cluster.records)]
+    return [_show(call.cluster, name) for name in sorted(call.cluster.part(StaticNames))]
 
 
 async def _add_dns_record(call: Call, body: records.RecordRequest) -> Made[RecordShape]:

@@ -133,7 +133,7 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
             if not _lacks_subnet(network, each):
                 due.append(each)
         elif any(_has_ended(cluster.store.get(kind, each.network)) for kind in networks.KINDS):
-            cluster.lost_state = True
+            cluster.part(Adoption).lost_state = True
             del adoption.waiting[each.device]
     if due:
         await _release_ended(cluster)

@@ -18,6 +18,8 @@ class Adoption:
         """Whether the kernel's state refers to other hosts."""
         self.written: list[bytes] = []
         """Ids of the adopted networks and endpoints, which may lack their original names."""
+        self.lost_state = False
+        """Whether this daemon has learnt that its state was incomplete."""
         self.may_be_old = False
         """Whether the state may be a backup, because there was no boot copy to compare it with."""
         self.outdated: dict[EndpointId, Version] = {}

@@ -70,7 +70,7 @@ def cut_off(cluster: Cluster, devices: Sequence[str]) -> None:
     """
     named = text_first(devices, NAMED_MAX)
     log.warning("deleted devices of containers that no record explains", devices=named)
-    if cluster.lost_state:
+    if cluster.part(Adoption).lost_state:
         cluster.alarms.report(
             CUT_OFF(
                 "containers have lost their network, since their endpoint or network was removed, "

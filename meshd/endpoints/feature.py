@@ -2,23 +2,28 @@
 
 from functools import partial
 
+from meshd.alarms import Alarm
 from meshd.config import UNDERLAY_CHECK_S
 from meshd.endpoints import hostaccess, inherited, reserved, views
 from meshd.endpoints.abandoned import Abandoned
 from meshd.endpoints.adopt import adopt
 from meshd.endpoints.adoption import Adoption
+from meshd.endpoints.adoption_alarms import cut_off
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.limits import NeighbourWatch
 from meshd.endpoints.orphans import PARENT_GONE, Orphans
 from meshd.endpoints.propagation import Reach
 from meshd.endpoints.routes import ROUTES
 from meshd.endpoints.shadowed import SHADOWED, shadowed
+from meshd.endpoints.voided import Voided
 from meshd.feature import Feature
 from meshd.messages import RowsAsk, RowsTold
 from meshd.model import Endpoint, Kind, Network, NetworkId
 from meshd.networks.removal import on_endpoint_gone
+from meshd.node.core import ROLLED_BACK
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.reports import DevicesCutOff
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.store import Change
 
@@ -26,11 +31,18 @@ from meshd.state.store import Change
 def _hooks(cluster: Cluster) -> Hooks:
     reach, abandoned, orphans = Reach(cluster), Abandoned(cluster), Orphans()
 
+    adoption, voided = Adoption(), Voided(cluster)
+
+    def alarm_raised(alarm: Alarm) -> None:
+        adoption.lost_state |= alarm.kind is ROLLED_BACK
+
     def network_changed(change: Change) -> None:
         if any(isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)):
             cluster.background(hostaccess.follow, cluster, change.key.id)
 
     def endpoint_changed(change: Change) -> None:
+        if change.key.kind == Kind.ENDPOINT:
+            voided.changed(change)
         if change.body is None and isinstance(change.former, Endpoint):
             cluster.background(_endpoint_gone, cluster, change.former.network)
 
@@ -41,17 +53,18 @@ def _hooks(cluster: Cluster) -> Hooks:
         cluster.alarms.update(SHADOWED, await shadowed(cluster))
 
     async def recover() -> None:
-        await cluster.revive()  # first, or else adoption would take the voided records for lost
+        await voided.revive()  # first, or else adoption would take the voided records for lost
         await adopt(cluster)
 
     return Hooks(
-        parts=[reach, Adoption(), views.Listings(partial(views.endpoints, cluster))],
+        parts=[reach, adoption, voided, views.Listings(partial(views.endpoints, cluster))],
         on_record={
             Kind.NETWORK: network_changed,
             Kind.LOCAL_NETWORK: network_changed,
             Kind.ENDPOINT: endpoint_changed,
             Kind.LOCAL_ENDPOINT: endpoint_changed,
         },
+        on_event={Alarm: alarm_raised, DevicesCutOff: lambda event: cut_off(cluster, event.devices)},
         on_message={RowsAsk: partial(cluster.background, reach.asked), RowsTold: reach.told},
         jobs=[
             Job(lambda: release_vanished(cluster, cluster.reconciler.vanished(cluster.now()))),

@@ -24,7 +24,7 @@ async def take_over(cluster: Cluster, found: Running, record: Item | None) -> No
     """
     if record is not None and record.dead:
         return  # usually an interrupted detach
-    cluster.lost_state = True
+    cluster.part(Adoption).lost_state = True
     item = _anew(cluster, found) if record is None else _as_mine(cluster, record)
     if item is None:
         return
@@ -58,7 +58,7 @@ def _as_mine(cluster: Cluster, record: Item) -> Item | None:
     if body.host == cluster.me:
         return record
     former = cluster.hosts.get(body.host)
-    if former is None or former.vtep != cluster.own_facts.vtep:
+    if former is None or former.vtep != cluster.members[cluster.me].facts.address:
         return None
     version = Version(record.version.incarnation + 1, MOVED, cluster.me)
     body = msgspec.structs.replace(body, host=cluster.me)

@@ -15,8 +15,9 @@ import trio
 from meshd import shell
 from meshd.config import DATAGRAM_MAX_BYTES, Settings
 from meshd.errors import StateError
+from meshd.hosts.own_record import CLONED
 from meshd.model import Address, HostId, Item, MemberFacts, Rank, text_ip
-from meshd.runtime.cluster import CLONED, Cluster
+from meshd.runtime.cluster import Cluster
 from meshd.storage import identity
 from meshd.swim.events import Cloned
 from meshd.wire.errors import WireError

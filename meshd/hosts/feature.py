@@ -17,16 +17,18 @@ from meshd.hosts import (
 )
 from meshd.hosts.address_checks import Whereabouts
 from meshd.hosts.checksums import Offload
+from meshd.hosts.expiry import Expiry
 from meshd.hosts.exposure import EXPOSED, exposed, secrets
 from meshd.hosts.mtuwatch import MtuWatch
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.peers import ALONE, NAMESAKES, Solitude, namesakes
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
 from meshd.model import Forgotten, Kind
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.events import DevicesChanged
 from meshd.runtime.hooks import Hooks, Job
+from meshd.runtime.reports import DevicesChanged
 from meshd.state.store import Change
 from meshd.swim import events as swim
 
@@ -35,6 +37,8 @@ def _hooks(cluster: Cluster) -> Hooks:
     mtu, offload, own_address = MtuWatch(), Offload(), OwnAddress(cluster, cluster.bound)
     ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
     solitude, whereabouts = Solitude(), Whereabouts()
+
+    record, expiry = OwnRecord(cluster), Expiry(cluster)
 
     def forgotten(change: Change) -> None:
         if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
@@ -50,6 +54,14 @@ def _hooks(cluster: Cluster) -> Hooks:
         if cluster.alarms.is_active(admission_checks.REFUSED):
             admission_checks.look(cluster)
 
+    def member_changed(event: object) -> None:
+        expiry.check()
+        recheck_admission(event)
+
+    def record_changed(event: node.Changed) -> None:
+        if event.source is not None and event.change.key == (Kind.HOST, cluster.me):
+            cluster.background(record.uphold)
+
     def ring_changed(event: node.RingChanged) -> None:
         cluster.background(cluster.part(RingFile).keep, cluster)
         recheck_admission(event)
@@ -63,22 +75,23 @@ def _hooks(cluster: Cluster) -> Hooks:
         whereabouts.look(cluster, cluster.node.heard_from, settled=settled)
 
     return Hooks(
-        parts=[mtu, offload, own_address, ring_file],
+        parts=[record, expiry, mtu, offload, own_address, ring_file],
         on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
         on_event={
+            node.Changed: record_changed,
             node.PathChanged: lambda _: mtu.look(cluster),
             node.RingChanged: ring_changed,
             node.JoinAsked: partial(cluster.background, invitations.admit, cluster),
             node.Refused: lambda _: admission_checks.look(cluster),
             swim.Cloned: partial(duplicate_id.found, cluster),
-            swim.MemberAlive: recheck_admission,
-            swim.MemberFailed: recheck_admission,
+            swim.MemberAlive: member_changed,
+            swim.MemberFailed: member_changed,
             DevicesChanged: lambda _: own_address.changed(),
         },
         tasks=[own_address.run, partial(offload.run, cluster)],
         jobs=[
             Job(partial(health.check_disk, cluster)),
-            Job(cluster.look_for_twin),
+            Job(record.check_clone),
             Job(cluster.check_bridge_netfilter),
             Job(lambda: cluster.alarms.update(EXPOSED, exposed(secrets(cluster.settings)))),
             Job(lambda: cluster.alarms.update(NAMESAKES, namesakes(cluster.members.values()))),
@@ -88,7 +101,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(partial(operators.look, cluster)),
             Job(check_addresses),
             Job(lambda: cluster.alarms.update(reinstalled.REPLACED, reinstalled.unsettled(cluster))),
-            Job(cluster.uphold_facts),
+            Job(record.uphold),
             Job(partial(ring_file.keep, cluster)),
             Job(partial(ringkeys.change_if_due, cluster)),
             Job(partial(operators.drop_former, cluster)),
@@ -97,7 +110,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(partial(leave.hand_back, cluster), needs_sync=True),
             Job(partial(admission_checks.look_for_stranded, cluster), needs_sync=True),
             Job(partial(leave.name_successors, cluster), needs_sync=True),
-            Job(cluster.age_rows),
+            Job(expiry.check),
             Job(partial(mtu.look, cluster)),
         ],
         queries={

@@ -137,7 +137,7 @@ async def hand_on(cluster: Cluster) -> Farewell:
     Unavailable (disk), with nothing transferred.
     """
     alive = [host for host in relied_on(cluster) if host != cluster.me]
-    if alive and (await peer_waits.unchecked(cluster) or cluster.doubtful):
+    if alive and (await peer_waits.unchecked(cluster) or cluster.alarms.state_in_doubt):
         log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
         alive = []
 

@@ -23,7 +23,7 @@ class MtuWatch:
 
     def look(self, cluster: Cluster) -> None:
         """Check the paths again, and publish an event for each new or resolved mismatch."""
-        paths = {host: path.mtu for host, path in cluster.paths.items()}
+        paths = {host: path.mtu for host, path in cluster.node.paths.items()}
         alive, name = cluster.alive(), cluster.host_name
         wrong = mismatches(cluster.me, alive, cluster.hosts, cluster.networks, paths, name)
         found = {each.text: each for each in wrong}

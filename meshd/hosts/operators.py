@@ -12,6 +12,7 @@ from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import BadRequest, Conflict
 from meshd.hosts.expel import Draft, Signature
+from meshd.hosts.own_record import OwnRecord
 from meshd.model import Forgotten, Item, text_first, text_id
 from meshd.node import expulsion
 from meshd.runtime.cluster import Cluster
@@ -80,7 +81,9 @@ async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
 async def trust(cluster: Cluster, key: bytes, *also_former: bytes) -> None:
     """Trust ``key``, and remember the present key as a former one. Raises Unavailable (disk)."""
     former = [*cluster.former_operators, *also_former, cluster.operator]
-    await cluster.obey(key, expulsion.former_operators(cluster.node, cluster.cluster_id, former, key))
+    await cluster.part(OwnRecord).trust(
+        key, expulsion.former_operators(cluster.node, cluster.cluster_id, former, key)
+    )
 
 
 def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> Iterator[Item]:
@@ -109,10 +112,10 @@ async def learn_operator(cluster: Cluster) -> None:
 
 async def drop_former(cluster: Cluster) -> None:
     """Stop accepting former keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
-    former, since = cluster.former_operators, cluster.operator_since
+    former, since = cluster.former_operators, cluster.part(OwnRecord).operator_since
     needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
     if needed != former:
-        await cluster.obey(cluster.operator, needed)
+        await cluster.part(OwnRecord).trust(cluster.operator, needed)
 
 
 def look(cluster: Cluster) -> None:

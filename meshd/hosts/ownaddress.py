@@ -18,6 +18,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, UNDERLAY_CHECK_S, Settings
 from meshd.errors import ConfigError, KernelError, MeshdError
 from meshd.hosts.checksums import Offload
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.seeds import Seeds
 from meshd.kernel.host import offload
 from meshd.kernel.host.underlay import Underlay
@@ -158,7 +159,7 @@ class OwnAddress:
                 self._rebind(Address(underlay.address, self._bound.port))
             self._tell(published(cluster.settings, self._bound))
             facts = await in_kernel_thread(host_facts, cluster, underlay)  # there may be thousands of routes
-            await cluster.publish_facts(facts)
+            await cluster.part(OwnRecord).publish(facts)
             cluster.gossip.underlay(underlay.mtu)
             cluster.part(Offload).devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)

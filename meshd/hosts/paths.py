@@ -56,7 +56,7 @@ async def measured(cluster: Cluster, _: bytes) -> dict[str, Measured]:
     found, outages = {}, cluster.part(Prober).outages()
     for host in cluster.alive():
         if host != cluster.me:
-            member, path = cluster.members[host], cluster.paths.get(host)
+            member, path = cluster.members[host], cluster.node.paths.get(host)
             rtt_ms = None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             broken = tuple(transport(each.encrypted) for each in outages if each.target == host)

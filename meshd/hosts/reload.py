@@ -17,6 +17,7 @@ from meshd import log as logging
 from meshd.alarms import AlarmKind
 from meshd.config import Settings
 from meshd.hosts import admission_checks
+from meshd.hosts.expiry import Expiry
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Parsed, Seeds, parse_all
 from meshd.runtime.cluster import Cluster
@@ -111,6 +112,7 @@ async def reload(cluster: Cluster) -> Reloaded:
     cluster.node.measure_paths(cluster.now())  # the network's MTU may have changed too
     cluster.gossip.pump()
     cluster.use(settings)
+    cluster.part(Expiry).check()
     cluster.part(OwnAddress).changed()
     if restart:
         text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} then)" for c in restart)

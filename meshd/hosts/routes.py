@@ -5,6 +5,7 @@ from typing import Annotated
 from meshd.endpoints import hostaccess
 from meshd.errors import ConfigError
 from meshd.hosts import effective_config, expel, invitations, leave, operators, ringkeys, views
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.reload import Reloaded, reload
 from meshd.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
 from meshd.http.exchange import Response
@@ -41,7 +42,7 @@ async def _undrain(call: Call, body: EmptyShape = NOTHING) -> DrainShape:
 
 
 async def _set_draining(cluster: Cluster, *, draining: bool) -> DrainShape:
-    await cluster.drain(draining)
+    await cluster.part(OwnRecord).drain(draining)
     return DrainShape(draining, hostaccess.left_to_drain(cluster))
 
 

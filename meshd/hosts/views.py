@@ -6,7 +6,7 @@ import msgspec
 
 from meshd.hosts.expel import Staying
 from meshd.hosts.leave import Handed
-from meshd.model import HostId, text_id
+from meshd.model import Address, HostId, text_id
 from meshd.runtime.cluster import Cluster
 from meshd.swim.members import Member
 from meshd.wire.keys import RingKey, cluster_secret, format_key
@@ -98,7 +98,7 @@ def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
         rtt_ms=None if found.rtt_s is None else round(found.rtt_s * 1000, 3),
         version=found.facts.software,
         last_seen_s=seen,
-        path_mtu=path.mtu if (path := cluster.paths.get(found.id)) is not None else None,
+        path_mtu=path.mtu if (path := cluster.node.paths.get(found.id)) is not None else None,
         forgotten=found.id in cluster.forgotten,
         gone=found.id in cluster.forgotten
         or (found.id in away and (found.last_seen is None or now - found.last_seen > LEFT_SHOWN_S)),
@@ -116,13 +116,20 @@ def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
     return [each for each in shown if gone or not each.gone]
 
 
+def seeds(cluster: Cluster) -> list[Address]:
+    """Return addresses through which a new host can join: this host's, then up to two live peers'."""
+    here = Address.unpack(cluster.members[cluster.me].facts.address, cluster.bound.port)
+    others = [m.address for m in cluster.members.values() if m.state == "alive" and m.id != cluster.me]
+    return [here, *others[:2]]
+
+
 def token(cluster: Cluster) -> TokenShape:
     """Return the contents of the shared join token, which is a secret."""
-    seeds = [str(address) for address in cluster.seeds()]
+    addresses = [str(address) for address in seeds(cluster)]
     key = cluster.node.ring.key  # the newest key; an older one that is still used for sending admits no host
     secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
     v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
-    return TokenShape(seeds, format_key(key), v6, cluster.operator.hex(), secret, former)
+    return TokenShape(addresses, format_key(key), v6, cluster.operator.hex(), secret, former)
 
 
 def invitation(cluster: Cluster, key: RingKey) -> TokenShape:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set
-from typing import TYPE_CHECKING
+from typing import get_args
 
 import structlog
 
@@ -12,6 +12,7 @@ from meshd.model import (
     Endpoint,
     EndpointId,
     Forgotten,
+    Grant,
     HostId,
     Kind,
     Network,
@@ -20,18 +21,19 @@ from meshd.model import (
     text_id,
     text_ip,
 )
-from meshd.node import NodeEvent
+from meshd.node import NodeEvent, Renewed
 from meshd.plan import names
 from meshd.plan.changes import kinds
 from meshd.plan.changes.ops import DelForwardAccepts, PutForwardAccepts
+from meshd.runtime import reports
+from meshd.runtime.cluster import Cluster
+from meshd.runtime.hooks import Hooks
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import singles_of
 from meshd.state.store import Change
 from meshd.swim import events as swim
 from meshd.swim.members import State
-
-if TYPE_CHECKING:
-    from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger()
 
@@ -45,7 +47,7 @@ QUARANTINE = AlarmKind("quarantine", conflict=True)
 class EventLog:
     """Reports changes in the cluster, and counts kernel repairs."""
 
-    def __init__(self, cluster: "Cluster") -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._table = names.table(cluster.settings.vxlan.port)
         self.repairs: Counter[str] = Counter()
@@ -206,7 +208,7 @@ class EventLog:
         self._cluster.events.publish(kind, **fields)
 
 
-def endpoint_fields(cluster: "Cluster", id_: EndpointId, endpoint: Endpoint) -> dict[str, object]:
+def endpoint_fields(cluster: Tables, id_: EndpointId, endpoint: Endpoint) -> dict[str, object]:
     """Return the fields that describe an endpoint in an event."""
     network = cluster.networks.get(endpoint.network)
     return {
@@ -217,3 +219,28 @@ def endpoint_fields(cluster: "Cluster", id_: EndpointId, endpoint: Endpoint) -> 
         "name": endpoint.name,
         "ips": [text_ip(ip) for ip in endpoint.ips],
     }
+
+
+def hooks(cluster: Cluster) -> Hooks:
+    """Connect an EventLog to the changes that it reports."""
+    events = EventLog(cluster)
+
+    def grant_stored(change: Change) -> None:
+        if isinstance(change.body, Grant):
+            events.contradictions(change.body.network)
+
+    reported = (Kind.FORGOTTEN, Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
+    return Hooks(
+        parts=[events],
+        index={Kind.GRANT: grant_stored},  # conflicts are also reported at start-up
+        on_record=dict.fromkeys(reported, events.changed),
+        on_event={
+            **dict.fromkeys(get_args(swim.SwimEvent), events.membership),
+            Renewed: lambda event: events.renewed(event.why),
+            reports.SubnetsChanged: lambda event: events.network_updated(*event),
+            reports.KernelRepaired: lambda event: events.repaired(op.named for op in event.ops),
+            reports.ExtrasRepaired: lambda event: events.repaired(event.objects),
+            reports.KernelFight: lambda event: events.fought_over(event.objects),
+            reports.ForwardAcceptsChanged: lambda event: events.passed_through(event.ops),
+        },
+    )

@@ -71,11 +71,3 @@ class EventBus:
             yield watcher
         finally:
             self._watchers.discard(watcher)
-
-
-class DevicesChanged:
-    """For Hooks.on_event: a device or address that is not meshd's has changed."""
-
-
-class KernelRepaired:
-    """For Hooks.on_event: the reconciler has undone another program's changes."""

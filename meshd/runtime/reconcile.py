@@ -36,6 +36,7 @@ from meshd.plan.objects import Dump, Finding, Kernel, NeighKey
 from meshd.plan.rulesets import Ruleset
 from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
+from meshd.runtime import reports
 from meshd.runtime.rulesets import Rulesets
 from meshd.runtime.singleflight import Shared
 from meshd.runtime.tunnels import Tunnels
@@ -105,14 +106,7 @@ class Reconciler:
         view: Callable[[], View],
         *,
         deletions_allowed: Callable[[], bool],
-        on_repair: Callable[[Sequence[Op]], None],
-        on_fight: Callable[[Set[Named]], None],
-        on_others: Callable[[], None] = lambda: None,
-        on_unrecorded: Callable[[Sequence[str]], None] = lambda devices: None,
-        on_forward_accepts: Callable[[Sequence[PutForwardAccepts | DelForwardAccepts]], None] = lambda ops: (
-            None
-        ),
-        on_tunnel_repair: Callable[[Sequence[Named]], None] = lambda objects: None,
+        report: Callable[[object], None],
         tunnels: Tunnels | None = None,
         loop: Loop | None = None,
         used: Callable[[], float] = time.thread_time,
@@ -122,15 +116,7 @@ class Reconciler:
         * ``view`` returns the current state, whose mappings the reconciler copies.
         * ``deletions_allowed`` returns whether this host is in sync with its peers, so that kernel objects
           without a record are really obsolete.
-        * ``on_repair`` receives the ops that undid another program's changes.
-        * ``on_fight`` receives the set of objects that another program keeps changing, whenever that set
-          changes.
-        * ``on_others`` is called when a device or address that is not ours has changed.
-        * ``on_unrecorded`` receives the container devices that were deleted because they had no record.
-        * ``on_forward_accepts`` receives accept rules added to or removed from other firewalls' chains,
-          except by repairs.
-        * ``on_tunnel_repair`` is like ``on_repair``, for the tunnel of encrypted networks (``tunnels``) and
-          the features' rulesets.
+        * ``report`` receives the events of reports.py.
         * ``used`` returns the calling thread's CPU seconds. The pause after a comparison is based on CPU
           time, so that a busy machine does not delay repairs.
         """
@@ -138,12 +124,7 @@ class Reconciler:
         self._events = events
         self._view = view
         self._deletions_allowed = deletions_allowed
-        self._on_repair = on_repair
-        self._on_fight = on_fight
-        self._on_others = on_others
-        self._on_unrecorded = on_unrecorded
-        self._on_forward_accepts = on_forward_accepts
-        self._on_tunnel_repair = on_tunnel_repair
+        self._report = report
         self._tunnels = tunnels
         self._used = used
         self._cost = 0.0  # CPU seconds of the last comparison
@@ -396,12 +377,12 @@ class Reconciler:
             self._others_rows |= isinstance(event, Overrun) or (event.what == "fdb" and not event.mine)
             if isinstance(event, Overrun):
                 self._overran = True
-                self._on_others()
+                self._report(reports.DevicesChanged())
                 self._ask_compare(max(now, self._started + DUMP_AGAIN_S))
                 continue
             others = event.what in ("link", "address") and not names.is_ours(event.name)
             if others:
-                self._on_others()
+                self._report(reports.DevicesChanged())
             if self._overran or not (_concerns_us(event) or (others and self._matters(event))):
                 continue  # an overrun has already scheduled a comparison
             if event.row and event.told and len(self._touched) < ROWS_PUT_BACK_MAX:
@@ -483,7 +464,7 @@ class Reconciler:
         self._progress.set()
         self._progress = trio.Event()
         if accepts_changed:
-            self._on_forward_accepts(accepts_changed)
+            self._report(reports.ForwardAcceptsChanged(accepts_changed))
 
     async def _put_back(self) -> None:
         """Repair the FDB and neighbour entries named by events, and schedule a comparison if more is needed.
@@ -503,9 +484,9 @@ class Reconciler:
 
         repaired, clear = await self.in_kernel_thread(work)
         if repaired:
-            self._on_repair(repaired)
+            self._report(reports.KernelRepaired(repaired))
         if self._fights != fights:
-            self._on_fight(self._fights)
+            self._report(reports.KernelFight(self._fights))
         if not clear:
             self._ask_compare(trio.current_time() + EVENT_SETTLE_S)
 
@@ -547,15 +528,15 @@ class Reconciler:
         self._compared = trio.current_time()
         self._try_refused_again()
         if repaired and not first:
-            self._on_repair(repaired)
+            self._report(reports.KernelRepaired(repaired))
         if deleted:
-            self._on_unrecorded(deleted)
+            self._report(reports.DevicesCutOff(deleted))
         if mended:
-            self._on_tunnel_repair(mended)
+            self._report(reports.ExtrasRepaired(mended))
         if accepts_changed:
-            self._on_forward_accepts(accepts_changed)
+            self._report(reports.ForwardAcceptsChanged(accepts_changed))
         if self._fights != fights:
-            self._on_fight(self._fights)
+            self._report(reports.KernelFight(self._fights))
 
     def _counted(self, work: Callable[[], T]) -> T:
         """Run a comparison and record its CPU time. Runs in the kernel thread."""

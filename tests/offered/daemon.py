@@ -108,7 +108,7 @@ def metrics_page() -> Iterator[str]:
     """Tell of the metrics' names, types and labels. The figures of no daemon are behind them."""
     metrics.load()
     cluster = MagicMock()
-    cluster.figures.return_value.core = Counter({f"{metrics.REFUSED}reason": 1})
+    cluster.node.counters = Counter({f"{metrics.REFUSED}reason": 1})
     page = metrics.render(cluster).decode()
     for name, kind in re.findall(r"^# TYPE (\S+) (\S+)$", page, re.MULTILINE):
         yield f"{name} {kind}"

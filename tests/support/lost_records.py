@@ -11,6 +11,7 @@ from meshd import startup
 from meshd.endpoints import adopt
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.hosts import ownaddress
+from meshd.hosts.own_record import OwnRecord
 from meshd.model import HostFacts, Item, Kind, Version, text_ip
 from meshd.networks import networks
 from meshd.node.core import ALONE_S
@@ -71,7 +72,7 @@ class Host(Server):
         async with self.started() as cluster, trio.open_nursery() as nursery:
             cluster.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
-            await cluster.publish_facts(ownaddress.host_facts(cluster, self.place.underlay))
+            await cluster.part(OwnRecord).publish(ownaddress.host_facts(cluster, self.place.underlay))
             await adopt.at_start(cluster)
             await cluster.reconciler.start()
             nursery.start_soon(cluster.reconciler.run)

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from meshd.endpoints.request import AttachRequest, Netns
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ringkeys import RingFile
 from meshd.model import Address, HostFacts, MemberFacts
 from meshd.networks.networks import create_network
@@ -18,6 +19,7 @@ from meshd.storage.bootcopy import replay
 from meshd.storage.journal import Journal
 from tests.fake_kernel import FakeKernel, refused
 from tests.support.cluster import build_cluster
+from tests.support.reports import reporting
 from tests.support.world import attach
 
 ME, BOOT, SECRET = b"m" * 16, "b", b"secret"
@@ -96,9 +98,12 @@ class Machine(FakeKernel):
 
         def reconciler(cluster):
             return Reconciler(
-                self, events, cluster.view, deletions_allowed=lambda: cluster.node.in_sync(cluster.now()),
-                on_repair=lambda done: None, on_fight=lambda objects: None,
-            )  # fmt: skip
+                self,
+                events,
+                cluster.view,
+                deletions_allowed=lambda: cluster.node.in_sync(cluster.now()),
+                report=reporting(),
+            )
 
         cluster = build_cluster(
             me=ME, facts=MemberFacts("h", Address("192.0.2.1", 1).packed, 7947, os.urandom(16)), key=b"s" * 32,
@@ -110,7 +115,7 @@ class Machine(FakeKernel):
             async with trio.open_nursery() as nursery:
                 cluster.start(nursery)
                 nursery.start_soon(writer.run, store.everything)
-                await cluster.publish_facts(HostFacts("h", bytes((192, 0, 2, 1)), 4789, 1500))
+                await cluster.part(OwnRecord).publish(HostFacts("h", bytes((192, 0, 2, 1)), 4789, 1500))
                 await cluster.reconciler.start()
                 nursery.start_soon(cluster.reconciler.run)
                 yield cluster

@@ -12,6 +12,7 @@ from meshd.plan.objects import ForwardChain, NeighKey
 from meshd.runtime.reconcile import Reconciler
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import BLUE, A, blue_on_two_hosts, id_of, ip4
+from tests.support.reports import reporting
 
 ROW = NeighKey("mo11111111", ip4("10.1.0.66"))
 FOREIGN_CHANGE = KernelEvent("neighbour", 7, "mo11111111", gone=True)
@@ -35,10 +36,12 @@ class Rig:
             events,
             self.world.view,
             deletions_allowed=lambda: self.allowed,
-            on_repair=lambda done: self.repairs.append(list(done)),
-            on_fight=lambda objects: self.fights.append(set(objects)),
-            on_forward_accepts=lambda done: self.forward_chains.append(list(done)),
             used=lambda: self.used,
+            report=reporting(
+                KernelRepaired=lambda done: self.repairs.append(list(done)),
+                KernelFight=lambda objects: self.fights.append(set(objects)),
+                ForwardAcceptsChanged=lambda done: self.forward_chains.append(list(done)),
+            ),
         )
 
     def right(self):

@@ -6,6 +6,7 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ringkeys import RingFile
 from meshd.model import (
     Address,
@@ -39,7 +40,7 @@ async def cluster(tmp_path, nursery, autojump_clock):
     made.journal = journal
     made.start(nursery)
     nursery.start_soon(disk.run, store.everything)
-    await made.publish_facts(FACTS)
+    await made.part(OwnRecord).publish(FACTS)
     yield made
     nursery.cancel_scope.cancel()
 

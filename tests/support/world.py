@@ -21,6 +21,7 @@ from meshd.endpoints.attach import attach as attach_checked
 from meshd.endpoints.propagation import Reach
 from meshd.endpoints.request import check
 from meshd.errors import Unavailable
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
@@ -218,7 +219,7 @@ class World:
         host.asked, host.drop_answers = [], False
         host.events = EventBus(lambda: 1234.5)
         host.alarms = Alarms(host.events.publish)
-        host.own_facts, host.ready = record.body, True
+        host.part(OwnRecord).facts, host.ready = record.body, True
         host.node.take_events()
         host.start(self)
         return host

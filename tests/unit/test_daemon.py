@@ -22,13 +22,13 @@ from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames
 from meshd.errors import KernelError, StateError, Unavailable
 from meshd.hosts.checksums import Offload
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
 from meshd.http.activation import Passed
 from meshd.model import Kind
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
-from meshd.runtime.cluster import Cluster
 from meshd.runtime.diskwriter import DiskWriter
 from meshd.runtime.gossip import Gossip
 from meshd.runtime.reconcile import Reconciler
@@ -110,7 +110,7 @@ class Process:
         steps.watch("load", startup, "load")
         steps.watch("look for twin", startup, "apart_from_twin")
         steps.watch("tell of state", startup, "tell_of_state")
-        steps.watch("publish", Cluster, "publish_facts")
+        steps.watch("publish", OwnRecord, "publish")
         steps.watch("underlay", Gossip, "underlay")
         steps.skip("take over", daemon.adopt, "at_start")
         steps.skip("default bridge", daemon, "ensure_bridge")
@@ -153,7 +153,7 @@ class Process:
             await self._ready.wait()
             await trio.testing.wait_all_tasks_blocked()
             self.start = self.steps.take()
-            yield self.steps.args["publish"][0]
+            yield self.steps.args["publish"][0]._cluster
             nursery.cancel_scope.cancel()
 
 
@@ -184,7 +184,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
             FORWARDING,
             ["api.sock", "cni.sock"],
         )
-        cluster.spawn(cluster.drain, True)
+        cluster.spawn(cluster.part(OwnRecord).drain, True)
         await trio.testing.wait_all_tasks_blocked()
         assert cluster.draining, "features may start tasks"
         args = process.steps.args
@@ -214,7 +214,7 @@ async def test_the_timer_of_gossip_measures_the_lag_and_has_the_clocks_looked_at
     async with process.running() as cluster:
         _, woken, every_s = process.steps.args["gossip"]
         woken(0.25)
-        assert (process.steps, cluster.figures().lag_s, every_s) == (["clocks"], 0.25, 1.1)
+        assert (process.steps, cluster.lag.last_s, every_s) == (["clocks"], 0.25, 1.1)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -330,7 +330,7 @@ async def test_a_reload_that_hangs_keeps_no_daemon_from_stopping(process, mock_c
 
 
 async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
-    process.steps.watch("publish", Cluster, "publish_facts", raising(Unavailable("full")))
+    process.steps.watch("publish", OwnRecord, "publish", raising(Unavailable("full")))
     process.steps.watch("release", daemon.detach, "release_other_boots", raising(Unavailable("full")))
     async with process.running() as cluster:
         assert cluster.ready

@@ -14,12 +14,14 @@ from structlog.testing import capture_logs
 
 from meshd import __version__, startup
 from meshd.bridges.keeper import Keeper
+from meshd.endpoints.voided import Voided
 from meshd.errors import Expelled, StateError
 from meshd.hosts import duplicate_id
 from meshd.hosts.checksums import Offload
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
+from meshd.hosts.views import seeds
 from meshd.kernel.netlink.watch import KernelEvent
 from meshd.messages import Query
 from meshd.model import Address, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
@@ -130,7 +132,7 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
         assert (cluster.wireguard.secret, cluster.tunnel_key) == (tunnel, hostkeys.public_key(tunnel))
         assert cluster.hosts == {who.host: replace(facts, vtep=member(HERE).address)}
         assert (cluster.operator, cluster.boot_id, cluster.secret) == (b"o" * 32, "b", who.secret)
-        assert (cluster.mark, cluster.seeds()) == (names.cluster_mark(cluster.cluster_id), [(THERE, PORT)])
+        assert (cluster.mark, seeds(cluster)) == (names.cluster_mark(cluster.cluster_id), [(THERE, PORT)])
         assert (cluster.part(Offload).devices, cluster.alarms) == (["offloading"], {})
         assert server.watchdog.stalled(1000) == ["gossip", "netlink"]
         assert (server.state_dir / "reserve").exists()
@@ -327,7 +329,7 @@ async def test_a_device_without_a_record_is_deleted_only_without_any_doubt(serve
     server.plug("mhdeadbeef")
     async with server.reconciling() as cluster:
         if doubt == "void endpoint":
-            cluster.voided[PEER] = None
+            cluster.part(Voided).records[PEER] = None
         elif doubt == "endpoint without attachment":
             cluster.endpoints[PEER] = Endpoint(PEER, cluster.me, "web", 5, (), bytes(6), "eth0")
         elif doubt == "not in sync":

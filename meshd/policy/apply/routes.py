@@ -5,6 +5,7 @@ from typing import Annotated
 import msgspec
 import trio
 
+from meshd.dns.records import StaticNames
 from meshd.http.route import Call, Route
 from meshd.policy.apply import document, survey
 from meshd.policy.apply.execute import execute
@@ -50,7 +51,7 @@ async def _apply_file(call: Call, body: ApplyRequest) -> Applied:
 async def _export_file(call: Call) -> Exported:
     """Write the networks, services, DNS records and policy as a file."""
     async with call.cluster.part(Editor).lock:  # or it could show the temporary rules of an apply
-        present, dns = [*survey.present(call.cluster)], dict(call.cluster.records)
+        present, dns = [*survey.present(call.cluster)], dict(call.cluster.part(StaticNames))
     return Exported(await trio.to_thread.run_sync(export, present, dns))
 
 

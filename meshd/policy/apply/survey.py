@@ -6,6 +6,7 @@ from typing import NamedTuple
 import msgspec
 import trio
 
+from meshd.dns.records import StaticNames
 from meshd.errors import Conflict
 from meshd.model import Item, Network, NetworkId, Version
 from meshd.networks import networks, removal, update
@@ -79,7 +80,9 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
     plan.check_published(document, targets.values())
     tests = await trio.to_thread.run_sync(plan.run_tests, document, targets, scenes.resolvers(cluster))
     await _check_hosts(cluster, document, targets)
-    return Plan([*targets.values()], *plan.dns_changes(document.dns, cluster.records, prune=prune), tests)
+    return Plan(
+        [*targets.values()], *plan.dns_changes(document.dns, cluster.part(StaticNames), prune=prune), tests
+    )
 
 
 def _unmentioned(cluster: Cluster, network: Present, *, prune: bool) -> Target:

@@ -14,6 +14,7 @@ from meshd.plan.objects import Link
 from meshd.runtime.reconcile import Reconciler
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of
+from tests.support.reports import reporting
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
 BRIDGE, VXLAN, VETH = names.bridge(BLUE), names.vxlan(BLUE), names.veth(id_of("web"))
@@ -74,9 +75,14 @@ class Running:
         self._netns.run("ip", "link", "add", "foreign0", "type", "veth", "peer", "name", "foreign1")
         with self._namespace.watch() as events:
             reconciler = Reconciler(
-                self, events, self.world.view, deletions_allowed=lambda: True,
-                on_repair=lambda done: self.repaired.extend(dict.fromkeys(op.named for op in done)), on_fight=lambda objects: None,
-            )  # fmt: skip
+                self,
+                events,
+                self.world.view,
+                deletions_allowed=lambda: True,
+                report=reporting(
+                    KernelRepaired=lambda done: self.repaired.extend(dict.fromkeys(op.named for op in done))
+                ),
+            )
             await reconciler.start()
             assert reconciler.failures() == {}
             self._netns.run("ip", "link", "set", "foreign0", "master", BRIDGE)

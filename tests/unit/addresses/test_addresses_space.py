@@ -6,6 +6,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from meshd.addresses.space import fetch, fetch_ahead, fetch_first, hand_on
 from meshd.errors import Unavailable
+from meshd.hosts.own_record import OwnRecord
 from meshd.messages import BlockAsk
 from meshd.model import Endpoint, Item, Kind, Version
 from meshd.networks.networks import by_id, create_network, ensure_default_bridge
@@ -53,7 +54,7 @@ async def test_a_host_without_space_fetches_some_where_there_are_eight_addresses
 
 def test_a_host_that_drains_lost_its_state_or_is_alone_fetches_nothing():
     _, two, three, four = blue(4)
-    trio.run(two.drain, True)
+    trio.run(two.part(OwnRecord).drain, True)
     three.alarms.suspend_allocation("state lost")
     four.world.cut_off.add(four.me)
     assert [fetched(fetch_first, host) for host in (two, three, four)] == [[], [], []]

@@ -10,10 +10,11 @@ from meshd import __version__
 from meshd.alarms import AlarmKind
 from meshd.api.metrics import render
 from meshd.endpoints.request import AttachRequest, Netns
+from meshd.hosts.expiry import Expiry
 from meshd.model import Rank
 from meshd.networks.networks import create_network
 from meshd.plan.objects import Finding
-from meshd.runtime.cluster import Figures
+from meshd.runtime.eventlog import EventLog
 from meshd.state.networks.request import NetworkRequest
 from meshd.wire.keys import Keyring, RingKey
 from tests.support.cluster import BOOT
@@ -31,7 +32,7 @@ def test_every_figure_is_there_under_its_name():
     here, there = world.hosts[0], world.hosts[1]
     here.sees(there, Rank.FAILED)
     here.reconciler.found["missing"] = [Finding("fdb", "x", "y")]
-    here.gossip.sent, here.gossip.received, here.eventlog.repairs["fdb"] = 7, 8, 6
+    here.gossip.sent, here.gossip.received, here.part(EventLog).repairs["fdb"] = 7, 8, 6
     here.node.counters.update({"refused tag": 3, "Ping": 5, "syncs": 2, "repairs": 4})
     for lag_s in (0.25, 0.0015):
         here.lag.note(here.now(), lag_s)
@@ -61,20 +62,11 @@ async def test_each_figure_comes_from_its_own_source():
         last = await attach(host, AttachRequest(name, Netns(cookie, BOOT)))
     here.endpoints.pop(last.id)
     here.networks.pop(made[1].id)
-    here.failed_since, here.ready = {there.me: 900.5, bytes(16): 7}, False
+    here.part(Expiry).failed_since, here.ready = {there.me: 900.5, bytes(16): 7}, False
     for code, subject in (("disk", ""), ("names", "one"), ("names", "other")):  # subjects are no labels
         here.alarms.report(AlarmKind(code)("broken", subject=subject))
-    here.figures = lambda: Figures(
-        sent=0,
-        received=0,
-        send_errors=11,
-        core={"Ping": 5, "refused tag": 14, "refused replay": 15},
-        repairs={},
-        fights=12,
-        journal_bytes=0,
-        lag_s=0,
-        lag_worst_s=0,
-    )
+    here.gossip.send_errors, here.part(EventLog).fights, here.disk.bytes = 11, 12, 0
+    here.node.counters.update({"Ping": 5, "refused tag": 14, "refused replay": 15})
     here.node.agreed_at = 987
     samples = page(here)[1]
     del samples["meshd_networks",]

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from meshd.api import report, routes
+from meshd.dns.records import StaticNames
 from meshd.endpoints import routes as endpoint_routes
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import ConfigError, Conflict
@@ -136,7 +137,9 @@ async def test_a_name_is_given_to_addresses_and_taken_from_one():
         assert (told, shown["name"]) == (status, "db")
     assert await site.ask("DELETE", "/v1/dns/db?address=192.0.2.8") == (200, {"removed": True})
     assert [item.body.ip[-1] for item in site.cluster.store.live(Kind.RECORD)] == [9]
-    site.cluster.records = {"b": [bytes((192, 0, 2, 9)), bytes((192, 0, 2, 8))], "a": [bytes(16)]}
+    names = site.cluster.part(StaticNames)
+    names.clear()
+    names.update(b=[bytes((192, 0, 2, 9)), bytes((192, 0, 2, 8))], a=[bytes(16)])
     assert (await site.ask("GET", "/v1/dns"))[1] == [
         {"name": "a", "addresses": ["::"]},
         {"name": "b", "addresses": ["192.0.2.8", "192.0.2.9"]},

@@ -79,7 +79,7 @@ def test_members_are_shown_by_name_with_what_was_measured():
     member = one.members[three.me]
     member.last_seen, member.unanswered_since = one.now() + 1, 5.0
     one.members[four.me].restart_incarnation, one.members[four.me].restart_until = 1, one.now() + 1
-    one.paths[three.me], one.forgotten[four.me] = SimpleNamespace(mtu=1400), None
+    one.node.paths[three.me], one.forgotten[four.me] = SimpleNamespace(mtu=1400), None
     assert [
         (m.name, m.last_seen_s, m.path_mtu, m.degraded, m.restarting, m.forgotten, m.gone)
         for m in host_views.members(one)

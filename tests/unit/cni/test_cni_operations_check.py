@@ -4,6 +4,7 @@ import pytest
 
 from meshd.cni.config import VERSIONS
 from meshd.errors import KernelError
+from meshd.hosts.own_record import OwnRecord
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.changes.ops import PutLink, SetFirewall
@@ -151,7 +152,7 @@ async def test_what_only_keeps_new_containers_away_does_not_have_kubelet_evict_t
     host.alarms.suspend_allocation("its state was lost")
     assert (await runtime.code("STATUS"))[0] == 0
     host.alarms.resume_allocation()
-    await host.drain(True)
+    await host.part(OwnRecord).drain(True)
     assert (await runtime.code("ADD", container="c2"))[0] == 11
     assert (await runtime.code("STATUS"))[0] == 0
 

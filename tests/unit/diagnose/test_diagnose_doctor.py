@@ -120,7 +120,7 @@ def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp
 @pytest.mark.parametrize(("ms", "state"), [(999, "ok"), (1000, "warn")])
 def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
     (here,) = World().hosts
-    here.figures = lambda: SimpleNamespace(lag_s=0, lag_worst_s=ms / 1000)
+    here.lag.note(here.now(), ms / 1000)
     assert doctor.loop(here) == Finding("daemon", state, f"at worst {ms} ms late within a minute")
 
 

@@ -36,7 +36,6 @@ class Rig:
     def __init__(self, nursery, folder):
         self.nursery, self.folder = nursery, folder
         self.host, self.peer = World(2).hosts
-        self.host.records = {}
         self.host.networks[NET] = Network("blue", "overlay", (Subnet("127.0.0.0/24", "127.0.0.2"),))
         self.host.kernel.names = SimpleNamespace(open=lambda **_: None)
         for last in (1, 3):

@@ -16,6 +16,7 @@ from meshd.docker.ports import PORTS
 from meshd.endpoints import amend, reserved
 from meshd.endpoints.abandoned import Abandoned
 from meshd.errors import KernelError
+from meshd.hosts.own_record import OwnRecord
 from meshd.http.credentials import Peer
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Kind, text_ip
@@ -751,7 +752,7 @@ async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall
 
 async def test_a_host_that_drains_gives_docker_no_address():
     engine = await site()
-    await engine.cluster.drain(True)
+    await engine.cluster.part(OwnRecord).drain(True)
     assert "draining" in await engine.refused("IpamDriver.RequestAddress", {"PoolID": engine.pools[NET, 4]})
     assert free_counts(engine.cluster) == {}
 

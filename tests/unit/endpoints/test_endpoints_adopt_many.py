@@ -9,6 +9,7 @@ from structlog.testing import capture_logs
 from meshd.endpoints import adopt, hostaccess
 from meshd.endpoints.detach import detach_all
 from meshd.errors import Conflict
+from meshd.hosts.own_record import OwnRecord
 from meshd.model import MOVED, Item, Kind, Removed, Version, text_ip
 from meshd.networks import networks
 from meshd.networks.ensure import ensure_network
@@ -119,7 +120,7 @@ async def test_a_new_identity_takes_over_the_endpoints_of_the_host_that_was_at_i
     web = await lose_endpoint(one, THERE)
     former = b"f" * 16
     async with one.up() as cluster:
-        before = Item(Kind.HOST, former, Version(0, 1, former), cluster.own_facts)
+        before = Item(Kind.HOST, former, Version(0, 1, former), cluster.part(OwnRecord).facts)
         await cluster.commit([THERE, before, told_by_peer(web, host=former)])
         await in_sync(cluster)
         item = cluster.store.get(Kind.ENDPOINT, web.id)

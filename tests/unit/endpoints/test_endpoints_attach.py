@@ -14,6 +14,7 @@ from meshd.endpoints.detach import (
 )
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
+from meshd.hosts.own_record import OwnRecord
 from meshd.kernel.devices.links import PeerSpec
 from meshd.messages import BlockAnswer, BlockAsk
 from meshd.model import MOVED, Attachment, Endpoint, Kind, Version, text_ip
@@ -196,10 +197,10 @@ async def test_a_mac_that_somebody_on_the_network_has_is_refused_naming_whom():
 async def test_a_host_that_must_not_allocate_says_why():
     (host,) = World().hosts
     await made(host)
-    await host.drain(True)
+    await host.part(OwnRecord).drain(True)
     with pytest.raises(Unavailable, match="draining"):
         await attach(host, ask())
-    await host.drain(False)
+    await host.part(OwnRecord).drain(False)
     host.alarms.suspend_allocation("this disk was cloned")
     with pytest.raises(Unavailable, match="this disk was cloned"):
         await attach(host, ask())
@@ -485,11 +486,11 @@ async def test_a_host_that_came_after_the_network_has_space_before_it_needs_any(
     world.heal()
     async with trio.open_nursery() as nursery:
         world.nursery = nursery
-        await two.drain(True)
+        await two.part(OwnRecord).drain(True)
         fetch_first(two)
         await trio.testing.wait_all_tasks_blocked()
         assert two.asked == []
-        await two.drain(False)
+        await two.part(OwnRecord).drain(False)
         for _ in range(3):
             fetch_first(two)
             await trio.testing.wait_all_tasks_blocked()

@@ -10,6 +10,7 @@ from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.endpoints.reserved import RESERVED_S
 from meshd.errors import Conflict, Unavailable
+from meshd.hosts.own_record import OwnRecord
 from meshd.model import text_ip
 from meshd.networks.networks import create_network
 from meshd.state.networks.request import NetworkRequest
@@ -111,7 +112,7 @@ async def test_a_named_address_is_reserved_for_a_minute_wherever_the_range_lies(
 async def test_a_host_that_drains_and_a_network_that_is_being_removed_reserve_nothing(host):
     with host.locks.closing(host.blue.id, "blue"), pytest.raises(Conflict, match="being removed"):
         await reserve(host, V4)
-    await host.drain(True)
+    await host.part(OwnRecord).drain(True)
     with pytest.raises(Unavailable, match="draining"):
         await reserve(host, V4)
 

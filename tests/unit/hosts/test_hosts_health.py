@@ -58,7 +58,7 @@ def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
     watch, told = mtuwatch.MtuWatch(), []
     for mtu in (1500, 1400, 1400, 1500, 1500):
-        host.paths.update({other.me: Path(other.me, mtu, 1500)})
+        host.node.paths.update({other.me: Path(other.me, mtu, 1500)})
         watch.look(host)
         told.append((len(watch.lines()), [event["kind"] for event in host.events.kept()]))
     begun = ["mtu-mismatch"]
@@ -93,7 +93,7 @@ async def test_health_has_a_line_from_each_source():
     await create_network(host, NetworkRequest("elsewhere"))
     host.alarms.report(AlarmKind("disk")("the disk is full"))
     host.gossip.trouble = lambda: "nothing can be sent"
-    host.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
+    host.node.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
     host.part(MtuWatch).look(host)
     host.reconciler.trouble_of_tunnel = KernelError("no tunnel")
     host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
@@ -115,7 +115,7 @@ async def test_health_has_a_line_from_each_source():
 def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow, more):
     host, *others = World(narrow + 1).hosts
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
-    host.paths.update({other.me: Path(other.me, 1400, 1500) for other in others})
+    host.node.paths.update({other.me: Path(other.me, 1400, 1500) for other in others})
     host.part(MtuWatch).look(host)
     events = host.events.kept()
     assert host.part(MtuWatch).lines() == [event["text"] for event in events[:5]] + more

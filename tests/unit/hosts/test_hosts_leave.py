@@ -9,6 +9,7 @@ import trio
 
 from meshd.addresses.answers import answer_for
 from meshd.endpoints.request import AttachRequest
+from meshd.endpoints.voided import Voided
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts.leave import (
     Farewell,
@@ -384,7 +385,7 @@ async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoi
     for later in (0, 1):
         cluster.node.tick(cluster.now() + later)
     cluster.gossip.pump()
-    assert (dict(cluster.endpoints), cluster.voided) == ({}, {})
+    assert (dict(cluster.endpoints), cluster.part(Voided).records) == ({}, {})
 
 
 async def leaving():

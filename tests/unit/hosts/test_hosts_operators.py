@@ -7,6 +7,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshd.errors import BadRequest, Conflict
 from meshd.hosts import expel, operators, ringkeys
 from meshd.hosts.operators import OperatorRequest
+from meshd.hosts.own_record import OwnRecord
 from tests.sim.world import OPERATORS_KEY
 from tests.unit.hosts.keyed import keyed, signed
 
@@ -29,7 +30,7 @@ async def alone(tmp_path):
     """A host that has expelled the only other one."""
     host, _ = keyed(tmp_path, 2)
     await expel.expel(host, signed(expel.draft(host, "host2")))
-    host.operator_since = host.now()
+    host.part(OwnRecord).operator_since = host.now()
     return host
 
 
@@ -56,7 +57,7 @@ async def test_a_key_that_has_signed_an_expulsion_outlasts_any_number_of_others(
 
 async def test_former_keys_are_kept_while_a_member_has_not_been_heard_with_the_new_one(tmp_path):
     host, *_ = keyed(tmp_path)
-    host.operator_since = host.now()
+    host.part(OwnRecord).operator_since = host.now()
     await operators.obey(host, OperatorRequest(NEW_KEY.hex(), replace=True))
     await operators.drop_former(host)
     assert host.former_operators == (OPERATORS_KEY,)

@@ -12,6 +12,7 @@ from meshd.config import parse
 from meshd.errors import ConfigError, KernelError, Unavailable
 from meshd.hosts import ownaddress
 from meshd.hosts.checksums import Offload
+from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import CARD_WAIT_S, OwnAddress, at_start, own_facts, wanted
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
@@ -165,7 +166,7 @@ def follower(monkeypatch):
     host.gossip = SimpleNamespace(
         node=node, now=host.gossip.now, underlay=does("mtu"), pump=does("pump"), rebind=does("udp")
     )
-    host.streams, host.own_vtep, host.publish_facts = (
+    host.streams, host.own_vtep, host.part(OwnRecord).publish = (
         SimpleNamespace(rebind=does("tcp")),
         does("vtep"),
         publish,
@@ -229,7 +230,10 @@ async def test_a_card_without_carrier_is_an_alarm_until_it_has_one(follower):
 
 async def test_a_peer_in_the_network_of_another_card_is_told_of_unless_the_operator_chose(follower):
     other = World(2).hosts[1]
-    follower.members[other.me], follower.hosts[other.me] = other.members[other.me], other.own_facts
+    follower.members[other.me], follower.hosts[other.me] = (
+        other.members[other.me],
+        other.part(OwnRecord).facts,
+    )
     near = Held(bytes((192, 0, 2, 9)), 24, "eth1")
     follower.there = msgspec.structs.replace(follower.there, held=(near,))
     await follower.own._look()
@@ -316,7 +320,7 @@ async def test_a_slow_look_is_followed_by_a_long_rest_which_a_change_ends_once_i
         looks.append(trio.current_time())
         await trio.sleep(0.5)
 
-    follower.publish_facts = publish
+    follower.part(OwnRecord).publish = publish
     await trio.sleep(10)
     nursery.start_soon(follower.own.run)
     await trio.sleep_until(600)

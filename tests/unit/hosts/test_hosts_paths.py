@@ -13,7 +13,7 @@ from tests.support.world import World
 async def test_a_host_tells_of_its_paths_to_the_others_that_are_alive():
     first, second = World(2).hosts
     first.members[second.me].rtt_s = 0.0002504
-    first.paths.update({second.me: Path(second.me, 1400, 1500)})
+    first.node.paths.update({second.me: Path(second.me, 1400, 1500)})
     told = await first.hooks.queries["paths"](b"null")
     assert told == {text_id(second.me): paths.Measured(0.25, 1400, 1500, False)}
 

@@ -11,6 +11,7 @@ from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
 from meshd.hosts.health import shut
+from meshd.hosts.own_record import OwnRecord
 from meshd.model import Item, Kind, Rank, Version
 from meshd.networks import networks
 from meshd.node.core import ALONE_S
@@ -57,7 +58,7 @@ async def test_a_host_that_was_set_up_anew_gives_up_the_one_before_once_it_knows
     machine.neighbour_limits = dict
     async with machine.daemon(Life()) as cluster, trio.open_nursery() as nursery:
         here = msgspec.structs.replace(cluster.hosts[ME], hardware=b"\2\0\0\0\0\1")
-        await cluster.publish_facts(here)
+        await cluster.part(OwnRecord).publish(here)
         facts = msgspec.structs.replace(cluster.members[ME].facts, session=before)
         for kind, rank, body in ((Kind.HOST, 0, here), (Kind.MEMBER, Rank.FAILED, facts)):
             cluster.node.take_fetched(

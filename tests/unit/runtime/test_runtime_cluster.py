@@ -8,9 +8,12 @@ import trio
 import trio.testing
 
 from meshd.config import TOMBSTONES_MIN, parse
+from meshd.endpoints.voided import Voided
 from meshd.errors import Conflict, StateError, Unavailable
 from meshd.hosts import duplicate_id, leave
 from meshd.hosts.health import health
+from meshd.hosts.own_record import CLONED, TWIN_SILENT_S, OwnRecord
+from meshd.hosts.views import seeds
 from meshd.messages import BlockAnswer
 from meshd.model import (
     Address,
@@ -34,7 +37,6 @@ from meshd.networks.grant_requests import Asks
 from meshd.node import Received
 from meshd.node.core import RELEARNT, ROLLED_BACK
 from meshd.plan.publish import Publication
-from meshd.runtime.cluster import CLONED, TWIN_SILENT_S
 from meshd.state.addresses.blocks import genesis
 from meshd.state.addresses.grants import grant_item
 from meshd.state.networks.request import NetworkRequest
@@ -54,7 +56,7 @@ async def test_behind_nat_the_record_has_one_address_and_the_own_kernel_another(
     inside = bytes((10, 0, 0, 5))
     for _ in range(2):
         cluster.own_vtep(inside)
-        await cluster.publish_facts(msgspec.structs.replace(FACTS, vtep=bytes((203, 0, 113, 7))))
+        await cluster.part(OwnRecord).publish(msgspec.structs.replace(FACTS, vtep=bytes((203, 0, 113, 7))))
         assert cluster.store.get(Kind.HOST, ME).body.vtep == bytes((203, 0, 113, 7))
         assert cluster.view().hosts[ME].vtep == inside
         inside = bytes((10, 0, 0, 6))
@@ -73,7 +75,7 @@ async def test_a_firewall_setting_that_changed_is_applied_at_once_and_others_cos
 
 async def test_a_host_that_drains_already_tells_nobody_again(cluster):
     for draining in (False, True, True, False, False):
-        await cluster.drain(draining)
+        await cluster.part(OwnRecord).drain(draining)
         assert cluster.draining == draining
     assert [event["kind"] for event in cluster.events.kept()] == ["host-drained", "host-undrained"]
 
@@ -170,12 +172,12 @@ async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_tha
         cluster.node.take_fetched(item, PEER, cluster.now())
         cluster.gossip.pump()
         time[0] += CLONE_QUIET_S / 2
-        cluster.look_for_twin()
+        cluster.part(OwnRecord).check_clone()
         assert "runs at 192.0.2.2" in cluster.allocation_stopped
     time[0] += CLONE_QUIET_S
-    cluster.look_for_twin()
+    cluster.part(OwnRecord).check_clone()
     assert "what it gave away is not known here yet" in cluster.allocation_stopped
-    assert cluster.doubtful
+    assert cluster.alarms.state_in_doubt
     cluster.on_event(RELEARNT("learnt"))
     assert cluster.allocation_stopped == ""
     assert health(cluster) == []
@@ -213,7 +215,7 @@ async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_new
         cluster.node._take(newer, PEER, cluster.now())
         cluster.gossip.pump()
         await trio.sleep(1)
-    await cluster.publish_facts(FACTS)
+    await cluster.part(OwnRecord).publish(FACTS)
     held = cluster.store.get(Kind.HOST, ME)
     assert held.version > newer.version
     assert held.version.writer == ME
@@ -224,9 +226,9 @@ async def test_what_a_newer_version_said_of_this_host_stays_when_this_one_is_put
     newer = msgspec.structs.replace(FACTS, rest=("a field of the next version",))
     version = before.version._replace(counter=before.version.counter + 1)
     await cluster.commit([Item(Kind.HOST, ME, version, newer)])
-    await cluster.publish_facts(FACTS)
+    await cluster.part(OwnRecord).publish(FACTS)
     assert cluster.store.get(Kind.HOST, ME).version == version, "nothing new to tell"
-    await cluster.publish_facts(msgspec.structs.replace(FACTS, underlay_mtu=9000))
+    await cluster.part(OwnRecord).publish(msgspec.structs.replace(FACTS, underlay_mtu=9000))
     assert cluster.store.get(Kind.HOST, ME).body == msgspec.structs.replace(newer, underlay_mtu=9000)
 
 
@@ -245,10 +247,10 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     cluster.node.swim._own.twin_heard_at = cluster.now()
     last = twin(9)
     await trio.sleep(0.1)
-    await cluster.uphold_facts()
+    await cluster.part(OwnRecord).uphold()
     assert cluster.store.get(Kind.HOST, ME) == last
     cluster.node.swim._own.twin_heard_at -= TWIN_SILENT_S
-    await cluster.uphold_facts()
+    await cluster.part(OwnRecord).uphold()
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "the other has stopped"
 
 
@@ -299,7 +301,7 @@ async def attached_below_the_floor(cluster):
     )
     cluster.node._take(raised, PEER, cluster.now())
     cluster.gossip.pump()
-    assert cluster.voided, "until it is written anew, its device is not deleted"
+    assert cluster.part(Voided).records, "until it is written anew, its device is not deleted"
     assert cluster.usage.of(endpoint.network).holders[5] == (id_,)
     return written
 
@@ -312,8 +314,8 @@ async def test_what_a_rolled_back_host_attached_before_it_heard_of_its_floor_liv
     if known:
         cluster.node._take(later, PEER, cluster.now())
         cluster.gossip.pump()
-    await cluster.revive()
-    assert not cluster.voided
+    await cluster.part(Voided).revive()
+    assert not cluster.part(Voided).records
     assert cluster.endpoints[written.id] == written.body
     assert cluster.store.get(Kind.ENDPOINT, written.id) == later
 
@@ -323,8 +325,8 @@ async def test_what_was_detached_before_a_rolled_back_host_had_learnt_its_floor_
 ):
     written = await attached_below_the_floor(cluster)
     await cluster.commit([], [Key(Kind.ATTACHMENT, written.id)])
-    await cluster.revive()
-    assert not cluster.voided
+    await cluster.part(Voided).revive()
+    assert not cluster.part(Voided).records
     assert 5 not in cluster.usage.of(written.body.network).holders
 
 
@@ -355,7 +357,7 @@ async def test_a_token_names_this_host_and_living_ones(cluster):
         host, address = bytes([number]) * 16, bytes((192, 0, 2, 10 + number))
         facts = MemberFacts(f"h{number}", address, 7947, host)
         cluster.node.put([Item(Kind.MEMBER, host, Version(1, rank, host), facts)], cluster.now())
-    assert [seed.host for seed in cluster.seeds()] == ["192.0.2.1", "192.0.2.12", "192.0.2.14"]
+    assert [seed.host for seed in seeds(cluster)] == ["192.0.2.1", "192.0.2.12", "192.0.2.14"]
 
 
 async def test_a_record_that_peers_would_refuse_is_not_written(cluster):

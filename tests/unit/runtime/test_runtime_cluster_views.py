@@ -6,7 +6,11 @@ import trio.testing
 from msgspec.structs import replace
 
 from meshd.config import TOMBSTONES_MIN, parse
+from meshd.dns.records import StaticNames
 from meshd.dns.server import Resolver
+from meshd.endpoints.voided import Voided
+from meshd.hosts.expiry import Expiry
+from meshd.hosts.own_record import OwnRecord
 from meshd.messages import Done, Nack
 from meshd.model import (
     Attachment,
@@ -26,7 +30,7 @@ from meshd.model import (
 from meshd.networks.networks import create_network
 from meshd.networks.update import NetworkUpdate, update_network
 from meshd.plan import tunnel
-from meshd.runtime.cluster import Figures, cluster_id
+from meshd.runtime.cluster import cluster_id
 from meshd.state.networks.request import NetworkRequest
 from tests.support.events import NET, endpoint, events
 from tests.support.single import FACTS, ME, OTHER, PEER, SUBNET, cluster
@@ -129,18 +133,19 @@ async def test_a_forgotten_host_leaves_the_kernel_for_good_and_its_name_to_its_n
 async def test_a_host_that_is_forgotten_keeps_its_own_facts(cluster, told):
     hear(cluster, record(Kind.FORGOTTEN, ME, Forgotten("h", "p")))
     assert cluster.hosts == {ME: FACTS}
-    await cluster.drain(True)
+    await cluster.part(OwnRecord).drain(True)
     assert cluster.draining
 
 
 async def test_rows_of_a_host_go_after_hours_of_failure_unless_this_one_is_alone(cluster, told, mock_clock):
     hear(cluster, member(PEER, Rank.FAILED), member(ID, Rank.LEFT), member(OTHER))
     mock_clock.jump(3599)
-    cluster.use(hour := parse("[gossip]\nfailed_rows_age_h = 1", "f"))
-    assert (cluster.failed_since, cluster.view().aged, told) == ({PEER: 0.0}, set(), [])
+    cluster.use(parse("[gossip]\nfailed_rows_age_h = 1", "f"))
+    cluster.part(Expiry).check()
+    assert (cluster.part(Expiry).failed_since, cluster.view().aged, told) == ({PEER: 0.0}, set(), [])
     mock_clock.jump(1)
     for _ in range(2):
-        cluster.use(hour)
+        cluster.part(Expiry).check()
     assert (cluster.view().aged, told.take()) == ({PEER}, [EVERYTHING])
     hear(cluster, member(OTHER, Rank.FAILED))
     assert (cluster.view().aged, told) == (set(), [EVERYTHING])
@@ -194,13 +199,17 @@ async def test_features_hear_of_a_key_that_is_dropped_and_the_endpoint_keeps_its
     steps = Steps(monkeypatch)
     steps.skip("names", cluster.part(Resolver), "forget")
     await cluster.commit([], [plugged.key])
-    assert (steps, cluster.usage.of(NET).holders[5], cluster.voided) == (["names"], (ID,), {})
+    assert (steps, cluster.usage.of(NET).holders[5], cluster.part(Voided).records) == (["names"], (ID,), {})
 
 
 async def test_another_hosts_endpoint_that_its_floor_makes_void_is_not_kept(cluster, told):
     hear(cluster, record(Kind.ENDPOINT, ID, endpoint(5), origin=PEER, seq=1))
     hear(cluster, record(Kind.HOST, PEER, replace(FACTS, floor=1)))
-    assert (cluster.voided, ID in cluster.endpoints, 5 in cluster.usage.of(NET).holders) == ({}, False, False)
+    assert (cluster.part(Voided).records, ID in cluster.endpoints, 5 in cluster.usage.of(NET).holders) == (
+        {},
+        False,
+        False,
+    )
 
 
 async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile(cluster, told):
@@ -220,13 +229,13 @@ async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile
 
 async def test_a_hosts_record_overrules_an_equal_one_that_another_wrote(cluster, told):
     hear(cluster, Item(Kind.HOST, ME, Version(7, 2**60, OTHER), FACTS))
-    await cluster.uphold_facts()
+    await cluster.part(OwnRecord).uphold()
     assert cluster.store.get(Kind.HOST, ME).version == (7, 2**60 + 1, ME)
 
 
 async def test_an_operator_is_obeyed_at_once_and_named_in_the_hosts_record(cluster):
-    await cluster.drain(True)
-    await cluster.obey(b"o" * 32, (b"f" * 32,))
+    await cluster.part(OwnRecord).drain(True)
+    await cluster.part(OwnRecord).trust(b"o" * 32, (b"f" * 32,))
     assert cluster.hosts[ME] == replace(
         FACTS, operator=b"o" * 32, former_operators=(b"f" * 32,), draining=True
     )
@@ -238,17 +247,6 @@ async def test_messages_leave_at_once(cluster, monkeypatch):
     steps.skip("send", cluster.gossip, "pump")
     cluster.send(PEER, [Nack(1), Done()])
     assert (steps, steps.args["queue"]) == (["queue", "send"], (PEER, Nack(1), Done()))
-
-
-async def test_each_figure_is_its_own(cluster):
-    vars(cluster.gossip).update(sent=1, received=2, send_errors=3)
-    cluster.eventlog.repairs["fdb"], cluster.eventlog.fights = 4, 5
-    for lag in (7.0, 6.0):
-        cluster.lag.note(cluster.now(), lag)
-    assert cluster.figures() == Figures(
-        1, 2, 3, cluster.node.counters, {"fdb": 4}, 5, cluster.journal.size, 6.0, 7.0
-    )
-    assert cluster.primary_key() == ("0001", f"0001:{'a2tr' * 10}a2s=")
 
 
 async def test_behind_nat_all_hosts_on_all_encrypted_networks_here_are_called(cluster):
@@ -281,9 +279,12 @@ async def test_all_endpoints_here_that_the_own_floor_made_void_are_written_anew(
     hear(
         cluster, Item(Kind.HOST, ME, Version(500, 0, ME), raised := replace(FACTS, floor=500, rest=("new",)))
     )
-    await cluster.revive()
-    assert (sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)), cluster.voided) == ([501, 502], {})
-    await cluster.uphold_facts()
+    await cluster.part(Voided).revive()
+    assert (sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)), cluster.part(Voided).records) == (
+        [501, 502],
+        {},
+    )
+    await cluster.part(OwnRecord).uphold()
     assert cluster.hosts[ME] == raised
 
 
@@ -292,7 +293,7 @@ async def test_each_host_whose_rows_age_is_told_of_once(cluster, told, mock_cloc
     for failed in ((RED, ID, PEER, b"a" * 16, b"z" * 16), (NET,)):
         hear(cluster, *(member(host, Rank.FAILED) for host in failed))
         mock_clock.jump(72 * 3600)
-        cluster.age_rows()
+        cluster.part(Expiry).check()
     aged = [event["id"] for event in events(cluster) if event["kind"] == "rows-aged"]
     assert aged == [host.hex() for host in (b"a" * 16, ID, PEER, RED, b"z" * 16, NET)]
 
@@ -306,6 +307,6 @@ async def test_a_name_has_the_addresses_of_all_its_records_and_goes_with_the_las
     ips = (b"1111", b"2222", b"3333")
     hear(cluster, *(record(Kind.RECORD, ip * 4, Record("db", ip)) for ip in ips))
     for gone, ip in enumerate(ips):
-        assert cluster.records == {"db": ips[gone:]}
+        assert cluster.part(StaticNames) == {"db": ips[gone:]}
         hear(cluster, record(Kind.RECORD, ip * 4, Record("db", ip), 1, dead=True))
-    assert cluster.records == {}
+    assert cluster.part(StaticNames) == {}

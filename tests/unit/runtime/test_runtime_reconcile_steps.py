@@ -20,6 +20,7 @@ from meshd.runtime.tunnels import Tunnels
 from tests.fake_kernel import refused
 from tests.plan_world import BLUE, OVERLAY, RED, A, C, id_of
 from tests.support.reconciling import FORWARD_CHAIN, ROW, Coming, Rig, lose
+from tests.support.reports import reporting
 from tests.support.tunnels import MARK, ME, WANT, FakeWireguard
 from tests.unit.steps import Steps, raising
 
@@ -42,11 +43,20 @@ class TunnelRig(Rig):
         )
         self.send_event, events = trio.open_memory_channel(1000)
         self.reconciler = Reconciler(
-            self.kernel, events, lambda: replace(self.world.view(), bridges=self.bridges),
-            deletions_allowed=lambda: self.allowed, on_repair=self.repairs.append, on_fight=self.fights.append,
-            on_others=lambda: self.told.append("others"), on_forward_accepts=self.forward_chains.append,
-            on_tunnel_repair=self.told.append, tunnels=self.tunnels, used=lambda: self.used,
-        )  # fmt: skip
+            self.kernel,
+            events,
+            lambda: replace(self.world.view(), bridges=self.bridges),
+            deletions_allowed=lambda: self.allowed,
+            tunnels=self.tunnels,
+            used=lambda: self.used,
+            report=reporting(
+                KernelRepaired=self.repairs.append,
+                KernelFight=self.fights.append,
+                DevicesChanged=lambda: self.told.append("others"),
+                ForwardAcceptsChanged=self.forward_chains.append,
+                ExtrasRepaired=self.told.append,
+            ),
+        )
 
     def before_each_dump(self, act):
         dump = self.kernel.dump

@@ -20,6 +20,7 @@ from meshd.runtime.reconcile import Reconciler
 from meshd.runtime.watchdog import WATCHDOG_FEED_SHARE, WATCHDOG_PATIENCE, Loop, Watchdog, period_of
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import blue_on_two_hosts
+from tests.support.reports import reporting
 
 PERIOD_S = 30.0
 UNIT = Path(__file__).parents[3] / "systemd" / "meshd.service"
@@ -158,9 +159,13 @@ async def test_the_netlink_loop_goes_round_unless_a_kernel_call_does_not_return(
     returns, real = threading.Event(), kernel.dump
     _send, receive = trio.open_memory_channel(1)
     reconciler = Reconciler(
-        kernel, receive, lambda: blue_on_two_hosts().view(), deletions_allowed=lambda: True,
-        on_repair=print, on_fight=print, loop=loop,
-    )  # fmt: skip
+        kernel,
+        receive,
+        lambda: blue_on_two_hosts().view(),
+        deletions_allowed=lambda: True,
+        loop=loop,
+        report=reporting(),
+    )
     await reconciler.start()
     nursery.start_soon(reconciler.run)
     assert await rounds(loop, 3, mock_clock) == 3

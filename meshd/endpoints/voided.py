@@ -1,0 +1,46 @@
+"""Restores the records of running endpoints that are void under a floor which this host had lost."""
+
+import msgspec
+
+from meshd.model import (
+    Endpoint,
+    EndpointId,
+    Item,
+    Kind,
+)
+from meshd.runtime.cluster import Cluster
+from meshd.state.store import Change
+
+
+class Voided:
+    """The records of locally attached endpoints that the floor has voided."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.records: dict[EndpointId, Item] = {}
+
+    def changed(self, change: Change) -> None:
+        """If a local endpoint's record has become void, reserve its address until ``revive`` is called."""
+        cluster, item = self._cluster, change.before
+        if change.item is not None or item is None or cluster.me in cluster.forgotten:
+            return
+        if isinstance(item.body, Endpoint) and item.id in cluster.attachments:
+            self.records[item.id] = item
+            cluster.usage.keep(item.id, item.body)
+
+    async def revive(self) -> None:
+        """Rewrite the records of locally attached endpoints that this host's own floor has voided.
+
+        Endpoints for which peers had a newer record are skipped. Call once this host is in sync with its
+        peers.
+        """
+        cluster = self._cluster
+        for endpoint_id, item in list(self.records.items()):
+            if cluster.store.get(Kind.ENDPOINT, endpoint_id) is not None:
+                pass  # the peers' record wins
+            elif endpoint_id in cluster.attachments:
+                version = item.version._replace(counter=item.version.counter + 1)
+                await cluster.commit([msgspec.structs.replace(item, version=version, seq=cluster.next_seq())])
+            else:
+                cluster.usage.unreserve(endpoint_id)
+            del self.records[endpoint_id]

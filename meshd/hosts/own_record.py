@@ -1,0 +1,95 @@
+"""Publishes this host's own record (HostFacts), and defends it against stale copies and clones."""
+
+import msgspec
+
+from meshd.alarms import AlarmKind
+from meshd.errors import Unavailable
+from meshd.model import (
+    HostFacts,
+    Item,
+    Kind,
+    Version,
+)
+from meshd.runtime.cluster import Cluster
+from meshd.swim.own import CLONE_QUIET_S
+
+CLONED = AlarmKind(
+    "cloned", check="identity", fatal=True, stops_allocation=True, doubts_state=True, conflict=True
+)
+TWIN_SILENT_S = 10.0  # a running daemon with the same identity is heard every second or two
+OPERATOR_SPREADS_S = 5.0  # time for the other hosts to learn that this host trusts a new operator key
+
+
+class OwnRecord:
+    """Writes the HOST record of this host."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self.facts: HostFacts | None = None  # the record that peers should have; None until start-up sets it
+        self.operator_since = cluster.now()  # from when peers know which operator this host trusts
+
+    async def publish(self, facts: HostFacts | None, draining: bool | None = None) -> None:
+        """Publish this host's record if it has changed.
+
+        The floor is never lowered, and fields written by a newer version are preserved. If ``draining`` is
+        None, the current value is kept. Raises Unavailable on a disk error.
+        """
+        if facts is None:
+            raise Unavailable("meshd is still starting; nothing was changed", "try again in a moment")
+        cluster = self._cluster
+        held = cluster.store.get(Kind.HOST, cluster.me)
+        floor = max(facts.floor, cluster.store.floor(cluster.me))
+        draining = cluster.draining if draining is None else draining
+        former = cluster.hosts.get(cluster.me)
+        rest = former.rest if former is not None else ()
+        self.facts = msgspec.structs.replace(
+            facts, floor=floor, draining=draining, operator=cluster.operator,
+            former_operators=cluster.former_operators, rest=rest,
+        )  # fmt: skip
+        if held is not None and held.body == self.facts and held.version.writer == cluster.me:
+            return
+        # Use the wall clock, so that a host that lost its disk does not reuse a version for another record.
+        counter = max(held.version.counter + 1 if held is not None else 0, cluster.wall_ms())
+        # The floor is the most significant part, so that a host that lost its disk cannot lower the floor.
+        version = Version(
+            max(held.version.incarnation if held is not None else 0, floor), counter, cluster.me
+        )
+        await cluster.commit([Item(Kind.HOST, cluster.me, version, self.facts)])
+
+    async def uphold(self) -> None:
+        """Republish this host's record if peers have a different one, as after a disk error or state loss.
+
+        This is skipped while a clone is running, because the two daemons would keep overwriting each other's
+        address on all hosts.
+        """
+        cloned = self._cluster.alarms.is_active(CLONED) and self._clone_silent_s <= TWIN_SILENT_S
+        if self.facts is not None and not cloned:
+            await self.publish(self.facts)
+
+    async def trust(self, operator: bytes, former: tuple[bytes, ...] = ()) -> None:
+        """Trust this operator public key, also across restarts. Raises Unavailable on a disk error."""
+        cluster = self._cluster
+        if operator != cluster.operator:
+            self.operator_since = cluster.now() + OPERATOR_SPREADS_S
+        cluster.operator, cluster.former_operators = operator, former
+        await self.publish(self.facts)
+
+    async def drain(self, draining: bool) -> None:
+        """Start or stop draining this host, also across restarts. Raises Unavailable on a disk error."""
+        changes = draining != self._cluster.draining
+        await self.publish(self.facts, draining)
+        if changes:
+            self._cluster.events.publish("host-drained" if draining else "host-undrained")
+
+    def check_clone(self) -> None:
+        """Clear the clone alarm once the other daemon with this identity is silent. Call periodically."""
+        cluster = self._cluster
+        if cluster.alarms.is_active(CLONED) and self._clone_silent_s > CLONE_QUIET_S:
+            why = "another daemon had this host's identity: what it gave away is not known here yet"
+            cluster.node.distrust(why, cluster.now())
+            cluster.gossip.pump()
+            cluster.alarms.clear(CLONED)
+
+    @property
+    def _clone_silent_s(self) -> float:
+        return self._cluster.now() - self._cluster.node.swim.twin_heard_at

@@ -1,0 +1,49 @@
+"""The events that the reconciler and the lookup tables report to the features (Hooks.on_event)."""
+
+from collections.abc import Sequence, Set
+from typing import NamedTuple
+
+from meshd.model import Network, NetworkId
+from meshd.plan.changes.kinds import Named
+from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts
+
+
+class SubnetsChanged(NamedTuple):
+    """A grant has added a subnet to a network, or was withdrawn."""
+
+    id: NetworkId
+    network: Network
+
+
+class KernelRepaired(NamedTuple):
+    """The reconciler has undone another program's changes."""
+
+    ops: Sequence[Op]
+
+
+class ExtrasRepaired(NamedTuple):
+    """The reconciler has repaired the WireGuard tunnel or a feature's ruleset."""
+
+    objects: Sequence[Named]
+
+
+class KernelFight(NamedTuple):
+    """The set of objects that another program keeps changing has changed. It may be empty."""
+
+    objects: Set[Named]
+
+
+class DevicesChanged(NamedTuple):
+    """A device or address that is not meshd's has changed."""
+
+
+class DevicesCutOff(NamedTuple):
+    """Containers' devices were deleted because they had no record."""
+
+    devices: Sequence[str]
+
+
+class ForwardAcceptsChanged(NamedTuple):
+    """Accept rules were added to or removed from other firewalls' chains, other than by a repair."""
+
+    ops: Sequence[PutForwardAccepts | DelForwardAccepts]

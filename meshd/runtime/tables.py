@@ -1,0 +1,216 @@
+"""The lookup tables that are derived from the store. A function that only reads them takes ``Tables``."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+
+import msgspec
+import structlog
+
+from meshd.model import (
+    NO_PARENT,
+    Attachment,
+    Bridge,
+    Endpoint,
+    EndpointId,
+    Forgotten,
+    Grant,
+    HostFacts,
+    HostId,
+    Item,
+    Kind,
+    Network,
+    NetworkId,
+    text_id,
+)
+from meshd.plan.publish import Published
+from meshd.runtime.reports import SubnetsChanged
+from meshd.state.addresses.grants import GrantBook
+from meshd.state.addresses.usage import Usage
+from meshd.state.attachments import Plugged
+from meshd.state.endpoints import Roster
+from meshd.state.lookup import Catalog
+from meshd.state.networks.added_subnets import with_opened
+from meshd.state.networks.claims import Claims
+from meshd.state.networks.request import unreadable
+from meshd.state.store import Change, Store
+from meshd.swim.members import Member, State, bearers
+
+log = structlog.get_logger()
+
+SHORT_ID = 8  # hex digits of an id shown in listings
+
+
+class Tables(ABC):
+    """The read-only half of a Cluster: its records, indexed."""
+
+    def __init__(self, me: HostId, store: Store, own_vtep: bytes) -> None:
+        self.me = me
+        self.store = store
+        self.networks = Catalog()
+        self.claims = Claims()  # the names, VNIs and subnets that networks use
+        self.grants = GrantBook()  # which host owns which addresses
+        self.usage = Usage()  # which addresses are in use
+        self.endpoints = Roster()
+        self.attachments = Plugged()  # of this host's endpoints
+        self.published = Published()  # the ports of this host's endpoints
+        self.bridges: dict[bytes, Bridge] = {}  # this host's LAN bridges
+        self.hosts: dict[HostId, HostFacts] = {}  # without those that are forgotten or not admitted
+        self.forgotten: dict[HostId, Forgotten] = {}
+        self._own_vtep = own_vtep
+        self._bearers: dict[str, HostId | None] | None = None  # None if it must be recomputed
+
+    @property
+    @abstractmethod
+    def members(self) -> Mapping[HostId, Member]:
+        """All known hosts, this one included."""
+
+    @abstractmethod
+    def reprogram(self, network: NetworkId | None, endpoint: EndpointId | None = None) -> None:
+        """Update the kernel for a network (None: all networks), or for one of its endpoints or services."""
+
+    @abstractmethod
+    def _report(self, event: object) -> None:
+        """Pass an event to the features."""
+
+    def gone(self) -> set[HostId]:
+        """Return the hosts that have left the cluster or were forgotten."""
+        left = {member.id for member in self.members.values() if member.state == State.LEFT}
+        return self.forgotten.keys() | left
+
+    def host_name(self, host: HostId) -> str:
+        """Return an unambiguous name for a host, for use in messages and commands.
+
+        This is a prefix of the host's id if its name is unknown or refers to another host
+        (swim.members.bearers).
+        """
+        if self._bearers is None:
+            self._bearers = bearers(self.members.values(), self.gone())
+        name = self.bare_name(host)
+        return name if self._bearers.get(name, host) == host else text_id(host)[:SHORT_ID]
+
+    def bare_name(self, host: HostId) -> str:
+        """Return the host's own name, which need not be unique."""
+        facts = self.hosts.get(host)
+        if facts is not None:
+            return facts.name
+        member = self.members.get(host)
+        return member.facts.name if member is not None else text_id(host)[:SHORT_ID]
+
+    @property
+    def draining(self) -> bool:
+        """Whether the operator has drained this host, so that it accepts no new endpoints."""
+        facts = self.hosts.get(self.me)
+        return facts is not None and facts.draining
+
+    def own_vtep(self, packed: bytes) -> None:
+        """Set this host's VTEP to its local address.
+
+        Behind NAT, the host's record has a different address: the one at which peers reach it.
+        """
+        if packed == self._own_vtep:
+            return
+        self._own_vtep = packed
+        if (facts := self.hosts.get(self.me)) is not None:
+            self.hosts[self.me] = msgspec.structs.replace(facts, vtep=packed)
+            self.reprogram(None)
+
+    def derive(self, change: Change, now: float) -> None:
+        """Update the tables for one change to the store."""
+        kind, item_id = change.key
+        item = change.item
+        body = item.body if item is not None and not item.dead else None
+        if item is not None:
+            self.usage.observe(item, now)
+        elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
+            self.usage.forget(item_id, now)
+        match kind:
+            case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:  # first, since start-up may process 100,000 of these
+                self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
+            case Kind.GRANT if item is not None:
+                self.grants.add(item)
+                if isinstance(item.body, Grant) and (item.body.opens or item.body.parent == NO_PARENT):
+                    self._update_subnets(item.body.network)
+            case Kind.GRANT if change.before is not None and isinstance(change.before.body, Grant):
+                self.grants.remove(item_id)
+                self._update_subnets(change.before.body.network)
+            case Kind.CONFIRMED if item is not None:
+                self.grants.confirm(item_id)
+            case Kind.MEMBER:
+                self._bearers = None
+            case Kind.FORGOTTEN:
+                _set(self.forgotten, item_id, body)
+                self._bearers = None
+                self.follow_host(item_id)
+            case Kind.HOST:
+                self.follow_host(item_id, item)
+            case Kind.NETWORK | Kind.LOCAL_NETWORK:
+                recorded = body if isinstance(body, Network) else None
+                known = None if recorded is None else self._known(item_id, recorded)
+                _set(self.claims, item_id, known or recorded)
+                _set(self.networks, item_id, known)
+                self.reprogram(item_id)
+            case Kind.ATTACHMENT:
+                _set(self.attachments, item_id, body if isinstance(body, Attachment) else None)
+            case Kind.LOCAL_BRIDGE:
+                _set(self.bridges, item_id, body if isinstance(body, Bridge) else None)
+                self.reprogram(item_id)
+
+    def follow_host(self, host: HostId, item: Item | None = None) -> None:
+        """Update ``hosts`` from a host's record, leaving out hosts that are forgotten or not admitted.
+
+        ``item`` defaults to the record in the store.
+        """
+        item = item or self.store.get(Kind.HOST, host)
+        out = host != self.me and (host in self.forgotten or host in self.store.shut_out)
+        facts = None if out or item is None else item.body
+        self._derive_host(host, facts if isinstance(facts, HostFacts) else None)
+
+    def _derive_host(self, host: HostId, facts: HostFacts | None) -> None:
+        before = self.hosts.get(host)
+        if host == self.me and facts is not None:
+            facts = msgspec.structs.replace(facts, vtep=self._own_vtep)
+        _set(self.hosts, host, facts)
+        if _programmed(before) != _programmed(facts):
+            self.reprogram(None)
+
+    def _derive_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
+        before = self.endpoints.get(id_)
+        _set(self.endpoints, id_, endpoint)
+        here = endpoint is not None and endpoint.host == self.me
+        self.published.put(id_, endpoint.published if endpoint is not None and here else ())
+        for network in {each.network for each in (before, endpoint) if each is not None}:
+            self.reprogram(network, id_)
+
+    def _known(self, network_id: NetworkId, network: Network) -> Network | None:
+        """Return the network including the subnets that grants have added.
+
+        Returns None if this version does not understand the record. It is still stored and forwarded.
+        """
+        known = with_opened(network, self.grants.opened(network_id))
+        why = unreadable(network_id, known)
+        if why:
+            log.warning("network not followed", network=network.name, id=text_id(network_id), why=why)
+        return None if why else known
+
+    def _update_subnets(self, network_id: NetworkId) -> None:
+        """Update a network's subnets after a change to a grant that adds one, or that an addition needs."""
+        item = self.store.get(Kind.NETWORK, network_id)
+        if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
+            return  # the network's record will pick up the grant when it is processed
+        network = self._known(network_id, item.body)
+        if network is not None and network != self.networks.get(network_id):
+            self.networks[network_id] = self.claims[network_id] = network
+            self.reprogram(network_id)
+            self._report(SubnetsChanged(network_id, network))
+
+
+def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int] | None:
+    """Return the fields of a host's record that plan/ depends on."""
+    return None if facts is None else (facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port)
+
+
+def _set(mapping: dict, key: bytes | str, value: object | None) -> None:  # type: ignore[type-arg]
+    if value is None:
+        mapping.pop(key, None)
+    else:
+        mapping[key] = value
