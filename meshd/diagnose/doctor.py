@@ -6,6 +6,7 @@ The other checks run on request (``LOOKED_AT``).
 
 import shutil
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -13,7 +14,7 @@ import trio
 
 from meshd import __version__, shell
 from meshd.diagnose import kubernetes
-from meshd.errors import MeshdError
+from meshd.errors import KernelError, MeshdError
 from meshd.hosts import queries
 from meshd.hosts.health import problems
 from meshd.model import HostId, text_first
@@ -160,6 +161,8 @@ async def clocks(cluster: Cluster) -> Finding:
 
 async def examine(cluster: Cluster) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
+    with suppress(KernelError):  # a sysctl sends no event, so the last reading may be out of date
+        cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
     found = [look(cluster) for look in LOOKED_AT]
     found += [await clocks(cluster), *watched(cluster)]
     found += [

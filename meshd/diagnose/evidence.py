@@ -1,13 +1,13 @@
-"""Collects one host's evidence about a path (path.Facts), locally or for a peer (hosts/queries.py).
+"""Collects one host's evidence about a path (facts.Facts), locally or for a peer (hosts/queries.py).
 
 If the path does not work, both hosts start watching packets (``begin``), then send probes (``look``), then
 report the packets they saw (``end``). With separate phases, an unseen probe was really lost, however slow
-either host was.
+either host was. Last, each host asks its kernel about the routes, devices and counters (``examine``).
 """
 
 import re
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Annotated, Any
@@ -16,19 +16,25 @@ import msgspec
 import structlog
 import trio
 
-from meshd.diagnose.path import Answer, End, Facts, HexId, Interface, Seen
+from meshd.diagnose import survey
+from meshd.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Survey
+from meshd.diagnose.inside import from_sight
+from meshd.diagnose.routing import Packet
 from meshd.errors import BadRequest, KernelError, MeshdError
 from meshd.hosts import checksums
 from meshd.kernel.firewall import packetwatch
 from meshd.model import HOST_NETNS, HostId, Kind, text_ip
+from meshd.networks import encryption
 from meshd.plan import names
+from meshd.plan.desired import BRIDGED_DRIVERS
+from meshd.plan.host import forwarding
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.encrypted import is_encrypted
 
 log = structlog.get_logger("meshd.trace")
 
 WATCHED_S = 20.0  # a watch expires after this long if its caller never ends it
-PROBES, PROBE_EVERY_S = 8, 0.1  # FROM also keeps sending its own probes, one every 0.2 s
+PROBES, PROBE_EVERY_S = 32, 0.025  # enough to show loss; FROM also keeps sending its own probes
 MEASURED_TRIES = 140
 MEASURED_EVERY_S = 0.05  # a full-size path is measured in one round trip; a narrower one takes seconds
 ANSWER_S = 3.5  # the kernel gives up resolving a neighbour after 3 s
@@ -46,6 +52,9 @@ class Question(msgspec.Struct, frozen=True):
     watch: WatchName = ""  # name of the packet watch; "" if no fault is being traced
     port: int = 0  # TCP port, or 0 for any
     internal: bool = False  # the network has no gateway, so the host cannot reach TO
+    marks: dict[
+        str, Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+    ] = {}  # of the watched packets, by Survey.routes' keys
 
     def other(self, me: HostId) -> End:
         """Return the end that is not on this host, or FROM if both are."""
@@ -56,7 +65,8 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
     """Start watching the path's packets. Return False if the kernel or nft refuses."""
     packets = cluster.kernel.packets
     try:
-        await cluster.reconciler.in_kernel_thread(packets.begin, asked.watch, flows(cluster, asked))
+        devices = [*_devices(cluster, asked).values()]
+        await cluster.reconciler.in_kernel_thread(packets.begin, asked.watch, flows(cluster, asked), devices)
     except KernelError as error:
         log.warning("packets cannot be watched", error=str(error))
         return False
@@ -75,25 +85,44 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
 async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
     """End the watch and return its observations, by flow."""
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
-    return {flow: Seen(sight.stages, sight.dropped) for flow, sight in found.items()}
+    seen = {flow: from_sight(sight) for flow, sight in found.items()}
+    for flow in ("out", "back"):  # only the daemon's probes are counted, since both watches span all of them
+        real, counted = seen.get(flow, Seen()), seen.pop(f"{flow}_counted", Seen())
+        if real.stages or real.dropped or counted.stages or counted.dropped:
+            told = real if real.dropped or (real.stages and not counted.dropped) else counted
+            seen[flow] = msgspec.structs.replace(
+                told, stages=real.stages | counted.stages, counts=counted.counts
+            )
+    return seen
 
 
 def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
     """Return the packet matches to watch, by flow name.
 
-    "out" is from FROM to TO and "back" is the reverse, both inside VXLAN. The variants are "bare" (not
-    encapsulated), "gossip", and "sealed" (the WireGuard packets of an encrypted network).
+    "out" is from FROM to TO and "back" is the reverse, both inside VXLAN. The variants are "counted" (the
+    daemon's own probes), "bare" (not encapsulated), "arp" (the sender's address resolution), "gossip", and
+    "sealed" (the WireGuard packets of an encrypted network). "control_out" and "control_in" are this host's
+    TCP connections to the other daemon, and "host_arp" is that host's address resolution.
     """
     found: dict[str, list[str]] = {}
     source, target = asked.ends
     for word, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
             ips = ip_address(sender.ip).packed, ip_address(receiver.ip).packed
-            found[word] = packetwatch.in_tunnel(*ips, cluster.settings.vxlan.port)
-            found[f"{word}_bare"] = packetwatch.bare(*ips)
+            *found[word], counted = packetwatch.in_tunnel(*ips, cluster.settings.vxlan.port)
+            found[f"{word}_counted"] = [counted]
+            to = ips[1] if sender.host else b""  # an answer from outside is addressed to the host
+            found[f"{word}_bare"] = packetwatch.bare(ips[0], to, asked.port, answer=word == "back")
+            if sender.host:
+                found[f"{word}_arp"] = packetwatch.resolution(ips[0])
         sent = sender.host == cluster.me.hex()
         for kind, (address, here, there) in _ports(cluster, asked).items():
             found[f"{kind}_{word}"] = [packetwatch.between_hosts(address, there if sent else here, sent=sent)]
+    if gossip := _ports(cluster, asked).get("gossip"):
+        address, _, port = gossip
+        found["control_out"] = [packetwatch.connections(address, port, sent=True)]
+        found["control_in"] = [packetwatch.connections(address, port, sent=False)]
+        found["host_arp"] = packetwatch.resolution_with(address)
     return found
 
 
@@ -122,6 +151,10 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
         "versions": dict(_versions(cluster, asked)), "checksums": cluster.alarms.get(checksums.ALARM.code, "")
     }  # fmt: skip
 
+    network = cluster.networks.get(bytes.fromhex(asked.network))
+    if network is not None and (down := encryption.trouble(cluster, network)) is not None:
+        found["tunnel"] = (down.what, down.hint)
+
     async def note(field: str, look_at: Callable[..., Awaitable[object]], *about: object) -> None:
         try:
             found[field] = await look_at(*about)
@@ -138,6 +171,82 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
             if _is_here(cluster, target) and not asked.internal:
                 nursery.start_soon(note, "answer", answered, target.ip, asked.port)
     return Facts(**found)
+
+
+async def examine(cluster: Cluster, asked: Question) -> Survey:
+    """Survey this host while probes are sent. Raises KernelError."""
+    in_kernel_thread = cluster.reconciler.in_kernel_thread
+    try:
+        before = await in_kernel_thread(survey.read_counters)
+        await _send_probes(cluster, asked)
+        found = await in_kernel_thread(
+            survey.survey, _devices(cluster, asked), _packets(cluster, asked), before
+        )
+    except MeshdError:
+        raise
+    except Exception as error:  # whatever pyroute2 makes of a new kernel's messages must not stop the daemon
+        log.exception("survey failed")
+        raise KernelError("surveying the host", words=repr(error)) from None
+    cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
+    networks = ((), ("",)) if ":" in asked.ends[0].ip else (("",), ())
+    off = [
+        each
+        for each in forwarding.advice(cluster.forwarding, *networks)
+        if each.kind is forwarding.NOT_FORWARDING
+    ]
+    return msgspec.structs.replace(found, enable_forwarding=off[0].remedy if off else "")
+
+
+def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question:
+    """Add the firewall marks that a host's watch has seen, since routing rules can select them."""
+    word = "out" if host == asked.ends[0].host else "back"
+    flows = {
+        "tunnel": (f"sealed_{word}", word),
+        "control": ("control_out",),
+        "out": ("out_bare",),
+        "back": ("back_bare",),
+    }
+    marks = {}
+    for traffic, names_ in flows.items():
+        by_stage = next((seen[name].marks for name in names_ if name in seen), {})
+        marks[traffic] = by_stage.get("leaves") or by_stage.get("routed", 0)
+    return msgspec.structs.replace(asked, marks=marks)
+
+
+def _devices(cluster: Cluster, asked: Question) -> dict[str, str]:
+    """Return the names of this host's devices on the path, by their roles in Survey.devices."""
+    network_id = bytes.fromhex(asked.network)
+    network, mine = cluster.networks.get(network_id), cluster.hosts.get(cluster.me)
+    found = {"underlay": mine.card if mine is not None else ""}
+    if network is not None and network.driver in BRIDGED_DRIVERS:
+        found |= {"bridge": names.bridge(network_id), "vxlan": names.vxlan(network_id)}
+    if network is not None and is_encrypted(network):
+        found["tunnel"] = names.tunnel(cluster.me)
+    for each in asked.ends:
+        at = cluster.attachments.get(bytes.fromhex(each.id))
+        if at is not None and at.host_if.startswith(names.VETH):
+            found[f"port {each.id}"] = at.host_if
+    return found
+
+
+def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
+    """Return the packets whose routes matter, by their keys in Survey.routes."""
+    source, target = asked.ends
+    found: dict[str, Packet] = {}
+    ports = _ports(cluster, asked)
+    if "gossip" in ports:
+        own, (address, _, port) = text_ip(cluster.hosts[cluster.me].vtep), ports["gossip"]
+        found["control"] = Packet(address, own, protocol=socket.IPPROTO_TCP, port=port)
+        theirs = cluster.hosts.get(bytes.fromhex(asked.other(cluster.me).host))
+        vxlan = (text_ip(theirs.vtep) if theirs is not None else address, 0, cluster.settings.vxlan.port)
+        address, _, port = ports.get("sealed", vxlan)
+        found["tunnel"] = Packet(address, own, protocol=socket.IPPROTO_UDP, port=port)
+    bridge = _devices(cluster, asked).get("bridge")
+    if bridge and source.ip and not target.host:
+        protocol = socket.IPPROTO_TCP if asked.port else 0
+        found["out"] = Packet(target.ip, source.ip, bridge, protocol, asked.port)
+        found["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
+    return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
 
 
 def _is_here(cluster: Cluster, end: End) -> bool:
@@ -257,7 +366,7 @@ async def answered(ip: str, port: int) -> Answer:
     return "answered"
 
 
-def _asked(body: bytes) -> Question:
+def decode(body: bytes) -> Question:
     """Decode another host's request. Raises BadRequest."""
     try:
         asked = msgspec.json.decode(body, type=Question)
@@ -269,16 +378,25 @@ def _asked(body: bytes) -> Question:
 
 
 async def _begin(cluster: Cluster, body: bytes) -> bool:
-    return await begin(cluster, _asked(body))
+    return await begin(cluster, decode(body))
 
 
 async def _look(cluster: Cluster, body: bytes) -> Facts:
-    return await look(cluster, _asked(body))
+    return await look(cluster, decode(body))
 
 
 async def _end(cluster: Cluster, body: bytes) -> dict[str, Seen]:
-    return await end(cluster, _asked(body))
+    return await end(cluster, decode(body))
 
 
-BEGIN, LOOK, END = "path-begin", "path-look", "path-end"
-QUERIES: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {BEGIN: _begin, LOOK: _look, END: _end}
+async def _examine(cluster: Cluster, body: bytes) -> Survey:
+    return await examine(cluster, decode(body))
+
+
+BEGIN, LOOK, END, EXAMINE = "path-begin", "path-look", "path-end", "path-examine"
+QUERIES: dict[str, Callable[[Cluster, bytes], Awaitable[object]]] = {
+    BEGIN: _begin,
+    LOOK: _look,
+    END: _end,
+    EXAMINE: _examine,
+}

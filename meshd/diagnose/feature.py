@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from meshd.diagnose import doctor, evidence
+from meshd.diagnose import doctor, evidence, relay
 from meshd.diagnose.routes import ROUTES
 from meshd.feature import Feature
 from meshd.runtime.cluster import Cluster
@@ -10,7 +10,7 @@ from meshd.runtime.hooks import Hooks
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    queries = {**doctor.QUERIES, **evidence.QUERIES}
+    queries = {**doctor.QUERIES, **evidence.QUERIES, relay.RELAY: relay.answer}
     return Hooks(queries={name: partial(answer, cluster) for name, answer in queries.items()})
 
 

@@ -1,153 +1,31 @@
 """Turns both hosts' evidence into the steps and verdict of `meshctl trace` and `meshctl ping`.
 
-No I/O; evidence.py collects the evidence. Steps are in the order in which a packet travels. The first failed
-step becomes the verdict, so a step reports a failure only if it is certain.
+No I/O; evidence.py collects the evidence, and journey.py follows the probes. The first failed step becomes
+the verdict, so a step reports a failure only if the evidence shows it. If none does, the verdict says that
+the cause is unknown, where the probes were last seen and what was ruled out.
 """
 
-import re
-from collections.abc import Callable, Iterator, Mapping
-from typing import Annotated, Literal
+import itertools
+from collections.abc import Callable, Iterator
+from ipaddress import ip_address, ip_network
 
 import msgspec
 
-from meshd.plan.names import MARK
-
-State = Literal["ok", "wrong", "unknown", "out"]  # "out": a backend that gets no new connections
+from meshd import shell
+from meshd.diagnose import causes, journey
+from meshd.diagnose.causes import Place
+from meshd.diagnose.facts import Device, End, Path, Silence, State, Step, Survey, Underlay, Verdict
+from meshd.plan.tunnel import ENABLE_IPV6
 
 AWAY = ("left", "forgotten")
-OWN_TABLE = re.compile(rf" of table \w+ {MARK}(-\d+)?$")
-
-
-class Step(msgspec.Struct, frozen=True):
-    """One step of the diagnosis.
-
-    ``host`` is the host that was examined, or empty. ``remedy`` says how to fix a failed step.
-    """
-
-    step: str
-    state: State
-    detail: str
-    host: str = ""
-    remedy: str = ""
-
-
-class Verdict(msgspec.Struct, frozen=True):
-    """The result of a trace or ping.
-
-    ``verdict`` is a one-sentence summary. ``rtt_ms`` and ``path_mtu`` are set only for a ping.
-    """
-
-    ok: bool
-    verdict: str
-    remedy: str
-    steps: list[Step]
-    rtt_ms: float | None = None
-    path_mtu: int | None = None
-
-
-HexId = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?$")]
-
-
-class End(msgspec.Struct, frozen=True):
-    """One end of a path.
-
-    ``id`` and ``host`` are hex ids, empty if no endpoint has the address. ``host_name`` and ``host_state``
-    are as in `meshctl members`; the state can also be "forgotten".
-    """
-
-    name: str
-    ip: str
-    id: HexId = ""
-    mac: str = ""
-    host: HexId = ""
-    host_name: str = ""
-    host_state: str = "alive"
-
-
-class Interface(msgspec.Struct, frozen=True):
-    """The observed state of an endpoint's interface."""
-
-    there: bool  # the device exists
-    name: str = ""
-    up: bool = False
-    ips: tuple[str, ...] = ()
-
-
-class Seen(msgspec.Struct, frozen=True):
-    """The fate of the probes on one host. See Sight in kernel/firewall/packetwatch.py."""
-
-    stages: frozenset[str] = frozenset()
-    dropped: str = ""
-
-
-Answer = Literal["", "answered", "refused", "silent", "unreachable"]
-"""A probe's result. "refused": nothing listens on the port. "unreachable": the sender has no route."""
-
-
-class Facts(msgspec.Struct, frozen=True):
-    """One host's evidence about a path."""
-
-    versions: dict[str, tuple[int, int]] = {}  # this host's version of each end's record, by endpoint id
-    interfaces: dict[str, Interface] = {}  # of the ends on this host
-    rows: tuple[str, ...] = ()  # missing kernel objects that the path needs
-    carried: int = 0  # path MTU to the other host in bytes; 0 if not measured
-    answer: Answer = ""  # TO's response to this host, if TO is local
-    seen: dict[str, Seen] = {}  # by flow name (``look.flows``)
-    checksums: str = ""  # the checksum offload problem of this host's NICs, if any
-
-
-class Silence(msgspec.Struct, frozen=True):
-    """The reason why a host did not answer, and the remedy."""
-
-    why: str
-    remedy: str = ""
-
-
-class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The result of a probe sent from the source's own namespace.
-
-    ``full`` says whether a packet as large as the interface's MTU was also answered. It is null if that test
-    was inconclusive.
-    """
-
-    answer: Literal["answered", "refused", "silent", "unreachable"]
-    full: bool | None = None
-
-    @property
-    def well(self) -> bool:
-        """Whether the probe succeeded."""
-        return self.answer == "answered" and self.full is not False
-
-
-class Path(msgspec.Struct, frozen=True):
-    """The two ends of a path, and all evidence about it."""
-
-    source: End
-    target: End
-    network: str  # its name
-    mtu: int  # of the containers
-    overhead: int  # bytes that the tunnel adds; 0 without a tunnel
-    port: int = 0  # TCP port, or 0 for a ping
-    barred: tuple[str, str] | None = None  # reason and remedy, if network isolation forbids the path
-    facts: Mapping[str, Facts | Silence] = {}  # by host id
-    reply: Reply | None = None  # None if FROM's namespace could not be entered
-    gossip_port: int = 7947
-    vxlan_port: int = 4789
-    wireguard_port: int = 0  # 0 unless the network is encrypted
-
-    def of(self, end: End) -> Facts:
-        """Return the facts from an end's host, or empty facts if it did not answer."""
-        found = self.facts.get(end.host)
-        return found if isinstance(found, Facts) else Facts()
-
-    def told(self, end: End) -> bool:
-        """Whether an end's host has answered."""
-        return isinstance(self.facts.get(end.host), Facts)
-
-    @property
-    def tunnelled(self) -> bool:
-        """Whether the ends are on two hosts of an overlay."""
-        return bool(self.overhead) and bool(self.target.host) and self.source.host != self.target.host
+LOSS_MIN = 2  # a single lost probe may be chance
+RULED_OUT = {
+    "interface": "the containers' interfaces",
+    "record": "the hosts' records",
+    "kernel": "meshd's devices and entries",
+    "mtu": "the path MTU",
+}
+"""What a step rules out if it is ok."""
 
 
 def judge(path: Path) -> Verdict:
@@ -157,18 +35,24 @@ def judge(path: Path) -> Verdict:
         return _verdict([*_ends(path), Step("rules", "wrong", what, remedy=remedy)], "")
     steps = [*_ends(path), *_membership(path)]
     if path.reply is not None and path.reply.well:
-        steps += [*_silent_daemons(path, "unknown"), *_reply(path)]
+        steps += [*_silent_daemons(path, "unknown"), *_reply(path, [])]
     else:
         checks: tuple[Callable[[Path], Iterator[Step]], ...] = (
-            _from_interface, _records, _rows, _way_there, _to_interface, _service, _way_back, _widths,
-            _checksums,
+            _interfaces, _records, _devices, _rows, _sizes, _probes, _service, _loss, _checksums,
         )  # fmt: skip
         steps += [step for check in checks for step in check(path)]
-        steps += [*_silent_daemons(path, "wrong"), *_reply(path)]
+        steps += _widths(path) if path.reply is None else ()
+        steps += _silent_daemons(path, "wrong")
+        steps += _reply(path, steps)
     there = f"{path.target.name}{f' port {path.port}' if path.port else ''}"
     proved = path.reply is not None
     fine = f"{path.source.name} reaches {there}" if proved else f"nothing wrong was found up to {there}"
-    return _verdict(steps, fine)
+    found = _verdict(steps, fine)
+    if path.reply is not None and path.reply.lossy:
+        return msgspec.structs.replace(
+            found, verdict=f"{_lost(path.reply.lost, path.reply.sent)}: {found.verdict}"
+        )
+    return found
 
 
 def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
@@ -183,12 +67,13 @@ def judge_hosts(path: Path, rtt_ms: float | None, *, endpoint: bool) -> Verdict:
         path = msgspec.structs.replace(path, source=next(hosts), target=next(hosts))
     steps = [*_membership(path)]
     if not steps:
-        steps = [*_gossip(path), *_way_there(path), *_way_back(path), *_widths(path)]
+        steps = [*_gossip(path), *_tunnel(path), *_tunnel_probes(path), *_loss(path), *_widths(path)]
         if not path.tunnelled and path.source.host != path.target.host:
             why = "not tried: no overlay has endpoints on both hosts"
             steps.append(Step(f"UDP {path.vxlan_port}", "unknown", why))
-        steps += [*_to_interface(path), *_service(path)] if endpoint else []
+        steps += [*_interface(path, path.target), *_service(path)] if endpoint else []
         steps += _silent_daemons(path, "wrong")
+        steps += _unexplained(steps)
     here, there = path.source.host_name, path.target.host_name
     fine = f"{here} and {there} reach each other"
     if endpoint:
@@ -228,33 +113,107 @@ def _membership(path: Path) -> Iterator[Step]:
             yield Step("member", "wrong", what, end.host_name, f"on {end.host_name}: meshctl join TOKEN")
 
 
-def _from_interface(path: Path) -> Iterator[Step]:
-    yield from _interface(path, path.source)
-    if path.reply is not None and path.reply.answer == "unreachable":
-        what = f"{path.source.name} has no route to {path.target.ip}"
-        yield Step("route", "wrong", what, path.source.host_name, "add it in the container: ip route add")
-
-
-def _to_interface(path: Path) -> Iterator[Step]:
-    yield from _interface(path, path.target)
+def _interfaces(path: Path) -> Iterator[Step]:
+    for end in (path.source, path.target):
+        yield from _interface(path, end)
 
 
 def _interface(path: Path, end: End) -> Iterator[Step]:
     found = path.of(end).interfaces.get(end.id)
     if found is None:
         return
-    at = end.host_name
+    at, place, devices = end.host_name, Place.of(end), path.survey(end).devices
+    port, device = devices.get(f"port {end.id}"), devices.get(f"interface {end.id}")
+    called = f"{end.name}'s interface {found.name}"
     if not found.there:
         what = f"{end.name}'s interface is gone, and its container perhaps with it"
         yield Step("interface", "wrong", what, at, "start the container again, or repeat meshctl attach")
-    elif not found.up:
-        what = f"{end.name}'s interface {found.name} is down"
-        yield Step("interface", "wrong", what, at, f"in the container: ip link set {found.name} up")
+    elif port is not None and not port.up:
+        yield from causes.link_down(Place(at), port, f"the host's end of {end.name}'s veth pair")
+    elif not found.up:  # the kernel has deleted its routes and IPv6 addresses
+        up = shell.command("ip", "link", "set", found.name, "up")
+        yield place.fault_line(
+            "interface", f"{called} is down", " && ".join([up, *_restore(path, end, found.name)])
+        )
+    elif device is not None and ":" in end.ip and not device.ipv6:
+        on = shell.command("sysctl", "-w", f"net/ipv6/conf/{found.name}/disable_ipv6=0")
+        what = f"IPv6 is disabled on {called} (disable_ipv6), so it has lost its address {end.ip}"
+        yield place.fault_line("interface", what, " && ".join([on, *_restore(path, end, found.name)]))
     elif end.ip not in found.ips:
-        what = f"{end.name}'s interface {found.name} does not have its address {end.ip}"
-        yield Step("interface", "wrong", what, at, "repeat meshctl attach, or start the container again")
+        what = f"{called} does not have its address {end.ip}"
+        yield place.fault_line("interface", what, " && ".join(_restore(path, end, found.name)), "restore it")
+    elif device is not None and path.routed and device.mac != end.mac:
+        what = (
+            f"{called} has the MAC {device.mac} instead of {end.mac}, and meshd drops frames from other MACs"
+        )
+        yield place.fault("interface", what, "ip", "link", "set", found.name, "address", end.mac)
+    elif device is not None and path.routed and not device.arp:
+        yield from causes.arp_off(place, device)
+    elif device is not None and (narrow := _narrow_prefix(path, end, device)):
+        what = f"{called} has the address {narrow} instead of {path.address_of(end)}, so its subnet is wrong"
+        remove = shell.command("ip", "address", "del", narrow, "dev", found.name)
+        yield place.fault_line("interface", what, " && ".join([remove, *_restore(path, end, found.name)]))
     else:
         yield Step("interface", "ok", f"{found.name} is up with {end.ip}", at)
+
+
+def _narrow_prefix(path: Path, end: End, device: Device) -> str:
+    """Return an end's address if its prefix no longer covers the other end, or else ""."""
+    other = path.target if end is path.source else path.source
+    peer = other.ip if other.host else path.gateway
+    if not path.address_of(end) or not peer or ip_address(peer) not in ip_network(path.subnet):
+        return ""
+    held = [each for each in device.addresses if each.startswith(f"{end.ip}/")]
+    return (
+        "" if any(ip_address(peer) in ip_network(each, strict=False) for each in held) else "".join(held[:1])
+    )
+
+
+def _restore(path: Path, end: End, device: str) -> list[str]:
+    """Return the commands that give an interface its address and default route back."""
+    if not (address := path.address_of(end)):
+        return []
+    commands = [
+        shell.command("ip", "address", "replace", address, "dev", device, *["nodad"] * (":" in address))
+    ]
+    if path.gateway:  # the container's default route may belong to another of its networks
+        commands.append(
+            f"({shell.command('ip', 'route', 'add', 'default', 'via', path.gateway, 'dev', device)} || true)"
+        )
+    return commands
+
+
+def _devices(path: Path) -> Iterator[Step]:
+    """Check the bridges, their ports and the tunnel."""
+    for end in {end.host: end for end in (path.source, path.target) if end.host}.values():
+        host, devices = Place(end.host_name), path.survey(end).devices
+        bridge = devices.get("bridge")
+        yield from causes.link_down(host, bridge, f"the bridge of {path.network}")
+        roles = {f"port {each.id}": f"the port of {each.name}" for each in (path.source, path.target)}
+        roles |= {"vxlan": f"the VXLAN device of {path.network}"} if path.tunnelled else {}
+        for key, role in roles.items():
+            yield from causes.bridge_port(host, devices.get(key), bridge, role)
+    yield from _tunnel(path)
+
+
+def _tunnel(path: Path) -> Iterator[Step]:
+    """Check both hosts' ends of the tunnel."""
+    if not path.tunnelled:
+        return
+    ends = (path.source, path.target)
+    one, other = (path.underlays.get(end.host, Underlay()).vxlan_port for end in ends)
+    if one and other and one != other:
+        what = f"{ends[0].host_name} uses the VXLAN port {one}, and {ends[1].host_name} uses {other}"
+        yield Step("tunnel", "wrong", what, "", "set the same [vxlan] port on all hosts, and restart meshd")
+    for end in ends if path.wireguard_port else ():
+        host, device = Place(end.host_name), path.survey(end).devices.get("tunnel")
+        down = f"{host}'s end of the encrypted tunnel (WireGuard) is down"
+        if device is not None and not device.ipv6:
+            yield host.fault_line("tunnel", f"{down}: IPv6 is disabled on {device.name}", ENABLE_IPV6)
+        elif (trouble := path.of(end).tunnel) is not None:
+            yield host.fault("tunnel", f"{down}: {trouble[0]}", hint=trouble[1])
+        else:
+            yield from causes.link_down(host, device, "the encrypted tunnel")
 
 
 def _records(path: Path) -> Iterator[Step]:
@@ -268,7 +227,9 @@ def _records(path: Path) -> Iterator[Step]:
             continue
         right = False
         knows = "does not know" if there is None else "has an old record of"
-        remedy = f"look at what is between the hosts, on {other.host_name}: meshctl ping {end.host_name}"
+        remedy = (
+            f"look at what is between the hosts, on {other.host_name}: {shell.meshctl('ping', end.host_name)}"
+        )
         yield Step("record", "wrong", f"{other.host_name} {knows} {end.name}", other.host_name, remedy)
     if right and path.told(path.source) and path.told(path.target):
         yield Step("record", "ok", "both hosts know both ends alike")
@@ -288,80 +249,70 @@ def _rows(path: Path) -> Iterator[Step]:
             yield Step("kernel", "ok", "devices, rows and firewall are as they should be", at)
 
 
-def _way_there(path: Path) -> Iterator[Step]:
-    yield from _way(path, path.source, path.target, "out")
-
-
-def _way_back(path: Path) -> Iterator[Step]:
-    if path.target.host:
-        yield from _way(path, path.target, path.source, "back")
-
-
-def _way(path: Path, sender: End, receiver: End, direction: str) -> Iterator[Step]:
-    """Follow the probes of one direction through both hosts' firewalls."""
-    what = f"packets from {sender.name} to {receiver.name}"
-    yield from _dropped(path.of(sender).seen.get(direction), sender, what, f"UDP {path.vxlan_port}")
-    for end in {end.host: end for end in (sender, receiver)}.values():
-        yield from _dropped(path.of(end).seen.get(f"{direction}_bare"), end, what)
-    if not path.tunnelled:
-        if not receiver.host:
-            yield from _outward(path, what)
-        return
-    if path.wireguard_port:
-        port = f"UDP {path.wireguard_port}"
-        yield from _dropped(path.of(sender).seen.get(f"sealed_{direction}"), sender, port, port)
-        yield from _across(path, sender, receiver, f"sealed_{direction}", port, port)
-    yield from _across(path, sender, receiver, direction, f"UDP {path.vxlan_port}", what)
-
-
-def _across(path: Path, sender: End, receiver: End, flow: str, port: str, what: str) -> Iterator[Step]:
-    """Judge whether packets get from one host to the other."""
-    left, came = (path.of(end).seen.get(flow, Seen()) for end in (sender, receiver))
-    over = f"{port} from {sender.host_name} to {receiver.host_name}"
-    if "sent" in left.stages and "leaves" not in left.stages and not left.dropped:
-        yield _hidden(sender, "OUTPUT", port)
-    if came.stages:
-        yield from _dropped(came, receiver, what, port)
-        if "taken" not in came.stages and not came.dropped:
-            yield _hidden(receiver, "INPUT", port)
-        elif not came.dropped:
-            yield Step(port, "ok", f"{over} passes", receiver.host_name)
-    elif "leaves" in left.stages and path.told(receiver):
-        remedy = f"open {port} in the firewalls between the two hosts, in both directions"
-        yield Step(port, "wrong", f"{over} is lost on the way", "", remedy)
-
-
-def _dropped(seen: Seen | None, at: End, what: str, accept: str = "these packets") -> Iterator[Step]:
-    if seen is not None and seen.dropped:
-        name = at.host_name
-        remedy = f"on {name}, delete that rule, or accept {accept} before it"
-        if seen.dropped.startswith("policy "):
-            remedy = f"on {name}, accept {accept} in that chain"
-        elif OWN_TABLE.search(seen.dropped):
-            remedy = "meshd itself keeps these apart: see who reaches whom in docs/networks.md"
-        yield Step("firewall", "wrong", f"{name} drops {what}: {seen.dropped}", name, remedy)
-
-
-def _hidden(at: End, chain: str, dropped: str) -> Step:
-    """Report a drop that no nftables rule accounts for."""
-    what = f"{at.host_name} drops {dropped} by a firewall that is not nftables"
-    return Step(
-        "firewall", "wrong", what, at.host_name, f"look for the rule there: iptables-legacy -S {chain}"
-    )
-
-
-def _outward(path: Path, what: str) -> Iterator[Step]:
-    """Judge whether packets to an address outside leave FROM's host."""
-    at, seen = path.source.host_name, path.of(path.source).seen.get("out_bare", Seen())
-    if seen.dropped or not seen.stages:
-        return
-    if "leaves" in seen.stages:
-        yield Step("outside", "ok", f"{what} leave {at}", at)
-    elif "routed" in seen.stages:
-        yield _hidden(path.source, "FORWARD", what)
+def _probes(path: Path) -> Iterator[Step]:
+    """Follow the probes and their answers."""
+    source, target = path.source, path.target
+    if target.host:
+        there, back = (
+            journey.follow(path, source, target, "out"),
+            journey.follow(path, target, source, "back"),
+        )
+        yield from journey.first(itertools.chain(there, back))
     else:
-        remedy = f"on {at}: meshctl status; ip route get {path.target.ip}"
-        yield Step("outside", "wrong", f"{at} does not forward {what}", at, remedy)
+        yield from journey.follow_outside(path)
+    if path.reply is not None and path.reply.answer == "unreachable" and source.id not in path.inside:
+        what = f"{source.name} has no route to {target.ip}"
+        yield Step("route", "wrong", what, source.host_name, f"look at the routes in {source.name}: ip route")
+
+
+def _tunnel_probes(path: Path) -> Iterator[Step]:
+    """Follow the daemons' own probes through the tunnel."""
+    if path.tunnelled:
+        yield from journey.follow(path, path.source, path.target, "out")
+        yield from journey.follow(path, path.target, path.source, "back")
+
+
+def _loss(path: Path) -> Iterator[Step]:
+    """Locate the loss of some, but not all, packets."""
+    if path.reply is not None and not path.reply.lossy:
+        return
+    ends = (path.source, path.target)
+    between = []
+    for flow, (sender, receiver) in (("out", ends), ("back", ends[::-1])) if path.tunnelled else ():
+        sent = path.seen(sender, flow).counts.get("leaves", 0)
+        lost = sent - path.seen(receiver, flow).counts.get("arrives", 0)
+        if LOSS_MIN <= lost < sent:
+            what = (
+                f"the network from {sender.host_name} to {receiver.host_name} "
+                f"loses {lost} of {sent} tunnel packets"
+            )
+            remedy = "look for congestion, a rate limit or a faulty link between the two hosts"
+            between.append(Step("loss", "wrong", what, "", remedy))
+    if path.reply is None and not between:
+        return
+    for end in ends:
+        devices = path.survey(end).devices.items()
+        used = [device for role, device in devices if path.tunnelled or role.startswith("port ")]
+        yield from causes.traffic_control(Place(end.host_name), used, "packets")
+        if end.id in path.inside:
+            yield from causes.traffic_control(Place.of(end), path.inside[end.id].devices.values(), "packets")
+    yield from between
+
+
+def _lost(lost: int, sent: int) -> str:
+    return f"{lost} of {sent} pings ({lost / sent:.0%}) are lost"
+
+
+def _sizes(path: Path) -> Iterator[Step]:
+    """Look for the link that large packets do not pass, unless small ones fail too."""
+    if path.reply is not None and path.reply.full is False:
+        for end in (path.source, path.target):
+            host, devices = Place(end.host_name), path.survey(end).devices
+            inside = devices.get(f"interface {end.id}")
+            yield from causes.wrong_mtu(Place.of(end), inside, path.mtu, path.network, exact=True)
+            for role in (f"port {end.id}", *["vxlan"] * path.tunnelled):
+                yield from causes.wrong_mtu(host, devices.get(role), path.mtu, path.network)
+        yield from _widths(path)
 
 
 def _widths(path: Path) -> Iterator[Step]:
@@ -369,6 +320,9 @@ def _widths(path: Path) -> Iterator[Step]:
     if not path.tunnelled:
         return
     needed = path.mtu + path.overhead
+    for end in (path.source, path.target):
+        underlay = path.survey(end).devices.get("underlay")
+        yield from causes.wrong_mtu(Place(end.host_name), underlay, needed, path.network)
     for end, other in ((path.source, path.target), (path.target, path.source)):
         carried = path.of(end).carried
         if not carried:
@@ -388,18 +342,29 @@ def _checksums(path: Path) -> Iterator[Step]:
 
 
 def _service(path: Path) -> Iterator[Step]:
-    """Judge TO's response to its own host, or to FROM."""
-    end, answer = path.target, path.of(path.target).answer
-    refused = "refused" in (answer, path.reply.answer if path.reply else "")
-    if path.port and refused:
-        remedy = f"start the service in {end.name}, on 0.0.0.0 or {end.ip} and not on 127.0.0.1"
-        yield Step(
-            "port", "wrong", f"nothing listens on port {path.port} of {end.name}", end.host_name, remedy
+    """Judge TO's response to FROM or, if FROM could not send probes, to its own host."""
+    end, reply = path.target, path.reply
+    answer = path.of(end).answer if reply is None else reply.answer
+    listeners = path.inside.get(end.id, Survey()).listeners
+    if path.port and answer == "refused":
+        what = f"nothing listens on port {path.port} of {end.name}"
+        remedy = f"start the service in {end.name}, on {end.ip} or on all addresses, and not on 127.0.0.1"
+        if listeners:
+            what += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
+        elif listeners is None:
+            what += (
+                f" at {end.ip}"
+                * bool(end.id)
+                + ": the service is not running, listens only on another address such as 127.0.0.1, "
+                "or is behind a firewall that resets connections"
+            )
+        yield Step("port", "wrong", what, end.host_name, remedy)
+    elif reply is None and answer in ("silent", "unreachable"):
+        remedy = (
+            f"look at the firewall and routes in {end.name}, and at {end.host_name}'s output and input chains"
         )
-    elif answer in ("silent", "unreachable"):
-        remedy = "look at firewall and routes in the container"
         yield Step("answer", "wrong", f"{end.name} does not answer its own host", end.host_name, remedy)
-    elif answer:
+    elif path.of(end).answer == "answered":
         yield Step("answer", "ok", f"{end.name} answers its own host", end.host_name)
 
 
@@ -409,39 +374,61 @@ def _silent_daemons(path: Path, state: State) -> Iterator[Step]:
     Traffic flows without the daemon, so these steps come late and are the verdict only if no other fault was
     found.
     """
-    for end in {end.host: end for end in (path.source, path.target)}.values():
+    for end, other in ((path.source, path.target), (path.target, path.source)):
         found = path.facts.get(end.host)
-        if isinstance(found, Silence):
-            yield Step("daemon", state, found.why, end.host_name, found.remedy)
+        if not isinstance(found, Silence) or (end is path.target and end.host == other.host):
+            continue
+        if state == "wrong" and other.host:
+            yield from journey.first(journey.cut_off(path, other, end))
+        yield Step("daemon", state, found.why, end.host_name, found.remedy)
 
 
-def _reply(path: Path) -> Iterator[Step]:
+def _reply(path: Path, steps: list[Step]) -> Iterator[Step]:
+    """Judge the result of the probes. ``steps`` are the steps so far."""
     reply, source, target = path.reply, path.source, path.target
     if reply is None:
-        port = f" --port {path.port}" if path.port else ""
-        how = f"for a proof, as root on {source.host_name}: meshctl trace {source.name} {target.name}{port}"
+        yield from _unexplained(steps)
+        command = shell.meshctl(
+            "trace", source.name, target.name, *(("--port", path.port) if path.port else ())
+        )
+        how = f"for a proof, as root on {source.host_name}: {command}"
         yield Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, how)
     elif reply.well:
         yield Step("reply", "ok", f"{target.name} answers {source.name}", source.host_name)
-    elif reply.answer == "answered":
-        what = f"{target.name} answers small packets, and none of {path.mtu} bytes"
-        remedy = "look for a link with a smaller MTU on the way"
-        yield Step("reply", "wrong", what, source.host_name, remedy)
     else:
         what = f"{target.name} does not answer {source.name}"
-        remedy = (
-            f"look at firewall and routes in the container of {target.name}"
-            if target.host
-            else f"look at what is behind {source.host_name}, from there: ping {target.ip}"
-        )
-        yield Step("reply", "wrong", what, source.host_name, remedy)
+        if reply.lossy:
+            what = f"{target.name} answers only some packets"
+        elif reply.answer == "answered":
+            what = f"{target.name} answers small packets, and none of {path.mtu} bytes"
+        explained = any(step.state == "wrong" for step in steps)
+        yield Step("reply", "wrong", what, source.host_name) if explained else _unknown("reply", what, steps)
+
+
+def _unexplained(steps: list[Step]) -> list[Step]:
+    """Return a failed step if probes disappeared and no step has named the cause."""
+    lost = any(step.step == journey.LOST for step in steps) and all(step.state != "wrong" for step in steps)
+    return [_unknown("probes", "the probes are lost", steps)] if lost else []
+
+
+def _unknown(name: str, what: str, steps: list[Step]) -> Step:
+    """Describe a failure of unknown cause: where the probes were last seen, and what is ruled out."""
+    lost = next((step for step in steps if step.step == journey.LOST), Step("", "unknown", ""))
+    failed = {step.step for step in steps if step.state != "ok"}
+    passed = [step for step in steps if step.state == "ok" and step.step not in failed]
+    ruled_out = dict.fromkeys(
+        step.detail.removesuffix(" passes") if step.step.startswith("UDP") else RULED_OUT.get(step.step, "")
+        for step in passed
+    )
+    detail = f"{what}; the cause is unknown" + (f": {lost.detail}" if lost.detail else "")
+    if listed := ", ".join(filter(None, ruled_out)):
+        detail += f"; ruled out: {listed}"
+    return Step(name, "wrong", detail, lost.host, lost.remedy or "watch the packets with meshctl capture")
 
 
 def _gossip(path: Path) -> Iterator[Step]:
-    port = f"UDP {path.gossip_port}"
-    for flow, sender, receiver in (
-        ("gossip_out", path.source, path.target),
-        ("gossip_back", path.target, path.source),
+    for direction, sender, receiver in (
+        ("out", path.source, path.target),
+        ("back", path.target, path.source),
     ):
-        yield from _dropped(path.of(sender).seen.get(flow), sender, port, port)
-        yield from _across(path, sender, receiver, flow, port, port)
+        yield from journey.follow_gossip(path, sender, receiver, direction)

@@ -4,7 +4,7 @@ import msgspec
 
 from meshd.bridges import keeper
 from meshd.diagnose import doctor, services, trace
-from meshd.diagnose.path import Verdict
+from meshd.diagnose.facts import Verdict
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route
 from meshd.plan.objects import Finding

@@ -7,7 +7,7 @@ import msgspec
 
 from meshd import shell
 from meshd.diagnose import trace
-from meshd.diagnose.path import End, Step, Verdict
+from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.model import Service, text_id, text_ip
 from meshd.runtime.cluster import Cluster
@@ -31,7 +31,8 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     if found is None:
         return await trace.ends(cluster, source, target)
     port = next((each.port for each in spec.port_maps(found.service.ports) if each.protocol == "tcp"), 0)
-    return Ends(found.source, found.target, bool(port) and found.source.host == cluster.me.hex(), 0, port)
+    here = bool(port) and found.source.host == cluster.me.hex()
+    return Ends(found.source, found.target, here, 0, port, [found.source.id] if here else [])
 
 
 async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:

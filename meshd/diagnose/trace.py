@@ -5,15 +5,15 @@ evidence.py collects the evidence, and path.py judges it.
 
 from collections.abc import Collection, Sequence
 from ipaddress import ip_address, ip_network
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import trio
 
-from meshd.diagnose import evidence
-from meshd.diagnose.path import End, Facts, Path, Reply, Seen, Silence, Verdict, judge, judge_hosts
-from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
-from meshd.hosts import queries
+from meshd.diagnose import evidence, relay
+from meshd.diagnose.facts import End, Facts, Path, Reply, Seen, Silence, Survey, Underlay, Verdict
+from meshd.diagnose.path import judge, judge_hosts
+from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, text_first, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.desired import BRIDGED_DRIVERS
@@ -25,9 +25,6 @@ from meshd.state.networks.encrypted import is_encrypted, overlay_needs
 LOOKED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop: 2 ms
 NAMED_MAX = 4
 WATCH_ID_BYTES = 4
-CONNECT_S = 1.0
-
-T = TypeVar("T")
 
 
 class TraceRequest(
@@ -37,12 +34,14 @@ class TraceRequest(
 
     ``from`` is an endpoint, and ``to`` is an endpoint or an address. ``port`` is a TCP port, or 0 for a ping.
     ``reply`` is the result of a probe from the source's own namespace, which only root on that host can send.
+    ``inside`` has the surveys that meshctl made in the containers on this host, by endpoint id.
     """
 
     source: str
     target: str
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
     reply: Reply | None = None
+    inside: dict[str, Survey] = {}
 
 
 class PingRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -56,6 +55,7 @@ class Ends(msgspec.Struct, frozen=True):
 
     ``here`` is true if the source is on this host. ``mtu`` is the MTU of the source's interface.
     ``port`` is the TCP port to probe by default, if the target is a service.
+    ``local`` has the ids of the ends that are endpoints on this host.
     """
 
     source: End
@@ -63,6 +63,7 @@ class Ends(msgspec.Struct, frozen=True):
     here: bool
     mtu: int
     port: int = 0
+    local: list[str] = []
 
 
 class _Found(msgspec.Struct, frozen=True):
@@ -77,9 +78,9 @@ class _Found(msgspec.Struct, frozen=True):
 async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     """Resolve the names of a path's two ends. Raises NotFound, Conflict."""
     found = await _find(cluster, source, target)
-    return Ends(
-        found.source, found.target, found.source.host == cluster.me.hex(), networks.mtu(cluster, found.item)
-    )
+    local = [end.id for end in (found.source, found.target) if end.id and end.host == cluster.me.hex()]
+    mtu = networks.mtu(cluster, found.item)
+    return Ends(found.source, found.target, found.source.id in local, mtu, local=local)
 
 
 async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
@@ -90,6 +91,7 @@ async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
         port=request.port,
         barred=found.barred,
         reply=request.reply,
+        inside=request.inside,
     )
     if path.barred is None:
         well = request.reply is not None and request.reply.well
@@ -140,14 +142,25 @@ def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path
     path = Path(
         source, target, "", 0, 0, vxlan_port=cluster.settings.vxlan.port,
         gossip_port=cluster.settings.gossip.port if member is None else member.address.port,
+        underlays={
+            end.host: Underlay(text_ip(facts.vtep), facts.hardware.hex(":"), facts.vxlan_port)
+            for end, facts in ((source, mine), (target, theirs)) if facts is not None
+        },
     )  # fmt: skip
     if item is None:
         return path
     network, mtu = networks.facts(item), networks.mtu(cluster, item)
     encrypted, overlay = is_encrypted(network), network.driver == "overlay" and mine is not None
     needed = overlay_needs(mtu, mine.vtep, encrypted=encrypted) if overlay and mine is not None else mtu
+    subnet = next(
+        (each for each in network.subnets if source.ip and ip_address(source.ip) in ip_network(each.cidr)),
+        None,
+    )
     return msgspec.structs.replace(
         path,
+        subnet=subnet.cidr if subnet is not None else "",
+        gateway=subnet.gateway if subnet is not None and not network.internal else "",
+        routed=_is_ours(network),
         network=cluster.networks.shown(item.id) or network.name,
         mtu=mtu,
         overhead=needed - mtu,
@@ -314,60 +327,24 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
         port=path.port,
         internal=item is not None and networks.facts(item).internal,
     )
-    return msgspec.structs.replace(path, facts=await _ask_all(cluster, asked, search=search))
+    hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
+    facts = await _ask_all(hosts, asked, cluster.entropy(WATCH_ID_BYTES).hex() if search else "")
+    return msgspec.structs.replace(path, facts=facts, relayed=frozenset(hosts.through))
 
 
-async def _ask_all(cluster: Cluster, asked: evidence.Question, *, search: bool) -> dict[str, Facts | Silence]:
-    """Collect both hosts' facts. With ``search``, also trace packets.
+async def _ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> dict[str, Facts | Silence]:
+    """Collect both hosts' facts. With the name of a ``watch``, also trace packets and survey the hosts.
 
     Each phase ends on both hosts before the next one begins.
     """
-    hosts = [*dict.fromkeys(end.host for end in asked.ends if end.host)]
-    found: dict[str, Facts | Silence] = {}
-    if search:
-        asked = msgspec.structs.replace(asked, watch=cluster.entropy(WATCH_ID_BYTES).hex())
-        watching = await _each(cluster, hosts, evidence.BEGIN, asked, bool)
-        found |= {host: why for host, why in watching.items() if isinstance(why, Silence)}
-    found |= await _each(cluster, [host for host in hosts if host not in found], evidence.LOOK, asked, Facts)
-    if search:
-        told = [host for host in hosts if isinstance(found[host], Facts)]
-        for host, seen in (await _each(cluster, told, evidence.END, asked, dict[str, Seen])).items():
-            if isinstance(seen, dict):
-                found[host] = msgspec.structs.replace(found[host], seen=seen)
-    return found
-
-
-async def _each(
-    cluster: Cluster, hosts: Sequence[str], name: str, asked: evidence.Question, shape: type[T]
-) -> dict[str, T | Silence]:
-    """Query the hosts concurrently. Return each one's answer, or the reason why it gave none."""
-    found: dict[str, T | Silence] = {}
-
-    async def one(host: str) -> None:
-        id_ = bytes.fromhex(host)
-        try:
-            found[host] = await queries.ask(cluster, id_, name, asked, shape)
-        except MeshdError as error:
-            found[host] = await _closed(cluster, id_) or Silence(error.what, error.hint)
-
-    async with trio.open_nursery() as nursery:
-        for host in hosts:
-            nursery.start_soon(one, host)
-    return found
-
-
-async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
-    """Explain why a host's daemon accepts no connection, or return None if it does."""
-    address, name = cluster.node.address_of(host), cluster.host_name(host)
-    if address is None or host == cluster.me:
-        return None
-    family = trio.socket.AF_INET6 if ":" in address.host else trio.socket.AF_INET
-    try:
-        with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
-            await sock.connect((address.host, address.port))
-    except ConnectionRefusedError:
-        return Silence(f"no daemon runs on {name}: {address} refuses", f"on {name}: systemctl start meshd")
-    except (OSError, trio.TooSlowError):
-        remedy = f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts"
-        return Silence(f"{name} is off or cut off: {address} does not answer", remedy)
-    return None
+    asked = msgspec.structs.replace(asked, watch=watch)
+    if watch:
+        await hosts.ask(evidence.BEGIN, asked, bool, required=True)
+    found = await hosts.ask(evidence.LOOK, asked, Facts, required=True)
+    if watch:
+        for host, seen in (await hosts.ask(evidence.END, asked, dict[str, Seen])).items():
+            found[host] = msgspec.structs.replace(found[host], seen=seen)
+        questions = {host: evidence.with_marks(asked, host, facts.seen) for host, facts in found.items()}
+        for host, survey in (await hosts.ask(evidence.EXAMINE, questions, Survey)).items():
+            found[host] = msgspec.structs.replace(found[host], survey=survey)
+    return {**found, **hosts.silent}

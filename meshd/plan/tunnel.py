@@ -21,6 +21,9 @@ PREFIX_BITS = 80  # SITE and the cluster's mark; the remaining bits are the star
 _ID_BYTES = 6
 LOCAL_TABLE = 255  # the routing table that the kernel consults first
 
+ENABLE_IPV6 = "sysctl -w net.ipv6.conf.all.disable_ipv6=0"
+"""The tunnel needs IPv6. Unlike `default`, `all` also changes the devices that already exist."""
+
 MTU_MIN = 1280  # the kernel disables IPv6 on a device with a smaller MTU
 KEEPALIVE_S = 25  # NAT routers may forget an idle UDP flow after 30 s
 SILENT_S = 180  # WireGuard's session lifetime; it normally repeats the handshake every two minutes

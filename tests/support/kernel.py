@@ -8,6 +8,7 @@ import trio
 from meshd.errors import KernelError
 from meshd.plan.changes.ops import PutLink
 from meshd.plan.host.bridges import Card, DeviceConfiguration
+from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.objects import Link
 
 REFUSED_BY_KERNEL = KernelError("device mh", errno=95, words="operation not supported")
@@ -97,6 +98,9 @@ class FakeKernel:
 
     def listeners(self):
         return list(self.sockets)
+
+    def forwarding(self):
+        return Forwarding(v4=True, v6=True)
 
     def lacking(self):
         return {"ipvlan": "ipvlan networks"}

@@ -1,10 +1,9 @@
 """``meshctl trace`` and ``ping``: diagnose a network path.
 
-The daemon does the analysis. meshctl sends the test packets, because only root can enter the source
-endpoint's namespace.
+The daemon does the analysis. meshctl sends the test packets and has the containers surveyed, because only
+root can enter an endpoint's namespace.
 """
 
-import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,10 +11,9 @@ import click
 
 from meshctl.client import Client
 from meshctl.errors import EXIT_FAILED
-from meshctl.namespaces import probe
+from meshctl.namespaces import evidence
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, Name
-from meshctl.progress import progress
 from meshctl.table import table
 
 STATES = {"ok": "ok", "wrong": "WRONG", "unknown": "?"}
@@ -30,26 +28,17 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None) -> Non
     """Diagnose the path from an endpoint to another endpoint, a service or an address.
 
     FROM and TO are names, ids or addresses. When run as root on FROM's host, the command also sends test
-    packets from FROM. The exit status is 0 if the path works, and 1 if there is a problem.
+    packets from FROM, and inspects the routes and firewall inside the containers on this host. The exit
+    status is 0 if the path works, and 1 if there is a problem.
 
     For a service, it lists the backends and why each is out, and tests the first TCP port by default.
     """
     client = Client(ctx.obj.socket)
     ends = client.get("trace", **{"from": source, "to": target})
-    one, other = ends["source"], ends["target"]
     port = port or ends.get("port")
-    body: dict[str, Any] = {"from": source, "to": target, "port": port or 0}
-    mtu = ends["mtu"] if other["id"] else 0  # outside the cluster, path MTU discovery applies
-    found = None
-    if ends["here"] and os.geteuid() == 0:
-        with probe.namespace_of(one) as within:
-            if within is not None:
-                at = (one["ip"], other["ip"], port or 0)
-                with progress("trying the path"):
-                    body["reply"] = within(lambda: probe.try_path(*at, mtu))
-                with probe.going_on(within, *at):
-                    found = client.post("trace", body=body)[1]
-    _show(ctx, found or client.post("trace", body=body)[1])
+    with evidence.collected(ends, port or 0) as fields:
+        found = client.post("trace", body={"from": source, "to": target, "port": port or 0, **fields})[1]
+    _show(ctx, found)
 
 
 @click.command()

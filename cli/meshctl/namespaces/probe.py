@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, Protocol, TypeVar
 
 from meshcni import plugin
@@ -25,9 +26,13 @@ T = TypeVar("T")
 
 ANSWER_S = 0.4
 TRIES = 3
-AGAIN_S = 0.2  # interval between probes while the daemons trace them
+SERIES, SERIES_FULL = 40, 8  # pings that measure loss, and that test the full size
+SERIES_EVERY_S, SERIES_ANSWER_S = 0.004, 1.0
+DISCARD = 9  # a TCP port that is normally closed, so that the kernel answers with a reset
+AGAIN_S = 0.1  # interval between probes while the daemons trace them
 IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: set DF and ignore the cached path MTU
 IPV6_MTU_DISCOVER, IPV6_PMTUDISC_PROBE, IPV6_DONTFRAG = 23, 3, 62  # linux/in6.h
+IP_MTU, IPV6_MTU = 14, 24
 ECHO_REQUEST, ECHO_REPLY, IP_HEADER, ICMP_HEADER = {4: 8, 6: 128}, {4: 0, 6: 129}, {4: 20, 6: 40}, 8
 _ECHO = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence
 NO_WAY = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
@@ -91,17 +96,42 @@ def _has_interface(end: Mapping[str, str]) -> bool:
 def try_path(source: str, target: str, port: int, mtu: int) -> dict[str, Any]:
     """Test a path from the current namespace, and return the ``reply`` field for the daemon's trace request.
 
-    ``port`` is a TCP port, or 0 to use pings. Unless ``mtu`` is 0, a packet of that many bytes is tested too.
+    ``port`` is a TCP port, or 0 to use pings. Unless ``mtu`` is 0, loss and full size are tested too.
     """
+    if mtu and source != target and _is_local(target):
+        return {"answer": "unreachable", "full": None}  # the namespace would answer its own probes
     answer = _several(lambda: _connect(source, target, port) if port else _ping(source, target, 0))
-    full = None
-    if (
-        answer == "answered"
-        and mtu
-        and (not port or _several(lambda: _ping(source, target, 0)) == "answered")
-    ):
-        full = _several(lambda: _ping(source, target, mtu)) == "answered"
-    return {"answer": answer, "full": full}
+    found: dict[str, Any] = {"answer": answer, "full": None}
+    if not mtu or answer == "unreachable":
+        return found
+    answered = _pings(source, target, 0, SERIES)
+    if answered:
+        full = _pings(source, target, full_size(target, mtu), SERIES_FULL, enough=1)
+        lost = SERIES - answered
+        found |= {"full": None if lost > 1 and not full else bool(full), "sent": SERIES, "lost": lost}
+    if answer == "silent" and answered:
+        found |= {"other": True} if port else {"answer": "answered"}
+    elif answer == "silent" and not port:
+        found["other"] = _connect(source, target, DISCARD) in ("answered", "refused")
+    return found
+
+
+def full_size(target: str, mtu: int) -> int:
+    """Return the size of the largest packet to test: the network's MTU, or the route's if that is larger."""
+    option = (socket.IPPROTO_IPV6, IPV6_MTU) if ":" in target else (socket.IPPROTO_IP, IP_MTU)
+    with suppress(OSError), socket.socket(_family(target), socket.SOCK_DGRAM) as sock:
+        sock.connect((target, DISCARD))  # sends nothing
+        local = ip_address(target).is_loopback or _is_local(target)
+        return mtu if local else max(mtu, sock.getsockopt(*option))
+    return mtu
+
+
+def _is_local(address: str) -> bool:
+    """Return whether an address belongs to this namespace, in which case it is its own source address."""
+    with suppress(OSError), socket.socket(_family(address), socket.SOCK_DGRAM) as sock:
+        sock.connect((address, DISCARD))  # sends nothing
+        return bool(sock.getsockname()[0] == address) and not ip_address(address).is_loopback
+    return False
 
 
 def _several(attempt: Callable[[], str]) -> str:
@@ -114,14 +144,14 @@ def _several(attempt: Callable[[], str]) -> str:
 
 
 @contextmanager
-def going_on(within: Within, source: str, target: str, port: int) -> Iterator[None]:
-    """Send probes continuously while the block runs, so that the daemons can trace them."""
+def going_on(within: Within, source: str, target: str, port: int, size: int = 0) -> Iterator[None]:
+    """Send probes while the block runs, so that they can be traced. ``size`` is that of a ping."""
     over = threading.Event()
 
     def probe() -> None:
         while not over.wait(AGAIN_S):
             with suppress(OSError):
-                _connect(source, target, port, wait_s=0) if port else _ping(source, target, 0, wait_s=0)
+                _connect(source, target, port, wait_s=0) if port else _ping(source, target, size, wait_s=0)
 
     thread = threading.Thread(target=within, args=(probe,))
     thread.start()
@@ -146,31 +176,48 @@ def _connect(source: str, target: str, port: int, wait_s: float = ANSWER_S) -> s
 
 
 def _ping(source: str, target: str, size: int, wait_s: float = ANSWER_S) -> str:
-    """Ping once, without fragmentation. ``size`` is the whole packet's size, or 0 for a small packet."""
+    """Ping once. ``size`` is the whole packet's size, or 0 for a small packet."""
+    try:
+        return "answered" if _exchange(source, target, size, 1, 1, wait_s) else "silent"
+    except OSError as error:
+        return "unreachable" if error.errno in NO_WAY else "silent"
+
+
+def _pings(source: str, target: str, size: int, count: int, enough: int = 0) -> int:
+    """Send a series of pings, and return how many were answered. Stop waiting after ``enough`` answers."""
+    try:
+        return _exchange(source, target, size, count, enough or count, SERIES_ANSWER_S)
+    except OSError:
+        return 0
+
+
+def _exchange(source: str, target: str, size: int, count: int, enough: int, wait_s: float) -> int:
+    """Send pings without fragmentation, and count the answers. Raises OSError if none can be sent."""
     version = 6 if ":" in target else 4
     protocol = socket.IPPROTO_ICMPV6 if version == 6 else socket.IPPROTO_ICMP
-    number = os.urandom(4)
-    ours = struct.unpack("!HH", number)
+    identifier = os.urandom(2)
     payload = b"meshd".ljust(max(8, size - IP_HEADER[version] - ICMP_HEADER), b"\0")
+    start = IP_HEADER[4] if version == 4 else 0
+    answered: set[bytes] = set()
     with socket.socket(_family(target), socket.SOCK_RAW, protocol) as sock:
         if version == 6:
             sock.setsockopt(socket.IPPROTO_IPV6, IPV6_MTU_DISCOVER, IPV6_PMTUDISC_PROBE)
             sock.setsockopt(socket.IPPROTO_IPV6, IPV6_DONTFRAG, 1)
         else:
             sock.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_PROBE)
-        try:
-            sock.bind((source, 0))
-            sock.sendto(_echo(ECHO_REQUEST[version], ours, payload), (target, 0))
-            until = time.monotonic() + wait_s
-            while (left := until - time.monotonic()) > 0:
+        sock.bind((source, 0))
+        for number in range(count):
+            with suppress(PermissionError):  # the namespace's own firewall dropped it
+                ours = (int.from_bytes(identifier, "big"), number)
+                sock.sendto(_echo(ECHO_REQUEST[version], ours, payload), (target, 0))
+            until = time.monotonic() + (wait_s if number == count - 1 else SERIES_EVERY_S)
+            while len(answered) < enough and (left := until - time.monotonic()) > 0:
                 sock.settimeout(left)
-                answer = sock.recv(1 << 16)
-                start = IP_HEADER[4] if version == 4 else 0
-                if answer[start] == ECHO_REPLY[version] and answer[start + 4 : start + 8] == number:
-                    return "answered"
-        except OSError as error:
-            return "unreachable" if error.errno in NO_WAY else "silent"
-    return "silent"
+                with suppress(TimeoutError):
+                    answer = sock.recv(1 << 16)[start:]
+                    if answer[0] == ECHO_REPLY[version] and answer[4:6] == identifier:
+                        answered.add(answer[6:8])
+    return len(answered)
 
 
 def _echo(kind: int, ours: tuple[int, int], payload: bytes) -> bytes:

@@ -1,6 +1,6 @@
-"""Reads the filter table of iptables-legacy, which nftables does not show.
+"""Reads the tables of iptables-legacy, which nftables does not show.
 
-meshd never writes that table, because the kernel only accepts it as a whole.
+meshd never writes those tables, because the kernel accepts each only as a whole.
 
 Reading an unused table would load its module, after which every packet would traverse it. The table is
 therefore read only if it is in use. The kernel's list of tables answers that exactly, but only root may read
@@ -16,8 +16,9 @@ import socket
 import struct
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from meshd.errors import KernelError
 from meshd.plan import names
 from meshd.plan.objects import ForwardChain, ForwardState
 
@@ -32,6 +33,8 @@ _HEAD = struct.Struct("@32sI0Q")
 _EXTENSION = struct.Struct("=H29sB")  # xt_entry_match, xt_entry_target
 _VERDICT = struct.Struct("=i")
 _OFFSETS = struct.Struct("=HH")  # target_offset, next_offset
+_PACKETS = struct.Struct("=Q8x")  # xt_counters, the end of an entry
+_HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 _SILENT = {"comment"}
 
 
@@ -105,28 +108,73 @@ def closed_input() -> list[str]:
     return closed
 
 
-def _in_use(family: Family) -> bool:
+def drop_counts() -> dict[tuple[str, str, str, int], int]:
+    """Return the packet count of each rule that drops, by program, table, chain and rule number.
+
+    A chain's policy has the number 0.
+    """
+    found = {}
+    for family in FAMILIES:
+        for table in ("raw", "mangle", TABLE):
+            if not _in_use(family, table) or (read := _entries(family, table)) is None:
+                continue
+            (_, hooks, *offsets, _, _), entries = read
+            starts = {
+                at: name
+                for bit, (name, at) in enumerate(zip(_HOOKS, offsets, strict=False))
+                if hooks >> bit & 1
+            }
+            policies = {at for bit, at in enumerate(offsets[len(_HOOKS) :]) if hooks >> bit & 1}
+            chain, number = "", 0
+            for at, rule in parse(entries, family):
+                if at in starts:
+                    chain, number = starts[at], 0
+                number += 1
+                if rule.target.startswith("ERROR "):
+                    chain, number = rule.target.removeprefix("ERROR "), 0
+                elif rule.target == "REJECT" or (not rule.target and rule.verdict == DROP):
+                    (packets,) = _PACKETS.unpack_from(entries, at + family.size - _PACKETS.size)
+                    found[family.command, table, chain, 0 if at in policies else number] = packets
+    return found
+
+
+def _in_use(family: Family, table: str = TABLE) -> bool:
     try:
-        return TABLE in Path(f"/proc/thread-self/net/{family.names}").read_text().split()
+        return table in Path(f"/proc/thread-self/net/{family.names}").read_text().split()
     except FileNotFoundError:
         return False
     except PermissionError:
-        return Path(f"/sys/module/{family.module}").exists() or not Path("/proc/modules").exists()
+        return (
+            Path(f"/sys/module/{family.module.replace(TABLE, table)}").exists()
+            or not Path("/proc/modules").exists()
+        )
+    except OSError as error:
+        raise KernelError(
+            "reading the list of iptables tables", errno=error.errno or 0, words=error.strerror or ""
+        ) from None
 
 
 def _table(family: Family, hook: int = NF_INET_FORWARD) -> tuple[dict[int, Rule], int] | None:
     """Return the table's rules by offset, and the offset of a hook's chain; None if it cannot be read."""
+    if (read := _entries(family, TABLE)) is None:
+        return None
+    info, entries = read
+    return dict(parse(entries, family)), info[2 + hook]
+
+
+def _entries(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None:
+    """Return a table's description (the fields of _INFO) and its entries; None if it cannot be read."""
     try:
         with socket.socket(family.domain, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
             for _ in range(EAGAIN_TRIES):
-                info = _INFO.unpack(_ask(sock, family.level, GET_INFO, _INFO.pack(TABLE.encode(), *[0] * 13)))
+                info = _INFO.unpack(_ask(sock, family.level, GET_INFO, _INFO.pack(table.encode(), *[0] * 13)))
                 size = info[-1]
-                asked = _HEAD.pack(TABLE.encode(), size) + bytes(size)
+                asked = _HEAD.pack(table.encode(), size) + bytes(size)
                 try:
                     entries = _ask(sock, family.level, GET_ENTRIES, asked)[_HEAD.size :]
                 except BlockingIOError:
                     continue
-                return dict(parse(entries, family)), info[2 + hook]
+                return info, entries
     except OSError:
         pass
     return None

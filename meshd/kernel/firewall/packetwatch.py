@@ -10,17 +10,21 @@ All calls block; use one thread at a time. Layout: linux/netfilter/nf_tables.h.
 
 import contextlib
 import errno
+import re
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from meshd.errors import KernelError
-from meshd.kernel.firewall import nftelements, nfttool
+from meshd.kernel.firewall import foreign, nftelements, nfttool
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.own_events import Echoes
 from meshd.model import text_ip
 from meshd.plan.elements import PREFIX
+from meshd.plan.names import MARK
 
 SUFFIX = "_watch_"
 """Part of the table's name. Earlier versions would mistake a table called meshd for their own."""
@@ -29,15 +33,28 @@ PROBE_PORT = 9  # discard (RFC 863): UDP packets to it are probes
 
 NFNLGRP_NFTRACE = 9
 NFT_MSG_TRACE = 17
-NFTA_TRACE_TABLE, NFTA_TRACE_CHAIN, NFTA_TRACE_RULE_HANDLE = 1, 2, 3
+NFTA_TRACE_TABLE, NFTA_TRACE_CHAIN, NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_TYPE = 1, 2, 3, 4
+NFTA_TRACE_LL_HEADER, NFTA_TRACE_NETWORK_HEADER = 7, 8
+NFTA_TRACE_IIF, NFTA_TRACE_OIF, NFTA_TRACE_MARK = 10, 12, 14
+NFT_TRACETYPE_POLICY = 1
 NFTA_TRACE_VERDICT, NFTA_TRACE_ID, NFTA_TRACE_POLICY = 5, 6, 16
 NFTA_VERDICT_CODE = 1
-RECEIVE_BYTES = 1 << 20
+RECEIVE_BYTES = 8 << 20  # a probe causes dozens of events of about 1 KiB each
+EVENT_BYTES_MAX = 1 << 16
 READS_MAX = 100_000  # far more events than the buffer holds; ends the reading if new ones keep arriving
+RULES_READ_MAX = 16  # per flow, of the rules that might have changed its packets
 _FAMILIES = {number: name for name, number in nftelements.FAMILIES.items()}
+_ARP_REQUEST = bytes((0, 1, 8, 0, 6, 4, 0, 1))  # the header up to the addresses, for IPv4 over Ethernet
+_ARP_REPLY = _ARP_REQUEST[:-1] + b"\2"
+_CHANGES = re.compile(
+    r"\b(dnat|snat|redirect|masquerade|notrack|tproxy|queue|fwd to|(addr|port|ttl|hoplimit) set)\b",
+    re.IGNORECASE,
+)
+"""Matches the statements that translate or divert a packet."""
+_NO_STATEMENTS = re.compile(r'comment ".*|(jump|goto|ct status|ct state|ctstate|prefix) (!= )?\S+')
 
 _MARK = "quota until 64 kbytes meta nftrace set 1"
-_FIRST, _LAST = -350, 350
+_FIRST, _LAST = -100_000, 100_000
 _STAGES = {
     "arrives": ("prerouting", _FIRST),
     "routed": ("forward", _FIRST),
@@ -50,16 +67,45 @@ _STAGES = {
 Chains that run first on their hook mark packets. Chains that run last see only packets that no other chain
 has dropped.
 """
-_FAMILIES_WATCHED = {"inet": _STAGES, "bridge": {"arrives": _STAGES["arrives"]}}
+_BRIDGE_STAGES = {"port_in": ("prerouting", _FIRST), "port_out": ("postrouting", _LAST)}
+_ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
+_INGRESS = "ingress"  # like the ARP chains, it only marks packets for other programs' chains
+_BASE_CHAINS = {*_STAGES, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
+_FAMILIES_WATCHED = ("inet", "bridge", "arp", "netdev")
+
+
+class Rule(NamedTuple):
+    """A rule, or a chain's policy if ``handle`` is 0."""
+
+    family: str
+    table: str
+    chain: str
+    handle: int
 
 
 class Sight(NamedTuple):
     """The result of tracing one flow."""
 
-    # The keys of _STAGES that its packets reached.
+    # The keys of _STAGES and _BRIDGE_STAGES that its packets reached.
     stages: frozenset[str] = frozenset()
     # The rule that dropped a packet, in nft syntax with its chain and table, or "".
     dropped: str = ""
+    dropped_by: Rule | None = None
+    # The same for another program's rule that translated or diverted a packet.
+    changed: str = ""
+    changed_by: Rule | None = None
+    # That rule's statement, such as "dnat".
+    change: str = ""
+    # The number of packets, by stage. Empty if the kernel lost trace events.
+    counts: Mapping[str, int] = {}
+    # The interface by which the packets came or left, for each stage at which they all used the same one.
+    devices: Mapping[str, str] = {}
+    # The packets' firewall mark, by stage.
+    marks: Mapping[str, int] = {}
+    # The destination MAC with which the frames entered a bridge.
+    to_mac: str = ""
+    # The addresses that ARP requests asked for without getting a reply.
+    unresolved: tuple[str, ...] = ()
 
 
 class PacketWatch:
@@ -70,12 +116,13 @@ class PacketWatch:
         self._echoes = echoes
         self._table = table + SUFFIX
         self._watches: dict[str, socket.socket] = {}
+        self._families: dict[str, list[str]] = {}  # of each trace's tables
 
-    def begin(self, name: str, flows: Mapping[str, Sequence[str]]) -> None:
+    def begin(self, name: str, flows: Mapping[str, Sequence[str]], devices: Sequence[str] = ()) -> None:
         """Start a trace. Raises KernelError.
 
         ``flows`` maps each flow's name to nft match expressions. A packet that matches any of them belongs to
-        the flow.
+        the flow. ``devices`` are the interfaces on which the packets may arrive.
         """
         try:
             events = netlink.open_socket(netlink.NETLINK_NETFILTER, RECEIVE_BYTES)
@@ -86,7 +133,9 @@ class PacketWatch:
             events.setblocking(False)
             self._sweep()
             events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTRACE)
-            self._firewall.run(self._no_table(name) + self._text(name, flows))
+            tables = self._chains(devices)
+            self._families[name] = [*tables]
+            self._firewall.run(self._no_table(name, tables) + self._text(name, flows, tables))
         except (OSError, KernelError):
             self.end(name)
             raise
@@ -100,15 +149,33 @@ class PacketWatch:
         if events is None:
             return {}
         try:
-            seen = _sights(_read(events), self._table + name)
+            trails, complete = _follow(_read(events), self._table + name)
         finally:
             events.close()
             with contextlib.suppress(KernelError):
-                self._firewall.run(self._no_table(name))
-        return {
-            flow: Sight(frozenset(stages), self._rule(*drops[0]) if drops else "")
-            for flow, (stages, drops) in seen.items()
-        }
+                self._firewall.run(self._no_table(name, self._families.pop(name, ())))
+        return {flow: self._sight(trail, complete=complete) for flow, trail in trails.items()}
+
+    def _sight(self, trail: "_Trail", *, complete: bool) -> Sight:
+        changed, changed_by, change = "", None, ""
+        for rule in [*trail.matched][:RULES_READ_MAX]:
+            text = self._rule(rule)
+            if found := _CHANGES.search(_NO_STATEMENTS.sub("", text.partition("' in chain ")[0])):
+                changed, changed_by, change = text, rule, found[1].lower()
+                break
+        return Sight(
+            frozenset(trail.counts),
+            self._rule(trail.drop) if trail.drop else "",
+            trail.drop,
+            changed,
+            changed_by,
+            change,
+            dict(trail.counts) if complete else {},
+            {stage: _name(*indexes) for stage, indexes in trail.devices.items() if len(indexes) == 1},
+            trail.marks,
+            trail.to_mac,
+            tuple(map(text_ip, sorted(trail.asked - trail.answered))),
+        )
 
     def _sweep(self) -> None:
         """Delete trace tables that a killed daemon left behind."""
@@ -117,27 +184,58 @@ class PacketWatch:
             for table in self._firewall.tables()
             if table.startswith(self._table)
         }
-        if left := sorted(found - self._watches.keys()):
-            self._firewall.run("".join(map(self._no_table, left)))
+        for name in sorted(found - self._watches.keys()):
+            families = [each for each in _FAMILIES_WATCHED if self._firewall.has(each, self._table + name)]
+            self._firewall.run(self._no_table(name, families))
 
-    def _text(self, name: str, flows: Mapping[str, Sequence[str]]) -> str:
-        jumps = [f"{match} goto {PREFIX}{flow}" for flow, matches in flows.items() for match in matches]
+    def _chains(self, devices: Sequence[str]) -> dict[str, Mapping[str, tuple[str, int]]]:
+        """Return the hook and priority of the base chains, by family and name.
+
+        The ARP and ingress hooks are watched only if another program uses them: a kernel may lack them, and a
+        saved ruleset with a chain that names a device may fail to load.
+        """
+        tables: dict[str, Mapping[str, tuple[str, int]]] = {"inet": _STAGES, "bridge": _BRIDGE_STAGES}
+        try:
+            others = foreign.listing(self._echoes, "chain", "chains")
+        except KernelError:
+            return tables
+        if any(chain["family"] == "arp" for chain in others):
+            tables["arp"] = _ARP_CHAINS
+        present = {name for _, name in socket.if_nameindex()}.intersection(devices)
+        if present and any(chain.get("hook") == _INGRESS for chain in others):
+            listed = ", ".join(f'"{name}"' for name in sorted(present) if '"' not in name)
+            tables["netdev"] = {_INGRESS: (f"{_INGRESS} devices = {{ {listed} }}", _FIRST)}
+        return tables
+
+    def _text(
+        self,
+        name: str,
+        flows: Mapping[str, Sequence[str]],
+        tables: Mapping[str, Mapping[str, tuple[str, int]]],
+    ) -> str:
         parts: list[str] = []
-        for family, stages in _FAMILIES_WATCHED.items():
+        for family, chains in tables.items():
+            jumps = [
+                f"{match} goto {PREFIX}{flow}"
+                for flow, matches in flows.items()
+                for match in matches
+                if family != ("inet" if match.startswith("arp ") else "arp")
+            ]
             parts.append(f"table {family} {self._table}{name} {{")
             parts += [f"chain {PREFIX}{flow} {{\n{_MARK}\n}}" for flow in flows]
-            for chain, (hook, priority) in stages.items():
+            for chain, (hook, priority) in chains.items():
                 parts += [f"chain {PREFIX}{chain} {{", f"type filter hook {hook} priority {priority};"]
-                parts += [*(jumps if priority == _FIRST else ()), "}"]
+                parts += [*(jumps if priority == _FIRST or family == "bridge" else ()), "}"]
             parts.append("}")
         return "\n".join(parts) + "\n"
 
-    def _no_table(self, name: str) -> str:
-        tables = [f"{family} {self._table}{name}" for family in _FAMILIES_WATCHED]
+    def _no_table(self, name: str, families: Iterable[str]) -> str:
+        tables = [f"{family} {self._table}{name}" for family in families]
         return "".join(f"table {table}\ndelete table {table}\n" for table in tables)
 
-    def _rule(self, family: str, table: str, chain: str, handle: int) -> str:
-        """Describe the rule that dropped a packet or, if ``handle`` is 0, the chain's policy."""
+    def _rule(self, found: Rule) -> str:
+        """Describe a rule, or the policy of a chain that dropped a packet."""
+        family, table, chain, handle = found
         where = f"chain {chain} of table {family} {table}"
         if not handle:
             return f"policy drop in {where}"
@@ -155,26 +253,30 @@ class PacketWatch:
 class _Event(NamedTuple):
     """One nftrace event."""
 
-    family: str
-    table: str
-    chain: str
-    handle: int
+    rule: Rule
     # The kernel's trace id for the packet.
     packet: int
     # Negative if the packet merely continues to another rule.
     verdict: int
+    # All attributes of the message.
+    said: Mapping[int, bytes]
+
+    def number(self, attribute: int) -> int:
+        """Return a numeric attribute, or 0 if it is absent."""
+        return int.from_bytes(self.said.get(attribute, b""))
 
 
-def _read(events: socket.socket) -> Iterator[_Event]:
-    """Yield the trace events that have arrived so far. Raises KernelError."""
+def _read(events: socket.socket) -> Iterator[_Event | None]:
+    """Yield the trace events that have arrived so far, and None where some were lost. Raises KernelError."""
     for _ in range(READS_MAX):
         try:
-            chunk = events.recv(RECEIVE_BYTES)
+            chunk = events.recv(EVENT_BYTES_MAX)
         except BlockingIOError:
             return
         except OSError as error:
             if error.errno == errno.ENOBUFS:
-                continue  # some events were lost, but the rest are still useful
+                yield None
+                continue
             raise KernelError("reading the packet trace", errno=error.errno or 0, words=str(error)) from None
         for kind, _, start, end in frames.split(chunk):
             if kind == nftelements.SUBSYSTEM << 8 | NFT_MSG_TRACE:
@@ -191,44 +293,86 @@ def _event(chunk: bytes, start: int, end: int) -> _Event:
         said.get(which, b"").rstrip(b"\0").decode(errors="replace")
         for which in (NFTA_TRACE_TABLE, NFTA_TRACE_CHAIN)
     )
-    return _Event(
-        _FAMILIES.get(chunk[start + frames.HEADER_BYTES], ""), table, chain,
-        int.from_bytes(said.get(NFTA_TRACE_RULE_HANDLE, b""), "big"),
-        int.from_bytes(said.get(NFTA_TRACE_ID, b""), "big"),
-        int.from_bytes(verdict, "big", signed=True),
-    )  # fmt: skip
+    family = _FAMILIES.get(chunk[start + frames.HEADER_BYTES], "")
+    handle, packet = (
+        int.from_bytes(said.get(which, b"")) for which in (NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_ID)
+    )
+    return _Event(Rule(family, table, chain, handle), packet, int.from_bytes(verdict, signed=True), said)
 
 
-Drop = tuple[str, str, str, int]
+@dataclass
+class _Trail:
+    """The events of one flow, summed up."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    devices: dict[str, set[int]] = field(default_factory=dict)
+    marks: dict[str, int] = field(default_factory=dict)
+    drop: Rule | None = None
+    matched: dict[Rule, None] = field(default_factory=dict)  # other programs' rules, in order
+    to_mac: str = ""
+    asked: set[bytes] = field(default_factory=set)
+    answered: set[bytes] = field(default_factory=set)
+
+    def reached(self, stage: str, event: _Event) -> None:
+        """Count a packet at a stage, and note its interface, mark and addresses."""
+        self.counts[stage] += 1
+        device = event.number(NFTA_TRACE_OIF if stage in ("leaves", "port_out") else NFTA_TRACE_IIF)
+        self.devices.setdefault(stage, set()).add(device)
+        self.marks[stage] = event.number(NFTA_TRACE_MARK)
+        if stage == "port_in":
+            self.to_mac = event.said.get(NFTA_TRACE_LL_HEADER, b"")[:6].hex(":")
+        header = event.said.get(NFTA_TRACE_NETWORK_HEADER, b"")
+        if header.startswith(_ARP_REQUEST) and len(header) >= 28:
+            self.asked.add(header[24:28])
+        elif header.startswith(_ARP_REPLY):
+            self.answered.add(header[14:18])
 
 
-def _sights(events: Iterator[_Event], table: str) -> dict[str, tuple[set[str], list[Drop]]]:
-    """Group events by flow, and return each flow's stages and drops.
+def _follow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _Trail], bool]:
+    """Group events by flow. Also return whether no event was lost.
 
     A packet's trace id may change between hooks. At each hook the packet first meets the chain named after
     its flow, which links the id to the flow.
     """
-    found: dict[str, tuple[set[str], list[Drop]]] = {}
-    packets: dict[int, str] = {}
+    found: dict[str, _Trail] = {}
+    packets: dict[int, _Trail] = {}
+    described: dict[int, _Event] = {}  # only the first event in each base chain describes the packet
+    complete = True
     for event in events:
-        ours, chain = event.table == table, event.chain.removeprefix(PREFIX)
-        if ours and chain not in _STAGES:
-            packets[event.packet] = chain
-        flow = packets.get(event.packet)
-        if flow is None:
+        if event is None:
+            complete = False
             continue
-        stages, drops = found.setdefault(flow, (set(), []))
-        if ours and chain in _STAGES and event.family == "inet":
-            stages.add(chain)
+        if NFTA_TRACE_NETWORK_HEADER in event.said:
+            described[event.packet] = event
+        rule = event.rule
+        ours, chain = rule.table == table, rule.chain.removeprefix(PREFIX)
+        if ours and chain not in _BASE_CHAINS:
+            packets[event.packet] = found.setdefault(chain, _Trail())
+        trail = packets.get(event.packet)
+        if trail is None:
+            continue
+        if ours:
+            staged = chain in _STAGES or chain in _BRIDGE_STAGES
+            if staged and event.number(NFTA_TRACE_TYPE) == NFT_TRACETYPE_POLICY:
+                trail.reached(chain, described.get(event.packet, event))
         elif event.verdict >= 0 and not event.verdict & 0xFF:  # NF_DROP; the upper bits may hold a reason
-            drops.append((event.family, event.table, event.chain, event.handle))
-    return found
+            trail.drop = trail.drop or rule
+        elif rule.handle and not rule.table.startswith(MARK) and SUFFIX not in rule.table:
+            trail.matched[rule] = None
+    return found, complete
+
+
+def _name(index: int) -> str:
+    try:
+        return socket.if_indextoname(index)
+    except OSError:
+        return ""
 
 
 def in_tunnel(source: bytes, target: bytes, vxlan_port: int) -> list[str]:
     """Return nft matches for probes between two packed addresses, inside VXLAN packets.
 
-    Probes are pings, TCP SYN packets, and UDP packets to PROBE_PORT.
+    Probes are pings, TCP packets with SYN or RST, and last UDP packets to PROBE_PORT.
     """
     v4 = len(source) == 4
     inner = 8 * (8 + 8 + 14)  # the UDP, VXLAN and Ethernet headers, in bits
@@ -241,23 +385,52 @@ def in_tunnel(source: bytes, target: bytes, vxlan_port: int) -> list[str]:
         f"udp dport {vxlan_port} {ends} @th,{protocol},8 {number}{more}"
         for number, more in (
             (1 if v4 else 58, ""),
-            (6, f" @th,{payload + 104},8 & 2 == 2"),
+            (6, f" @th,{payload + 104},8 & 6 != 0"),
             (17, f" @th,{payload + 16},16 {PROBE_PORT}"),
         )
     ]
 
 
-def bare(source: bytes, target: bytes) -> list[str]:
-    """Return nft matches for the same probes as ``in_tunnel``, without encapsulation."""
-    ip = "ip" if len(source) == 4 else "ip6"
-    ends = f"{ip} saddr {text_ip(source)} {ip} daddr {text_ip(target)}"
-    ping = "icmp" if ip == "ip" else "icmpv6"
+def bare(source: bytes, target: bytes, port: int = 0, *, answer: bool = False) -> list[str]:
+    """Return nft matches for a container's probes, or for their answers, without encapsulation.
+
+    The probes are TCP connection attempts to ``port``, or pings if it is 0. An empty ``target`` matches any
+    address, as is needed for answers that are yet to be translated.
+    """
+    ip, icmp = ("ip", "icmp") if len(source) == 4 else ("ip6", "icmpv6")
+    ends = f"{ip} saddr {text_ip(source)}" + (f" {ip} daddr {text_ip(target)}" if target else "")
+    if port:
+        return [f"{ends} tcp {'sport' if answer else 'dport'} {port} tcp flags & (syn | rst) != 0"]
+    return [f"{ends} {icmp} type {'echo-reply' if answer else 'echo-request'}"]
+
+
+def resolution(address: bytes) -> list[str]:
+    """Return nft matches for the ARP or neighbour discovery requests from an address, and their answers."""
+    at = text_ip(address)
+    if len(address) == 4:
+        return [f"arp operation request arp saddr ip {at}", f"arp operation reply arp daddr ip {at}"]
     return [
-        f"{ends} {what}"
-        for what in (f"meta l4proto {ping}", "tcp flags & syn == syn", f"udp dport {PROBE_PORT}")
+        f"ip6 saddr {at} icmpv6 type nd-neighbor-solicit",
+        f"ip6 daddr {at} icmpv6 type nd-neighbor-advert",
     ]
+
+
+def resolution_with(peer: str) -> list[str]:
+    """Return nft matches for the ARP packets or neighbour advertisements that are exchanged with a peer."""
+    if ":" in peer:
+        return [f"ip6 {end} {peer} icmpv6 type nd-neighbor-advert" for end in ("saddr", "daddr")]
+    return [f"arp {end} ip {peer}" for end in ("saddr", "daddr")]
 
 
 def between_hosts(peer: str, port: int, *, sent: bool) -> str:
     """Return an nft match for UDP packets to ``port`` that are ``sent`` to ``peer``, or else come from it."""
-    return f"{'ip6' if ':' in peer else 'ip'} {'daddr' if sent else 'saddr'} {peer} udp dport {port}"
+    return f"{_peer(peer, sent=sent)} udp dport {port}"
+
+
+def connections(peer: str, port: int, *, sent: bool) -> str:
+    """Return an nft match for the SYN packets ``sent`` to ``peer``'s ``port``, or else for the answers."""
+    return f"{_peer(peer, sent=sent)} tcp {'dport' if sent else 'sport'} {port} tcp flags & (syn | rst) != 0"
+
+
+def _peer(peer: str, *, sent: bool) -> str:
+    return f"{'ip6' if ':' in peer else 'ip'} {'daddr' if sent else 'saddr'} {peer}"

@@ -17,7 +17,7 @@ from meshd.kernel.wireguard.messages import InKernel
 from meshd.kernel.wireguard.requests import send
 from meshd.kernel.wireguard.userspace import InUserspace
 from meshd.plan.objects import Addr
-from meshd.plan.tunnel import ADDRESS, WITHOUT_DEVICE, Device, Seen, Steps, Tunnel
+from meshd.plan.tunnel import ADDRESS, ENABLE_IPV6, WITHOUT_DEVICE, Device, Seen, Steps, Tunnel
 
 Kind = Literal["kernel", "wireguard-go", ""]
 """The WireGuard implementation that a host has, or "" for none."""
@@ -74,7 +74,7 @@ class Wireguard:
         try:
             self._apply(want, steps)
         except KernelError as error:
-            # IPv6 is disabled on the device. The sysctl in the hint affects only new devices, so delete it.
+            # IPv6 is disabled on the device. Delete it, so that changing only the default suffices too.
             if steps.device and error.errno == errno.EACCES:
                 self._delete(linkdump.get(self._netlink, want.name))
             hint = error.hint or HINTS.get(error.errno, "")
@@ -142,10 +142,7 @@ HINTS = {
     errno.EADDRINUSE: (
         "another program has the UDP port: set another [wireguard] port, then systemctl restart meshd"
     ),
-    errno.EACCES: (
-        "sysctl -w net.ipv6.conf.default.disable_ipv6=0, and the same line in /etc/sysctl.d: "
-        "the tunnel has IPv6"
-    ),
+    errno.EACCES: f"the tunnel needs IPv6; remove disable_ipv6 from /etc/sysctl.d, and run: {ENABLE_IPV6}",
     errno.EAFNOSUPPORT: "boot without ipv6.disable=1: the tunnel has IPv6",
 }
 """Advice for the operator, by errno."""

@@ -41,26 +41,33 @@ def requests(icmp):
     return found
 
 
-@pytest.mark.parametrize("number", [b"\0\0\0\0", b"\xff\xff\xb3\x32"], ids=["one carry", "two carries"])
-def test_one_answered_probe_of_each_size_is_enough(netns, icmp, server, monkeypatch, number):
-    monkeypatch.setattr(probe, "time", SimpleNamespace(monotonic=lambda: 0))
-    monkeypatch.setattr(os, "urandom", lambda _: number)
-    for port, mtu, sizes in ((0, 0, [36]), (0, 1401, [36, 1401]), (80, 0, []), (80, 1400, [36, 1400])):
-        assert netns.call(probe.try_path, HERE, THERE, port, mtu) == {
-            "answer": "answered",
-            "full": bool(mtu) or None,
-        }
-        assert requests(icmp) == [(HERE, size) for size in sizes]
-    assert netns.call(probe.try_path, HERE, THERE, 81, 1400) == {"answer": "refused", "full": None}
+@pytest.mark.parametrize("identifier", [b"\0\0", b"\xff\xff"])
+def test_loss_and_the_full_size_are_tested_only_with_an_mtu(netns, icmp, server, monkeypatch, identifier):
+    monkeypatch.setattr(os, "urandom", lambda _: identifier)
+    series = {"full": True, "sent": probe.SERIES, "lost": 0}
+    for port, mtu, sizes in ((0, 0, {36}), (0, 1401, {36, 1401}), (80, 0, set()), (80, 1400, {36, 1400})):
+        found = netns.call(probe.try_path, HERE, THERE, port, mtu)
+        assert found == {"answer": "answered", "full": None} | (series if mtu else {})
+        assert {size for _, size in requests(icmp)} == sizes
 
 
-def test_a_server_that_answers_no_ping_in_three_says_nothing_of_large_packets(
-    netns, icmp, server, monkeypatch
-):
-    monkeypatch.setattr(probe, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+def test_lost_pings_are_counted(netns):
+    netns.run(
+        "nft",
+        "table ip t { chain c { type filter hook input priority 0; icmp type echo-request numgen inc mod 4 0 drop; }; }",
+    )
+    found = netns.call(probe.try_path, HERE, THERE, 0, 1400)
+    assert (found["answer"], found["full"], found["lost"]) == ("answered", True, probe.SERIES // 4)
+
+
+def test_a_server_that_answers_no_ping_says_nothing_of_large_packets(netns, server):
     netns.call(Path("/proc/sys/net/ipv4/icmp_echo_ignore_all").write_text, "1")
     assert netns.call(probe.try_path, HERE, THERE, 80, 1400) == {"answer": "answered", "full": None}
-    assert requests(icmp) == [(HERE, 36)] * 3
+    assert netns.call(probe.try_path, HERE, THERE, 0, 1400) == {
+        "answer": "silent",
+        "full": None,
+        "other": True,
+    }
 
 
 def test_neither_its_own_request_nor_the_reply_to_another_answers_a_ping(netns, icmp, monkeypatch):

@@ -29,6 +29,11 @@ def host(netns):
         yield netns, kernel
 
 
+def ended(netns, kernel, name):
+    """End a watch, and keep each flow's stages and drop."""
+    return {flow: Sight(*sight[:2]) for flow, sight in netns.call(kernel.packets.end, name).items()}
+
+
 def probe(family, source, target, protocol=17):
     """A probe as it is within a VXLAN packet."""
     payload = (
@@ -64,7 +69,7 @@ def test_a_probe_in_a_tunnel_is_seen_up_to_the_rule_that_drops_it(host, family):
         for protocol in (17, 6):
             netns.call(kernel.packets.begin, "a", flows)
             send(netns, probe(family, source, target, protocol))
-            assert netns.call(kernel.packets.end, "a") == {"out": Sight(frozenset(stages), dropped)}
+            assert ended(netns, kernel, "a") == {"out": Sight(frozenset(stages), dropped)}
     assert "_watch_" not in netns.run("nft", "list", "tables").stdout
 
 
@@ -131,24 +136,7 @@ def test_a_routed_probe_is_seen_until_it_leaves_or_is_rejected(host, make_netns)
         netns.run("nft", "-f", "-", input=rules)
         netns.call(kernel.packets.begin, "a", flows)
         ends[0].run("ping", "-c", "1", "-W", "1", "10.2.0.2", check=False)
-        assert netns.call(kernel.packets.end, "a") == {"out": Sight(frozenset(stages), dropped)}
-
-
-@pytest.mark.parametrize(
-    ("family", "inner", "plain", "ping", "at"),
-    [
-        (4, "@th,336,32 0x{} @th,368,32 0x{} @th,312,8", "ip saddr 10.8.0.1 ip daddr 10.8.0.2", (1, "icmp"), 400),
-        (6, "@th,304,128 0x{} @th,432,128 0x{} @th,288,8", "ip6 saddr fd00::1 ip6 daddr fd00::2", (58, "icmpv6"), 560),
-    ],
-)  # fmt: skip
-def test_probes_are_pings_first_segments_and_datagrams_to_discard(family, inner, plain, ping, at):
-    inner = "udp dport 8472 " + inner.format(*(end.hex() for end in ENDS[family]))
-    assert packetwatch.in_tunnel(*ENDS[family], 8472) == [
-        f"{inner} {ping[0]}", f"{inner} 6 @th,{at + 104},8 & 2 == 2", f"{inner} 17 @th,{at + 16},16 9",
-    ]  # fmt: skip
-    assert packetwatch.bare(*ENDS[family]) == [
-        f"{plain} meta l4proto {ping[1]}", f"{plain} tcp flags & syn == syn", f"{plain} udp dport 9",
-    ]  # fmt: skip
+        assert ended(netns, kernel, "a") == {"out": Sight(frozenset(stages), dropped)}
 
 
 def test_packets_between_hosts_are_matched_by_the_peers_address_and_the_receivers_port():
@@ -169,12 +157,12 @@ def test_a_watch_marks_up_to_a_quota_at_the_first_hooks_and_sees_its_own_packets
     )
     netns.call(kernel.packets.begin, "a", FLOWS)
     listed = netns.run("nft", "-s", "list", "ruleset").stdout
-    assert [listed.count(text) for text in ("quota 64 kbytes", "goto m_out", "_dead")] == [2, 4, 0]
+    assert [listed.count(text) for text in ("quota 64 kbytes", "goto m_out", "_dead")] == [2, 5, 0]
     netns.call(kernel.packets.begin, "b", {"other": ["udp dport 1"]})
     send(netns, b"")
     assert netns.call(kernel.packets.end, "b") == {}
     dropped = "'udp dport 4789 counter drop' in chain input of table inet other"
-    assert netns.call(kernel.packets.end, "a") == {"out": Sight({"sent", "leaves", "arrives"}, dropped)}
+    assert ended(netns, kernel, "a") == {"out": Sight({"sent", "leaves", "arrives"}, dropped)}
     assert netns.call(kernel.packets.end, "a") == {}
     assert netns.run("nft", "list", "tables").stdout == "table inet other\n"
 
@@ -188,7 +176,7 @@ def test_each_flow_is_seen_by_any_of_its_matches_with_the_first_rule_that_droppe
     )
     for size in range(3):
         send(netns, bytes(size))
-    assert netns.call(kernel.packets.end, "a") == {
+    assert ended(netns, kernel, "a") == {
         "out": Sight({"sent", "leaves", "arrives", "taken"}),
         "back": Sight(
             {"sent", "leaves", "arrives"}, "'udp length 9 drop' in chain input of table inet other"
@@ -221,7 +209,7 @@ def test_a_watch_that_cannot_begin_keeps_no_socket(host, monkeypatch, table):
         netns.call(kernel.packets.begin, "a", FLOWS)
 
 
-def test_a_frame_that_a_bridge_drops_has_reached_no_stage(host):
+def test_a_frame_that_a_bridge_drops_has_only_entered_it(host):
     netns, kernel = host
     netns.run("ip", "-batch", "-", input="""
         link add br0 up type bridge
@@ -238,9 +226,7 @@ def test_a_frame_that_a_bridge_drops_has_reached_no_stage(host):
         out.send(
             frames.ether(b"\4" * 6, b"\2" * 6, frames.IP, frames.ip4(*ENDS[4], frames.udp(1, PORT, b"")))
         )
-    assert netns.call(kernel.packets.end, "a") == {
-        "out": Sight(dropped="'drop' in chain c of table bridge other")
-    }
+    assert ended(netns, kernel, "a") == {"out": Sight({"port_in"}, "'drop' in chain c of table bridge other")}
 
 
 def test_a_socket_that_keeps_failing_ends_the_trace_with_an_error_and_leaves_no_table(host, monkeypatch):

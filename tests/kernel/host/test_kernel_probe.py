@@ -27,13 +27,13 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
             return within(lambda: probe.try_path(source, target, port, mtu))
 
     for source, target in (("10.8.0.1", "10.8.0.2"), ("fd00::1", "fd00::2")):
-        assert found(source, target, mtu=1500) == {"answer": "answered", "full": True}
+        assert found(source, target, mtu=1500) == {"answer": "answered", "full": True, "sent": 40, "lost": 0}
         assert found(source, target, mtu=1501)["full"] is False
         assert found(source, target, port=80) == {"answer": "refused", "full": None}
     assert found("10.8.0.1", "192.0.2.9")["answer"] == "unreachable"
     assert one.call(found, "10.8.0.1", "10.8.0.2")["answer"] == "answered"  # asked from within
     two.run("ip", "link", "set", "eth0", "mtu", "1300")
-    assert found("10.8.0.1", "10.8.0.2", mtu=1500) == {"answer": "answered", "full": False}
+    assert found("10.8.0.1", "10.8.0.2", mtu=1500)["full"] is False
     two.run("ip", "address", "flush", "dev", "eth0")
     assert found("10.8.0.1", "10.8.0.2")["answer"] == "silent"
     with probe.namespace_of({"id": "", "mac": "02:00:00:00:00:00", "ip": "10.8.0.1"}) as nowhere:

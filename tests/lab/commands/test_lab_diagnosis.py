@@ -1,86 +1,134 @@
-"""What doctor, report, capture and top say of real hosts."""
+"""`meshctl trace` names the cause of each breakage at the first try, and traffic flows after its remedy."""
 
-import base64
-import os
+import json
 import re
-import signal
 import subprocess
-import tarfile
-from pathlib import Path
+import sys
+from contextlib import ExitStack, contextmanager
+from ipaddress import ip_interface
 
-from meshctl.lab.cluster import Lab
-from meshctl.lab.host import SETTLE_S, wait_for
-from tests.lab.labtools import Attach, NewNetwork
+import pytest
 
+from meshctl.lab import wires
+from meshctl.lab.host import wait_for
+from tests.lab.commands.breakages import BREAKAGES
 
-def test_doctor_names_what_fails_here_and_elsewhere(lab3: Lab) -> None:
-    first, second, third = lab3.hosts
-    assert {each["state"] for each in first.json("doctor")} <= {"ok", "absent", "warn"}
-    third.kill()
-    wait_for("it is noticed", 60, lambda: first.status()["cluster"]["failed"] == 1)
-    found = {each["check"]: each for each in first.json("doctor")}
-    assert found["hosts"]["state"] == "warn"
-    assert found["hosts"]["detail"] == "2 alive; failed: host3"
-    (said,) = first.get("doctor", host="host3")
-    assert (said["host"], said["check"], said["state"]) == ("host3", "daemon", "fail")
-    assert first.meshctl("doctor", "--host", "host3").returncode == 1
-    assert {each["host"] for each in first.get("doctor", all="1")} == {"host1", "host2"}
-    third.start()
-    third.wait_alive(3)
-    (second.dir / "state" / "keyring").chmod(0o644)
-    wait_for(
-        "an open key is told of", SETTLE_S,
-        lambda: any(each["check"] == "keys" and each["state"] == "warn" and each["remedy"].startswith("chmod 600") for each in first.get("doctor", host="host2")),
-    )  # fmt: skip
-    (second.dir / "state" / "keyring").chmod(0o600)
+QUICK = ("route via nobody", "far port", "input", "exit node", "loss")
+SERVER = """
+import socket, sys
+server = socket.create_server((sys.argv[1], int(sys.argv[2])))
+print(flush=True)
+while True: server.accept()[0].close()
+"""
 
 
-def test_a_report_has_all_hosts_and_no_key(lab3: Lab, tmp_path: Path) -> None:
-    first = lab3.hosts[0]
-    secrets = set()
-    for host in lab3.hosts:
-        for line in (host.dir / "state" / "keyring").read_text().split():
-            key = base64.b64decode(line.partition(":")[2])
-            secrets |= {key, key.hex().encode(), base64.b64encode(key), base64.urlsafe_b64encode(key)}
-        identity = (host.dir / "state" / "identity").read_text()
-        for value in re.findall(r'"(?:secret|key)": "([0-9a-f]{64})"', identity):
-            secrets |= {value.encode(), bytes.fromhex(value), base64.b64encode(bytes.fromhex(value))}
-    assert len(secrets) > 12
-    file = tmp_path / "report.tgz"
-    said = first.json("report", "--all", str(file))
-    assert said["hosts"] == ["host1", "host2", "host3"]
-    with tarfile.open(file) as archive:
-        contents = {name: archive.extractfile(name).read() for name in archive.getnames()}  # type: ignore[union-attr]
-    for host in said["hosts"]:
-        assert b'"in_sync"' in contents[f"meshd-report/{host}/status.json"]
-        assert b"table inet meshd" in contents[f"meshd-report/{host}/firewall.txt"]
-    assert [name for name, text in contents.items() if any(secret in text for secret in secrets)] == []
+class Site:
+    """The containers web and near on host1, and db on host2."""
 
+    def __init__(self, lab):
+        one, two, _ = lab.hosts
+        self.lab, self.host = lab, one
+        self.enter = {host.name: host.argv() for host in lab.hosts} | {
+            "lan": ["ip", "netns", "exec", lab.lan]
+        }
+        network = one.json("network", "create", "blue", "--ipv6")
+        two.wait_network("blue")
+        self.words = {"vxlan": f"mv{network['id'][:8]}", "bridge": f"mo{network['id'][:8]}"}
+        for name, host in (("web", one), ("near", one), ("db", two)):
+            namespace = lab.container(name)
+            self.enter[name] = ["ip", "netns", "exec", namespace]
+            made = host.json("attach", "blue", "--netns", f"/run/netns/{namespace}", "--name", name)
+            v4, v6 = sorted(map(ip_interface, made["ips"]), key=lambda each: each.version)
+            self.words |= {
+                name: v4.ip,
+                f"{name}6": v6.ip,
+                f"{name}_mac": made["mac"],
+                f"{name}_port": f"mh{made['id'][:8]}",
+            }
+        self.words |= {
+            "subnet": v4.network, "bits": v4.network.prefixlen, "gateway": v4.network[1], "nobody": v4.network[-2],
+            "bits6": v6.network.prefixlen, "gateway6": v6.network[1],
+            "host1_mac": json.loads(one.run("ip", "-j", "link", "show", "eth0").stdout)[0]["address"],
+            "lan_mac": json.loads(wires.ip("-j", "-n", lab.lan, "link", "show", "br0"))[0]["address"],
+        }  # fmt: skip
 
-def test_packets_of_an_endpoint_are_captured_and_counted(
-    lab3: Lab, new_network: NewNetwork, attach: Attach, tmp_path: Path
-) -> None:
-    first, second, _ = lab3.hosts
-    name = new_network()
-    here, there = attach(first, name), attach(second, name)
-    file = tmp_path / "packets"
-    watching = subprocess.Popen(
-        first.argv("meshctl", "capture", here.name, "-w", str(file), "icmp"),
-        env=first.environment(), stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
-    )  # fmt: skip
-    try:
-        wait_for("it listens", SETTLE_S, lambda: file.exists() and file.stat().st_size > 0)
-        subprocess.run(
-            ["ip", "netns", "exec", there.ns, "ping", "-c", "10", "-i", "0.2", here.v4],
-            check=True,
-            capture_output=True,
+    def shell(self, where, line):
+        return subprocess.run(
+            [*self.enter[where], "sh", "-c", line], capture_output=True, text=True, check=False
         )
-        rates = first.json("top", "--times", "1", "--every", "1s")["endpoints"]
+
+    def run(self, script, *, check):
+        for line in script.format(**self.words).splitlines():
+            done = self.shell(*line.split(": ", 1))
+            assert not (check and done.returncode), f"{line}: {done.stderr}"
+
+    def trace(self, arguments):
+        done = self.host.meshctl("-o", "json", "trace", *arguments.format(**self.words).split())
+        assert not done.stderr
+        return json.loads(done.stdout)
+
+    def flows(self, arguments):
+        """Test a path without meshctl: five full-size pings, or a connection."""
+        source, target, *port = arguments.format(**self.words).split()
+        address = self.words.get(target, target)
+        if port:
+            test = f"{sys.executable} -Sc \"import socket; socket.create_connection(('{address}', {port[1]}), 1)\""
+        else:
+            test = f"ping -q -M do -s 1400 -c 5 -i 0.01 -W 1 {address} | grep ' 5 received'"
+        return not self.shell(source, test).returncode
+
+    @contextmanager
+    def serving(self, name, address, port):
+        command = [*self.enter[name], sys.executable, "-Sc", SERVER, address, str(port)]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+            try:
+                assert server.stdout.readline()
+                yield
+            finally:
+                server.kill()
+
+
+@pytest.fixture(scope="module")
+def site(lab3):
+    made = Site(lab3)
+    with ExitStack() as servers:
+        for name in ("near", "db"):
+            servers.enter_context(made.serving(name, "", 80))
+        yield made
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in BREAKAGES]
+)
+def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
+    case = BREAKAGES[name]
+    wait_for("the path works", 40, lambda: site.flows(case.trace))
+    try:
+        site.run(case.script, check=True)
+        found = site.trace(case.trace)
+        shown = "\n".join(
+            f"{step['step']} {step['state']}: {step['detail']} {step['remedy']}" for step in found["steps"]
+        )
+        assert not found["ok"], shown
+        assert re.search(case.verdict.format(**site.words), found["verdict"]), shown
+        step = next(step for step in found["steps"] if step["state"] == "wrong")
+        assert bool(step["command"]) == case.command, shown
+        if case.command:
+            assert found["remedy"].endswith(step["command"])
+            done = site.shell(step["inside"] or step["host"], step["command"])
+            assert not done.returncode, f"{step['command']}: {done.stderr}"
+        else:
+            site.run(case.undo, check=True)
+        wait_for(f"traffic flows after: {found['remedy']}", 15, lambda: site.flows(case.trace))
     finally:
-        os.killpg(watching.pid, signal.SIGINT)
-        watching.wait()
-    assert here.name in {each["name"] for each in rates}
-    shown = subprocess.run(
-        ["tcpdump", "-n", "-r", str(file)], capture_output=True, text=True, check=True
-    ).stdout
-    assert shown.count("ICMP echo reply") == 10
+        site.run(case.undo, check=False)
+
+
+@pytest.mark.long
+def test_a_service_that_listens_only_on_localhost_is_told_from_one_that_is_not_running(site):
+    trace = "web near --port 81"
+    assert site.trace(trace)["verdict"] == "nothing listens on port 81 of near"
+    with site.serving("near", "127.0.0.1", 81):
+        assert site.trace(trace)["verdict"].endswith("the service listens only on 127.0.0.1")
+    with site.serving("near", str(site.words["near"]), 81):
+        assert site.trace(trace)["ok"]

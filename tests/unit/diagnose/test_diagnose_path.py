@@ -3,17 +3,21 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.diagnose.path import (
+from meshd.diagnose.facts import (
+    Device,
     End,
     Facts,
     Interface,
     Path,
     Reply,
+    Route,
+    Rule,
     Seen,
     Silence,
-    judge,
-    judge_hosts,
+    Survey,
+    Underlay,
 )
+from meshd.diagnose.path import judge, judge_hosts
 
 WEB = End("web", "10.1.0.2", "aa", "02:01", "h1", "host1")
 DB = End("db", "10.1.0.3", "bb", "02:02", "h2", "host2")
@@ -48,6 +52,9 @@ def seen(facts, **flows):
     return {"seen": {**facts.seen, **flows}}
 
 
+ARRIVES = seen(THERE, out=Seen(frozenset({"arrives"})))
+CONNTRACK = {"net.netfilter.nf_conntrack_count": 1000, "net.netfilter.nf_conntrack_max": 1000}
+LEGACY = tuple(Rule("iptables-legacy", "filter", chain) for chain in ("OUTPUT", "INPUT"))
 BROKEN = {
     "web's interface eth0 is down": broken(with_end(WEB, up=False)),
     "db's interface eth0 is down": broken(there=with_end(DB, up=False)),
@@ -65,8 +72,8 @@ BROKEN = {
     f"host2 drops packets from db to web: {RULE}": broken(there=seen(THERE, back_bare=Seen(frozenset(), RULE))),
     "UDP 4789 from host1 to host2 is lost on the way": broken(there=seen(THERE, out=Seen())),
     "UDP 4789 from host2 to host1 is lost on the way": broken(seen(HERE, back=Seen())),
-    "host2 drops UDP 4789 by a firewall that is not nftables": broken(there=seen(THERE, out=Seen(frozenset({"arrives"})))),
-    "host1 drops UDP 4789 by a firewall that is not nftables": broken(seen(HERE, out=Seen(frozenset({"sent"}))), seen(THERE, out=Seen())),
+    "db does not answer web; the cause is unknown: UDP 4789 arrives at host2 and disappears": broken(there=seen(THERE, out=Seen(frozenset({"arrives"})))),
+    "db does not answer web; the cause is unknown: UDP 4789 disappears in the output path of host1": broken(seen(HERE, out=Seen(frozenset({"sent"}))), seen(THERE, out=Seen())),
     "the path from host1 to host2 carries 1400 bytes, and blue needs 1500": broken({"carried": 1400}, reply=Reply("answered", full=False)),
     "db answers small packets, and none of 1450 bytes": broken(reply=Reply("answered", full=False)),
     "host1's card computes wrong checksums": broken({"checksums": "host1's card computes wrong checksums"}),
@@ -74,7 +81,7 @@ BROKEN = {
         seen(HERE, sealed_out=LEFT), seen(THERE, out=Seen()), wireguard_port=17947
     ),
     "nothing listens on port 80 of db": broken(reply=Reply("refused"), port=80),
-    "db does not answer its own host": broken(there={"answer": "unreachable"}),
+    "db does not answer its own host": broken(there={"answer": "unreachable"}, reply=None),
     "host2 is off": broken(facts={"h1": HERE, "h2": Silence("host2 is off")}),
     "host2 is no member of the cluster any more: it was forgotten or expelled": broken(target=replace(DB, host_state="forgotten")),
     "network blue is internal": broken(barred=("network blue is internal", "attach web to another network too")),
@@ -82,15 +89,52 @@ BROKEN = {
     "host2's kernel is not as it should be: fdb": broken(there={"rows": ("fdb",)}),
     "host2's card computes wrong checksums": broken(there={"checksums": "host2's card computes wrong checksums"}),
     "host2 drops packets from web to db: bridged": broken(there=seen(THERE, out_bare=Seen(dropped="bridged"))),
-    "db does not answer web": broken(),
+    "db does not answer web; the cause is unknown; ruled out: the containers' interfaces": broken(),
+    "host1 uses the VXLAN port 4789, and host2 uses 8472": broken(underlays={"h1": Underlay(vxlan_port=4789), "h2": Underlay(vxlan_port=8472)}),
+    "host2's end of the encrypted tunnel (WireGuard) is down: no device": broken(there={"tunnel": ("no device", "")}, wireguard_port=17947),
+    "host2's conntrack table is full": broken(there={**ARRIVES, "survey": Survey(settings=CONNTRACK)}),
+    "host2 drops UDP 4789: the policy of chain INPUT": broken(there={**ARRIVES, "survey": Survey(legacy=LEGACY)}),
+    "host1's eth0 has no carrier": broken(
+        {"survey": Survey({"underlay": Device("eth0", carrier=False)})}, seen(THERE, out=Seen())
+    ),
 }  # fmt: skip
 
 
 @pytest.mark.parametrize("verdict", BROKEN)
 def test_what_is_wrong_is_named_with_a_remedy(verdict):
     found = judge(BROKEN[verdict])
-    assert (found.ok, found.verdict) == (False, verdict)
+    assert (found.ok, found.verdict[: len(verdict)]) == (False, verdict)
     assert found.remedy or verdict == "host2 is off"
+
+
+def test_counters_and_odd_routes_are_not_blamed_where_the_probes_passed():
+    odd = Route(
+        "192.0.2.2",
+        "unicast",
+        "eth1",
+        "198.51.100.1",
+        "192.0.2.2/32",
+        subnet="192.0.2.0/24",
+        subnet_device="eth0",
+    )
+    noisy = {
+        "survey": Survey(
+            routes={"tunnel": odd, "control": odd},
+            legacy=LEGACY,
+            settings=CONNTRACK,
+            counters={"XfrmInError": 1},
+        )
+    }
+    assert "the cause is unknown" in judge(broken(noisy, noisy)).verdict
+    assert judge(broken(noisy, noisy | seen(THERE, out=Seen()))).verdict.endswith("is lost on the way")
+
+
+def test_loss_is_not_blamed_on_the_mtu():
+    found = judge(broken({"carried": 1400}, reply=Reply("answered", sent=40, lost=12)))
+    assert found.verdict.startswith(
+        "12 of 40 pings (30%) are lost: db answers only some packets; the cause is unknown"
+    )
+    assert judge(broken(reply=Reply("answered", sent=40, lost=1))).ok
 
 
 @pytest.mark.parametrize(
@@ -127,11 +171,11 @@ def test_without_a_probe_nothing_is_claimed_that_was_not_seen():
 @pytest.mark.parametrize(
     "stages, dropped, verdict",
     [
-        ({"arrives"}, "", "host1 does not forward packets from web to 192.0.2.9"),
+        ({"arrives"}, "", "host1 receives packets from web to 192.0.2.9 and does not forward them"),
         (
             {"arrives", "routed"},
             "",
-            "host1 drops packets from web to 192.0.2.9 by a firewall that is not nftables",
+            "the cause is unknown",
         ),
         ({"arrives", "routed"}, RULE, f"host1 drops packets from web to 192.0.2.9: {RULE}"),
         ({"arrives", "routed", "leaves"}, "", "192.0.2.9 does not answer web"),
@@ -140,7 +184,8 @@ def test_without_a_probe_nothing_is_claimed_that_was_not_seen():
 def test_the_way_out_of_the_cluster_ends_at_the_host(stages, dropped, verdict):
     facts = replace(HERE, carried=0, seen={"out_bare": Seen(frozenset(stages), dropped)})
     found = judge(replace(PATH, target=OUTSIDE, facts={"h1": facts}, reply=SILENT))
-    assert (found.ok, found.verdict) == (False, verdict)
+    assert not found.ok
+    assert verdict in found.verdict
 
 
 def test_two_endpoints_of_one_host_need_no_tunnel():
@@ -177,8 +222,8 @@ def lines(verdict):
 
 
 ALL_STEPS = [
-    "from: ok host1", "to: ok host2", "interface: ok host1", "record: ok", "kernel: ok host1", "kernel: ok host2",
-    "UDP 4789: ok host2", "interface: ok host2", "answer: ok host2", "UDP 4789: ok host1", "mtu: ok host1", "mtu: ok host2",
+    "from: ok host1", "to: ok host2", "interface: ok host1", "interface: ok host2", "record: ok", "kernel: ok host1",
+    "kernel: ok host2", "UDP 4789: ok host2", "UDP 4789: ok host1", "answer: ok host2", "mtu: ok host1", "mtu: ok host2",
     "reply: unknown host1",
 ]  # fmt: skip
 NEAR = replace(DB, host="h1", host_name="host1")
@@ -202,7 +247,7 @@ def test_steps_are_in_the_order_of_a_packets_way():
         (replace(PATH, facts={"h1": Silence("off"), "h2": Facts(VERSIONS)}), ["kernel: ok host2", "daemon: wrong host1"]),
         (replace(PATH, target=NEAR, facts={"h1": Silence("off")}), ["daemon: wrong host1"]),
         (broken({"checksums": "wrong", **seen(HERE, out_bare=CAME)}, target=NEAR), ["interface: ok host1", "kernel: ok host1"]),
-        (broken(seen(HERE, back_bare=NOT_TAKEN), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1"]),
+        (broken(seen(HERE, back_bare=NOT_TAKEN), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "firewall: wrong host1"]),
         (broken(seen(HERE, out_bare=LEFT), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "outside: ok host1"]),
         (broken(seen(HERE, out_bare=NOT_TAKEN), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "firewall: wrong host1"]),
         (replace(PATH, facts={"h1": Facts(VERSIONS), "h2": Facts({"aa": (0, 3)})}), ["record: ok", "kernel: ok host1", "kernel: ok host2"]),
@@ -214,35 +259,24 @@ def test_there_is_no_step_for_what_is_not_known_or_not_on_the_way(path, steps):
 
 
 @pytest.mark.parametrize(
-    ("path", "instead", "step", "remedy"),
+    ("path", "step", "remedy"),
     [
-        (broken(with_end(WEB, up=False)), 2, "interface: wrong host1", "in the container: ip link set eth0 up"),
-        (broken({"versions": {"aa": (0, 3)}}), 3, "record: wrong host1", "on host1: meshctl ping host2"),
-        (broken(there={"rows": ("fdb",)}), 5, "kernel: wrong host2", "on host2: meshctl diff; journalctl -u meshd"),
-        (broken(seen(HERE, out=NOT_SENT), seen(THERE, out=Seen())), 6, "firewall: wrong host1", "accept UDP 4789 before it"),
-        (broken(there=seen(THERE, out=NOT_TAKEN)), 6, "firewall: wrong host2", "accept UDP 4789 before it"),
-        (broken(seen(HERE, out=Seen(frozenset({"sent"}))), seen(THERE, out=Seen())), 6, "firewall: wrong host1", "-S OUTPUT"),
-        (broken(there=seen(THERE, out=Seen(frozenset({"arrives"})))), 6, "firewall: wrong host2", "-S INPUT"),
+        (broken(with_end(WEB, up=False)), "interface: wrong host1", "namespace on host1: ip link set eth0 up"),
+        (broken({"versions": {"aa": (0, 3)}}), "record: wrong host1", "on host1: meshctl ping host2"),
+        (broken(there={"rows": ("fdb",)}), "kernel: wrong host2", "on host2: meshctl diff; journalctl -u meshd"),
+        (broken(seen(HERE, out=NOT_SENT), seen(THERE, out=Seen())), "firewall: wrong host1", "accept UDP 4789 before it"),
+        (broken(there=ARRIVES), "probes: wrong host2", "meshctl capture"),
         (broken(seen(HERE, sealed_out=NOT_SENT, out=Seen()), seen(THERE, out=Seen()), wireguard_port=17947),
-         6, "firewall: wrong host1", "accept UDP 17947 before it"),
-        (broken(there={"answer": "silent"}, port=80), 8, "answer: wrong host2", "routes in the container"),
-        (broken(there={"answer": "refused"}, port=80), 8, "port: wrong host2", "10.1.0.3 and not on 127.0.0.1"),
-        (broken(there={"carried": 1499}), 11, "mtu: wrong host2", "--mtu 1449"),
+         "firewall: wrong host1", "accept UDP 17947 before it"),
+        (broken(there={"answer": "silent"}, port=80), "answer: wrong host2", "output and input chains"),
+        (broken(there={"answer": "refused"}, port=80), "port: wrong host2", "and not on 127.0.0.1"),
+        (broken(there={"carried": 1499}), "mtu: wrong host2", "--mtu 1449"),
     ],
 )  # fmt: skip
-def test_one_fault_makes_one_step_wrong(path, instead, step, remedy):
+def test_one_fault_makes_one_step_wrong(path, step, remedy):
     found = judge(replace(path, reply=None))
-    assert lines(found) == [*ALL_STEPS[:instead], step, *ALL_STEPS[instead + 1 :]]
+    assert [line for line in lines(found) if "wrong" in line] == [step]
     assert found.remedy.endswith(remedy)
-
-
-def test_where_nothing_else_is_wrong_the_far_end_is_to_be_looked_at():
-    assert (
-        judge(broken(reply=Reply("refused"))).remedy == "look at firewall and routes in the container of db"
-    )
-    outside = judge(broken(target=OUTSIDE))
-    assert outside.remedy == "look at what is behind host1, from there: ping 192.0.2.9"
-    assert outside.steps[1].detail == "192.0.2.9"
 
 
 def test_an_answer_that_says_nothing_of_large_packets_is_a_proof():
@@ -278,8 +312,8 @@ def test_of_many_faults_each_has_its_step_and_the_first_is_the_verdict():
     here, there = ({**faults, **with_end(end, up=False), "versions": {end.id: (0, 1)}} for end in (WEB, DB))
     found = judge(broken(here, there, reply=Reply("unreachable")))
     assert [f"{step.step} {step.host[-1]}" for step in found.steps if step.state == "wrong"] == [
-        "interface 1", "route 1", "record 1", "record 2", "kernel 1", "kernel 2", "interface 2", "answer 2", "mtu 1", "mtu 2",
-        "checksums 1", "checksums 2", "reply 1",
+        "interface 1", "interface 2", "record 1", "record 2", "kernel 1", "kernel 2", "route 1", "checksums 1", "checksums 2",
+        "reply 1",
     ]  # fmt: skip
     assert found.verdict == "web's interface eth0 is down"
 
@@ -298,5 +332,5 @@ def test_an_encrypted_tunnel_and_what_is_inside_are_followed_both_ways():
         seen(HERE, sealed_out=LEFT), seen(THERE, sealed_out=CAME, sealed_back=LEFT), wireguard_port=17947
     )
     assert [line for line in lines(judge(path)) if line.startswith("UDP")] == [
-        "UDP 17947: ok host2", "UDP 4789: ok host2", "UDP 17947: wrong", "UDP 4789: ok host1",
+        "UDP 17947: ok host2", "UDP 4789: ok host2", "UDP 17947: wrong",
     ]  # fmt: skip

@@ -6,8 +6,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.diagnose.evidence import BEGIN, END, LOOK
-from meshd.diagnose.path import End, Facts, Reply, Seen
+from meshd.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
+from meshd.diagnose.facts import End, Facts, Reply, Seen
 from meshd.diagnose.trace import Ends, PingRequest, TraceRequest, ends, ping, trace
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
@@ -111,7 +111,7 @@ async def site(monkeypatch):
 async def test_an_end_is_found_by_name_alias_address_or_id(site, text):
     web = End("web", "10.1.0.2", "aa" * 16, "02:00:00:00:00:aa", site.one.me.hex(), "host1", "alive")
     db = End("db", "10.1.0.3", "bb" * 16, "02:00:00:00:00:bb", site.two.me.hex(), "host2", "alive")
-    assert await ends(site.one, text, "web") == Ends(db, web, False, 1450)
+    assert await ends(site.one, text, "web") == Ends(db, web, False, 1450, local=[web.id])
 
 
 async def test_a_whole_id_comes_before_a_name_and_a_name_before_the_beginning_of_an_id(site):
@@ -166,7 +166,9 @@ async def test_a_host_is_asked_only_where_the_network_lets_packets_pass(site, ne
     site.change(**network)
     site.put("new", 1, site.two, "10.2.0.2", network=b"n" * 16)
     assert (await site.trace(target)).verdict == (barred or f"nothing wrong was found up to {target}")
-    assert site.asked == ([] if barred else [("host1", BEGIN), ("host1", LOOK), ("host1", END)])
+    assert site.asked == (
+        [] if barred else [("host1", BEGIN), ("host1", LOOK), ("host1", END), ("host1", EXAMINE)]
+    )
 
 
 @pytest.mark.parametrize("reply", [None, Reply("silent"), Reply("answered", full=False)])
@@ -176,7 +178,7 @@ async def test_both_hosts_watch_before_either_probes_and_then_tell_what_they_saw
     site.one.settings = replace(site.one.settings, vxlan=replace(site.one.settings.vxlan, port=4790))
     site.answers["host1", END] = {"out": Seen(frozenset({"sent", "leaves"}))}
     assert (await site.trace("db", 80, reply)).verdict == "UDP 4790 from host1 to host2 is lost on the way"
-    assert [name for _, name in site.asked] == [BEGIN, BEGIN, LOOK, LOOK, END, END]
+    assert [name for _, name in site.asked] == [BEGIN, BEGIN, LOOK, LOOK, END, END, EXAMINE, EXAMINE]
     asked = site.question
     assert (asked.network, len(asked.watch), asked.port, asked.internal) == (site.blue.hex(), 8, 80, internal)
 
@@ -187,7 +189,7 @@ async def test_nothing_is_watched_on_a_path_that_answers(site):
 
 
 @pytest.mark.parametrize(
-    ("at", "asked"), [(BEGIN, [BEGIN]), (LOOK, [BEGIN, LOOK]), (END, [BEGIN, LOOK, END])]
+    ("at", "asked"), [(BEGIN, [BEGIN]), (LOOK, [BEGIN, LOOK]), (END, [BEGIN, LOOK, END, EXAMINE])]
 )
 async def test_a_host_that_falls_silent_is_asked_no_more(site, at, asked):
     site.answers["host1", at] = Unavailable("too slow", "try again")

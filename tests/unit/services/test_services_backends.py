@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.diagnose import services as traced
-from meshd.diagnose.path import Reply
+from meshd.diagnose.facts import Reply
 from meshd.diagnose.trace import TraceRequest
 from meshd.dns import message
 from meshd.dns.zone import Client, Zone

@@ -8,7 +8,7 @@ import pytest
 from meshctl.namespaces import probe
 
 ENDS = {
-    "source": {"ip": "10.1.0.2", "mac": "02:01"},
+    "source": {"id": "a1", "ip": "10.1.0.2", "mac": "02:01"},
     "target": {"id": "", "ip": "192.0.2.9"},
     "here": False,
     "mtu": 1450,
@@ -69,10 +69,10 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
         yield
         watched.extend([*path, *daemon.asked()[before:]])
 
-    namespaces = {mac: lambda work: {"inside": work()}}
+    namespaces = {mac: lambda work: work()}
     monkeypatch.setattr(os, "geteuid", lambda: user)
     monkeypatch.setattr(probe, "namespace_of", lambda end: contextlib.nullcontext(namespaces.get(end["mac"])))
-    monkeypatch.setattr(probe, "try_path", lambda *path: path)
+    monkeypatch.setattr(probe, "try_path", lambda *path: {"answer": [*path], "full": None})
     monkeypatch.setattr(probe, "going_on", going_on)
     ends = ENDS | {"here": here, "target": {"id": target, "ip": "192.0.2.9"}}
     steps = [{**STEPS[0], "state": "unknown"}, {**STEPS[0], "state": "newer"}]
@@ -80,5 +80,8 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
     lines = meshctl("trace", "web", "db", *flags).stdout.splitlines()
     assert [line.split()[1] for line in lines[1:3]] == ["?", "newer"]
     _, asked = daemon.requests
-    assert (asked.body["port"], asked.body.get("reply")) == (80 if flags else 0, tried and {"inside": tried})
-    assert watched == ([*tried[:3], "POST /v1/trace"] if tried else [])
+    assert (asked.body["port"], asked.body.get("reply")) == (
+        80 if flags else 0,
+        tried and {"answer": tried, "full": None},
+    )
+    assert watched == ([*tried[:3], 0, "POST /v1/trace"] if tried else [])

@@ -1,0 +1,344 @@
+"""Names the reasons for which a namespace loses packets, each with the command that removes it. No I/O.
+
+Each function examines one kind of evidence and yields a failed step only for a fault that the evidence shows.
+Counters also count other traffic, so journey.py consults them only where the probes disappeared.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_address, ip_network
+from typing import Literal, NamedTuple
+
+from meshd import shell
+from meshd.diagnose.facts import Device, End, Route, Rule, Seen, Step, Survey
+from meshd.plan.names import MARK
+
+OWN_TABLE = re.compile(rf" of table \w+ {MARK}([-_]\w+)*$")
+IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
+IPTABLES_TABLES = ("filter", "raw", "mangle", "nat", "security")
+MAIN_TABLE = 254
+ARP_IGNORE_ALL = 8
+CONNTRACK_FULL = 0.99  # entries expire all the time, so a full table is rarely exactly full
+
+
+class Place(NamedTuple):
+    """A network namespace: a host's, or that of the endpoint ``inside`` on the host."""
+
+    host: str
+    inside: str = ""
+
+    @classmethod
+    def of(cls, end: End) -> "Place":
+        """Return the namespace of an end's container."""
+        return cls(end.host_name, end.name)
+
+    def __str__(self) -> str:
+        return self.inside or self.host
+
+    def fault(self, step: str, detail: str, *command: object, hint: str = "") -> Step:
+        """Return a failed step in this namespace. ``command`` has the words of its remedy."""
+        return self.fault_line(step, detail, shell.command(*command), hint)
+
+    def fault_line(self, step: str, detail: str, command: str, hint: str = "") -> Step:
+        """Like ``fault``, for a command line that is already quoted."""
+        where = f"in {self.inside}'s network namespace on {self.host}" if self.inside else f"on {self.host}"
+        remedy = where + (f", {hint}" if hint else "") + (f": {command}" if command else "")
+        return Step(step, "wrong", detail, self.host, remedy, command, self.inside)
+
+
+class Traffic(NamedTuple):
+    """Packets that a firewall must accept."""
+
+    label: str
+    nft: str = ""  # an nft match for them; "" if no command can be given
+    iptables: str = ""  # the same as arguments of iptables
+
+    @classmethod
+    def udp(cls, port: int) -> "Traffic":
+        """Describe the packets to a UDP port."""
+        return cls(f"UDP {port}", f"udp dport {port}", f"-p udp --dport {port}")
+
+    @classmethod
+    def between(cls, one: str, other: str) -> "Traffic":
+        """Describe the packets between two addresses, in both directions."""
+        ip, both = "ip6" if ":" in one else "ip", f"{one},{other}"
+        return cls(
+            "these packets", f"{ip} saddr {{ {both} }} {ip} daddr {{ {both} }}", f"-s {both} -d {both}"
+        )
+
+    @classmethod
+    def of(cls, direction: Literal["from", "to"], address: str) -> "Traffic":
+        """Describe all packets from or to an address."""
+        field, option = ("saddr", "-s") if direction == "from" else ("daddr", "-d")
+        return cls(
+            "these packets", f"{'ip6' if ':' in address else 'ip'} {field} {address}", f"{option} {address}"
+        )
+
+    @classmethod
+    def resolution(cls, address: str) -> "Traffic":
+        """Describe ARP or, for an IPv6 address, neighbour discovery."""
+        if ":" in address:
+            nft = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
+            return cls("neighbour discovery", nft, "-p ipv6-icmp")
+        return cls("ARP", "arp operation { request, reply }")
+
+
+# --- firewalls ----------------------------------------------------------------------------------------------
+
+
+def dropped(place: Place, seen: Seen, what: str, traffic: Traffic) -> Iterator[Step]:
+    """Name the nftables rule that dropped a probe."""
+    if not seen.dropped:
+        return
+    detail = f"{place} drops {what}: {seen.dropped}"
+    if OWN_TABLE.search(seen.dropped):
+        remedy = "meshd itself keeps these apart: see who reaches whom in docs/networks.md"
+        yield Step("firewall", "wrong", detail, place.host, remedy)
+        return
+    policy = seen.dropped.startswith("policy ")
+    hint = (
+        f"accept {traffic.label} in that chain"
+        if policy
+        else f"delete that rule, or accept {traffic.label} before it"
+    )
+    yield place.fault_line("firewall", detail, _accept(seen.dropped_by, traffic), hint)
+
+
+def changed(place: Place, seen: Seen, what: str, traffic: Traffic, *also: str) -> Iterator[Step]:
+    """Name another program's rule that sent the probes elsewhere.
+
+    Statements such as `masquerade` and `notrack` are common and mostly harmless. They count only if ``also``
+    names them.
+    """
+    harmless = {"snat", "masquerade", "notrack"}.difference(also)
+    if seen.changed and seen.change not in harmless:
+        detail = f"{place} rewrites or diverts {what}: {seen.changed}"
+        hint = f"delete that rule, or exempt {traffic.label} from it"
+        yield place.fault_line("firewall", detail, _accept(seen.changed_by, traffic), hint)
+
+
+def legacy(place: Place, survey: Survey, what: str, traffic: Traffic, *skipped: str) -> Iterator[Step]:
+    """Name the iptables-legacy rule whose counter rose. The probes did not pass the ``skipped`` chains."""
+    for rule in [rule for rule in survey.legacy if rule.chain not in skipped][:1]:
+        which = f"rule {rule.handle}" if rule.handle else "the policy"
+        detail = f"{place} drops {what}: {which} of chain {rule.chain} in table {rule.table} of {rule.family}"
+        yield place.fault_line("firewall", detail, _accept(rule, traffic), f"accept {traffic.label} there")
+
+
+def _accept(rule: Rule | None, traffic: Traffic) -> str:
+    """Return the command that accepts the traffic at the head of a rule's chain, or ""."""
+    if rule is None or not traffic.nft or rule.table == "firewalld":  # firewalld may own its table
+        return ""
+    program = rule.family if rule.family.endswith("-legacy") else ""
+    if (
+        rule.family in ("ip", "ip6")
+        and rule.table in IPTABLES_TABLES
+        and IPTABLES_CHAIN.fullmatch(rule.chain)
+    ):
+        program = f"{rule.family}tables"  # a rule from nft could make iptables refuse the whole table
+    if program:
+        head = shell.command(program, "-t", rule.table, "-I", rule.chain)
+        return f"{head} {traffic.iptables} -j ACCEPT"
+    return shell.command("nft", f"insert rule {rule.family} {rule.table} {rule.chain} {traffic.nft} accept")
+
+
+def conntrack(place: Place, survey: Survey) -> Iterator[Step]:
+    """Report a full connection tracking table."""
+    count, most = (survey.settings.get(f"net.netfilter.nf_conntrack_{name}", 0) for name in ("count", "max"))
+    if most and count >= CONNTRACK_FULL * most:
+        detail = (
+            f"{place}'s conntrack table is full ({count} of {most} entries), so new connections are dropped"
+        )
+        setting = f"net.netfilter.nf_conntrack_max={max(4 * most, 262144)}"
+        yield Place(place.host).fault("conntrack", detail, "sysctl", "-w", setting)
+
+
+def ipsec(place: Place, survey: Survey, what: str, direction: str) -> Iterator[Step]:
+    """Report an IPsec policy that dropped packets. ``direction`` is "In" or "Out"."""
+    for name in [name for name in survey.counters if name.startswith(f"Xfrm{direction}")][:1]:
+        detail = f"an IPsec (xfrm) policy of {place} drops {what}: the counter {name} rises"
+        yield place.fault("ipsec", detail, hint="correct or delete the policy; `ip xfrm policy` lists them")
+
+
+def reverse_path(place: Place, survey: Survey, seen: Seen, what: str) -> Iterator[Step]:
+    """Report probes that arrived on an interface through which their source is not routed."""
+    device = seen.devices.get("arrives")
+    if device and "TcpExtIPReversePathFilter" in survey.counters:
+        detail = (
+            f"{place}'s reverse path filter (rp_filter) drops {what}: they arrive on {device}, "
+            "but the route back to their source does not use that interface"
+        )
+        setting = f"net/ipv4/conf/{device}/rp_filter=2"
+        yield place.fault(
+            "rp_filter", detail, "sysctl", "-w", setting, hint="correct that route, or loosen the filter"
+        )
+
+
+# --- routes and neighbours ----------------------------------------------------------------------------------
+
+
+def no_route(place: Place, route: Route | None, gateway: str = "", device: str = "") -> Iterator[Step]:
+    """Report a destination that has no route, or that a route or rule rejects.
+
+    ``gateway`` and ``device`` are those of the default route that the namespace should have, if known.
+    """
+    if route is None or route.kind in ("unicast", "local", "refused"):
+        return
+    ip, to = _ip(route), route.destination
+    if route.kind == "none":
+        detail = f"{place} has no route to {to}"
+        if route.subnet:
+            yield place.fault("route", detail, *ip, "route", "add", route.subnet, "dev", route.subnet_device)
+        elif gateway and device:
+            command = ("route", "add", "default", "via", gateway, "dev", device)
+            yield place.fault("route", f"{detail}: its default route is missing", *ip, *command)
+        else:
+            yield place.fault("route", detail, hint="add a route, or restore the default route")
+    elif route.prefix:
+        detail = (
+            f"{place} discards packets to {to} by the route '{route.kind} {_entry(route)}'{_by_rule(route)}"
+        )
+        yield place.fault("route", detail, *ip, "route", "del", route.kind, route.prefix, *_table(route))
+    else:
+        detail = (
+            f"{place} discards packets to {to} by the routing rule {route.rule} ({route.kind}; see ip rule)"
+        )
+        yield place.fault("route", detail, *ip, "rule", "del", "pref", route.rule, route.kind)
+
+
+def strays(route: Route) -> bool:
+    """Return whether a route bypasses the directly connected subnet that contains its destination."""
+    direct = route.device == route.subnet_device and not route.gateway
+    return route.kind == "unicast" and bool(route.subnet) and not direct
+
+
+def wrong_route(place: Place, route: Route, why: str) -> Step:
+    """Report a route that leads the wrong way, as ``why`` explains."""
+    ip, to = _ip(route), route.destination
+    way = f"via {route.gateway} on {route.device}" if route.gateway else f"out of {route.device}"
+    detail = f"{place} routes packets for {to} {way} (route {_entry(route)}{_by_rule(route)}), {why}"
+    if route.rule:
+        command = ("rule", "add", "pref", route.rule - 1, "to", route.subnet or to, "lookup", "main")
+        return place.fault("route", detail, *ip, *command, hint="exempt these packets from that rule")
+    if route.subnet and ip_network(route.prefix).prefixlen < ip_network(route.subnet).prefixlen:
+        detail += f": the route to {route.subnet} is missing"
+        return place.fault("route", detail, *ip, "route", "add", route.subnet, "dev", route.subnet_device)
+    if route.prefix == route.subnet:
+        return place.fault("route", detail, *ip, "route", "replace", route.subnet, "dev", route.subnet_device)
+    if not ip_network(route.prefix).prefixlen:
+        return place.fault("route", detail, hint="check the gateway, or correct the default route")
+    via = ("via", route.gateway) if route.gateway else ()
+    return place.fault("route", detail, *ip, "route", "del", route.prefix, *via, "dev", route.device)
+
+
+def misrouted(place: Place, route: Route | None) -> Iterator[Step]:
+    """Report a route that bypasses the destination's own subnet, or whose gateway does not answer."""
+    if route is None:
+        return
+    if route.kind == "local":
+        detail = f"{place} has the address {route.destination} itself, so packets to it never leave"
+        yield place.fault(
+            "route",
+            detail,
+            *_ip(route),
+            "address",
+            "flush",
+            "to",
+            route.destination,
+            "dev",
+            route.subnet_device or route.device,
+        )
+    elif route.gateway and route.neighbour == "failed":
+        yield wrong_route(place, route, "and that gateway does not answer")
+    elif strays(route):
+        yield wrong_route(place, route, f"although the address is on {route.subnet_device}")
+
+
+def wrong_neighbour(place: Place, route: Route, name: str, mac: str) -> Iterator[Step]:
+    """Report a neighbour entry for the next hop, ``name``, that does not have the expected ``mac``."""
+    if mac and route.neighbour_mac not in ("", mac):
+        hop = route.gateway or route.destination
+        detail = (
+            f"{place} has a wrong {route.neighbour} neighbour (ARP) entry: it sends packets for {hop} "
+            f"to {route.neighbour_mac}, but {name} has the MAC {mac}"
+        )
+        yield place.fault("neighbour", detail, *_ip(route), "neigh", "del", hop, "dev", route.device)
+
+
+def _ip(route: Route) -> tuple[str, ...]:
+    return ("ip", "-6") if ip_address(route.destination).version == 6 else ("ip",)
+
+
+def _table(route: Route) -> tuple[object, ...]:
+    return () if route.table == MAIN_TABLE else ("table", route.table)
+
+
+def _entry(route: Route) -> str:
+    return " ".join(map(str, ("default" if route.prefix.endswith("/0") else route.prefix, *_table(route))))
+
+
+def _by_rule(route: Route) -> str:
+    return f", which ip rule {route.rule} selects" if route.rule else ""
+
+
+# --- devices ------------------------------------------------------------------------------------------------
+
+
+def link_down(place: Place, device: Device | None, role: str) -> Iterator[Step]:
+    """Report a device that is down. ``role`` says what the device is for."""
+    if device is not None and not device.up:
+        yield place.fault(
+            "link", f"{place}'s {device.name} ({role}) is down", "ip", "link", "set", device.name, "up"
+        )
+
+
+def bridge_port(place: Place, port: Device | None, bridge: Device | None, role: str) -> Iterator[Step]:
+    """Report a port of ``bridge`` that does not forward."""
+    if port is None or bridge is None:
+        return
+    if not port.up:
+        yield from link_down(place, port, role)
+    elif port.carrier and bridge.up and port.port_state not in ("", "forwarding"):
+        detail = f"the bridge port {port.name} on {place} ({role}) is in the state {port.port_state}"
+        command = shell.command("bridge", "link", "set", "dev", port.name, "state", "3")
+        no_stp = shell.command("ip", "link", "set", bridge.name, "type", "bridge", "stp_state", "0")
+        yield place.fault_line("bridge", detail, f"{no_stp} && {command}")
+
+
+def arp_off(place: Place, device: Device | None) -> Iterator[Step]:
+    """Report an Ethernet interface on which ARP is turned off."""
+    if device is not None and not device.arp and device.mac:
+        detail = f"ARP is turned off on {place}'s {device.name} (NOARP)"
+        yield place.fault("neighbour", detail, "ip", "link", "set", device.name, "arp", "on")
+
+
+def ignores_arp(place: Place, device: Device | None, everywhere: int = 0) -> Iterator[Step]:
+    """Report an interface that answers no ARP request. ``everywhere`` is net.ipv4.conf.all.arp_ignore."""
+    yield from arp_off(place, device)
+    if device is not None and max(device.arp_ignore, everywhere) == ARP_IGNORE_ALL:
+        detail = f"{place} answers no ARP requests on {device.name}: arp_ignore is {ARP_IGNORE_ALL}"
+        settings = (f"net/ipv4/conf/{name}/arp_ignore=0" for name in ("all", device.name))
+        yield place.fault("neighbour", detail, "sysctl", "-w", *settings)
+
+
+def traffic_control(place: Place, devices: Iterable[Device | None], what: str) -> Iterator[Step]:
+    """Report a tc qdisc or filter that dropped packets while the probes were sent."""
+    for device in filter(None, devices):
+        for qdisc in device.dropping:
+            by = f"qdisc {qdisc.kind}" if qdisc.parent == "root" else f"a filter of qdisc {qdisc.kind}"
+            detail = (
+                f"traffic control (tc) on {place}'s {device.name} drops {what}: "
+                f"{by} dropped {qdisc.drops} meanwhile"
+            )
+            yield place.fault("tc", detail, "tc", "qdisc", "del", "dev", device.name, qdisc.parent)
+
+
+def wrong_mtu(
+    place: Place, device: Device | None, mtu: int, network: str, *, exact: bool = False
+) -> Iterator[Step]:
+    """Report a device whose MTU is below the ``mtu`` that a network needs or, with ``exact``, above it."""
+    if device is not None and (device.mtu < mtu or (exact and device.mtu > mtu)):
+        detail = (
+            f"{place}'s {device.name} has MTU {device.mtu}, but {network} needs {mtu}: large packets are lost"
+        )
+        yield place.fault("mtu", detail, "ip", "link", "set", device.name, "mtu", mtu)

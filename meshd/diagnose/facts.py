@@ -1,0 +1,267 @@
+"""The evidence about a network path, and the verdict that is drawn from it.
+
+Hosts exchange these types as JSON. Every field that was added after the first release has a default, so a
+host of an earlier version simply contributes less evidence.
+"""
+
+from collections.abc import Mapping
+from ipaddress import ip_address, ip_network
+from typing import Annotated, Literal
+
+import msgspec
+
+State = Literal["ok", "wrong", "unknown", "out"]  # "out": a backend that gets no new connections
+HexId = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?$")]
+
+Answer = Literal["", "answered", "refused", "silent", "unreachable"]
+"""A probe's result. "refused": nothing listens on the port. "unreachable": the sender has no route."""
+
+
+class Step(msgspec.Struct, frozen=True):
+    """One step of the diagnosis.
+
+    ``host`` is the host that was examined, or empty. ``remedy`` says how to fix a failed step. If a command
+    fixes it, ``command`` has that command alone. It is to be run as root on ``host``, and in the network
+    namespace of the endpoint ``inside`` if that is set.
+    """
+
+    step: str
+    state: State
+    detail: str
+    host: str = ""
+    remedy: str = ""
+    command: str = ""
+    inside: str = ""
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """The result of a trace or ping.
+
+    ``verdict`` is a one-sentence summary. ``rtt_ms`` and ``path_mtu`` are set only for a ping.
+    """
+
+    ok: bool
+    verdict: str
+    remedy: str
+    steps: list[Step]
+    rtt_ms: float | None = None
+    path_mtu: int | None = None
+
+
+class End(msgspec.Struct, frozen=True):
+    """One end of a path.
+
+    ``id`` and ``host`` are hex ids, empty if no endpoint has the address. ``host_name`` and ``host_state``
+    are as in `meshctl members`; the state can also be "forgotten".
+    """
+
+    name: str
+    ip: str
+    id: HexId = ""
+    mac: str = ""
+    host: HexId = ""
+    host_name: str = ""
+    host_state: str = "alive"
+
+
+class Interface(msgspec.Struct, frozen=True):
+    """The observed state of an endpoint's interface."""
+
+    there: bool  # the device exists
+    name: str = ""
+    up: bool = False
+    ips: tuple[str, ...] = ()
+
+
+class Rule(msgspec.Struct, frozen=True):
+    """A firewall rule, or a chain's policy if ``handle`` is 0.
+
+    For iptables-legacy, ``family`` is the name of the program and ``handle`` is the rule's number.
+    """
+
+    family: str
+    table: str
+    chain: str
+    handle: int = 0
+
+
+class Seen(msgspec.Struct, frozen=True):
+    """The fate of one flow of probes in one namespace. See Sight in kernel/firewall/packetwatch.py."""
+
+    stages: frozenset[str] = frozenset()
+    dropped: str = ""
+    dropped_by: Rule | None = None
+    changed: str = ""
+    changed_by: Rule | None = None
+    change: str = ""
+    counts: dict[str, int] = {}
+    devices: dict[str, str] = {}
+    marks: dict[str, int] = {}
+    to_mac: str = ""
+    unresolved: tuple[str, ...] = ()
+
+
+class Qdisc(msgspec.Struct, frozen=True):
+    """A tc queueing discipline that dropped packets while the probes were sent."""
+
+    kind: str
+    parent: str  # as `tc qdisc del` takes it: "root", "clsact" or "ingress"
+    drops: int
+
+
+class Device(msgspec.Struct, frozen=True):
+    """A network interface on the path."""
+
+    name: str
+    up: bool = True
+    carrier: bool = True
+    mtu: int = 0
+    mac: str = ""
+    arp: bool = True  # false after `ip link set arp off`
+    xdp: bool = False  # an XDP program is attached
+    port_state: str = ""  # "forwarding", "disabled" and so on, if it is a bridge port
+    addresses: tuple[str, ...] = ()  # with their prefix lengths
+    root_qdisc: str = ""
+    dropping: tuple[Qdisc, ...] = ()
+    forwarding: bool = True  # net.ipv4.conf.NAME.forwarding
+    arp_ignore: int = 0  # net.ipv4.conf.NAME.arp_ignore
+    ipv6: bool = True  # the opposite of net.ipv6.conf.NAME.disable_ipv6
+
+
+class Route(msgspec.Struct, frozen=True):
+    """How the kernel routes a packet, with the entries that decide it."""
+
+    destination: str
+    # "unicast" or "local"; "blackhole", "unreachable" or "prohibit"; "none" if there is no route; or
+    # "refused" if the kernel refuses the packet for another reason.
+    kind: str
+    device: str = ""
+    gateway: str = ""
+    prefix: str = ""  # of the matching route; "" if a rule rejects the packet
+    table: int = 254
+    rule: int | None = None  # priority of the rule that rejects the packet or selects a table other than main
+    subnet: str = ""  # the directly connected subnet that contains the destination, if any
+    subnet_device: str = ""
+    neighbour: str = ""  # the next hop's entry: "learned", "permanent", "failed", or "" if there is none
+    neighbour_mac: str = ""
+
+
+class Survey(msgspec.Struct, frozen=True):
+    """What one network namespace, a host's or a container's, does with the path's packets."""
+
+    # By role. A host has "underlay", "tunnel", "vxlan", "bridge" and "uplink", and for each local end
+    # "port ID" (the veth's host end) and "interface ID". A container has "interface".
+    devices: dict[str, Device] = {}
+    # By traffic. A host has "tunnel" and "control" towards the other host, and "out" and "back" for
+    # forwarded packets. A container has "out".
+    routes: dict[str, Route] = {}
+    counters: dict[str, int] = {}  # the kernel's error counters that rose during the probes, by nstat's names
+    legacy: tuple[Rule, ...] = ()  # iptables-legacy rules that dropped packets meanwhile, busiest first
+    settings: dict[str, int] = {}  # sysctls, by name
+    enable_forwarding: str = ""  # the command that turns IP forwarding on, if it is off
+    listeners: tuple[str, ...] | None = None  # containers: the addresses that listen on the TCP port
+    seen: dict[str, Seen] = {}  # containers: the flows "out", "in" and "arp"
+
+
+class Facts(msgspec.Struct, frozen=True):
+    """One host's evidence about a path."""
+
+    versions: dict[str, tuple[int, int]] = {}  # this host's version of each end's record, by endpoint id
+    interfaces: dict[str, Interface] = {}  # of the ends on this host
+    rows: tuple[str, ...] = ()  # missing kernel objects that the path needs
+    carried: int = 0  # path MTU to the other host in bytes; 0 if not measured
+    answer: Answer = ""  # TO's response to this host, if TO is local
+    seen: dict[str, Seen] = {}  # by flow name (``evidence.flows``)
+    checksums: str = ""  # the checksum offload problem of this host's NICs, if any
+    tunnel: tuple[str, str] | None = None  # why this host's end of the encrypted tunnel is down, and a hint
+    survey: Survey | None = None
+
+
+class Silence(msgspec.Struct, frozen=True):
+    """The reason why a host did not answer, and the remedy."""
+
+    why: str
+    remedy: str = ""
+
+
+class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The result of probes sent from the source's own namespace.
+
+    ``full`` says whether a packet as large as the interface's MTU was also answered. It is null if that test
+    was inconclusive. ``lost`` of ``sent`` pings in a series went unanswered. If the probe was silent,
+    ``other`` says whether the other kind of probe (a ping instead of TCP, or the reverse) was answered.
+    """
+
+    answer: Literal["answered", "refused", "silent", "unreachable"]
+    full: bool | None = None
+    sent: Annotated[int, msgspec.Meta(ge=0)] = 0
+    lost: Annotated[int, msgspec.Meta(ge=0)] = 0
+    other: bool = False
+
+    @property
+    def lossy(self) -> bool:
+        """Whether some pings were answered and several were not. A single loss may be chance."""
+        return 1 < self.lost < self.sent
+
+    @property
+    def well(self) -> bool:
+        """Whether the probes succeeded."""
+        return self.answer == "answered" and self.full is not False and not self.lossy
+
+
+class Underlay(msgspec.Struct, frozen=True):
+    """What a host has published about its connection to the other hosts."""
+
+    address: str = ""
+    mac: str = ""  # the permanent address of its NIC; a bond or bridge may use another
+    vxlan_port: int = 0
+
+
+class Path(msgspec.Struct, frozen=True):
+    """The two ends of a path, and all evidence about it."""
+
+    source: End
+    target: End
+    network: str  # its name
+    mtu: int  # of the containers
+    overhead: int  # bytes that the tunnel adds; 0 without a tunnel
+    port: int = 0  # TCP port, or 0 for a ping
+    barred: tuple[str, str] | None = None  # reason and remedy, if network isolation forbids the path
+    facts: Mapping[str, Facts | Silence] = {}  # by host id
+    reply: Reply | None = None  # None if FROM's namespace could not be entered
+    gossip_port: int = 7947
+    vxlan_port: int = 4789
+    wireguard_port: int = 0  # 0 unless the network is encrypted
+    subnet: str = ""  # FROM's subnet
+    gateway: str = ""  # of that subnet; "" on an internal network
+    routed: bool = False  # FROM's host is the gateway, as on overlay and bridge networks
+    underlays: Mapping[str, Underlay] = {}  # by host id
+    relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
+    inside: Mapping[str, Survey] = {}  # the containers that meshctl could enter, by endpoint id
+
+    def of(self, end: End) -> Facts:
+        """Return the facts from an end's host, or empty facts if it did not answer."""
+        found = self.facts.get(end.host)
+        return found if isinstance(found, Facts) else Facts()
+
+    def survey(self, end: End) -> Survey:
+        """Return the survey of an end's host, or an empty one."""
+        return self.of(end).survey or Survey()
+
+    def seen(self, end: End, flow: str) -> Seen:
+        """Return the fate of a flow on an end's host."""
+        return self.of(end).seen.get(flow, Seen())
+
+    def address_of(self, end: End) -> str:
+        """Return an end's address with its prefix length, or "" if it is not in FROM's subnet."""
+        within = self.subnet and end.ip and ip_address(end.ip) in ip_network(self.subnet)
+        return f"{end.ip}/{self.subnet.partition('/')[2]}" if within else ""
+
+    def told(self, end: End) -> bool:
+        """Whether an end's host has answered."""
+        return isinstance(self.facts.get(end.host), Facts)
+
+    @property
+    def tunnelled(self) -> bool:
+        """Whether the ends are on two hosts of an overlay."""
+        return bool(self.overhead) and bool(self.target.host) and self.source.host != self.target.host

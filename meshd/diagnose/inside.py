@@ -1,0 +1,88 @@
+"""Surveys a container's network namespace for `meshctl trace`.
+
+The daemon lacks the privilege to enter a container's namespace. meshctl, as root, therefore starts this
+module there as a program, with an Inquiry in JSON as its argument. It prints a Survey as JSON.
+"""
+
+import socket
+import sys
+import time
+from contextlib import closing, suppress
+from ipaddress import ip_address
+
+import msgspec
+
+from meshd.diagnose import routing, survey
+from meshd.diagnose.facts import Seen, Survey
+from meshd.errors import KernelError
+from meshd.kernel.firewall import packetwatch
+from meshd.kernel.firewall.nft import Firewall
+from meshd.kernel.host import sockets
+from meshd.kernel.netlink import iproute
+from meshd.kernel.netlink.own_events import Echoes
+from meshd.model import text_ip
+
+WATCH_S = 0.9  # meshctl sends a probe every 0.1 s meanwhile
+TABLE = "meshctl"  # not the daemon's prefix, because an endpoint can be in the host's own namespace
+
+
+class Inquiry(msgspec.Struct, frozen=True):
+    """The probes that a container sends or receives."""
+
+    address: str  # the container's
+    peer: str
+    port: int  # TCP port, or 0 for pings
+    serves: bool  # the container is TO, not FROM
+
+
+def examine(asked: Inquiry) -> Survey:
+    """Watch the probes for a moment, then survey the current namespace. Raises KernelError."""
+    own, peer = ip_address(asked.address).packed, ip_address(asked.peer).packed
+    with iproute.connect() as ip:
+        indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
+    device = routing.name_of(indexes[0]) if indexes else ""
+    flows = {
+        "out": packetwatch.bare(own, peer, asked.port, answer=asked.serves),
+        "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves),
+        "arp": packetwatch.resolution(own) + packetwatch.resolution(peer),
+    }
+    before, echoes = survey.read_counters(), Echoes()
+    with closing(Firewall(echoes)) as firewall:
+        watch = packetwatch.PacketWatch(firewall, echoes, TABLE)
+        with suppress(KernelError):  # the other evidence is useful without a watch
+            watch.begin("", flows, [device])
+        try:
+            time.sleep(WATCH_S)
+        finally:
+            seen = {flow: from_sight(sight) for flow, sight in watch.end("").items()}
+    packet = routing.Packet(
+        asked.peer,
+        asked.address if device else "",
+        protocol=socket.IPPROTO_TCP if asked.port else 0,
+        port=0 if asked.serves else asked.port,
+        mark=seen.get("out", Seen()).marks.get("leaves", 0),
+    )
+    found = survey.survey({"interface": device}, {"out": packet}, before)
+    return msgspec.structs.replace(
+        found, seen=seen, listeners=_listeners(asked.port) if asked.serves else None
+    )
+
+
+def from_sight(sight: packetwatch.Sight) -> Seen:
+    """Convert a watch's result to the form in which it is sent."""
+    fields = sight._asdict()
+    rules = {name: fields[name]._asdict() for name in ("dropped_by", "changed_by") if fields[name]}
+    return msgspec.convert(fields | rules, Seen)
+
+
+def _listeners(port: int) -> tuple[str, ...]:
+    found = [each for each in sockets.listeners() if (each.protocol, each.port) == (socket.IPPROTO_TCP, port)]
+    every: dict[tuple[int, ...], str] = {(4,): "0.0.0.0", (6,): "::"}
+    return tuple(text_ip(each.address) if each.address else every.get(each.families, "*") for each in found)
+
+
+if __name__ == "__main__":
+    try:
+        sys.stdout.buffer.write(msgspec.json.encode(examine(msgspec.json.decode(sys.argv[1], type=Inquiry))))
+    except KernelError as error:
+        sys.exit(error.what)

@@ -1,0 +1,588 @@
+"""Follows the probes along a path, finds the leg on which they disappear, and looks for the cause there.
+
+No I/O. Between two hosts, a probe passes these points, whose names are the stages of the packet watch:
+
+    container, port_in, port_out | sent, leaves | arrives, taken | port_in, port_out, container
+          sender's bridge          VXLAN packet, on both hosts         receiver's bridge
+
+Each leg yields its possible causes, the most specific first. A leg that finds none yields an "unknown" step
+that says where the probes were last seen.
+"""
+
+import itertools
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_address, ip_network
+
+from meshd import shell
+from meshd.diagnose import causes
+from meshd.diagnose.causes import Place, Traffic
+from meshd.diagnose.facts import Device, End, Path, Route, Seen, Step, Survey, Underlay
+
+LOST = "last seen"
+"""The name of a step that locates the loss without naming its cause."""
+
+NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
+SOURCE_NAT = ("snat", "masquerade")
+
+
+def first(steps: Iterable[Step]) -> Iterator[Step]:
+    """Yield the steps up to the first one that is not ok."""
+    for step in steps:
+        yield step
+        if step.state != "ok":
+            return
+
+
+def follow(path: Path, sender: End, receiver: End, direction: str) -> Iterator[Step]:
+    """Follow one direction between two endpoints, up to the first fault. ``direction`` is "out" or "back"."""
+    return first(_Journey(path, sender, receiver, direction).between_endpoints())
+
+
+def follow_outside(path: Path) -> Iterator[Step]:
+    """Follow probes to an address that is not an endpoint's, and the answers, up to the first fault."""
+    there, back = (
+        _Journey(path, path.source, path.target, "out"),
+        _Journey(path, path.target, path.source, "back"),
+    )
+    return first(itertools.chain(there.to_outside(), back.from_outside()))
+
+
+def follow_gossip(path: Path, sender: End, receiver: End, direction: str) -> Iterator[Step]:
+    """Follow the gossip datagrams from one host to the other, up to the first fault."""
+    traffic = Traffic.udp(path.gossip_port)
+    journey = _Journey(path, sender, receiver, direction)
+    return first(journey.between_hosts(f"gossip_{direction}", traffic, traffic.label, "control"))
+
+
+def cut_off(path: Path, end: End, other: End) -> Iterator[Step]:
+    """Look on ``end``'s host for the reason why it cannot exchange packets with ``other``'s host."""
+    journey, host = _Journey(path, end, other, "out"), Place(end.host_name)
+    address = path.underlays.get(other.host, Underlay()).address
+    what = f"connections between {end.host_name} and {other.host_name}"
+    traffic = Traffic.of("from", address)
+    yield from causes.dropped(host, path.seen(end, "control_in"), what, traffic)
+    traffic = Traffic.of("to", address)
+    yield from causes.dropped(host, path.seen(end, "control_out"), what, traffic)
+    yield from journey.underlay_faults("control", what)
+
+
+class _Journey:
+    """The way of the packets from ``sender`` to ``receiver``."""
+
+    def __init__(self, path: Path, sender: End, receiver: End, direction: str) -> None:
+        self.path, self.sender, self.receiver, self.direction = path, sender, receiver, direction
+        self.what = f"packets from {sender.name} to {receiver.name}"
+        self.traffic = (
+            Traffic.between(sender.ip, receiver.ip) if sender.host else Traffic.of("from", sender.ip)
+        )
+        self.near, self.far = Place(sender.host_name), Place(receiver.host_name)
+        self.here, self.there = path.survey(sender), path.survey(receiver)
+        self.left, self.came = (path.seen(end, f"{direction}_bare") for end in (sender, receiver))
+
+    def between_endpoints(self) -> Iterator[Step]:
+        """Yield the steps of all legs."""
+        path = self.path
+        yield from self._out_of_container()
+        yield from causes.dropped(self.near, self.left, self.what, self.traffic)
+        sent = "port_in" in self.left.stages  # the container's own probes, not only its daemon's
+        if sent:
+            yield from self._through_bridge(self.sender, self.left)
+        if path.tunnelled:
+            yield from self._through_tunnel()
+            yield from causes.dropped(self.far, self.came, self.what, self.traffic)
+            if sent and f"port {self.receiver.id}" in self.there.devices:
+                if "port_in" not in self.came.stages:
+                    yield from self._out_of_tunnel()
+                yield from self._through_bridge(self.receiver, self.came)
+        yield from self._into_container()
+
+    # --- containers -----------------------------------------------------------------------------------------
+    def _out_of_container(self) -> Iterator[Step]:
+        sender, place = self.sender, Place.of(self.sender)
+        port = self.here.devices.get(f"port {sender.id}")
+        inside = self.path.inside.get(sender.id)
+        if inside is not None:
+            yield from self._inside_sender(inside)
+        if port is None or not self._expected:
+            return
+        next_hop = self._next_hop_mac()
+        if "port_in" in self.left.stages:
+            if self.receiver.id and self.left.to_mac not in ("", next_hop) and self._on_link:
+                detail = (
+                    f"{place} sends its packets for {self.receiver.ip} to the MAC {self.left.to_mac}, "
+                    f"not to {self.receiver.name}'s {next_hop}: "
+                    "it has a wrong neighbour (ARP) entry or a wrong route"
+                )
+                yield self._look_inside(sender, detail)
+            return
+        arp = self.path.seen(sender, f"{self.direction}_arp")
+        resolution = Traffic.resolution(sender.ip)
+        yield from causes.dropped(self.near, arp, f"{resolution.label} of {place}", resolution)
+        yield from causes.traffic_control(self.near, [port], f"{place}'s packets")
+        route = inside.routes.get("out") if inside is not None else None
+        if (route is not None and route.neighbour == "failed") or arp.unresolved:
+            yield from self._unresolved(route, arp)
+        yield from self._silent_container(port)
+
+    @property
+    def _expected(self) -> bool:
+        """Whether the sending container had a reason to send probes or answers."""
+        if self.direction == "out":
+            return self.path.reply is not None
+        return "port_out" in self.path.seen(self.sender, "out_bare").stages
+
+    @property
+    def _on_link(self) -> bool:
+        return bool(self.path.subnet) and ip_address(self.path.target.ip) in ip_network(self.path.subnet)
+
+    def _next_hop_mac(self) -> str:
+        if (self._on_link and self.receiver.id) or not self.path.routed:
+            return self.receiver.mac
+        return self.here.devices.get("bridge", Device("")).mac
+
+    def _inside_sender(self, inside: Survey) -> Iterator[Step]:
+        path, place, what = self.path, Place.of(self.sender), self.what
+        route, device = inside.routes.get("out"), inside.devices.get("interface")
+        out, resolution = inside.seen.get("out", Seen()), Traffic.resolution(self.sender.ip)
+        yield from causes.no_route(place, route, path.gateway, device.name if device else "")
+        yield from causes.dropped(place, out, f"its own packets to {self.receiver.name}", self.traffic)
+        if "sent" in out.stages and "leaves" not in out.stages:
+            yield from causes.legacy(place, inside, what, self.traffic, *NOT_OUTPUT)
+            yield from causes.conntrack(place, inside)
+        if "port_in" in self.left.stages and self.left.to_mac == self._next_hop_mac():
+            return
+        yield from causes.changed(place, out, what, self.traffic, *SOURCE_NAT)
+        yield from causes.ipsec(place, inside, what, "Out")
+        yield from causes.arp_off(place, device if path.routed else None)
+        yield from causes.traffic_control(place, [device], what)
+        if route is None:
+            return
+        if route.neighbour == "failed":
+            yield from causes.dropped(place, inside.seen.get("arp", Seen()), resolution.label, resolution)
+        usual = route.gateway == path.gateway and device is not None and route.device == device.name
+        if route.subnet or route.kind == "local":
+            yield from causes.misrouted(place, route)
+        elif (
+            not usual and device is not None and path.gateway and (route.neighbour == "failed" or path.routed)
+        ):
+            yield self._wrong_gateway(route, device)
+        name = "the gateway" if route.gateway else self.receiver.name
+        if path.routed or route.neighbour == "permanent":  # an ipvlan has its parent's MAC
+            yield from causes.wrong_neighbour(place, route, name, self._next_hop_mac())
+
+    def _wrong_gateway(self, route: Route, device: Device) -> Step:
+        """Report a route to the outside that does not use the network's gateway."""
+        place, gateway = Place.of(self.sender), self.path.gateway
+        why = f"not via {self.path.network}'s gateway {gateway}"
+        found = causes.wrong_route(place, route, why)
+        if route.device != device.name and route.neighbour != "failed" and route.prefix.endswith("/0"):
+            return _lost(place, found.detail, "trace from the container's endpoint on that interface")
+        if found.command:
+            return found
+        return place.fault(
+            "route", found.detail, "ip", "route", "replace", "default", "via", gateway, "dev", device.name
+        )
+
+    def _unresolved(self, route: Route | None, arp: Seen) -> Iterator[Step]:
+        """Explain why the sender gets no answer when it asks for its next hop's MAC."""
+        path, place = self.path, Place.of(self.sender)
+        hop = self.receiver.ip if self._on_link else path.gateway
+        asked = [(route.gateway or route.destination)] if route is not None else arp.unresolved
+        if hop not in asked:
+            detail = (
+                f"{place} does not send to {self.receiver.ip} directly, but asks in vain for the MAC of "
+                f"{asked[0]}: it has a wrong route via that address"
+            )
+            yield self._look_inside(self.sender, detail)
+        elif hop == path.gateway:
+            everywhere = self.here.settings.get("net.ipv4.conf.all.arp_ignore", 0)
+            yield from causes.ignores_arp(self.near, self.here.devices.get("bridge"), everywhere)
+            yield from causes.traffic_control(
+                self.near, [self.here.devices.get("bridge")], "the gateway's packets"
+            )
+        elif self.sender.host == self.receiver.host:
+            yield from self._unresolved_neighbour()
+        yield _lost(place, f"{place} gets no answer to {Traffic.resolution(hop).label} for {hop}")
+
+    def _unresolved_neighbour(self) -> Iterator[Step]:
+        """Explain why a container on the sender's own bridge does not answer ARP."""
+        receiver, devices = self.receiver, self.here.devices
+        place, inside = Place.of(receiver), self.path.inside.get(receiver.id, Survey())
+        resolution = Traffic.resolution(receiver.ip)
+        everywhere = inside.settings.get("net.ipv4.conf.all.arp_ignore", 0)
+        yield from causes.ignores_arp(place, devices.get(f"interface {receiver.id}"), everywhere)
+        yield from causes.dropped(place, inside.seen.get("arp", Seen()), resolution.label, resolution)
+        yield from causes.traffic_control(self.near, [devices.get(f"port {receiver.id}")], self.what)
+        yield from causes.traffic_control(place, [inside.devices.get("interface")], self.what)
+        yield from causes.no_route(place, inside.routes.get("out"))
+
+    def _silent_container(self, port: Device) -> Iterator[Step]:
+        """Describe a container that sends nothing, as closely as its host can tell."""
+        path, sender, name = self.path, self.sender, self.sender.name
+        device = self.here.devices.get(f"interface {sender.id}", Device(""))
+        if port.xdp or device.xdp:
+            yield _lost(
+                self.near, f"{self.what} disappear at {port.name}, whose veth pair has an XDP program"
+            )
+        if self.direction == "out":
+            yield _lost(
+                self.near, f"{self.what} do not leave {name}", f"look at the routes and firewall in {name}"
+            )
+        if device.root_qdisc not in ("", "noqueue") and sender.id not in path.inside:
+            suspect = f"its {device.name} has the tc qdisc {device.root_qdisc}, which may drop packets"
+        elif path.reply is not None and path.reply.full is False:
+            suspect = f"it answers small pings, so a firewall in {name} drops large packets"
+        elif path.reply is not None and path.reply.answer == "refused":
+            suspect = f"a firewall rule in {name} rejects port {path.port}"
+        elif path.reply is not None and path.reply.other and path.port:
+            suspect = (
+                f"it answers pings, so a firewall in {name} drops TCP port {path.port}, "
+                "or the service's backlog is full"
+            )
+        elif path.reply is not None and path.reply.other:
+            suspect = (
+                "it answers TCP, so it ignores pings (icmp_echo_ignore_all), "
+                f"or a firewall in {name} drops ICMP"
+            )
+        elif path.of(sender).answer in ("answered", "refused"):
+            suspect = (
+                "it answers its own host, "
+                f"so a firewall rule or a route in {name} singles out {self.receiver.ip}"
+            )
+        else:
+            suspect = f"a firewall in {name} drops them or their answers, or {name} has no route back"
+        detail = f"packets from {self.receiver.name} reach {name}, but {name} sends no answer: {suspect}"
+        yield self._look_inside(sender, detail)
+
+    def _look_inside(self, end: End, detail: str) -> Step:
+        """Report a fault in a container that could not be entered, or whose survey shows nothing."""
+        other = self.receiver if end is self.sender else self.sender
+        remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
+        if end.id not in self.path.inside:
+            command = shell.meshctl("trace", end.id[:12], other.ip)
+            remedy += f"; this command inspects them, as root on {end.host_name}: {command}"
+        return Step("container", "wrong", detail, end.host_name, remedy)
+
+    def _into_container(self) -> Iterator[Step]:
+        path, receiver, what = self.path, self.receiver, self.what
+        place, inside = Place.of(receiver), path.inside.get(receiver.id)
+        answered = "port_in" in path.seen(receiver, "back_bare").stages and self.direction == "out"
+        port = self.there.devices.get(f"port {receiver.id}")
+        if "port_out" in self.came.stages and not answered:
+            yield from causes.traffic_control(self.far, [port], what)
+        if inside is None:
+            return
+        seen = inside.seen.get("in", Seen())
+        traffic = self.traffic
+        yield from causes.dropped(place, seen, what, traffic)
+        if answered:
+            return
+        yield from causes.changed(place, seen, what, traffic)
+        if "arrives" in seen.stages and "taken" not in seen.stages:
+            if "TcpExtIPReversePathFilter" in inside.counters:
+                yield from causes.no_route(place, inside.routes.get("out"))
+                yield from causes.misrouted(place, inside.routes.get("out"))
+            yield from causes.reverse_path(place, inside, seen, what)
+            yield from causes.legacy(place, inside, what, traffic, *NOT_INPUT)
+        if "port_out" in self.came.stages and "arrives" not in seen.stages:
+            yield from causes.traffic_control(place, [inside.devices.get("interface")], what)
+        yield from causes.ipsec(place, inside, what, "In")
+        if self.direction == "back":
+            return
+        ignore = "net.ipv6.icmp.echo_ignore_all" if ":" in receiver.ip else "net.ipv4.icmp_echo_ignore_all"
+        if not path.port and inside.settings.get(ignore):
+            yield place.fault(
+                "setting", f"{place} ignores pings: {ignore} is 1", "sysctl", "-w", f"{ignore}=0"
+            )
+        if path.port and "TcpExtListenOverflows" in inside.counters:
+            detail = f"the service on port {path.port} of {place} accepts no connections: its backlog is full"
+            yield place.fault("port", detail, hint="restart the service")
+
+    # --- bridges --------------------------------------------------------------------------------------------
+    def _through_bridge(self, end: End, seen: Seen) -> Iterator[Step]:
+        """Examine the bridge on one end's host, which the probes have entered."""
+        place, survey = Place(end.host_name), self.path.survey(end)
+        if "port_in" not in seen.stages or not self._on_link:
+            return
+        delivers = end.host == self.receiver.host
+        out = survey.devices.get(f"port {self.receiver.id}" if delivers else "vxlan")
+        used = seen.devices.get("port_out")
+        if out is not None and used not in (None, "", out.name) and seen.to_mac == self.receiver.mac:
+            detail = (
+                f"{place}'s bridge sends {self.what} to the port {used}, "
+                f"not to {out.name}: an FDB entry is wrong"
+            )
+            yield place.fault(
+                "bridge", detail, "bridge", "fdb", "del", self.receiver.mac, "dev", used, "master"
+            )
+        if "port_out" in seen.stages:
+            return
+        yield from causes.changed(place, seen, self.what, self.traffic, *SOURCE_NAT)
+        if "arrives" in seen.stages:  # br_netfilter shows bridged packets to the IP firewall
+            yield from causes.legacy(place, survey, self.what, self.traffic, "INPUT", "OUTPUT")
+            yield from causes.conntrack(place, survey)
+        yield _lost(place, f"{self.what} enter the bridge on {place} and do not leave it")
+
+    # --- between hosts --------------------------------------------------------------------------------------
+    def _through_tunnel(self) -> Iterator[Step]:
+        path, flow = self.path, self.direction
+        vxlan = Traffic.udp(path.vxlan_port)
+        seen = path.seen(self.sender, flow)
+        yield from causes.dropped(self.near, seen, self.what, vxlan)
+        if not seen.stages and "vxlan" in self.here.devices:
+            yield from causes.traffic_control(self.near, [self.here.devices.get("vxlan")], self.what)
+            yield from causes.no_route(
+                self.near, None if path.wireguard_port else self.here.routes.get("tunnel")
+            )
+            yield from causes.ipsec(self.near, self.here, vxlan.label, "Out")
+        if path.wireguard_port:
+            sealed = Traffic.udp(path.wireguard_port)
+            yield from self.between_hosts(f"sealed_{flow}", sealed, sealed.label, "tunnel")
+        yield from self.between_hosts(flow, vxlan, self.what, "" if path.wireguard_port else "tunnel")
+
+    def between_hosts(self, flow: str, traffic: Traffic, what: str, route: str) -> Iterator[Step]:
+        """Follow UDP packets between the hosts. ``route`` is their key in Survey.routes, or ""."""
+        path, near, far, port = self.path, self.near, self.far, traffic.label
+        left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
+        yield from causes.dropped(near, left, what, traffic)
+        if not came.stages or "port_in" in self.left.stages - self.came.stages:
+            yield from causes.changed(near, left, what, traffic)
+        if "sent" in left.stages and "leaves" not in left.stages:
+            yield from causes.legacy(near, self.here, port, traffic, *NOT_OUTPUT)
+            yield from causes.conntrack(near, self.here)
+            yield from causes.ipsec(near, self.here, port, "Out")
+            yield from causes.no_route(near, self.here.routes.get(route))
+            yield _lost(
+                near, f"{port} disappears in the output path of {near}, where no nftables rule drops it"
+            )
+        yield from causes.dropped(far, came, what, traffic)
+        yield from causes.changed(far, came, what, traffic)
+        if "taken" in came.stages:
+            yield Step(port, "ok", f"{port} from {near} to {far} passes", far.host)
+        elif came.stages:
+            yield from causes.reverse_path(far, self.there, came, f"{port} packets from {near}")
+            yield from causes.legacy(far, self.there, port, traffic, *NOT_INPUT)
+            yield from causes.conntrack(far, self.there)
+            yield _lost(
+                far,
+                f"{port} arrives at {far} and disappears in its input path, where no nftables rule drops it",
+            )
+        elif not left.stages:
+            yield from causes.no_route(near, self.here.routes.get(route))
+        elif route:
+            yield from self.underlay_faults(route, port)
+            if path.told(self.receiver):
+                yield from self._lost_between(traffic)
+        elif path.told(self.receiver):
+            yield from causes.traffic_control(near, [self.here.devices.get("tunnel")], what)
+            detail = f"{what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
+            yield _lost(near, detail, "on both hosts, check the tunnel's peers and handshakes: wg show")
+
+    def underlay_faults(self, traffic: str, what: str) -> Iterator[Step]:
+        """Look on the sending host for the reason why its packets do not reach the other host."""
+        path, near = self.path, self.near
+        route, control = self.here.routes.get(traffic), self.here.routes.get("control")
+        device = self.here.devices.get("underlay")
+        yield from causes.link_down(near, device, "its interface to the other hosts")
+        if device is not None and not device.carrier:
+            yield near.fault(
+                "link", f"{near}'s {device.name} has no carrier", hint="check the cable and the switch port"
+            )
+        yield from causes.no_route(near, route)
+        if route is None or control is None:
+            return
+        # A route is innocent if the daemons' own connection uses it with success.
+        connected = path.told(self.receiver) and not path.relayed
+        if connected and (route.device, route.gateway) == (control.device, control.gateway):
+            yield from causes.traffic_control(near, [device], what)
+            return
+        if connected or route.neighbour == "failed" or route.kind == "local" or path.told(self.receiver):
+            yield from causes.misrouted(near, route)
+        if connected:
+            yield causes.wrong_route(
+                near, route, f"while other packets take {control.device}, and they do not arrive"
+            )
+        yield from causes.traffic_control(near, [device], what)
+        if route.neighbour == "failed":
+            resolution = Traffic.resolution(route.destination)
+            yield from causes.dropped(near, path.seen(self.sender, "host_arp"), resolution.label, resolution)
+        if not route.gateway:
+            yield from causes.arp_off(near, device if device and device.name == route.device else None)
+            yield from self._wrong_machine(route)
+
+    def _wrong_machine(self, route: Route) -> Iterator[Step]:
+        """Report that the neighbour entry for the other host's address has another machine's MAC."""
+        near, far, seen_mac = self.near, self.far, route.neighbour_mac
+        surveyed = self.there.devices.get("underlay")
+        mac = surveyed.mac if surveyed else self.path.underlays.get(self.receiver.host, Underlay()).mac
+        if not mac or seen_mac in ("", mac):
+            return
+        detail = f"{near} sends packets for {route.destination} to the MAC {seen_mac}, but {far} has {mac}"
+        if route.neighbour == "permanent":
+            detail += (
+                ": a permanent neighbour (ARP) entry is wrong, or leads to another machine with that address"
+            )
+            yield near.fault(
+                "neighbour", detail, "ip", "neigh", "del", route.destination, "dev", route.device
+            )
+            return
+        remedy = f"give the machine with the MAC {seen_mac} another address"
+        if surveyed or "taken" in self.path.seen(self.sender, f"gossip_{_OTHER[self.direction]}").stages:
+            yield Step(
+                "neighbour", "wrong", f"{detail}: another machine uses the same address", near.host, remedy
+            )
+        else:  # a bond, a bridge or proxy ARP also explains the difference
+            detail += f": another machine may use the same address, or else no daemon answers on {far}"
+            yield Step(
+                "neighbour",
+                "wrong",
+                detail,
+                near.host,
+                f"check with `ip link` on {far}; if it lacks that MAC, {remedy}",
+            )
+
+    def _lost_between(self, traffic: Traffic) -> Iterator[Step]:
+        """Explain packets that left one host and did not reach the other one's firewall."""
+        near, far, port = self.near, self.far, traffic.label
+        device, route = self.there.devices.get("underlay"), self.here.routes.get("tunnel")
+        yield from causes.traffic_control(far, [device], port)
+        if route is not None and route.neighbour == "failed":
+            resolution = Traffic.resolution(route.destination)
+            everywhere = self.there.settings.get("net.ipv4.conf.all.arp_ignore", 0)
+            yield from causes.ignores_arp(far, device, everywhere)
+            yield from causes.dropped(
+                far, self.path.seen(self.receiver, "host_arp"), resolution.label, resolution
+            )
+        detail = f"{port} from {near} to {far} is lost on the way"
+        if device is not None and device.xdp:
+            detail += f", or dropped by the XDP program on {far}'s {device.name}"
+        remedy = f"open {port} in the firewalls between the two hosts, in both directions"
+        if self.path.relayed:
+            detail += ", and the daemons reach each other only through a third host"
+            remedy = f"repair the network between {near} and {far}"
+        yield Step(port, "wrong", detail, "", remedy)
+
+    def _out_of_tunnel(self) -> Iterator[Step]:
+        """Explain why the container's probes do not come out of the receiver's VXLAN device."""
+        far, what = self.far, self.what
+        yield from causes.changed(self.near, self.left, what, self.traffic, *SOURCE_NAT)
+        yield from causes.traffic_control(self.near, [self.here.devices.get("vxlan")], what)
+        yield from causes.traffic_control(far, [self.there.devices.get("vxlan")], what)
+        yield from causes.ipsec(far, self.there, what, "In")
+        yield _lost(far, f"{what} enter the tunnel on {self.near} and do not come out of it on {far}")
+
+    # --- to and from the outside ----------------------------------------------------------------------------
+    def to_outside(self) -> Iterator[Step]:
+        """Follow the probes through the host, which routes them."""
+        near, seen, what, survey = self.near, self.left, self.what, self.here
+        yield from self._out_of_container()
+        route = survey.routes.get("out")
+        forwarded = route is None or route.kind != "local"
+        if forwarded:
+            yield from _not_forwarding(near, survey, survey.devices.get("bridge"), self.sender, what)
+            yield from causes.no_route(near, route)
+        if seen.change == "notrack" and causes.OWN_TABLE.search(seen.dropped):
+            yield from causes.changed(
+                near, seen, what, self.traffic, "notrack"
+            )  # meshd drops it unmasqueraded
+        yield from causes.dropped(near, seen, what, self.traffic)
+        if not seen.stages or not (self.path.routed or seen.stages - {"port_in", "port_out"}):
+            return
+        if not seen.stages & {"leaves", "taken"}:
+            yield from self._not_routed(self.sender, seen)
+        if not self.path.seen(self.sender, "back_bare").stages and self.path.reply is not None:
+            yield from self._unanswered(route)
+        yield Step("outside", "ok", f"{what} {'leave' if forwarded else 'reach'} {near}", near.host)
+
+    def _not_routed(self, end: End, seen: Seen) -> Iterator[Step]:
+        """Explain why a host does not pass on packets that it has received."""
+        host, survey, what = Place(end.host_name), self.path.survey(end), self.what
+        yield from causes.changed(host, seen, what, self.traffic)
+        yield from causes.reverse_path(host, survey, seen, what)
+        inside = self.path.inside.get(self.sender.id, Survey())
+        if inside.settings.get("net.ipv4.ip_default_ttl") == 1 and ":" not in end.ip:
+            detail = f"{self.sender.name} sends packets with a TTL of 1, which expire at its gateway"
+            yield Place.of(self.sender).fault("setting", detail, "sysctl", "-w", "net.ipv4.ip_default_ttl=64")
+        yield from causes.legacy(host, survey, what, self.traffic, "OUTPUT")
+        yield from causes.conntrack(host, survey)
+        yield from causes.ipsec(host, survey, what, "")
+        yield from causes.traffic_control(host, [survey.devices.get("bridge")], what)
+        yield _lost(host, f"{host} receives {what} and does not forward them")
+
+    def _unanswered(self, route: Route | None) -> Iterator[Step]:
+        """Explain why no answer comes back to the host, although the probes passed its firewall."""
+        near, what, target, uplink = self.near, self.what, self.receiver.ip, self.here.devices.get("uplink")
+        yield from causes.changed(near, self.left, what, self.traffic, "notrack")
+        if route is None:
+            return
+        if route.kind == "local":
+            ignore = "net.ipv6.icmp.echo_ignore_all" if ":" in target else "net.ipv4.icmp_echo_ignore_all"
+            if not self.path.port and self.here.settings.get(ignore):
+                yield near.fault(
+                    "setting", f"{near} ignores pings: {ignore} is 1", "sysctl", "-w", f"{ignore}=0"
+                )
+            return
+        if uplink is not None and not uplink.carrier:
+            yield near.fault(
+                "link", f"{near}'s {uplink.name} has no carrier", hint="check the cable and the switch port"
+            )
+        yield from causes.traffic_control(near, [uplink], what)
+        yield from causes.misrouted(near, route)
+        if route.neighbour == "failed":
+            detail = f"{target} does not answer {Traffic.resolution(target).label} on {near}'s {route.device}"
+            yield Step("neighbour", "wrong", f"{detail}: no machine has the address, or it is off", near.host,
+                       "check the address, and start or connect that machine")  # fmt: skip
+        if self.path.reply is not None and self.path.reply.answer == "refused":
+            return
+        way = f"via {route.gateway} on {route.device}" if route.gateway else f"by {route.device}"
+        if route.rule:
+            way += f" (table {route.table}, which ip rule {route.rule} selects)"
+        if route.neighbour == "permanent":
+            way += (
+                f" to {route.neighbour_mac}, the MAC in a permanent neighbour (ARP) entry that may be wrong"
+            )
+        detail = f"{what} leave {near} {way}, and no answer comes back"
+        yield _lost(near, detail, f"look beyond {near}, starting there with: {shell.command('ping', target)}")
+
+    def from_outside(self) -> Iterator[Step]:
+        """Follow the answers through the host to the container."""
+        host, survey, seen, what = self.far, self.there, self.came, self.what
+        route, out = survey.routes.get("back"), survey.routes.get("out")
+        if out is not None and out.kind != "local":
+            yield from _not_forwarding(host, survey, survey.devices.get("uplink"), self.receiver, what)
+        yield from causes.no_route(host, route)
+        yield from causes.misrouted(host, route)
+        yield from causes.dropped(host, seen, what, self.traffic)
+        if "arrives" in seen.stages and "leaves" not in seen.stages and self.path.routed:
+            yield from self._not_routed(self.receiver, seen)
+        if route is not None:
+            yield from causes.wrong_neighbour(host, route, self.receiver.name, self.receiver.mac)
+        if "leaves" in seen.stages and "port_out" not in seen.stages:
+            yield from causes.traffic_control(host, [survey.devices.get("bridge")], what)
+            everywhere = self.path.inside.get(self.receiver.id, Survey()).settings.get(
+                "net.ipv4.conf.all.arp_ignore", 0
+            )
+            interface = survey.devices.get(f"interface {self.receiver.id}")
+            yield from causes.ignores_arp(Place.of(self.receiver), interface, everywhere)
+        yield from self._into_container()
+
+
+_OTHER = {"out": "back", "back": "out"}
+
+
+def _not_forwarding(
+    host: Place, survey: Survey, device: Device | None, end: End, what: str
+) -> Iterator[Step]:
+    """Report that IP forwarding is off on the host, or for the device on which the packets arrive."""
+    if survey.enable_forwarding:
+        setting = "net.ipv6.conf.all.forwarding" if ":" in end.ip else "net.ipv4.ip_forward"
+        detail = f"{host} does not forward {what}: {setting} is 0"
+        yield host.fault_line("forwarding", detail, survey.enable_forwarding)
+    elif device is not None and not device.forwarding and ":" not in end.ip:
+        setting = f"net/ipv4/conf/{device.name}/forwarding"
+        detail = f"{host} does not forward {what}: {setting} is 0"
+        yield host.fault("forwarding", detail, "sysctl", "-w", f"{setting}=1")
+
+
+def _lost(place: Place, detail: str, remedy: str = "") -> Step:
+    return Step(LOST, "unknown", detail, place.host, remedy)

@@ -1,0 +1,125 @@
+"""Queries the two hosts of a path, through a third host if the direct connection is broken too.
+
+A fault between two hosts often blocks their daemons' connection as well, and then only the other host's
+evidence can name it.
+"""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Literal, TypeVar
+
+import msgspec
+import trio
+
+from meshd.diagnose.evidence import Question, decode
+from meshd.diagnose.facts import HexId, Silence
+from meshd.errors import BadRequest, MeshdError
+from meshd.hosts import queries
+from meshd.model import HostId
+from meshd.runtime.cluster import Cluster
+
+T = TypeVar("T")
+
+RELAY = "path-relay"
+CONNECT_S = 1.2  # long enough for TCP to repeat a lost SYN once
+RELAYS_TRIED = 3
+
+
+class Relayed(msgspec.Struct, frozen=True):
+    """A query about a path, for another host. Without a name, it only asks whether that host is reachable."""
+
+    host: HexId
+    name: Literal["", "path-begin", "path-look", "path-end", "path-examine"] = ""
+    question: msgspec.Raw = msgspec.Raw(b"null")
+
+
+class Hosts:
+    """The hosts that one trace queries, by hex id."""
+
+    def __init__(self, cluster: Cluster, hosts: Iterable[str]) -> None:
+        self._cluster = cluster
+        self._hosts = [*dict.fromkeys(hosts)]
+        self.silent: dict[str, Silence] = {}
+        """The hosts that do not answer, and are not asked again."""
+        self.through: dict[str, HostId] = {}
+        """The third host through which a host is queried, if it cannot be reached directly."""
+
+    async def ask(
+        self, name: str, asked: Question | Mapping[str, Question], shape: type[T], *, required: bool = False
+    ) -> dict[str, T]:
+        """Query the hosts concurrently, with one question or each with its own, and return the answers.
+
+        A host that fails a ``required`` query counts as silent from then on.
+        """
+        found: dict[str, T] = {}
+
+        async def one(host: str) -> None:
+            question = asked if isinstance(asked, Question) else asked[host]
+            try:
+                found[host] = await self._query(host, name, question, shape)
+            except MeshdError as error:
+                if not required:
+                    return
+                closed = None if host in self.through else await _closed(self._cluster, bytes.fromhex(host))
+                if closed is not None and await self._find_relay(host):
+                    await one(host)
+                else:
+                    self.silent[host] = closed or Silence(error.what, error.hint)
+
+        async with trio.open_nursery() as nursery:
+            for host in self._hosts:
+                if host not in self.silent:
+                    nursery.start_soon(one, host)
+        return found
+
+    async def _query(self, host: str, name: str, question: Question, shape: type[T]) -> T:
+        if host not in self.through:
+            return await queries.ask(self._cluster, bytes.fromhex(host), name, question, shape)
+        relayed = {"host": host, "name": name, "question": question}
+        return await queries.ask(self._cluster, self.through[host], RELAY, relayed, shape)
+
+    async def _find_relay(self, host: str) -> bool:
+        """Ask a few other hosts at once whether they reach ``host``, and choose the first that does."""
+        cluster = self._cluster
+
+        async def ask(third: HostId) -> None:
+            with suppress(MeshdError):
+                if await queries.ask(cluster, third, RELAY, Relayed(host), bool):
+                    self.through.setdefault(host, third)
+                    nursery.cancel_scope.cancel()
+
+        others = [each for each in cluster.alive() if each != cluster.me and each.hex() != host]
+        with trio.move_on_after(2 * CONNECT_S):
+            async with trio.open_nursery() as nursery:
+                for third in others[:RELAYS_TRIED]:
+                    nursery.start_soon(ask, third)
+        return host in self.through
+
+
+async def answer(cluster: Cluster, body: bytes) -> object:
+    """Pass a query about a path on to another member, and return its answer. Raises MeshdError."""
+    try:
+        asked = msgspec.json.decode(body, type=Relayed)
+    except msgspec.DecodeError:
+        raise BadRequest("the question is not understood", "upgrade meshd there") from None
+    host = bytes.fromhex(asked.host)
+    if not asked.name:
+        return host in cluster.members and await _closed(cluster, host) is None
+    return await queries.ask(cluster, host, asked.name, decode(bytes(asked.question)), msgspec.Raw)
+
+
+async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
+    """Explain why a host's daemon accepts no connection, or return None if it does."""
+    address, name = cluster.node.address_of(host), cluster.host_name(host)
+    if address is None or host == cluster.me:
+        return None
+    family = trio.socket.AF_INET6 if ":" in address.host else trio.socket.AF_INET
+    try:
+        with trio.fail_after(CONNECT_S), trio.socket.socket(family) as sock:
+            await sock.connect((address.host, address.port))
+    except ConnectionRefusedError:
+        return Silence(f"no daemon runs on {name}: {address} refuses", f"on {name}: systemctl start meshd")
+    except (OSError, trio.TooSlowError):
+        remedy = f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts"
+        return Silence(f"{name} is off or cut off: {address} does not answer", remedy)
+    return None

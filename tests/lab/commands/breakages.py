@@ -1,0 +1,232 @@
+"""Ways to break a working path, each with what `meshctl trace` must say about it.
+
+`web` and `near` run on host1, and `db` on host2; `out` is the LAN's gateway. A line of a script starts with the
+namespace that it runs in: a host, a container, or `lan`.
+"""
+
+from typing import NamedTuple
+
+
+class Breakage(NamedTuple):
+    script: str
+    undo: str
+    verdict: str  # a regular expression
+    trace: str = "web db"
+    command: bool = True  # the remedy is a command; otherwise ``undo`` does what its words say
+
+
+def nft(where, family, hook, rule, verdict, trace="web db", *, command=True, kind="filter", priority=0):
+    chain = f"chain c {{{{ type {kind} hook {hook} priority {priority}; {rule}; }}}}"
+    script = f"{where}: nft 'table {family} site {{{{ {chain}; }}}}'"
+    return Breakage(script, f"{where}: nft delete table {family} site", verdict, trace, command)
+
+
+def iptables(where, program, table, rule, verdict, trace="web db"):
+    return Breakage(
+        f"{where}: {program} -t {table} -A {rule}", f"{where}: {program} -t {table} -F", verdict, trace
+    )
+
+
+def added(where, what, verdict, trace="web db", *, command=True):
+    """``what`` is an ip or tc command with the word `add`."""
+    return Breakage(f"{where}: {what}", f"{where}: {what.replace(' add ', ' del ')}", verdict, trace, command)
+
+
+def sysctl(where, name, wrong, right, verdict, trace="web db", *, command=True):
+    return Breakage(
+        *(f"{where}: sysctl -w {name}={value}" for value in (wrong, right)), verdict, trace, command
+    )
+
+
+def link(where, device, wrong, right, verdict, trace="web db", *, command=True):
+    return Breakage(
+        *(f"{where}: ip link set {device} {each}" for each in (wrong, right)), verdict, trace, command
+    )
+
+
+def qdisc(where, device, kind, verdict, trace="web db", *, command=True):
+    undo = f"{where}: tc qdisc del dev {device} root"
+    return Breakage(f"{where}: tc qdisc add dev {device} root {kind}", undo, verdict, trace, command)
+
+
+def restored(where):
+    lines = (
+        "link set eth0 up", "-4 address flush dev eth0", f"address add {{{where}}}/{{bits}} dev eth0",
+        f"address replace {{{where}6}}/{{bits6}} dev eth0 nodad", "route add default via {gateway}",
+        "route add default via {gateway6}",
+    )  # fmt: skip
+    return "\n".join(f"{where}: ip {line}" for line in lines)
+
+
+OUT, NEAR, PORT = "web 192.0.2.254", "web near", "web db --port 80"
+DEFAULT_ROUTE = "web: ip route replace default via {gateway}"
+EXIT_NODE = """host1: ip route add default via 192.0.2.254 table 52
+host1: ip route add throw 192.0.2.0/24 table 52
+host1: ip rule add pref 5270 lookup 52"""
+NO_POLICY = "host1: ip route flush table 52\nhost1: ip rule del pref 5270\nhost1: ip rule del pref 5269"
+DROP_ALL = 'ingress bpf da bytecode "1,6 0 0 2"'
+
+IN_CONTAINERS = {
+    "route via nobody": added("web", "ip route add {db} via {nobody}", "web routes packets for {db} via {nobody}.*not answer"),
+    "blackhole route": added("web", "ip route add blackhole {db}", "web discards .* 'blackhole {db}/32'"),
+    "ipv6 route": added("web", "ip -6 route add unreachable {db6}", "web discards .*unreachable", "web {db6}"),
+    "routing rule": added("web", "ip rule add pref 7 to {db} prohibit", "web discards .* rule 7"),
+    "subnet route": Breakage("web: ip route flush dev eth0", restored("web"), "web has no route to {db}"),
+    "subnet via nobody": Breakage("web: ip route replace {subnet} via {nobody}", restored("web"), "web routes .* via {nobody}"),
+    "default route": Breakage("web: ip route del default", DEFAULT_ROUTE, "default route is missing", OUT),
+    "default gateway": Breakage("web: ip route replace default via {nobody}", DEFAULT_ROUTE, "web routes .* via {nobody}", OUT),
+    "own copy of the address": added("web", "ip address add {db}/32 dev lo", "web has the address {db} itself"),
+    "neighbour": Breakage(
+        "web: ip neigh replace {db} lladdr 02:00:00:00:00:99 dev eth0", "web: ip neigh del {db} dev eth0",
+        "web has a wrong permanent neighbour",
+    ),
+    "gateway's neighbour": Breakage(
+        "web: ip neigh replace {gateway} lladdr 02:00:00:00:00:99 dev eth0", "web: ip neigh del {gateway} dev eth0",
+        "web has a wrong permanent neighbour", OUT,
+    ),
+    "output policy": nft("web", "inet", "output", "policy drop", "web drops its own packets to db: policy drop"),
+    "input rule": nft("web", "inet", "input", "ip saddr {db} drop", "web drops packets from db to web: 'ip saddr"),
+    "legacy output": iptables("web", "iptables-legacy", "filter", "OUTPUT -j DROP", "web drops .*rule 1 of chain OUTPUT"),
+    "sender's qdisc": qdisc("web", "eth0", "pfifo limit 0", r"\(tc\) on web's eth0"),
+    "ttl": sysctl("web", "net.ipv4.ip_default_ttl", 1, 64, "TTL of 1", OUT),
+    "link down": Breakage("db: ip link set eth0 down", restored("db"), "db's interface eth0 is down"),
+    "address gone": Breakage("db: ip -4 address flush dev eth0", restored("db"), "eth0 does not have its address"),
+    "prefix": Breakage(
+        "db: ip -4 address flush dev eth0\ndb: ip address add {db}/32 dev eth0", restored("db"), "{db}/32 instead of"
+    ),
+    "ipv6 off": Breakage(
+        "db: sysctl -w net.ipv6.conf.all.disable_ipv6=1", "db: sysctl -w net.ipv6.conf.all.disable_ipv6=0\n" + restored("db"),
+        "IPv6 is disabled on db's interface", "web {db6}",
+    ),
+    "mac": link("db", "eth0", "address 02:00:00:00:00:98", "address {db_mac}", "has the MAC 02:00:00:00:00:98"),
+    "noarp": link("db", "eth0", "arp off", "arp on", "ARP is turned off on db's eth0"),
+    "small mtu": link("db", "eth0", "mtu 1300", "mtu 1450", "db's eth0 has MTU 1300"),
+    "large mtu": link("web", "eth0", "mtu 9000", "mtu 1450", "web's eth0 has MTU 9000"),
+    "near firewall": nft("near", "inet", "input", "meta l4proto icmp drop", "near drops packets from web", NEAR),
+    "near port": nft("near", "inet", "input", "tcp dport 80 reject", "near drops .*reject", NEAR + " --port 80"),
+    "near ignores pings": sysctl("near", "net.ipv4.icmp_echo_ignore_all", 1, 0, "near ignores pings", NEAR),
+    "near ignores arp": Breakage(
+        "near: sysctl -w net.ipv4.conf.all.arp_ignore=8\nweb: ip neigh flush all",
+        "near: sysctl -w net.ipv4.conf.all.arp_ignore=0", "near answers no ARP", NEAR,
+    ),
+    "near route back": added("near", "ip route add blackhole {web}", "near discards packets to {web}", NEAR),
+    "far firewall": nft("db", "inet", "input", "policy drop", "reach db, but db sends no answer: a firewall", command=False),
+    "far port": nft("db", "inet", "input", "tcp dport 80 drop", "firewall in db drops TCP port 80", PORT, command=False),
+    "far reject": nft("db", "inet", "input", "tcp dport 80 reject", "rule in db rejects port 80", PORT, command=False),
+    "far ignores pings": sysctl("db", "net.ipv4.icmp_echo_ignore_all", 1, 0, "it ignores pings", command=False),
+    "far route via nobody": added("db", "ip route add {web} via {nobody}", "db .*wrong route via", command=False),
+    "far blackhole": added("db", "ip route add blackhole {web}", "route in db singles out {web}", command=False),
+    "far neighbour": Breakage(
+        "db: ip neigh replace {web} lladdr 02:00:00:00:00:99 dev eth0", "db: ip neigh del {web} dev eth0",
+        "db sends .* to the MAC 02:00:00:00:00:99", command=False,
+    ),
+}  # fmt: skip
+
+ON_HOSTS = {
+    "input": nft("host2", "inet", "input", "udp dport 4789 drop", "host2 drops .*'udp dport 4789 drop'"),
+    "early prerouting": nft("host2", "ip", "prerouting", "udp dport 4789 drop", "host2 drops .*table ip site", priority=-500),
+    "late postrouting": nft("host1", "ip", "postrouting", "udp dport 4789 drop", "host1 drops .*table ip site", priority=900),
+    "ingress": nft("host2", "netdev", "ingress device eth0", "udp dport 4789 drop", "host2 drops .*table netdev site"),
+    "egress": nft("host1", "netdev", "egress device eth0", "udp dport 4789 drop", "host1 drops .*table netdev site"),
+    "bridge forward": nft("host2", "bridge", "forward", "ip daddr {db} drop", "host2 drops .*table bridge site"),
+    "bridged arp": Breakage(
+        nft("host1", "bridge", "prerouting", "ether type arp drop", "").script + "\nweb: ip neigh flush all",
+        "host1: nft delete table bridge site", "host1 drops ARP of web",
+    ),
+    "large packets": nft("host2", "inet", "input", "udp dport 4789 meta length > 1000 drop", "host2 drops .*length > 1000"),
+    "every third": nft("host2", "inet", "input", "udp dport 4789 numgen inc mod 3 0 drop", r"pings \(3.%\) are lost: host2 drops"),
+    "dnat": nft("host2", "ip", "prerouting", "udp dport 4789 dnat to :9999", "host2 rewrites .*dnat", PORT, kind="nat", priority=-100),
+    "whole peer": nft("host2", "inet", "input", "ip saddr 192.0.2.1 drop", "host2 drops .*ip saddr 192.0.2.1 drop"),
+    "iptables": iptables("host2", "iptables-nft", "filter", "INPUT -p udp --dport 4789 -j REJECT", "host2 drops .*chain INPUT"),
+    "legacy raw": iptables(
+        "host2", "iptables-legacy", "raw", "PREROUTING -p udp --dport 4789 -j DROP", "rule 1 of chain PREROUTING in table raw"
+    ),
+    "legacy forward": iptables("host1", "iptables-legacy", "filter", "FORWARD -d 192.0.2.254 -j DROP", "chain FORWARD", OUT),
+    "route to the peer": added("host1", "ip route add blackhole 192.0.2.2", "host1 discards packets to 192.0.2.2"),
+    "peer's route back": added("host2", "ip route add 192.0.2.1 via 192.0.2.77", "host2 routes .* via 192.0.2.77"),
+    "rule for the port": added("host1", "ip rule add pref 9 ipproto udp dport 4789 unreachable", "host1 discards .*rule 9"),
+    "peer's neighbour": Breakage(
+        "host1: ip neigh replace 192.0.2.2 lladdr 02:00:00:00:00:97 dev eth0", "host1: ip neigh del 192.0.2.2 dev eth0",
+        "host1 sends packets for 192.0.2.2 to the MAC 02:00:00:00:00:97",
+    ),
+    "duplicate address": Breakage(
+        "lan: ip address add 192.0.2.2/32 dev br0\n"
+        "host1: ip neigh replace 192.0.2.2 lladdr {lan_mac} dev eth0 nud reachable extern_learn",
+        "lan: ip address del 192.0.2.2/32 dev br0\nhost1: ip neigh del 192.0.2.2 dev eth0",
+        "another machine uses the same address", command=False,
+    ),
+    "ipsec": Breakage(
+        "host1: ip xfrm policy add dst 192.0.2.2 proto udp dport 4789 dir out action block", "host1: ip xfrm policy flush",
+        r"IPsec \(xfrm\) policy of host1", command=False,
+    ),
+    "port state": Breakage(
+        "host2: bridge link set dev {db_port} state 0", "host2: bridge link set dev {db_port} state 3", "state disabled"
+    ),
+    "fdb": Breakage(
+        "host2: ip link add stub up master {bridge} type veth peer stub1\nhost2: ip link set stub1 up\n"
+        "host2: bridge fdb replace {db_mac} dev stub master static", "host2: ip link del stub", "FDB entry is wrong|fdb {db_mac}",
+    ),
+    "gateway ignores arp": Breakage(
+        "host1: sysctl -w net.ipv4.conf.all.arp_ignore=8\nweb: ip neigh flush all",
+        "host1: sysctl -w net.ipv4.conf.all.arp_ignore=0", "host1 answers no ARP", OUT,
+    ),
+    "gateway ignores pings": sysctl("host1", "net.ipv4.icmp_echo_ignore_all", 1, 0, "host1 ignores pings", "web {gateway}"),
+    "underlay's arp": Breakage(
+        nft("host1", "arp", "input", "arp saddr ip 192.0.2.2 drop", "").script + "\nhost1: ip neigh flush to 192.0.2.2",
+        "host1: nft delete table arp site", "host1 drops ARP",
+    ),
+    "masquerade": nft(
+        "host1", "ip", "postrouting", "ip saddr {web} masquerade", "host1 rewrites .*masquerade", kind="nat", priority=100
+    ),
+    "ipv6 forwarding": sysctl("host1", "net.ipv6.conf.all.forwarding", 0, 1, "forwarding is 0", "web 2001:db8::fe"),
+    "port's qdisc": qdisc("host2", "{db_port}", "pfifo limit 0", r"\(tc\) on host2's {db_port}"),
+    "vxlan's qdisc": qdisc("host1", "{vxlan}", "blackhole", r"\(tc\) on host1's {vxlan}"),
+    "port's filter": Breakage(
+        "host1: tc qdisc add dev {web_port} clsact\nhost1: tc filter add dev {web_port} " + DROP_ALL,
+        "host1: tc qdisc del dev {web_port} clsact", "host1's {web_port} .*a filter of qdisc clsact",
+    ),
+    "rate limit": qdisc("host1", "{vxlan}", "tbf rate 1kbit burst 1600 limit 100", r"\(tc\) on host1's {vxlan}"),
+    "forwarding": sysctl("host1", "net.ipv4.ip_forward", 0, 1, "net.ipv4.ip_forward is 0", OUT),
+    "uplink's forwarding": sysctl("host1", "net.ipv4.conf.eth0.forwarding", 0, 1, "conf/eth0/forwarding is 0", OUT),
+    "exit node": Breakage(EXIT_NODE, NO_POLICY, "table 52, which ip rule 5270 selects", OUT),
+    "marked packets": Breakage(
+        nft("host1", "ip", "prerouting", "ip saddr {web} meta mark set 7", "").script
+        + "\nhost1: ip route add default via 192.0.2.77 table 52\nhost1: ip rule add pref 5270 fwmark 7 lookup 52",
+        "host1: nft delete table ip site\n" + NO_POLICY, "via 192.0.2.77 .*ip rule 5270", OUT,
+    ),
+    "answers from outside": nft("host1", "ip", "forward", "ip daddr {web} drop", "host1 drops packets from 192.0.2.254", OUT),
+    "rp_filter": Breakage(
+        "host2: ip neigh replace 192.0.2.1 lladdr {host1_mac} dev eth0\nhost1: ip link add eth1 up link eth0 type macvlan\n"
+        "host1: ip route add 192.0.2.2 dev eth1 src 192.0.2.1\nhost1: sysctl -w net.ipv4.conf.eth0.rp_filter=1",
+        "host1: sysctl -w net.ipv4.conf.eth0.rp_filter=0\nhost1: ip link del eth1\nhost2: ip neigh del 192.0.2.1 dev eth0",
+        "host1's reverse path filter",
+    ),
+    "underlay's qdisc": qdisc("host1", "eth0", "pfifo limit 0", r"\(tc\) on host1's eth0"),
+    "underlay's mtu": link("host2", "eth0", "mtu 1400", "mtu 1500", "host2's eth0 has MTU 1400"),
+    "legacy bridged": iptables("host2", "iptables-legacy", "filter", "FORWARD -s {web} -j DROP", "host2 drops .*chain FORWARD"),
+    "notrack": nft("host1", "ip", "prerouting", "ip saddr {web} notrack", "host1 rewrites .*notrack", OUT, priority=-300),
+    "underlay down": Breakage(
+        "host1: ip link set eth0 down", "host1: ip link set eth0 up\nhost1: ip route add default via 192.0.2.254",
+        r"host1's eth0 .* is down",
+    ),
+}  # fmt: skip
+
+BETWEEN_HOSTS = {
+    "closed port": nft("lan", "bridge", "forward", "udp dport 4789 drop", "UDP 4789 from host1 to host2 is lost", command=False),
+    "closed port beside harmless rules": Breakage(
+        nft("lan", "bridge", "forward", "udp dport 4789 drop", "").script
+        + "\nhost1: iptables-nft -t raw -A OUTPUT -p udp --dport 4789 -j NOTRACK"
+        + "\nhost1: iptables-nft -t nat -A POSTROUTING -o eth0 -j MASQUERADE",
+        "lan: nft delete table bridge site\nhost1: iptables-nft -t raw -F\nhost1: iptables-nft -t nat -F",
+        "UDP 4789 from host1 to host2 is lost", command=False,
+    ),
+    "loss": nft(
+        "lan", "bridge", "forward", "ip saddr 192.0.2.1 udp dport 4789 numgen inc mod 3 0 drop",
+        "are lost: the network from host1 to host2 loses", command=False,
+    ),
+    "silent outside": nft(
+        "lan", "ip", "input", "meta l4proto icmp drop", "cause is unknown: .* leave host1 by eth0", OUT, command=False
+    ),
+}  # fmt: skip
+
+BREAKAGES = IN_CONTAINERS | ON_HOSTS | BETWEEN_HOSTS
