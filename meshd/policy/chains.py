@@ -21,6 +21,8 @@ seen the opposite (``serving``, ``calling``). UDP flows are remembered (``flows`
 
 ``translated``: with br_netfilter, the bridge translates a packet for a published port of the same network,
 and restores the reply's address only after the last hook. So the translated flow is remembered too.
+Likewise, a backend that calls its own service gets the service's address as the source only after the last
+hook, so its reply is looked up under its own address (``datagram``).
 """
 
 from string import Template
@@ -109,7 +111,7 @@ _HOOKS = Template("""
 
 	chain m_bridged {
 		type filter hook forward priority filter + 20; policy accept;
-		meta l4proto udp iifname @m_watched jump m_translated
+		meta l4proto udp iifname "$veths*" iifname @m_watched jump m_translated
 		oifname "$vxlans*" accept
 		oifname @m_watched goto m_in
 		oifname != "$veths*" goto m_stray
@@ -190,6 +192,7 @@ _DIRECTION = Template("""
 		udp dport 53 $ip daddr @m_resolvers$v accept
 		udp sport 53 $ip saddr @m_resolvers$v accept
 		$flow @m_flows_$back$v goto m_reply_$here
+		$to_itself
 	}
 
 	chain m_requests_$here {
@@ -269,14 +272,14 @@ _ACCESSORY = Template("""
 """ICMP errors and later fragments have no ports. They may go to any peer that has a permit."""
 
 _DISCOVERY = (
-    "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, "
+    "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, nd-redirect, "
     "mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report } accept"
 )
 _VERSIONS = {
     4: {
         "ip": "ip",
         "icmp": "icmp",
-        "errors": "{ destination-unreachable, time-exceeded, parameter-problem }",
+        "errors": "{ destination-unreachable, redirect, time-exceeded, parameter-problem }",
         "later_fragment": "ip frag-off & 0x1fff != 0",
     },
     6: {
@@ -301,6 +304,7 @@ def _direction(way: str, version: int) -> str:
     exempt = ["ip protocol igmp accept" if version == 4 else _DISCOVERY]
     if inbound:
         exempt.append(f"{peer} {names.NAME_SERVERS[version == 6]} accept")
+    own_call = f"{peer} @m_services{version} iifname . {own} . udp sport . udp dport"
     words = words | {
         "v": str(version),
         "way": way,
@@ -318,6 +322,7 @@ def _direction(way: str, version: int) -> str:
         "usual_reply": f"{high} != @m_serving" if inbound else f"{low} != @m_calling",
         "unusual_reply": f"{low} @m_calling" if inbound else f"{high} @m_serving",
         "exempt": "\n\t\t".join(exempt),
+        "to_itself": "" if inbound else f"{own_call} @m_flows_in{version} goto m_reply_out{version}",
         "checked": "" if inbound else f"meta l4proto tcp {peer} @m_checkers{version} accept",
         "accessory": "accept" if inbound else f"jump m_accessory{version}",
     }

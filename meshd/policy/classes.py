@@ -178,8 +178,9 @@ class NetworkElements:
         for permit in permits - {each for each in permits if each in self._policy.permits}:
             self._close(permit)
         self._follow_selectors({end for permit in permits for end in permit[:2]})
-        while self._stale_peers:
-            self._classify(self._stale_peers.pop())
+        peers, self._stale_peers = self._stale_peers, set()  # an emptied set would stay slow to iterate over
+        for key in peers:
+            self._classify(key)
         if self._stale_ranges:
             self._put_ranges()
         sides, self._new_sides = self._new_sides, set()

@@ -113,7 +113,7 @@ def test_where_an_operator_has_to_allow_queries_they_go_to_the_sites_resolvers_u
     with pytest.raises(KernelError, match="chain ip filter INPUT drops") as refused:
         netns.call(lambda: kernel.names.open(opens=False))
     assert NAME_SERVERS[0] not in netns.run("ip", "address").stdout
-    netns.run(*refused.value.hint.partition(",")[0].split())
+    netns.run(*refused.value.remedy.partition(",")[0].split())
     netns.call(lambda: kernel.names.open(opens=False))
     assert NAME_SERVERS[0] in netns.run("ip", "address").stdout
 

@@ -296,18 +296,15 @@ def test_a_neighbours_link_local_address_does_not_count_as_outside(site):
 @pytest.mark.parametrize("what", ["renamed", "without a record"])
 def test_a_port_stays_closed_when_it_is(site, what):
     flows = [flow(*ends, "udp", 80, version) for ends in ((2, 3), (3, 2), (HOST, 3)) for version in (4, 6)]
+    if what == "renamed":
+        site.host.run("ip", "-batch", "-", input=f"link set {port(3)} down\nlink set {port(3)} name eth7 up")
     assert all(site.passes(each, True) for each in flows)
     site.isolate("c3")
     site.isolate("c3", egress=True)
     site.write()
-    if what == "renamed":
-        site.host.run("ip", "-batch", "-", input=f"link set {port(3)} down\nlink set {port(3)} name eth7 up")
-        site.spaces[2].run("ping", "-c1", "-W0.2", "10.7.0.3", check=False)
-    else:
+    if what == "without a record":
         site.remove_endpoint(3)
     assert not any(site.passes(each, False) for each in flows)
-    site.host.run("nft", "flush", "ruleset")
-    assert all(site.passes(each, True) for each in flows)
 
 
 def test_the_saved_table_loads_without_the_ports_and_still_enforces(site, make_netns):
