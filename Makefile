@@ -66,7 +66,7 @@ bench: setup  ## figures, measured on this machine
 	@shopt -s nullglob; for script in tests/bench/bench_*.py; do echo "== $$script"; $(BIN)/python "$$script"; done
 
 soak: setup  ## long simulations, many more generated examples, daemons killed at random
-	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py $(ARGS)
+	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/kernel/policy tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py $(ARGS)
 
 mutants: setup  ## put bugs in and list those that no test catches; ARGS: source files or folders
 	@tests/mutants/run $(or $(ARGS),--sample 40 meshd cli)

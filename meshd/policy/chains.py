@@ -272,8 +272,8 @@ _ACCESSORY = Template("""
 """ICMP errors and later fragments have no ports. They may go to any peer that has a permit."""
 
 _DISCOVERY = (
-    "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, nd-redirect, "
-    "mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report } accept"
+    "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, "
+    "nd-redirect, mld-listener-query, mld-listener-report, mld-listener-done, mld2-listener-report } accept"
 )
 _VERSIONS = {
     4: {

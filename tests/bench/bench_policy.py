@@ -1,6 +1,6 @@
 """What network policy costs, how fast a removed rule takes effect, and whether a new container is ever open.
 
-    python tests/bench/bench_policy.py [packets] [scale] [removal] [start] [--hosts 16] [--containers 1000]
+    python tests/bench/bench_policy.py [packets] [scale] [removal] [repair] [start] [--hosts 16] [--containers 1000]
 
 Prints each figure beside its target, and asserts only that the measured setup does what it claims.
 """
@@ -253,6 +253,27 @@ def removal(folder, options):
         show("... and all have confirmed it", confirmed, "ms")
 
 
+def repair(folder, _options):
+    """How long an isolated endpoint is open after `nft flush ruleset`, as a stream of forbidden datagrams shows."""
+    with cluster(folder, 1) as lab, contextlib.ExitStack() as stack:
+        (host,), web, db, gaps = lab.hosts, lab.container("web"), lab.container("db"), []
+        isolate(lab, "app=db")
+        attach(host, web, "web")
+        address = attach(host, db, "db")[1]
+        caller, server = udp_socket(stack, web), udp_socket(stack, db, FORBIDDEN)
+        for _ in range(10):
+            arrivals, end = [], time.perf_counter() + 2
+            with subprocess.Popen(host.argv("nft", "flush", "ruleset")):
+                while time.perf_counter() < end:
+                    caller.sendto(b"?", (address, FORBIDDEN))
+                    time.sleep(0.001)
+                    if drain(server):
+                        arrivals.append(time.perf_counter())
+            assert arrivals[-1] < end - 0.2, "the table was not restored"
+            gaps.append(1000 * (arrivals[-1] - arrivals[0]))
+        show("open after nft flush ruleset", gaps, "ms")
+
+
 def start(folder, options):
     """Containers that send, and are sent to, from before their attach until after their detach."""
     with cluster(folder, 2) as lab, contextlib.ExitStack() as stack:
@@ -311,7 +332,7 @@ def live_briefly(lab, olds, number, received):
 
 
 def main():
-    parts = {part.__name__: part for part in (packets, scale, removal, start)}
+    parts = {part.__name__: part for part in (packets, scale, removal, repair, start)}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -36,6 +36,10 @@ KERNEL_DEPENDENT = (
 )
 """The tests that depend most on the kernel's version and configuration, as many as CI has time for."""
 
+POLICY_PROPERTY = (
+    "tests/kernel/policy/test_kernel_policy.py::test_real_packets_do_what_the_deciding_function_says"
+)
+
 
 class Job(NamedTuple):
     title: str
@@ -49,6 +53,7 @@ def quick() -> list[Job]:
     return [
         Job("kernel-dependent tests", "6.1", (*PYTEST, *KERNEL_DEPENDENT)),
         Job("kernel tests", debian13.NAME, (*PYTEST, "tests/kernel")),
+        Job("policy against real packets", "6.1", (*PYTEST, "--seeds=1", POLICY_PROPERTY)),
         Job("demo", "6.1", DEMO),
         Job("demo", debian13.NAME, DEMO),
     ]

@@ -18,8 +18,6 @@ from meshd.policy.records import Policies
 from meshd.policy.tables import DENIED_SETS, parse_denied
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, Model, id_of, ips, port
 
-pytestmark = pytest.mark.guest
-
 HOST, OUTSIDE = 1, 7
 ADDRESSES = {number: ips(number) for number in (HOST, *LOCAL, REMOTE, SERVICE)}
 ADDRESSES[OUTSIDE] = tuple(ipaddress.ip_address(each).packed for each in ("192.0.2.2", "2001:db8::2"))
