@@ -78,21 +78,21 @@ class Holds:
 
         Waits at most BLOCK_ASK_TIMEOUT_S, and only while one of the missing confirmers is alive.
         """
-        missing: set[HostId] = set()
         for key in keys:
             self._waiting.follow(key)
         self._wake.set()
         self._awaited.set()
         with trio.move_on_after(BLOCK_ASK_TIMEOUT_S):
-            while True:
-                changed = self._changed
-                unconfirmed = [key for key in keys if not self._book.valid(key)]
-                unasked = _excused(cluster)
-                missing = {host for key in unconfirmed for host in self._waiting.missing(key, unasked)}
-                if not unconfirmed or (missing and missing.isdisjoint(cluster.alive())):
+            while not all(map(self._book.valid, keys)):
+                missing = self._missing(cluster, keys)
+                if missing and missing.isdisjoint(cluster.alive()):
                     break
-                await changed.wait()
-        return missing
+                await self._changed.wait()
+        return self._missing(cluster, keys)
+
+    def _missing(self, cluster: Cluster, keys: Collection[GrantId]) -> set[HostId]:
+        unconfirmed, unasked = [key for key in keys if not self._book.valid(key)], _excused(cluster)
+        return {host for key in unconfirmed for host in self._waiting.missing(key, unasked)}
 
 
 def _excused(cluster: Cluster) -> set[HostId]:

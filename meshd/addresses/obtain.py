@@ -91,7 +91,8 @@ async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
     if missing:
         named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
         raise Unavailable(
-            f"{unconfirmed.what}: {named}, to whom it may come back, must have that on disk first",
+            f"{unconfirmed.what}: {named}, to whom it may come back, must have that on disk first "
+            "while a member runs an earlier version of meshd",
             f"bring {named} back, or attach on a host that has addresses already; "
             f"if {missing[0]} is off for good: "
             f"{shell.forget(missing[0])}",

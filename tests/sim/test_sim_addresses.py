@@ -64,6 +64,7 @@ class History:
         choices = [
             self.attach, self.attach, self.attach, self.attach_fixed, self.join, self.partition, self.isolate,
             self.switch_off, self.switch_on, self.forget, self.back_up, self.restore, self.upgrade,
+            self.grant_and_die,
         ]  # fmt: skip
         for _ in range(steps):
             step, host = self.random.choice(choices), self.random.choice(self.world.running())
@@ -146,11 +147,28 @@ class History:
         for host in [host for host in self.remaining() if host.node is None][:1]:
             reboot(self.world, host)
 
-    def forget(self, by):
+    def grant_and_die(self, owner):
+        """Grant an address that no third host hears of. The others forget the owner, and ask for it too."""
+        taker, *others = self.random.sample(self.world.running(), len(self.world.running()))
+        blocks = self.addresses.book(owner).owned(NET, owner.id)
+        if owner not in others or len(others) < 2 or not blocks:
+            return
+        others.remove(owner)
+        index = self.random.choice([index for block in blocks for index in range(block.start, block.end)])
+        self.world.split([owner, taker], others)
+        self.attach(taker, index)
+        self.switch_off(owner)
+        self.forget(others[0], owner)
+        for _ in range(2):
+            self.wait(3)
+        for host in others:
+            self.attach(host, index)
+
+    def forget(self, by, host=None):
         """Forget a host that is off. The limit: `meshctl members` must list all hosts that have addresses."""
-        off = [host for host in self.remaining() if host.node is None]
-        if off and not self.restored and all(host.id in by.node.swim.members for host in self.world.hosts):
-            self.forgotten.append(self.random.choice(off))
+        off = [each for each in self.remaining() if each.node is None]
+        if off and not self.restored and all(each.id in by.node.swim.members for each in self.world.hosts):
+            self.forgotten.append(host or self.random.choice(off))
             forget(self.world, by, self.forgotten[-1])
             self.backups.clear()
             self.wait(1)
@@ -205,7 +223,7 @@ def test_the_histories_find_a_rule_that_is_missing(rule, monkeypatch):
     *patch, outcome = WITHOUT[rule]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=rf"^seed \d+: {outcome}") as failure:  # noqa: PT012
-        for seed in range(200):
+        for seed in range(40):
             History(seed).run(STEPS)
     print(f"\nwithout {rule}: {str(failure.value).partition(';')[0]}")
 

@@ -232,6 +232,16 @@ async def test_confirmers_are_waited_for_only_while_one_of_them_is_alive(
     assert "host4" not in dict(taker.said)
 
 
+async def test_a_confirmer_that_answers_during_the_wait_is_not_named(hosts, taker, autojump_clock):
+    *_, three, four = hosts
+
+    async def speak():
+        await trio.sleep(0.5)
+        confirm(taker, three)
+
+    assert await at_once(taker.part(Holds).settled(taker, [taker.key]), speak()) == [None, {four.me}]
+
+
 async def test_a_confirmer_that_was_forgotten_is_neither_named_nor_waited_for(hosts, taker, autojump_clock):
     *_, three, four = hosts
     taker.forgotten[four.me] = None

@@ -81,7 +81,7 @@ async def test_space_whose_confirmer_is_away_is_not_used_and_the_confirmer_is_na
         await attach(taker, ask(ips=("10.1.0.5",)))
     assert caught.value.what == (
         f"10.1.0.5 of network blue was handed on to this host and may not be used yet: {successors[0].name}, to whom it may "
-        "come back, must have that on disk first"
+        "come back, must have that on disk first while a member runs an earlier version of meshd"
     )
     assert caught.value.hint.startswith(f"bring {successors[0].name} back")
     assert not taker.endpoints
