@@ -4,11 +4,13 @@ UDP has no end of a connection: a client that keeps sending from one port keeps 
 it its backend. Deleting the entry makes the next datagram choose again.
 """
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd.model import Service
 from meshd.plan.changes.stale_flows import Tracked
+from meshd.plan.names import NAME_SERVERS
 from meshd.services.elements import address_in, family
 from meshd.services.spec import PortMap
 from meshd.services.table import Backend
@@ -17,6 +19,9 @@ LOOPBACK_V4 = 127
 
 Target = tuple[bytes, int]
 """A backend's address and port."""
+
+REFUSED: dict[int, Target] = {ip.version: (ip.packed, 0) for ip in map(ip_address, NAME_SERVERS)}
+"""Where an internal network's flows are sent while the service has no active backend (rules.py)."""
 
 
 class Frontend(NamedTuple):
@@ -31,18 +36,19 @@ Targets = dict[Frontend, frozenset[Target]]
 
 
 def targets(
-    service: Service, ports: Iterable[PortMap], backends: Iterable[Backend], *, host: bool
+    service: Service, ports: Iterable[PortMap], backends: Sequence[Backend], *, host: bool
 ) -> Targets:
     """Return the backends on which flows to these ports may stay. ``host``: they are published ports."""
     udp = [port for port in ports if port.protocol == "udp"]
-    staying = [each.endpoint for each in backends if each.active or each.state == "draining"] if udp else []
-    return {
-        Frontend(family(ip), None if host else ip, port.port): frozenset(
-            (own, port.target) for endpoint in staying if (own := address_in(endpoint, family(ip)))
-        )
-        for ip in service.ips
-        for port in udp
-    }
+    found: Targets = {}
+    for ip in service.ips if udp else ():
+        usable = [(each, own) for each in backends if (own := address_in(each.endpoint, family(ip)))]
+        staying = [own for each, own in usable if each.active or each.state == "draining"]
+        refused = () if any(each.active for each, _ in usable) else (REFUSED[family(ip)],)
+        for port in udp:
+            frontend = Frontend(family(ip), None if host else ip, port.port)
+            found[frontend] = frozenset((*refused, *((own, port.target) for own in staying)))
+    return found
 
 
 class StaleFlows:

@@ -222,6 +222,16 @@ def test_udp_flows_leave_a_detached_backend_and_others_stay(lab3, site, overlay,
     assert backends[1].name in before
 
 
+@pytest.mark.parametrize("kind", ["overlay", "internal"])
+def test_a_refused_udp_flow_reaches_the_first_backend(lab3, site, new_network, attach, kind):
+    network = new_network(*KINDS[kind])
+    caller, service = attach(lab3.hosts[0], network), site.create(network)
+    way, options = (caller.ns, service["ips"][0], 80, "udp"), {"source": (caller.v4, 4000)}
+    assert ask(*way, **options) == REFUSED
+    answer = site.backend(lab3.hosts[1], network).name, caller.v4
+    wait_for("an answer", SPREAD_S, lambda: ask(*way, **options, seconds=SILENCE_S) == answer)
+
+
 def tracked(host, endpoint):
     table = host.run("cat", "/proc/net/nf_conntrack").stdout
     return any(f"src={ipaddress.ip_address(ip).exploded} " in table for ip in endpoint.ips)
