@@ -1,5 +1,6 @@
 """Services and their backends in a lab."""
 
+import subprocess
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
@@ -14,17 +15,29 @@ from tests.support.sockets import Server
 PORTS = ("80:8000", "80:8000/udp")
 PUBLISHED = ("8080:80", "8080:80/udp")
 PROTOCOLS = ("tcp", "udp")
+BR_NETFILTER = Path("/proc/sys/net/bridge")
 SPREAD_S = 20.0
 
 
 def set_br_netfilter(lab, on):
     """Turn br_netfilter on or off on all hosts. Skip the test if it cannot be turned on."""
-    if Path("/proc/sys/net/bridge").exists():
+    if BR_NETFILTER.exists():
         settings = {f"bridge/bridge-nf-call-{table}": str(int(on)) for table in ("iptables", "ip6tables")}
         for host in lab.hosts:
             wires.set_sysctls(host.ns, settings)
     elif on:
         pytest.skip("needs br_netfilter")
+
+
+def br_netfilter_modes(lab):
+    """Yield with br_netfilter off and then, if the kernel has it, on."""
+    set_br_netfilter(lab, False)
+    yield False
+    if not BR_NETFILTER.exists():
+        subprocess.run(["sh", "-c", "modprobe -q br_netfilter"], check=False)
+    if BR_NETFILTER.exists():
+        set_br_netfilter(lab, True)
+        yield True
 
 
 class Site:

@@ -10,12 +10,19 @@ from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
-from tests.support.lab_services import PROTOCOLS, PUBLISHED, SPREAD_S, set_br_netfilter, site_in
+from tests.support.lab_services import (
+    PROTOCOLS,
+    PUBLISHED,
+    SPREAD_S,
+    br_netfilter_modes,
+    set_br_netfilter,
+    site_in,
+)
 from tests.support.sockets import SILENCE_S, ask, connect, exchange, socket_in
 
 REFUSED, SILENT = "ConnectionRefusedError", "TimeoutError"
 FRAGMENTED = 5000  # bytes
-TRIES = 60  # connections among which each of three backends gets one, but for a chance of 1e-10
+TRIES = 30  # connections among which each of two backends gets one, but for a chance of 2e-9
 LAN = [wires.address(wires.GATEWAY_NUMBER, family) for family in (4, 6)]
 
 
@@ -29,8 +36,14 @@ def addresses(host):
     return [wires.address(host.number, family) for family in (4, 6)]
 
 
-def answers(ns, ip, port, protocol="tcp", **options):
-    return {ask(ns, ip, port, protocol, **options) for _ in range(TRIES)}
+def answers(ns, ip, port, protocol="tcp", *, enough=2, **options):
+    """Return the different answers to TRIES connections, or to fewer once there are ``enough``."""
+    seen = set()
+    for _ in range(TRIES):
+        seen.add(ask(ns, ip, port, protocol, **options))
+        if len(seen) == enough:
+            break
+    return seen
 
 
 def assert_balanced(callers, service, backends):
@@ -77,14 +90,12 @@ def test_a_service_refuses_while_empty_then_balances_and_keeps_the_callers_addre
     network = new_network("--ipv6", *KINDS[kind])
     callers = [attach(one, network)]
     service = site.create(network)
-    for on in (False, True):
-        set_br_netfilter(lab3, on)
+    for _ in br_netfilter_modes(lab3):
         assert_refused(callers[0].ns, service["ips"], 80)
     backends = [site.backend(one, network), site.backend(other, network)]
     site.spread(service)
     assert_refused(backends[1].ns, service["ips"], 81)
-    for on in (False, True):
-        set_br_netfilter(lab3, on)
+    for _ in br_netfilter_modes(lab3):
         assert_balanced([*callers, *backends], service, backends)
         if kind in ("host-access", "bridge"):
             for ip in service["ips"]:
@@ -114,8 +125,7 @@ def test_a_published_port_is_open_on_every_host_and_keeps_the_clients_address(
     backends = [site.backend(one, network), site.backend(two, network)]
     site.spread(service)
     names = {each.name for each in backends}
-    for on in (False, True):
-        set_br_netfilter(lab3, on)
+    for on in br_netfilter_modes(lab3):
         for host, expected in ((one, {backends[0].name}), (two, {backends[1].name}), (three, names)):
             for ip, client in zip(addresses(host), LAN, strict=True):
                 for protocol in PROTOCOLS:
@@ -138,8 +148,7 @@ def test_containers_reach_a_published_port_with_their_own_address(lab3, site, ov
     backend = site.backend(one, overlay)
     callers = [attach(three, overlay), attach(three, new_network("--ipv6"))]
     site.create(overlay, published=PUBLISHED)
-    for on in (False, True):
-        set_br_netfilter(lab3, on)
+    for _ in br_netfilter_modes(lab3):
         for caller in callers:
             for ip, own in zip(addresses(three), caller.ips, strict=True):
                 assert ask(caller.ns, ip, 8080) == (backend.name, own)
