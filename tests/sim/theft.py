@@ -429,6 +429,9 @@ class Theft:
     def rejoin(self):
         """Run `meshctl join` with a new token on each host that is not with the best informed one."""
         best = max(self.honest, key=lambda host: (len(host.node.authority.rolls), host.node.ring.version))
+        theirs = [host.node.ring.version for host in self.honest if host.store.get(Kind.FORGOTTEN, best.id)]
+        if any(version > best.node.ring.version for version in theirs):
+            self.rotate(best)  # the documented limit of two expulsions on different sides of a partition
         for host in self.honest:
             if host.node.ring.key != best.node.ring.key or not best.node.authority.member(host.id):
                 token = self.token(best, shared=False)
