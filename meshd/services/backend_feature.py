@@ -50,7 +50,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.NETWORK: network_changed,
         },
         tasks=[checker.run, monitor.run],
-        jobs=[Job(declared.apply, needs_sync=True, every_s=DECLARED_AGAIN_S)],
+        jobs=[Job(declared.apply, every_s=DECLARED_AGAIN_S)],
         queries={
             drain.DRAIN: partial(drain.answer_drain, cluster),
             drain.CONNECTIONS: partial(drain.answer_connections, cluster),

@@ -17,6 +17,7 @@ from meshd.model import Endpoint, EndpointId, NetworkId
 from meshd.runtime.cluster import Cluster
 from meshd.services import probe
 from meshd.services.checkspec import Check
+from meshd.services.trust import state_is_current
 
 log = structlog.get_logger("meshd.services")
 
@@ -142,7 +143,7 @@ class Checker:
 
     async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
         """Change the endpoint's record. Return False if that failed and should be repeated."""
-        if not self._cluster.node.in_sync(self._cluster.now()):
+        if not state_is_current(self._cluster):
             return False  # the record may come from a backup, and a new version could outrank its tombstone
         try:
             await amend.update(self._cluster, id_, change)

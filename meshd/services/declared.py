@@ -17,6 +17,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.services import manage, spec
 from meshd.services.spec import ServiceRequest, Settings
 from meshd.services.table import ServiceTable
+from meshd.services.trust import state_is_current
 
 LABEL = "meshd.service"
 FORM = "[NAME] PORT[:BACKEND_PORT]... [publish=HOST_PORT:PORT] [check=CHECK] [affinity] [network=NETWORK]"
@@ -73,7 +74,7 @@ class Declared:
         It waits until this host is in sync, because a peer may know the service already.
         """
         cluster = self._cluster
-        if self._open and not cluster.node.in_sync(cluster.now()):
+        if self._open and not state_is_current(cluster):
             return
         problems: dict[tuple[NetworkId, Declaration], Alarm | None] = {}
         for id_, declaration in list(self._open.items()):

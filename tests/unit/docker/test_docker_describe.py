@@ -2,6 +2,7 @@
 
 import pytest
 
+from meshd.alarms import AlarmKind
 from meshd.docker.describe import BAD_LABEL, Describer
 from meshd.docker.engine import COMPOSE_ONE_OFF, COMPOSE_SERVICE, Called
 from meshd.endpoints.detach import detach
@@ -40,7 +41,7 @@ class Container:
 @pytest.fixture
 async def host():
     (found,) = World().hosts
-    found.node.in_sync = lambda _now: True
+    found.node.in_sync = lambda _now: False  # a lone host does not wait for that
     await made(found, "back", subnet="10.2.0.0/24", internal=True)
     await made(found, "front")
     return found
@@ -122,10 +123,12 @@ async def test_a_label_never_changes_a_service_but_says_how_to(host):
 
 async def test_a_service_that_cannot_be_created_is_reported_and_tried_again(host):
     container = await Container.on(host, "front")
-    host.node.in_sync = lambda _now: False
+    doubt = AlarmKind("old-state", doubts_state=True)
+    host.alarms.report(doubt("the state may be old"))
     await container.has({"meshd.service": "web 80"})
     assert services(host) == {}
-    host.node.in_sync, host.disk.full = lambda _now: True, True
+    host.alarms.clear(doubt)
+    host.disk.full = True
     await host.part(Declared).apply()
     assert "cannot create service web: the disk is full" in host.alarms[NOT_APPLIED.code]
     host.disk.full = False

@@ -1,0 +1,13 @@
+"""Decides when a host may write records on its own initiative, such as health results."""
+
+from meshd.runtime.cluster import Cluster
+
+
+def state_is_current(cluster: Cluster) -> bool:
+    """Return whether no peer can have newer records that this host has missed while it was down.
+
+    The only member of a cluster need not wait to be in sync, which would take a minute after each start.
+    """
+    if cluster.node.in_sync(cluster.now()):
+        return True
+    return not cluster.alarms.state_in_doubt and cluster.members.keys() - cluster.gone() <= {cluster.me}
