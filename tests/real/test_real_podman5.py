@@ -132,11 +132,11 @@ def test_options_are_honoured(on):
     on(
         "podman network create -d meshd --subnet 10.68.0.0/24 -o mtu=1300 -o metric=7 --route 10.9.0.0/16,10.68.0.9 own"
     )
-    serve(on, "vpn", "--network own:allow=forwarding --dns 192.0.2.53")
+    serve(on, "vpn", "--network own:allow=forwarding,label.app=vpn --dns 192.0.2.53")
     inside = on("podman exec vpn sh -c 'ip link; ip route; cat /etc/resolv.conf'")
     for expected in ("mtu 1300", "metric 7", "10.9.0.0/16 via 10.68.0.9", "nameserver 192.0.2.53"):
         assert expected in inside
-    assert [each["allow"] for each in on.endpoints()] == [["forwarding"]]
+    assert [(each["allow"], each["labels"]) for each in on.endpoints()] == [(["forwarding"], {"app": "vpn"})]
 
 
 @pytest.mark.parametrize(
