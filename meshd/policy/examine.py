@@ -182,7 +182,7 @@ def selector_for(peer: Peer, policy: Policy) -> str:
     if peer.role is Role.HOST:
         return str(HOST)
     if peer.role in (Role.OUTSIDE, Role.DAEMON):
-        return text_ip(peer.ip) if peer.ip.strip(b"\0") else peer.role.value
+        return text_ip(peer.ip)
     if peer.role is Role.UNKNOWN:
         return ""  # its address will soon be another endpoint's
     selected = (each.backends for each in policy.services.values() if matches(each.backends, peer))

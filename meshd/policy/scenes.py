@@ -1,7 +1,7 @@
 """Judges flows among the cluster's running endpoints, for `policy test` and `trace`."""
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -84,7 +84,7 @@ def judge(cluster: Cluster, source: str, destination: str, port: str, network: s
         )
     (id_,) = found
     outcomes = scenes[id_].examine(*ends, ports)
-    return _judgement(scenes[id_], cluster.networks.shown(id_) or "", outcomes)
+    return _judgement(scenes[id_], cluster.networks.shown(id_) or "", outcomes, ends, ports)
 
 
 def judge_trace(
@@ -99,7 +99,7 @@ def judge_trace(
     caller = Party(source.name, endpoint_peer(source, own))
     ports = Ports(TCP, port, port) if port else Ports(ICMP)
     outcomes = [scene.outcome(caller, each, ports) for each in called]
-    return _judgement(scene, cluster.networks.shown(source.network) or "", outcomes)
+    return _judgement(scene, cluster.networks.shown(source.network) or "", outcomes, (None, None), ports)
 
 
 def _is_on(selector: Selector, scene: Scene) -> bool:
@@ -120,8 +120,10 @@ def _is_on(selector: Selector, scene: Scene) -> bool:
     )
 
 
-def _judgement(scene: Scene, network: str, outcomes: list[Outcome]) -> Judgement:
-    """Sum up outcomes, and explain the worst."""
+def _judgement(
+    scene: Scene, network: str, outcomes: list[Outcome], asked: Sequence[Selector | None], ports: Ports
+) -> Judgement:
+    """Sum up the outcomes for the ``asked`` ends and ports, and explain the worst."""
     if isolates_ports(scene.network) and any(
         each.source.peer.role is each.destination.peer.role is Role.ENDPOINT for each in outcomes
     ):
@@ -132,9 +134,14 @@ def _judgement(scene: Scene, network: str, outcomes: list[Outcome]) -> Judgement
         reason += "; other flows between them are allowed"
     if note := imagined_note([worst]):
         reason += f" ({note})"
-    ends = [selector_for(party.peer, scene.policy) for party in worst[:2]]
+    # The addresses and ports of an outcome are only samples of a range that was asked about.
+    ends = [
+        str(end) if party.peer.role is Role.OUTSIDE and end else selector_for(party.peer, scene.policy)
+        for party, end in zip(worst[:2], asked, strict=True)
+    ]
+    port = worst.ports if ports.protocol and ports.first == ports.last else ports
     if (verdict.dropped or verdict.audited) and all(ends):
-        remedy = requests.allow_command(network, ends[0], ends[1], [str(worst.ports)])
+        remedy = requests.allow_command(network, ends[0], ends[1], [str(port)] if port.protocol else [])
     rules = sorted({id_.hex() for each in outcomes for id_ in each.verdict.rules})
     return Judgement(
         verdict.allowed, reason, network, verdict.allowed and bool(verdict.audited), rules, remedy

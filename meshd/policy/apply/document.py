@@ -65,7 +65,7 @@ class Document(NamedTuple):
 def parse(name: str, content: bytes) -> Document:
     """Parse a file. Raises BadRequest."""
     top = tables.read(name, content)
-    if top.values.get("version", FORMAT) != FORMAT:
+    if top.text("version", str(FORMAT)) != str(FORMAT):
         raise top.error(f"this version of meshd reads only version = {FORMAT}", "", "version")
     top.only("version", "network", "dns")
     networks = top.table("network")

@@ -45,6 +45,8 @@ async def _apply_file(call: Call, body: ApplyRequest) -> Applied:
         plan = await survey.make_plan(call.cluster, parsed, prune=body.prune)
         changes = plan.differences()
         warnings = await execute(call.cluster, plan) if changes and not body.dry_run else []
+    if parsed.empty:
+        warnings.append(f"{body.name} is empty")
     return Applied(changes, plan.tests, body.dry_run, warnings)
 
 

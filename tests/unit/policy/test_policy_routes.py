@@ -211,6 +211,7 @@ async def test_outside_is_allowed_only_if_every_outside_address_is(site):
     await site.allow("192.0.2.0/24", "db")
     assert (await site.judge("192.0.2.9", "db", "1")).allowed
     assert "other flows between them are allowed" in (await site.judge("outside", "db", "1")).reason
+    assert (await site.judge("outside", "db")).remedy.endswith("--from outside --to app=db")
     await site.allow("0.0.0.0/0", "db")
     assert (await site.judge("outside", "db", "1")).allowed
 
