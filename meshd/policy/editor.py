@@ -93,8 +93,11 @@ class Editor:
 
     def records_of(self, step: Step, *, local: bool) -> list[Item]:
         """Return the records that carry out a step on one network."""
-        me = self._cluster.me
-        items = [records.written(each, self._stored(each, local=local), me, local=local) for each in step.add]
+        me, now_ms = self._cluster.me, self._cluster.wall_ms()
+        items = [
+            records.written(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
+            for each in step.add
+        ]
         ending = {records.id_of(each): each for each in step.remove}
         staying: list[Item] = []
         if isolation := next((each for each in step.remove if isinstance(each, Isolation)), None):

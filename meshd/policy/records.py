@@ -42,9 +42,13 @@ def kind_of(entry: Entry, *, local: bool) -> Kind:
     return Kind.LOCAL_ISOLATION if local else Kind.ISOLATION
 
 
-def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool) -> Item:
-    """Return the record that adds an entry. ``before`` is its tombstone, if there is one."""
-    counter = 0 if before is None else before.version.counter + 1
+def written(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
+    """Return the record that adds an entry. ``before`` is its tombstone, if there is one.
+
+    The version comes from the wall clock, so that the record outranks an old tombstone that this host has
+    missed. A tombstone adds only 1, and so removes only the record that its writer has seen.
+    """
+    counter = max(now_ms, 0 if before is None else before.version.counter + 1)
     return Item(kind_of(entry, local=local), id_of(entry), Version(0, counter, writer), entry)
 
 

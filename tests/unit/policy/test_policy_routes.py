@@ -85,6 +85,17 @@ async def test_changes_on_both_sides_of_a_partition_are_kept_and_the_silent_host
     assert [each["select"] for each in await site.ok("GET", "policy")] == ["db", "web"]
 
 
+async def test_an_isolation_outlives_an_earlier_removal_that_its_host_had_missed(site):
+    other = site.world.hosts[1]
+    site.world.cut_off = {other.me}
+    (isolation,) = (await site.isolate())["entries"]
+    await site.ok("DELETE", f"policy/entries/{isolation['id']}")
+    site.world.time += 1
+    await other.part(Editor).isolate("blue", "*", ingress=True, egress=False, audit=False)
+    site.world.heal()
+    assert await site.ok("GET", "policy") == [isolation]
+
+
 async def test_the_policy_of_a_bridge_network_stays_on_its_host():
     site = await PolicySite().shop(driver="bridge")
     site.roll_back(1)
