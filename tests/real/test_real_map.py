@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 from browser import Browser, browser
 
+from meshctl.commands import flows
 from meshctl.commands.map import page
 from meshctl.lab.cluster import Lab
+from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 
 pytestmark = pytest.mark.long
 
@@ -208,3 +210,15 @@ def test_services_show_their_backends_and_those_that_are_out_come_first(
     window.ask("document.querySelector('[data-service=shop]').click()")
     assert lit(window) == ["h1", "h2"]
     assert "web1 on h2: it was drained" in window.ask("byId('found').innerText")
+
+
+def test_allowed_and_denied_flows_are_drawn_with_the_command_that_allows_them(
+    window: Browser, tmp_path: Path
+) -> None:
+    hostile = {**DENIED[0], "from_selector": "", "from": MARKUP, "remedy": ""}
+    drawn = {"networks": flows.grouped(ENTRIES, [*DENIED, hostile], SERVICES), "warnings": []}
+    show(window, tmp_path, documents(3, 6) | {"flows": drawn})
+    counts = [window.ask(f"document.querySelectorAll('#flows .{each}').length") for each in flows.VERDICTS]
+    assert counts == [3, 1, 3]
+    assert DENIED[0]["remedy"] in window.ask("document.querySelector('#flows table').textContent")
+    assert window.ask("document.querySelectorAll('img').length") == 0

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import click
 
 from meshctl.client import Client
+from meshctl.commands import flows
 from meshctl.errors import CommandError, Failed, WrongUsage, reason
 from meshctl.output import Invocation
 from meshctl.params import LISTENER
@@ -107,7 +108,12 @@ def _checks(client: Client) -> dict[str, Any]:
     return found
 
 
-PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {"now": _now, "records": _records, "checks": _checks}
+PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
+    "now": _now,
+    "records": _records,
+    "checks": _checks,
+    "flows": flows.fetch,
+}
 """The page's data, split into parts by how often it changes."""
 
 

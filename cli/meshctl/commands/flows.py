@@ -1,0 +1,75 @@
+"""The allowed and denied flows between services, as `meshctl map` draws them."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from meshctl.client import Client
+from meshctl.errors import Failed
+from meshctl.listing import Record
+
+FLOWS_MAX = 30  # drawn for one network
+PORTS_MAX = 4  # named for one flow
+VERDICTS = ("dropped", "audit", "allowed")  # flows are kept in this order
+
+
+def fetch(client: Client) -> dict[str, Any]:
+    """Fetch the flows of all isolated networks. A daemon without policy has none."""
+    try:
+        entries = client.get("policy")
+    except Failed:
+        return {"networks": [], "warnings": []}
+    if all(entry["kind"] == "rule" for entry in entries):
+        return {"networks": [], "warnings": []}
+    denied = client.get("policy", "denied")
+    return {
+        "networks": grouped(entries, denied["flows"], client.get("services")),
+        "warnings": denied["warnings"],
+    }
+
+
+def grouped(entries: list[Record], denied: list[Record], services: Iterable[Record]) -> list[Record]:
+    """Merge rules and denied flows into one flow per pair of ends and verdict, for each isolated network."""
+    names = {
+        (each["network"], ",".join(each["selector"])): each["name"] for each in services if each["selector"]
+    }
+    networks: dict[str, Record] = {}
+    flows: dict[tuple[str, str, str, str], Record] = {}
+
+    def add(network: str, ends: Iterable[str], verdict: str, ports: list[str]) -> Record:
+        source, destination = (names.get((network, end), end.removeprefix("name:")) for end in ends)
+        empty = {
+            "from": source,
+            "to": destination,
+            "verdict": verdict,
+            "ports": {},
+            "packets": 0,
+            "remedy": "",
+        }
+        flow = flows.setdefault((network, source, destination, verdict), empty)
+        flow["ports"] |= dict.fromkeys(ports)
+        return flow
+
+    for entry in entries:
+        if entry["kind"] == "rule":
+            add(entry["network"], (entry["from"], entry["to"]), "allowed", entry["ports"] or ["all"])
+        else:
+            network = networks.setdefault(
+                entry["network"], {"name": entry["network"], "isolated": [], "flows": []}
+            )
+            network["isolated"].append(
+                f"{entry['select']} ({entry['direction']}{', audit' * entry['audit']})"
+            )
+    for each in denied:
+        ends = each["from_selector"] or each["from"], each["to_selector"] or each["to"]
+        flow = add(each["network"], ends, each["verdict"], [each["port"]])
+        flow["packets"] += each["packets"]
+        flow["remedy"] = flow["remedy"] or each["remedy"]
+    for (name, *_), flow in sorted(flows.items(), key=lambda each: VERDICTS.index(each[1]["verdict"])):
+        if name in networks:
+            ports = [*flow["ports"]]
+            more = f" +{len(ports) - PORTS_MAX}" if ports[PORTS_MAX:] else ""
+            networks[name]["flows"].append({**flow, "ports": " ".join(ports[:PORTS_MAX]) + more})
+    return [
+        {**network, "flows": network["flows"][:FLOWS_MAX], "total": len(network["flows"])}
+        for network in networks.values()
+    ]

@@ -1,0 +1,46 @@
+"""What `meshctl policy` and `meshctl apply` send, print and exit with."""
+
+import pytest
+
+from meshctl.commands import apply
+from tests.support.answers_policy import DENIED, ENTRIES
+
+
+def test_ls_shows_an_isolation_at_the_end_that_it_restricts(daemon, meshctl):
+    daemon.answers["GET /v1/policy"] = 200, [*ENTRIES[:2], ENTRIES[5]]
+    assert [line.split() for line in meshctl("policy", "ls").stdout.splitlines()[1:]] == [
+        ["01010101", "blue", "isolate", "ingress", "-", "*", "-"],
+        ["02020202", "blue", "audit", "egress", "app=worker", "-", "-"],
+        ["06060606", "blue", "allow", "app=worker", "db", "all"],
+    ]
+
+
+def test_suggest_prints_each_command_once_for_the_filtered_flows(daemon, meshctl):
+    daemon.answers["GET /v1/policy/denied"] = 200, {"flows": DENIED, "warnings": ["no answer from host3"]}
+    result = meshctl("policy", "denied", "--suggest", "--filter", "from=cache")
+    assert result.stdout == "meshctl policy allow blue --from cache --to app=db --port 5432\n"
+    assert result.stderr == "warning: no answer from host3\n"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "policy allow blue --from a --from b --to c",
+        "policy allow blue --from a --to b --to c",
+        "policy isolate blue --select a --select b",
+        "policy test a b --port 1 --port 2",
+        "policy denied --suggest -q",
+        "apply -f a -f b",
+    ],
+)
+def test_an_option_that_would_be_ignored_is_refused(daemon, meshctl, line):
+    assert meshctl(*line.split()).exit_code == 2
+    assert not daemon.asked()
+
+
+def test_apply_sends_nothing_if_the_file_is_missing_or_too_large(daemon, meshctl, tmp_path):
+    file = tmp_path / "mesh.toml"
+    assert f"{file} cannot be read" in meshctl("apply", "-f", str(file)).stderr
+    file.write_bytes(b"#" * (apply.FILE_MAX_BYTES + 1))
+    assert "is larger than" in meshctl("apply", "-f", str(file)).stderr
+    assert not daemon.asked()
