@@ -249,6 +249,10 @@ def test_containerd_and_podman_detach_at_shutdown_and_attach_at_boot(lan: Booted
         first.boot()
         assert left_behind == set()
         wait_for("the containers that start at boot", lambda: names() == {"web", "task", "kept"}, DOCKER_S)
+    except AssertionError as error:
+        units = "-u meshd -u docker -u task -u podman-restart"
+        error.add_note(f"attached: {names()}\n" + first.sh(f"journalctl -b {units}", check=False))
+        raise
     finally:
         first.sh("systemctl disable --now task podman-restart; podman rm --all --force --time 0", check=False)
 
