@@ -58,6 +58,7 @@ class End(NamedTuple):
     ns: str
     name: str
     ip: str
+    id: str
 
 
 class Site:
@@ -79,7 +80,7 @@ class Site:
         name = f"e{next(self._numbers)}"
         ns, label = self.lab.container(name), ("--label", f"app={app}") if app else ()
         found = host.json("attach", network, "--netns", ns, "--name", name, *label)
-        return End(ns, name, found["ips"][0].partition("/")[0])
+        return End(ns, name, found["ips"][0].partition("/")[0], found["id"])
 
     def serve(self, end):
         return self._stack.enter_context(closing(Server(end.ns, end.name)))
@@ -183,7 +184,7 @@ def scale(stack, options):
     def drain(site, pair):
         begun = cpu_us(site.hosts)
         for verb in ("drain", "undrain"):
-            call(site.hosts[1], "POST", f"/v1/endpoints/{verb}/{pair[1].name}", {})
+            call(site.hosts[1], "POST", f"/v1/endpoints/{verb}/{pair[1].id}", {})
         return (cpu_us(site.hosts) - begun) / 2
 
     def create(site, _):
@@ -295,9 +296,9 @@ def updates(stack, _):
         for host, (old, server) in zip(hosts, backends, strict=True):
             site.serve(site.attach(host, "web"))
             site.wait_ready("web", 11)
-            host.json("endpoint", "drain", old.name, "--wait")
+            host.json("endpoint", "drain", old.id, "--wait")
             server.close()
-            call(host, "DELETE", f"/v1/endpoints/{old.name}")
+            call(host, "DELETE", f"/v1/endpoints/{old.id}")
     with load("all daemons killed and restarted, in turn", ways):
         for host in site.hosts:
             host.kill()
@@ -341,8 +342,8 @@ def reaction(stack, options):
         victim.kill()
 
     for _ in range(options.rounds):
-        measure("drained backend", lambda: call(victim, "POST", f"/v1/endpoints/drain/{faulty.name}", {}))
-        call(victim, "POST", f"/v1/endpoints/undrain/{faulty.name}", {})
+        measure("drained backend", lambda: call(victim, "POST", f"/v1/endpoints/drain/{faulty.id}", {}))
+        call(victim, "POST", f"/v1/endpoints/undrain/{faulty.id}", {})
         measure("sick backend", server.close)
         server = site.serve(faulty)
         measure("dead host", power_off)

@@ -12,17 +12,17 @@ ANSWER_S = 10.0
 SILENCE_S = 0.3  # how long a test waits for an answer that must not come
 KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 
-_libc = ctypes.CDLL(None, use_errno=True)
+libc = ctypes.CDLL(None, use_errno=True)
 
 
 def socket_in(ns, ip, protocol="tcp"):
     """Create a socket in a namespace, in the family of ``ip``."""
     with Path("/proc/thread-self/ns/net").open("rb") as home, Path("/run/netns", ns).open("rb") as there:
-        assert _libc.setns(there.fileno(), CLONE_NEWNET) == 0
+        assert libc.setns(there.fileno(), CLONE_NEWNET) == 0
         try:
             made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, KINDS[protocol])
         finally:
-            assert _libc.setns(home.fileno(), CLONE_NEWNET) == 0
+            assert libc.setns(home.fileno(), CLONE_NEWNET) == 0
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return made
 
