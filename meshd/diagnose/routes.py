@@ -3,7 +3,7 @@
 import msgspec
 
 from meshd.bridges import keeper
-from meshd.diagnose import doctor, services, trace
+from meshd.diagnose import doctor, policy, trace
 from meshd.diagnose.facts import Verdict
 from meshd.hosts import paths
 from meshd.http.route import SWITCH, Call, Query, Route
@@ -56,12 +56,12 @@ async def _list_paths(call: Call) -> paths.Paths:
 
 async def _resolve_trace_ends(call: Call) -> trace.Ends:
     """Resolve the two ends of a trace."""
-    return await services.ends(call.cluster, call.request.query["from"], call.request.query["to"])
+    return await policy.ends(call.cluster, call.request.query["from"], call.request.query["to"])
 
 
 async def _trace(call: Call, body: trace.TraceRequest) -> Verdict:
     """Diagnose the path from an endpoint to another endpoint, a service or an address."""
-    return await services.diagnose(call.cluster, body)
+    return await policy.diagnose(call.cluster, body)
 
 
 async def _ping(call: Call, body: trace.PingRequest) -> Verdict:

@@ -25,6 +25,7 @@ from meshctl.output import ReaderGone, write
 PINGS = 3
 PING_EVERY_MS = 10
 CALLS = 24  # to a service; enough that each of two backends gets some
+DROPPED_S = 0.3  # how long a call that the policy drops waits for an answer
 REPAIR_S = 10.0
 VERDICT_S = 20.0  # a silent daemon is suspected, then failed: 2 to 6 s
 BOLD, GREEN, RED, DIM, PLAIN = "\033[1m", "\033[32m", "\033[31m", "\033[2m", "\033[0m"
@@ -200,6 +201,24 @@ class Demo:
         shares = ", ".join(f"{seen[f'{name} {source}']} by {name}" for name in backends)
         self.story.saw(f"{caller} calls {target} {CALLS} times: answered {shares}; the caller is {source}")
 
+    def policy(self) -> None:
+        """Isolate the database, and show that only web reaches it and that the drops are visible."""
+        address = self.addresses["db"][0]
+        with tcp.Server(self.containers["db"], "db", 5432):
+            rule = ("--from", "web", "--to", "db", "--port", "5432")
+            entries = self.meshctl(self.first, "policy", "allow", "blue", *rule)["entries"]
+            entries += self.meshctl(self.first, "policy", "isolate", "blue", "--select", "db")["entries"]
+            self.expect_answers(
+                "web", self.containers["web"], self.addresses["web"][0], f"{address}:5432", "db"
+            )
+            seen = tcp.call(self.containers["cache"], address, 5432, 1, DROPPED_S)
+            expect([*seen] == ["error: timed out"], f"cache gets no answer from db, not {dict(seen)}")
+            self.story.saw(f"cache calls {address}:5432: no answer")
+        flows = self.meshctl(self.third, "policy", "denied")
+        expect([flow["from"] for flow in flows] == ["cache"], f"only cache was denied, not {flows}")
+        self.story.saw("{from} to {to}, {port}: {verdict} on {host}".format_map(flows[0]))
+        self.meshctl(self.first, "policy", "rm", *(entry["id"][:8] for entry in reversed(entries)))
+
     def bridge(self) -> None:
         """Create a bridge network on one host, and reach the outside through its gateway."""
         self.meshctl(self.first, "network", "create", "local", "-d", "bridge")
@@ -319,6 +338,7 @@ STEPS: tuple[tuple[str, Callable[[Demo], None]], ...] = (
     ("they reach each other as if they shared a switch, from the first packet on", Demo.reach),
     ("a process joins the network for as long as it runs, and finds the others by name", Demo.run_command),
     ("a service spreads connections over its healthy backends, also from a port on every host", Demo.service),
+    ("the database is isolated: web reaches it, and cache does not", Demo.policy),
     ("a bridge network on host1, with the outside behind it", Demo.bridge),
     ("what is deleted by hand comes back", Demo.repair),
     ("host2's daemon is killed, noticed and started again; traffic does not care", Demo.crash),

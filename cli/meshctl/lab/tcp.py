@@ -48,12 +48,12 @@ class Server:
                 connection.sendall(f"{self._name} {caller}".encode())
 
 
-def call(namespace: str, address: str, port: int, times: int) -> Counter[str]:
+def call(namespace: str, address: str, port: int, times: int, timeout_s: float = ANSWER_S) -> Counter[str]:
     """Connect several times, and count the answers and errors."""
     seen: Counter[str] = Counter()
     for _ in range(times):
         with _socket_in(namespace) as sock:
-            sock.settimeout(ANSWER_S)
+            sock.settimeout(timeout_s)
             try:
                 sock.connect((address, port))
                 seen[sock.recv(100).decode()] += 1

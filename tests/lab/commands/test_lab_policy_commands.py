@@ -62,12 +62,19 @@ def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab
     call(web, db.v4, passes=True)
     assert run(first, "policy test web db --port 80").startswith("allowed: ")
     assert run(first, "policy test cache db --port 80", 1).startswith("denied: ")
+    assert "policy " in run(first, "trace web db --port 80")
+    traced = run(cache.host, "trace cache db --port 80", 1)
+    assert f"do: meshctl policy allow {overlay} --from app=cache --to app=db --port 80\n" in traced
     assert [(each["from"], each["port"], each["verdict"]) for each in first.json("policy", "denied")] == [
         ("cache", "80/tcp", "dropped")
     ]
     wait_for("the metrics count both verdicts", 30, lambda: counted(db.host) == {"dropped", "audit"})
 
-    rule = run(first, "policy ls -q --filter action=allow").strip()
+    first.json("policy", "allow", overlay, "--from", "web", "--to", "db", "--port", "81")
+    assert "wrong: nothing listens on port 81" in run(cache.host, "trace web db --port 81", 1)
+    assert len(first.json("policy", "denied")) == 1  # the probes of a trace are not counted
+
+    rule = run(first, "policy ls -q --filter ports=80/tcp").strip()
     first.json("policy", "rm", rule)
     call(web, db.v4, passes=False)
 
@@ -89,6 +96,8 @@ def test_a_file_from_windows_opens_a_service_to_one_caller(lab3, overlay, shop, 
     address = first.get("services", "sql")["ips"][0].partition("/")[0]
     assert asked(web.ns, ("tcp", address, 5432)) == [web.v4]
     call(shop[2], db.v4, passes=False)
+    assert "fine: web reaches service sql" in run(first, "trace web sql")
+    assert "--from app=cache --to app=db --port 80" in run(first, "trace cache sql", 1)
 
     file.write_text(text.replace('"web"', f'"{LAN_V4}"'))
     assert f"error: {file}:7: " in run(first, f"apply -f {file}", 1)

@@ -34,6 +34,9 @@ class Tcp:
         self.family = family
         yield self
 
+    def setsockopt(self, *_):
+        pass
+
     async def connect(self, address):
         assert self.family == (socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
         self.tried.append(address)

@@ -288,3 +288,12 @@ async def test_the_list_of_denied_flows_names_a_host_that_did_not_answer(site, m
     count(monkeypatch, site.cluster)
     site.world.down = {site.world.hosts[1].me}
     assert "no answer from host2" in (await site.ok("GET", "policy/denied"))["warnings"][0]
+
+
+async def test_a_trace_names_the_isolation_and_notices_a_host_that_does_not_enforce_it(site):
+    await site.isolate(select="db")
+    traced = await site.ok("POST", "trace", {"from": "cache", "to": "db", "port": 5432})
+    assert [(step["step"], step["state"]) for step in traced["steps"]][2:] == [("policy", "wrong")]
+    assert traced["remedy"] == "meshctl policy allow blue --from cache --to app=db --port 5432"
+    answered = await site.ok("POST", "trace", {"from": "cache", "to": "db", "reply": {"answer": "answered"}})
+    assert answered["verdict"].startswith("db answers although the policy denies cache to db, icmp")
