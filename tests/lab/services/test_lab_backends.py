@@ -120,6 +120,14 @@ def test_a_check_reaches_its_backend_on_every_kind_of_network(lab3, new_network,
     wait_states(host, service, **{web.name: "ready"})
 
 
+@pytest.mark.parametrize("flags", ["--ipv6", "--internal"])
+def test_a_check_reaches_a_backend_that_a_policy_isolates(lab3, new_network, site, backend, flags):
+    host, network = lab3.hosts[0], new_network(flags)
+    web = backend(host, network)
+    host.json("policy", "isolate", network, "--ingress", "--egress")
+    wait_states(host, site.create(network, check="http:/ready"), **{web.name: "ready"})
+
+
 def test_a_sick_backend_gets_no_connections_and_trace_says_why(lab3, overlay, attach, site, backend):
     first, second, third = lab3.hosts
     well, sick, client = backend(first, overlay), backend(second, overlay), attach(third, overlay)
