@@ -22,6 +22,7 @@ LOST = "last seen"
 """The name of a step that locates the loss without naming its cause."""
 
 NOT_OUTPUT, NOT_INPUT = ("INPUT", "FORWARD", "PREROUTING"), ("OUTPUT", "FORWARD", "POSTROUTING")
+UNDERLAY = "its interface to the other hosts"
 SOURCE_NAT = ("snat", "masquerade")
 
 
@@ -304,17 +305,6 @@ class _Journey:
         place, survey = Place(end.host_name), self.path.survey(end)
         if "port_in" not in seen.stages or not self._on_link:
             return
-        delivers = end.host == self.receiver.host
-        out = survey.devices.get(f"port {self.receiver.id}" if delivers else "vxlan")
-        used = seen.devices.get("port_out")
-        if out is not None and used not in (None, "", out.name) and seen.to_mac == self.receiver.mac:
-            detail = (
-                f"{place}'s bridge sends {self.what} to the port {used}, "
-                f"not to {out.name}: an FDB entry is wrong"
-            )
-            yield place.fault(
-                "bridge", detail, "bridge", "fdb", "del", self.receiver.mac, "dev", used, "master"
-            )
         if "port_out" in seen.stages:
             return
         yield from causes.changed(place, seen, self.what, self.traffic, *SOURCE_NAT)
@@ -329,6 +319,8 @@ class _Journey:
         vxlan = Traffic.udp(path.vxlan_port)
         seen = path.seen(self.sender, flow)
         yield from causes.dropped(self.near, seen, self.what, vxlan)
+        if "leaves" not in seen.stages:
+            yield from causes.link_down(self.near, self.here.devices.get("underlay"), UNDERLAY)
         if not seen.stages and "vxlan" in self.here.devices:
             yield from causes.traffic_control(self.near, [self.here.devices.get("vxlan")], self.what)
             yield from causes.no_route(
@@ -368,6 +360,7 @@ class _Journey:
                 f"{port} arrives at {far} and disappears in its input path, where no nftables rule drops it",
             )
         elif not left.stages:
+            yield from causes.link_down(near, self.here.devices.get("underlay"), UNDERLAY)
             yield from causes.no_route(near, self.here.routes.get(route))
         elif route:
             yield from self.underlay_faults(route, port)
@@ -383,7 +376,7 @@ class _Journey:
         path, near = self.path, self.near
         route, control = self.here.routes.get(traffic), self.here.routes.get("control")
         device = self.here.devices.get("underlay")
-        yield from causes.link_down(near, device, "its interface to the other hosts")
+        yield from causes.link_down(near, device, UNDERLAY)
         if device is not None and not device.carrier:
             yield near.fault(
                 "link", f"{near}'s {device.name} has no carrier", hint="check the cable and the switch port"
@@ -480,11 +473,12 @@ class _Journey:
         forwarded = route is None or route.kind != "local"
         if forwarded:
             yield from _not_forwarding(near, survey, survey.devices.get("bridge"), self.sender, what)
+            if route is not None and route.kind == "none":
+                yield from causes.link_down(near, survey.devices.get("underlay"), UNDERLAY)
             yield from causes.no_route(near, route)
         if seen.change == "notrack" and causes.OWN_TABLE.search(seen.dropped):
-            yield from causes.changed(
-                near, seen, what, self.traffic, "notrack"
-            )  # meshd drops it unmasqueraded
+            # meshd drops the packets because they cannot be masqueraded.
+            yield from causes.changed(near, seen, what, self.traffic, "notrack")
         yield from causes.dropped(near, seen, what, self.traffic)
         if not seen.stages or not (self.path.routed or seen.stages - {"port_in", "port_out"}):
             return

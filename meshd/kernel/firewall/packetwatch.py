@@ -68,9 +68,10 @@ Chains that run first on their hook mark packets. Chains that run last see only 
 has dropped.
 """
 _BRIDGE_STAGES = {"port_in": ("prerouting", _FIRST), "port_out": ("postrouting", _LAST)}
+_INPUT_CHAIN = {"input": ("input", _FIRST)}  # a packet from a bridge has a new trace id there
 _ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
 _INGRESS = "ingress"  # like the ARP chains, it only marks packets for other programs' chains
-_BASE_CHAINS = {*_STAGES, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
+_BASE_CHAINS = {*_STAGES, *_INPUT_CHAIN, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
 _FAMILIES_WATCHED = ("inet", "bridge", "arp", "netdev")
 
 
@@ -194,7 +195,10 @@ class PacketWatch:
         The ARP and ingress hooks are watched only if another program uses them: a kernel may lack them, and a
         saved ruleset with a chain that names a device may fail to load.
         """
-        tables: dict[str, Mapping[str, tuple[str, int]]] = {"inet": _STAGES, "bridge": _BRIDGE_STAGES}
+        tables: dict[str, Mapping[str, tuple[str, int]]] = {
+            "inet": _STAGES | _INPUT_CHAIN,
+            "bridge": _BRIDGE_STAGES,
+        }
         try:
             others = foreign.listing(self._echoes, "chain", "chains")
         except KernelError:

@@ -157,7 +157,7 @@ def test_a_watch_marks_up_to_a_quota_at_the_first_hooks_and_sees_its_own_packets
     )
     netns.call(kernel.packets.begin, "a", FLOWS)
     listed = netns.run("nft", "-s", "list", "ruleset").stdout
-    assert [listed.count(text) for text in ("quota 64 kbytes", "goto m_out", "_dead")] == [2, 5, 0]
+    assert [listed.count(text) for text in ("quota 64 kbytes", "goto m_out", "_dead")] == [2, 6, 0]
     netns.call(kernel.packets.begin, "b", {"other": ["udp dport 1"]})
     send(netns, b"")
     assert netns.call(kernel.packets.end, "b") == {}

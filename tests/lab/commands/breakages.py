@@ -162,13 +162,11 @@ ON_HOSTS = {
     "port state": Breakage(
         "host2: bridge link set dev {db_port} state 0", "host2: bridge link set dev {db_port} state 3", "state disabled"
     ),
-    "fdb": Breakage(
-        "host2: ip link add stub up master {bridge} type veth peer stub1\nhost2: ip link set stub1 up\n"
-        "host2: bridge fdb replace {db_mac} dev stub master static", "host2: ip link del stub", "FDB entry is wrong|fdb {db_mac}",
-    ),
+    "gateway's input": nft("host1", "inet", "input", "ip saddr {web} drop", "host1 drops .*saddr {web} drop", "web {gateway}"),
     "gateway ignores arp": Breakage(
+        "host1: ip neigh replace {web} lladdr {web_mac} dev {bridge}\n"  # or else its requests teach web the MAC
         "host1: sysctl -w net.ipv4.conf.all.arp_ignore=8\nweb: ip neigh flush all",
-        "host1: sysctl -w net.ipv4.conf.all.arp_ignore=0", "host1 answers no ARP", OUT,
+        "host1: sysctl -w net.ipv4.conf.all.arp_ignore=0\nhost1: ip neigh del {web} dev {bridge}", "host1 answers no ARP", OUT,
     ),
     "gateway ignores pings": sysctl("host1", "net.ipv4.icmp_echo_ignore_all", 1, 0, "host1 ignores pings", "web {gateway}"),
     "underlay's arp": Breakage(

@@ -11,6 +11,8 @@ import pytest
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
+from meshctl.lab.ping import ping
+from tests.lab import wireguard
 from tests.lab.commands.breakages import BREAKAGES
 
 QUICK = ("route via nobody", "far port", "input", "exit node", "loss")
@@ -132,3 +134,23 @@ def test_a_service_that_listens_only_on_localhost_is_told_from_one_that_is_not_r
         assert site.trace(trace)["verdict"].endswith("the service listens only on 127.0.0.1")
     with site.serving("near", str(site.words["near"]), 81):
         assert site.trace(trace)["ok"]
+
+
+@pytest.fixture(scope="module")
+def tunnels(lab3):
+    with wireguard.on_hosts(*lab3.hosts[:2]):
+        yield
+
+
+@pytest.mark.long
+def test_a_tunnel_that_lost_ipv6_is_named_and_works_after_the_remedy(lab3, tunnels, new_network, attach):
+    one, two, _ = lab3.hosts
+    network = new_network("--encrypted")
+    here, there = attach(one, network), attach(two, network)
+    wait_for("the path works", 60, lambda: not ping(here.ns, there.v4).lost)
+    two.run("sysctl", "-w", "net.ipv6.conf.all.disable_ipv6=1")
+    found = json.loads(one.meshctl("-o", "json", "trace", here.name, there.name).stdout)
+    assert found["verdict"].startswith("host2's end of the encrypted tunnel (WireGuard) is down")
+    assert found["remedy"].startswith("on host2")
+    two.run("sh", "-c", found["remedy"].rpartition(": ")[2])
+    wait_for("traffic flows", 60, lambda: not ping(here.ns, there.v4).lost)
