@@ -19,7 +19,7 @@ import trio
 
 from meshd import housekeeping, startup
 from meshd import log as logging
-from meshd.addresses.confirmations import Holds
+from meshd.addresses.confirmations import Confirmations
 from meshd.alarms import AlarmKind
 from meshd.api import metricsport, server
 from meshd.bridges import ports
@@ -31,12 +31,12 @@ from meshd.docker.server import DockerServer
 from meshd.endpoints import adopt, detach, lan
 from meshd.errors import MeshdError, Unavailable
 from meshd.hosts import invitations, ownaddress, rollback
-from meshd.hosts.health import keep_told, status_line
+from meshd.hosts.health import status_line, update_status_line
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.reload import reload
 from meshd.hosts.seeds import Seeds
 from meshd.http import activation
-from meshd.http.activation import Passed
+from meshd.http.activation import PassedSockets
 from meshd.kernel.namespace import Namespace
 from meshd.model import (
     HostFacts,
@@ -89,7 +89,7 @@ def main(settings: Settings, source: Path) -> bool:
 async def _run(settings: Settings, source: Path) -> bool:
     watchdog = Watchdog(period_of(os.environ, os.getpid()))
     notify("STATUS=loading the state")
-    with _errors_one_by_one(), contextlib.ExitStack() as stack:
+    with _first_error(), contextlib.ExitStack() as stack:
         passed = stack.enter_context(activation.passed())
         stack.callback(os.close, identity.lock(Path(settings.host.state_dir)))
         namespace = Namespace(settings.vxlan.port)
@@ -98,10 +98,10 @@ async def _run(settings: Settings, source: Path) -> bool:
         namespace.read_ahead()  # takes the kernel 2 s at 100,000 endpoints, so overlap it with loading
         host = startup.load(settings, stack)
         place = await startup.find_place(settings, host, namespace, stack)
-        host = await startup.apart_from_twin(settings, host, place, stack)
+        host = await startup.replace_cloned_identity(settings, host, place, stack)
         cluster = startup.connect(settings, source, host, place, namespace, watch, watchdog)
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
-        startup.tell_of_state(cluster, host)
+        startup.report_state(cluster, host)
         facts = ownaddress.host_facts(cluster, place.underlay)
         await _serve(cluster, facts, passed, watchdog)
         return cluster.left.is_set()
@@ -111,7 +111,7 @@ async def _run(settings: Settings, source: Path) -> bool:
 async def _serve(
     cluster: Cluster,
     facts: HostFacts,
-    passed: Passed,
+    passed: PassedSockets,
     watchdog: Watchdog,
 ) -> None:
     run_dir = Path(cluster.settings.host.run_dir)
@@ -119,15 +119,15 @@ async def _serve(
         cluster.start(nursery)
         nursery.start_soon(cluster.disk.run, cluster.store.snapshot)
         nursery.start_soon(_gossip, cluster)
-        nursery.start_soon(cluster.part(Holds).run, cluster)
+        nursery.start_soon(cluster.part(Confirmations).run, cluster)
         nursery.start_soon(cluster.part(Seeds).run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.streams.serve)
-        await _despite_disk(cluster.part(OwnRecord).publish, facts)
-        await _despite_disk(invitations.bind_earlier, cluster)
+        await _unless_disk_fails(cluster.part(OwnRecord).publish, facts)
+        await _unless_disk_fails(invitations.bind_earlier, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
-        await _despite_disk(adopt.at_start, cluster)
+        await _unless_disk_fails(adopt.at_start, cluster)
         await ensure_bridge(cluster)
-        await _despite_disk(detach.release_other_boots, cluster)
+        await _unless_disk_fails(detach.release_other_boots, cluster)
         await lan.sweep(cluster)  # delete devices left by interrupted attaches
         await ports.recover(cluster)
         binding.keep_all_aux(cluster)
@@ -163,7 +163,7 @@ async def _serve(
         resolver = cluster.part(Resolver)
         nursery.start_soon(resolver.run, dns)  # last: indexing 100,000 names takes 0.25 s; queries queue
         nursery.start_soon(watchdog.run, notify, "WATCHDOG=1")
-        nursery.start_soon(keep_told, cluster)
+        nursery.start_soon(update_status_line, cluster)
         await _until_stopped(cluster)
         notify("STOPPING=1")
         await api.stop()
@@ -192,7 +192,7 @@ async def _gossip(cluster: Cluster) -> None:
     await cluster.gossip.run(woken, WOKEN_S)
 
 
-async def _despite_disk(step: Callable[..., Awaitable[object]], *args: object) -> None:
+async def _unless_disk_fails(step: Callable[..., Awaitable[object]], *args: object) -> None:
     """Run a start-up step that writes to disk, and only log it if the disk is unavailable.
 
     A host with a full disk still serves its existing state. Housekeeping repeats the step later.
@@ -203,7 +203,7 @@ async def _despite_disk(step: Callable[..., Awaitable[object]], *args: object) -
         log.warning("start", error=error.what)
 
 
-def _docker(cluster: Cluster, passed: Passed, watchdog: Watchdog) -> DockerServer | None:
+def _docker(cluster: Cluster, passed: PassedSockets, watchdog: Watchdog) -> DockerServer | None:
     """Create the server for Docker's plugin socket, unless the configuration disables it."""
     path = cluster.settings.host.docker_plugin_socket
     if not path:
@@ -254,7 +254,7 @@ async def _hup(cluster: Cluster) -> None:
 
 
 @contextlib.contextmanager
-def _errors_one_by_one() -> Iterator[None]:
+def _first_error() -> Iterator[None]:
     """Unwrap the first MeshdError from an exception group, so that main can print it as one line."""
     try:
         yield

@@ -394,7 +394,7 @@ class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
     proof: Proof = b""
 
 
-class Record(Extensible, frozen=True, array_like=True, gc=False):
+class DnsRecord(Extensible, frozen=True, array_like=True, gc=False):
     """A DNS record that an operator added."""
 
     name: Short  # lower case, without the trailing dot
@@ -585,7 +585,7 @@ Body = (
     | Bridge
     | Confirmed
     | Forgotten
-    | Record
+    | DnsRecord
     | Service
     | Rule
     | Isolation
@@ -608,7 +608,7 @@ LIVE_BODY: dict[int, type] = {
     Kind.ENDPOINT: Endpoint,
     Kind.GRANT: Grant,
     Kind.FORGOTTEN: Forgotten,
-    Kind.RECORD: Record,
+    Kind.RECORD: DnsRecord,
     Kind.RING_KEY: RingKeyFacts,
     Kind.ROLL: Roll,
     Kind.ADMISSION: Admission,
@@ -634,7 +634,7 @@ LIVE_BODY: dict[int, type] = {
 DEAD_BODY: dict[int, type] = {
     Kind.NETWORK: Removed,
     Kind.ENDPOINT: Released,
-    Kind.RECORD: Record,
+    Kind.RECORD: DnsRecord,
     Kind.LOCAL_NETWORK: Removed,
     Kind.LOCAL_ENDPOINT: Released,
     Kind.SERVICE: Service,

@@ -70,7 +70,7 @@ class Host(NamedTuple):
     former_operators: tuple[bytes, ...] = ()
 
 
-class Place(NamedTuple):
+class Sockets(NamedTuple):
     """This host's underlay address, seeds and bound sockets."""
 
     underlay: Underlay
@@ -108,7 +108,7 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
 
 async def find_place(
     settings: Settings, host: Host, namespace: Namespace, stack: contextlib.ExitStack
-) -> Place:
+) -> Sockets:
     """Choose this host's address and bind the gossip ports. Raises ConfigError or KernelError."""
     me, store = host.who.host, host.store
     seeds = Seeds(settings.gossip.seeds)
@@ -121,10 +121,12 @@ async def find_place(
     seeds.family = 4 if len(bound.packed) == 4 else 6
     udp = stack.enter_context(bind(bound, socket.SOCK_DGRAM))
     tcp = stack.enter_context(bind(bound, socket.SOCK_STREAM))
-    return Place(underlay, bound, seeds, udp, tcp)
+    return Sockets(underlay, bound, seeds, udp, tcp)
 
 
-async def apart_from_twin(settings: Settings, host: Host, place: Place, stack: contextlib.ExitStack) -> Host:
+async def replace_cloned_identity(
+    settings: Settings, host: Host, place: Sockets, stack: contextlib.ExitStack
+) -> Host:
     """Switch to a new identity and empty state if this disk is a copy of a running host's disk."""
     published = ownaddress.published(settings, place.bound)
     there = duplicate_id.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
@@ -144,7 +146,7 @@ def connect(
     settings: Settings,
     source: Path,
     host: Host,
-    place: Place,
+    place: Sockets,
     namespace: Namespace,
     watch: Watch,
     watchdog: Watchdog,
@@ -164,7 +166,7 @@ def connect(
     return cluster
 
 
-def _drivers(host: Host, place: Place, watch: Watch, watchdog: Watchdog, cluster: Cluster) -> Drivers:
+def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, cluster: Cluster) -> Drivers:
     """Connect a new cluster to the sockets and the kernel."""
     who, settings, bound, namespace = host.who, cluster.settings, place.bound, cluster.kernel
     wireguard = namespace.wireguard(hostkeys.tunnel_secret(who.key))
@@ -204,7 +206,7 @@ def _drivers(host: Host, place: Place, watch: Watch, watchdog: Watchdog, cluster
     return Drivers(gossip, streams, reconciler, wireguard)
 
 
-def tell_of_state(cluster: Cluster, host: Host) -> None:
+def report_state(cluster: Cluster, host: Host) -> None:
     """Report lost, restored or cloned state. After a loss, make the node distrust the remaining state."""
     who, journal, now = host.who, host.journal, cluster.now()
     for note in journal.notes:
@@ -225,7 +227,7 @@ def tell_of_state(cluster: Cluster, host: Host) -> None:
         )
         hint = "look after that disk"
         if journal.restored == restore.EMPTY:
-            anew = duplicate_id.how_to_begin_anew(cluster.settings)
+            anew = duplicate_id.reset_instructions(cluster.settings)
             hint += f"; for a new host instead, whose containers may lose their names: {anew}"
         cluster.alarms.report(RESTORED(summary, hint))
     if who.cloned:

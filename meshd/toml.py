@@ -23,7 +23,7 @@ def read(text: str, source: str) -> dict[str, Any]:
     """Parse TOML text, and refuse strings that have lookalikes or stray spaces. Raises ConfigError."""
     found = parse(text, source)
     try:
-        blemished = next(_blemished(found), "")
+        blemished = next(_with_lookalikes(found), "")
     except RecursionError as error:
         raise ConfigError(f"{source}: not TOML: {error}") from None
     if blemished:
@@ -55,14 +55,14 @@ def _there(text: str, message: str) -> str:
     return f": there is {line[column:][:SHOWN_CHARS]!r}" if line[column:] else ""
 
 
-def _blemished(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
+def _with_lookalikes(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
     """Report strings in ``value`` that have lookalike characters or stray spaces, with their keys."""
     if isinstance(value, dict):
         for name, inner in value.items():
-            yield from _blemished(inner, (*key, name))
+            yield from _with_lookalikes(inner, (*key, name))
     elif isinstance(value, list):
         for inner in value:
-            yield from _blemished(inner, key)
+            yield from _with_lookalikes(inner, key)
     elif isinstance(value, str) and (wrong := blemish(value)):
         yield f"{'.'.join(key)}: {value!r} has {wrong}"
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from meshd.addresses.space import hand_on
+from meshd.addresses.space import transfer
 from meshd.errors import MeshdError, Unavailable
 from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
@@ -23,7 +23,7 @@ async def answer_for(cluster: Cluster, asker: HostId, ask: Ask) -> BlockAnswer:
             raise Unavailable("only another member is given addresses or subnets")
         if isinstance(ask, SubnetAsk):
             return BlockAnswer(ask.request, (await add_for(cluster, ask),))
-        return BlockAnswer(ask.request, tuple(await hand_on(cluster, asker, ask)))
+        return BlockAnswer(ask.request, tuple(await transfer(cluster, asker, ask)))
     except MeshdError as error:
         return BlockAnswer(ask.request, (), error.what[:REFUSAL_MAX_CHARS])
 

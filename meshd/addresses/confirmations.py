@@ -22,7 +22,7 @@ log = structlog.get_logger("meshd.holds")
 GATHER_S = 0.1  # delay while no attach is waiting, so that gossip can deliver the grant to its confirmers
 
 
-class Holds:
+class Confirmations:
     """Collects confirmations of this host's grants. There is one per daemon."""
 
     def __init__(self, me: HostId, book: GrantBook) -> None:

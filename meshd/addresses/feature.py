@@ -3,7 +3,7 @@
 from functools import partial
 
 from meshd.addresses import answers, space
-from meshd.addresses.confirmations import Holds
+from meshd.addresses.confirmations import Confirmations
 from meshd.feature import Feature
 from meshd.messages import BlockAsk, Held, Hold, SubnetAsk
 from meshd.model import Kind
@@ -13,7 +13,7 @@ from meshd.state.store import Change
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    holds = Holds(cluster.me, cluster.grants)
+    holds = Confirmations(cluster.me, cluster.grants)
 
     def grant_changed(change: Change) -> None:
         if change.item is not None:
@@ -34,7 +34,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Hold: partial(cluster.background, answers.vouch, cluster),
             Held: holds.heard,
         },
-        jobs=[Job(partial(space.fetch_first, cluster), needs_sync=True)],
+        jobs=[Job(partial(space.prefetch_blocks, cluster), needs_sync=True)],
     )
 
 

@@ -10,11 +10,11 @@ from typing import NamedTuple
 import msgspec
 
 from meshd import shell
-from meshd.addresses.confirmations import Holds
+from meshd.addresses.confirmations import Confirmations
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import EndpointId, HostId, Item, NetworkId
-from meshd.networks.grant_requests import Asks, Refusal
+from meshd.networks.grant_requests import GrantRequests, Refusal
 from meshd.networks.networks import book_for, check_gives_addresses
 from meshd.networks.peer_waits import not_taken_over
 from meshd.runtime.cluster import Cluster
@@ -79,7 +79,7 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
             # Only one host can grant the index, so its refusal is passed on as the error.
             tried.add(found.owners[0])
-            given = await to.cluster.part(Asks).block(
+            given = await to.cluster.part(GrantRequests).block(
                 found.owners[0], space.network, found.size, want, proof=given
             )
     return _index(_take(to, space, tried, want))
@@ -87,7 +87,9 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
 
 async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
     """Wait for this host's blocks to be confirmed. Raises Unavailable naming the missing confirmers."""
-    missing = sorted(map(cluster.host_name, await cluster.part(Holds).settled(cluster, unconfirmed.grants)))
+    missing = sorted(
+        map(cluster.host_name, await cluster.part(Confirmations).settled(cluster, unconfirmed.grants))
+    )
     if missing:
         named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
         raise Unavailable(
@@ -124,7 +126,9 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     continue
                 owner = found.owners[0]
                 try:
-                    given = await cluster.part(Asks).block(owner, network, found.size, near=space.start)
+                    given = await cluster.part(GrantRequests).block(
+                        owner, network, found.size, near=space.start
+                    )
                 except Unavailable as error:
                     given = []
                     refusals += [error] if isinstance(error, Refusal) else []

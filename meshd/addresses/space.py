@@ -11,7 +11,7 @@ from meshd.config import BLOCK_SHARE
 from meshd.errors import Unavailable
 from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import facts, is_local, known, live
 from meshd.networks.peer_waits import check_fresh
 from meshd.runtime.cluster import Cluster
@@ -31,7 +31,7 @@ def fetch_ahead(cluster: Cluster, network: Item) -> None:
         cluster.background(fetch, cluster, network.id)
 
 
-def fetch_first(cluster: Cluster) -> None:
+def prefetch_blocks(cluster: Cluster) -> None:
     """Fetch a block, in the background, for each network in which this host owns none. Call periodically.
 
     The host's first attach then does not depend on another host being up. Networks too small to give every
@@ -69,7 +69,7 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
                     if holding.owner in away or not holding.givable:
                         continue
                     try:
-                        if await cluster.part(Asks).block(
+                        if await cluster.part(GrantRequests).block(
                             holding.owner, network_id, space.size, near=space.start
                         ):
                             return
@@ -77,7 +77,7 @@ async def fetch(cluster: Cluster, network_id: NetworkId) -> None:
                         continue
 
 
-async def hand_on(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
+async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]:
     """Grant part of this host's space to ``asker``, and return the grants. Raises Unavailable, Conflict.
 
     This host stops using the space as soon as it is chosen, and writes the grants to disk before it answers.
@@ -127,7 +127,7 @@ def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> l
         users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
             busy.discard(ask.start)  # the requesting host already uses it
-    return blocks.hand_on(
+    return blocks.transfer(
         cluster.grants, space, cluster.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, busy=busy, live=len(alive), alive=alive,
     )  # fmt: skip

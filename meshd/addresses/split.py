@@ -9,7 +9,7 @@ from meshd.addresses import obtain
 from meshd.addresses.obtain import Recipient
 from meshd.errors import InUse, Unavailable
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import by_id, is_local
 from meshd.networks.peer_waits import not_taken_over
 from meshd.runtime.cluster import Cluster
@@ -72,7 +72,7 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
     elif host in cluster.forgotten:
         raise not_taken_over(cluster, f"host {cluster.host_name(host)} made the network and was forgotten")
     elif host in cluster.alive():
-        await cluster.part(Asks).block(host, singles_of(network), 1, place)
+        await cluster.part(GrantRequests).block(host, singles_of(network), 1, place)
     else:
         name = cluster.host_name(host)
         raise Unavailable(
@@ -101,7 +101,7 @@ async def _split(to: Recipient, index: int) -> None:
         if not holders or owner is None or owner == cluster.me:
             await _split_here(to, index, using)
         elif owner in cluster.alive():
-            await cluster.part(Asks).block(owner, network, 1, index)
+            await cluster.part(GrantRequests).block(owner, network, 1, index)
         else:
             name = cluster.host_name(owner)
             what = f"{told} are host {name}'s, which is not alive"

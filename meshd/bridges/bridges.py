@@ -18,7 +18,7 @@ from meshd.plan import names
 from meshd.plan.changes.ops import DelLink, PutLink
 from meshd.plan.host import bridges as rules
 from meshd.plan.host import managers as advice
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.plan.host.managers import Owner
 from meshd.runtime.cluster import Cluster
 
@@ -31,12 +31,12 @@ class BridgeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str
 
 
-class Found(msgspec.Struct, frozen=True):
+class BridgeState(msgspec.Struct, frozen=True):
     """A bridge's record together with the state of its device."""
 
     id: bytes
     bridge: Bridge
-    card: Card  # the bridge device
+    card: Nic  # the bridge device
     others: tuple[str, ...]  # ports that meshd did not add, such as the taps of virtual machines
 
 
@@ -53,17 +53,17 @@ async def find(cluster: Cluster, name: str) -> tuple[bytes, Bridge]:
     raise NotFound(f"no bridge {name[:64]!r}", "meshctl bridge ls lists them")
 
 
-async def look(cluster: Cluster, name: str) -> Card:
+async def look(cluster: Cluster, name: str) -> Nic:
     """Read a device. Raises KernelError."""
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.card, name)
 
 
-async def brief(cluster: Cluster, name: str) -> Card:
+async def brief(cluster: Cluster, name: str) -> Nic:
     """Read a device's basic state, at a cost independent of the number of devices. Raises KernelError."""
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.brief, name)
 
 
-async def create(cluster: Cluster, request: BridgeRequest) -> tuple[Found, bool]:
+async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState, bool]:
     """Create a bridge, or rebuild its lost record. Return the bridge and whether the record is new.
 
     It is not an error if the bridge already exists. Raises BadRequest, Conflict, Unavailable or KernelError,
@@ -98,7 +98,7 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[Found, bool]
         return await found(cluster, bridge_id), True
 
 
-def unrecorded(cluster: Cluster, card: Card) -> bytes | None:
+def unrecorded(cluster: Cluster, card: Nic) -> bytes | None:
     """Return the id of a bridge that this cluster's meshd created but has no record of, otherwise None."""
     if not names.is_lan_bridge(card.alias):
         return None
@@ -106,7 +106,7 @@ def unrecorded(cluster: Cluster, card: Card) -> bytes | None:
     return None if bridge_id in cluster.bridges else bridge_id
 
 
-async def _take_back(cluster: Cluster, bridge_id: bytes, card: Card) -> Found:
+async def _take_back(cluster: Cluster, bridge_id: bytes, card: Nic) -> BridgeState:
     """Rebuild a bridge's record, leaving the device untouched because it carries the host's addresses.
 
     The NIC that shares the bridge's MAC is recorded as its port. Removing that NIC later moves all of the
@@ -124,12 +124,12 @@ async def _take_back(cluster: Cluster, bridge_id: bytes, card: Card) -> Found:
     return await found(cluster, bridge_id)
 
 
-async def owner_of(card: Card) -> Owner | None:
+async def owner_of(card: Nic) -> Owner | None:
     """Return the network manager that manages a device, or None."""
     return await trio.to_thread.run_sync(managers.owner, card)
 
 
-def taken(cluster: Cluster, card: Card, owner: Owner | None) -> Conflict:
+def taken(cluster: Cluster, card: Nic, owner: Owner | None) -> Conflict:
     """Return the error for a bridge name that an existing device has, saying who owns that device."""
     what = "a bridge" if card.kind == "bridge" else f"a {card.kind} device" if card.kind else "a network card"
     if unrecorded(cluster, card) is not None:
@@ -184,18 +184,18 @@ async def remove(cluster: Cluster, name: str) -> None:
     log.info("bridge removed", bridge=name)
 
 
-async def every(cluster: Cluster) -> list[Found]:
+async def every(cluster: Cluster) -> list[BridgeState]:
     """List the bridges by name, skipping any that is removed meanwhile. Raises KernelError."""
     ids = sorted(cluster.bridges, key=lambda bridge_id: cluster.bridges[bridge_id].name)
     return [await found(cluster, bridge_id) for bridge_id in ids if bridge_id in cluster.bridges]
 
 
-async def found(cluster: Cluster, bridge_id: bytes) -> Found:
+async def found(cluster: Cluster, bridge_id: bytes) -> BridgeState:
     """Return a bridge's record with the current state of its device. Raises KernelError."""
     bridge = cluster.bridges[bridge_id]
     card = await look(cluster, bridge.name)
     ours = {port.name for port in bridge.ports}
-    return Found(bridge_id, bridge, card, tuple(port for port in card.ports if port not in ours))
+    return BridgeState(bridge_id, bridge, card, tuple(port for port in card.ports if port not in ours))
 
 
 async def save(cluster: Cluster, bridge_id: bytes, bridge: Bridge) -> None:
@@ -210,7 +210,7 @@ async def forget(cluster: Cluster, bridge_id: bytes) -> None:
     await cluster.commit([], [Key(Kind.LOCAL_BRIDGE, bridge_id)])
 
 
-def port_state(cluster: Cluster, found_: Found, port: BridgePort) -> tuple[str, float | None]:
+def port_state(cluster: Cluster, found_: BridgeState, port: BridgePort) -> tuple[str, float | None]:
     """Return a port's state and, if it is unconfirmed, the seconds until it is rolled back."""
     if port.name not in found_.card.ports:
         return "missing", None

@@ -1,6 +1,6 @@
 """LAN bridges: their routes, and the task that keeps their ports in place."""
 
-from meshd.bridges.keeper import Keeper
+from meshd.bridges.keeper import PortKeeper
 from meshd.bridges.routes import ROUTES
 from meshd.feature import Feature
 from meshd.runtime.cluster import Cluster
@@ -9,7 +9,7 @@ from meshd.runtime.reports import DevicesChanged, KernelRepaired
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    keeper = Keeper(cluster)
+    keeper = PortKeeper(cluster)
     return Hooks(
         on_event={
             DevicesChanged: lambda _: keeper.changed(),

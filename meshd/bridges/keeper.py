@@ -14,7 +14,7 @@ from meshd.bridges.bridges import boottime_ms, brief, publish, save
 from meshd.config import RECONCILE_S
 from meshd.errors import MeshdError
 from meshd.model import Bridge, BridgePort
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.plan.objects import Finding
 from meshd.runtime.cluster import Cluster
 
@@ -25,7 +25,7 @@ BACKOFF_S = 1.0  # minimum time between two repairs of a port; doubles each time
 BACKOFF_MAX_S = 60.0
 
 
-class Keeper:
+class PortKeeper:
     """Watches and repairs bridge ports. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -94,9 +94,7 @@ class Keeper:
         self._waits[name] = now + wait, wait
         return True
 
-    async def _join(
-        self, bridge_id: bytes, bridge: Bridge, port: BridgePort, card: Card, device: Card
-    ) -> None:
+    async def _join(self, bridge_id: bytes, bridge: Bridge, port: BridgePort, card: Nic, device: Nic) -> None:
         """Add a NIC to its bridge again. If the bridge was recreated, restore its addresses and routes."""
         cluster = self._cluster
         same_boot = port.boot_id == cluster.boot_id
@@ -121,7 +119,7 @@ class Keeper:
         publish("bridge-port-repaired", cluster, bridge=bridge.name, port=port.name)
 
 
-def wrong(bridge: Bridge, card: Card) -> str:
+def wrong(bridge: Bridge, card: Nic) -> str:
     """Return why a recorded port is not in its bridge, or "" if it is."""
     if card.missing:
         return f"{card.name}, a port of bridge {bridge.name}, does not exist on this host"

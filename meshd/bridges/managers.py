@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from meshd.plan.host import managers
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.plan.host.managers import Owner
 
 ROOT = Path("/")
@@ -22,7 +22,7 @@ NETDEV_FOLDERS = (
 )
 
 
-def owner(card: Card, root: Path | None = None) -> Owner | None:
+def owner(card: Nic, root: Path | None = None) -> Owner | None:
     """Return the network manager that manages a device, or None. Blocks."""
     root = root or ROOT
     found = _network_manager(card, root)
@@ -46,7 +46,7 @@ def maker(bridge: str, root: Path | None = None) -> Owner | None:
     return None
 
 
-def _network_manager(card: Card, root: Path) -> Owner | None:
+def _network_manager(card: Nic, root: Path) -> Owner | None:
     """Return NetworkManager's claim on a device, if any.
 
     For a device that it only watches, it generates a profile named after the device. Only root can read that

@@ -15,14 +15,14 @@ import msgspec
 import trio
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.bridges.bridges import Found, boottime_ms, find, found, look, owner_of, publish, save, taken
+from meshd.bridges.bridges import BridgeState, boottime_ms, find, found, look, owner_of, publish, save, taken
 from meshd.endpoints import lan
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
 from meshd.model import Bridge, BridgePort, text_mac
 from meshd.plan import names
 from meshd.plan.host import bridges as rules
 from meshd.plan.host import managers as advice
-from meshd.plan.host.bridges import Card, Move
+from meshd.plan.host.bridges import Move, Nic
 from meshd.runtime.cluster import Cluster
 
 CONFIRM_S = 60.0
@@ -49,15 +49,15 @@ class PortRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     confirm_within_s: float = CONFIRM_S
 
 
-class Added(msgspec.Struct, frozen=True):
+class AddedPort(msgspec.Struct, frozen=True):
     """The result of adding a port: the bridge, and warnings for the operator."""
 
-    found: Found
+    found: BridgeState
     warnings: tuple[str, ...]
     new: bool = True  # False if the NIC was already a port of the bridge
 
 
-class Pending(msgspec.Struct, frozen=True):
+class PendingPort(msgspec.Struct, frozen=True):
     """A port that has not been confirmed yet."""
 
     id: bytes
@@ -70,16 +70,16 @@ class Pending(msgspec.Struct, frozen=True):
         return (self.port.deadline_ms - boottime_ms()) / 1000
 
 
-def pending(cluster: Cluster) -> Pending | None:
+def pending(cluster: Cluster) -> PendingPort | None:
     """Return the port that awaits confirmation, if any. There is at most one."""
     for bridge_id, bridge in cluster.bridges.items():
         for port in bridge.ports:
             if port.deadline_ms:
-                return Pending(bridge_id, bridge, port)
+                return PendingPort(bridge_id, bridge, port)
     return None
 
 
-async def add(cluster: Cluster, request: PortRequest) -> Added:
+async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
     """Add a NIC to a bridge and move its addresses and routes there, pending ``confirm``.
 
     If the NIC is already a port of the bridge, nothing changes, including its deadline. Raises BadRequest,
@@ -95,7 +95,7 @@ async def add(cluster: Cluster, request: PortRequest) -> Added:
         bridge_id, bridge = await _named(cluster, request.bridge, request.interface, adding=True)
         card = await look(cluster, request.interface)
         if any(port.name == card.name for port in bridge.ports):
-            return Added(await found(cluster, bridge_id), (), new=False)
+            return AddedPort(await found(cluster, bridge_id), (), new=False)
         if len(bridge.ports) >= PORTS_MAX:
             what = f"bridge {bridge.name} has {PORTS_MAX} cards, and takes no more; nothing was changed"
             raise Conflict(what, "take one out, or use another bridge")
@@ -120,10 +120,10 @@ async def add(cluster: Cluster, request: PortRequest) -> Added:
         cluster.alarms.report(_waits(bridge.name, port))
         within_s = request.confirm_within_s
         publish("bridge-port-added", cluster, bridge=bridge.name, port=port.name, confirm_within_s=within_s)
-        return Added(await found(cluster, bridge_id), tuple(told))
+        return AddedPort(await found(cluster, bridge_id), tuple(told))
 
 
-async def _check_may_join(cluster: Cluster, card: Card, device: Card) -> None:
+async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
     """Raise Conflict, BadRequest or Unavailable if the NIC cannot be added to the bridge now."""
     waiting = pending(cluster)
     if waiting is not None:
@@ -171,7 +171,7 @@ def _refusal(what: str, remedy: Sequence[str]) -> Conflict:
     return Conflict(what, remedy[0], lines=remedy[1:])
 
 
-async def _managed(card: Card, device: Card) -> advice.Owner | None:
+async def _managed(card: Nic, device: Nic) -> advice.Owner | None:
     """Return the network manager that manages the NIC, if any.
 
     Raises Conflict if a manager would undo meshd's changes to the NIC or the bridge.
@@ -195,7 +195,7 @@ async def device_configuration(cluster: Cluster, index: int) -> rules.DeviceConf
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.device_configuration, index)
 
 
-async def _port(cluster: Cluster, card: Card, device: Card, confirm_within_s: float) -> BridgePort:
+async def _port(cluster: Cluster, card: Nic, device: Nic, confirm_within_s: float) -> BridgePort:
     """Build a new port's record, including the current configuration of the NIC and the bridge.
 
     Raises Conflict if the NIC's configuration cannot be moved.
@@ -282,7 +282,7 @@ def _waits(bridge: str, port: BridgePort) -> Alarm:
     )
 
 
-async def confirm(cluster: Cluster) -> Found:
+async def confirm(cluster: Cluster) -> BridgeState:
     """Confirm the pending port. Confirming again is not an error.
 
     Raises Conflict if there is no such port or its deadline has passed, and Unavailable.

@@ -3,8 +3,8 @@
 import msgspec
 
 from meshd.bridges import bridges
-from meshd.bridges.bridges import Found
-from meshd.bridges.ports import Added
+from meshd.bridges.bridges import BridgeState
+from meshd.bridges.ports import AddedPort
 from meshd.model import text_id, text_mac
 from meshd.runtime.cluster import Cluster
 
@@ -44,7 +44,7 @@ class BridgePortAdded(BridgeShape, frozen=True):
     warnings: list[str] = []
 
 
-def bridge(cluster: Cluster, found: Found) -> BridgeShape:
+def bridge(cluster: Cluster, found: BridgeState) -> BridgeShape:
     """Describe a LAN bridge."""
     card = found.card
     return BridgeShape(
@@ -62,7 +62,7 @@ def bridge(cluster: Cluster, found: Found) -> BridgeShape:
     )
 
 
-def port_added(cluster: Cluster, added: Added) -> BridgePortAdded:
+def port_added(cluster: Cluster, added: AddedPort) -> BridgePortAdded:
     """Describe a bridge to which a port was just added."""
     shown = msgspec.structs.asdict(bridge(cluster, added.found))
     return BridgePortAdded(**shown, warnings=list(added.warnings))

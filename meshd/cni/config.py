@@ -107,7 +107,7 @@ class Bandwidth(msgspec.Struct, frozen=True):
     egressburst: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
-class Valid(msgspec.Struct, frozen=True):
+class ValidAttachment(msgspec.Struct, frozen=True):
     """One of GC's attachments."""
 
     containerid: str
@@ -133,7 +133,7 @@ class Netavark(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
 
 
-class Wish(msgspec.Struct, frozen=True):
+class AddRequest(msgspec.Struct, frozen=True):
     """A parsed ADD request."""
 
     request: AttachRequest
@@ -250,7 +250,9 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, container: str = "") -> Wish:
+def wish(
+    config: Config, args: Mapping[str, str], ifname: str, netns: Netns, container: str = ""
+) -> AddRequest:
     """Parse an ADD request. Raises CniRefusal.
 
     runtimeConfig takes precedence over args.cni, and that over CNI_ARGS. (CONVENTIONS.md requires a plugin
@@ -282,7 +284,7 @@ def wish(config: Config, args: Mapping[str, str], ifname: str, netns: Netns, con
         "allow": config.raw.get("allow") or (),  # only from the configuration, because a pod may control args
         "labels": labels | (podman.labels if podman else {}),
     }
-    return Wish(
+    return AddRequest(
         request=convert(request, AttachRequest, ""),
         dns=_dns(config.raw.get("dns"), runtime.get("dns")),
         bandwidth=convert(lower(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
@@ -313,7 +315,7 @@ def valid(config: Config) -> set[tuple[str, str]]:
     if VALID not in config.raw:
         raise CniRefusal(Code.INVALID, f"{VALID}: missing; nothing was freed")
     said = config.raw[VALID]
-    found = convert([] if said is None else lower(said), tuple[Valid, ...], VALID)
+    found = convert([] if said is None else lower(said), tuple[ValidAttachment, ...], VALID)
     return {(one.containerid, one.ifname) for one in found}
 
 

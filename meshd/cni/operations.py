@@ -17,10 +17,10 @@ import trio
 from meshd.cni import adopted, ports, records, routes
 from meshd.cni.config import (
     NETAVARK,
+    AddRequest,
     CniRefusal,
     Code,
     Config,
-    Wish,
     arguments,
     container,
     ifname,
@@ -29,12 +29,12 @@ from meshd.cni.config import (
     wish,
 )
 from meshd.cni.records import CniCall
-from meshd.cni.result import Given, Interface, previous, result, says
+from meshd.cni.result import Configured, Interface, previous, result, says
 from meshd.endpoints import inherited, publish
 from meshd.endpoints.attach import attach, clear_strays
 from meshd.endpoints.detach import detach, detach_ahead, detach_all_ahead
 from meshd.endpoints.kernel_errors import refusals
-from meshd.endpoints.reclaim import make_way
+from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.request import NETNS_PATH_MAX, Attached, Netns, check
 from meshd.endpoints.views import EndpointView
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
@@ -229,7 +229,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
             if call.pid:
                 await clear_strays(cluster, call.pid, owner.ifname)
         if call.turn == 1:
-            return records.look_again()
+            return records.recheck()
         what = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
         raise CniRefusal(Code.CONFLICT, what, "choose another name")
     network = networks.facts(networks.resolve(cluster, asked.request.network))
@@ -247,8 +247,8 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         own_sockets=call.sockets,
     )
     try:
-        found = await make_way(cluster, lambda: attach(cluster, wanted))
-    except publish.Taken as taken:
+        found = await reclaim_and_retry(cluster, lambda: attach(cluster, wanted))
+    except publish.PortsInUse as taken:
         if call.looks:
             return records.whose(taken.inodes)
         raise
@@ -268,7 +268,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         raise
 
 
-def _check_network(network: Network, asked: Wish) -> None:
+def _check_network(network: Network, asked: AddRequest) -> None:
     """Refuse a request that this kind of network cannot honour."""
     if asked.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
         raise CniRefusal(
@@ -282,7 +282,7 @@ def _check_network(network: Network, asked: Wish) -> None:
         raise CniRefusal(Code.INVALID, what, "use a network that was created with --ipv6")
 
 
-async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.Seen, cookie: int) -> bool:
+async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int) -> bool:
     """Return whether an endpoint is the interface seen in the namespace, or its link is still on the host."""
     endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
     if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, cluster.boot_id):
@@ -292,7 +292,7 @@ async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.Seen, cookie:
     return bool(await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.peer_if]))
 
 
-def _default_metric(found: Attached, asked: Wish) -> tuple[int | None, bool]:
+def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, bool]:
     """Return the metric of an endpoint's default routes, and whether they are the primary ones."""
     podman, ifname = asked.netavark, found.attachment.ifname
     if podman is not None and podman.metric is not None:
@@ -305,8 +305,13 @@ def _default_metric(found: Attached, asked: Wish) -> tuple[int | None, bool]:
 
 
 def _plumbing(
-    cluster: Cluster, call: CniCall, found: Attached, seen: inside.Seen, asked: Wish, former: Sequence[Way]
-) -> tuple[list[inside.Step], Given]:
+    cluster: Cluster,
+    call: CniCall,
+    found: Attached,
+    seen: inside.ContainerState,
+    asked: AddRequest,
+    former: Sequence[Way],
+) -> tuple[list[inside.Step], Configured]:
     """Return the steps for the executable to run in the namespace, and the resulting configuration.
 
     `former` is the container's source routing before ports were moved between its endpoints.
@@ -344,7 +349,7 @@ def _plumbing(
     nameservers = (plumb.name_server,) if plumb.name_server else ()
     gateways = {ipaddress.ip_address(route.via).version: route.via for route in plumb.routes if route.via}
     host_end = [] if host_if == plumb.link else [Interface(host_if, mtu=plumb.mtu)]
-    given = Given(
+    given = Configured(
         interfaces=[*host_end, Interface(plumb.ifname, plumb.mac, plumb.mtu, call.environment["CNI_NETNS"])],
         ips=[(str(a), gateways.get(a.version, "")) for a in addresses],
         routes=ranked,
@@ -361,10 +366,10 @@ async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     if id_ is not None:
         if NETAVARK in config.raw:  # podman's ports belong to the container, not to one of its networks
             cookie = cluster.attachments[id_].netns_cookie
-            await ports.hand_on(cluster, id_, _siblings(cluster, owner_of(call, config), cookie))
+            await ports.transfer(cluster, id_, _siblings(cluster, owner_of(call, config), cookie))
         await detach_ahead(cluster, id_)
     elif call.turn == 1 and adopted.unclaimed(cluster, config):
-        return records.look_again()
+        return records.recheck()
     return records.done()
 
 

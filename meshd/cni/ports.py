@@ -36,7 +36,7 @@ async def take_over(
             await _move(cluster, sibling, id_, asked)
 
 
-async def hand_on(cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId]) -> None:
+async def transfer(cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId]) -> None:
     """Move the ports of an endpoint that is about to be detached to the best sibling that can have them.
 
     A failure is only logged, because a DEL must succeed even on a full disk.

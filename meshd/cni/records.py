@@ -103,7 +103,7 @@ def refused(code: int, what: str, hint: str) -> bytes:
     return _write([(b"F", "\0".join((str(code), _line(what), _line(hint))).encode())])
 
 
-def look_again() -> bytes:
+def recheck() -> bytes:
     """Ask the executable to inspect the namespace and repeat its request.
 
     For ADD, the interface that it saw is being deleted. For DEL, which does not inspect the namespace at

@@ -27,7 +27,7 @@ class Interface(msgspec.Struct, frozen=True):
     sandbox: str = ""
 
 
-class Given(msgspec.Struct, frozen=True):
+class Configured(msgspec.Struct, frozen=True):
     """The configuration that meshd gave a container."""
 
     interfaces: Sequence[Interface]
@@ -53,7 +53,7 @@ def previous(config: Config) -> dict[str, Any]:
     return found
 
 
-def result(config: Config, given: Given) -> bytes:
+def result(config: Config, given: Configured) -> bytes:
     """Encode the result: the entries of prevResult, then meshd's. Other keys are passed through."""
     dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
     if config.version in LEGACY_VERSIONS:
@@ -72,7 +72,7 @@ def result(config: Config, given: Given) -> bytes:
     return msgspec.json.encode(told) + b"\n"
 
 
-def _by_family(given: Given) -> dict[str, Any]:
+def _by_family(given: Configured) -> dict[str, Any]:
     """Return `ip4` and `ip6` of a legacy result."""
     told: dict[str, Any] = {}
     for address, gateway in given.ips:

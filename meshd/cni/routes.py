@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, Route, Seen, Step, pack_rule
+from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, ContainerState, Route, Step, pack_rule
 from meshd.plan.source_routing import SERVERS, Way
 
 PRIMARY = "eth0"
@@ -51,7 +51,7 @@ def secondary_metric(ifname: str) -> int:
     return SECONDARY_METRIC + rank(ifname)
 
 
-def with_metric(routes: Sequence[Route], metric: int | None, seen: Seen) -> list[Route]:
+def with_metric(routes: Sequence[Route], metric: int | None, seen: ContainerState) -> list[Route]:
     """Give the default routes a metric (None: the kernel's), or the next free one if that is taken.
 
     A default route that the interface has already keeps its metric, so a repeated ADD changes nothing.
@@ -62,7 +62,7 @@ def with_metric(routes: Sequence[Route], metric: int | None, seen: Seen) -> list
     ]
 
 
-def _free_metric(route: Route, wanted: int | None, seen: Seen) -> int | None:
+def _free_metric(route: Route, wanted: int | None, seen: ContainerState) -> int | None:
     family = socket.AF_INET if route.dst.version == 4 else socket.AF_INET6
     owners = {default.metric: default.ifindex for default in seen.defaults if default.family == family}
     metric = KERNEL_METRICS[family] if wanted is None else wanted

@@ -86,7 +86,7 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """The fate of one flow of probes in one namespace. See Sight in kernel/firewall/packetwatch.py."""
+    """The fate of one flow of probes in one namespace. See FlowTrace in kernel/firewall/packetwatch.py."""
 
     stages: frozenset[str] = frozenset()
     dropped: str = ""

@@ -19,7 +19,7 @@ from meshd.kernel.firewall import packetwatch
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.host import sockets
 from meshd.kernel.netlink import iproute
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.model import text_ip
 
 WATCH_S = 0.9  # meshctl sends a probe every 0.1 s meanwhile
@@ -46,7 +46,7 @@ def examine(asked: Inquiry) -> Survey:
         "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves),
         "arp": packetwatch.resolution(own) + packetwatch.resolution(peer),
     }
-    before, echoes = survey.read_counters(), Echoes()
+    before, echoes = survey.read_counters(), OwnEvents()
     with closing(Firewall(echoes)) as firewall:
         watch = packetwatch.PacketWatch(firewall, echoes, TABLE)
         with suppress(KernelError):  # the other evidence is useful without a watch
@@ -68,7 +68,7 @@ def examine(asked: Inquiry) -> Survey:
     )
 
 
-def from_sight(sight: packetwatch.Sight) -> Seen:
+def from_sight(sight: packetwatch.FlowTrace) -> Seen:
     """Convert a watch's result to the form in which it is sent."""
     fields = sight._asdict()
     rules = {name: fields[name]._asdict() for name in ("dropped_by", "changed_by") if fields[name]}

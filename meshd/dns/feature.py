@@ -5,7 +5,7 @@ from meshd.dns.routes import ROUTES
 from meshd.dns.server import Resolver
 from meshd.feature import Feature, Metric
 from meshd.model import Endpoint, Kind, Network
-from meshd.plan.source_routing import leads_out
+from meshd.plan.source_routing import has_default_route
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import Hooks
 from meshd.state.store import Change
@@ -22,7 +22,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         resolver.changed(change.key.id, change.former if isinstance(change.former, Endpoint) else None)
 
     def network_changed(change: Change) -> None:
-        if isinstance(change.body, Network) and not leads_out(change.body):
+        if isinstance(change.body, Network) and not has_default_route(change.body):
             resolver.check_redirect()
         resolver.forget()
 

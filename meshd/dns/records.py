@@ -9,7 +9,7 @@ import msgspec
 
 from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, NotFound
-from meshd.model import ID_BYTES, Item, Kind, Record, Version
+from meshd.model import ID_BYTES, DnsRecord, Item, Kind, Version
 from meshd.runtime.cluster import Cluster
 from meshd.state.store import Change
 
@@ -34,7 +34,7 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
     item = cluster.store.get(Kind.RECORD, _id(name, ip))
     new = item is None or item.dead
     if new:
-        await cluster.commit([_next(cluster, item, Record(name=name, ip=ip), dead=False)])
+        await cluster.commit([_next(cluster, item, DnsRecord(name=name, ip=ip), dead=False)])
     return name, new
 
 
@@ -45,7 +45,7 @@ async def remove(cluster: Cluster, said: str, address: str | None = None) -> Non
     of_name = [
         (item, item.body)
         for item in cluster.store.live(Kind.RECORD)
-        if isinstance(item.body, Record) and item.body.name == name
+        if isinstance(item.body, DnsRecord) and item.body.name == name
     ]
     meant = [_next(cluster, item, body, dead=True) for item, body in of_name if ip in (None, body.ip)]
     if not meant:
@@ -77,7 +77,7 @@ def _id(name: str, ip: bytes) -> bytes:
     return hashlib.blake2b(ip + name.encode(), digest_size=ID_BYTES, person=b"meshd record").digest()
 
 
-def _next(cluster: Cluster, before: Item | None, record: Record, *, dead: bool) -> Item:
+def _next(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
     counter = 0 if before is None else before.version.counter + 1
     return Item(Kind.RECORD, _id(record.name, record.ip), Version(0, counter, cluster.me), record, dead)
 
@@ -88,7 +88,7 @@ class StaticNames(dict[str, tuple[bytes, ...]]):
     def follow(self, change: Change) -> None:
         """Apply a change to a record."""
         record = getattr(change.item or change.before, "body", None)
-        if isinstance(record, Record):
+        if isinstance(record, DnsRecord):
             others = tuple(ip for ip in self.pop(record.name, ()) if ip != record.ip)
             if ips := others if change.body is None else (*others, record.ip):
                 self[record.name] = ips

@@ -25,7 +25,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall.redirected import Flows
 from meshd.model import Address
 from meshd.plan.names import NAME_PORT, NAME_SERVERS
-from meshd.plan.source_routing import leads_out
+from meshd.plan.source_routing import has_default_route
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.sockets import bind
@@ -152,7 +152,7 @@ class Resolver:
         """Redirect the queries, or stop doing so if they would not reach this server. Raises KernelError."""
         cluster = self._cluster
         opens = cluster.settings.firewall.open_forward
-        reply_rule = not all(map(leads_out, cluster.networks.values()))
+        reply_rule = not all(map(has_default_route, cluster.networks.values()))
         try:
             await cluster.reconciler.in_kernel_thread(
                 functools.partial(cluster.kernel.names.open, opens=opens, reply_rule=reply_rule)

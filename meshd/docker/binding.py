@@ -24,7 +24,15 @@ from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout, parse_address
 from meshd.state.addresses.singles import number, place_of, singles_of
-from meshd.state.networks.docker import LABEL, SHORT_ID, Wanted, check_fit, check_kind, filed_under, read
+from meshd.state.networks.docker import (
+    LABEL,
+    SHORT_ID,
+    CreateArguments,
+    check_fit,
+    check_kind,
+    filed_under,
+    read,
+)
 from meshd.state.networks.lan import parent_of
 from meshd.state.networks.request import NetworkRequest
 
@@ -158,7 +166,7 @@ def _all_with(cluster: Cluster, cidrs: Sequence[str]) -> list[Item]:
     return sorted(found, key=lambda item: (not cluster.endpoints.users(item.id)[cluster.me], item.id))
 
 
-async def bind(cluster: Cluster, wanted: Wanted) -> Item:
+async def bind(cluster: Cluster, wanted: CreateArguments) -> Item:
     """Find or create the network for a new Docker network, and store the mapping. Idempotent.
 
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
@@ -218,7 +226,7 @@ def _already(cluster: Cluster, docker_id: str) -> Item | None:
         return None
 
 
-async def _keep(cluster: Cluster, wanted: Wanted, item: Item, request: str) -> None:
+async def _keep(cluster: Cluster, wanted: CreateArguments, item: Item, request: str) -> None:
     facts, layout = networks.facts(item), Layout.of(item)
     kept = [parse_address(ip).packed for ip in wanted.aux if layout.why_reserved(ip) is None]
     for ip in kept:

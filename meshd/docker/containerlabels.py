@@ -11,7 +11,7 @@ from meshd.services.declared import Declaration
 from meshd.state import labels
 
 
-class Meaning(NamedTuple):
+class LabelEffects(NamedTuple):
     """The effect of one container's labels."""
 
     labels: dict[str, str]  # for all of its endpoints
@@ -19,7 +19,7 @@ class Meaning(NamedTuple):
     problems: list[str]  # one for each label that has no effect
 
 
-def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> Meaning:
+def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> LabelEffects:
     """Interpret a container's own labels. ``networks`` has the network of each of its endpoints."""
     compose = {key: given[key] for key in COMPOSE_LABELS if key in given}
     valid, problems = labels.split_invalid(labels.with_prefix(given, labels.CONTAINER_PREFIX) | compose)
@@ -37,7 +37,7 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
             services = _place(declared.parse(given[declared.LABEL], given.get(COMPOSE_SERVICE, "")), networks)
         except BadRequest as error:
             problems.append(f"label {declared.LABEL}: {error.what} ({error.hint})")
-    return Meaning(valid, services, problems)
+    return LabelEffects(valid, services, problems)
 
 
 def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:

@@ -22,7 +22,7 @@ from meshd.config import API_READ_BYTES, Settings
 from meshd.docker import engine
 from meshd.docker.describe import Describer, may_be_dockers
 from meshd.docker.dnswarning import DnsWarning
-from meshd.docker.engine import Called
+from meshd.docker.engine import ContainerFacts
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
 
@@ -77,20 +77,20 @@ class ContainerNames:
         else:
             log.info("container names are not read for now", error=str(error), seldom=True)
 
-    async def _describe(self, container: list[Called]) -> None:
+    async def _describe(self, container: list[ContainerFacts]) -> None:
         await self.describer.apply(container)
         if container and container[0].docker:
             self.dns_warning.docker_is(container[0].docker)
             self.dns_warning.review()
 
 
-def _source(settings: Settings) -> AsyncGenerator[list[Called], None]:
+def _source(settings: Settings) -> AsyncGenerator[list[ContainerFacts], None]:
     if settings.docker.names:
         return engine.follow(settings.docker.socket)
     return _heard(Path(settings.host.run_dir) / SOCKET)
 
 
-async def _heard(path: Path) -> AsyncGenerator[list[Called], None]:
+async def _heard(path: Path) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the names that namesender.py sends, until it closes the connection.
 
     Raises OSError, trio.BrokenResourceError, msgspec.DecodeError.
@@ -100,4 +100,4 @@ async def _heard(path: Path) -> AsyncGenerator[list[Called], None]:
         while len(rest) <= LINE_MAX_BYTES and (some := await stream.receive_some(API_READ_BYTES)):
             *lines, rest = (rest + bytes(some)).split(b"\n")
             for line in lines:
-                yield msgspec.json.decode(line, type=list[Called])
+                yield msgspec.json.decode(line, type=list[ContainerFacts])

@@ -9,7 +9,7 @@ import structlog
 from meshd.alarms import AlarmKind
 from meshd.docker import containerlabels
 from meshd.docker.binding import OWNER
-from meshd.docker.engine import ALIASES_MAX, Called
+from meshd.docker.engine import ALIASES_MAX, ContainerFacts
 from meshd.endpoints import amend
 from meshd.errors import BadRequest, MeshdError
 from meshd.model import Attachment, Endpoint, EndpointId, text_mac
@@ -38,7 +38,7 @@ class Describer:
         self._cluster = cluster
         self._problems: dict[EndpointId, str] = {}
 
-    async def apply(self, described: Sequence[Called]) -> None:
+    async def apply(self, described: Sequence[ContainerFacts]) -> None:
         """Update the endpoints of one container. Its endpoints on other drivers' networks are skipped."""
         cluster = self._cluster
         found = {id_: called for called in described if (id_ := self._endpoint(called)) is not None}
@@ -82,7 +82,7 @@ class Describer:
         )
         self._cluster.alarms.update(BAD_LABEL, next(alarms, None))
 
-    def _endpoint(self, called: Called) -> EndpointId | None:
+    def _endpoint(self, called: ContainerFacts) -> EndpointId | None:
         """Find an endpoint by Docker's id or, if that was lost, by its MAC."""
         endpoints, by_mac = self._cluster.endpoints, []
         for id_, attachment in self._cluster.attachments.items():
@@ -95,7 +95,7 @@ class Describer:
         return by_mac[0] if len(by_mac) == 1 else None
 
 
-def _updated(called: Called, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
+def _updated(called: ContainerFacts, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
     """Return the endpoint as Docker describes it. ``known`` is None if its labels must stay pending."""
     name = called.name or endpoint.name
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases

@@ -31,11 +31,11 @@ from meshd.http.body import convert, decode
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
-from meshd.plan.source_routing import leads_out
+from meshd.plan.source_routing import has_default_route
 from meshd.runtime.cluster import Cluster
 from meshd.state import labels
 from meshd.state.addresses.layout import Layout
-from meshd.state.networks.docker import SHORT_ID, Wanted
+from meshd.state.networks.docker import SHORT_ID, CreateArguments
 from meshd.state.networks.lan import LAN_DRIVERS
 from meshd.state.networks.subnets import parse_prefix
 
@@ -51,35 +51,35 @@ ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 
 
-async def activate(cluster: Cluster, _ask: cnm.Nothing) -> dict[str, object]:
+async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
     """List the plugin's drivers. dockerd calls this at start, so its earlier reservations are freed."""
     reserved.expire(cluster, math.inf)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
-async def not_in_swarm(_cluster: Cluster, _ask: cnm.Nothing) -> cnm.Nothing:
+async def not_in_swarm(_cluster: Cluster, _ask: cnm.Empty) -> cnm.Empty:
     """Refuse the calls that only Swarm managers make, to drivers with global scope."""
     what = "meshd's networks have scope local: Swarm does not manage them"
     raise BadRequest(what, "docker network create on each engine, with the same -o network=NAME")
 
 
 # --- networks -----------------------------------------------------------------------------------------------
-async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> cnm.Nothing:
+async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> cnm.Empty:
     """Map a new Docker network permanently to a meshd network."""
     await docker.bind(cluster, _wanted(ask))
     if cnm.IPV4 in (ask.Options or {}):
         cluster.part(ContainerNames).dns_warning.docker_is(28)
-    return cnm.Nothing()
+    return cnm.Empty()
 
 
-def _wanted(ask: cnm.CreateNetwork) -> Wanted:
+def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:
     options = ask.Options or {}
     generic = convert(options.get(cnm.GENERIC) or {}, cnm.Strings, "-o")
     pools = [
         pool for pool in [*(ask.IPv4Data or []), *(ask.IPv6Data or [])] if pool.Pool not in ("", *ANY_POOLS)
     ]
     aux = [address for pool in pools for address in (pool.AuxAddresses or {}).values()]
-    return Wanted(
+    return CreateArguments(
         docker_id=ask.NetworkID,
         options=generic,
         subnets=tuple(Subnet(str(parse_prefix(pool.Pool, "subnet")), _bare(pool.Gateway)) for pool in pools),
@@ -95,14 +95,14 @@ def _bare(text: str) -> str:
     return text.partition("/")[0]
 
 
-async def delete_network(cluster: Cluster, ask: cnm.OfNetwork) -> cnm.Nothing:
+async def delete_network(cluster: Cluster, ask: cnm.OfNetwork) -> cnm.Empty:
     """Delete a Docker network's mapping. An unknown network counts as already deleted."""
     await docker.unbind(cluster, ask.NetworkID)
-    return cnm.Nothing()
+    return cnm.Empty()
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
-async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made:
+async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.CreatedEndpoint:
     """Attach a container that is starting or being connected to the network."""
     given = ask.Interface or cnm.Addresses()
     await docker.bind_again(cluster, ask.NetworkID, _bare(given.Address or given.AddressIPv6))
@@ -138,7 +138,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Made
     has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
     # Docker sets the returned MAC on the device, and the kernel refuses that for an ipvlan.
     fixed_mac = networks.facts(network).driver == "ipvlan"
-    return cnm.Made(
+    return cnm.CreatedEndpoint(
         cnm.Addresses(
             Address="" if given.Address else has.get(4, ""),
             AddressIPv6="" if given.AddressIPv6 else has.get(16, ""),
@@ -205,19 +205,19 @@ def _explained(cluster: Cluster, ask: cnm.CreateEndpoint, error: InUse) -> InUse
     )
 
 
-async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
+async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     """Detach an endpoint.
 
     Returns once the change is on disk, because deleting the link takes the kernel tens of milliseconds.
     """
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
-        return cnm.Nothing() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
+        return cnm.Empty() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
     await detach_ahead(cluster, id_)
     # Only after success: if detaching fails, Docker forgets the endpoint and housekeeping must detach it.
     cluster.locks.left.discard(id_)
     cluster.part(ContainerNames).dns_warning.review()
-    return cnm.Nothing()
+    return cnm.Empty()
 
 
 async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
@@ -266,7 +266,7 @@ async def join(cluster: Cluster, ask: cnm.Join) -> cnm.Joined:
     if _routes_name_server(cluster, id_):
         static.append(cnm.StaticRoute(NAME_SERVER_PREFIX, NextHop=gateway[4]))
     return cnm.Joined(
-        cnm.Moved(cluster.attachments[id_].peer_if, PREFIX),
+        cnm.MovedDevice(cluster.attachments[id_].peer_if, PREFIX),
         Gateway=gateway[4],
         GatewayIPv6=gateway[6],
         StaticRoutes=tuple(static),
@@ -288,7 +288,7 @@ def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
         for each in {id_, *cluster.attachments.beside(cluster.attachments[id_])} & cluster.endpoints.keys()
         if (network := cluster.networks.get(cluster.endpoints[each].network)) is not None
         and network.driver not in LAN_DRIVERS
-        and leads_out(network)
+        and has_default_route(network)
         and any(len(ip) == 4 for ip in cluster.endpoints[each].ips)
     }
     return suitable == {id_} and bool(cluster.part(Resolver).redirected)
@@ -326,7 +326,7 @@ def live_endpoint(cluster: Cluster, docker_network: str, docker_endpoint: str) -
     return id_
 
 
-async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
+async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     """Note that the container's device returns to the host's namespace.
 
     If DeleteEndpoint never follows, housekeeping finds the device there and releases the endpoint.
@@ -334,4 +334,4 @@ async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is not None:
         cluster.locks.left.add(id_)
-    return cnm.Nothing()
+    return cnm.Empty()

@@ -1,7 +1,8 @@
 """Reads containers' names, labels and health from the Docker engine, and follows changes to them.
 
-It makes only GET requests, and passes on only the fields of ``Called``, because a container's description
-also contains its secrets. For the same reason, it drops the labels that are meant for other programs.
+It makes only GET requests, and passes on only the fields of ``ContainerFacts``, because a container's
+description also contains its secrets. For the same reason, it drops the labels that are meant for other
+programs.
 """
 
 import contextlib
@@ -41,7 +42,7 @@ HEALTH = (Health.STARTING, Health.HEALTHY, Health.UNHEALTHY)
 SIGRTMIN = 34  # as Docker numbers it, whatever this host's libc reserves
 
 
-class Called(msgspec.Struct, frozen=True, omit_defaults=True):
+class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description of an endpoint's container."""
 
     endpoint: str  # Docker's id
@@ -78,7 +79,7 @@ class Configuration(msgspec.Struct, frozen=True):
     StopSignal: str = ""
 
 
-class Checked(msgspec.Struct, frozen=True):
+class HealthResult(msgspec.Struct, frozen=True):
     """The result of a container's health check."""
 
     Status: str = ""
@@ -87,7 +88,7 @@ class Checked(msgspec.Struct, frozen=True):
 class Status(msgspec.Struct, frozen=True):
     """A container's state."""
 
-    Health: Checked | None = None
+    Health: HealthResult | None = None
 
 
 class Image(msgspec.Struct, frozen=True):
@@ -142,17 +143,17 @@ UNANSWERED = (OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceErro
 class _Running(NamedTuple):
     """A container, as it was last inspected."""
 
-    endpoints: list[Called]
+    endpoints: list[ContainerFacts]
     stop_signal: int = signal.SIGTERM
 
-    def signalled(self, number: str) -> list[Called]:
+    def signalled(self, number: str) -> list[ContainerFacts]:
         """Return the endpoints as stopping if the signal with this number stops the container, else []."""
         if number not in (f"{self.stop_signal:d}", f"{signal.SIGKILL:d}"):
             return []
         return [msgspec.structs.replace(each, health=Health.STOPPING) for each in self.endpoints]
 
 
-async def follow(path: str) -> AsyncGenerator[list[Called], None]:
+async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the description of each container's endpoints, until the engine's event stream ends.
 
     Yields [] once the engine answers, then a list for each running container, and then one whenever a
@@ -228,13 +229,15 @@ def _signal_number(text: str) -> int:
     return signal.Signals.__members__.get(f"SIG{name}", signal.SIGTERM)
 
 
-def _called(name: str, plugged: Plugged, version: int) -> Called:
+def _called(name: str, plugged: Plugged, version: int) -> ContainerFacts:
     """Name an endpoint after its container, unless --driver-opt named it. Invalid names are skipped."""
     options = plugged.DriverOpts or {}
     told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]
     aliases = [alias for alias in dict.fromkeys(told) if NAME.fullmatch(alias) and alias != name]
     name = "" if "name" in options or not NAME.fullmatch(name) else name
-    return Called(plugged.EndpointID, name, tuple(aliases[:ALIASES_MAX]), version, mac=plugged.MacAddress)
+    return ContainerFacts(
+        plugged.EndpointID, name, tuple(aliases[:ALIASES_MAX]), version, mac=plugged.MacAddress
+    )
 
 
 async def _get(path: str, what: str, form: type[T]) -> T:

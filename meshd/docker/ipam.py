@@ -195,13 +195,13 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
             await detach(cluster, id_, force=True)
 
 
-async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> cnm.Nothing:
+async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> cnm.Empty:
     """Free an address, and detach any endpoint that still has it, since Docker deletes endpoints first.
 
     An address without a pool was chosen by meshd's network driver and was freed with its endpoint.
     """
     if not ask.PoolID:
-        return cnm.Nothing()
+        return cnm.Empty()
     pool = Pool.parse(ask.PoolID)
     address = parse_address(ask.Address.partition("/")[0], "address ")
     try:
@@ -209,7 +209,7 @@ async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> cnm.Noth
     except NotFound:
         item = None
     if item is None:
-        return cnm.Nothing()
+        return cnm.Empty()
     reserved.drop(cluster, item.id, address.packed)
     await _give_up(cluster, item, address.packed)
-    return cnm.Nothing()
+    return cnm.Empty()

@@ -13,7 +13,7 @@ import trio
 
 from meshd.docker import driver, ipam, ports
 from meshd.docker import protocol as cnm
-from meshd.endpoints.reclaim import make_way
+from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.errors import Conflict, Forbidden, MeshdError
 from meshd.http.body import decode
 from meshd.http.credentials import Access
@@ -33,14 +33,14 @@ class Method(NamedTuple):
 
 
 def _always(answer: dict[str, Any]) -> Method:
-    async def call(_cluster: Cluster, _ask: cnm.Nothing) -> dict[str, Any]:
+    async def call(_cluster: Cluster, _ask: cnm.Empty) -> dict[str, Any]:
         return answer
 
-    return Method(cnm.Nothing, call)
+    return Method(cnm.Empty, call)
 
 
 METHODS: dict[str, Method] = {
-    "/Plugin.Activate": Method(cnm.Nothing, driver.activate),
+    "/Plugin.Activate": Method(cnm.Empty, driver.activate),
     # With scope "global" Docker would keep the networks in Swarm's store, which refuses drivers like this
     # one.
     "/NetworkDriver.GetCapabilities": _always({"Scope": "local", "ConnectivityScope": "global"}),
@@ -55,8 +55,8 @@ METHODS: dict[str, Method] = {
     "/NetworkDriver.RevokeExternalConnectivity": Method(cnm.OfEndpoint, ports.revoke, "docker-unpublish"),
     "/NetworkDriver.DiscoverNew": _always({}),  # hosts are discovered by gossip
     "/NetworkDriver.DiscoverDelete": _always({}),
-    "/NetworkDriver.AllocateNetwork": Method(cnm.Nothing, driver.not_in_swarm),
-    "/NetworkDriver.FreeNetwork": Method(cnm.Nothing, driver.not_in_swarm),
+    "/NetworkDriver.AllocateNetwork": Method(cnm.Empty, driver.not_in_swarm),
+    "/NetworkDriver.FreeNetwork": Method(cnm.Empty, driver.not_in_swarm),
     "/IpamDriver.GetCapabilities": _always({"RequiresMACAddress": False, "RequiresRequestReplay": False}),
     "/IpamDriver.GetDefaultAddressSpaces": _always(
         {"LocalDefaultAddressSpace": driver.ADDRESS_SPACE, "GlobalDefaultAddressSpace": driver.ADDRESS_SPACE}
@@ -116,8 +116,8 @@ class CnmApi:
             if not self.access.may_change(request.peer):
                 what = f"uid {request.peer.uid} may not use this socket"
                 raise Forbidden(what, "it is for dockerd, as root")
-            ask = cnm.Nothing() if method.form is cnm.Nothing else decode(request.body, method.form)
-            answer = await make_way(self.cluster, lambda: method.call(self.cluster, ask))
+            ask = cnm.Empty() if method.form is cnm.Empty else decode(request.body, method.form)
+            answer = await reclaim_and_retry(self.cluster, lambda: method.call(self.cluster, ask))
             self._pools.answered(ask, answer)
         except MeshdError as error:
             self._audit(request, method, started, error.code, error.what)

@@ -22,7 +22,7 @@ from meshd.runtime.cluster import Cluster
 PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
 
 
-async def program(cluster: Cluster, ask: cnm.External) -> cnm.Nothing:
+async def program(cluster: Cluster, ask: cnm.External) -> cnm.Empty:
     """Publish a container's ports."""
     options = ask.Options or {}
     bindings = convert(options.get(cnm.PORTMAP) or [], list[cnm.Binding], "-p")
@@ -36,14 +36,14 @@ async def program(cluster: Cluster, ask: cnm.External) -> cnm.Nothing:
         mine, its = (4, 6) if options.get(cnm.IPV4_GATEWAY_ONLY) else (6, 4)
         ports = _published(cluster, other)
         await amend.redistribute_ports(cluster, {other: _in_family(ports, its), id_: _in_family(ports, mine)})
-        return cnm.Nothing()
+        return cnm.Empty()
     fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
     others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
     await amend.publish_ports(cluster, id_, await publish.choose(cluster, others, fixed))
-    return cnm.Nothing()
+    return cnm.Empty()
 
 
-async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
+async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     """Stop publishing on this endpoint. If the container has a second gateway, the ports move there."""
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
@@ -52,7 +52,7 @@ async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Nothing:
         ports = [*_published(cluster, other), *_published(cluster, id_)]
         await amend.redistribute_ports(cluster, {id_: [], other: ports})
     await amend.publish_ports(cluster, id_, ())
-    return cnm.Nothing()
+    return cnm.Empty()
 
 
 def _other_gateway(cluster: Cluster, id_: EndpointId) -> EndpointId | None:

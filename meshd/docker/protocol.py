@@ -21,11 +21,11 @@ Strings = Annotated[dict[Text, Text], msgspec.Meta(max_length=64)]
 Labels = Annotated[dict[str, Any], msgspec.Meta(max_length=256)]
 
 
-class Nothing(msgspec.Struct, frozen=True):
+class Empty(msgspec.Struct, frozen=True):
     """A request whose body is not read, or an empty success response."""
 
 
-UNCHANGED = Nothing()  # the response when there was nothing to do
+UNCHANGED = Empty()  # the response when there was nothing to do
 
 
 class PoolData(msgspec.Struct, frozen=True):
@@ -143,13 +143,13 @@ DOCKERS_OWN = "com.docker."
 """The prefix of the option keys that dockerd itself writes (moby: libnetwork/netlabel)."""
 
 
-class Made(msgspec.Struct, frozen=True, omit_defaults=True):
+class CreatedEndpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to CreateEndpoint. Docker rejects it if it sets a field that the request had set."""
 
     Interface: Addresses
 
 
-class Moved(msgspec.Struct, frozen=True):
+class MovedDevice(msgspec.Struct, frozen=True):
     """The device ``SrcName``, which dockerd moves and renames to ``DstPrefix`` plus a number."""
 
     SrcName: str
@@ -167,7 +167,7 @@ class StaticRoute(msgspec.Struct, frozen=True, omit_defaults=True):
 class Joined(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to Join."""
 
-    InterfaceName: Moved
+    InterfaceName: MovedDevice
     Gateway: str = ""
     GatewayIPv6: str = ""
     StaticRoutes: tuple[StaticRoute, ...] = ()

@@ -11,7 +11,7 @@ import trio
 from meshd.docker import plugin
 from meshd.errors import MeshdError
 from meshd.http.credentials import Access
-from meshd.http.listen import Standing, stand
+from meshd.http.listen import Listeners, stand
 from meshd.http.server import Server
 from meshd.http.serving import ApiServer
 from meshd.runtime.cluster import Cluster
@@ -71,7 +71,7 @@ class DockerServer:
         self._serving = ApiServer(standing, self._server)
         await self._serving.serve(task_status)
 
-    def _stand(self) -> Standing | None:
+    def _stand(self) -> Listeners | None:
         """Start listening. Return None after reporting a failure, or if Docker's directory is missing."""
         try:
             if not self._passed and not Path(self._path).parent.is_dir():

@@ -18,7 +18,7 @@ import structlog
 
 from meshd.endpoints import amend
 from meshd.endpoints.adoption import Adoption
-from meshd.endpoints.adoption_alarms import ADOPTING, tell_outcome, tell_waiting
+from meshd.endpoints.adoption_alarms import ADOPTING, report_outcome, report_waiting
 from meshd.endpoints.detach import detach, release
 from meshd.endpoints.records import item_of
 from meshd.endpoints.takeover import take_over
@@ -35,7 +35,7 @@ from meshd.networks import networks
 from meshd.networks.adopted import adopt_networks
 from meshd.plan import names, recovered
 from meshd.plan.objects import Link
-from meshd.plan.recovered import Running
+from meshd.plan.recovered import RunningEndpoint
 from meshd.runtime.cluster import Cluster
 
 log = structlog.get_logger()
@@ -73,7 +73,7 @@ async def at_start(cluster: Cluster) -> None:
     finally:
         records = _records(cluster)
         if not all(_has_ended(records.get(device)) for device in cluster.part(Adoption).waiting):
-            tell_waiting(cluster)
+            report_waiting(cluster)
 
 
 def _is_unknown_bridge(cluster: Cluster, link: Link) -> bool:
@@ -110,7 +110,7 @@ async def adopt(cluster: Cluster) -> None:
         cluster.keep(unknown, encrypted=bool(unknown & adoption.encrypted))
         cluster.alarms.clear(ADOPTING)
     await _settle_lost(cluster)
-    tell_outcome(cluster)
+    report_outcome(cluster)
 
 
 def adopt_no_more(cluster: Cluster) -> None:
@@ -141,10 +141,10 @@ async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
         for each in due:
             await take_over(cluster, each, records.get(each.device))
             adoption.waiting.pop(each.device, None)
-    tell_outcome(cluster)
+    report_outcome(cluster)
 
 
-def _lacks_subnet(network: Network, found: Running) -> bool:
+def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
     """Return whether an endpoint is in a subnet that this record of its network does not have yet."""
     if found.parent_index or not found.ips:  # on a LAN, a container may have given itself any address
         return False
@@ -223,7 +223,7 @@ async def _settle_lost(cluster: Cluster) -> None:
             continue
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
-            found = Running(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
+            found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, found, item_of(cluster, id_))
             continue
         for twin in twins:  # adopted under a new id before the peer with the record returned

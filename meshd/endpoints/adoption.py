@@ -1,14 +1,14 @@
 """The state of the adoption of running containers, which adopt.py carries out."""
 
 from meshd.model import Attachment, EndpointId, Network, NetworkId, Version
-from meshd.plan.recovered import Running
+from meshd.plan.recovered import RunningEndpoint
 
 
 class Adoption:
     """The objects found in the kernel and in the state at start-up, and the progress of their adoption."""
 
     def __init__(self) -> None:
-        self.waiting: dict[str, Running] = {}
+        self.waiting: dict[str, RunningEndpoint] = {}
         """Running endpoints that are not yet adopted or rejected, by device name."""
         self.networks: dict[NetworkId, Network] = {}
         """Networks as reconstructed from the kernel."""

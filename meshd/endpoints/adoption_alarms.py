@@ -21,13 +21,13 @@ CUT_OFF = AlarmKind("cut-off", check="state")
 NAMED_MAX = 4
 
 
-def tell_waiting(cluster: Cluster) -> None:
+def report_waiting(cluster: Cluster) -> None:
     """Raise the ADOPTING alarm, which stops the allocation of addresses."""
     why = "this host runs containers that it has no record of, and asks the other hosts first"
     cluster.alarms.report(ADOPTING(f"{why}; until then no endpoint is added here"))
 
 
-def tell_outcome(cluster: Cluster) -> None:
+def report_outcome(cluster: Cluster) -> None:
     """Raise or clear the alarms about lost names and about networks that no host has a record of."""
     said = []
     if named := _nameless(cluster, cluster.networks):

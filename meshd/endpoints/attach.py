@@ -24,7 +24,7 @@ from meshd.endpoints.kernel_errors import delete_link, device_of, explained, ref
 from meshd.endpoints.limits import check_ports
 from meshd.endpoints.reattach import renew_device, same
 from meshd.endpoints.records import first_item, fresh_endpoint_id, has_device, item_of
-from meshd.endpoints.request import Attached, Wanted
+from meshd.endpoints.request import Attached, CheckedRequest
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.kernel.devices.links import PeerSpec
 from meshd.model import (
@@ -52,7 +52,7 @@ log = structlog.get_logger("meshd.attach")
 OTHER_MAC = "choose another, or leave --mac out"
 
 
-async def attach(cluster: Cluster, wanted: Wanted) -> Attached:
+async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
     """Attach a namespace to a network, or return the existing endpoint if it matches the request.
 
     Raises BadRequest, NotFound, Conflict (naming the difference, or the holder of a requested resource),
@@ -91,11 +91,11 @@ class _Reserved(NamedTuple):
     id: EndpointId
     allotted: Allotted
     mac: bytes
-    where: lan.Place | None  # the parent interface, on a macvlan or ipvlan network
+    where: lan.ChosenParent | None  # the parent interface, on a macvlan or ipvlan network
     warnings: tuple[str, ...]
 
 
-async def _create(cluster: Cluster, network: Item, wanted: Wanted) -> Attached:
+async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> Attached:
     """Reserve the endpoint's resources, program the kernel and write the records. Roll back on failure."""
     async with AsyncExitStack() as until_recorded:
         reserved = await _reserve(cluster, network, wanted, until_recorded)
@@ -124,7 +124,7 @@ async def _create(cluster: Cluster, network: Item, wanted: Wanted) -> Attached:
 
 
 async def _reserve(
-    cluster: Cluster, network: Item, wanted: Wanted, until_recorded: AsyncExitStack
+    cluster: Cluster, network: Item, wanted: CheckedRequest, until_recorded: AsyncExitStack
 ) -> _Reserved:
     """Choose the id, MAC and addresses, and reserve them and the published ports."""
     facts, layout, earlier = networks.facts(network), Layout.of(network), wanted.reserved
@@ -188,7 +188,7 @@ def _former_id(cluster: Cluster, network: Item, allotted: Allotted) -> EndpointI
     return last.id
 
 
-def _described(cluster: Cluster, network: Item, wanted: Wanted, reserved: _Reserved) -> Attached:
+def _described(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved: _Reserved) -> Attached:
     """Build the new endpoint and its attachment."""
     request, id_, where = wanted.request, reserved.id, reserved.where
     endpoint = Endpoint(

@@ -12,7 +12,7 @@ from meshd.endpoints.adoption_alarms import cut_off
 from meshd.endpoints.detach import release_vanished
 from meshd.endpoints.limits import NeighbourWatch
 from meshd.endpoints.orphans import PARENT_GONE, Orphans
-from meshd.endpoints.propagation import Reach
+from meshd.endpoints.propagation import Propagation
 from meshd.endpoints.routes import ROUTES
 from meshd.endpoints.shadowed import SHADOWED, shadowed
 from meshd.endpoints.voided import Voided
@@ -29,7 +29,7 @@ from meshd.state.store import Change
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    reach, abandoned, orphans = Reach(cluster), Abandoned(cluster), Orphans()
+    reach, abandoned, orphans = Propagation(cluster), Abandoned(cluster), Orphans()
 
     adoption, voided = Adoption(), Voided(cluster)
 

@@ -9,7 +9,7 @@ import msgspec
 from meshd.model import Endpoint, Network, text_ip
 from meshd.plan.firewall import link_local
 from meshd.plan.names import NAME_SERVERS
-from meshd.plan.source_routing import Way, leads_out
+from meshd.plan.source_routing import Way, has_default_route
 from meshd.state.addresses.layout import NETWORKS_KEPT
 from meshd.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of
 
@@ -60,7 +60,7 @@ def routes_inside(network: Network, endpoint: Endpoint) -> list[RouteShape]:
     The name server needs a route only if the network provides no default route.
     """
     of = [_prefix(subnet.cidr) for subnet in network.subnets]
-    if network.driver not in LAN_DRIVERS and not leads_out(network):
+    if network.driver not in LAN_DRIVERS and not has_default_route(network):
         of += map(_prefix, NAME_SERVERS)
     mine = [ip_address(ip) for ip in endpoint.ips]
     served = {ip.version for ip in mine}
@@ -73,7 +73,7 @@ def routes_inside(network: Network, endpoint: Endpoint) -> list[RouteShape]:
 
 def default_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
     """Return the default routes through a network, or none if it has default-route=no."""
-    return _outward(network, endpoint) if leads_out(network) else []
+    return _outward(network, endpoint) if has_default_route(network) else []
 
 
 def name_server(network: Network, endpoint: Endpoint) -> str:
@@ -83,7 +83,7 @@ def name_server(network: Network, endpoint: Endpoint) -> str:
     """
     v4, v6 = NAME_SERVERS
     has_v4 = any(len(ip) == 4 for ip in endpoint.ips)
-    if network.driver in LAN_DRIVERS or (has_v4 and leads_out(network)):
+    if network.driver in LAN_DRIVERS or (has_v4 and has_default_route(network)):
         return ""
     return v4 if has_v4 else v6
 

@@ -28,7 +28,7 @@ from meshd.model import ID_BYTES, EndpointId, Item, Network, NetworkId, text_ip,
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.plan.host import parents
-from meshd.plan.host.parents import Asked, Other, Parent
+from meshd.plan.host.parents import OtherNetwork, Parent, ParentRequest
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.singles import Allotted
 from meshd.state.networks.lan import LAN_DRIVERS, article, mode_of, parent_of, shares_parents_mac, vlan_of
@@ -48,7 +48,7 @@ LINK_LOCAL = b"\xfe\x80" + bytes(6)
 T = TypeVar("T")
 
 
-class Place(msgspec.Struct, frozen=True):
+class ChosenParent(msgspec.Struct, frozen=True):
     """The parent interface on which an endpoint's device is created, and warnings about it."""
 
     parent: Parent
@@ -56,7 +56,7 @@ class Place(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> AsyncIterator[Place]:
+async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> AsyncIterator[ChosenParent]:
     """Find and check the parent interface, and keep it from being deleted during the attach.
 
     Raises BadRequest, Conflict, Unavailable or KernelError.
@@ -78,7 +78,7 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
                 log.warning("parent", network=facts.name, warning=line)
             if not facts.host_access:
                 warnings.append(f"{facts.name}: this host and the endpoint do not reach each other")
-            yield Place(ready, tuple(warnings))
+            yield ChosenParent(ready, tuple(warnings))
     except BaseException:
         cluster.locks.parents[parent.name] -= 1
         if vlan_of(parent.name) is not None:
@@ -102,9 +102,11 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
             parent = await _read(cluster, parent.name)
         lost = cluster.reconciler.orphans()
         using = await _users(cluster, parent.name, but=lost)
-        others = [Other(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id]
+        others = [
+            OtherNetwork(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id
+        ]
         try:
-            parents.check(Asked(facts, parent, others, network.id in using))
+            parents.check(ParentRequest(facts, parent, others, network.id in using))
         except Conflict as error:  # the conflicting endpoints may belong to dead containers
             there = cluster.attachments.on(parent.name) - lost.keys()
             raise InUse(error.what, error.hint, there) from None
@@ -289,7 +291,7 @@ async def _named_or_default(cluster: Cluster, network: Network) -> str:
 
 
 async def create(
-    cluster: Cluster, endpoint: Attached, where: Place, records: Callable[[], Sequence[Item]]
+    cluster: Cluster, endpoint: Attached, where: ChosenParent, records: Callable[[], Sequence[Item]]
 ) -> None:
     """Create the endpoint's device, then write its records. If the write fails, delete the device.
 

@@ -50,7 +50,7 @@ def neighbours_needed(cluster: Cluster) -> dict[int, int]:
     return {socket.AF_INET: needed[4], socket.AF_INET6: needed[16]}
 
 
-def neighbour_trouble(
+def neighbour_alarm(
     needed: Mapping[int, int], limits: Mapping[int, NeighLimit], before: Mapping[int, NeighLimit]
 ) -> Alarm | None:
     """Return an alarm if the neighbour tables are too small.
@@ -89,4 +89,4 @@ class NeighbourWatch:
         cluster = self._cluster
         limits = await cluster.reconciler.in_kernel_thread(cluster.kernel.neighbour_limits)
         self._first = self._first or limits
-        cluster.alarms.update(NEIGHBOURS, neighbour_trouble(neighbours_needed(cluster), limits, self._first))
+        cluster.alarms.update(NEIGHBOURS, neighbour_alarm(neighbours_needed(cluster), limits, self._first))

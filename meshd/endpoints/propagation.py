@@ -48,7 +48,7 @@ class _Wait:
         self.over = trio.Event()  # set when all have
 
 
-class Reach:
+class Propagation:
     """Requests and sends acknowledgements that an endpoint is programmed. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:

@@ -18,7 +18,7 @@ import trio
 
 from meshd.config import ARRAY_MAX
 from meshd.errors import BadRequest, Conflict, InUse, Unavailable
-from meshd.kernel.firewall.nft import Elsewhere
+from meshd.kernel.firewall.nft import ForeignPort
 from meshd.kernel.host.sockets import Listener
 from meshd.model import EndpointId, Item, Network, text_ip
 from meshd.networks import networks
@@ -35,7 +35,7 @@ READ_AT_ONCE = 500  # ports processed before yielding to the event loop: 2 ms
 OTHER_PORT = "choose another host port, or detach that endpoint"
 
 
-class Taken(Conflict):
+class PortsInUse(Conflict):
     """Sockets on this host are bound to ports that were to be published. ``inodes`` identifies them."""
 
     def __init__(self, what: str, hint: str, inodes: Sequence[int]) -> None:
@@ -107,7 +107,7 @@ async def check(
         where = text_ip(listener.address) if listener.address else "every address"
         what = f"{_port(listener)} taken by a socket of uid {listener.uid} on {where}"
         hint = "choose another host port, or stop that service: ss -lntup names it"
-        raise Taken(what, hint, [one.inode for one in taken])
+        raise PortsInUse(what, hint, [one.inode for one in taken])
     for other in await ask(cluster.kernel.published_elsewhere):
         if _in_the_way(other, index):
             what = f"{_port(other)} in use by another cluster's daemon here (table inet {other.table})"
@@ -117,7 +117,7 @@ async def check(
     return warnings
 
 
-def _port(taken: Listener | Elsewhere) -> str:
+def _port(taken: Listener | ForeignPort) -> str:
     return f"published: port {taken.port}/{PROTOCOL_NAMES[taken.protocol]} of this host is"
 
 
@@ -159,8 +159,8 @@ async def choose(
     holder; with ``anywhere``, Unavailable is raised instead. Also raises BadRequest.
     """
     ask = cluster.reconciler.in_kernel_thread
-    others: dict[int, list[Listener | Elsewhere]] = {}
-    found: list[Listener | Elsewhere] = [_tunnel(cluster), *await ask(cluster.kernel.listeners)]
+    others: dict[int, list[Listener | ForeignPort]] = {}
+    found: list[Listener | ForeignPort] = [_tunnel(cluster), *await ask(cluster.kernel.listeners)]
     for each in found + await ask(cluster.kernel.published_elsewhere):
         others.setdefault(each.port, []).append(each)
     chosen = [*await _gathered(fixed)]
@@ -205,11 +205,11 @@ def _tunnel(cluster: Cluster) -> Listener:
     return Listener(PROTOCOLS["udp"], (4, 6), None, cluster.settings.vxlan.port, 0)
 
 
-def _in_the_way(listener: Listener | Elsewhere, wanted: PortIndex[None]) -> bool:
+def _in_the_way(listener: Listener | ForeignPort, wanted: PortIndex[None]) -> bool:
     return any(_takes(listener, one) for one in wanted.at(listener.protocol, listener.port))
 
 
-def _takes(listener: Listener | Elsewhere, one: Publication) -> bool:
+def _takes(listener: Listener | ForeignPort, one: Publication) -> bool:
     if listener.protocol != one.protocol or not one.first <= listener.port < one.first + one.count:
         return False
     if not set(listener.families) & set(one.families()):

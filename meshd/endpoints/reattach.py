@@ -9,7 +9,7 @@ import msgspec
 
 from meshd.endpoints import inherited, lan
 from meshd.endpoints.records import following, own_item
-from meshd.endpoints.request import Attached, Wanted
+from meshd.endpoints.request import Attached, CheckedRequest
 from meshd.errors import Conflict, InUse
 from meshd.model import Body, EndpointId, Item, Kind, text_id, text_ip, text_mac
 from meshd.networks import networks
@@ -18,7 +18,7 @@ from meshd.runtime.eventlog import endpoint_fields
 from meshd.state.addresses.layout import Layout
 
 
-def same(cluster: Cluster, there: EndpointId, network: Item, wanted: Wanted) -> Attached:
+def same(cluster: Cluster, there: EndpointId, network: Item, wanted: CheckedRequest) -> Attached:
     """Return the existing endpoint ``there`` if it matches the request. Raises Conflict otherwise."""
     endpoint, attachment, request = cluster.endpoints[there], cluster.attachments[there], wanted.request
     here = f"{request.ifname} of this namespace is"

@@ -21,7 +21,7 @@ from meshd.swim.members import State
 T = TypeVar("T")
 
 
-async def make_way(cluster: Cluster, attempt: Callable[[], Awaitable[T]]) -> T:
+async def reclaim_and_retry(cluster: Cluster, attempt: Callable[[], Awaitable[T]]) -> T:
     """Call ``attempt``. If it conflicts with endpoints of dead containers, release them and retry.
 
     Raises as ``attempt`` does.

@@ -72,7 +72,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     labels: dict[str, str] = {}  # services and policies select endpoints by them
 
 
-class Wanted(NamedTuple):
+class CheckedRequest(NamedTuple):
     """A validated attach request, with details that only the daemon's internal callers supply."""
 
     request: AttachRequest
@@ -99,7 +99,7 @@ class Attached(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-async def check(request: AttachRequest) -> Wanted:
+async def check(request: AttachRequest) -> CheckedRequest:
     """Parse a request and run the checks that do not depend on its network. Raises BadRequest."""
     if request.ifname in IFNAMES_TAKEN:
         what = f"ifname: {request.ifname} cannot be an endpoint's interface"
@@ -107,7 +107,7 @@ async def check(request: AttachRequest) -> Wanted:
     mac = None if request.mac is None else _parse_mac(request.mac)
     allow = allowed.parse(",".join(request.allow)) if request.allow else ()
     labels = from_mapping(request.labels)
-    return Wanted(request, mac, await publish.read(request.published), allow, labels=labels)
+    return CheckedRequest(request, mac, await publish.read(request.published), allow, labels=labels)
 
 
 def _parse_mac(text: str) -> bytes:

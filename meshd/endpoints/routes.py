@@ -5,8 +5,8 @@ from typing import Annotated
 from meshd.endpoints import propagation, views
 from meshd.endpoints.attach import attach
 from meshd.endpoints.detach import detach, find
-from meshd.endpoints.propagation import Reach
-from meshd.endpoints.reclaim import make_way
+from meshd.endpoints.propagation import Propagation
+from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.request import Attached, AttachRequest, check
 from meshd.endpoints.steps import NamespaceState, StepShape, steps_for
 from meshd.endpoints.views import AttachedShape, EndpointShape, ReachedShape
@@ -27,7 +27,7 @@ ENDPOINT_FILTERS = (
 
 async def _remove_network(call: Call) -> RemovedShape:
     """Remove a network that has no endpoints."""
-    await make_way(call.cluster, lambda: remove_network(call.cluster, call.part))
+    await reclaim_and_retry(call.cluster, lambda: remove_network(call.cluster, call.part))
     return REMOVED
 
 
@@ -56,7 +56,7 @@ async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
     # This caller waits in the namespace; others may hand the device to another process.
     if wanted.request.netns.pid:
         wanted = wanted._replace(caller=call.request.peer.pid)
-    found = await make_way(call.cluster, lambda: attach(call.cluster, wanted))
+    found = await reclaim_and_retry(call.cluster, lambda: attach(call.cluster, wanted))
     return Made(views.EndpointView(call.cluster).attached(found), found.created)
 
 
@@ -83,7 +83,7 @@ async def _wait_for_endpoint(call: Call) -> ReachedShape:
     endpoint = find(call.cluster, call.part)
     names = call.cluster.host_name
     away = [*map(names, propagation.away(call.cluster, endpoint))]  # first: it may be detached meanwhile
-    return ReachedShape([*map(names, await call.cluster.part(Reach).wait(endpoint))], away)
+    return ReachedShape([*map(names, await call.cluster.part(Propagation).wait(endpoint))], away)
 
 
 async def _detach(call: Call) -> RemovedShape:

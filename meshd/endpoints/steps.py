@@ -53,7 +53,7 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
         ipaddress.ip_address(way.rules[0].source).packed: state.interfaces.get(way.ifname, 0)
         for way in plumb.ways
     }
-    seen = inside.Seen(index, b"", False, frozenset(), defaults, holders)
+    seen = inside.ContainerState(index, b"", False, frozenset(), defaults, holders)
     routes = list(_missing_routes(plumb, seen))
     addresses = map(ipaddress.ip_interface, filter(None, [*plumb.addresses, plumb.link_local]))
     packed = [(each.ip.packed, each.network.prefixlen) for each in addresses]
@@ -67,7 +67,7 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
     return [StepShape(kind.decode(), data.hex()) for kind, data in records]
 
 
-def _missing_routes(plumb: PlumbShape, seen: inside.Seen) -> Iterator[inside.Route]:
+def _missing_routes(plumb: PlumbShape, seen: inside.ContainerState) -> Iterator[inside.Route]:
     """Yield an interface's routes, without the default routes that it already has.
 
     The network that was attached first provides the default route. Each later network's default route gets a

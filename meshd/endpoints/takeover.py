@@ -10,14 +10,14 @@ from meshd.endpoints.records import first_item
 from meshd.model import MOVED, Item, Kind, Version, text_id
 from meshd.networks import networks
 from meshd.plan import recovered
-from meshd.plan.recovered import Running
+from meshd.plan.recovered import RunningEndpoint
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.layout import Layout
 
 log = structlog.get_logger()
 
 
-async def take_over(cluster: Cluster, found: Running, record: Item | None) -> None:
+async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | None) -> None:
     """Write the missing records of a running endpoint, unless an existing record contradicts it.
 
     ``record`` is the endpoint's record, if any host has one. Raises Unavailable on a disk error.
@@ -37,7 +37,7 @@ async def take_over(cluster: Cluster, found: Running, record: Item | None) -> No
     log.warning("endpoint taken over: only its device told where it is", endpoint=text_id(item.id))
 
 
-def _anew(cluster: Cluster, found: Running) -> Item | None:
+def _anew(cluster: Cluster, found: RunningEndpoint) -> Item | None:
     """Build a record for an endpoint that no host knows, or return None if it may not keep its address."""
     network, now = networks.by_id(cluster, found.network), cluster.wall_ms()
     body = recovered.endpoint(found, Layout.of(network), cluster.me, now)

@@ -34,7 +34,7 @@ from meshd.networks import networks
 from meshd.plan import publish
 from meshd.plan.source_routing import Way, ways
 from meshd.runtime.cluster import Cluster
-from meshd.runtime.singleflight import SharedBy
+from meshd.runtime.singleflight import SingleFlightByKey
 from meshd.state import labels, readiness
 from meshd.state.addresses.layout import Layout
 from meshd.swim.members import State
@@ -246,7 +246,7 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
                 yield endpoint_id
 
 
-class Listings(SharedBy[EndpointFilter, bytes]):
+class Listings(SingleFlightByKey[EndpointFilter, bytes]):
     """Lets concurrent callers share one list of endpoints."""
 
 

@@ -71,7 +71,7 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
     return alarms
 
 
-class Lasting(Generic[T]):
+class Recurring(Generic[T]):
     """Keeps observations that were made at least twice, until they have not recurred for HEARD_S.
 
     A single observation proves nothing, because an update with a changed address may be in flight.
@@ -93,7 +93,7 @@ class Translated:
 
     def __init__(self) -> None:
         self._looked = float("-inf")
-        self._astray: Lasting[tuple[HostId, bytes, bytes]] = Lasting()
+        self._astray: Recurring[tuple[HostId, bytes, bytes]] = Recurring()
 
     def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
         """Return an alarm about such hosts. ``heard`` has the source of each host's last datagram."""
@@ -120,12 +120,12 @@ class Translated:
         )
 
 
-class Shared:
+class SharedAddresses:
     """Detects addresses that two hosts use."""
 
     def __init__(self) -> None:
         self._looked = float("-inf")
-        self._by_turns: Lasting[bytes] = Lasting()
+        self._by_turns: Recurring[bytes] = Recurring()
         self._claims: dict[HostId, tuple[int, bytes]] | None = None
         self._after_me: set[HostId] = set()
 
@@ -173,11 +173,11 @@ def _listed(members: Iterable[Member]) -> str:
     return text_first(names, PEERS_NAMED_MAX)
 
 
-class Whereabouts:
+class AddressChecks:
     """Runs all of this module's periodic checks."""
 
     def __init__(self) -> None:
-        self._shared, self._translated = Shared(), Translated()
+        self._shared, self._translated = SharedAddresses(), Translated()
 
     def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
         """Raise or clear the alarms. The arguments are as in Translated and Shared."""

@@ -12,7 +12,7 @@ from meshd import seed, shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.errors import ConfigError
-from meshd.hosts.duplicate_id import how_to_begin_anew
+from meshd.hosts.duplicate_id import reset_instructions
 from meshd.model import Address, text_first, text_id
 from meshd.runtime.cluster import Cluster
 from meshd.storage import files, founding
@@ -68,7 +68,7 @@ def _refused(cluster: Cluster) -> Alarm | None:
     return REFUSED(
         f"{says} that this host was {'expelled' if answer == Answer.EXPELLED else 'forgotten'}",
         f"to make it a new host, {REJOIN}",
-        remedy=f"{how_to_begin_anew(cluster.settings)}; {JOIN}",
+        remedy=f"{reset_instructions(cluster.settings)}; {JOIN}",
     )
 
 
@@ -97,7 +97,7 @@ def _rejoin(summary: str) -> Alarm:
     return REFUSED(summary, REJOIN, remedy=JOIN)
 
 
-def look_for_stranded(cluster: Cluster) -> None:
+def check_stranded_networks(cluster: Cluster) -> None:
     """Raise or clear the alarm about local endpoints whose network was withdrawn. Call when in sync."""
     networks = cluster.endpoints.networks_of(cluster.me) if cluster.node.authority.rolls else ()
     gone = sorted(id_ for id_ in networks if id_ not in cluster.claims and id_ not in cluster.kept)

@@ -48,12 +48,12 @@ def found(cluster: Cluster, event: Cloned) -> None:
             f"another daemon with this host's identity runs at {where}: one disk is a copy of the other, "
             "and the original gives out addresses again a minute after the copy has stopped",
             "on the host that is the copy",
-            remedy=how_to_begin_anew(cluster.settings),
+            remedy=reset_instructions(cluster.settings),
         )
     )
 
 
-def how_to_begin_anew(settings: Settings) -> str:
+def reset_instructions(settings: Settings) -> str:
     """Return the commands that give this host a new identity, even while it has containers."""
     remove = shell.command("rm", "-r", settings.host.state_dir, Path(settings.host.run_dir) / "state")
     return f"systemctl stop meshd; {remove}; systemctl start meshd"

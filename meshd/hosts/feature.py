@@ -15,14 +15,14 @@ from meshd.hosts import (
     reinstalled,
     ringkeys,
 )
-from meshd.hosts.address_checks import Whereabouts
+from meshd.hosts.address_checks import AddressChecks
 from meshd.hosts.checksums import Offload
 from meshd.hosts.expiry import Expiry
 from meshd.hosts.exposure import EXPOSED, exposed, secrets
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
-from meshd.hosts.peers import ALONE, NAMESAKES, Solitude, namesakes
+from meshd.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, namesakes
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.routes import ROUTES
 from meshd.model import Forgotten, Kind
@@ -36,7 +36,7 @@ from meshd.swim import events as swim
 def _hooks(cluster: Cluster) -> Hooks:
     mtu, offload, own_address = MtuWatch(), Offload(), OwnAddress(cluster, cluster.bound)
     ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
-    solitude, whereabouts = Solitude(), Whereabouts()
+    solitude, whereabouts = NoPeersWatch(), AddressChecks()
 
     record, expiry = OwnRecord(cluster), Expiry(cluster)
 
@@ -108,7 +108,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Job(partial(reinstalled.succeed, cluster), needs_sync=True),
             Job(partial(leave.take_over, cluster), needs_sync=True),
             Job(partial(leave.hand_back, cluster), needs_sync=True),
-            Job(partial(admission_checks.look_for_stranded, cluster), needs_sync=True),
+            Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
             Job(partial(leave.name_successors, cluster), needs_sync=True),
             Job(expiry.check),
             Job(partial(mtu.look, cluster)),

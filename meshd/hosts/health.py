@@ -59,7 +59,7 @@ def status_line(cluster: Cluster) -> str:
     return "STATUS=" + "; ".join(parts)
 
 
-async def keep_told(cluster: Cluster) -> None:
+async def update_status_line(cluster: Cluster) -> None:
     """Send the manager the status line whenever it has changed, for ever."""
     sent = ""
     while True:
@@ -78,7 +78,7 @@ def check_disk(cluster: Cluster) -> None:
                 f"the state cannot be written to {where}: {trouble}", "until it can, nothing new is made here"
             )
         )
-        cluster.disk.look_again()
+        cluster.disk.recheck()
     else:
         cluster.alarms.clear(DISK)
 

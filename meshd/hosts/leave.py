@@ -22,7 +22,7 @@ from meshd.endpoints.detach import detach_all
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.model import Forgotten, Grant, HostId, Item, Kind, Rank, Version, text_first, text_id
 from meshd.networks import peer_waits
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import relied_on
 from meshd.node import takeover
 from meshd.node.dismissal import FORGOTTEN
@@ -84,7 +84,7 @@ async def leave(cluster: Cluster) -> Farewell:
             await _at_rest(cluster)
             adopt_no_more(cluster)
             await detach_all(cluster, [*cluster.attachments])
-            handed = await hand_on(cluster)
+            handed = await transfer(cluster)
         except BaseException:
             cluster.alarms.resume_allocation()
             raise
@@ -130,7 +130,7 @@ async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
     _good_bye(cluster)
 
 
-async def hand_on(cluster: Cluster) -> Farewell:
+async def transfer(cluster: Cluster) -> Farewell:
     """Transfer all of this host's blocks to its successors.
 
     Waits up to LEAVE_CONFIRM_S for them, and for the hosts next in line, to confirm the grants. Raises
@@ -153,7 +153,7 @@ async def hand_on(cluster: Cluster) -> Farewell:
     for item in [*before, *grants]:
         for host in {*line(cluster.grants, item.id), _grant(item).owner} & {*alive}:
             asked.setdefault(host, []).append(item)
-    silent = await cluster.part(Asks).held_by(asked, LEAVE_CONFIRM_S)
+    silent = await cluster.part(GrantRequests).held_by(asked, LEAVE_CONFIRM_S)
     return Farewell(_show(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
 
 
@@ -309,7 +309,9 @@ async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[b
     for some in range(0, len(grants), GRANTS_ASKED):
         found = map(cluster.grants.grant, grants[some : some + GRANTS_ASKED])
         asked = [grant_item(grant) for grant in found if grant is not None]
-        if silent := await cluster.part(Asks).held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S):
+        if silent := await cluster.part(GrantRequests).held_by(
+            dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S
+        ):
             return {*silent}
     return set()
 

@@ -16,7 +16,7 @@ from meshd.swim.own import CLONE_QUIET_S
 CLONED = AlarmKind(
     "cloned", check="identity", fatal=True, stops_allocation=True, doubts_state=True, conflict=True
 )
-TWIN_SILENT_S = 10.0  # a running daemon with the same identity is heard every second or two
+CLONE_SILENT_S = 10.0  # a running daemon with the same identity is heard every second or two
 OPERATOR_SPREADS_S = 5.0  # time for the other hosts to learn that this host trusts a new operator key
 
 
@@ -62,7 +62,7 @@ class OwnRecord:
         This is skipped while a clone is running, because the two daemons would keep overwriting each other's
         address on all hosts.
         """
-        cloned = self._cluster.alarms.is_active(CLONED) and self._clone_silent_s <= TWIN_SILENT_S
+        cloned = self._cluster.alarms.is_active(CLONED) and self._clone_silent_s <= CLONE_SILENT_S
         if self.facts is not None and not cloned:
             await self.publish(self.facts)
 
@@ -92,4 +92,4 @@ class OwnRecord:
 
     @property
     def _clone_silent_s(self) -> float:
-        return self._cluster.now() - self._cluster.node.swim.twin_heard_at
+        return self._cluster.now() - self._cluster.node.swim.clone_heard_at

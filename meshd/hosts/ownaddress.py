@@ -24,7 +24,7 @@ from meshd.kernel.host import offload
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.namespace import Namespace
 from meshd.model import Address, HostFacts, HostId, Kind, MemberFacts, Rank, text_ip
-from meshd.plan.host.ownaddress import Wanted, beside
+from meshd.plan.host.ownaddress import AddressCriteria, beside
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.gossip import bind, keep_junk_out
 from meshd.state.networks.pools import in_brief, ula48
@@ -41,7 +41,7 @@ TWO_NETWORKS = AlarmKind("two-networks", check="address")
 CARD_WAIT_S = 60.0  # wait for a NIC's address: DHCP takes seconds, a booting switch almost a minute
 
 
-def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> Wanted:
+def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> AddressCriteria:
     """Return the criteria for choosing this host's address.
 
     Until it has reached a peer through its seeds, its previous address does not matter, since no peer knows
@@ -58,7 +58,7 @@ def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Addres
     if greeted and not (members and len(before) in map(len, greeted)):
         before = b""
     facts = own_facts(store, me)
-    return Wanted(
+    return AddressCriteria(
         bind=bind_to,
         family=families.pop() if len(families) == 1 else 0,
         before=before,
@@ -79,7 +79,7 @@ def own_facts(store: Store, me: HostId) -> HostFacts | None:
     return item.body if item is not None and isinstance(item.body, HostFacts) else None
 
 
-def at_start(kernel: Namespace, want: Wanted, facts: HostFacts | None, mark: str) -> Underlay:
+def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, mark: str) -> Underlay:
     """Find the underlay at start.
 
     If this host's address is not configured yet, assume the one in ``facts``, since containers need the
@@ -209,7 +209,7 @@ class OwnAddress:
             remedy="systemctl restart meshd",
         )
 
-    def _wanted(self) -> Wanted:
+    def _wanted(self) -> AddressCriteria:
         """Return the current criteria for choosing the underlay address.
 
         The family is fixed until a restart. A VXLAN device has only one, and the IPv4 route may disappear

@@ -36,7 +36,7 @@ def namesakes(members: Iterable[Member]) -> Alarm | None:
     )
 
 
-class Solitude:
+class NoPeersWatch:
     """Detects that this host has been without peers for a long time."""
 
     def __init__(self) -> None:

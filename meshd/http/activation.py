@@ -16,7 +16,7 @@ DNS = "dns"
 _VARIABLES = ("LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES")
 
 
-class Passed:
+class PassedSockets:
     """The sockets that systemd passed. A server that takes one is responsible for closing it."""
 
     def __init__(self, sockets: list[tuple[str, socket.socket]]) -> None:
@@ -41,14 +41,16 @@ class Passed:
 
 
 @contextlib.contextmanager
-def passed(environ: MutableMapping[str, str] = os.environ, first_fd: int = FIRST_FD) -> Iterator[Passed]:
+def passed(
+    environ: MutableMapping[str, str] = os.environ, first_fd: int = FIRST_FD
+) -> Iterator[PassedSockets]:
     """Yield the sockets passed to this process, and close the unclaimed ones on exit.
 
     The environment variables are removed, so that child processes do not inherit them. Raises Unavailable for
     an unusable socket: ``dns`` must be UDP or TCP, and all others must be listening Unix stream sockets.
     """
     pid, count, names = (environ.pop(name, "") for name in _VARIABLES)
-    found = Passed([])
+    found = PassedSockets([])
     try:
         if pid == str(os.getpid()) and count.isdecimal():
             named = (names.split(":") if names else []) + ["unknown"] * int(count)

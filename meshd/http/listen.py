@@ -22,7 +22,7 @@ log = structlog.get_logger("meshd.api")
 BACKLOG = 1024  # connections queued in the kernel; Go clients fail instead of waiting if it is full
 
 
-class Standing(NamedTuple):
+class Listeners(NamedTuple):
     """The listening sockets of one server."""
 
     path: str
@@ -38,17 +38,17 @@ class Standing(NamedTuple):
                 remove(self.path, sock)
 
 
-def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socket]) -> Standing:
+def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socket]) -> Listeners:
     """Return the sockets that systemd ``passed``, or else create one with ``listen``.
 
     For passed sockets, the unit determines the path, mode and owner.
     """
     if not passed:
         _make(Path(path).parent)
-        return Standing(path, [listen(path, mode, group)], kept=False)
+        return Listeners(path, [listen(path, mode, group)], kept=False)
     for place in sorted({str(sock.getsockname()) for sock in passed} - {path}):
         log.warning("systemd listens elsewhere than the configuration says", unit=place, configured=path)
-    return Standing(path, list(passed), kept=True)
+    return Listeners(path, list(passed), kept=True)
 
 
 def listen(path: str, mode: int, group: int | None = None) -> socket.socket:

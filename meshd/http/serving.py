@@ -2,14 +2,14 @@
 
 import trio
 
-from meshd.http.listen import Standing
+from meshd.http.listen import Listeners
 from meshd.http.server import Server
 
 
 class ApiServer:
     """An HTTP server and its listening sockets. Run ``serve`` in a task, and call ``stop`` to end it."""
 
-    def __init__(self, standing: Standing, server: Server) -> None:
+    def __init__(self, standing: Listeners, server: Server) -> None:
         self._standing = standing
         self._server = server
         self._ended = trio.Event()

@@ -94,11 +94,11 @@ def _foreign(found: Dump, kind: str, what: str, why: str) -> None:
     found.foreign.append(Finding(kind, what, why))
 
 
-def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.Seen]:
+def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.LinkInfo]:
     """Add our devices to ``found``, report foreign ones, and return ours by ifindex."""
     everything = linkdump.read(link)
     by_index = found.devices = {seen.ifindex: seen.name for seen in everything}
-    ours: dict[int, linkdump.Seen] = {}
+    ours: dict[int, linkdump.LinkInfo] = {}
     for seen in everything:
         if names.alias_network(seen.alias, mark) is None or seen.name.startswith(_OF_TUNNEL):
             continue
@@ -130,7 +130,7 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
     return ours
 
 
-def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: Dump) -> None:
+def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], found: Dump) -> None:
     everything = addresses.read(link)
     told = addresses.reports_protocols(everything)
     for address in everything:
@@ -145,7 +145,7 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], foun
             _foreign(found, "address", what, "was not put there by meshd")
 
 
-def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.Seen], found: Dump) -> None:
+def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], found: Dump) -> None:
     """Read the routes through our host-side devices, and the routes for the name server's replies.
 
     A table is dumped only if a device exists that could have such routes, because a routing daemon may have
@@ -183,7 +183,7 @@ def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
 
 def _fdb(
     chunks: Iterable[bytes],
-    devices: Mapping[int, linkdump.Seen],
+    devices: Mapping[int, linkdump.LinkInfo],
     expected_on: Mapping[str, Kernel],
     found: Dump,
 ) -> None:
@@ -224,7 +224,7 @@ def _fdb_text(key: FdbKey, row: rows.Row) -> str:
 
 def _neighbours(
     link: netlink.Netlink,
-    devices: Mapping[int, linkdump.Seen],
+    devices: Mapping[int, linkdump.LinkInfo],
     expected_on: Mapping[str, Kernel],
     found: Dump,
 ) -> None:

@@ -17,7 +17,7 @@ from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, bulk, rows
 from meshd.kernel.rows.messages import MESSAGES, Index, RunPacker
 from meshd.plan import linklocal
@@ -40,7 +40,7 @@ from meshd.plan.changes.ops import (
     RenameLink,
     SetFirewall,
 )
-from meshd.plan.changes.stale_flows import doubt, made_anew
+from meshd.plan.changes.stale_flows import doubt, recreated
 from meshd.plan.objects import Addr, FdbKey, FdbTarget
 
 RUN_ROWS = 200
@@ -69,7 +69,7 @@ class Applier:
         links: Links,
         firewall: Firewall,
         accepts: ForwardAccepts,
-        echoes: Echoes,
+        echoes: OwnEvents,
     ) -> None:
         self._netlink = link
         self._forward_accepts = accepts
@@ -172,7 +172,7 @@ class Applier:
     def _set_firewall(self, op: SetFirewall) -> None:
         whole = dict(op.elements)
         if self._firewall.set(op.text, whole):
-            self._conntrack.forget(made_anew(whole), self._local_addresses)
+            self._conntrack.forget(recreated(whole), self._local_addresses)
 
     def _local_addresses(self) -> set[bytes]:
         return {seen.ip for seen in addresses.read(self._netlink)}

@@ -21,24 +21,24 @@ from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.firewall.forwardaccepts import ForwardAccepts
 from meshd.kernel.firewall.nameserver import NameServerAccess
-from meshd.kernel.firewall.nft import Elsewhere, Firewall
+from meshd.kernel.firewall.nft import Firewall, ForeignPort
 from meshd.kernel.firewall.packetwatch import PacketWatch
 from meshd.kernel.firewall.rulesets import RulesetTables
 from meshd.kernel.host import forwarding, neighlimits, offload, sockets, underlay
 from meshd.kernel.host.underlay import Underlay
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import Watch
 from meshd.kernel.rows import addresses, bridgerules
-from meshd.kernel.rows.prefetch import Ahead
+from meshd.kernel.rows.prefetch import Prefetch
 from meshd.kernel.wireguard.tunnel import Wireguard
 from meshd.plan import names
 from meshd.plan.changes.ops import Op
-from meshd.plan.changes.stale_flows import Doubt, Tracked
+from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges
 from meshd.plan.elements import Elements
 from meshd.plan.host.forwarding import Forwarding
-from meshd.plan.host.ownaddress import Wanted
-from meshd.plan.objects import Dump, FarEnd, Kernel, Link
+from meshd.plan.host.ownaddress import AddressCriteria
+from meshd.plan.objects import Dump, Kernel, Link, PeerDevice
 from meshd.plan.rulesets import Ruleset
 
 
@@ -59,7 +59,7 @@ class Namespace:
             ) from None
         # The netlink port id that the events of our own changes carry.
         self.port_id = self._netlink.port_id
-        self._echoes = Echoes()
+        self._echoes = OwnEvents()
         self._echoes.port(self.port_id)
         self._container_devices = ContainerDevices(self._netlink)
         self._links = Links(self._netlink, self._echoes, self._container_devices)
@@ -77,7 +77,7 @@ class Namespace:
         self.packets = PacketWatch(self._firewall, self._echoes, self._table)
         self._conntrack = Conntrack()
         self._wireguard: Wireguard | None = None
-        self._ahead: Ahead | None = None
+        self._ahead: Prefetch | None = None
 
     def close(self) -> None:
         """Close the sockets. Kernel objects are left in place."""
@@ -104,7 +104,7 @@ class Namespace:
         result. Entries are thus compared while the kernel is still dumping, and only the differences take
         memory.
         """
-        ahead, self._ahead = self._ahead or Ahead(), None
+        ahead, self._ahead = self._ahead or Prefetch(), None
         return actual.dump(
             self._netlink, self._firewall, self._forward_accepts, cluster_mark, firewall,
             self._container_devices, self._vxlan_port, ahead.chunks(), expected,
@@ -128,7 +128,7 @@ class Namespace:
         ``by_mac`` names VXLAN devices that are not dumped, but queried for each MAC that the bridge forwards
         to them (rows/bymac.py).
         """
-        self._ahead = Ahead(by_mac)
+        self._ahead = Prefetch(by_mac)
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
         """Apply ops in order, and return those that failed.
@@ -162,7 +162,7 @@ class Namespace:
         """
         return self._container_devices.ended(ends)
 
-    def far_end(self, device: str) -> FarEnd | None:
+    def far_end(self, device: str) -> PeerDevice | None:
         """Read an endpoint's interface inside its container, or return None if it is not found.
 
         ``device`` is the host end of the endpoint's veth pair, or the name of its macvlan or ipvlan device.
@@ -189,16 +189,18 @@ class Namespace:
         """Let the host route within these internal networks' bridges, and not within the rest of ``ours``."""
         bridgerules.ensure(self._netlink, bridges, ours)
 
-    def forget_connections(self, changed: Doubt) -> None:
+    def forget_connections(self, changed: FlowChanges) -> None:
         """Delete the conntrack entries that ``changed`` has made stale."""
         self._conntrack.forget(changed, self.local_addresses)
 
-    def forget_udp_flows(self, ports: Set[int], is_stale: Callable[[Tracked, Set[bytes]], bool]) -> None:
+    def forget_udp_flows(
+        self, ports: Set[int], is_stale: Callable[[ConntrackEntry, Set[bytes]], bool]
+    ) -> None:
         """Delete the stale UDP flows to ``ports``. ``is_stale`` also receives this host's addresses."""
         local = self.local_addresses()
         self._conntrack.forget_udp(ports, lambda flow: is_stale(flow, local))
 
-    def published_elsewhere(self) -> list[Elsewhere]:
+    def published_elsewhere(self) -> list[ForeignPort]:
         """Return the ports that other clusters' daemons publish on this host. Raises KernelError."""
         return self._firewall.elsewhere()
 
@@ -206,7 +208,7 @@ class Namespace:
         """Return the listening sockets of this namespace. Raises KernelError."""
         return sockets.listeners()
 
-    def underlay(self, wanted: Wanted, cluster_mark: str) -> Underlay:
+    def underlay(self, wanted: AddressCriteria, cluster_mark: str) -> Underlay:
         """Find the underlay address and interface, ignoring the routes of this cluster's devices.
 
         Raises KernelError, or ConfigError if this host has no usable address.

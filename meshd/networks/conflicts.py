@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from meshd.alarms import AlarmKind
 from meshd.model import Network, NetworkId, text_first
 from meshd.runtime.cluster import Cluster
-from meshd.state.networks.conflicts import Rivals, lan_rivals, rivals
+from meshd.state.networks.conflicts import NetworkConflict, lan_conflicts, rivals
 
 RIVALS_NAMED_MAX = 4  # pairs of networks, in one line of `status`
 RIVALS = AlarmKind("rival-networks", check="networks", conflict=True)
@@ -29,12 +29,12 @@ class ConflictWatch:
         hint = "remove one of two, and make it anew without --subnet and --vni"
         alarm = RIVALS(f"networks that no host can be on both of: {apart}", hint)
         cluster.alarms.update(RIVALS, alarm if apart else None)
-        twice = self._named(lan_rivals(cluster.networks))
+        twice = self._named(lan_conflicts(cluster.networks))
         hint = "two containers on one LAN may collide: move one network's to the other, and remove it"
         alarm = LAN_RIVALS(f"networks that give out the same addresses: {twice}", hint)
         cluster.alarms.update(LAN_RIVALS, alarm if twice else None)
 
-    def _named(self, found: Sequence[Rivals]) -> str:
+    def _named(self, found: Sequence[NetworkConflict]) -> str:
         shown = self._cluster.networks.shown
         return text_first(
             found, RIVALS_NAMED_MAX, lambda each: f"{shown(each.one)} and {shown(each.other)} ({each.shared})"

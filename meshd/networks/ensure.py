@@ -39,7 +39,7 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
                 if adopted is None:
                     raise
                 return adopted, True
-    if _may_have_twins(cluster, there):
+    if _may_have_duplicates(cluster, there):
         await trio.sleep(TWIN_S)
         first = _named(cluster, request.name)
         if first is not None and first.id != there.id and (not new or await _gave_way(cluster, there)):
@@ -53,7 +53,7 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
     return there, new
 
 
-def _may_have_twins(cluster: Cluster, there: Item) -> bool:
+def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
     """Return whether another host may have created a network with the same name at the same time."""
     young = abs(cluster.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
     return young and not networks.is_local(there) and len(cluster.alive()) > 1

@@ -7,7 +7,7 @@ from meshd.messages import BlockAnswer, Held
 from meshd.model import Kind, Network
 from meshd.networks.conflicts import ConflictWatch
 from meshd.networks.ensure import ensure_bridge
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.removal import finish_removals, keep_if_in_use
 from meshd.networks.routes import ROUTES
 from meshd.runtime.cluster import Cluster
@@ -16,7 +16,7 @@ from meshd.state.store import Change
 
 
 def _hooks(cluster: Cluster) -> Hooks:
-    asks = Asks(cluster)
+    asks = GrantRequests(cluster)
 
     def network_changed(change: Change) -> None:
         if isinstance(change.former, Network) and change.item is not None and change.item.dead:

@@ -29,7 +29,7 @@ class Refusal(Unavailable):
         super().__init__(f"host {name} does not hand addresses on: {why}")
 
 
-class Asks:
+class GrantRequests:
     """Tracks this host's pending requests. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:

@@ -12,7 +12,7 @@ from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.messages import SubnetAsk
 from meshd.model import Grant, HostId, Item, Kind, Network, Subnet, Version
 from meshd.networks import networks, peer_waits
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.removal import ROUND
 from meshd.runtime.cluster import Cluster
 from meshd.state.addresses.blocks import deal
@@ -136,7 +136,9 @@ async def add(
     if opener == cluster.me:
         await _open(cluster, item, prefixes, gateways, alone=alone)
     else:
-        await cluster.part(Asks).subnet(opener, item.id, [str(prefix) for prefix in prefixes], gateways)
+        await cluster.part(GrantRequests).subnet(
+            opener, item.id, [str(prefix) for prefix in prefixes], gateways
+        )
 
 
 def reachable_opener(cluster: Cluster, item: Item) -> HostId:

@@ -81,8 +81,8 @@ from meshd.node.events import (
 )
 from meshd.node.freshness import Freshness
 from meshd.node.gate import Applicant, Gate
-from meshd.node.hello_schedule import Greetings
-from meshd.node.key_exchange import RingTalk
+from meshd.node.hello_schedule import HelloSchedule
+from meshd.node.key_exchange import KeyExchange
 from meshd.node.outbox import Outbox
 from meshd.node.pathmtu import Path, PathMtu
 from meshd.node.ringkeys import FOUNDING, RingKeys
@@ -158,7 +158,7 @@ class Node:
         self._rng = rng
         self._entropy = entropy
         own = Address.unpack(facts.address, facts.port)
-        self.greetings = Greetings(own, seeds, rng, now, self._hello, self._unanswered)
+        self.greetings = HelloSchedule(own, seeds, rng, now, self._hello, self._unanswered)
         self._datagrams: list[tuple[bytes, Address]] = []
         self._probes: list[tuple[bytes, Address]] = []
         self._events: list[NodeEvent] = []
@@ -187,7 +187,7 @@ class Node:
         self.gate = Gate(me, store, self.ring, self.authority)
         self._warden = Warden(self, trust)
         self.dismissal = Dismissal(self, rng)
-        self.ring_talk = RingTalk(
+        self.ring_talk = KeyExchange(
             self.ring, self.gate, self.authority, facts.key, rng, self._send, lambda: self.swim.addresses,
             self._warden.brief, self.dismissal.confirms,
         )  # fmt: skip
@@ -511,7 +511,7 @@ class Node:
         return item
 
     def ring_key_due(self, now: float) -> bool:
-        """Return whether this host should call ``rotate`` on its own initiative (RingTalk.due)."""
+        """Return whether this host should call ``rotate`` on its own initiative (KeyExchange.due)."""
         return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
@@ -561,7 +561,7 @@ class Node:
         """Queue one item for one host."""
         self._news([host], item, own=False)
 
-    def tell_at_once(self, host: HostId, item: Item, now: float) -> None:
+    def send_at_once(self, host: HostId, item: Item, now: float) -> None:
         """Send one record to a host immediately, before its session is dropped, if it has one."""
         if self.sealer.session_of(host) is not None:
             self._seal(host, join([encode_message(News((item,)))]), now)

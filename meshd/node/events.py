@@ -68,7 +68,7 @@ class JoinAsked(msgspec.Struct, frozen=True):
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """A peer has refused this host the ring key; RingTalk.refusal has the reason."""
+    """A peer has refused this host the ring key; KeyExchange.refusal has the reason."""
 
 
 class Withdrawn(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ SEED_CHECK_S = 10.0  # a seed that is not a live member is greeted this often
 HELLO_RETRY_S = 0.2  # an unanswered HELLO is sent again after this, doubling to JOIN_RETRY_S
 
 
-class Greetings:
+class HelloSchedule:
     """The schedule of HELLOs.
 
     ``own`` is this host's address, which is never greeted. ``hello`` sends a HELLO. ``unanswered`` is called

@@ -46,7 +46,7 @@ class _Waiting(NamedTuple):
     at: float
 
 
-class RingTalk:
+class KeyExchange:
     """The key exchange of one host.
 
     ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``brief`` is called with

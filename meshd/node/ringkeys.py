@@ -28,8 +28,8 @@ from meshd.wire.hostkeys import expulsion, pair_key
 from meshd.wire.key_exchange import (
     QUESTION_BYTES,
     Answer,
-    Given,
     Question,
+    VersionedKey,
     open_answer,
     open_question,
     question_of,
@@ -72,7 +72,7 @@ class RingKeys:
         self._me = me
         self._trust = trust
         self._entropy = entropy
-        self._given = Given(FOUNDING, ring.primary, bytes(ID_BYTES), b"")
+        self._given = VersionedKey(FOUNDING, ring.primary, bytes(ID_BYTES), b"")
         self._others = dict.fromkeys(ring.keys[1:], math.inf)  # other accepted keys -> until when
         self._use_at = now
         self._publics: dict[HostId, bytes] = {}
@@ -133,14 +133,14 @@ class RingKeys:
         taken = {key.id for key in (self._given.key, *self._others)}
         key_id = next(each for each in iter(self._random_id, None) if each not in taken)
         key = RingKey(key_id, self._entropy(SECRET_BYTES))
-        self._take(Given(version, key, expelled, signature), now, in_use=False)
+        self._take(VersionedKey(version, key, expelled, signature), now, in_use=False)
         facts = RingKeyFacts(key.id, check(key), authority.without, expelled, signature, authority.stamp)
         return Item(Kind.RING_KEY, bytes(ID_BYTES), version, facts)
 
     def _random_id(self) -> int:
         return int.from_bytes(self._entropy(2), "big")
 
-    def _take(self, given: Given, now: float, *, in_use: bool, joining: bool = False) -> None:
+    def _take(self, given: VersionedKey, now: float, *, in_use: bool, joining: bool = False) -> None:
         alone = joining or given.version.incarnation > self._given.version.incarnation
         former = {self._given.key: math.inf, **self._others}
         former.pop(given.key, None)
@@ -168,7 +168,7 @@ class RingKeys:
         for key in (self._given.key, *self._others):
             # the key was loaded from disk before its record
             if (key.id, check(key)) == (facts.key_id, facts.check):
-                self._take(Given(version, key, facts.expelled, facts.signature), now, in_use=True)
+                self._take(VersionedKey(version, key, facts.expelled, facts.signature), now, in_use=True)
                 return False
         self._wanted, self._ask_at = max(version, self._wanted), now + ASK_AGAIN_S
         return True
@@ -246,7 +246,7 @@ class RingKeys:
 
     def answer(self, key: bytes, question: Question, refusal: Answer | None, now: float) -> bytes:
         """Build the answer to a request, encrypted with ``key``. ``refusal`` is from Gate.refusal."""
-        given = Given(FOUNDING, RingKey(0, bytes(SECRET_BYTES)), b"", b"")
+        given = VersionedKey(FOUNDING, RingKey(0, bytes(SECRET_BYTES)), b"", b"")
         answer = refusal
         if answer is None:
             given, answer = self._given, Answer.GIVEN if now < self._use_at < math.inf else Answer.IN_USE

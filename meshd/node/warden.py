@@ -142,7 +142,7 @@ class Warden:
         node, body = self._node, self._authority.expelled.get(item.id)
         if body is None or item.id in node.sealer.expelled:
             return
-        node.tell_at_once(item.id, self._notice(item, body), now)  # an honest daemon then stops
+        node.send_at_once(item.id, self._notice(item, body), now)  # an honest daemon then stops
         node.sealer.expel(item.id)
         node.ring.forget_questions()
         self._mark_left(item.id, now)

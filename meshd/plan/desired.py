@@ -24,7 +24,7 @@ from meshd.plan.elements import Elements
 from meshd.plan.host.bridges import lan_link
 from meshd.plan.part import Part, add_local, add_remotes, add_service, add_service_macs
 from meshd.plan.served import SERVICES_MAC
-from meshd.plan.source_routing import leads_out
+from meshd.plan.source_routing import has_default_route
 from meshd.plan.view import View
 from meshd.state.networks import routed, vips
 from meshd.state.networks.allowed import allowed
@@ -321,7 +321,7 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     kernel.elements.update(firewall.vip_elements(vips.packed(network)))
     for subnet in network.subnets:
         prefix = ipaddress.ip_network(subnet.cidr)
-        if not leads_out(network):
+        if not has_default_route(network):
             server = ipaddress.ip_address(names.NAME_SERVERS[prefix.version == 6]).packed
             kernel.addrs |= _addresses(bridge, mac, {server: 8 * len(server)})
             way = objects.Route(

@@ -89,7 +89,7 @@ def made_by_attach(link: Link) -> bool:
     return link.kind in ATTACHED_KINDS and not link.peer and not link.parent
 
 
-class FarEnd(msgspec.Struct, frozen=True):
+class PeerDevice(msgspec.Struct, frozen=True):
     """An endpoint's interface inside its container."""
 
     name: str  # the interface's name in the container

@@ -221,7 +221,7 @@ def remote_rows(part: Part, id_: EndpointId) -> Kernel:
     return rows
 
 
-def has_rival(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
+def has_conflict(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
     """Return whether the network has a MAC or address conflict, or ``endpoint`` would cause one.
 
     In that case, the winner can only be determined from all of the network's endpoints.

@@ -29,11 +29,11 @@ from meshd.model import (
 from meshd.plan import elements, names, publish, tunnel
 from meshd.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, doubt
 from meshd.plan.elements import element, key_fields
-from meshd.plan.objects import CONTAINER_DEVICE_KINDS, FarEnd, Kernel, Link
+from meshd.plan.objects import CONTAINER_DEVICE_KINDS, Kernel, Link, PeerDevice
 from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.singles import number
 from meshd.state.networks import allowed, encrypted, kubernetes, routed, vips
-from meshd.state.networks.subnets import Wanted, lay_out
+from meshd.state.networks.subnets import AddressSettings, lay_out
 
 RUNTIME = "unknown"
 """The owner of a recovered endpoint, since the runtime that created it is no longer known."""
@@ -44,7 +44,7 @@ ALLOWS = {"forwarding": allowed.FORWARDING, "advertising": allowed.ADVERTISING, 
 OPTION_MAX_CHARS = 255  # model.Short
 
 
-class Running(msgspec.Struct, frozen=True):
+class RunningEndpoint(msgspec.Struct, frozen=True):
     """An endpoint that the kernel shows to be in use."""
 
     id: bytes  # the endpoint's id, or its first bytes
@@ -72,8 +72,8 @@ def is_recovered(attachment: Attachment) -> bool:
 
 # --- endpoints ----------------------------------------------------------------------------------------------
 def running(
-    kernel: Kernel, mark: str, far_ends: Mapping[str, FarEnd | None], devices: Mapping[int, str]
-) -> list[Running]:
+    kernel: Kernel, mark: str, far_ends: Mapping[str, PeerDevice | None], devices: Mapping[int, str]
+) -> list[RunningEndpoint]:
     """Return the endpoints in ``far_ends`` that are in use. ``devices`` maps every ifindex to its name.
 
     Devices left by an interrupted attach are skipped. Their container end is either still in this namespace,
@@ -91,18 +91,22 @@ def running(
         if far is None:
             if device in macs and host in kernel.links and kernel.links[host].mac == macs[device]:
                 ips = tuple(addr.ip for addr in kernel.addrs if addr.dev == host)
-                found.append(Running(id_, network, device, host, macs[device], ips, own=True))
+                found.append(RunningEndpoint(id_, network, device, host, macs[device], ips, own=True))
             continue
         has = tuple(ipaddress.ip_address(text).packed for text in far.ips)
         if link.kind in CONTAINER_DEVICE_KINDS and has:
             on = devices.get(far.link, "")
             found.append(
-                Running(id_, network, device, far.name, far.mac, has, parent=on, parent_index=far.link)
+                RunningEndpoint(
+                    id_, network, device, far.name, far.mac, has, parent=on, parent_index=far.link
+                )
             )
         elif device in macs and (far.up or has):
             ips = ips or has  # ``ips`` is empty if the firewall was flushed
             ports = _joined({len(ip): published[ip] for ip in ips})
-            found.append(Running(id_, network, device, far.name, macs[device], ips, ports, allow[device]))
+            found.append(
+                RunningEndpoint(id_, network, device, far.name, macs[device], ips, ports, allow[device])
+            )
     return found
 
 
@@ -154,7 +158,7 @@ def _family(length: int) -> int:
     return 4 if length == 4 else 6
 
 
-def endpoint_id(found: Running) -> EndpointId:
+def endpoint_id(found: RunningEndpoint) -> EndpointId:
     """Return an endpoint's id, building one if only its first bytes are known.
 
     A container that restarts with the same address gets this id again, and so keeps the MAC that its
@@ -163,7 +167,7 @@ def endpoint_id(found: Running) -> EndpointId:
     return found.id if len(found.id) == ID_BYTES else names.id_with_mac(found.id, found.mac)
 
 
-def endpoint(found: Running, layout: Layout, me: HostId, now_ms: int) -> Endpoint | None:
+def endpoint(found: RunningEndpoint, layout: Layout, me: HostId, now_ms: int) -> Endpoint | None:
     """Return an endpoint's record, or None if it has no address that its network could have assigned."""
     usable = sorted((ip for ip in found.ips if _is_given(layout, ip)), key=len)
     if not usable:
@@ -186,7 +190,7 @@ def _is_given(layout: Layout, ip: bytes) -> bool:
         return False
 
 
-def attachment(found: Running, id_: EndpointId, boot_id: str) -> Attachment:
+def attachment(found: RunningEndpoint, id_: EndpointId, boot_id: str) -> Attachment:
     """Return an endpoint's attachment. The container's namespace cannot be recovered."""
     if found.own:
         return Attachment(boot_id, HOST_NETNS, "", found.ifname, names.veth(id_), found.ifname)
@@ -233,7 +237,7 @@ def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
     if vxlan is not None and vxlan.vxlan is not None:
         for_all = vxlan.port is not None and vxlan.port.bcast_flood
         network = msgspec.structs.replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
-    return lay_out(id_, network, prefixes, Wanted(gateways=gateways or _unused(kernel, prefixes)))
+    return lay_out(id_, network, prefixes, AddressSettings(gateways=gateways or _unused(kernel, prefixes)))
 
 
 def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:

@@ -82,7 +82,7 @@ class Way(msgspec.Struct, frozen=True):
     query_rules: list[Rule] = []  # separate from ``rules`` because an older meshctl ignores ``resolver``
 
 
-def leads_out(network: Network) -> bool:
+def has_default_route(network: Network) -> bool:
     """Return whether a network gives its endpoints a default route."""
     return not network.internal and network.options.get("default-route") != "no"
 

@@ -77,7 +77,7 @@ class SeenPeer(msgspec.Struct, frozen=True, gc=False):
     silent_s: float  # seconds since the last handshake
 
 
-class Seen(msgspec.Struct, frozen=True):
+class TunnelState(msgspec.Struct, frozen=True):
     """The actual state of the tunnel."""
 
     device: Device | None = None  # None if the device does not exist
@@ -155,7 +155,7 @@ def wanted(
     return Tunnel(names.tunnel(me), device, address(cluster, me), peers, *sink, mine.vxlan_port)
 
 
-def steps(want: Tunnel, seen: Seen, told: Tunnel | None, *, deletions: bool) -> Steps:
+def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bool) -> Steps:
     """Compute the changes needed to turn ``seen`` into ``want``.
 
     ``told`` is this daemon's previous desired state. An unwanted peer that was not in it is removed only if
@@ -180,7 +180,7 @@ def _differs(peer: Peer, seen: SeenPeer | None) -> bool:
     return (seen.endpoint, seen.port) != (peer.endpoint, peer.port) and seen.silent_s > SILENT_S
 
 
-def unanswered(want: Tunnel, seen: Seen) -> frozenset[bytes]:
+def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
     """Return the keys of peers that do not answer the keepalives that this host sends from behind NAT.
 
     That happens only if both ends block incoming packets.
@@ -193,7 +193,7 @@ def unanswered(want: Tunnel, seen: Seen) -> frozenset[bytes]:
     )
 
 
-def findings(want: Tunnel, seen: Seen) -> Iterator[Finding]:
+def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
     """Yield the missing or different parts of the tunnel, for ``meshctl diff``."""
     todo, device = steps(want, seen, None, deletions=False), f"dev {want.name}"
     if todo.device:

@@ -16,7 +16,7 @@ from meshd.policy.decide import EGRESS, INGRESS, Mode
 from meshd.policy.peers import endpoint_peer
 from meshd.policy.records import Policies, Update
 from meshd.policy.requests import check_attach
-from meshd.state.endpoints import Roster
+from meshd.state.endpoints import EndpointIndex
 
 DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
 
@@ -41,7 +41,7 @@ class PolicyTables(Ruleset):
         me: HostId,
         policies: Policies,
         networks: Mapping[NetworkId, Network],
-        endpoints: Roster,
+        endpoints: EndpointIndex,
         attachments: Mapping[EndpointId, Attachment],
     ) -> None:
         super().__init__("policy", SETS, {FAMILY: CHAINS}, on_attach=self._attaching)

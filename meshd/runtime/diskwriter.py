@@ -87,7 +87,7 @@ class DiskWriter:
         except OSError as error:
             self.trouble = error.strerror or str(error)
 
-    def look_again(self) -> None:
+    def recheck(self) -> None:
         """Retry a failing disk even though there is nothing to write."""
         if self.trouble:
             self._wake.set()

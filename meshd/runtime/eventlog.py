@@ -75,7 +75,7 @@ class EventLog:
                 log.info("accepts taken out where nothing is dropped for want of them", chain=chain)
                 self._publish("forward-left", chain=chain)
 
-    def fought_over(self, objects: Set[kinds.Named]) -> None:
+    def report_flapping(self, objects: Set[kinds.Named]) -> None:
         """Raise or clear the alarm about kernel objects that another program keeps changing."""
         alarms = self._cluster.alarms
         self.fights = len(objects)
@@ -240,7 +240,7 @@ def hooks(cluster: Cluster) -> Hooks:
             reports.SubnetsChanged: lambda event: events.network_updated(*event),
             reports.KernelRepaired: lambda event: events.repaired(op.named for op in event.ops),
             reports.ExtrasRepaired: lambda event: events.repaired(event.objects),
-            reports.KernelFight: lambda event: events.fought_over(event.objects),
+            reports.KernelFight: lambda event: events.report_flapping(event.objects),
             reports.ForwardAcceptsChanged: lambda event: events.passed_through(event.ops),
         },
     )

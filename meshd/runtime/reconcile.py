@@ -28,7 +28,7 @@ from meshd.plan import names
 from meshd.plan.changes.kernelcache import KernelCache
 from meshd.plan.changes.kinds import Named
 from meshd.plan.changes.ops import DelForwardAccepts, Op, PutForwardAccepts, singly
-from meshd.plan.changes.rowevents import RowKey, Told
+from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.desired import desired_parts
 from meshd.plan.elements import Element, Usage
 from meshd.plan.firewall import render
@@ -38,7 +38,7 @@ from meshd.plan.tunnel import Tunnel
 from meshd.plan.view import View
 from meshd.runtime import reports
 from meshd.runtime.rulesets import Rulesets
-from meshd.runtime.singleflight import Shared
+from meshd.runtime.singleflight import SingleFlight
 from meshd.runtime.tunnels import Tunnels
 from meshd.runtime.watchdog import Loop
 from meshd.runtime.worker import Worker
@@ -132,12 +132,14 @@ class Reconciler:
         self._worker = Worker("meshd-kernel")
         self._cache = KernelCache()  # accessed only by the worker thread
         self._rulesets = Rulesets()
-        self._diff = Shared(self._look)
+        self._diff = SingleFlight(self._look)
         self._publish()
         self._dirty: set[NetworkId] = set()
         self._dirty_endpoints: dict[NetworkId, set[EndpointId]] = {}
         self._all_dirty = False
-        self._touched: dict[RowKey, Told] = {}  # the last event of each entry that another program changed
+        self._touched: dict[
+            RowKey, EntryEvent
+        ] = {}  # the last event of each entry that another program changed
         self._making: set[str] = set()
         self._coming: dict[EndpointId, _Coming] = {}
         self._marked = self._applied = 0  # the number of changes reported, and the number applied

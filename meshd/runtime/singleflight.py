@@ -11,7 +11,7 @@ K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 
 
-class Shared(Generic[T]):
+class SingleFlight(Generic[T]):
     """Shares a computation's result between concurrent callers, who must not modify it.
 
     A caller that arrives during a run waits for the next run, so a result is never older than the call.
@@ -35,16 +35,18 @@ class Shared(Generic[T]):
             return mine[0]
 
 
-class SharedBy(Generic[K, T]):
+class SingleFlightByKey(Generic[K, T]):
     """Like Shared, with a separate computation for each key."""
 
     def __init__(self, work: Callable[[K], Awaitable[T]]) -> None:
         self._work = work
-        self._asked: WeakValueDictionary[K, Shared[T]] = WeakValueDictionary()  # kept while a caller waits
+        self._asked: WeakValueDictionary[K, SingleFlight[T]] = (
+            WeakValueDictionary()
+        )  # kept while a caller waits
 
     async def get(self, question: K) -> T:
         """Return the result of a run that started after this call, or raise its exception."""
         shared = self._asked.get(question)
         if shared is None:
-            shared = self._asked[question] = Shared(partial(self._work, question))
+            shared = self._asked[question] = SingleFlight(partial(self._work, question))
         return await shared.get()

@@ -26,9 +26,9 @@ from meshd.plan.publish import Published
 from meshd.runtime.reports import SubnetsChanged
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.usage import Usage
-from meshd.state.attachments import Plugged
-from meshd.state.endpoints import Roster
-from meshd.state.lookup import Catalog
+from meshd.state.attachments import AttachmentIndex
+from meshd.state.endpoints import EndpointIndex
+from meshd.state.lookup import NetworkIndex
 from meshd.state.networks.added_subnets import with_opened
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import unreadable
@@ -46,12 +46,12 @@ class Tables(ABC):
     def __init__(self, me: HostId, store: Store, own_vtep: bytes) -> None:
         self.me = me
         self.store = store
-        self.networks = Catalog()
+        self.networks = NetworkIndex()
         self.claims = Claims()  # the names, VNIs and subnets that networks use
         self.grants = GrantBook()  # which host owns which addresses
         self.usage = Usage()  # which addresses are in use
-        self.endpoints = Roster()
-        self.attachments = Plugged()  # of this host's endpoints
+        self.endpoints = EndpointIndex()
+        self.attachments = AttachmentIndex()  # of this host's endpoints
         self.published = Published()  # the ports of this host's endpoints
         self.bridges: dict[bytes, Bridge] = {}  # this host's LAN bridges
         self.hosts: dict[HostId, HostFacts] = {}  # without those that are forgotten or not admitted

@@ -13,7 +13,7 @@ from meshd.services import elements, flows, rules
 from meshd.services.hostports import HostPort, published_ports
 from meshd.services.spec import PROTOCOLS, PortMap, port_maps
 from meshd.services.table import Backend, ServiceId, ServiceTable
-from meshd.state.endpoints import Roster
+from meshd.state.endpoints import EndpointIndex
 
 
 class Balancer:
@@ -25,7 +25,7 @@ class Balancer:
         table: ServiceTable,
         served: Served,
         networks: Mapping[NetworkId, Network],
-        endpoints: Roster,
+        endpoints: EndpointIndex,
     ) -> None:
         self._me = me
         self._table = table

@@ -9,7 +9,7 @@ from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.errors import KernelError
 from meshd.plan import names
-from meshd.plan.changes.stale_flows import Doubt
+from meshd.plan.changes.stale_flows import FlowChanges
 from meshd.runtime.cluster import Cluster
 from meshd.services import flows, hostports
 from meshd.services.balancer import Balancer
@@ -199,6 +199,6 @@ class DataPlane:
         gone, balancer.gone = frozenset(balancer.gone), set()
         await reconciler.settled()
         if gone:
-            await reconciler.in_kernel_thread(kernel.forget_connections, Doubt(given_up=gone))
+            await reconciler.in_kernel_thread(kernel.forget_connections, FlowChanges(given_up=gone))
         if stale:
             await reconciler.in_kernel_thread(kernel.forget_udp_flows, stale.ports(), stale.is_stale)

@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from meshd.endpoints import amend
-from meshd.endpoints.propagation import Reach
+from meshd.endpoints.propagation import Propagation
 from meshd.errors import MeshdError, NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.kernel.firewall.conntrack import Conntrack
@@ -75,7 +75,7 @@ async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Draine
     await amend.update(cluster, id_, partial(_changed, draining))
     name = _endpoint(cluster, id_).name
     await cluster.part(DataPlane).settled()
-    silent = await cluster.part(Reach).wait(id_) if id_ in cluster.endpoints else []
+    silent = await cluster.part(Propagation).wait(id_) if id_ in cluster.endpoints else []
     return Drained(
         text_id(id_), name, cluster.host_name(cluster.me), draining, [*map(cluster.host_name, silent)]
     )

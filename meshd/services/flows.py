@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd.model import Service
-from meshd.plan.changes.stale_flows import Tracked
+from meshd.plan.changes.stale_flows import ConntrackEntry
 from meshd.plan.names import NAME_SERVERS
 from meshd.services.elements import address_in, family
 from meshd.services.spec import PortMap
@@ -75,7 +75,7 @@ class StaleFlows:
         """Return the destination ports of the flows that may be stale."""
         return {frontend.port for frontend in (*self._allowed, *self._closed)}
 
-    def is_stale(self, flow: Tracked, local: Set[bytes]) -> bool:
+    def is_stale(self, flow: ConntrackEntry, local: Set[bytes]) -> bool:
         """Return whether a UDP flow must be deleted. ``local`` holds this host's addresses."""
         version, target = family(flow.dst), (flow.from_, flow.from_port)
         to_host = flow.dst in local or (version == 4 and flow.dst[0] == LOOPBACK_V4)

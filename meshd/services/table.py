@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple, TypeVar, cast
 from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
 from meshd.plan import names
 from meshd.state import labels, readiness
-from meshd.state.endpoints import Roster
+from meshd.state.endpoints import EndpointIndex
 from meshd.state.names import names_of
 
 K = TypeVar("K")
@@ -54,7 +54,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
     change to them.
     """
 
-    def __init__(self, networks: Mapping[NetworkId, Network], endpoints: Roster) -> None:
+    def __init__(self, networks: Mapping[NetworkId, Network], endpoints: EndpointIndex) -> None:
         self._networks = networks
         self._endpoints = endpoints
         self._records: dict[NetworkId, dict[ServiceId, Service]] = {}  # including unknown networks'

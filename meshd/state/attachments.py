@@ -3,7 +3,7 @@
 from collections.abc import Hashable, Set
 
 from meshd.model import HOST_NETNS, UNKNOWN_NETNS, Attachment, EndpointId
-from meshd.state.indexed import Filed
+from meshd.state.indexed import IndexedDict
 
 Place = tuple[int, str]
 """A network namespace's cookie and an interface name in it.
@@ -17,7 +17,7 @@ def place_of(cookie: int, ifname: str, owner: str) -> Place:
     return (cookie, owner) if cookie == UNKNOWN_NETNS else (cookie, ifname)
 
 
-class Plugged(Filed[EndpointId, Attachment]):
+class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
     """This host's attachments. Callers must not modify the sets that the methods return."""
 
     def at(self, boot_id: str, place: Place) -> Set[EndpointId]:

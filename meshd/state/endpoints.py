@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Iterator, Set
 
 from meshd.model import Endpoint, EndpointId, HostId, NetworkId
-from meshd.state.indexed import Filed
+from meshd.state.indexed import IndexedDict
 
 
-class Roster(Filed[EndpointId, Endpoint]):
+class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
     """All live endpoints."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Filed(dict[K, V], ABC):
+class IndexedDict(dict[K, V], ABC):
     """A dict that also indexes its values by label.
 
     Modify it only with ``filed[key] = value``, ``del`` and ``pop``; other methods bypass the index. Its

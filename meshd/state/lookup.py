@@ -12,12 +12,12 @@ from collections.abc import Iterable, Mapping
 from meshd.errors import Conflict, NotFound
 from meshd.model import HostId, Item, Network, NetworkId
 from meshd.state.addresses.layout import QUOTED_MAX_CHARS
-from meshd.state.indexed import Filed
+from meshd.state.indexed import IndexedDict
 
 ID_PREFIX_MIN_CHARS = 4  # the shortest accepted prefix of a hex id; also used in ``name~ab12``
 
 
-class Catalog(Filed[NetworkId, Network]):
+class NetworkIndex(IndexedDict[NetworkId, Network]):
     """All networks, indexed by name."""
 
     def named(self, name: str) -> NetworkId | None:

@@ -83,9 +83,9 @@ class Swim:
         return self._roster.generation
 
     @property
-    def twin_heard_at(self) -> float:
+    def clone_heard_at(self) -> float:
         """When another process last claimed this host's identity; -inf for never."""
-        return self._own.twin_heard_at
+        return self._own.clone_heard_at
 
     def alive_ids(self) -> list[HostId]:
         """Return the alive and suspect hosts, this one included, in an order that all hosts share."""

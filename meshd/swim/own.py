@@ -60,7 +60,7 @@ class OwnClaim:
         self._may_outbid_at = 0.0
         self._newcomer_until = -math.inf
         self._leapt = False
-        self.twin_heard_at = -math.inf
+        self.clone_heard_at = -math.inf
         """When another process last claimed this identity."""
         self.pending = True  # ``item`` has changed since the caller last took it
         self.item = self._claim(min(incarnation, INCARNATION_MAX), Rank.ALIVE)
@@ -102,8 +102,8 @@ class OwnClaim:
             if session in self._past:
                 self._past.discard(session)  # an earlier run is excused once; if it answers, it is a clone
             else:
-                first, self._cloned = now - self.twin_heard_at > CLONE_QUIET_S, True
-                self.twin_heard_at = now
+                first, self._cloned = now - self.clone_heard_at > CLONE_QUIET_S, True
+                self.clone_heard_at = now
         if not self._outbid(item.version.incarnation, now, at_once=first):
             return Answer.STALE
         if rank != Rank.ALIVE:

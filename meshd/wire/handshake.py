@@ -24,7 +24,7 @@ Refuses = Callable[[HostId, int], str]
 """Given a host and the id of the ring key that it greets with, returns why it is refused, or ""."""
 
 
-class Agreed(NamedTuple):
+class HandshakeResult(NamedTuple):
     """The result of a handshake: the peer, a key for each direction, and the ``reply`` to send."""
 
     peer: HostId
@@ -60,7 +60,7 @@ class Handshake:
         """Make the initiator's greeting."""
         return self._seal(self._keyring.primary, Type.STREAM_HELLO, self._expect or ANYBODY, b"")
 
-    def read(self, greeting: bytes) -> Agreed:
+    def read(self, greeting: bytes) -> HandshakeResult:
         """Verify the other end's greeting of GREETING_BYTES. Raises WireError.
 
         An initiator can trust the result. For a responder it may be a replay, until a record verifies under
@@ -85,25 +85,25 @@ class Handshake:
 
     def _answered(
         self, key: RingKey, host: HostId, session: SessionId, challenge: bytes, echo: bytes
-    ) -> Agreed:
+    ) -> HandshakeResult:
         """Accept the responder's greeting, which must echo this end's challenge."""
         if echo != self._challenge:
             raise WireError("not-asked")
         if self._expect not in (None, host):
             raise WireError("wrong-host")
         ids, sessions = (self._host, host), (self._session, session)
-        return Agreed(host, *stream_keys(key, ids, sessions, (self._challenge, challenge)), b"")
+        return HandshakeResult(host, *stream_keys(key, ids, sessions, (self._challenge, challenge)), b"")
 
     def _asked(
         self, key: RingKey, host: HostId, session: SessionId, challenge: bytes, wanted: HostId
-    ) -> Agreed:
+    ) -> HandshakeResult:
         """Accept the initiator's greeting and answer under its ring key, which may not be the primary."""
         if wanted not in (ANYBODY, self._host):
             raise WireError("wrong-host")
         ids, sessions = (host, self._host), (session, self._session)
         receive, send = stream_keys(key, ids, sessions, (challenge, self._challenge))
         reply = self._seal(key, Type.STREAM_ANSWER, challenge, host + session)
-        return Agreed(host, send, receive, reply)
+        return HandshakeResult(host, send, receive, reply)
 
     def _seal(self, key: RingKey, kind: Type, more: bytes, binding: bytes) -> bytes:
         tag = source_tags(self._session)[:TAG_SIZE]

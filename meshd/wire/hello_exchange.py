@@ -37,7 +37,7 @@ CHALLENGES_OPEN = 1024  # unanswered HELLOs; the oldest are forgotten
 CHALLENGE_S = 5.0  # a later HELLO_ACK is rejected, so a delayed answer cannot override newer state
 
 
-class Greeter:
+class HelloExchange:
     """Sends and answers greetings for one session of this host, and records peers in ``sessions``."""
 
     def __init__(

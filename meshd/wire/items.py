@@ -24,6 +24,7 @@ from meshd.model import (
     LIVE_BODY,
     U64,
     Body,
+    DnsRecord,
     Endpoint,
     Extensible,
     HostFacts,
@@ -32,7 +33,6 @@ from meshd.model import (
     Kind,
     MemberFacts,
     Opaque,
-    Record,
     Service,
     Version,
 )
@@ -76,7 +76,7 @@ _RULES: dict[type, Callable[[Any], bool]] = {
     HostFacts: lambda facts: is_ip(facts.vtep),
     Endpoint: lambda endpoint: all(map(is_ip, endpoint.ips)),
     Service: lambda service: all(map(is_ip, service.ips)),
-    Record: lambda record: is_ip(record.ip),
+    DnsRecord: lambda record: is_ip(record.ip),
 }
 """Extra validation, by body type, that the type annotations cannot express."""
 

@@ -54,7 +54,7 @@ class Question(NamedTuple):
     public: bytes
 
 
-class Given(NamedTuple):
+class VersionedKey(NamedTuple):
     """A ring key with its version. ``expelled`` and ``signature`` are as in RingKeyFacts."""
 
     version: Version
@@ -85,7 +85,7 @@ def open_question(key: bytes, datagram: bytes) -> Question:
     return Question(text, Version(*version), public)
 
 
-def seal_answer(key: bytes, question: bytes, answer: Answer, given: Given, nonce: bytes) -> bytes:
+def seal_answer(key: bytes, question: bytes, answer: Answer, given: VersionedKey, nonce: bytes) -> bytes:
     """Build the answer to a key request."""
     version, ring_key, expelled, signature = given
     body = _ANSWER.pack(answer, *version, ring_key.id, ring_key.secret, expelled, signature)
@@ -97,13 +97,13 @@ def question_of(datagram: bytes) -> bytes:
     return datagram[_CLEAR]
 
 
-def open_answer(key: bytes, datagram: bytes) -> tuple[int, Given]:
+def open_answer(key: bytes, datagram: bytes) -> tuple[int, VersionedKey]:
     """Verify an answer. Raises WireError."""
     body = _open(key, datagram)
     if len(body) < _ANSWER.size:
         raise WireError("malformed", "KEY_GIVE")
     answer, incarnation, counter, writer, key_id, secret, expelled, signature = _ANSWER.unpack_from(body)
-    given = Given(Version(incarnation, counter, writer), RingKey(key_id, secret), expelled, signature)
+    given = VersionedKey(Version(incarnation, counter, writer), RingKey(key_id, secret), expelled, signature)
     return answer, given
 
 

@@ -26,7 +26,7 @@ from meshd.wire.header import (
     Type,
     source_tags,
 )
-from meshd.wire.hello_exchange import Greeter
+from meshd.wire.hello_exchange import HelloExchange
 from meshd.wire.keys import Keyring, RingKey, data_key
 from meshd.wire.opened import Data, Opened
 from meshd.wire.sessions import Peer, Sessions
@@ -94,7 +94,7 @@ class Sealer:
         self._tag = self._source[:TAG_SIZE]
         self._binding = self._host + session
         self._counter = 0
-        self._greeter = Greeter(self._host, session, self._sessions, *self._greeting)
+        self._greeter = HelloExchange(self._host, session, self._sessions, *self._greeting)
         self.keyring = self._keyring
 
     def learn(self, host: HostId, session: SessionId) -> bool:

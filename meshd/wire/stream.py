@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshd.config import STREAM_BLOB_MAX_BYTES, STREAM_RECORD_BYTES, TAG_BYTES
 from meshd.model import HostId, SessionId
 from meshd.wire.errors import WireError
-from meshd.wire.handshake import GREETING_BYTES, Agreed, Handshake, Refuses
+from meshd.wire.handshake import GREETING_BYTES, Handshake, HandshakeResult, Refuses
 from meshd.wire.header import NONCE_BYTES
 from meshd.wire.keys import Keyring
 
@@ -72,7 +72,7 @@ class Channel:
         self._out = bytearray(first)
         self._blob = bytearray()  # parts of the blob that is coming in
         self._waiting: list[bytes] = []  # records to be sent once ``established``
-        self._agreed: Agreed | None = None
+        self._agreed: HandshakeResult | None = None
         self._sends: _Direction | None = None
         self._receives: _Direction | None = None
         self._finished = False

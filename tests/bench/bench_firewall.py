@@ -22,7 +22,7 @@ from meshctl.namespaces.process import signals_raised
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.firewall.nftelements import put
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.model import Endpoint
 from meshd.plan import names
 from meshd.plan.elements import commands
@@ -57,7 +57,7 @@ def timed(function, *args):
 
 def measure(netns, size, rounds):
     """Return medians in ms by way."""
-    firewall, echoes = netns.call(Firewall, Echoes()), Echoes()
+    firewall, echoes = netns.call(Firewall, OwnEvents()), OwnEvents()
     everybody = {}
     for n in range(size):
         everybody |= endpoint(n)

@@ -10,10 +10,10 @@ from meshd.errors import KernelError
 from meshd.kernel.apply import Applier
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, rows
 from meshd.plan.changes import ops
-from meshd.plan.changes.stale_flows import Doubt, Published
+from meshd.plan.changes.stale_flows import FlowChanges, Published
 from meshd.plan.elements import data, element
 from meshd.plan.objects import Addr, FdbKey, FdbTarget, ForwardChain, Link, NeighKey, Route
 from tests.kernel.layout import ip
@@ -34,7 +34,7 @@ class Rig(Scripted):
         self.links, self.firewall, self.accepts = (Mock() for _ in range(3))
         self.links.indices.return_value, self.firewall.elements = INDEX, {}
         self.firewall.learned = lambda _: {}
-        self.echoes, self.sends, self.filled, self.answers = Echoes(), [], [], []
+        self.echoes, self.sends, self.filled, self.answers = OwnEvents(), [], [], []
         self.echoes.listens, self.echoes.fill = True, self.filled.append
         self.applier = Applier(self, self.links, self.firewall, self.accepts, self.echoes)
 
@@ -202,5 +202,9 @@ def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig
     assert rig.firewall.change.mock_calls == [call({port: leads}, {}), call({}, {own: b"", virtual: b""})]
     rig.firewall.change, rig.firewall.set.return_value = raising(BUSY), False
     assert rig.apply(*todo) == dict.fromkeys(todo[:3], errno.EBUSY)
-    doubts = [Doubt((Published(None, 6, 7, IP, 8),)), Doubt(given_up={IP}), Doubt(bare={IP})]
+    doubts = [
+        FlowChanges((Published(None, 6, 7, IP, 8),)),
+        FlowChanges(given_up={IP}),
+        FlowChanges(bare={IP}),
+    ]
     assert rig.doubts == [(each, {IP, OTHER}) for each in doubts]

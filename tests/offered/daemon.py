@@ -155,7 +155,7 @@ def cni() -> Iterator[str]:
     for name in CODES:
         yield f"error code {cniconfig.Code[name]}: {name.lower().replace('_', ' ')}"
     for version in cniconfig.VERSIONS:
-        given = cniresult.Given(
+        given = cniresult.Configured(
             [cniresult.Interface("eth0", "02:00:00:00:00:01", 1450, "/run/netns/x")],
             [("10.1.0.2/20", "10.1.0.1")],
             [],
@@ -185,7 +185,7 @@ CODES = (
 )  # fmt: skip
 
 
-def _wish(said: dict[str, typing.Any]) -> cniconfig.Wish:
+def _wish(said: dict[str, typing.Any]) -> cniconfig.AddRequest:
     """Return what an ADD asks for where so much is said."""
     raw: dict[str, typing.Any] = {}
     args: dict[str, str] = {}

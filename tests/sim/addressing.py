@@ -107,7 +107,7 @@ class Addressing:
             return
         busy = self.usage(owner).of(NET).busy(self.world.now)
         try:
-            given = blocks.hand_on(
+            given = blocks.transfer(
                 self.confirm(owner), SPACE, owner.id, host.id, exact=want, busy=busy, live=2
             )
         except MeshdError:

@@ -12,7 +12,7 @@ from meshd.bridges.bridges import BridgeRequest
 from meshd.bridges.ports import PortRequest
 from meshd.errors import KernelError
 from meshd.plan import names
-from meshd.plan.host.bridges import Card, DeviceConfiguration
+from meshd.plan.host.bridges import DeviceConfiguration, Nic
 from meshd.runtime.alarms import Alarms
 from tests.support.world import World
 
@@ -52,8 +52,8 @@ class Site:
         self.cluster = self.world.hosts[0]
         self.kernel = self.cluster.kernel.bridging
         self.kernel.cards = {
-            "eth0": Card("eth0", index=2, up=True, mac=ETH_MAC),
-            "eth1": Card("eth1", index=3, up=True, mac=OTHER_MAC),
+            "eth0": Nic("eth0", index=2, up=True, mac=ETH_MAC),
+            "eth1": Nic("eth1", index=3, up=True, mac=OTHER_MAC),
         }
         self.kernel.on = {2: DeviceConfiguration(b"", 3), 9: DeviceConfiguration()}
 
@@ -61,7 +61,7 @@ class Site:
         await bridges.create(self.cluster, BridgeRequest(name))
         bridge_id, bridge = recorded(self.cluster, name)
         alias = names.lan_bridge_alias(self.cluster.mark, bridge_id)
-        self.kernel.cards[name] = Card(name, index=9, kind="bridge", alias=alias, up=True, mac=bridge.mac)
+        self.kernel.cards[name] = Nic(name, index=9, kind="bridge", alias=alias, up=True, mac=bridge.mac)
         return bridge_id
 
     async def add(self, card="eth0", bridge="br0", within=60.0):

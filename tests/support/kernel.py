@@ -7,7 +7,7 @@ import trio
 
 from meshd.errors import KernelError
 from meshd.plan.changes.ops import PutLink
-from meshd.plan.host.bridges import Card, DeviceConfiguration
+from meshd.plan.host.bridges import DeviceConfiguration, Nic
 from meshd.plan.host.forwarding import Forwarding
 from meshd.plan.objects import Link
 
@@ -26,7 +26,7 @@ class FakeBridging:
         self.uppers = {}  # by ifindex
 
     def card(self, name):
-        return self.cards.get(name, Card(name, missing=True))
+        return self.cards.get(name, Nic(name, missing=True))
 
     brief = card
 

@@ -15,7 +15,7 @@ from meshd.hosts.own_record import OwnRecord
 from meshd.model import HostFacts, Item, Kind, Version, text_ip
 from meshd.networks import networks
 from meshd.node.core import ALONE_S
-from meshd.plan.objects import FarEnd
+from meshd.plan.objects import PeerDevice
 from meshd.state.networks.request import NetworkRequest
 from tests.support.server import PEER, Server
 from tests.support.world import attach
@@ -64,7 +64,7 @@ class Host(Server):
         )
         made = await attach(cluster, request)
         ips = tuple(map(text_ip, made.endpoint.ips))
-        self.configured[made.attachment.host_if] = FarEnd("eth0", True, ips, made.endpoint.mac, 9)
+        self.configured[made.attachment.host_if] = PeerDevice("eth0", True, ips, made.endpoint.mac, 9)
         return made
 
     @contextlib.asynccontextmanager

@@ -12,7 +12,7 @@ from meshd.policy.peers import address_peer, endpoint_peer
 from meshd.policy.rules import Served
 from meshd.policy.selectors import parse_selector
 from meshd.policy.tables import PolicyTables
-from meshd.state.endpoints import Roster
+from meshd.state.endpoints import EndpointIndex
 from meshd.state.store import Change
 
 ME, OTHER, NET = b"m" * 16, b"o" * 16, b"n" * 16
@@ -49,7 +49,7 @@ class Model:
     """The records of one network, as one host sees them."""
 
     def __init__(self):
-        self.policies, self.endpoints, self.attachments = records.Policies(), Roster(), {}
+        self.policies, self.endpoints, self.attachments = records.Policies(), EndpointIndex(), {}
         self.items = {}
         self.tables = self.restarted()
 

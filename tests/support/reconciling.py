@@ -6,7 +6,7 @@ import trio.testing
 from meshd.kernel.devices.links import PeerSpec
 from meshd.kernel.netlink.watch import KernelEvent
 from meshd.plan import names
-from meshd.plan.changes.rowevents import Told
+from meshd.plan.changes.rowevents import EntryEvent
 from meshd.plan.desired import desired
 from meshd.plan.objects import ForwardChain, NeighKey
 from meshd.runtime.reconcile import Reconciler
@@ -55,7 +55,7 @@ def lose(rig, key):
     """Have somebody delete a row, whose event names it."""
     rows = rig.kernel.state.neigh if isinstance(key, NeighKey) else rig.kernel.state.fdb
     del rows[key]
-    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, told=Told(gone=True)))
+    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, told=EntryEvent(gone=True)))
 
 
 class Coming:

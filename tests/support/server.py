@@ -69,12 +69,12 @@ class Server(Machine):
         with contextlib.ExitStack() as stack:
             host = startup.load(self.settings, stack)
             self.place = await startup.find_place(self.settings, host, self, stack)
-            self.host = await startup.apart_from_twin(self.settings, host, self.place, stack)
+            self.host = await startup.replace_cloned_identity(self.settings, host, self.place, stack)
             self.watchdog = Watchdog(30)
             cluster = startup.connect(
                 self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
             )
-            startup.tell_of_state(cluster, self.host)
+            startup.report_state(cluster, self.host)
             for event in cluster.node.take_events():
                 cluster.on_event(event)
             yield cluster

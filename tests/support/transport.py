@@ -6,7 +6,7 @@ from meshd.addresses.answers import answer_for
 from meshd.hosts import queries
 from meshd.messages import BlockAsk
 from meshd.model import FIRST_LOCAL_KIND, Kind
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.state.addresses.confirm import excused
 
 
@@ -35,7 +35,7 @@ class Unplugged:
             self._pumping = False
 
 
-class InstantAsks(Asks):
+class InstantAsks(GrantRequests):
     """Asks the world's other hosts at once, without messages."""
 
     def __init__(self, cluster):

@@ -2,7 +2,7 @@
 
 from meshd.model import HostFacts
 from meshd.plan import tunnel
-from meshd.plan.tunnel import ROUTES, Seen, SeenPeer
+from meshd.plan.tunnel import ROUTES, SeenPeer, TunnelState
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 MARK = "0badcafe"
@@ -18,7 +18,7 @@ WANT = tunnel.wanted(ME, b"a" * 32, 9, MARK, HOSTS)
 
 class FakeWireguard:
     def __init__(self):
-        self.seen, self.refuses, self.looks, self.removed, self.barred = Seen(), None, 0, 0, 0
+        self.seen, self.refuses, self.looks, self.removed, self.barred = TunnelState(), None, 0, 0, 0
         self.diverted = ""
 
     def kind(self, name):
@@ -42,9 +42,9 @@ class FakeWireguard:
             peers[key] = SeenPeer(peer.address, peer.endpoint, peer.port, peer.keepalive, 1.0)
         for key in steps.removed:
             del peers[key]
-        self.seen = Seen(want.device, frozenset(ROUTES), peers)
+        self.seen = TunnelState(want.device, frozenset(ROUTES), peers)
 
     def remove(self, name, sink, prefix):
         assert (name, sink, prefix) == (WANT.name, WANT.sink, WANT.prefix)
         self.removed += 1
-        self.seen = Seen()
+        self.seen = TunnelState()

@@ -16,9 +16,9 @@ from types import SimpleNamespace
 import trio
 from msgspec.structs import replace
 
-from meshd.addresses.confirmations import Holds
+from meshd.addresses.confirmations import Confirmations
 from meshd.endpoints.attach import attach as attach_checked
-from meshd.endpoints.propagation import Reach
+from meshd.endpoints.propagation import Propagation
 from meshd.endpoints.request import check
 from meshd.errors import Unavailable
 from meshd.hosts.own_record import OwnRecord
@@ -26,7 +26,7 @@ from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.ringkeys import RingFile
 from meshd.hosts.seeds import Seeds
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.runtime.alarms import Alarms
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.events import EventBus
@@ -95,9 +95,9 @@ class Host(Cluster):
     def part(self, form):
         """Return the fake for a part that would need the network or the disk, unless a test has replaced it."""
         name = {
-            Asks: "asks",
-            Holds: "holds",
-            Reach: "reach",
+            GrantRequests: "asks",
+            Confirmations: "holds",
+            Propagation: "reach",
             RingFile: "ring_file",
             OwnAddress: "own_address",
             Seeds: "named_seeds",

@@ -14,9 +14,9 @@ import trio.testing
 from structlog.testing import capture_logs
 
 from meshd import daemon, startup
-from meshd.addresses.confirmations import Holds
+from meshd.addresses.confirmations import Confirmations
 from meshd.api.server import ApiServer
-from meshd.bridges.keeper import Keeper
+from meshd.bridges.keeper import PortKeeper
 from meshd.cni.server import Cni
 from meshd.dns.server import Resolver
 from meshd.docker.containernames import ContainerNames
@@ -25,7 +25,7 @@ from meshd.hosts.checksums import Offload
 from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import OwnAddress
 from meshd.hosts.seeds import Seeds
-from meshd.http.activation import Passed
+from meshd.http.activation import PassedSockets
 from meshd.model import Kind
 from meshd.plan.host.forwarding import Forwarding
 from meshd.runtime import notify
@@ -44,19 +44,19 @@ pytestmark = pytest.mark.usefixtures("inline_threads")
 FORWARDING = Forwarding(v4=True, v6=True)
 EARLY_TASKS = {
     "gossip": (Gossip, "run"),
-    "grants": (Holds, "run"),
+    "grants": (Confirmations, "run"),
     "seeds": (Seeds, "run"),
     "streams": (Streams, "serve"),
     "container names": (ContainerNames, "run"),
 }
 LATE_TASKS = {
-    "bridges": (Keeper, "run"),
+    "bridges": (PortKeeper, "run"),
     "address": (OwnAddress, "run"),
     "checksums": (Offload, "run"),
     "housekeeping": (daemon.housekeeping, "run"),
     "names": (Resolver, "run"),
     "watchdog": (daemon.Watchdog, "run"),
-    "status": (daemon, "keep_told"),
+    "status": (daemon, "update_status_line"),
 }
 """Those that begin once the kernel is adopted."""
 TASKS = {**EARLY_TASKS, **LATE_TASKS, "metrics": (daemon.metricsport, "serve")}
@@ -85,7 +85,9 @@ class Process:
         monkeypatch.setattr(daemon, "ctypes", SimpleNamespace(CDLL=lambda _: tuning("mallopt")))
         monkeypatch.setattr(daemon, "signal", SimpleNamespace(**vars(signal) | vars(tuning("signal"))))
         monkeypatch.setattr(daemon.logging, "configure", tuning("log").log)
-        monkeypatch.setattr(daemon.activation, "passed", lambda: contextlib.nullcontext(Passed(self.passed)))
+        monkeypatch.setattr(
+            daemon.activation, "passed", lambda: contextlib.nullcontext(PassedSockets(self.passed))
+        )
         in_this_loop = {"run": lambda main, *args: main(*args), "open_signal_receiver": self._receive}
         monkeypatch.setattr(daemon, "trio", SimpleNamespace(**vars(trio) | in_this_loop))
         monkeypatch.setattr(daemon, "notify", self._notify)
@@ -108,8 +110,8 @@ class Process:
             steps.skip(name, *task)
         steps.watch("lock", identity, "lock")
         steps.watch("load", startup, "load")
-        steps.watch("look for twin", startup, "apart_from_twin")
-        steps.watch("tell of state", startup, "tell_of_state")
+        steps.watch("look for twin", startup, "replace_cloned_identity")
+        steps.watch("tell of state", startup, "report_state")
         steps.watch("publish", OwnRecord, "publish")
         steps.watch("underlay", Gossip, "underlay")
         steps.skip("take over", daemon.adopt, "at_start")

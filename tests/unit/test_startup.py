@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from meshd import __version__, startup
-from meshd.bridges.keeper import Keeper
+from meshd.bridges.keeper import PortKeeper
 from meshd.endpoints.voided import Voided
 from meshd.errors import Expelled, StateError
 from meshd.hosts import duplicate_id
@@ -298,7 +298,7 @@ async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock
             "it is gone",
         )
         with capture_logs() as logged:
-            startup.tell_of_state(cluster, server.host)
+            startup.report_state(cluster, server.host)
         assert [line["note"] for line in logged if line["event"] == "state"] == journal.notes
         assert [*cluster.alarms, *(alarm.kind.code for alarm in cluster.node.take_events())] == [
             "state-restored",
@@ -343,7 +343,7 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
         await blue_with_web(cluster)
         steps, before = Steps(monkeypatch), len(cluster.events.kept())
         steps.skip("address", cluster.part(OwnAddress), "changed")
-        steps.skip("bridges", Keeper, "changed")
+        steps.skip("bridges", PortKeeper, "changed")
         server.send_event.send_nowait(KernelEvent("address", 2, "card0"))
         await passes(mock_clock, 1)
         assert steps.take() == ["address", "bridges"]

@@ -84,7 +84,7 @@ def host(invocation: Invocation) -> None:
     runs = systemd.is_active(RESOLVED)
     if runs:
         _make_device()
-        _tell_resolved()
+        _notify_resolved()
     else:
         note(f"{RESOLVED} does not run here; nothing was changed")
     invocation.emit({"device": DEVICE if runs else ""}, list)
@@ -112,7 +112,7 @@ def _has_carrier() -> bool:
         return False
 
 
-def _tell_resolved() -> None:
+def _notify_resolved() -> None:
     """Make systemd-resolved send queries for our domain to the daemon.
 
     The server is set last, after the restriction to our domain, so it never receives other queries. On

@@ -31,7 +31,7 @@ VERDICT_S = 20.0  # a silent daemon is suspected, then failed: 2 to 6 s
 BOLD, GREEN, RED, DIM, PLAIN = "\033[1m", "\033[32m", "\033[31m", "\033[2m", "\033[0m"
 
 
-class Story:
+class Narrator:
     """Prints numbered steps to standard output, in colour if it is a terminal."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ def expect(held: bool, what: str) -> None:
 class Demo:
     """The demo's steps, which share the lab and the results of earlier steps."""
 
-    def __init__(self, story: Story, lab: Lab) -> None:
+    def __init__(self, story: Narrator, lab: Lab) -> None:
         self.story = story
         self.lab = lab
         self.first, self.second, self.third = lab.hosts
@@ -347,7 +347,7 @@ STEPS: tuple[tuple[str, Callable[[Demo], None]], ...] = (
 )
 
 
-def tell(story: Story) -> None:
+def tell(story: Narrator) -> None:
     """Run all steps, and remove the lab in any case. Raises CommandError if a step fails."""
     with contextlib.ExitStack() as cleanup:
         with story.step("three hosts on this machine, each with a real meshd, become one cluster"):
@@ -363,7 +363,7 @@ def tell(story: Story) -> None:
 
 def main() -> int:
     """Run the demo and return the exit status."""
-    story = Story()
+    story = Narrator()
     began = time.monotonic()
     try:
         with signals_raised():

@@ -14,7 +14,7 @@ from meshctl.setup.token import Token
 KEY = re.compile(r"^[^#]*?\b([0-9a-fA-F]{4}):\s*([A-Za-z0-9+/]{43}=)", re.M)
 
 
-class Present(NamedTuple):
+class ExistingConfig(NamedTuple):
     """A host's existing configuration."""
 
     path: Path
@@ -58,7 +58,7 @@ class Present(NamedTuple):
             raise Failed(what, "set it in that file, then: systemctl restart meshd")
 
 
-def read_existing(directory: Path, state_dir: str) -> Present | None:
+def read_existing(directory: Path, state_dir: str) -> ExistingConfig | None:
     """Read this host's configuration. Returns None if there is none, or if it cannot be parsed."""
     path = directory / "meshd.toml"
     try:
@@ -69,7 +69,9 @@ def read_existing(directory: Path, state_dir: str) -> Present | None:
         told = directory / "cluster.toml"
         cluster = tomllib.loads(_text(told)) if told.exists() else {}
         further = cluster.get("operator", ""), cluster.get("secret", "")
-        return Present(path, host, gossip, tuple(pools.get("v6", ())), keys, *further) if keys else None
+        return (
+            ExistingConfig(path, host, gossip, tuple(pools.get("v6", ())), keys, *further) if keys else None
+        )
     except (OSError, ValueError, TypeError):
         return None
 

@@ -19,10 +19,10 @@ from meshctl.params import FOLDER, HOST, IP, PORT
 from meshctl.progress import progress
 from meshctl.report import note, warn
 from meshctl.setup import systemd
-from meshctl.setup.existing_config import Present, read_existing
+from meshctl.setup.existing_config import ExistingConfig, read_existing
 from meshctl.setup.files import GOSSIP_PORT, configuration, write_new, write_token
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
-from meshctl.setup.ownaddress import BIND, Chosen, check_join, is_interface, of_first_host
+from meshctl.setup.ownaddress import BIND, ChosenAddress, check_join, is_interface, of_first_host
 from meshctl.setup.token import Token, address_and_port, decode, encode, from_daemon, new_key, read
 
 CONFIG_DIR = "/etc/meshd"
@@ -179,7 +179,7 @@ def ula(entropy: bytes) -> str:
     return str(ipaddress.IPv6Network(((b"\xfd" + entropy).ljust(16, b"\0"), 48)))
 
 
-def _token_again(client: Client, existing: Present) -> Token:
+def _token_again(client: Client, existing: ExistingConfig) -> Token:
     """Get a token from the running daemon, or else rebuild it from the configuration. Raises Failed."""
     with contextlib.suppress(Unreachable):
         answer = from_daemon(client.get("token"))
@@ -227,7 +227,7 @@ def _warn_of_loopback(bind: str) -> None:
         warn(f"no other host reaches {bind}, so none joins by it or hears of this one")
 
 
-def _warn_of_others(own: Chosen, directory: Path) -> None:
+def _warn_of_others(own: ChosenAddress, directory: Path) -> None:
     """Warn if the host has other candidate addresses than the chosen one.
 
     Overlay traffic uses the chosen address, and the operator may prefer one on a private network.
@@ -313,7 +313,9 @@ def _heard_since(member: dict[str, Any], since: float) -> bool:
     return member.get("last_seen_s") is not None and member["last_seen_s"] < time.monotonic() - since
 
 
-def _wait_for_others(client: Client, given: Token, started: bool, existing: Present | None) -> list[str]:
+def _wait_for_others(
+    client: Client, given: Token, started: bool, existing: ExistingConfig | None
+) -> list[str]:
     """Wait until another member is alive, and return the names of all live members.
 
     Returns [] immediately if no daemon was started and none answers. It also does not wait if this host was

@@ -24,7 +24,7 @@ BIND = Value("address|interface", lambda text: (INTERFACE if is_interface(text) 
 """An address of this host, or the name of the interface that has it."""
 
 
-class Chosen(NamedTuple):
+class ChosenAddress(NamedTuple):
     """The address chosen for this host, and its interface."""
 
     address: str
@@ -37,7 +37,7 @@ def is_interface(text: str) -> bool:
     return ":" not in text and any(c.isalpha() for c in text)
 
 
-def of_first_host(bind: str | None) -> Chosen:
+def of_first_host(bind: str | None) -> ChosenAddress:
     """Choose the address of a cluster's first host.
 
     Raises Failed if there is no clear choice, or if ``bind`` does not belong to this host.
@@ -46,11 +46,11 @@ def of_first_host(bind: str | None) -> Chosen:
         interfaces, addresses = host.interfaces(), host.addresses()
         if bind is not None and not is_interface(bind):
             _check_own(bind, addresses)
-            return Chosen(bind, "", [])
+            return ChosenAddress(bind, "", [])
         addresses = [each for each in addresses if not each.at.is_loopback]
         if bind is not None:
             here = _on(bind, interfaces, addresses)
-            return Chosen(_source(here, host, here[0].ifindex) or _first(here), bind, [])
+            return ChosenAddress(_source(here, host, here[0].ifindex) or _first(here), bind, [])
         offered = [each for each in addresses if each.stable and _leads_out(each.ifindex, interfaces)]
         address = _source(addresses, host)
         if address is None and len({each.ifindex for each in offered}) == 1:
@@ -64,7 +64,9 @@ def of_first_host(bind: str | None) -> Chosen:
             "name the address that the other hosts reach it at, or its interface, with --bind",
         )
     index = next(each.ifindex for each in addresses if str(each.at.ip) == address)
-    return Chosen(address, interfaces[index].name, [shown[each] for each in offered if each.ifindex != index])
+    return ChosenAddress(
+        address, interfaces[index].name, [shown[each] for each in offered if each.ifindex != index]
+    )
 
 
 def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:

@@ -12,7 +12,7 @@ from meshd.kernel.devices import configuration, linkdump, portmove, uppers
 from meshd.kernel.devices.configuration import Device
 from meshd.kernel.host import forwarding
 from meshd.kernel.netlink import netlink
-from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
+from meshd.plan.host.bridges import DeviceConfiguration, Move, Nic
 from meshd.plan.host.parents import Upper
 
 ARPHRD_ETHER = 1
@@ -20,8 +20,8 @@ IFF_LOOPBACK = 0x8
 SYSFS = Path("/sys/class/net")
 
 
-def described(seen: linkdump.Seen, master: linkdump.Seen | None) -> dict[str, Any]:
-    """Return the ``Card`` fields that can be derived from a device and its master alone."""
+def described(seen: linkdump.LinkInfo, master: linkdump.LinkInfo | None) -> dict[str, Any]:
+    """Return the ``Nic`` fields that can be derived from a device and its master alone."""
     return {
         "name": seen.name, "index": seen.ifindex, "kind": seen.kind, "alias": seen.alias,
         "mtu": seen.mtu, "mac": seen.mac, "up": seen.up, "carrier": bool(seen.flags & linkdump.IFF_LOWER_UP),
@@ -37,13 +37,13 @@ class Bridging:
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
 
-    def card(self, name: str) -> Card:
+    def card(self, name: str) -> Nic:
         """Read a device by its name or alternative name. Raises KernelError."""
         devices = {seen.ifindex: seen for seen in linkdump.read(self._netlink)}
         seen = linkdump.find(devices.values(), name)
         if seen is None:
-            return Card(name, missing=True)
-        return Card(
+            return Nic(name, missing=True)
+        return Nic(
             **described(seen, devices.get(seen.master)),
             ports=tuple(other.name for other in devices.values() if other.master == seen.ifindex),
             accept_ra=self._accepts_ra(seen.ifindex),
@@ -62,13 +62,13 @@ class Bridging:
         forwards, accept_ra = forwarding.device_settings(self._netlink).get(index, (0, 0))
         return accept_ra == 2 or (accept_ra == 1 and not forwards)
 
-    def brief(self, name: str) -> Card:
+    def brief(self, name: str) -> Nic:
         """Like ``card``, but without a dump of all devices, so some fields stay empty. Raises KernelError."""
         seen = linkdump.get(self._netlink, name)
         if seen is None:
-            return Card(name, missing=True)
+            return Nic(name, missing=True)
         master = linkdump.get(self._netlink, "", seen.master) if seen.master else None
-        return Card(**described(seen, master))
+        return Nic(**described(seen, master))
 
     def device_configuration(self, index: int) -> DeviceConfiguration:
         """Read a device's addresses, routes, nexthops and permanent neighbours. Raises KernelError."""

@@ -77,7 +77,7 @@ class Device(NamedTuple):
     name: str
 
 
-class Thing(NamedTuple):
+class ConfigItem(NamedTuple):
     """One configuration item: an address, route, nexthop object or neighbour."""
 
     # The type of the netlink message that creates it.
@@ -109,14 +109,14 @@ def _messages(chunk: bytes) -> Iterator[_Said]:
             yield kind, head.unpack_from(chunk, body), frames.attributes(chunk, body + head.size, end)
 
 
-def read(link: netlink.Netlink, index: int) -> list[Thing]:
+def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read a device's configuration, addresses first. Raises KernelError."""
     u32 = _U32.pack(index)
     requests = [frames.request(GETADDR, 0, _ADDR.pack(0, 0, 0, 0, index))]
     requests += [_routes_request(family, index) for family in (socket.AF_INET, socket.AF_INET6)]
     requests.append(frames.request(GETNEXTHOP, 0, _NEXTHOP.pack(*[0] * 5) + frames.attribute(NHA_OIF, u32)))
     requests.append(frames.request(GETNEIGH, 0, _NEIGH.pack(*[0] * 5) + frames.attribute(NDA_IFINDEX, u32)))
-    found: list[Thing] = []
+    found: list[ConfigItem] = []
     for request in requests:
         try:
             found += [
@@ -136,12 +136,12 @@ def _routes_request(family: int, index: int) -> bytes:
     )
 
 
-def _address(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[Thing]:
+def _address(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
     if head[4] == index:
         yield _thing(NEWADDR, head, said)
 
 
-def _neighbour(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[Thing]:
+def _neighbour(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
     family, ifindex, state, flags, kind = head
     dst = said.get(NDA_DST, b"")
     if ifindex != index or not state & NUD_PERMANENT or family not in (socket.AF_INET, socket.AF_INET6):
@@ -150,13 +150,13 @@ def _neighbour(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Ite
         yield _thing(NEWNEIGH, (family, 0, NUD_PERMANENT, flags & NTF_KEPT, kind), said)
 
 
-def _nexthop(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[Thing]:
+def _nexthop(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
     if said.get(NHA_OIF) == _U32.pack(index) and NHA_FDB not in said:
         family, _, protocol, _, flags = head
         yield _thing(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said)
 
 
-def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[Thing]:
+def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
     family, *_, flags = head
     protocol = head[5]
     table = _U32.unpack(said[RTA_TABLE])[0] if RTA_TABLE in said else head[4]
@@ -182,7 +182,7 @@ def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterato
         yield _thing(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops([hop])})
 
 
-_READERS: dict[int, Callable[[tuple[int, ...], dict[int, bytes], int], Iterator[Thing]]] = {
+_READERS: dict[int, Callable[[tuple[int, ...], dict[int, bytes], int], Iterator[ConfigItem]]] = {
     NEWADDR: _address,
     NEWROUTE: _route,
     NEWNEIGH: _neighbour,
@@ -190,8 +190,8 @@ _READERS: dict[int, Callable[[tuple[int, ...], dict[int, bytes], int], Iterator[
 }
 
 
-def _thing(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> Thing:
-    return Thing(kind, head, tuple((at, said[at]) for at in _KEPT[kind] if at in said))
+def _thing(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> ConfigItem:
+    return ConfigItem(kind, head, tuple((at, said[at]) for at in _KEPT[kind] if at in said))
 
 
 def _hops(paths: bytes) -> Iterator[tuple[int, int, int, bytes]]:
@@ -213,7 +213,7 @@ def _moved_hops(paths: bytes, source: Device, target: Device) -> bytes:
     )
 
 
-def key(thing: Thing) -> Key:
+def key(thing: ConfigItem) -> Key:
     """Return a key that identifies an item regardless of its device and of fields that change over time."""
     if thing.kind == NEWADDR:
         return NEWADDR, thing.head[1], address_of(thing)
@@ -226,7 +226,7 @@ def key(thing: Thing) -> Key:
     return NEWROUTE, thing.head[:4], thing.head[7], what, ways
 
 
-def is_link_local(thing: Thing) -> bool:
+def is_link_local(thing: ConfigItem) -> bool:
     """Return whether an item is an IPv6 link-local address or route, of which each device has its own."""
     if thing.kind not in (NEWADDR, NEWROUTE) or thing.head[0] != socket.AF_INET6:
         return False
@@ -234,17 +234,17 @@ def is_link_local(thing: Thing) -> bool:
     return len(ip) == 16 and ip[0] == 0xFE and ip[1] & 0xC0 == 0x80
 
 
-def ordered(things: Iterable[Thing]) -> list[Thing]:
+def ordered(things: Iterable[ConfigItem]) -> list[ConfigItem]:
     """Sort items so that each comes after those that it depends on."""
     return sorted(things, key=_rank)
 
 
-def is_v6_address(thing: Thing) -> bool:
+def is_v6_address(thing: ConfigItem) -> bool:
     """Return whether an item is an IPv6 address."""
     return thing.kind == NEWADDR and thing.head[0] == socket.AF_INET6
 
 
-def address_of(thing: Thing) -> bytes:
+def address_of(thing: ConfigItem) -> bytes:
     """Return an address's packed form."""
     return thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
 
@@ -258,7 +258,7 @@ def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
     }
 
 
-def neighbours(link: netlink.Netlink, index: int) -> list[Thing]:
+def neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read the neighbours that the kernel has learned on a device. Raises KernelError.
 
     They are returned as stale entries, which another device uses at once and then confirms.
@@ -270,16 +270,16 @@ def neighbours(link: netlink.Netlink, index: int) -> list[Thing]:
     for kind, (family, ifindex, state, flags, sort), said in _dump(link, request):
         if ifindex == index and state & NUD_LEARNT and family in (socket.AF_INET, socket.AF_INET6):
             attrs = tuple((at, said[at]) for at in (NDA_DST, NDA_LLADDR) if at in said)
-            found.append(Thing(kind, (family, 0, NUD_STALE, flags & NTF_ROUTER, sort), attrs))
+            found.append(ConfigItem(kind, (family, 0, NUD_STALE, flags & NTF_ROUTER, sort), attrs))
     return found
 
 
-def put(things: Iterable[Thing], source: Device, target: Device) -> list[bytes]:
+def put(things: Iterable[ConfigItem], source: Device, target: Device) -> list[bytes]:
     """Pack requests that add the items of ``source`` to ``target``, in dependency order."""
     return [_put(thing, source, target) for thing in ordered(things)]
 
 
-def drop(things: Iterable[Thing], device: Device) -> list[bytes]:
+def drop(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
     """Pack requests that remove items from a device, in reverse dependency order.
 
     Nexthop objects are skipped, because ``put`` moves them instead of copying them.
@@ -287,21 +287,21 @@ def drop(things: Iterable[Thing], device: Device) -> list[bytes]:
     return [_drop(thing, device) for thing in reversed(ordered(things)) if thing.kind != NEWNEXTHOP]
 
 
-def _rank(thing: Thing) -> int:
+def _rank(thing: ConfigItem) -> int:
     """Return the sort order: addresses, nexthop objects, direct routes, gateway routes, neighbours."""
     if thing.kind != NEWROUTE:
         return {NEWADDR: 0, NEWNEXTHOP: 1, NEWNEIGH: 4}[thing.kind]
     return 3 if thing.get(RTA_GATEWAY) or thing.get(RTA_VIA) or thing.get(RTA_MULTIPATH) else 2
 
 
-def _put(thing: Thing, source: Device, target: Device) -> bytes:
+def _put(thing: ConfigItem, source: Device, target: Device) -> bytes:
     if thing.kind == NEWADDR:
         return _put_address(thing, source, target)
     flags = frames.CREATE | (frames.APPEND if thing.kind == NEWROUTE else frames.REPLACE)
     return _message(thing, thing.kind, flags, source, target)
 
 
-def _put_address(thing: Thing, source: Device, target: Device) -> bytes:
+def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
     """Pack a request that adds an address to ``target``.
 
     IPv6 addresses skip duplicate address detection, which would take a second, unless it was still running on
@@ -324,7 +324,7 @@ def _put_address(thing: Thing, source: Device, target: Device) -> bytes:
     return frames.request(NEWADDR, frames.CREATE | frames.REPLACE, body + _join(attrs))
 
 
-def _drop(thing: Thing, device: Device) -> bytes:
+def _drop(thing: ConfigItem, device: Device) -> bytes:
     if thing.kind == NEWADDR:
         family, prefix, _, scope, _ = thing.head
         attrs = {at: value for at, value in thing.attrs if at in (IFA_ADDRESS, IFA_LOCAL)}
@@ -336,7 +336,7 @@ def _drop(thing: Thing, device: Device) -> bytes:
     return _message(thing, DELROUTE, 0, device, device)
 
 
-def _message(thing: Thing, kind: int, flags: int, source: Device, target: Device) -> bytes:
+def _message(thing: ConfigItem, kind: int, flags: int, source: Device, target: Device) -> bytes:
     """Encode a route, nexthop object or neighbour with ``target`` in place of ``source``."""
     attrs = dict(thing.attrs)
     head = thing.head
@@ -360,7 +360,7 @@ def _join(attrs: dict[int, bytes]) -> bytes:
     return b"".join(frames.attribute(at, value) for at, value in attrs.items())
 
 
-def aged(things: Iterable[Thing], seconds: int) -> list[Thing]:
+def aged(things: Iterable[ConfigItem], seconds: int) -> list[ConfigItem]:
     """Return items as they would be after ``seconds``: with shorter lifetimes, and without expired ones."""
     kept = []
     for thing in things:
@@ -378,11 +378,11 @@ def aged(things: Iterable[Thing], seconds: int) -> list[Thing]:
             if left <= seconds:
                 continue
             attrs[RTA_EXPIRES] = _U32.pack(left - seconds)
-        kept.append(Thing(thing.kind, thing.head, tuple(attrs.items())))
+        kept.append(ConfigItem(thing.kind, thing.head, tuple(attrs.items())))
     return kept
 
 
-def leased(things: Iterable[Thing]) -> list[str]:
+def leased(things: Iterable[ConfigItem]) -> list[str]:
     """Return, as text, the IPv4 addresses with a finite lifetime, which a DHCP client must renew."""
     v4 = [thing for thing in things if thing.kind == NEWADDR and thing.head[0] == socket.AF_INET]
     return [
@@ -392,7 +392,7 @@ def leased(things: Iterable[Thing]) -> list[str]:
     ]
 
 
-def advertised(things: Iterable[Thing]) -> bool:
+def advertised(things: Iterable[ConfigItem]) -> bool:
     """Return whether any route or address depends on continuing to receive router advertisements."""
     return any(
         thing.head[5] == RTPROT_RA if thing.kind == NEWROUTE else is_v6_address(thing) and _is_autoconf(thing)
@@ -400,21 +400,21 @@ def advertised(things: Iterable[Thing]) -> bool:
     )
 
 
-def _is_autoconf(address: Thing) -> bool:
+def _is_autoconf(address: ConfigItem) -> bool:
     """Return whether the kernel generated an address from an advertised prefix (SLAAC)."""
     flags = address.get(IFA_FLAGS)
     return bool(flags) and bool(_U32.unpack(flags)[0] & IFA_F_MANAGETEMPADDR)
 
 
-def of(thing: Thing, source: Device, target: Device) -> Thing:
+def of(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
     """Return an item of ``source`` as it would be read on ``target``. Only multipath hops differ."""
     if not thing.get(RTA_MULTIPATH) or thing.kind != NEWROUTE or source.number == target.number:
         return thing
     attrs = dict(thing.attrs) | {RTA_MULTIPATH: _moved_hops(thing.get(RTA_MULTIPATH), source, target)}
-    return Thing(thing.kind, thing.head, tuple(attrs.items()))
+    return ConfigItem(thing.kind, thing.head, tuple(attrs.items()))
 
 
-def pack(things: Iterable[Thing]) -> bytes:
+def pack(things: Iterable[ConfigItem]) -> bytes:
     """Encode items for storage on disk, as concatenated netlink messages."""
     return b"".join(
         frames.request(thing.kind, 0, _HEADS[thing.kind].pack(*thing.head) + _join(dict(thing.attrs)))
@@ -422,12 +422,12 @@ def pack(things: Iterable[Thing]) -> bytes:
     )
 
 
-def unpack(data: bytes) -> list[Thing]:
+def unpack(data: bytes) -> list[ConfigItem]:
     """Decode the output of ``pack``."""
     return [_thing(kind, head, said) for kind, head, said in _messages(data)]
 
 
-def text(thing: Thing) -> str:
+def text(thing: ConfigItem) -> str:
     """Describe an item in the terms of ip(8)."""
     if thing.kind == NEWADDR:
         return f"address {ipaddress.ip_address(address_of(thing))}/{thing.head[1]}"

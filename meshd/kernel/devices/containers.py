@@ -15,11 +15,11 @@ from collections.abc import Mapping
 
 from meshd.errors import KernelError
 from meshd.kernel.devices import lanlinks, linkdump, nsids
-from meshd.kernel.devices.linkdump import Seen
+from meshd.kernel.devices.linkdump import LinkInfo
 from meshd.kernel.netlink import netlink
 
 
-def container_device_name(seen: Seen) -> str | None:
+def container_device_name(seen: LinkInfo) -> str | None:
     """Return the name that plans use for a container device of any cluster, or None for other devices."""
     link = linkdump.to_container_device(seen, seen.alias.split(":")[1]) if linkdump.marked(seen) else None
     return None if link is None else link.name
@@ -38,7 +38,7 @@ class ContainerDevices:
         """Record that a container device was created, so that ``look`` searches again."""
         self._any = True
 
-    def look(self) -> list[Seen]:
+    def look(self) -> list[LinkInfo]:
         """Return our container devices in other namespaces.
 
         The search costs one request per namespace. It is skipped if the last search found nothing and no
@@ -47,7 +47,7 @@ class ContainerDevices:
         self.found = {}
         if not self._any:
             return []
-        container_devices: list[Seen] = []
+        container_devices: list[LinkInfo] = []
         for nsid in nsids.known(self._netlink):
             try:
                 there = linkdump.read(self._netlink, lanlinks.get_there(0, nsid))

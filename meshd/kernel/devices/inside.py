@@ -79,7 +79,7 @@ class Default(NamedTuple):
     metric: int
 
 
-class Seen(NamedTuple):
+class ContainerState(NamedTuple):
     """The state that the caller found in the container's namespace."""
 
     # The requested interface's ifindex, or 0 if it does not exist.
@@ -105,14 +105,16 @@ def parse_route(destination: str, gateway: str | None, metric: int | None = None
     return Route(prefix, via.packed if via else None, metric)
 
 
-def seen(link: bytes, addrs: bytes, routes: bytes) -> Seen:
+def seen(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
     """Parse the answer to a link lookup (empty if the link is missing), and the address and route dumps."""
     index, mac, up = 0, b"", False
     for head, found in frames.parse([link], RTM_NEWLINK, linkdump.IFINFOMSG):
         index, mac, up = head[2], found.get(IFLA_ADDRESS, b""), bool(head[3] & IFF_UP)
     everywhere = list(addresses.parse([addrs]))
     here = frozenset((a.ip, a.prefix) for a in everywhere if a.ifindex == index)
-    return Seen(index, mac, up, here, tuple(_defaults(routes)), {a.ip: a.ifindex for a in everywhere})
+    return ContainerState(
+        index, mac, up, here, tuple(_defaults(routes)), {a.ip: a.ifindex for a in everywhere}
+    )
 
 
 def _defaults(dump: bytes) -> Iterator[Default]:
@@ -199,7 +201,7 @@ def _address(ifname: str, ip: bytes, prefix: int) -> Step:
 
 
 def ways_out(
-    ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: Seen, *, always: bool = False
+    ifname: str, ways: Sequence[Way], routes: Sequence[Route], there: ContainerState, *, always: bool = False
 ) -> list[Step]:
     """Return the steps that set up source routing for the endpoint's addresses (plan/source_routing.py).
 
@@ -215,7 +217,7 @@ def ways_out(
     return steps
 
 
-def _is_way_out(version: int, routes: Sequence[Route], there: Seen) -> bool:
+def _is_way_out(version: int, routes: Sequence[Route], there: ContainerState) -> bool:
     """Return whether the container's preferred default route uses the requested interface."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     defaults = [
@@ -229,7 +231,7 @@ def _is_way_out(version: int, routes: Sequence[Route], there: Seen) -> bool:
     return bool(defaults) and min(defaults)[1]
 
 
-def _way(way: Way, ifname: str, there: Seen) -> Iterator[Step]:
+def _way(way: Way, ifname: str, there: ContainerState) -> Iterator[Step]:
     """Yield the steps that fill a way's routing table and add its rules, replacing any stale rules."""
     index = 0
     if way.ifname != ifname:

@@ -28,7 +28,7 @@ def new_vlan(name: str, parent: int, number: int) -> bytes:
     return new_device(name, "vlan", frames.attribute(IFLA_VLAN_ID, _U16.pack(number)), parent=parent)
 
 
-def vlan_id(seen: linkdump.Seen) -> int | None:
+def vlan_id(seen: linkdump.LinkInfo) -> int | None:
     """Return the id of an 802.1Q sub-interface, or None for any other device."""
     tagged = seen.kind == "vlan" and seen.data.get(IFLA_VLAN_PROTOCOL, ETH_P_8021Q) == ETH_P_8021Q
     return linkdump.number(seen.data.get(IFLA_VLAN_ID)) if tagged else None

@@ -61,7 +61,7 @@ DEVICES_KEPT = 4096
 """The size of the cache of parsed devices. Most devices' messages are identical from one dump to the next."""
 
 
-class Seen(NamedTuple):
+class LinkInfo(NamedTuple):
     """A device as the kernel describes it."""
 
     ifindex: int
@@ -135,7 +135,7 @@ def get_request(name: str, index: int = 0) -> bytes:
     return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, index, 0, 0) + named + _NO_STATS)
 
 
-def get(link: netlink.Netlink, name: str, index: int = 0) -> Seen | None:
+def get(link: netlink.Netlink, name: str, index: int = 0) -> LinkInfo | None:
     """Read a device by name, or by ifindex if the name is "". Return None if it does not exist.
 
     Raises KernelError.
@@ -153,18 +153,18 @@ def index_of(message: bytes) -> int:
     return int(IFINFOMSG.unpack_from(message, frames.HEADER_BYTES)[2])
 
 
-def parse(chunk: bytes, start: int, end: int) -> Seen:
+def parse(chunk: bytes, start: int, end: int) -> LinkInfo:
     """Read one RTM_NEWLINK message, header included."""
     return _parse(chunk[start + frames.HEADER_BYTES : end])
 
 
-def _parse(said: bytes) -> Seen:
+def _parse(said: bytes) -> LinkInfo:
     _, hardware, index, flags, _ = IFINFOMSG.unpack_from(said)
     found = frames.attributes(said, IFINFOMSG.size, len(said))
     info = _nested(found.get(IFLA_LINKINFO))
     families = _nested(found.get(IFLA_AF_SPEC))
     port = info.get(IFLA_INFO_SLAVE_DATA) if _text(info.get(IFLA_INFO_SLAVE_KIND)) == "bridge" else None
-    return Seen(
+    return LinkInfo(
         ifindex=index,
         name=_text(found.get(IFLA_IFNAME)),
         alias=_text(found.get(IFLA_IFALIAS)),
@@ -194,7 +194,7 @@ def _altnames(properties: bytes) -> Iterator[str]:
         properties = properties[max((size + 3) & ~3, frames.ATTRIBUTE.size) :]
 
 
-def find(devices: Iterable[Seen], name: str) -> Seen | None:
+def find(devices: Iterable[LinkInfo], name: str) -> LinkInfo | None:
     """Return the device with this name or alternative name."""
     return next((seen for seen in devices if name == seen.name or name in seen.altnames), None)
 
@@ -202,7 +202,7 @@ def find(devices: Iterable[Seen], name: str) -> Seen | None:
 _parse_again = functools.lru_cache(DEVICES_KEPT)(_parse)
 
 
-def read(link: netlink.Netlink, request: bytes = b"") -> list[Seen]:
+def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
     """Read all devices, or those that a dump ``request`` selects. Raises KernelError.
 
     The result may include a device that has just been deleted. Interrupted dumps are accepted, because on a
@@ -232,12 +232,12 @@ def parse_port(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes
     return index, _nested(frames.attributes(chunk, start + _BODY, end).get(IFLA_PROTINFO))
 
 
-def marked(seen: Seen) -> bool:
+def marked(seen: LinkInfo) -> bool:
     """Return whether a device carries the mark of any meshd cluster."""
     return seen.alias.startswith(f"{names.MARK}:")
 
 
-def to_container_device(seen: Seen, mark: str) -> Link | None:
+def to_container_device(seen: LinkInfo, mark: str) -> Link | None:
     """Convert an endpoint's macvlan or ipvlan device into a Link. Return None for any other device.
 
     The endpoint is identified by the mark in the alias, because the container may rename the device.
@@ -250,7 +250,7 @@ def to_container_device(seen: Seen, mark: str) -> Link | None:
     )
 
 
-def to_link(seen: Seen, master: str | None, parent: str | None = None) -> Link | None:
+def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Link | None:
     """Convert a device into a Link, or return None if meshd never creates its kind.
 
     ``master`` is the name of its bridge, and ``parent`` the name of a macvlan's or ipvlan's parent.

@@ -13,9 +13,9 @@ from meshd.config import NETLINK_BATCH, NETLINK_BATCH_BYTES
 from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump, linkwrite, uppers
 from meshd.kernel.devices.containers import ContainerDevices
-from meshd.kernel.devices.linkdump import Seen
+from meshd.kernel.devices.linkdump import LinkInfo
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.changes.devices import differing, why_remake
 from meshd.plan.host.parents import mode_conflict
@@ -44,7 +44,7 @@ class PeerSpec(NamedTuple):
 class Links:
     """Manages the devices of one namespace, through one request socket."""
 
-    def __init__(self, link: netlink.Netlink, echoes: Echoes, container_devices: ContainerDevices) -> None:
+    def __init__(self, link: netlink.Netlink, echoes: OwnEvents, container_devices: ContainerDevices) -> None:
         self._netlink = link
         self._container_devices = container_devices
         self._echoes = echoes
@@ -208,7 +208,7 @@ class Links:
             outcome[place] = error
 
     def _requests(
-        self, link: Link, seen: Seen | None, master: int, parent: int, spec: PeerSpec | None
+        self, link: Link, seen: LinkInfo | None, master: int, parent: int, spec: PeerSpec | None
     ) -> list[bytes]:
         if seen is not None:
             return linkwrite.adjust(link, seen, master, inet6=self._inet6)
@@ -228,7 +228,7 @@ class Links:
             self._netlink.transact([linkwrite.change(linkwrite.named(name), kind=linkdump.RTM_DELLINK)])
         return _about(name, refused)
 
-    def _get(self, wanted: Sequence[str]) -> dict[str, Seen]:
+    def _get(self, wanted: Sequence[str]) -> dict[str, LinkInfo]:
         return {name: linkdump.parse(answer, 0, len(answer)) for name, answer in self._ask(wanted).items()}
 
     def _ask(self, wanted: Sequence[str]) -> dict[str, bytes]:
@@ -261,7 +261,7 @@ def _sends(messages: Sequence[bytes], ends: Sequence[int]) -> Iterator[Sequence[
     yield messages[start:]
 
 
-def _objection(link: Link, seen: Seen | None, parent: int) -> KernelError | None:
+def _objection(link: Link, seen: LinkInfo | None, parent: int) -> KernelError | None:
     """Return the reason why a device can be neither created nor adjusted, or None.
 
     ``parent`` is the ifindex of the parent that it should have.
@@ -278,7 +278,7 @@ def _objection(link: Link, seen: Seen | None, parent: int) -> KernelError | None
     return KernelError(f"device {link.name} has to be made anew", errno=errno.EEXIST, words=why)
 
 
-def _is_right(link: Link, seen: Seen, master: int) -> bool:
+def _is_right(link: Link, seen: LinkInfo, master: int) -> bool:
     have = linkdump.to_link(seen, link.master, link.parent)
     return have is not None and seen.master == master and not differing(link, have)
 
@@ -301,4 +301,4 @@ def _about(name: str, error: KernelError) -> KernelError:
     return KernelError(f"device {name}", error.hint, errno=error.errno, words=error.words)
 
 
-_NOTHING = Seen(0, "", "", "", False, 0, b"", 0, 0, linkdump.NOT_ELSEWHERE, False, b"", {}, None)
+_NOTHING = LinkInfo(0, "", "", "", False, 0, b"", 0, 0, linkdump.NOT_ELSEWHERE, False, b"", {}, None)

@@ -96,7 +96,7 @@ def new_device(
     return change(named(name) + more, flags=frames.CREATE | frames.EXCL)
 
 
-def adjust(link: Link, seen: linkdump.Seen, master: int, *, inet6: bool) -> list[bytes]:
+def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> list[bytes]:
     """Pack the requests that make an existing device match ``link``.
 
     The master is set first, because port flags are handled by the bridge.
@@ -226,7 +226,7 @@ def _local(vxlan: Vxlan) -> bytes:
     return frames.attribute(kind, vxlan.local)
 
 
-def _own_address(seen: linkdump.Seen) -> bytes:
+def _own_address(seen: linkdump.LinkInfo) -> bytes:
     have = linkdump.to_link(seen, None)
     return have.vxlan.local if have is not None and have.vxlan is not None else b""
 

@@ -47,17 +47,17 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
     )
 
 
-def _text(address: addresses.Seen) -> str:
+def _text(address: addresses.AddressInfo) -> str:
     return f"{ipaddress.ip_address(address.ip)}/{address.prefix}"
 
 
-def _is_stable(address: addresses.Seen) -> bool:
+def _is_stable(address: addresses.AddressInfo) -> bool:
     passing = addresses.IFA_F_TEMPORARY | addresses.IFA_F_DEPRECATED | addresses.IFA_F_TENTATIVE
     lasts = len(address.ip) == 4 or not address.flags & passing  # in IPv4 the first flag means "secondary"
     return bool(address.ip) and address.scope == addresses.SCOPE_GLOBAL and lasts
 
 
-def _find(devices: Collection[linkdump.Seen], name: str) -> linkdump.Seen | None:
+def _find(devices: Collection[linkdump.LinkInfo], name: str) -> linkdump.LinkInfo | None:
     """Find a device by name or alternative name. If enp3s0 is eth0, ``enp3s0.10`` also finds eth0.10."""
     if found := linkdump.find(devices, name):
         return found
@@ -80,12 +80,12 @@ def check_new_vlan(link: netlink.Netlink, name: str, parent: int, number: int) -
         raise Conflict(f"{what}; nothing was changed", f"use --parent {other.name}")
 
 
-def _vlan_on(devices: Collection[linkdump.Seen], lower: int, number: int) -> linkdump.Seen | None:
+def _vlan_on(devices: Collection[linkdump.LinkInfo], lower: int, number: int) -> linkdump.LinkInfo | None:
     on_lower = (seen for seen in devices if seen.peer == lower and not seen.elsewhere)
     return next((seen for seen in on_lower if lanlinks.vlan_id(seen) == number), None)
 
 
-def _solicits(held: Sequence[addresses.Seen]) -> Literal["yes", "soon", "no"]:
+def _solicits(held: Sequence[addresses.AddressInfo]) -> Literal["yes", "soon", "no"]:
     """Return whether the kernel can send neighbour solicitations from a device with these addresses.
 
     It needs a link-local address that has passed duplicate address detection, and silently sends nothing

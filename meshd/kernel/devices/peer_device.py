@@ -5,16 +5,16 @@ from meshd.kernel.devices import lanlinks, linkdump
 from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses
 from meshd.model import text_ip
-from meshd.plan.objects import FarEnd
+from meshd.plan.objects import PeerDevice
 
 
-def read(link: netlink.Netlink, port: str) -> FarEnd | None:
+def read(link: netlink.Netlink, port: str) -> PeerDevice | None:
     """Return the container end of a veth pair, or None if either end is gone. Raises KernelError."""
     here = linkdump.get(link, port)
     return read_at(link, here.nsid, here.peer, up=here.up) if here and here.elsewhere else None
 
 
-def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> FarEnd | None:
+def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> PeerDevice | None:
     """Return the device ``index`` in the namespace ``nsid``, or None if it is gone. Raises KernelError."""
     (answer,) = link.get([lanlinks.get_there(index, nsid)])
     if isinstance(answer, KernelError):
@@ -22,4 +22,4 @@ def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) ->
     there = linkdump.parse(answer, 0, len(answer))
     found = addresses.parse(link.dump(addresses.dump_request(nsid=nsid), settled=False))
     ips = dict.fromkeys(text_ip(each.ip) for each in found if each.ifindex == index)
-    return FarEnd(there.name, up and there.up, tuple(ips), there.mac, there.peer)
+    return PeerDevice(there.name, up and there.up, tuple(ips), there.mac, there.peer)

@@ -22,7 +22,7 @@ from collections.abc import Iterable, Sequence
 from meshd import config
 from meshd.errors import KernelError
 from meshd.kernel.devices import configuration, linkwrite
-from meshd.kernel.devices.configuration import Device, Thing
+from meshd.kernel.devices.configuration import ConfigItem, Device
 from meshd.kernel.devices.linkdump import IFLA_ADDRESS, IFLA_MASTER, IFLA_TXQLEN
 from meshd.kernel.netlink import frames, netlink
 from meshd.model import text_first
@@ -40,8 +40,14 @@ _Step = tuple[bytes, tuple[int, ...], str]
 
 
 def join(
-    link: netlink.Netlink, card: Device, bridge: Device, mac: bytes, lost: Sequence[Thing] = (), *, queue: int
-) -> list[Thing]:
+    link: netlink.Netlink,
+    card: Device,
+    bridge: Device,
+    mac: bytes,
+    lost: Sequence[ConfigItem] = (),
+    *,
+    queue: int,
+) -> list[ConfigItem]:
     """Add a NIC to a bridge, move its configuration to the bridge, and return that configuration.
 
     The bridge gets the address ``mac``. ``queue`` is the bridge's txqueuelen. ``lost`` is configuration to
@@ -90,8 +96,8 @@ def leave(
     card: Device,
     bridge: Device | None,
     mac: bytes,
-    moving: Sequence[Thing],
-    lost: Sequence[Thing] = (),
+    moving: Sequence[ConfigItem],
+    lost: Sequence[ConfigItem] = (),
     source: Device | None = None,
 ) -> list[KernelError]:
     """Remove a NIC from a bridge, and return the errors of any refused steps. All other steps are done.
@@ -131,7 +137,7 @@ def _warm(link: netlink.Netlink, source: Device, target: Device, used: int) -> l
     return [(message, _ANY, "neighbours") for message in configuration.put(known, source, target)]
 
 
-def _wait_for(link: netlink.Netlink, things: Sequence[Thing], device: Device) -> None:
+def _wait_for(link: netlink.Netlink, things: Sequence[ConfigItem], device: Device) -> None:
     """Wait up to BRIDGE_V6_SETTLE_S for IPv6 addresses to work on a device.
 
     A time-out is not an error: at worst a packet is lost.
@@ -142,7 +148,7 @@ def _wait_for(link: netlink.Netlink, things: Sequence[Thing], device: Device) ->
         time.sleep(BRIDGE_V6_SETTLE_STEP_S)
 
 
-def fits(things: Iterable[Thing]) -> bool:
+def fits(things: Iterable[ConfigItem]) -> bool:
     """Return whether a move fits one batch: an add and a delete for each item, plus the link changes."""
     count, size = 0, 0
     for thing in things:
@@ -160,7 +166,7 @@ def _link(device: Device, what: str, attributes: bytes, up: bool | None = None) 
     return linkwrite.change(attributes, device.number, up=up), (), what
 
 
-def _puts(things: Sequence[Thing], source: Device, target: Device) -> list[_Step]:
+def _puts(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
     ordered = configuration.ordered(things)
     named = [configuration.text(thing) for thing in ordered]
     return [
@@ -169,7 +175,7 @@ def _puts(things: Sequence[Thing], source: Device, target: Device) -> list[_Step
     ]
 
 
-def _drops(things: Sequence[Thing], device: Device) -> list[_Step]:
+def _drops(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
     return [
         (message, _AWAY, f"taking what is moved off {device.name}")
         for message in configuration.drop(things, device)
@@ -188,8 +194,8 @@ def _carry_out(link: netlink.Netlink, steps: Sequence[_Step]) -> list[KernelErro
 def _undone(
     why: KernelError,
     card: Device,
-    before: Sequence[Thing],
-    now: Sequence[Thing],
+    before: Sequence[ConfigItem],
+    now: Sequence[ConfigItem],
     problems: Sequence[KernelError],
 ) -> KernelError:
     """Build the error for a failed move, saying whether the rollback restored everything."""
@@ -206,5 +212,5 @@ def _undone(
     return KernelError(f"{card.name} could not become a port: {why.what}; all is as it was", errno=why.errno)
 
 
-def _told(things: Sequence[Thing]) -> str:
+def _told(things: Sequence[ConfigItem]) -> str:
     return text_first(things, _NAMED_MAX, configuration.text)

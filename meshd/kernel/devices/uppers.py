@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from meshd.errors import KernelError
 from meshd.kernel.devices import lanlinks, linkdump, linkwrite, nsids
-from meshd.kernel.devices.linkdump import Seen
+from meshd.kernel.devices.linkdump import LinkInfo
 from meshd.kernel.netlink import netlink
 from meshd.plan.host.parents import Upper
 
@@ -80,7 +80,7 @@ def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> 
                 yield Upper(seen.kind, seen.name, seen.mode, elsewhere=True)
 
 
-def _lower(seen: Seen) -> int:
+def _lower(seen: LinkInfo) -> int:
     """Return the ifindex of the device that this one is stacked on, or 0."""
     if seen.kind == "vxlan":
         return linkdump.number(seen.data.get(IFLA_VXLAN_LINK))

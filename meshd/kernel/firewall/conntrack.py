@@ -17,7 +17,7 @@ from typing import NamedTuple
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
-from meshd.plan.changes.stale_flows import Doubt, Published, Tracked, is_stale
+from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, is_stale
 
 CONNTRACK_FILTERS_MAX = 8  # the most filtered dumps; each walks the whole table, 9 ms at 262,144 buckets
 CONNTRACK_ALL_MAX = 10_000  # up to this many connections, one unfiltered dump is cheaper: 2 us each
@@ -49,7 +49,7 @@ _ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
 class _Entry(NamedTuple):
     """A conntrack entry."""
 
-    tracked: Tracked
+    tracked: ConntrackEntry
     family: int
     # The attributes that identify it in a delete request.
     name: bytes
@@ -67,13 +67,13 @@ class Conntrack:
         if self._netlink is not None:
             self._netlink.close()
 
-    def forget(self, changed: Doubt, local: Callable[[], Set[bytes]]) -> int:
+    def forget(self, changed: FlowChanges, local: Callable[[], Set[bytes]]) -> int:
         """Delete the connections that ``changed`` has made stale, and return how many there were.
 
         ``local`` returns this host's addresses, and is called only if they are needed. Does nothing on a
         kernel without ctnetlink. Raises KernelError.
         """
-        if changed == Doubt():
+        if changed == FlowChanges():
             return 0
         count = self._count()
         if count == 0:
@@ -91,7 +91,7 @@ class Conntrack:
         }
         return self._delete(stale)
 
-    def forget_udp(self, ports: Set[int], stale: Callable[[Tracked], bool]) -> int:
+    def forget_udp(self, ports: Set[int], stale: Callable[[ConntrackEntry], bool]) -> int:
         """Delete the ``stale`` UDP flows to ``ports``, and return their number. Raises KernelError."""
         if self._count() == 0:
             return 0
@@ -163,7 +163,7 @@ class Conntrack:
                         yield entry
 
 
-def _requests(changed: Doubt, count: int | None) -> list[tuple[bytes, Collection[bytes]]]:
+def _requests(changed: FlowChanges, count: int | None) -> list[tuple[bytes, Collection[bytes]]]:
     """Return dump requests that cover all possibly stale entries, each with the bytes to search for."""
     v4 = sorted(ip for ip in changed.given_up if len(ip) == 4)
     v6 = sorted(changed.given_up - set(v4))
@@ -185,7 +185,7 @@ def _requests(changed: Doubt, count: int | None) -> list[tuple[bytes, Collection
     return asked
 
 
-def _asked(tracked: Tracked) -> tuple[int, int]:
+def _asked(tracked: ConntrackEntry) -> tuple[int, int]:
     return tracked.protocol, tracked.dport
 
 
@@ -225,7 +225,7 @@ def _entry(chunk: bytes, start: int, end: int) -> _Entry | None:
     name += b"".join(attribute(kind, said[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in said)
     protocol, src, dst, _, dport = one
     _, from_, back, from_port, _ = other
-    tracked = Tracked(protocol, src, dst, dport, from_, from_port, back)
+    tracked = ConntrackEntry(protocol, src, dst, dport, from_, from_port, back)
     return _Entry(tracked, family, name, said.get(CTA_PROTOINFO, b""))
 
 

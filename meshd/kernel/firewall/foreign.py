@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nft, nftelements, nfttool
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses
 from meshd.plan import names
 from meshd.plan.host.verdicts import Packet
@@ -23,7 +23,7 @@ ANY_BRIDGE = names.BRIDGE + "?" * names.NAME_HEX
 _ABOUT = "reading other tables' chains"
 
 
-def listing(echoes: Echoes, kind: str, *what: str) -> list[dict[str, Any]]:
+def listing(echoes: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
     """Run ``nft list WHAT`` and return the objects of one kind, "chain" or "rule". Raises KernelError."""
     try:
         output = nfttool.run(echoes, ["-j", "-a", "-t", "list", *what], about=_ABOUT)
@@ -35,7 +35,7 @@ def listing(echoes: Echoes, kind: str, *what: str) -> list[dict[str, Any]]:
 class Table:
     """The rules of another program's table. Each chain is read at most once."""
 
-    def __init__(self, echoes: Echoes, family: str, name: str) -> None:
+    def __init__(self, echoes: OwnEvents, family: str, name: str) -> None:
         self._echoes = echoes
         self._place = (family, name)
         self.chains: dict[str, list[dict[str, Any]]] = {}

@@ -19,7 +19,7 @@ from typing import Any
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.changes.kinds import WHY_LEGACY, opened_by_hand
 from meshd.plan.host import remedies, verdicts
@@ -43,7 +43,7 @@ class ForwardAccepts:
     marks our rules through their comment.
     """
 
-    def __init__(self, echoes: Echoes, generation: Callable[[], int | None], table: str) -> None:
+    def __init__(self, echoes: OwnEvents, generation: Callable[[], int | None], table: str) -> None:
         self._echoes = echoes
         self._table = table
         self._comment = f"{table}: {PURPOSE}"

@@ -11,7 +11,7 @@ from meshd.errors import KernelError
 from meshd.kernel.devices import inside
 from meshd.kernel.firewall import queryaccepts
 from meshd.kernel.netlink.netlink import Netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses
 from meshd.plan.names import NAME_SERVERS, NAME_TABLE
 from meshd.plan.objects import Addr
@@ -27,7 +27,7 @@ BEFORE_OTHERS = 53
 class NameServerAccess:
     """The path to the name server in one namespace. ``generation`` is NftSocket.generation."""
 
-    def __init__(self, generation: Callable[[], int | None], echoes: Echoes, link: Netlink) -> None:
+    def __init__(self, generation: Callable[[], int | None], echoes: OwnEvents, link: Netlink) -> None:
         self._generation = generation
         self._echoes = echoes
         self._link = link

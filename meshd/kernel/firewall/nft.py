@@ -24,7 +24,7 @@ from meshd.kernel.firewall.nftsocket import (
     NftSocket,
     fits_one_batch,
 )
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.elements import (
     PREFIX,
@@ -54,7 +54,7 @@ replaced.
 """
 
 
-class Elsewhere(NamedTuple):
+class ForeignPort(NamedTuple):
     """A port on this host that another cluster's daemon publishes or uses for VXLAN."""
 
     # The name of that cluster's tables.
@@ -79,7 +79,7 @@ class Firewall:
 
     def __init__(
         self,
-        echoes: Echoes,
+        echoes: OwnEvents,
         table: str = names.MARK,
         sets: Mapping[str, SetSpec] = SETS,
         socket: NftSocket | None = None,
@@ -241,19 +241,19 @@ class Firewall:
                 kept.update(found[: spec.size or None])
         return kept
 
-    def elsewhere(self) -> list[Elsewhere]:
+    def elsewhere(self) -> list[ForeignPort]:
         """Return the ports that other clusters' daemons publish or use for VXLAN here. Raises KernelError."""
-        found: list[Elsewhere] = []
+        found: list[ForeignPort] = []
         others = {
             name for name, family in self._socket.tables() if family == "inet" and _ANOTHERS.match(name)
         }
         for table in sorted(others - {self.table}):
-            found.append(Elsewhere(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port(table)))
+            found.append(ForeignPort(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port(table)))
             for name, family in _PUBLISHED:
                 for of in self._read(table, [name]):
                     *address, protocol, port = key_fields(of)
                     at = address[0] if address else None
-                    found.append(Elsewhere(table, protocol[0], (family,), at, int.from_bytes(port, "big")))
+                    found.append(ForeignPort(table, protocol[0], (family,), at, int.from_bytes(port, "big")))
         return found
 
     def _families(self) -> list[str]:

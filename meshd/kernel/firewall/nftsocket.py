@@ -12,7 +12,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool
 from meshd.kernel.firewall.nftelements import SUBSYSTEM
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 
 NFT_MSG_NEWTABLE, NFT_MSG_GETTABLE, NFT_MSG_NEWGEN, NFT_MSG_GETGEN = 0, 1, 15, 16
 NFTA_TABLE_NAME, NFTA_GEN_ID = 1, 1
@@ -29,7 +29,7 @@ def fits_one_batch(messages: Sequence[bytes]) -> bool:
 class NftSocket:
     """The connection that all of meshd's tables share. Methods block; use one thread at a time."""
 
-    def __init__(self, echoes: Echoes) -> None:
+    def __init__(self, echoes: OwnEvents) -> None:
         self._echoes = echoes
         self._netlink: netlink.Netlink | None = None
         self._expected: int | None = None  # the generation, unless another program has committed a change

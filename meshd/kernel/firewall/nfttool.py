@@ -8,7 +8,7 @@ import subprocess
 from typing import Any
 
 from meshd.errors import KernelError
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 
 NFT_TIMEOUT_S = 60.0  # for one run; 90,000 elements (10,000 local endpoints) take 2 s on an idle core
 
@@ -16,7 +16,11 @@ _SBIN = "/usr/sbin:/sbin"
 
 
 def run(
-    echoes: Echoes, arguments: list[str], script: str = "", *, about: str = "the firewall was left as it was"
+    echoes: OwnEvents,
+    arguments: list[str],
+    script: str = "",
+    *,
+    about: str = "the firewall was left as it was",
 ) -> str:
     """Run nft, and return its output. Raises KernelError with ``about`` and nft's message.
 

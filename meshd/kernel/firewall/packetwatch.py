@@ -21,7 +21,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, nftelements, nfttool
 from meshd.kernel.firewall.nft import Firewall
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.model import text_ip
 from meshd.plan.elements import PREFIX
 from meshd.plan.names import MARK
@@ -84,7 +84,7 @@ class Rule(NamedTuple):
     handle: int
 
 
-class Sight(NamedTuple):
+class FlowTrace(NamedTuple):
     """The result of tracing one flow."""
 
     # The keys of _STAGES and _BRIDGE_STAGES that its packets reached.
@@ -112,7 +112,7 @@ class Sight(NamedTuple):
 class PacketWatch:
     """The running traces of one namespace. Their tables' names start with ``table``."""
 
-    def __init__(self, firewall: Firewall, echoes: Echoes, table: str) -> None:
+    def __init__(self, firewall: Firewall, echoes: OwnEvents, table: str) -> None:
         self._firewall = firewall
         self._echoes = echoes
         self._table = table + SUFFIX
@@ -141,7 +141,7 @@ class PacketWatch:
             self.end(name)
             raise
 
-    def end(self, name: str) -> dict[str, Sight]:
+    def end(self, name: str) -> dict[str, FlowTrace]:
         """End a trace, and return the result for each flow. A trace that has already ended has no results.
 
         Raises KernelError if the events cannot be read. The trace's tables are deleted even then.
@@ -157,14 +157,14 @@ class PacketWatch:
                 self._firewall.run(self._no_table(name, self._families.pop(name, ())))
         return {flow: self._sight(trail, complete=complete) for flow, trail in trails.items()}
 
-    def _sight(self, trail: "_Trail", *, complete: bool) -> Sight:
+    def _sight(self, trail: "_Trail", *, complete: bool) -> FlowTrace:
         changed, changed_by, change = "", None, ""
         for rule in [*trail.matched][:RULES_READ_MAX]:
             text = self._rule(rule)
             if found := _CHANGES.search(_NO_STATEMENTS.sub("", text.partition("' in chain ")[0])):
                 changed, changed_by, change = text, rule, found[1].lower()
                 break
-        return Sight(
+        return FlowTrace(
             frozenset(trail.counts),
             self._rule(trail.drop) if trail.drop else "",
             trail.drop,

@@ -9,7 +9,7 @@ from typing import Any
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.host import remedies, verdicts
 from meshd.plan.host.remedies import SERVERS
 from meshd.plan.names import BRIDGE, MARK, NAME_PORT
@@ -19,7 +19,7 @@ COMMENT = f"{MARK}: queries"
 DROPS = "drops what containers ask this host"
 
 
-def allow(echoes: Echoes, *, write: bool) -> None:
+def allow(echoes: OwnEvents, *, write: bool) -> None:
     """Insert the accept rules where they are needed, or with ``write`` false remove them.
 
     Raises KernelError if a firewall still drops the queries. Its remedy has the commands to run."""
@@ -42,7 +42,7 @@ def allow(echoes: Echoes, *, write: bool) -> None:
 
 
 def _open(
-    echoes: Echoes, chain: dict[str, Any], neighbours: list[str], *, write: bool
+    echoes: OwnEvents, chain: dict[str, Any], neighbours: list[str], *, write: bool
 ) -> list[tuple[str, str]]:
     """Update one input chain. Return a description and a command for each family that it still drops."""
     place = ForwardChain(chain["family"], chain["table"], chain["name"])
@@ -111,6 +111,6 @@ def _queries(sender: foreign.Sender) -> Iterator[verdicts.Packet]:
         }
 
 
-def _change(echoes: Echoes, place: ForwardChain, lines: list[str]) -> None:
+def _change(echoes: OwnEvents, place: ForwardChain, lines: list[str]) -> None:
     if lines:
         nfttool.run(echoes, ["-f", "-"], "\n".join(lines) + "\n", about=f"chain {place} {DROPS}")

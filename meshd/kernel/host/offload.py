@@ -54,7 +54,7 @@ def read(any_socket: int, names: Iterable[str]) -> list[Device]:
     return [device for device in found if device is not None]
 
 
-def stack(seen: Iterable[linkdump.Seen], tops: Iterable[int]) -> list[str]:
+def stack(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -> list[str]:
     """Return the names of the devices ``tops`` and of all devices below them.
 
     Those are the ports of a bond or bridge, and the parent of a VLAN. Containers' ports are omitted.

@@ -19,7 +19,7 @@ from meshd.kernel.rows import addresses, hostroutes
 from meshd.kernel.rows.hostroutes import RTA_DST, RTA_OIF, RTA_PREFSRC, RTM_GETROUTE, RTMSG, RTN_UNICAST
 from meshd.plan import names
 from meshd.plan.host import ownaddress
-from meshd.plan.host.ownaddress import Held, Wanted
+from meshd.plan.host.ownaddress import AddressCriteria, Held
 
 INWARD = ("dummy", "vxlan")
 """Device kinds whose addresses other hosts cannot reach, such as kube-proxy's or another overlay's."""
@@ -44,7 +44,7 @@ class Underlay(msgspec.Struct, frozen=True):
     held: tuple[Held, ...] = ()
 
 
-def read_underlay(link: netlink.Netlink, wanted: Wanted, mark: str) -> Underlay:
+def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> Underlay:
     """Find the underlay. Raises KernelError, or ConfigError if this host has no usable address.
 
     ``mark`` is names.cluster_mark. Another cluster's networks count as the host's own.
@@ -96,7 +96,7 @@ def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -
     return frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size, len(answer)).get(RTA_PREFSRC)
 
 
-def _with_masters(name: str, devices: Mapping[int, linkdump.Seen]) -> set[int]:
+def _with_masters(name: str, devices: Mapping[int, linkdump.LinkInfo]) -> set[int]:
     """Return the ifindexes of a device and of any bridge or bond above it, which would hold its address.
 
     ``name`` may be an alternative name.
@@ -111,7 +111,10 @@ def _with_masters(name: str, devices: Mapping[int, linkdump.Seen]) -> set[int]:
 
 
 def _told(
-    held: Iterable[addresses.Seen], devices: Mapping[int, linkdump.Seen], ours: set[int], here: set[int]
+    held: Iterable[addresses.AddressInfo],
+    devices: Mapping[int, linkdump.LinkInfo],
+    ours: set[int],
+    here: set[int],
 ) -> list[Held]:
     """Describe each address for ownaddress.choose."""
     bridged = {seen.master for seen in devices.values() if seen.kind not in ("veth", "tun", "vxlan")}
@@ -135,7 +138,7 @@ def _told(
     ]
 
 
-def _own_prefixes(routes: Iterable[hostroutes.Seen], excluded: set[int]) -> tuple[str, ...]:
+def _own_prefixes(routes: Iterable[hostroutes.RouteInfo], excluded: set[int]) -> tuple[str, ...]:
     """Return the prefixes that the host itself routes, excluding meshd's networks."""
     networks = {
         ipaddress.ip_network((route.ip, route.prefix), strict=False)

@@ -37,7 +37,7 @@ RowNote = tuple[str, bool, int, bytes, Lead]
 """(kind of entry, True if added or False if deleted, ifindex, MAC or IP address, the entry's value)."""
 
 
-class Echoes:
+class OwnEvents:
     """Notes of our own changes whose events have not been read yet."""
 
     def __init__(self) -> None:

@@ -25,11 +25,11 @@ from meshd.errors import KernelError
 from meshd.kernel.devices import linkdump
 from meshd.kernel.firewall import forwardaccepts, nft
 from meshd.kernel.netlink import eventfilter, frames, netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses, hostroutes, rows
 from meshd.kernel.wireguard import barrier
 from meshd.plan import names
-from meshd.plan.changes.rowevents import RowKey, Told
+from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.objects import FdbTarget, Link, NeighKey
 
 NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # event socket: holds 100,000 events
@@ -66,7 +66,7 @@ class KernelEvent(msgspec.Struct, frozen=True):
     # For an FDB or neighbour event, the entry's key.
     row: RowKey | None = None
     # For an FDB or neighbour event, the entry's new value.
-    told: Told | None = None
+    told: EntryEvent | None = None
 
     @property
     def overrun(self) -> bool:
@@ -93,7 +93,7 @@ class Watch:
 
     def __init__(
         self,
-        echoes: Echoes,
+        echoes: OwnEvents,
         *,
         own: bool = False,
         receive_bytes: int = NETLINK_RCVBUF_BYTES,
@@ -138,7 +138,7 @@ class Watch:
             sock.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, group)
         self._epoll.register(sock, select.EPOLLIN)
 
-    def _know(self, devices: Iterable[linkdump.Seen]) -> None:
+    def _know(self, devices: Iterable[linkdump.LinkInfo]) -> None:
         self._devices = {seen.ifindex: seen for seen in devices}
         self._ours = {index for index, seen in self._devices.items() if names.is_ours(seen.name)}
 
@@ -260,7 +260,9 @@ class Watch:
         mine = noted or self._echoes.is_port(port_id)
         mine = mine or (not put and self._echoes.leaving(name))
         key = rows.fdb_key(row, name) if fdb else NeighKey(name, row.dst or b"")
-        told = Told(gone=True) if not put else Told(self._says(row), bridge=self._name(row.master))
+        told = (
+            EntryEvent(gone=True) if not put else EntryEvent(self._says(row), bridge=self._name(row.master))
+        )
         index = row.ifindex if row.ifindex in self._ours else row.master
         return KernelEvent("fdb" if fdb else "neighbour", index, self._name(index), not put, mine, key, told)
 
@@ -305,12 +307,12 @@ class Watch:
         noted = self._echoes.take_device(seen.name, state)
         return KernelEvent("link", seen.ifindex, seen.name, gone, noted or mine)
 
-    def _visible(self, seen: linkdump.Seen) -> object:
+    def _visible(self, seen: linkdump.LinkInfo) -> object:
         """Return the properties of a device that can differ from the desired state."""
         plain = (seen.name, seen.up, seen.mtu, seen.mac, seen.master)
         return plain, self._link_of(seen)
 
-    def _link_of(self, seen: linkdump.Seen) -> Link | None:
+    def _link_of(self, seen: linkdump.LinkInfo) -> Link | None:
         return linkdump.to_link(seen, self._name(seen.master) or None, self._name(seen.peer) or None)
 
     def _nftables(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
@@ -337,7 +339,7 @@ class Watch:
         return seen.name if seen else ""
 
 
-def _read_devices(link: netlink.Netlink) -> list[linkdump.Seen]:
+def _read_devices(link: netlink.Netlink) -> list[linkdump.LinkInfo]:
     try:
         return linkdump.read(link)
     finally:

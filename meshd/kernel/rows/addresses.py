@@ -63,7 +63,7 @@ def dump_request(family: int = socket.AF_UNSPEC, *, nsid: int | None = None) -> 
     return frames.request(RTM_GETADDR, 0, _IFADDRMSG.pack(family, 0, 0, 0, 0) + there)
 
 
-class Seen(NamedTuple):
+class AddressInfo(NamedTuple):
     """An address as the kernel reports it."""
 
     ifindex: int
@@ -75,7 +75,7 @@ class Seen(NamedTuple):
     protocol: int | None
 
 
-def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[Seen]:
+def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[AddressInfo]:
     """Read the addresses of all devices; see linkdump.read. Raises KernelError."""
     return [*dict.fromkeys(parse(link.dump(dump_request(family), settled=False)))]
 
@@ -96,12 +96,12 @@ def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, i
     return found if found and reports_protocols(read(link)) else []
 
 
-def reports_protocols(everything: Iterable[Seen]) -> bool:
+def reports_protocols(everything: Iterable[AddressInfo]) -> bool:
     """Return whether the kernel reports who added an address, judging by all addresses of the namespace."""
     return any(seen.protocol is not None for seen in everything)
 
 
-def parse(chunks: Iterable[bytes]) -> list[Seen]:
+def parse(chunks: Iterable[bytes]) -> list[AddressInfo]:
     """Parse the buffers of an address dump."""
     return [
         parse_event(chunk, start, end)
@@ -111,7 +111,7 @@ def parse(chunks: Iterable[bytes]) -> list[Seen]:
     ]
 
 
-def parse_event(chunk: bytes, start: int, end: int) -> Seen:
+def parse_event(chunk: bytes, start: int, end: int) -> AddressInfo:
     """Parse one address message, including its header."""
     _, prefix, flags, scope, index = _IFADDRMSG.unpack_from(chunk, start + frames.HEADER_BYTES)
     found = frames.attributes(chunk, start + frames.HEADER_BYTES + _IFADDRMSG.size, end)
@@ -119,4 +119,4 @@ def parse_event(chunk: bytes, start: int, end: int) -> Seen:
     if IFA_FLAGS in found:
         (flags,) = _U32.unpack(found[IFA_FLAGS])
     protocol = found[IFA_PROTO][0] if IFA_PROTO in found else None
-    return Seen(index, ip, prefix, scope, flags, protocol)
+    return AddressInfo(index, ip, prefix, scope, flags, protocol)

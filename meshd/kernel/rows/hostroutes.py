@@ -73,7 +73,7 @@ def parse_event(chunk: bytes, start: int, end: int) -> int:
     return int.from_bytes(frames.attributes(chunk, at + RTMSG.size, end).get(RTA_OIF, b""), sys.byteorder)
 
 
-class Seen(NamedTuple):
+class RouteInfo(NamedTuple):
     """A unicast route as the kernel reports it."""
 
     # The destination; the unspecified address for a default route.
@@ -89,7 +89,9 @@ class Seen(NamedTuple):
     protocol: int
 
 
-def read(link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protocol: int = 0) -> list[Seen]:
+def read(
+    link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protocol: int = 0
+) -> list[RouteInfo]:
     """Read an address family's routes. A ``table`` or ``protocol`` of 0 selects all. Raises KernelError."""
     try:
         return parse(link.dump(dump_request(family, table, protocol)), table)
@@ -99,9 +101,9 @@ def read(link: netlink.Netlink, family: int, table: int = RT_TABLE_MAIN, protoco
         return []
 
 
-def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[Seen]:
+def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]:
     """Parse the unicast routes in a dump, from the table ``only`` or, if that is 0, from all tables."""
-    found: list[Seen] = []
+    found: list[RouteInfo] = []
     for (family, prefix, _, _, table, protocol, _, kind, _), said in frames.parse(
         chunks, RTM_NEWROUTE, RTMSG
     ):
@@ -109,7 +111,7 @@ def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[Seen]:
             ip = said.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
             via, source = said.get(RTA_GATEWAY, b""), said.get(RTA_PREFSRC, b"")
             metric = _number(said, RTA_PRIORITY, 0)
-            found.append(Seen(ip, prefix, tuple(_devices(said)), metric, via, source, protocol))
+            found.append(RouteInfo(ip, prefix, tuple(_devices(said)), metric, via, source, protocol))
     return found
 
 

@@ -20,7 +20,7 @@ class Messages(NamedTuple):
     pack: Callable[[Iterable[Any], Index], list[bytes]]
     # Packs many keys and values into one buffer. It returns None if they are not similar enough.
     run: RunPacker | None = None
-    # Lists the events that Echoes must expect. None if netlink identifies the originator of these events.
+    # Lists the events that OwnEvents must expect. None if netlink identifies the originator of these events.
     events: Callable[[Sequence[Any], Index], Iterable[RowNote]] | None = None
 
 

@@ -18,7 +18,7 @@ READING = "reading the rows of bridges and VXLAN devices"
 BROKE_OFF = "the list broke off"
 
 
-class Ahead:
+class Prefetch:
     """An FDB dump that starts on construction, in the current namespace.
 
     The VXLAN devices in ``by_mac`` are queried for each MAC instead, which is faster (bymac.py).

@@ -24,7 +24,7 @@ Replacing a bridge's FDB entry does not reset its flags, which has three consequ
   not undo that. Only writing it as a local MAC does.
 * In kernels from before September 2024, a static entry does not gain "extern_learn"
   (br_fdb_external_learn_add) and would not count as ours. It is therefore deleted first
-  (plan/changes/rowevents.py, made_anew).
+  (plan/changes/rowevents.py, recreated).
 """
 
 import functools

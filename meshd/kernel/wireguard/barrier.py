@@ -173,7 +173,7 @@ class Barrier:
         return frames.parse(self._netlink.dump(frames.request(request, 0, head)), answer, RTMSG)
 
 
-def _is_sink(seen: linkdump.Seen) -> bool:
+def _is_sink(seen: linkdump.LinkInfo) -> bool:
     return seen.kind == "veth" and linkdump.marked(seen)
 
 

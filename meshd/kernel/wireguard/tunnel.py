@@ -17,7 +17,7 @@ from meshd.kernel.wireguard.messages import InKernel
 from meshd.kernel.wireguard.requests import send
 from meshd.kernel.wireguard.userspace import InUserspace
 from meshd.plan.objects import Addr
-from meshd.plan.tunnel import ADDRESS, ENABLE_IPV6, WITHOUT_DEVICE, Device, Seen, Steps, Tunnel
+from meshd.plan.tunnel import ADDRESS, ENABLE_IPV6, WITHOUT_DEVICE, Device, Steps, Tunnel, TunnelState
 
 Kind = Literal["kernel", "wireguard-go", ""]
 """The WireGuard implementation that a host has, or "" for none."""
@@ -48,18 +48,18 @@ class Wireguard:
             return "wireguard-go"
         return "kernel" if self._in_kernel.exists() else ""
 
-    def look(self, want: Tunnel) -> Seen:
+    def look(self, want: Tunnel) -> TunnelState:
         """Read the current state of the tunnel that ``want`` describes. Raises KernelError."""
         seen = linkdump.get(self._netlink, want.name)
         index = 0 if seen is None else seen.ifindex
         routes = frozenset(self._barrier.present(want, index))
         if seen is None:
-            return Seen(None, routes)
+            return TunnelState(None, routes)
         held = addresses.read(self._netlink, socket.AF_INET6)
         if any(each.ifindex == index and each.ip == want.address for each in held):
             routes |= {ADDRESS}
         key, port, peers = self._wireguard(seen).read(want.name)
-        return Seen(Device(seen.alias, seen.mtu, key, port, seen.up, seen.master), routes, peers)
+        return TunnelState(Device(seen.alias, seen.mtu, key, port, seen.up, seen.master), routes, peers)
 
     def bar(self, want: Tunnel) -> None:
         """Install the parts of the routing barrier that need no WireGuard device. Raises KernelError."""
@@ -108,7 +108,7 @@ class Wireguard:
         self._delete(seen)
         self._barrier.remove(sink, prefix)
 
-    def _delete(self, seen: linkdump.Seen | None) -> None:
+    def _delete(self, seen: linkdump.LinkInfo | None) -> None:
         """Delete the device if it is a kernel WireGuard device with our mark."""
         if seen is not None and seen.kind == "wireguard" and linkdump.marked(seen):
             send(
@@ -132,7 +132,7 @@ class Wireguard:
         self._wireguard(seen).set_device(want.name, self._secret, device.port)
         send(self._netlink, [linkwrite.change(named, up=device.up)])
 
-    def _wireguard(self, seen: linkdump.Seen | None) -> InKernel | InUserspace:
+    def _wireguard(self, seen: linkdump.LinkInfo | None) -> InKernel | InUserspace:
         """Return the implementation behind a device. A missing device will be the kernel's."""
         return self._in_userspace if seen is not None and seen.kind == "tun" else self._in_kernel
 

@@ -16,7 +16,7 @@ from meshd.plan import names
 from meshd.plan.changes import kernels, kinds, ops
 from meshd.plan.changes.devices import differing, why_remake
 from meshd.plan.changes.ops import Op
-from meshd.plan.changes.rowevents import made_anew
+from meshd.plan.changes.rowevents import recreated
 from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTarget, Kernel, made_by_attach
 
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
@@ -178,7 +178,7 @@ def _rows(desired: Kernel, actual: Kernel, loss: _Loss) -> Iterator[Op]:
             if have is not None and have.nhid is not None:
                 by_nexthop[key] = target
             elif where == "master" and not target.local and key.mac in static:
-                yield from made_anew(ops.PutFdb(key, target))
+                yield from recreated(ops.PutFdb(key, target))
             elif have is not None and have.dst is not None and target.dst is not None:
                 yield ops.MoveFdb(key, target)
             else:

@@ -21,7 +21,7 @@ from meshd.plan.changes import kernels, kinds, ops, rowevents
 from meshd.plan.changes.diff import diff
 from meshd.plan.changes.findings import findings
 from meshd.plan.changes.flapping import Fights
-from meshd.plan.changes.rowevents import RowKey, Told
+from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.elements import Elements
 from meshd.plan.host.orphans import orphans
 from meshd.plan.part import (
@@ -29,7 +29,7 @@ from meshd.plan.part import (
     add_local,
     add_remote,
     add_service,
-    has_rival,
+    has_conflict,
     remote_rows,
     remove_local,
     remove_remote,
@@ -97,7 +97,7 @@ class KernelCache:
         self.withheld = not deletions and kernels.size(self._unwanted) > 0
         todo = diff(whole, found, deletions=deletions, gone=self._gone)
         held = self.fights.held(todo, found, now)
-        self.failed = {op: _fought_over(wait) for op, wait in held.items()}
+        self.failed = {op: _flapping(wait) for op, wait in held.items()}
         todo = [op for op in todo if op not in held]
         repairs: list[ops.Op] = []
         if todo and before != objects.Kernel():  # at start-up, no op counts as a repair
@@ -128,7 +128,7 @@ class KernelCache:
             read.neigh, have.neigh = have.neigh, whole.neigh
         kernels.let_go(read)
 
-    def touched(self, rows: Mapping[RowKey, Told], now: float) -> tuple[list[ops.Op], bool]:
+    def touched(self, rows: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[ops.Op], bool]:
         """Process events about FDB and neighbour entries that another program has changed.
 
         Returns the ops that repair the entries, and whether those ops are enough. If not, a full comparison
@@ -151,17 +151,17 @@ class KernelCache:
             else:
                 clear = False
         held = self.fights.held([*todo], self.have, now)
-        self.failed.update({op: _fought_over(wait) for op, wait in held.items()})
+        self.failed.update({op: _flapping(wait) for op, wait in held.items()})
         return [op for op in todo if op not in held], clear
 
     def repaired(self, repairs: Sequence[ops.Op], now: float) -> None:
         """Count the repairs that ``touched`` returned."""
         self.fights.note(repairs, self.have, now)
 
-    def _as_ours(self, key: RowKey, told: Told) -> tuple[RowKey, Told]:
+    def _as_ours(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
         """Treat an event that moves an endpoint's MAC to another port as a change of meshd's entry."""
         moved = None if told.gone else rowevents.moved_from(self._want.values(), key, told.bridge)
-        return (key, told) if moved is None else (moved, Told(bridge=told.bridge))
+        return (key, told) if moved is None else (moved, EntryEvent(bridge=told.bridge))
 
     def change(
         self,
@@ -403,7 +403,7 @@ class KernelCache:
             endpoint = view.endpoints.get(id_)
             if endpoint is not None and endpoint.network != network_id:
                 endpoint = None
-            if has_rival(part, id_, endpoint):
+            if has_conflict(part, id_, endpoint):
                 return False
             if id_ in part.services or id_ in view.services:
                 kernels.join(touched, remove_service(part, id_))
@@ -446,7 +446,7 @@ class KernelCache:
             if id_ in part.local:
                 remove_local(part, id_)
             if endpoint is not None:
-                if has_rival(part, id_, endpoint):
+                if has_conflict(part, id_, endpoint):
                     return False  # it conflicts with another endpoint of the same change
                 add_local(part, id_, endpoint)
                 kernels.join(after, desired.add_end(part, view, id_, endpoint, network))
@@ -563,7 +563,7 @@ def _adapts(op: ops.Op, before: objects.Kernel) -> bool:
     )
 
 
-def _fought_over(wait: float) -> KernelError:
+def _flapping(wait: float) -> KernelError:
     return KernelError(f"{kinds.FOUGHT_OVER}; tried again in {wait:.0f} s")
 
 

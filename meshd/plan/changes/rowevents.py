@@ -11,7 +11,7 @@ from meshd.plan.part import Part
 RowKey = FdbKey | NeighKey
 
 
-class Told(msgspec.Struct, frozen=True):
+class EntryEvent(msgspec.Struct, frozen=True):
     """The kernel's report about an FDB or neighbour entry."""
 
     # A neighbour's MAC or an FDB entry's destination; None if the entry does not look like one of meshd's.
@@ -48,14 +48,14 @@ def moved_from(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None
     return None
 
 
-def put_right(op: PutFdb | PutNeigh, told: Told) -> list[PutFdb | DelFdb | PutNeigh]:
+def put_right(op: PutFdb | PutNeigh, told: EntryEvent) -> list[PutFdb | DelFdb | PutNeigh]:
     """Return the ops that take an entry from its reported state to the state in ``op``."""
     if isinstance(op, PutFdb) and op.key.where == "master" and not (op.value.local or told.gone):
-        return made_anew(op)
+        return recreated(op)
     return [op]
 
 
-def made_anew(op: PutFdb) -> list[PutFdb | DelFdb | PutNeigh]:
+def recreated(op: PutFdb) -> list[PutFdb | DelFdb | PutNeigh]:
     """Return the ops that recreate a bridge's FDB entry from scratch.
 
     Writing it as a local entry first moves it to this port, where it can be deleted. If it were simply

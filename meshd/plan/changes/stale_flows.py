@@ -20,7 +20,7 @@ IPV4_BYTES = 4
 LOOPBACK_V4 = 127
 
 
-class Tracked(NamedTuple):
+class ConntrackEntry(NamedTuple):
     """A conntrack entry. Addresses are packed."""
 
     protocol: int  # the IP protocol number
@@ -42,7 +42,7 @@ class Published(NamedTuple):
     port: int  # the port in the container
 
 
-class Doubt(NamedTuple):
+class FlowChanges(NamedTuple):
     """The changes that may have made conntrack entries outdated."""
 
     published: tuple[Published, ...] = ()  # newly published ports
@@ -50,7 +50,9 @@ class Doubt(NamedTuple):
     bare: frozenset[bytes] = frozenset()  # addresses whose packets may have left without masquerading
 
 
-def doubt(puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()) -> Doubt:
+def doubt(
+    puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()
+) -> FlowChanges:
     """Return the Doubt caused by adding the elements ``puts`` and deleting the elements ``gone``.
 
     ``have`` holds all current elements. Virtual addresses never count as released, because any endpoint may
@@ -63,12 +65,12 @@ def doubt(puts: Mapping[Element, bytes], gone: Iterable[Element], have: Containe
     ]
     given_up = {key_fields(of)[-1] for of in gone if of.set in PORT_ADDRESSES}
     if not given_up:
-        return Doubt(tuple(published))
+        return FlowChanges(tuple(published))
     vips = {ip for ip in given_up if virtual(ip) in have}
-    return Doubt(tuple(published), frozenset(given_up - vips - _addresses(puts)))
+    return FlowChanges(tuple(published), frozenset(given_up - vips - _addresses(puts)))
 
 
-def made_anew(whole: Mapping[Element, bytes]) -> Doubt:
+def recreated(whole: Mapping[Element, bytes]) -> FlowChanges:
     """Return the Doubt after the tables were missing, when connections may have bypassed NAT."""
     routed = {key_fields(of)[0] for of in whole if of.set in ROUTED}
     return doubt(whole, ())._replace(bare=frozenset(_addresses(whole) - routed))
@@ -88,7 +90,7 @@ def _leads(of: Element, value: bytes) -> tuple[bytes, int]:
     return ip, int.from_bytes(port, "big")
 
 
-def is_stale(tracked: Tracked, changed: Doubt, local: Set[bytes]) -> bool:
+def is_stale(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -> bool:
     """Return whether a conntrack entry must be deleted. ``local`` holds this host's addresses."""
     if tracked.src in changed.given_up or tracked.from_ in changed.given_up:
         return True

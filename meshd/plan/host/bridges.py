@@ -14,7 +14,7 @@ RESERVED = ("lo", "all", "default", ".", "..")
 """Names that the kernel reserves: the loopback device, and other entries in /proc/sys/net/ipv4/conf."""
 
 
-class Card(msgspec.Struct, frozen=True):
+class Nic(msgspec.Struct, frozen=True):
     """A network interface of this host."""
 
     name: str
@@ -77,7 +77,7 @@ def check_name(name: str) -> None:
         raise BadRequest(f"bridge: {name!r} is named as meshd names its own devices", "choose another name")
 
 
-def _faults(card: Card, above: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _faults(card: Nic, above: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield each reason why an interface cannot be a bridge port, with a hint."""
     name_another = "name a network card"
     if card.missing:
@@ -103,7 +103,7 @@ def _faults(card: Card, above: Sequence[str]) -> Iterator[tuple[str, str]]:
         yield "is down", "ip link set it up"
 
 
-def check_port(card: Card, bridge: str, above: Sequence[str] = ()) -> None:
+def check_port(card: Nic, bridge: str, above: Sequence[str] = ()) -> None:
     """Raise Conflict if an interface cannot be a bridge port. ``above`` lists its macvlans and ipvlans."""
     for words, hint in _faults(card, above):
         raise Conflict(f"{card.name} cannot be a port of {bridge}: it {words}; nothing was changed", hint)

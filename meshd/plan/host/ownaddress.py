@@ -47,7 +47,7 @@ class Held(NamedTuple):
         return ipaddress.ip_address(self.ip).is_loopback
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class AddressCriteria(msgspec.Struct, frozen=True):
     """The criteria for choosing the address."""
 
     bind: str | None = None  # the address or interface that the operator configured
@@ -67,7 +67,7 @@ class Wanted(msgspec.Struct, frozen=True):
             return b""
 
 
-def choose(wanted: Wanted, held: Sequence[Held], source: Source) -> bytes:
+def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> bytes:
     """Return the address to use. Raises ConfigError if none is available or the operator has to choose."""
     if wanted.address:
         if all(each.ip != wanted.address for each in held):
@@ -79,7 +79,7 @@ def choose(wanted: Wanted, held: Sequence[Held], source: Source) -> bytes:
         return _by_default_route(wanted, held) or wanted.before
     others = (*wanted.seeds, *wanted.peers)
     if here := [each for each in held if each.here]:
-        return _on_card(others, here, source)
+        return _on_nic(others, here, source)
     kind = f"IPv{family} address" if family else "address"
     if wanted.bind:
         raise ConfigError(f"gossip.bind: no interface {wanted.bind} of this host has any {kind}", SEE)
@@ -113,7 +113,7 @@ def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tupl
     return None
 
 
-def _by_default_route(wanted: Wanted, held: Sequence[Held]) -> bytes:
+def _by_default_route(wanted: AddressCriteria, held: Sequence[Held]) -> bytes:
     """Return the correct address if an earlier version chose the wrong one, and otherwise b"".
 
     Earlier versions used the default route's address even if the host had joined through another interface.
@@ -125,7 +125,7 @@ def _by_default_route(wanted: Wanted, held: Sequence[Held]) -> bytes:
     return found[1].ip if found else b""
 
 
-def _first(wanted: Wanted, held: Sequence[Held], source: Source, kind: str) -> bytes:
+def _first(wanted: AddressCriteria, held: Sequence[Held], source: Source, kind: str) -> bytes:
     """Choose the address of a host that no peer knows yet.
 
     In order of preference: its own address in the seed list, the source address towards another host, the
@@ -138,7 +138,7 @@ def _first(wanted: Wanted, held: Sequence[Held], source: Source, kind: str) -> b
         return way.ip
     offered = [each for each in held if each.lasting and each.outward]
     if len({each.card for each in offered}) == 1:
-        return _on_card((), offered, source)
+        return _on_nic((), offered, source)
     if not offered:
         raise ConfigError(f"gossip.bind: this host has no {kind} that others could reach", SEE)
     those = ", ".join(f"{ipaddress.ip_address(each.ip)} ({each.card})" for each in offered)
@@ -148,7 +148,7 @@ def _first(wanted: Wanted, held: Sequence[Held], source: Source, kind: str) -> b
     )
 
 
-def _on_card(others: Iterable[bytes], held: Sequence[Held], source: Source) -> bytes:
+def _on_nic(others: Iterable[bytes], held: Sequence[Held], source: Source) -> bytes:
     for _, way in _ways((*others, *ELSEWHERE), held, source, held[0].card):
         return way.ip
     return next((each.ip for each in held if each.lasting), held[0].ip)

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.state.networks.lan import is_routed, mode_of
 
 MODULES = {"macvlan": "CONFIG_MACVLAN", "ipvlan": "CONFIG_IPVLAN", "vlan": "CONFIG_VLAN_8021Q"}
@@ -14,7 +14,7 @@ FEATURES = {"macvlan": "macvlan", "ipvlan": "ipvlan", "vlan": "802.1Q VLAN devic
 """For each device kind, the kernel option that provides it (MODULES) and its display name (FEATURES)."""
 
 
-class Parent(Card, frozen=True):
+class Parent(Nic, frozen=True):
     """An interface that is to be the parent of endpoints."""
 
     up: bool = True
@@ -39,7 +39,7 @@ class Upper(NamedTuple):
         return f"{self.kind} {self.name}{' in another network namespace' if self.elsewhere else ''}"
 
 
-class Other(NamedTuple):
+class OtherNetwork(NamedTuple):
     """Another network that has endpoints on the same device of this host."""
 
     name: str
@@ -47,16 +47,16 @@ class Other(NamedTuple):
     mode: str
 
 
-class Asked(NamedTuple):
+class ParentRequest(NamedTuple):
     """A request to put an endpoint of a network on a parent."""
 
     network: Network
     parent: Parent
-    others: Sequence[Other]
+    others: Sequence[OtherNetwork]
     occupied: bool  # the parent already has an endpoint of this network
 
 
-def _other_mode(asked: Asked) -> str:
+def _other_mode(asked: ParentRequest) -> str:
     mine = (asked.network.driver, mode_of(asked.network))
     for other in asked.others:
         if (other.driver, other.mode) != mine or mine[1] == "passthru":
@@ -64,7 +64,7 @@ def _other_mode(asked: Asked) -> str:
     return ""
 
 
-def _elsewhere(asked: Asked) -> str:
+def _elsewhere(asked: ParentRequest) -> str:
     """Describe a mismatch between the network's subnets and the parent's LAN, or return "".
 
     A family is not checked if the parent has no address of that family.
@@ -80,7 +80,7 @@ def _elsewhere(asked: Asked) -> str:
     return ""
 
 
-def faults(asked: Asked) -> Iterator[tuple[str, str]]:
+def faults(asked: ParentRequest) -> Iterator[tuple[str, str]]:
     """Yield each reason why the parent cannot carry the network, with a hint."""
     parent, mtu = asked.parent, asked.network.mtu
     if parent.missing:
@@ -106,7 +106,7 @@ def faults(asked: Asked) -> Iterator[tuple[str, str]]:
         yield elsewhere, "use the LAN's own subnet; --opt check-subnet=no where the LAN carries both"
 
 
-def check(asked: Asked) -> None:
+def check(asked: ParentRequest) -> None:
     """Raise Conflict if the parent cannot carry the network."""
     for words, hint in faults(asked):
         raise Conflict(f"parent {asked.parent.name} of network {asked.network.name} {words}", hint)

@@ -63,7 +63,7 @@ class Full(Unavailable):
         self.usable = usable
 
 
-class Holding(msgspec.Struct, frozen=True):
+class FreeSpace(msgspec.Struct, frozen=True):
     """One host's free space in the automatic range."""
 
     owner: HostId
@@ -227,7 +227,7 @@ def _back(name: str) -> str:
 
 
 def _exhausted(
-    space: IndexSpace, book: GrantBook, others: list[Holding], name_of: Callable[[HostId], str]
+    space: IndexSpace, book: GrantBook, others: list[FreeSpace], name_of: Callable[[HostId], str]
 ) -> Unavailable:
     """Return an error that names the hosts with free addresses, or says that there are none."""
     if others:
@@ -246,7 +246,7 @@ def _exhausted(
     return Full(space.name, space.usable(*space.auto))
 
 
-def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[Holding]:
+def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
     """Count each owner's free indices in the automatic range. Sorted by most givable, then most free."""
     used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
     free: dict[HostId, int] = {}
@@ -256,7 +256,7 @@ def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[Holding]:
             part = _free(space, used, *space.auto_part(block.start, block.end))
             free[owner] = free.get(owner, 0) + part
             givable[owner] = givable.get(owner, 0) + (part if block.depth < GRANT_DEPTH_MAX else 0)
-    found = [Holding(owner, free[owner], givable[owner]) for owner in free]
+    found = [FreeSpace(owner, free[owner], givable[owner]) for owner in free]
     return sorted(found, key=lambda holding: (-holding.givable, -holding.free, holding.owner))
 
 

@@ -89,7 +89,7 @@ def block_size(book: GrantBook, space: IndexSpace, to: HostId, live: int) -> int
     return min(first << min(given, 64), power_below(pool))
 
 
-def hand_on(
+def transfer(
     book: GrantBook,
     space: IndexSpace,
     me: HostId,

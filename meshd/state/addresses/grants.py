@@ -91,7 +91,7 @@ def _well_formed(grant: Grant) -> bool:
     )
 
 
-class _Ground:
+class _AddressSpace:
     """One network's address space, with the grant that currently covers each index."""
 
     def __init__(self) -> None:
@@ -143,8 +143,8 @@ class GrantBook:
         self._grants: dict[GrantId, Grant] = {}
         self._children: dict[GrantId, list[GrantId]] = {}
         self._standing: dict[GrantId, _Standing] = {}
-        self._grounds: dict[NetworkId, _Ground] = {}
-        self._nothing = _Ground()  # stands in for a network without grants; never modified
+        self._grounds: dict[NetworkId, _AddressSpace] = {}
+        self._nothing = _AddressSpace()  # stands in for a network without grants; never modified
         self.invalid: dict[GrantId, str] = {}
         """Grants that are stored but have no effect, each with the reason."""
         self.confirmed: set[GrantId] = set()
@@ -203,7 +203,7 @@ class GrantBook:
             undecided.extend(self._children.get(key, ()))
 
     def _hold(self, key: GrantId, grant: Grant) -> None:
-        ground = self._grounds.setdefault(grant.network, _Ground())
+        ground = self._grounds.setdefault(grant.network, _AddressSpace())
         others = [self._grants[root] for root in ground.roots] if grant.opens else []
         rivals = [other for other in others if added_subnets.overlap(grant, other)]
         ground.hold(key, grant)
@@ -315,7 +315,7 @@ class GrantBook:
         roots = self._roots(network)
         return roots[-1] if roots else None
 
-    def _ground(self, network: NetworkId) -> _Ground:
+    def _ground(self, network: NetworkId) -> _AddressSpace:
         return self._grounds.get(network, self._nothing)
 
     def _roots(self, network: NetworkId) -> list[tuple[GrantId, Grant]]:

@@ -53,7 +53,7 @@ class NoRange(BadRequest):
     """No index has an address in all ranges of automatic choice."""
 
 
-class Placed(msgspec.Struct, frozen=True):
+class PlacedSubnet(msgspec.Struct, frozen=True):
     """A subnet and its position among the network's indices."""
 
     prefix: Prefix
@@ -88,7 +88,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
 
     network: bytes
     name: str
-    subnets: tuple[Placed, ...]  # at most one per family, IPv4 first; each covers the whole space
+    subnets: tuple[PlacedSubnet, ...]  # at most one per family, IPv4 first; each covers the whole space
     start: int
     size: int
     reserved: tuple[int, ...]  # the indices that are never allocated, sorted
@@ -166,7 +166,7 @@ class Layout(msgspec.Struct, frozen=True):
 
     network: bytes
     name: str
-    subnets: tuple[Placed, ...]
+    subnets: tuple[PlacedSubnet, ...]
     spaces: tuple[IndexSpace, ...]  # in the order in which addresses are allocated
     kept: dict[Ip, str]  # addresses that are never allocated, with the reason
     # By address size in bytes: the prefix length, if all subnets of that family have the same one.
@@ -196,7 +196,7 @@ class Layout(msgspec.Struct, frozen=True):
         Raises BadRequest if it has no subnet, a subnet is not in CIDR notation, two subnets share indices, or
         the automatic range is empty.
         """
-        subnets = tuple(Placed(_prefix(subnet), subnet.start) for subnet in network.subnets)
+        subnets = tuple(PlacedSubnet(_prefix(subnet), subnet.start) for subnet in network.subnets)
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
         kept, spaces = _kept(network), _spaces(network, subnets)
@@ -225,7 +225,7 @@ class Layout(msgspec.Struct, frozen=True):
         """Return the space that contains an index, or None."""
         return next((space for space in self.spaces if space.start <= index < space.end), None)
 
-    def _subnet_of(self, address: Ip) -> Placed:
+    def _subnet_of(self, address: Ip) -> PlacedSubnet:
         found = next((subnet for subnet in self.subnets if subnet.index(address) is not None), None)
         if found is None:
             raise BadRequest(
@@ -315,7 +315,7 @@ def room(prefix: Prefix, *, alone: bool) -> int:
     return 1 << (min(bits, V6_INDEX_BITS) if prefix.version == 6 and alone else bits)
 
 
-def _lengths(subnets: Sequence[Placed]) -> dict[int, int]:
+def _lengths(subnets: Sequence[PlacedSubnet]) -> dict[int, int]:
     found: dict[int, set[int]] = {}
     for subnet in subnets:
         found.setdefault(subnet.prefix.max_prefixlen // 8, set()).add(subnet.prefix.prefixlen)
@@ -329,7 +329,7 @@ def _prefix(subnet: Subnet) -> Prefix:
         raise BadRequest(f"subnet {subnet.cidr!r}: {error}") from None
 
 
-def _spaces(network: Network, subnets: Sequence[Placed]) -> list[tuple[Placed, ...]]:
+def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[PlacedSubnet, ...]]:
     """Return the subnets of each space. Raises BadRequest if spaces overlap.
 
     Each IPv4 subnet forms a space with the IPv6 subnet that covers its indices, preferably one with the same
@@ -340,7 +340,7 @@ def _spaces(network: Network, subnets: Sequence[Placed]) -> list[tuple[Placed, .
     """
     four = [subnet for subnet in subnets if subnet.prefix.version == 4]
     six = [subnet for subnet in subnets if subnet.prefix.version == 6]
-    found: list[tuple[Placed, ...]] = []
+    found: list[tuple[PlacedSubnet, ...]] = []
     for subnet in subnets:
         if subnet in four:
             covering = [each for each in six if each.start <= subnet.start and subnet.end <= each.end]
@@ -364,12 +364,12 @@ def _spaces(network: Network, subnets: Sequence[Placed]) -> list[tuple[Placed, .
     return found
 
 
-def _turned(network: Network, spaces: Sequence[tuple[Placed, ...]]) -> dict[Placed, Placed]:
+def _turned(network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]) -> dict[PlacedSubnet, PlacedSubnet]:
     """Rotate each IPv6 subnet that has an ``--ip-range``, so that it starts where the IPv4 range does."""
     four = msgspec.structs.replace(
         network, ip_range=tuple(text for text in network.ip_range if ":" not in text)
     )
-    turned: dict[Placed, Placed] = {}
+    turned: dict[PlacedSubnet, PlacedSubnet] = {}
     for text in network.ip_range:
         inner = _prefix(Subnet(text, ""))
         for of in spaces:
@@ -381,21 +381,21 @@ def _turned(network: Network, spaces: Sequence[tuple[Placed, ...]]) -> dict[Plac
     return turned
 
 
-def _within(subnet: Placed, other: Placed) -> bool:
+def _within(subnet: PlacedSubnet, other: PlacedSubnet) -> bool:
     """Return whether all addresses of ``subnet`` are also in ``other``, with the same indices."""
     return other.index(subnet.prefix.network_address) == subnet.start and subnet.end <= other.end
 
 
-def _size(of: Sequence[Placed]) -> int:
+def _size(of: Sequence[PlacedSubnet]) -> int:
     return room(of[0].prefix, alone=len(of) == 1)
 
 
 def _space(
     network_id: bytes,
     network: Network,
-    subnets: Sequence[Placed],
+    subnets: Sequence[PlacedSubnet],
     kept: Mapping[Ip, str],
-    of: tuple[Placed, ...],
+    of: tuple[PlacedSubnet, ...],
 ) -> IndexSpace:
     start, size = of[0].start, _size(of)
     why = _reservations(subnets, kept, of, start, size)
@@ -419,7 +419,7 @@ def _kept(network: Network) -> dict[Ip, str]:
 
 
 def _reservations(
-    subnets: Sequence[Placed], kept: Mapping[Ip, str], of: Sequence[Placed], start: int, size: int
+    subnets: Sequence[PlacedSubnet], kept: Mapping[Ip, str], of: Sequence[PlacedSubnet], start: int, size: int
 ) -> dict[int, str]:
     """Return the indices that are never allocated, each with the reason."""
     own = [subnet.index(subnet.prefix.network_address) for subnet in of]
@@ -434,7 +434,7 @@ def _reservations(
     return why
 
 
-def _auto(network: Network, of: Sequence[Placed], start: int, size: int) -> tuple[int, int]:
+def _auto(network: Network, of: Sequence[PlacedSubnet], start: int, size: int) -> tuple[int, int]:
     """Return the indices in every ``--ip-range``. Prefixes nest or are disjoint, so they form one range."""
     low, high = start, start + size
     for text in network.ip_range:

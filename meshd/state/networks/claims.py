@@ -6,12 +6,12 @@ This keeps creating a network equally fast among thousands of them.
 from collections.abc import Hashable, Iterable, Iterator
 
 from meshd.model import Network, NetworkId
-from meshd.state.indexed import Filed
+from meshd.state.indexed import IndexedDict
 from meshd.state.networks.lan import own_lan, parent_of
-from meshd.state.networks.prefixes import Prefixes, Taken, prefix_taken
+from meshd.state.networks.prefixes import Prefixes, UsedPrefix, prefix_taken
 
 
-class Claims(Filed[NetworkId, Network]):
+class Claims(IndexedDict[NetworkId, Network]):
     """All live networks, including those that this host cannot use.
 
     Subnets on a named parent are indexed separately, because LANs behind different parents may use the same
@@ -68,7 +68,7 @@ class Claims(Filed[NetworkId, Network]):
         return [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
 
 
-def _prefixes(network: Network) -> Iterator[Taken]:
+def _prefixes(network: Network) -> Iterator[UsedPrefix]:
     for subnet in network.subnets:
         taken = prefix_taken(subnet.cidr, f"network {network.name} ({subnet.cidr})")
         if taken is not None:

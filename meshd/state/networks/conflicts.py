@@ -13,7 +13,7 @@ from meshd.state.networks.lan import LAN_DRIVERS, parent_of, vlan_of
 from meshd.state.networks.prefixes import prefix_taken
 
 
-class Rivals(NamedTuple):
+class NetworkConflict(NamedTuple):
     """Two networks that conflict."""
 
     one: NetworkId
@@ -21,7 +21,7 @@ class Rivals(NamedTuple):
     shared: str  # the resource that both use, such as ``vni 7`` or ``10.1.0.0/25``
 
 
-def rivals(networks: Mapping[NetworkId, Network]) -> list[Rivals]:
+def rivals(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict]:
     """List conflicting networks, with at most one entry per pair and kind of conflict.
 
     macvlan and ipvlan networks are ignored, because hosts have no routes to them.
@@ -31,7 +31,7 @@ def rivals(networks: Mapping[NetworkId, Network]) -> list[Rivals]:
     return [*_same_vni(routed), *_same_addresses(subnets)]
 
 
-def lan_rivals(networks: Mapping[NetworkId, Network]) -> list[Rivals]:
+def lan_conflicts(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict]:
     """List the macvlan and ipvlan networks that allocate the same addresses on one LAN.
 
     Different parents count as different LANs. A network without a configured parent may be on any LAN that is
@@ -56,14 +56,14 @@ def _given(id_: NetworkId, network: Network) -> Iterator[str]:
             yield f"{subnet.address(start)}/{subnet.prefix.max_prefixlen - (end - start - 1).bit_length()}"
 
 
-def _same_vni(networks: Mapping[NetworkId, Network]) -> Iterator[Rivals]:
+def _same_vni(networks: Mapping[NetworkId, Network]) -> Iterator[NetworkConflict]:
     first: dict[int, NetworkId] = {}
     for id_, network in networks.items():
         if network.driver == "overlay" and first.setdefault(network.vni, id_) != id_:
-            yield Rivals(first[network.vni], id_, f"vni {network.vni}")
+            yield NetworkConflict(first[network.vni], id_, f"vni {network.vni}")
 
 
-def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[Rivals]:
+def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[NetworkConflict]:
     """Yield networks with overlapping prefixes. Sorting puts a prefix after any that contains it."""
     subnets = []
     for id_, text in prefixes:
@@ -78,4 +78,4 @@ def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[Rival
             around = id_, prefix
         elif around[0] != id_ and (around[0], id_) not in told:
             told.add((around[0], id_))
-            yield Rivals(around[0], id_, str(prefix))
+            yield NetworkConflict(around[0], id_, str(prefix))

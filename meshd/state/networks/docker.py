@@ -23,7 +23,7 @@ OWN_KEYS = ("driver", "parent", "mode", *MTU_KEYS, "vni", "host-access", "broadc
 """The keys that ``docker network create -o`` accepts besides OPTIONS in state/networks/request.py."""
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class CreateArguments(msgspec.Struct, frozen=True):
     """The arguments of ``docker network create``."""
 
     docker_id: str
@@ -44,7 +44,7 @@ def filed_under(docker_id: str) -> bytes:
     return hashlib.blake2b(docker_id.encode(), digest_size=ID_BYTES).digest()
 
 
-def read(wanted: Wanted) -> NetworkRequest:
+def read(wanted: CreateArguments) -> NetworkRequest:
     """Convert Docker's arguments to a NetworkRequest. Raises BadRequest, naming the invalid option."""
     options = dict(wanted.options)
     unknown = sorted(options.keys() - {*OWN_KEYS, *OPTIONS})
@@ -92,7 +92,7 @@ def _number(key: str, value: str) -> int:
     return int(value)
 
 
-def check_fit(facts: Network, wanted: Wanted) -> None:
+def check_fit(facts: Network, wanted: CreateArguments) -> None:
     """Raise Conflict if a network differs from Docker's idea of it.
 
     Containers would otherwise get wrong addresses or routes.

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from meshd.state.addresses.layout import Prefix
 
 
-class Taken(NamedTuple):
+class UsedPrefix(NamedTuple):
     """A prefix that is in use."""
 
     prefix: Prefix
@@ -24,8 +24,8 @@ class Taken(NamedTuple):
 class Prefixes:
     """A set of used prefixes of both families. A prefix may have several users."""
 
-    def __init__(self, taken: Iterable[Taken] = ()) -> None:
-        self._users: dict[Prefix, list[Taken]] = {}
+    def __init__(self, taken: Iterable[UsedPrefix] = ()) -> None:
+        self._users: dict[Prefix, list[UsedPrefix]] = {}
         self._at: dict[tuple[int, int, int], Prefix] = {}  # by version, first address and length
         self._first: dict[int, list[tuple[int, int]]] = {4: [], 6: []}  # first addresses and lengths, sorted
         self._lengths: dict[int, Counter[int]] = {4: Counter(), 6: Counter()}
@@ -35,7 +35,7 @@ class Prefixes:
         for each in taken:
             self.add(each)
 
-    def add(self, taken: Taken) -> None:
+    def add(self, taken: UsedPrefix) -> None:
         """Mark a prefix as used."""
         prefix = taken.prefix
         users = self._users.setdefault(prefix, [])
@@ -47,7 +47,7 @@ class Prefixes:
             self._lengths[prefix.version][length] += 1
             _cover(self._stretches[prefix.version], first, first + prefix.num_addresses)
 
-    def remove(self, taken: Taken) -> None:
+    def remove(self, taken: UsedPrefix) -> None:
         """Undo ``add``."""
         prefix = taken.prefix
         users = self._users[prefix]
@@ -62,7 +62,7 @@ class Prefixes:
                 del lengths[length]
             self._removed.add(prefix.version)
 
-    def meeting(self, prefix: Prefix) -> Taken | None:
+    def meeting(self, prefix: Prefix) -> UsedPrefix | None:
         """Return a used prefix that overlaps ``prefix``: the largest around it, or the first inside it."""
         version, first, bits = prefix.version, int(prefix.network_address), prefix.max_prefixlen
         for length in sorted(self._lengths[version]):
@@ -77,7 +77,7 @@ class Prefixes:
             return self._users[self._at[version, *firsts[at]]][0]
         return None
 
-    def free_from(self, taken: Taken) -> int:
+    def free_from(self, taken: UsedPrefix) -> int:
         """Return the first unused address after ``taken``, which must be in this set."""
         version, first = taken.prefix.version, int(taken.prefix.network_address)
         if version in self._removed:
@@ -108,21 +108,21 @@ def free_from(prefix: Prefix, taken: Iterable[Prefixes]) -> int | None:
     return max((some.free_from(found) for some, found in met), default=None)
 
 
-def meeting(prefix: Prefix, taken: Iterable[Prefixes]) -> Taken | None:
+def meeting(prefix: Prefix, taken: Iterable[Prefixes]) -> UsedPrefix | None:
     """Return a prefix from any of these sets that overlaps ``prefix``, or None."""
     return next(filter(None, (some.meeting(prefix) for some in taken)), None)
 
 
-def prefix_taken(text: str, what: str) -> Taken | None:
+def prefix_taken(text: str, what: str) -> UsedPrefix | None:
     """Parse a prefix that a peer published. Returns None for a default route or invalid text.
 
     A peer's mistake must not stop this host from creating networks.
     """
     prefix = _prefix(text)
-    return Taken(prefix, what) if prefix is not None and prefix.prefixlen else None
+    return UsedPrefix(prefix, what) if prefix is not None and prefix.prefixlen else None
 
 
-def routes_taken(routes: Sequence[str], whose: str) -> list[Taken]:
+def routes_taken(routes: Sequence[str], whose: str) -> list[UsedPrefix]:
     """Parse a host's routes. ``whose`` names the host in error messages."""
     found = (prefix_taken(route, f"route {route} of {whose}") for route in routes)
     return [taken for taken in found if taken is not None]

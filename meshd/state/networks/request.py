@@ -26,7 +26,7 @@ from meshd.state.networks.lan import (
 )
 from meshd.state.networks.pools import default_v4, default_v6
 from meshd.state.networks.prefixes import Prefixes, routes_taken
-from meshd.state.networks.subnets import Wanted, check_free, lay_out, parse_subnets
+from meshd.state.networks.subnets import AddressSettings, check_free, lay_out, parse_subnets
 
 LABELS_MAX = 64  # per network; the same limit applies to options
 LABEL_KEY_MAX_CHARS = 255
@@ -174,7 +174,7 @@ def plan_network(
         host_access=request.host_access,
         broadcast=request.broadcast or (request.driver == "overlay" and needs_broadcast(options)),
     )
-    wanted = Wanted(request.subnets, request.gateways, request.ip_range, request.exclude)
+    wanted = AddressSettings(request.subnets, request.gateways, request.ip_range, request.exclude)
     return lay_out(network_id, network, prefixes, wanted)
 
 

@@ -15,7 +15,7 @@ from meshd.state.addresses.layout import (
     Ip,
     Layout,
     NoRange,
-    Placed,
+    PlacedSubnet,
     Prefix,
     parse_address,
     room,
@@ -29,7 +29,7 @@ EXCLUDE_MAX = 256  # --exclude addresses of one network
 OTHER_GATEWAY = "choose an address between the first and the last of the subnet, or leave --gateway out"
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class AddressSettings(msgspec.Struct, frozen=True):
     """The address settings of a request, as unparsed text."""
 
     subnets: tuple[str, ...] = ()
@@ -102,7 +102,9 @@ def check_free(
             raise Conflict(f"subnet {prefix} overlaps {found.what}", hint)
 
 
-def lay_out(network_id: bytes, network: Network, prefixes: Sequence[Prefix], wanted: Wanted) -> Network:
+def lay_out(
+    network_id: bytes, network: Network, prefixes: Sequence[Prefix], wanted: AddressSettings
+) -> Network:
     """Return ``network`` with its subnets, gateways, ranges and exclusions set. Raises BadRequest."""
     placed = _place(prefixes)
     excluded = _excluded(prefixes, wanted.exclude)
@@ -144,7 +146,7 @@ def _check_vips(network: Network, gateways: Mapping[Prefix, Ip]) -> None:
             )
 
 
-def _place(prefixes: Sequence[Prefix]) -> list[Placed]:
+def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
     """Choose the first index of each subnet of a new network. Raises BadRequest.
 
     Spaces are consecutive, each aligned to its size. The n-th IPv6 subnet is paired with the n-th IPv4
@@ -156,15 +158,15 @@ def _place(prefixes: Sequence[Prefix]) -> list[Placed]:
             f"{len(six)} IPv6 subnets for {len(four)} IPv4 ones: an endpoint has an address of each family",
             "give as many IPv4 subnets, or fewer IPv6 ones",
         )
-    placed: list[Placed] = []
+    placed: list[PlacedSubnet] = []
     end = 0
     for number, first in enumerate(four or six):
         size = room(first, alone=not (four and six))
         start = -(-end // size) * size
         end = start + size
-        placed.append(Placed(first, start))
+        placed.append(PlacedSubnet(first, start))
         if four and number < len(six):
-            placed.append(Placed(six[number], start))
+            placed.append(PlacedSubnet(six[number], start))
         if four and six:
             last = next(of for of in reversed(placed) if of.prefix.version == 6)
             if last.end < end:

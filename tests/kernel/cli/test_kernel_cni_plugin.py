@@ -201,7 +201,7 @@ def test_a_refusal_is_told_in_the_kernels_words_and_the_add_taken_back(runtime, 
 
 
 def test_an_add_looks_again_and_for_sockets_when_the_daemon_asks(runtime):
-    assert runtime("ADD", records.look_again(), records.whose([1]), DONE) == (0, {"ips": []})
+    assert runtime("ADD", records.recheck(), records.whose([1]), DONE) == (0, {"ips": []})
     assert [(call.turn, call.looks) for call in runtime.calls] == [(1, True), (2, True), (2, False)]
 
 

@@ -18,7 +18,7 @@ from meshd.model import Bridge
 from meshd.plan import names
 from meshd.plan.changes.ops import PutLink
 from meshd.plan.host.bridges import Move, lan_link
-from meshd.plan.host.ownaddress import Wanted
+from meshd.plan.host.ownaddress import AddressCriteria
 
 MARK, BRIDGE_ID = "0badcafe", bytes(range(16))
 OWN_MAC = names.lan_bridge_mac(BRIDGE_ID)
@@ -284,12 +284,12 @@ def test_what_is_on_the_operators_bridge_is_neither_ours_nor_foreign(host):
     found = host.kernel.dump(MARK)
     assert (found.foreign, found.ours.addrs, found.ours.neigh, found.ours.fdb) == ([], {}, {}, {})
     assert set(found.ours.links) == {"br0"}
-    assert "192.0.2.0/24" in host.kernel.underlay(Wanted("192.0.2.1"), MARK).routes
+    assert "192.0.2.0/24" in host.kernel.underlay(AddressCriteria("192.0.2.1"), MARK).routes
 
 
 def test_a_device_of_another_name_is_named_by_labels_that_fit():
     things = [
-        configuration.Thing(
+        configuration.ConfigItem(
             configuration.NEWADDR, (2, 24, 0, 0, 5), ((configuration.IFA_LABEL, label + b"\0"),)
         )
         for label in (b"eth0", b"eth0:web", b"odd", b"eth0:0123456789")

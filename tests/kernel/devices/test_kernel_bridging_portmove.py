@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from meshd import config
 from meshd.kernel.devices import bridging, configuration, portmove
-from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
+from meshd.plan.host.bridges import DeviceConfiguration, Move, Nic
 from tests.kernel.inplace import (
     DELADDR,
     DELROUTE,
@@ -97,7 +97,8 @@ def test_neighbours_are_told_as_far_as_the_batch_has_room(here, host, monkeypatc
 )
 def test_a_move_fits_while_its_messages_and_bytes_are_one_batch(count, size, fits):
     assert (
-        portmove.fits([configuration.Thing(NEWADDR, (2, 24, 0, 0, 5), ((3, bytes(size)),))] * count) == fits
+        portmove.fits([configuration.ConfigItem(NEWADDR, (2, 24, 0, 0, 5), ((3, bytes(size)),))] * count)
+        == fits
     )
 
 
@@ -222,13 +223,11 @@ def test_a_card_is_described_whole(here, host, monkeypatch, tmp_path):
     monkeypatch.setattr(bridging, "SYSFS", tmp_path)
     (tmp_path / "eth0/phy80211").mkdir(parents=True)
     here.ip("link set eth0 master br0 mtu 1400 alias uplink")
-    whole = Card(
-        "eth0", False, 5, "veth", "uplink", True, True, False, True, True, "br0", "bridge", 1400, MAC
-    )
+    whole = Nic("eth0", False, 5, "veth", "uplink", True, True, False, True, True, "br0", "bridge", 1400, MAC)
     assert (host.brief("eth0"), host.card("eth0")) == (whole, replace(whole, accept_ra=True))
     here.ip("link set far5 down")
     assert host.brief("eth0") == replace(whole, carrier=False)
-    assert host.brief("lo") == Card("lo", index=1, loopback=True, ethernet=False, mtu=65536, mac=bytes(6))
+    assert host.brief("lo") == Nic("lo", index=1, loopback=True, ethernet=False, mtu=65536, mac=bytes(6))
 
 
 def test_above_a_card_are_the_macvlans_and_ipvlans_that_stand_on_it(here, host):

@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from meshd.kernel.devices import configuration
-from meshd.kernel.devices.configuration import Device, Thing
+from meshd.kernel.devices.configuration import ConfigItem, Device
 from meshd.kernel.netlink import frames
 from tests.kernel.inplace import GETADDR, GETNEIGH, GETROUTE, NEWADDR, NEWNEIGH, NEWROUTE, card, refusal
 from tests.kernel.layout import ip
@@ -116,22 +116,22 @@ class Saying:
 
 
 def route(*attrs, family=2, table=254, protocol=3, flags=0):
-    return Thing(NEWROUTE, (family, 0, 0, 0, table, protocol, 0, 1, flags), attrs)
+    return ConfigItem(NEWROUTE, (family, 0, 0, 0, table, protocol, 0, 1, flags), attrs)
 
 
 def address(*attrs, family=10, flags=0):
-    return Thing(NEWADDR, (family, 64, flags, 0, 5), attrs)
+    return ConfigItem(NEWADDR, (family, 64, flags, 0, 5), attrs)
 
 
 ON_ETH0, NEIGHBOUR = (4, u32(5)), ((1, ip("10.1.0.4")),)
 PASSED_OVER = {
     "a cached route": route(ON_ETH0, flags=0x200),
     "a local route": route(ON_ETH0, table=255, protocol=2),
-    "another device's neighbour": Thing(NEWNEIGH, (2, 6, 0x82, 0, 1), NEIGHBOUR),
-    "an FDB row": Thing(NEWNEIGH, (7, 5, 0x82, 0, 1), NEIGHBOUR),
-    "a neighbour without address": Thing(NEWNEIGH, (2, 5, 0x80, 0, 1), ()),
-    "another device's nexthop": Thing(NEWNEXTHOP, (2, 0, 0, 0, 0), ((5, u32(6)),)),
-    "an FDB's nexthop": Thing(NEWNEXTHOP, (2, 0, 0, 0, 0), ((5, u32(5)), (11, b""))),
+    "another device's neighbour": ConfigItem(NEWNEIGH, (2, 6, 0x82, 0, 1), NEIGHBOUR),
+    "an FDB row": ConfigItem(NEWNEIGH, (7, 5, 0x82, 0, 1), NEIGHBOUR),
+    "a neighbour without address": ConfigItem(NEWNEIGH, (2, 5, 0x80, 0, 1), ()),
+    "another device's nexthop": ConfigItem(NEWNEXTHOP, (2, 0, 0, 0, 0), ((5, u32(6)),)),
+    "an FDB's nexthop": ConfigItem(NEWNEXTHOP, (2, 0, 0, 0, 0), ((5, u32(5)), (11, b""))),
 }
 
 
@@ -152,9 +152,9 @@ def test_a_route_is_read_without_flags_that_only_the_kernel_may_set_and_with_a_s
 
 
 def test_neighbours_and_nexthops_are_read_without_flags_that_only_the_kernel_may_set():
-    neighbour = Saying(Thing(NEWNEIGH, (2, 5, 0x80, 0xFF, 1), NEIGHBOUR))
-    nexthop = Saying(Thing(NEWNEXTHOP, (2, 253, 4, 0, 0xFF), ((5, u32(5)),)))
-    learnt = Saying(Thing(NEWNEIGH, (2, 5, 0x02, 0xFF, 1), NEIGHBOUR))
+    neighbour = Saying(ConfigItem(NEWNEIGH, (2, 5, 0x80, 0xFF, 1), NEIGHBOUR))
+    nexthop = Saying(ConfigItem(NEWNEXTHOP, (2, 253, 4, 0, 0xFF), ((5, u32(5)),)))
+    learnt = Saying(ConfigItem(NEWNEIGH, (2, 5, 0x02, 0xFF, 1), NEIGHBOUR))
     found = (
         configuration.read(neighbour, 5)
         + configuration.read(nexthop, 5)
@@ -221,7 +221,7 @@ def test_link_local_are_addresses_and_routes_of_fe80_10():
     assert local("fe80::1") + local("febf::1") == [True] * 4
     assert local("fec0::1") + local("fd80::1") == [False] * 4
     assert not configuration.is_link_local(route(family=10))
-    assert not configuration.is_link_local(Thing(NEWNEIGH, (10, 0, 0x80, 0, 1), ((1, ip("fe80::1")),)))
+    assert not configuration.is_link_local(ConfigItem(NEWNEIGH, (10, 0, 0x80, 0, 1), ((1, ip("fe80::1")),)))
 
 
 @pytest.mark.parametrize(
@@ -293,7 +293,8 @@ def test_learnt_neighbours_are_stale_on_another_device(here):
         f"fd01::1 {MAC} router STALE",
     ]
     told = {
-        state: Saying(Thing(NEWNEIGH, (2, 5, state, 0, 1), NEIGHBOUR)) for state in (0x01, 0x08, 0x10, 0x20)
+        state: Saying(ConfigItem(NEWNEIGH, (2, 5, state, 0, 1), NEIGHBOUR))
+        for state in (0x01, 0x08, 0x10, 0x20)
     }
     assert [state for state in told if configuration.neighbours(told[state], 5)] == [0x08, 0x10]
 

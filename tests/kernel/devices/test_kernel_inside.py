@@ -8,7 +8,7 @@ import struct
 import pytest
 
 from meshd.kernel.devices import inside, linkdump, shaping
-from meshd.kernel.devices.inside import Default, Route, Seen
+from meshd.kernel.devices.inside import ContainerState, Default, Route
 from meshd.kernel.netlink import frames
 from meshd.kernel.rows import addresses, hostroutes
 from meshd.model import Endpoint, Network, Subnet
@@ -26,7 +26,7 @@ def route(dst, via=None, metric=None):
 
 def there(ifindex=5, defaults=(), interfaces=None):
     found = tuple(Default(family, index, b"", metric) for family, index, metric in defaults)
-    return Seen(ifindex, b"", True, frozenset(), found, interfaces or {})
+    return ContainerState(ifindex, b"", True, frozenset(), found, interfaces or {})
 
 
 def carry_out(steps, host, box, index=0):

@@ -92,7 +92,9 @@ def test_a_kind_that_the_kernel_does_not_know_is_a_missing_feature(here, lan):
 def test_only_a_parents_own_ipv6_link_local_address_lets_it_solicit(here, monkeypatch, flags, solicits):
     held = [(1, "169.254.0.1", 253, 0), (1, "fd01::1", 0, 0), (6, "fe80::6", 253, 0)]
     held += [(1, "fe80::1", 253, each) for each in flags]
-    told = [addresses.Seen(index, ip(text), 16, scope, each, None) for index, text, scope, each in held]
+    told = [
+        addresses.AddressInfo(index, ip(text), 16, scope, each, None) for index, text, scope, each in held
+    ]
     monkeypatch.setattr(addresses, "read", lambda _link: told)
     parent = Lan(here.link, None).parent("lo")
     assert (parent.solicits, parent.addresses) == (

@@ -113,7 +113,7 @@ AS_PORT = (
 
 
 def seen(link, **differing):
-    plain = linkdump.Seen(
+    plain = linkdump.LinkInfo(
         5, link.name, link.alias, link.kind, True, link.mtu, link.mac or b"", 0, 0, linkdump.NOT_ELSEWHERE, True, b"",
         {}, None,
     )  # fmt: skip
@@ -183,7 +183,7 @@ def test_a_flag_that_the_kernel_does_not_have_is_not_missed():
     told = {at: b"\0" for field, at in linkdump.PORT_FLAGS.items() if field != "locked"}
     told[linkdump.PORT_FLAGS["neigh_suppress"]] = b"\1"
     for kind, wanted in (("vxlan", VXLAN_PORT), ("veth", Port(mcast_flood=False, bcast_flood=False))):
-        seen = linkdump.Seen(
+        seen = linkdump.LinkInfo(
             5, "mv01234567", "", kind, True, 1400, MAC, 4, 0, linkdump.NOT_ELSEWHERE, False, b"", {}, told
         )
         port = linkdump.to_link(seen, "mo01234567").port

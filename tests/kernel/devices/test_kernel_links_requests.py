@@ -12,7 +12,7 @@ from meshd.kernel.devices import links as module
 from meshd.kernel.devices.containers import ContainerDevices
 from meshd.kernel.devices.links import Links, PeerSpec
 from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan import names
 from meshd.plan.objects import Link, Port, Vxlan
 from tests.kernel.inplace import DELLINK, GETLINK, NEWLINK, card, kind_of, refusal
@@ -29,7 +29,7 @@ SHIM = Link("ms0", "macvlan", ALIAS, 1400, b"\12" * 6, parent="eth0", mode="priv
 
 @pytest.fixture
 def links(here):
-    here.echoes = Echoes()
+    here.echoes = OwnEvents()
     here.echoes.listens = True
     here.sysctl("ipv6/conf/default/addr_gen_mode", 0)
     for knob in ("route_localnet", "arp_ignore"):  # a namespace begins with the machine's
@@ -123,7 +123,7 @@ def test_a_port_of_another_bridge_is_moved_though_its_flags_are_right(here, link
     ],
 )
 def test_ipv6_is_spoken_of_only_where_the_device_will_have_it(has, mtu, kernel, down, told):
-    before = linkdump.Seen(5, "mo0", ALIAS, "bridge", True, 1000, b"", 0, 0, -2, has, b"", {}, None)
+    before = linkdump.LinkInfo(5, "mo0", ALIAS, "bridge", True, 1000, b"", 0, 0, -2, has, b"", {}, None)
     *first, settle, _ = linkwrite.adjust(Link("mo0", "bridge", ALIAS, mtu), before, 0, inet6=kernel)
     assert first == ([linkwrite.change(linkwrite.sized(mtu), 5, up=False)] if down else [])
     assert (linkwrite.NO_LINK_LOCAL in settle, linkwrite.sized(mtu) in settle) == (told, mtu > 0)
@@ -143,7 +143,9 @@ def test_where_lo_has_no_ipv6_no_device_is_told_of_it(here, monkeypatch):
     monkeypatch.setattr(linkdump, "parse", lambda *where: parse(*where)._replace(inet6=False))
     here.link.refuse(NEWLINK, errno.EAFNOSUPPORT, linkwrite.NO_LINK_LOCAL)
     wanted = [BRIDGE, NEAR, FAR, Link("mh1", "veth", ALIAS, 1400)]
-    assert Links(here.link, Echoes(), None).ensure(wanted, {"mh1": PeerSpec("mp1", b"", 1400)}) == [None] * 4
+    assert (
+        Links(here.link, OwnEvents(), None).ensure(wanted, {"mh1": PeerSpec("mp1", b"", 1400)}) == [None] * 4
+    )
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EOPNOTSUPP, errno.ERANGE])

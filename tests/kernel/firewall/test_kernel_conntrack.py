@@ -11,7 +11,7 @@ import pytest
 
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.plan import elements
-from meshd.plan.changes.stale_flows import Doubt, Published, doubt
+from meshd.plan.changes.stale_flows import FlowChanges, Published, doubt
 
 WAIT_S = 60.0
 UDP = 17
@@ -161,8 +161,8 @@ def test_what_an_address_that_is_given_up_had_is_forgotten_and_nothing_else(site
         two.sendto(b"within", (first, 9))  # second -> first, answered from first
         other = "10.9.9.77" if family == 4 else "fd09::77"
         assert len(site.entries()) == 4
-        assert site.forget(Doubt(given_up=frozenset({ip(other)}))) == 0
-        assert site.forget(Doubt(given_up=frozenset({ip(first)}))) == 3
+        assert site.forget(FlowChanges(given_up=frozenset({ip(other)}))) == 0
+        assert site.forget(FlowChanges(given_up=frozenset({ip(first)}))) == 3
         (left,) = site.entries()
         assert "dport=9 " in left
         assert re.search(rf"src={ipaddress.ip_address(second).exploded} ", left)
@@ -174,15 +174,15 @@ def test_connections_to_elsewhere_with_the_same_port_stay(site):
         out.sendto(b"through", ("10.0.2.2", 8080))
         assert server.recv(100) == b"through"
         published = Published(None, UDP, 8080, ip("10.0.3.2"), 80)
-        assert site.forget(Doubt((published,)), "10.0.1.1") == 0
-        assert site.forget(Doubt((published._replace(address=ip("10.0.1.1")),))) == 0
-        assert site.forget(Doubt((published._replace(protocol=6),)), "10.0.2.2") == 0
+        assert site.forget(FlowChanges((published,)), "10.0.1.1") == 0
+        assert site.forget(FlowChanges((published._replace(address=ip("10.0.1.1")),))) == 0
+        assert site.forget(FlowChanges((published._replace(protocol=6),)), "10.0.2.2") == 0
         assert len(site.entries()) == 1
 
 
 def test_nothing_in_doubt_asks_nothing(site):
-    assert site.forget(Doubt()) == 0
+    assert site.forget(FlowChanges()) == 0
     assert (
         doubt({elements.element("bridges", b"mo01234567"): b""}, [elements.element("ports", b"mh1")])
-        == Doubt()
+        == FlowChanges()
     )

@@ -9,7 +9,7 @@ import pytest
 from meshd.errors import KernelError
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.kernel.netlink.frames import attribute, nested, request
-from meshd.plan.changes.stale_flows import Doubt, Published
+from meshd.plan.changes.stale_flows import FlowChanges, Published
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, no_sockets, raising, refusal
 
@@ -17,7 +17,7 @@ NEW, GET, DELETE = 0x100, 0x101, 0x102
 HOST, CLIENT, WEB, OLD = map(ip, ("192.0.2.1", "198.51.100.9", "10.0.0.2", "10.0.0.3"))
 CLIENT6, WEB6 = ip("2001:db8::9"), ip("fd00::2")
 PORT = Published(None, 17, 53, WEB, 5353)
-GIVEN_UP = Doubt(given_up=frozenset({WEB}))
+GIVEN_UP = FlowChanges(given_up=frozenset({WEB}))
 UDP_53 = nested(2, attribute(1, b"\x11") + attribute(3, b"\0\x35"))
 
 
@@ -63,17 +63,17 @@ OUTWARD6 = connection(way(WEB6, CLIENT6), way(CLIENT6, WEB6), family=10)
 @pytest.mark.parametrize(
     ("changed", "count", "dumps"),
     [
-        (Doubt(), 1, []),
+        (FlowChanges(), 1, []),
         (GIVEN_UP, 0, []),
         (GIVEN_UP, 10_000, [ALL]),
         (GIVEN_UP, 10_001, FROM_WEB),
-        (Doubt(given_up=frozenset({WEB, OLD})), None, FROM_WEB + [each.replace(WEB, OLD) for each in FROM_WEB]),
-        (Doubt(bare=frozenset({WEB})), None, [ALL]),
-        (Doubt((PORT._replace(address=HOST),)), None, [filtered(2, 1, UDP_53 + nested(1, attribute(2, HOST)), 0x2A)]),
-        (Doubt((PORT._replace(address=CLIENT6, ip=WEB6),)), None, [filtered(10, 1, UDP_53, 0x28)]),
-        (Doubt((PORT,) * 5, frozenset({WEB, WEB6, CLIENT6})), None, [*[TO_PORT] * 5, *FROM_WEB, ALL6]),
-        (Doubt((PORT,) * 6, frozenset({WEB, WEB6})), None, [ALL]),
-        (Doubt((PORT,) * 5, frozenset({WEB, OLD})), None, [ALL]),
+        (FlowChanges(given_up=frozenset({WEB, OLD})), None, FROM_WEB + [each.replace(WEB, OLD) for each in FROM_WEB]),
+        (FlowChanges(bare=frozenset({WEB})), None, [ALL]),
+        (FlowChanges((PORT._replace(address=HOST),)), None, [filtered(2, 1, UDP_53 + nested(1, attribute(2, HOST)), 0x2A)]),
+        (FlowChanges((PORT._replace(address=CLIENT6, ip=WEB6),)), None, [filtered(10, 1, UDP_53, 0x28)]),
+        (FlowChanges((PORT,) * 5, frozenset({WEB, WEB6, CLIENT6})), None, [*[TO_PORT] * 5, *FROM_WEB, ALL6]),
+        (FlowChanges((PORT,) * 6, frozenset({WEB, WEB6})), None, [ALL]),
+        (FlowChanges((PORT,) * 5, frozenset({WEB, OLD})), None, [ALL]),
     ],
 )  # fmt: skip
 def test_many_connections_are_dumped_with_up_to_eight_filters_and_none_has_an_ipv6_address(
@@ -87,20 +87,20 @@ TO_OLD = connection(way(CLIENT, HOST), way(OLD, CLIENT, 5353, 4000))
 MANY = frozenset(bytes([10, 0, 0, n]) for n in range(100))
 CASES = {
     "given up": (GIVEN_UP, OUTWARD, 1),
-    "given up, v6": (Doubt(given_up=frozenset({WEB6})), OUTWARD6, 1),
-    "one of two": (Doubt(given_up=frozenset({WEB, OLD})), OUTWARD, 1),
-    "given up with many": (Doubt(given_up=MANY), OUTWARD, 1),
-    "bare": (Doubt(bare=MANY), OUTWARD, 1),
-    "bare, v6": (Doubt(bare=frozenset({WEB, WEB6})), OUTWARD6, 1),
-    "bare, v4": (Doubt(bare=frozenset({WEB, WEB6})), OUTWARD, 1),
+    "given up, v6": (FlowChanges(given_up=frozenset({WEB6})), OUTWARD6, 1),
+    "one of two": (FlowChanges(given_up=frozenset({WEB, OLD})), OUTWARD, 1),
+    "given up with many": (FlowChanges(given_up=MANY), OUTWARD, 1),
+    "bare": (FlowChanges(bare=MANY), OUTWARD, 1),
+    "bare, v6": (FlowChanges(bare=frozenset({WEB, WEB6})), OUTWARD6, 1),
+    "bare, v4": (FlowChanges(bare=frozenset({WEB, WEB6})), OUTWARD, 1),
     "second in its buffer": (GIVEN_UP, TO_OLD + OUTWARD, 1),
-    "masqueraded": (Doubt(bare=MANY), connection(way(WEB, CLIENT), way(CLIENT, HOST)), 0),
-    "bare to the host": (Doubt(bare=MANY), connection(way(WEB, HOST), way(HOST, WEB)), 0),
-    "led elsewhere": (Doubt((PORT,)), TO_OLD, 1),
-    "first of two on a port": (Doubt((PORT, PORT._replace(address=CLIENT))), TO_OLD, 1),
-    "second of two on a port": (Doubt((PORT._replace(address=CLIENT), PORT)), TO_OLD, 1),
-    "second of two ports": (Doubt((PORT._replace(dport=54), PORT)), TO_OLD, 1),
-    "led right": (Doubt((PORT._replace(ip=OLD),)), TO_OLD, 0),
+    "masqueraded": (FlowChanges(bare=MANY), connection(way(WEB, CLIENT), way(CLIENT, HOST)), 0),
+    "bare to the host": (FlowChanges(bare=MANY), connection(way(WEB, HOST), way(HOST, WEB)), 0),
+    "led elsewhere": (FlowChanges((PORT,)), TO_OLD, 1),
+    "first of two on a port": (FlowChanges((PORT, PORT._replace(address=CLIENT))), TO_OLD, 1),
+    "second of two on a port": (FlowChanges((PORT._replace(address=CLIENT), PORT)), TO_OLD, 1),
+    "second of two ports": (FlowChanges((PORT._replace(dport=54), PORT)), TO_OLD, 1),
+    "led right": (FlowChanges((PORT._replace(ip=OLD),)), TO_OLD, 0),
     "no connection": (GIVEN_UP, connection(way(WEB, CLIENT), way(CLIENT, WEB), kind=DELETE), 0),
     "no reply": (GIVEN_UP, connection(way(WEB, CLIENT), b""), 0),
     "no source": (GIVEN_UP, connection(nested(1, attribute(2, WEB)) + UDP_53, way(WEB, CLIENT)), 0),
@@ -121,7 +121,7 @@ def test_an_outdated_connection_is_deleted_once_whichever_dumps_have_it(link, ca
 def test_a_connection_is_deleted_by_family_tuple_id_and_zone(link):
     named = attribute(12, b"\0\0\0\7") + attribute(18, b"\0\5")
     link.listed = [connection(way(WEB6, CLIENT6), way(CLIENT6, WEB6), named + attribute(3, bytes(4)), 10)]
-    Conntrack().forget(Doubt(given_up=frozenset({WEB6})), raising(AssertionError("no address matters")))
+    Conntrack().forget(FlowChanges(given_up=frozenset({WEB6})), raising(AssertionError("no address matters")))
     assert link.changes == [message(DELETE, 10, nested(1, way(WEB6, CLIENT6)) + named)]
 
 

@@ -12,7 +12,7 @@ from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
 from meshd.kernel.firewall.forwardaccepts import COMMENT, ForwardAccepts
 from meshd.kernel.namespace import Namespace
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.changes.findings import findings
 from meshd.plan.changes.ops import DelForwardAccepts, PutForwardAccepts
 from meshd.plan.host.verdicts import ends_all
@@ -415,13 +415,13 @@ def test_a_failure_of_nft_says_whether_it_was_to_read_or_to_write(tmp_path, monk
     ):
         (tmp_path / "nft").write_text(f"#!/bin/sh\n{script}")
         with pytest.raises(KernelError, match=what):
-            ForwardAccepts(Echoes(), lambda: 1, "meshd").open(CASES["ufw"][1])
+            ForwardAccepts(OwnEvents(), lambda: 1, "meshd").open(CASES["ufw"][1])
 
 
 def test_chains_are_listed_only_after_a_commit_and_never_without_nftables(netns, monkeypatch):
     generations, outputs = [1, 1, None, 2, 2], ['{"nftables": []}', "rubbish", "rubbish"]
     monkeypatch.setattr(nfttool, "run", lambda *_, **__: outputs.pop(0))
-    accepts = ForwardAccepts(Echoes(), lambda: generations.pop(0), "meshd")
+    accepts = ForwardAccepts(OwnEvents(), lambda: generations.pop(0), "meshd")
     assert [netns.call(accepts.read) for _ in range(3)] == [{}] * 3
     for _ in range(2):
         with pytest.raises(KernelError, match="not JSON"):
@@ -436,7 +436,7 @@ def test_only_a_forbidden_change_is_put_down_to_an_owner(monkeypatch, number, wo
         return '{"nftables": []}'
 
     monkeypatch.setattr(nfttool, "run", read_only)
-    accepts = ForwardAccepts(Echoes(), lambda: 1, "meshd")
+    accepts = ForwardAccepts(OwnEvents(), lambda: 1, "meshd")
     accepts.leave(CASES["ufw"][1])
     with pytest.raises(KernelError, match=words):
         accepts.open(CASES["ufw"][1])

@@ -10,10 +10,10 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nftelements, nfttool, packetwatch
-from meshd.kernel.firewall.nft import UNKNOWN, Elsewhere, Firewall
+from meshd.kernel.firewall.nft import UNKNOWN, Firewall, ForeignPort
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import frames, netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.plan.elements import declarations, element
 from meshd.plan.firewall import member_elements, render, script
@@ -45,7 +45,7 @@ def host(netns, monkeypatch):
 
 def restarted(host):
     """What a daemon knows that was started just now."""
-    host.opened.append(Firewall(Echoes()))
+    host.opened.append(Firewall(OwnEvents()))
     return host.opened[-1]
 
 
@@ -161,14 +161,14 @@ def test_an_element_that_we_would_never_add_can_be_named(host):
 
 def test_what_another_cluster_publishes_and_its_vxlan_port_are_told_by_its_table(host):
     host.call(host.firewall.set, TEXT, ELEMENTS)
-    other = Firewall(Echoes(), "meshd-8472")
+    other = Firewall(OwnEvents(), "meshd-8472")
     host.opened.append(other)
     assert set(host.call(other.elsewhere)) == {
-        Elsewhere("meshd", 17, (4, 6), None, 4789), Elsewhere("meshd", 6, (4,), None, 8080),
+        ForeignPort("meshd", 17, (4, 6), None, 4789), ForeignPort("meshd", 6, (4,), None, 8080),
     }  # fmt: skip
     assert host.call(host.firewall.elsewhere) == []
     host.run("nft", "add table inet meshd-8472")
-    assert host.call(host.firewall.elsewhere) == [Elsewhere("meshd-8472", 17, (4, 6), None, 8472)]
+    assert host.call(host.firewall.elsewhere) == [ForeignPort("meshd-8472", 17, (4, 6), None, 8472)]
 
 
 def test_a_flushed_ruleset_shows_as_no_table(host):
@@ -288,7 +288,7 @@ def test_the_sets_of_an_earlier_version_are_read_by_their_names_without_prefix(h
     old = script(SMALL, ELEMENTS).replace(" m_", " ")
     host.run("nft", "-f", "-", input=old + old.replace("meshd", "meshd-1"))
     assert host.call(host.firewall.held) == ELEMENTS
-    assert Elsewhere("meshd-1", 6, (4,), None, 8080) in host.call(host.firewall.elsewhere)
+    assert ForeignPort("meshd-1", 6, (4,), None, 8080) in host.call(host.firewall.elsewhere)
 
 
 def test_the_fast_path_of_an_earlier_version_is_deleted_with_its_rules(host):
@@ -352,7 +352,7 @@ def test_many_elements_are_several_messages_and_all_there(host):
 
 
 def test_a_socket_of_ours_is_known_by_its_port(host):
-    echoes = Echoes()
+    echoes = OwnEvents()
     firewall = Firewall(echoes)
     host.call(firewall.generation)
     assert echoes.is_port(firewall._socket.link().port_id)
@@ -428,12 +428,12 @@ def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_t
         table bridge meshd-2; table inet meshd_names; table inet meshd-3; table inet not-meshd; table inet other
     """)  # fmt: skip
     assert sorted(host.call(host.firewall.elsewhere), key=lambda one: (one.table, one.port)) == [
-        Elsewhere("meshd-1", 17, (4, 6), None, 1),
-        Elsewhere("meshd-1", 6, (4,), FIRST, 80),
-        Elsewhere("meshd-1", 17, (6,), bytes(16), 81),
-        Elsewhere("meshd-1", 132, (6,), None, 82),
-        Elsewhere("meshd-1", 132, (6,), None, 83),
-        Elsewhere("meshd-3", 17, (4, 6), None, 3),
+        ForeignPort("meshd-1", 17, (4, 6), None, 1),
+        ForeignPort("meshd-1", 6, (4,), FIRST, 80),
+        ForeignPort("meshd-1", 17, (6,), bytes(16), 81),
+        ForeignPort("meshd-1", 132, (6,), None, 82),
+        ForeignPort("meshd-1", 132, (6,), None, 83),
+        ForeignPort("meshd-3", 17, (4, 6), None, 3),
     ]
     monkeypatch.setattr(nftelements, "dump_request", raising(refusal(errno.ENOBUFS)))
     with pytest.raises(KernelError, match="ENOBUFS"):
@@ -441,7 +441,7 @@ def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_t
 
 
 def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_an_error(monkeypatch):
-    firewall = Firewall(Echoes())
+    firewall = Firewall(OwnEvents())
     no_sockets(monkeypatch, errno.EPROTONOSUPPORT)
     firewall.change(MEMBERS, {})
     assert (firewall.generation(), firewall.current(), firewall.elsewhere()) == (None, ("", {}), [])
@@ -451,7 +451,7 @@ def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_a
 
 
 def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(monkeypatch):
-    link, firewall = Scripted().opened_by_all(monkeypatch), Firewall(Echoes())
+    link, firewall = Scripted().opened_by_all(monkeypatch), Firewall(OwnEvents())
     for number in (errno.EINVAL, errno.EOPNOTSUPP):
         link.listed = refusal(number)
         assert (firewall.generation(), firewall.current()) == (None, ("", {}))

@@ -7,7 +7,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import nfttool
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def program(tmp_path, monkeypatch):
 
 def test_nft_gets_arguments_and_script_and_its_process_is_known_as_ours(program):
     program.write_text('#!/bin/sh\nread line; echo $$ "$@" $line; echo warning >&2')
-    echoes = Echoes()
+    echoes = OwnEvents()
     pid, *said = nfttool.run(echoes, ["-f", "-"], "script\n").split()
     assert said == ["-f", "-", "script"]
     assert echoes.is_port(int(pid))
@@ -27,7 +27,7 @@ def test_nft_gets_arguments_and_script_and_its_process_is_known_as_ours(program)
 
 def test_nft_is_found_where_the_path_lacks_sbin(program):
     program.unlink()
-    assert nfttool.run(Echoes(), ["--version"]).startswith("nftables v")
+    assert nfttool.run(OwnEvents(), ["--version"]).startswith("nftables v")
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_nft_is_found_where_the_path_lacks_sbin(program):
 def test_a_failure_has_the_first_line_that_nft_said(program, text, number, words):
     program.write_text(text)
     with pytest.raises(KernelError) as failed:
-        nfttool.run(Echoes(), [], about="listing")
+        nfttool.run(OwnEvents(), [], about="listing")
     assert (failed.value.errno, failed.value.what) == (number, f"listing: {words}")
 
 
@@ -51,6 +51,6 @@ def test_an_nft_that_hangs_is_ended(program, tmp_path, monkeypatch):
     program.write_text(f"#!{sys.executable} -S\nimport time; time.sleep(10); open('{tmp_path}/woke', 'w')")
     monkeypatch.setattr(nfttool, "NFT_TIMEOUT_S", 0.001)
     with pytest.raises(KernelError) as failed:
-        nfttool.run(Echoes(), [])
+        nfttool.run(OwnEvents(), [])
     assert failed.value.errno == errno.ETIMEDOUT
     assert not (tmp_path / "woke").exists()

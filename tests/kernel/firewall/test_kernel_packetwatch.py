@@ -10,7 +10,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import packetwatch
-from meshd.kernel.firewall.packetwatch import Sight
+from meshd.kernel.firewall.packetwatch import FlowTrace
 from meshd.kernel.namespace import Namespace
 from tests.kernel.onehost import WAIT_S, packet_socket
 from tests.kernel.scripted import netlink_sockets, no_sockets
@@ -31,7 +31,7 @@ def host(netns):
 
 def ended(netns, kernel, name):
     """End a watch, and keep each flow's stages and drop."""
-    return {flow: Sight(*sight[:2]) for flow, sight in netns.call(kernel.packets.end, name).items()}
+    return {flow: FlowTrace(*sight[:2]) for flow, sight in netns.call(kernel.packets.end, name).items()}
 
 
 def probe(family, source, target, protocol=17):
@@ -69,7 +69,7 @@ def test_a_probe_in_a_tunnel_is_seen_up_to_the_rule_that_drops_it(host, family):
         for protocol in (17, 6):
             netns.call(kernel.packets.begin, "a", flows)
             send(netns, probe(family, source, target, protocol))
-            assert ended(netns, kernel, "a") == {"out": Sight(frozenset(stages), dropped)}
+            assert ended(netns, kernel, "a") == {"out": FlowTrace(frozenset(stages), dropped)}
     assert "_watch_" not in netns.run("nft", "list", "tables").stdout
 
 
@@ -136,7 +136,7 @@ def test_a_routed_probe_is_seen_until_it_leaves_or_is_rejected(host, make_netns)
         netns.run("nft", "-f", "-", input=rules)
         netns.call(kernel.packets.begin, "a", flows)
         ends[0].run("ping", "-c", "1", "-W", "1", "10.2.0.2", check=False)
-        assert ended(netns, kernel, "a") == {"out": Sight(frozenset(stages), dropped)}
+        assert ended(netns, kernel, "a") == {"out": FlowTrace(frozenset(stages), dropped)}
 
 
 def test_packets_between_hosts_are_matched_by_the_peers_address_and_the_receivers_port():
@@ -162,7 +162,7 @@ def test_a_watch_marks_up_to_a_quota_at_the_first_hooks_and_sees_its_own_packets
     send(netns, b"")
     assert netns.call(kernel.packets.end, "b") == {}
     dropped = "'udp dport 4789 counter drop' in chain input of table inet other"
-    assert ended(netns, kernel, "a") == {"out": Sight({"sent", "leaves", "arrives"}, dropped)}
+    assert ended(netns, kernel, "a") == {"out": FlowTrace({"sent", "leaves", "arrives"}, dropped)}
     assert netns.call(kernel.packets.end, "a") == {}
     assert netns.run("nft", "list", "tables").stdout == "table inet other\n"
 
@@ -177,8 +177,8 @@ def test_each_flow_is_seen_by_any_of_its_matches_with_the_first_rule_that_droppe
     for size in range(3):
         send(netns, bytes(size))
     assert ended(netns, kernel, "a") == {
-        "out": Sight({"sent", "leaves", "arrives", "taken"}),
-        "back": Sight(
+        "out": FlowTrace({"sent", "leaves", "arrives", "taken"}),
+        "back": FlowTrace(
             {"sent", "leaves", "arrives"}, "'udp length 9 drop' in chain input of table inet other"
         ),
     }
@@ -226,7 +226,9 @@ def test_a_frame_that_a_bridge_drops_has_only_entered_it(host):
         out.send(
             frames.ether(b"\4" * 6, b"\2" * 6, frames.IP, frames.ip4(*ENDS[4], frames.udp(1, PORT, b"")))
         )
-    assert ended(netns, kernel, "a") == {"out": Sight({"port_in"}, "'drop' in chain c of table bridge other")}
+    assert ended(netns, kernel, "a") == {
+        "out": FlowTrace({"port_in"}, "'drop' in chain c of table bridge other")
+    }
 
 
 def test_a_socket_that_keeps_failing_ends_the_trace_with_an_error_and_leaves_no_table(host, monkeypatch):

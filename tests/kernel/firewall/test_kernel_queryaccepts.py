@@ -8,7 +8,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.firewall import foreign, legacy, nfttool, queryaccepts
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from tests.kernel.scripted import refusal
 
 INPUT = "type filter hook input priority 0;"
@@ -17,7 +17,7 @@ V4, V6 = "ip daddr 169.254.53.53", "ip6 daddr fd53::53"
 
 
 def allow(netns, write=True):
-    netns.call(lambda: queryaccepts.allow(Echoes(), write=write))
+    netns.call(lambda: queryaccepts.allow(OwnEvents(), write=write))
 
 
 def accepts(netns):

@@ -5,7 +5,7 @@ import pytest
 
 from meshd.kernel.firewall import packetwatch
 from meshd.kernel.firewall.nft import Firewall
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.elements import FIELDS, PREFIX, SETS, data, element
 from meshd.plan.firewall import render
 
@@ -26,8 +26,8 @@ ELEMENTS = {
 @pytest.fixture
 def host(netns):
     """A namespace with the main tables, an element in every set, and the table of a running trace."""
-    firewall = Firewall(Echoes())
-    watch = packetwatch.PacketWatch(firewall, Echoes(), "meshd")
+    firewall = Firewall(OwnEvents())
+    watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
     netns.call(firewall.set, TEXT, ELEMENTS)
     flows = {
         "tunnel": packetwatch.in_tunnel(bytes(4), bytes(4), 4789),
@@ -47,7 +47,7 @@ def test_no_chain_or_set_has_a_name_that_could_become_a_keyword(host):
 
 
 def test_a_saved_ruleset_loads_after_a_reboot_and_is_recognised(host, make_netns):
-    rebooted, firewall = make_netns(), Firewall(Echoes())
+    rebooted, firewall = make_netns(), Firewall(OwnEvents())
     rebooted.run("nft", "-f", "-", input=host.run("nft", "list", "ruleset").stdout)
     try:
         assert rebooted.call(firewall.current, TEXT) == (TEXT, ELEMENTS)

@@ -20,7 +20,7 @@ from meshd.plan.served import Served
 from meshd.plan.view import View
 from meshd.services.balancer import Balancer
 from meshd.services.table import ServiceTable
-from meshd.state.endpoints import Roster
+from meshd.state.endpoints import EndpointIndex
 from tests.support import sockets
 from tests.support.lab_services import PROTOCOLS, br_netfilter_modes
 from tests.support.sockets import Server, ask
@@ -74,7 +74,7 @@ def test_callers_reach_a_backend_with_their_own_address(kind):
     driver = "bridge" if kind == "bridge" else "overlay"
     network = Network("blue", driver, SUBNETS, vni=7, mtu=1450, internal=kind == "internal")
     published = ("8080:80/tcp", "8080:80/udp") if kind == "overlay" else ()
-    endpoints, spaces = Roster(), {id_: wires.host_namespace(lab, n) for id_, n in HOSTS.items()}
+    endpoints, spaces = EndpointIndex(), {id_: wires.host_namespace(lab, n) for id_, n in HOSTS.items()}
     for name, host, ips in (
         ("web", first, BACKEND),
         ("caller", first if kind == "bridge" else second, CALLER),

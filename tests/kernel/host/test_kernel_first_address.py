@@ -7,7 +7,7 @@ from meshctl.errors import Failed
 from meshctl.setup import ownaddress
 from meshd.errors import ConfigError
 from meshd.kernel.namespace import Namespace
-from meshd.plan.host.ownaddress import Wanted
+from meshd.plan.host.ownaddress import AddressCriteria
 from tests.kernel.layout import MARK
 
 CARDS = """
@@ -75,9 +75,9 @@ def test_the_token_of_a_first_host_names_where_its_daemon_is(host, made, bind, a
         with pytest.raises(Failed, match="nothing was changed"):
             host.call(ownaddress.of_first_host, bind)
         with pytest.raises(ConfigError):
-            host.call(host.kernel.underlay, Wanted(bind), MARK)
+            host.call(host.kernel.underlay, AddressCriteria(bind), MARK)
         return
-    assert host.call(host.kernel.underlay, Wanted(bind), MARK).address == address
+    assert host.call(host.kernel.underlay, AddressCriteria(bind), MARK).address == address
     assert host.call(ownaddress.of_first_host, bind).address == address
 
 

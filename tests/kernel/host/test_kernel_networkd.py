@@ -11,7 +11,7 @@ import pytest
 
 from meshd.bridges import managers as files
 from meshd.plan.host import managers
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 
 ROOT = Path(__file__).resolve().parents[3]
 NETWORKD = Path("/usr/lib/systemd/systemd-networkd")
@@ -107,8 +107,8 @@ def test_networkd_leaves_our_devices_alone_and_makes_a_bridge_as_told(netns, alo
     wait(lambda: alone.state(index["eth0"]) == "configured")
     wait(lambda: all(alone.state(index[name]).startswith("config") for name in ("mobile0", "mo0123456")))
     assert all(addresses(netns, name) == [] for name in ours)
-    assert files.owner(Card("mo01234567", index=index["mo01234567"]), alone.root) is None
-    owner = files.owner(Card("eth0", index=index["eth0"]), alone.root)
+    assert files.owner(Nic("mo01234567", index=index["mo01234567"]), alone.root) is None
+    owner = files.owner(Nic("eth0", index=index["eth0"]), alone.root)
     assert owner == managers.Owner(managers.NETWORKD, "/etc/systemd/network/50-all.network")
 
     assert alone.state(index["mobile0"]).startswith("config")

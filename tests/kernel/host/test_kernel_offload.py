@@ -17,7 +17,7 @@ from meshd.kernel.devices import linkdump
 from meshd.kernel.host import offload as module
 from meshd.kernel.host.offload import CHECKSUMS, Device
 from meshd.kernel.namespace import Namespace
-from meshd.plan.host.ownaddress import Wanted
+from meshd.plan.host.ownaddress import AddressCriteria
 from tests.ethtool import ETHTOOL_STXCSUM, switch
 
 ETH_P_ALL, SOL_PACKET, PACKET_AUXDATA, TP_STATUS_CSUMNOTREADY = 3, 263, 8, 8
@@ -101,14 +101,16 @@ def test_a_bridge_stands_on_its_card_and_not_on_containers_ports(host):
     for port in ("card", "eth0"):
         host.run("ip", "link", "set", port, "master", "br0")
     host.run("ip", "addr", "add", "192.0.2.10/24", "dev", "br0")
-    assert host.call(host.kernel.underlay, Wanted("192.0.2.10"), "6d657368").cards == ("br0", "card")
+    assert host.call(host.kernel.underlay, AddressCriteria("192.0.2.10"), "6d657368").cards == ("br0", "card")
     host.run("ip", "addr", "add", "192.0.2.11/24", "dev", "eth0")
-    assert host.call(host.kernel.underlay, Wanted("192.0.2.11"), "6d657368").cards == ("eth0",)
+    assert host.call(host.kernel.underlay, AddressCriteria("192.0.2.11"), "6d657368").cards == ("eth0",)
 
 
 def test_below_a_device_are_its_ports_and_its_parent_in_this_namespace():
     def device(index, name, kind="", master=0, peer=0, nsid=linkdump.NOT_ELSEWHERE):
-        return linkdump.Seen(index, name, "", kind, True, 1500, b"", master, peer, nsid, True, b"", {}, None)
+        return linkdump.LinkInfo(
+            index, name, "", kind, True, 1500, b"", master, peer, nsid, True, b"", {}, None
+        )
 
     seen = [
         device(1, "unrelated"),

@@ -11,7 +11,7 @@ from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import netlink
 from meshd.kernel.rows import addresses
 from meshd.model import Address
-from meshd.plan.host.ownaddress import Wanted
+from meshd.plan.host.ownaddress import AddressCriteria
 from tests.kernel.inplace import card
 from tests.kernel.layout import ALIAS, MARK, ip
 
@@ -38,7 +38,7 @@ def route(host, *words):
 def underlay(host, bind=None, seeds=(), before=None, **more):
     packed = tuple(Address(seed, 0).packed for seed in seeds)
     before = Address(before, 0).packed if before else b""
-    return host.call(host.kernel.underlay, Wanted(bind, seeds=packed, before=before, **more), MARK)
+    return host.call(host.kernel.underlay, AddressCriteria(bind, seeds=packed, before=before, **more), MARK)
 
 
 @pytest.mark.parametrize(
@@ -288,7 +288,7 @@ def test_addresses_lead_outward_unless_their_device_is_ours_or_has_only_containe
         *(f"addr add 10.{n}.0.1/24 dev {name}" for n, name in enumerate(holders)),
         f"link set ours alias {ALIAS}\nlink set lan alias {ALIAS}:lan",
     )
-    for wanted in (Wanted("p", card="eth0"), Wanted(before=ip("10.5.0.1"), card="p")):
+    for wanted in (AddressCriteria("p", card="eth0"), AddressCriteria(before=ip("10.5.0.1"), card="p")):
         held = read_underlay(here.link, wanted, MARK).held
         assert {each.card for each in held if each.outward} == {"lan", "eth0"}
         assert [(each.card, each.ip, each.prefix) for each in held if each.here] == [
@@ -299,9 +299,11 @@ def test_addresses_lead_outward_unless_their_device_is_ours_or_has_only_containe
 def test_which_addresses_are_told_and_which_of_them_last(here, monkeypatch):
     told = [(99, "10.1.0.1", 0, 0), (1, "10.1.0.1", 0, 0x01), (1, "fe80::1", 253, 0)]
     told += [(1, f"fd01::{flags:x}", 0, flags) for flags in (0x01, 0x20, 0x40, 0x80)]
-    seen = [addresses.Seen(index, ip(text), 24, scope, flags, None) for index, text, scope, flags in told]
+    seen = [
+        addresses.AddressInfo(index, ip(text), 24, scope, flags, None) for index, text, scope, flags in told
+    ]
     monkeypatch.setattr(addresses, "read", lambda _link: seen)
-    held = read_underlay(here.link, Wanted("10.1.0.1"), MARK).held
+    held = read_underlay(here.link, AddressCriteria("10.1.0.1"), MARK).held
     assert [(str(ipaddress.ip_address(each.ip)), each.lasting) for each in held] == [
         ("10.1.0.1", True), ("fd01::1", False), ("fd01::20", False), ("fd01::40", False), ("fd01::80", True),
     ]  # fmt: skip
@@ -314,7 +316,9 @@ def test_packets_of_an_address_on_lo_leave_by_the_default_routes_of_its_family(h
         "route add default nexthop dev eth2 nexthop dev eth1\nroute add ::/0 dev eth2",
         "route add ::/0 dev eth0 metric 2000\nroute add fd09::/48 dev eth1",
     )
-    found = [read_underlay(here.link, Wanted(bind), MARK) for bind in ("10.1.0.1", "fd01::1", "10.2.0.1")]
+    found = [
+        read_underlay(here.link, AddressCriteria(bind), MARK) for bind in ("10.1.0.1", "fd01::1", "10.2.0.1")
+    ]
     assert [(each.mtu, each.cards) for each in found] == [
         (1301, ("eth2", "eth1")),
         (1300, ("eth2", "eth0")),
@@ -335,7 +339,7 @@ def test_a_prefix_is_the_hosts_unless_all_its_ways_are_ours_or_lo(here):
         "route add 10.2.0.0/16 nexthop dev far5 nexthop dev lo",
         "nexthop add id 7 dev eth0\nroute add 10.3.0.0/16 nhid 7",
     )
-    assert read_underlay(here.link, Wanted("10.9.0.1"), MARK).routes == (
+    assert read_underlay(here.link, AddressCriteria("10.9.0.1"), MARK).routes == (
         "10.1.0.0/16",
         "10.1.0.0/24",
         "10.3.0.0/16",
@@ -353,5 +357,7 @@ def test_a_source_is_asked_for_by_the_named_card_and_there_is_none_towards_the_h
     found = [source_towards(here.link, ip(to)) for to in ("10.9.0.1", "fd01::9", "10.1.0.1", "10.8.0.1")]
     assert found == [ip("10.1.0.1"), ip("fd01::1"), None, None]
     seeds = (ip("10.9.0.1"),)
-    chosen = [read_underlay(here.link, Wanted(bind, seeds=seeds), MARK).address for bind in (None, "eth0")]
+    chosen = [
+        read_underlay(here.link, AddressCriteria(bind, seeds=seeds), MARK).address for bind in (None, "eth0")
+    ]
     assert chosen == ["10.1.0.1", "10.3.0.1"]

@@ -5,7 +5,7 @@ import types
 import pytest
 
 from meshd.kernel.netlink import own_events as module
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.plan.objects import Link
 
 MACS = [b"\x02\0\0\0" + n.to_bytes(2, "big") for n in range(6)]
@@ -13,7 +13,7 @@ MACS = [b"\x02\0\0\0" + n.to_bytes(2, "big") for n in range(6)]
 
 @pytest.fixture
 def echoes():
-    echoes = Echoes()
+    echoes = OwnEvents()
     echoes.listens = True
     return echoes
 
@@ -77,7 +77,7 @@ def test_notes_that_no_event_crosses_off_are_dropped_at_a_limit_and_crossed_off_
 
 def test_what_devices_that_are_gone_left_behind_is_no_memory(monkeypatch):
     monkeypatch.setattr(module, "_SORTS_MAX", 4)
-    echoes = Echoes()
+    echoes = OwnEvents()
     echoes.listens = True
     kept = ("self", True, 1, MACS[0], 100)
     echoes.row(kept)
@@ -93,7 +93,7 @@ def test_devices_that_nothing_was_ever_told_of_are_no_memory(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
     monkeypatch.setattr(module, "_DEVICES_MAX", 4)
-    echoes = Echoes()
+    echoes = OwnEvents()
     echoes.listens = True
     for number in range(50):
         echoes.device(f"mh{number}", None)
@@ -186,7 +186,7 @@ def test_notes_that_are_still_needed_are_not_walked_for_each_new_one(monkeypatch
 
     monkeypatch.setattr(module, "_SORTS_MAX", 4)
     monkeypatch.setattr(module, "_DEVICES_MAX", 4)
-    echoes = Echoes()
+    echoes = OwnEvents()
     echoes.listens = True
     for name in (Counted("first"), *map(str, range(200))):
         echoes.device(name, None)

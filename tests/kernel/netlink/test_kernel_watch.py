@@ -12,7 +12,7 @@ import trio
 from meshd.config import ROUTE_PROTOCOL
 from meshd.kernel.namespace import Namespace
 from meshd.kernel.netlink import netlink
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import RTNLGRP_NEIGH, Overrun, Watch
 from meshd.kernel.rows import rows
 from meshd.model import text_ip
@@ -270,13 +270,13 @@ def test_what_we_do_ourselves_is_not_told(host):
 
 
 def test_what_nft_does_for_us_is_ours_however_late_its_process_is_noted(host, monkeypatch):
-    noted = Echoes.child
+    noted = OwnEvents.child
 
     def late(echoes, process_id):
         time.sleep(0.2)
         noted(echoes, process_id)
 
-    monkeypatch.setattr(Echoes, "child", late)
+    monkeypatch.setattr(OwnEvents, "child", late)
     changed = kernel(0).firewall + "# changed\n"
     assert observe(host, lambda: host.kernel.apply([SetFirewall(changed)])) == []
 

@@ -11,9 +11,9 @@ import trio.testing
 
 from meshd.kernel.devices import linkwrite
 from meshd.kernel.netlink import frames
-from meshd.kernel.netlink.own_events import Echoes
+from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.netlink.watch import KernelEvent, Overrun, Watch
-from meshd.plan.changes.rowevents import Told
+from meshd.plan.changes.rowevents import EntryEvent
 from meshd.plan.objects import FdbKey, FdbTarget, Link, NeighKey
 from tests.kernel.inplace import (
     DELADDR,
@@ -87,7 +87,7 @@ def echoes(here, monkeypatch):
         f"link add {VXLAN} index 6 address {OWN_MAC.hex(':')} master {BRIDGE} type vxlan id 7 dstport 4789",
         f"link add guest index 7 master {BRIDGE} type vxlan id 8 dstport 4789",
     )
-    made = Echoes()
+    made = OwnEvents()
     made.port(US)
     return made
 
@@ -127,18 +127,18 @@ def test_a_rows_event_names_it_and_says_where_it_leads(watch):
     own, bridges, near = FdbKey(VXLAN, MAC, "self"), FdbKey(VXLAN, MAC, "master"), NeighKey(BRIDGE, IP)
     group, ports = b"\1" * 6, FdbKey(VXLAN, OWN_MAC, "master")
     rows = {
-        fdb(dst=IP): (6, own, Told(FdbTarget(dst=IP))),
-        fdb(DELNEIGH, dst=IP): (6, own, Told(gone=True)),
-        fdb(mac=group, dst=IP, flags=0): (6, FdbKey(VXLAN, group, "self"), Told()),
-        fdb(mac=OWN_MAC, dst=IP, flags=0): (6, FdbKey(VXLAN, OWN_MAC, "self"), Told()),
-        fdb(master=5, state=REACHABLE): (6, bridges, Told(FdbTarget(), bridge=BRIDGE)),
-        fdb(master=5, flags=0): (6, bridges, Told(bridge=BRIDGE)),
-        fdb(master=5, mac=OWN_MAC, state=STATIC, flags=0): (6, ports, Told(bridge=BRIDGE)),
-        fdb(master=5, mac=OWN_MAC): (6, ports, Told(FdbTarget(local=True), bridge=BRIDGE)),
-        fdb(master=5, index=7): (5, FdbKey("guest", MAC, "master"), Told(bridge=BRIDGE)),
-        neighbour(): (5, near, Told(MAC)),
-        neighbour(state=REACHABLE, flags=0, by=SOMEBODY): (5, near, Told()),
-        neighbour(DELNEIGH, state=0, flags=0, mac=b""): (5, near, Told(gone=True)),
+        fdb(dst=IP): (6, own, EntryEvent(FdbTarget(dst=IP))),
+        fdb(DELNEIGH, dst=IP): (6, own, EntryEvent(gone=True)),
+        fdb(mac=group, dst=IP, flags=0): (6, FdbKey(VXLAN, group, "self"), EntryEvent()),
+        fdb(mac=OWN_MAC, dst=IP, flags=0): (6, FdbKey(VXLAN, OWN_MAC, "self"), EntryEvent()),
+        fdb(master=5, state=REACHABLE): (6, bridges, EntryEvent(FdbTarget(), bridge=BRIDGE)),
+        fdb(master=5, flags=0): (6, bridges, EntryEvent(bridge=BRIDGE)),
+        fdb(master=5, mac=OWN_MAC, state=STATIC, flags=0): (6, ports, EntryEvent(bridge=BRIDGE)),
+        fdb(master=5, mac=OWN_MAC): (6, ports, EntryEvent(FdbTarget(local=True), bridge=BRIDGE)),
+        fdb(master=5, index=7): (5, FdbKey("guest", MAC, "master"), EntryEvent(bridge=BRIDGE)),
+        neighbour(): (5, near, EntryEvent(MAC)),
+        neighbour(state=REACHABLE, flags=0, by=SOMEBODY): (5, near, EntryEvent()),
+        neighbour(DELNEIGH, state=0, flags=0, mac=b""): (5, near, EntryEvent(gone=True)),
     }
     assert told(watch, b"".join(rows)) == [
         KernelEvent(

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from meshd.kernel.netlink.frames import attribute, request
 from meshd.kernel.rows import addresses
-from meshd.kernel.rows.addresses import Seen
+from meshd.kernel.rows.addresses import AddressInfo
 from tests.kernel.layout import ip
 
 OWN, PEER = ip("192.0.2.1"), ip("192.0.2.2")
@@ -20,9 +20,9 @@ def listed(*fields, kind=20):
 def test_the_local_address_goes_before_the_peers_and_the_long_flags_before_the_short():
     full = listed((1, PEER), (2, OWN), (8, struct.pack("=I", 0x280)), (11, b"\7"))
     assert addresses.parse([listed((1, OWN)) + full, listed((1, OWN), kind=21) + listed()]) == [
-        Seen(5, OWN, 24, 253, 0x80, None),
-        Seen(5, OWN, 24, 253, 0x280, 7),
-        Seen(5, b"", 24, 253, 0x80, None),
+        AddressInfo(5, OWN, 24, 253, 0x80, None),
+        AddressInfo(5, OWN, 24, 253, 0x280, 7),
+        AddressInfo(5, b"", 24, 253, 0x80, None),
     ]
 
 

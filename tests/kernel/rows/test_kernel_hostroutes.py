@@ -9,7 +9,7 @@ import pytest
 from meshd.errors import KernelError
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.kernel.rows import hostroutes
-from meshd.kernel.rows.hostroutes import Seen
+from meshd.kernel.rows.hostroutes import RouteInfo
 from meshd.plan.objects import Route
 from tests.kernel.layout import ip
 from tests.kernel.scripted import Scripted, refusal
@@ -47,11 +47,11 @@ def test_unicast_routes_are_read_with_all_their_devices_from_one_table_or_all(ne
         route add 10.1.0.0/16 table 300 nexthop via 192.0.2.9 dev a onlink nexthop dev b
         route add ::/0 dev b table 300
     """)  # fmt: skip
-    default = Seen(bytes(4), 0, (20,), 5, ip("192.0.2.9"), ip("192.0.2.1"), 16)
-    both = Seen(ip("10.1.0.0"), 16, (20, 21), 0, b"", b"", 3)
+    default = RouteInfo(bytes(4), 0, (20,), 5, ip("192.0.2.9"), ip("192.0.2.1"), 16)
+    both = RouteInfo(ip("10.1.0.0"), 16, (20, 21), 0, b"", b"", 3)
     read = {table: sorted(hostroutes.read(link, AF_INET, table)) for table in (254, 300, 301, 0)}
     assert read == {254: [default], 300: [both], 301: [], 0: [default, both]}
-    assert hostroutes.read(link, AF_INET6, 300) == [Seen(bytes(16), 0, (21,), 1024, b"", b"", 3)]
+    assert hostroutes.read(link, AF_INET6, 300) == [RouteInfo(bytes(16), 0, (21,), 1024, b"", b"", 3)]
 
 
 def test_a_dump_that_the_kernel_did_not_filter_is_filtered_here_and_a_failed_one_is_an_error():

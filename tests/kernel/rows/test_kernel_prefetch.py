@@ -8,7 +8,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, mmsg
-from meshd.kernel.rows.prefetch import Ahead
+from meshd.kernel.rows.prefetch import Prefetch
 from tests.kernel.scripted import netlink_sockets, no_sockets
 
 ROW = frames.request(28, 0, bytes(12))
@@ -30,7 +30,7 @@ def test_a_dump_that_is_not_whole_gives_its_buffers_and_then_an_error(netns, mon
         return [ROW, *rest]
 
     monkeypatch.setattr(mmsg.Receiver, "queued", queued)
-    chunks = netns.call(Ahead).chunks()
+    chunks = netns.call(Prefetch).chunks()
     assert next(chunks) == ROW
     with pytest.raises(KernelError, match=words) as refused:
         next(chunks)
@@ -44,5 +44,5 @@ def test_a_dump_that_is_not_whole_gives_its_buffers_and_then_an_error(netns, mon
 def test_a_socket_that_cannot_be_opened_is_the_readers_error(monkeypatch):
     no_sockets(monkeypatch, errno.EMFILE)
     with pytest.raises(KernelError) as refused:
-        next(Ahead().chunks())
+        next(Prefetch().chunks())
     assert (refused.value.errno, refused.value.words) == (errno.EMFILE, "Too many open files")

@@ -7,7 +7,7 @@ import pytest
 
 from meshd.errors import KernelError
 from meshd.kernel.wireguard import barrier, tunnel
-from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, Seen, Steps, Tunnel
+from meshd.plan.tunnel import ROUTES, RULE, SINK, WITHOUT_DEVICE, Device, Peer, Steps, Tunnel, TunnelState
 from tests.kernel.inplace import DELLINK, GETLINK, NEWADDR, NEWLINK, refusal
 from tests.kernel.layout import ALIAS, ip
 from tests.kernel.scripted import several_buffers
@@ -96,7 +96,7 @@ MOVE_LOCAL = ("add pref 32765 lookup local", "del pref 0")
 
 
 def test_removal_leaves_no_device_route_or_rule(here, end):
-    assert end.look(WANT) == Seen()
+    assert end.look(WANT) == TunnelState()
     end.apply(WANT, ALL)
     end.remove(NAME, SINK_NAME, WANT.prefix)
     assert (here.devices(), routes(here), rules(here)) == ({}, [], [])
@@ -193,7 +193,7 @@ def test_a_tunnel_is_seen_as_it_was_wanted_and_putting_it_again_repairs_it(here,
     here.ip(f"link set {NAME} down mtu 1300")
     assert end.look(WANT).device == Device(ALIAS, 1300, b"public of secret", 17948, up=False)
     end.apply(WANT, ALL)
-    assert end.look(WANT) == Seen(WANT.device, frozenset(ROUTES), WANT.peers)
+    assert end.look(WANT) == TunnelState(WANT.device, frozenset(ROUTES), WANT.peers)
     assert [whose for whose, table in keys.items() if table.key or table.peers[NAME]] == [kind]
     assert here.addresses() == {NAME: ["fd6d::1/128"]}
     assert here.devices()[NAME]["inet6_addr_gen_mode"] == "none"
@@ -218,7 +218,7 @@ def test_the_barrier_is_seen_without_a_device_and_nothing_else_can_be_put(end):
         f"the tunnel, device {NAME}: does not exist",
     )
     end.bar(WANT)
-    assert end.look(WANT) == Seen(None, WITHOUT_DEVICE)
+    assert end.look(WANT) == TunnelState(None, WITHOUT_DEVICE)
 
 
 def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end, monkeypatch):
@@ -252,7 +252,7 @@ def test_wireguard_gos_device_stays_down_and_without_peers(here, end):
     make(here, "tun")
     end.apply(WANT, ALL)
     end.remove(NAME, SINK_NAME, WANT.prefix)
-    assert end.look(WANT) == Seen(Device(ALIAS, 1420, b"public of secret", 17948, up=False))
+    assert end.look(WANT) == TunnelState(Device(ALIAS, 1420, b"public of secret", 17948, up=False))
 
 
 @pytest.mark.parametrize(("kind", "alias"), [("wireguard", "theirs"), ("bridge", ALIAS)])

@@ -7,13 +7,13 @@ from trio.testing import wait_all_tasks_blocked
 
 from meshd.addresses import answers
 from meshd.addresses.answers import answer_for
-from meshd.addresses.confirmations import Holds
+from meshd.addresses.confirmations import Confirmations
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Conflict, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Confirmed, Grant, Item, Kind, Released, Version
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.node.core import ROLLED_BACK
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.singles import filed
@@ -29,7 +29,7 @@ def hosts():
         host.world.gossip = False
         host.said, host.now = [], trio.current_time
         host.send = lambda to, messages, host=host: host.said.append((host.host_name(to), list(messages)))
-        host.asks, host.holds = Asks(host), Holds(host.me, host.grants)
+        host.asks, host.holds = GrantRequests(host), Confirmations(host.me, host.grants)
     return found
 
 
@@ -177,10 +177,10 @@ async def test_a_confirmer_vouches_only_for_what_holds_before_and_after_the_disk
 async def taker(hosts, nursery):
     """A host that was idle and has just been given the block ``key``."""
     two = hosts[1]
-    nursery.start_soon(two.part(Holds).run, two)
+    nursery.start_soon(two.part(Confirmations).run, two)
     await trio.sleep(1)
     two.key = give(two, 8, 4).id
-    two.part(Holds).watch(two.key)
+    two.part(Confirmations).watch(two.key)
     return two
 
 
@@ -216,7 +216,7 @@ async def test_who_waits_has_confirmers_asked_at_once_and_goes_on_with_their_wor
 
     taker.disk.full = disk_full
     with capture_logs() as logged:
-        assert await at_once(taker.part(Holds).settled(taker, [taker.key]), speak()) == [None, set()]
+        assert await at_once(taker.part(Confirmations).settled(taker, [taker.key]), speak()) == [None, set()]
         await wait_all_tasks_blocked()
     assert trio.current_time() == 1
     assert [line["event"] for line in logged] == ["confirmed grants not written down"] * disk_full
@@ -227,7 +227,7 @@ async def test_confirmers_are_waited_for_only_while_one_of_them_is_alive(
     hosts, taker, down, waited, autojump_clock
 ):
     taker.world.down.update(host.me for host in hosts[-down:])
-    assert await taker.part(Holds).settled(taker, [taker.key]) == {host.me for host in hosts[2:]}
+    assert await taker.part(Confirmations).settled(taker, [taker.key]) == {host.me for host in hosts[2:]}
     assert trio.current_time() == 1 + waited
     assert "host4" not in dict(taker.said)
 
@@ -239,15 +239,15 @@ async def test_a_confirmer_that_answers_during_the_wait_is_not_named(hosts, take
         await trio.sleep(0.5)
         confirm(taker, three)
 
-    assert await at_once(taker.part(Holds).settled(taker, [taker.key]), speak()) == [None, {four.me}]
+    assert await at_once(taker.part(Confirmations).settled(taker, [taker.key]), speak()) == [None, {four.me}]
 
 
 async def test_a_confirmer_that_was_forgotten_is_neither_named_nor_waited_for(hosts, taker, autojump_clock):
     *_, three, four = hosts
     taker.forgotten[four.me] = None
-    assert await taker.part(Holds).settled(taker, [taker.key]) == {three.me}
+    assert await taker.part(Confirmations).settled(taker, [taker.key]) == {three.me}
     confirm(taker, three)
-    assert await taker.part(Holds).settled(taker, [taker.key]) == set()
+    assert await taker.part(Confirmations).settled(taker, [taker.key]) == set()
     assert taker.grants.valid(taker.key)
 
 
@@ -282,8 +282,8 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
 ):
     _, two, *confirmers = hosts
     keys = sorted(give(two, start, 4).id for start in (8, 16))
-    nursery.start_soon(two.part(Holds).run, two)
-    await two.part(Holds).settled(two, keys)
+    nursery.start_soon(two.part(Confirmations).run, two)
+    await two.part(Confirmations).settled(two, keys)
     *along, ask = two.said[0][1]
     assert sorted(news.items[0].id for news in along) == sorted(ask.grants) == keys
     for host in confirmers:
@@ -295,4 +295,7 @@ async def test_grants_that_are_waited_for_together_are_sent_and_written_down_tog
 async def test_the_missing_confirmers_of_all_grants_are_named(hosts, taker, autojump_clock):
     *_, three, four = hosts
     confirm(taker, three)
-    assert await taker.part(Holds).settled(taker, [taker.key, give(taker, 16, 4).id]) == {three.me, four.me}
+    assert await taker.part(Confirmations).settled(taker, [taker.key, give(taker, 16, 4).id]) == {
+        three.me,
+        four.me,
+    }

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from meshd.addresses import answers
 from meshd.addresses.answers import answer_for
-from meshd.addresses.confirmations import Holds
+from meshd.addresses.confirmations import Confirmations
 from meshd.config import HOLD_RETRY_S
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
@@ -18,7 +18,7 @@ from meshd.errors import Unavailable
 from meshd.hosts.health import health
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Released, Subnet, Version
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import create_network
 from meshd.node import Received
 from meshd.node.core import ROLLED_BACK
@@ -131,15 +131,15 @@ async def answered(cluster):
 async def test_confirmers_are_asked_again_until_they_speak_and_what_they_said_survives_a_restart(
     cluster, said, nursery, autojump_clock
 ):
-    nursery.start_soon(cluster.part(Holds).run, cluster)
+    nursery.start_soon(cluster.part(Confirmations).run, cluster)
     told(cluster, GENESIS, MINE)
     await trio.sleep(1.2)
     key = grant_id(MINE)
     assert said[:2] == [(PEER, [News((grant_item(MINE),)), Hold((key,))])] * 2
     assert not cluster.grants.valid(key)
-    assert await cluster.part(Holds).settled(cluster, [key]) == {PEER}
+    assert await cluster.part(Confirmations).settled(cluster, [key]) == {PEER}
     cluster.on_event(Received(PEER, Held((key,))))
-    assert await cluster.part(Holds).settled(cluster, [key]) == set()
+    assert await cluster.part(Confirmations).settled(cluster, [key]) == set()
     assert cluster.grants.valid(key)
     before = len(said)
     await trio.sleep(5)
@@ -153,11 +153,11 @@ async def test_a_grant_of_nobody_s_that_this_host_relies_on_is_asked_about_too(
 ):
     """By such a one the addresses of an index are given out one by one."""
     apart = Grant(NET, 9, 1, singles_of(NET), OTHER, grant_id(GENESIS))
-    nursery.start_soon(cluster.part(Holds).run, cluster)
+    nursery.start_soon(cluster.part(Confirmations).run, cluster)
     told(cluster, GENESIS, apart)
     await trio.sleep(2 * HOLD_RETRY_S)
     assert said == [], "nobody relies on it yet"
-    assert await cluster.part(Holds).settled(cluster, [grant_id(apart)]) == {PEER}
+    assert await cluster.part(Confirmations).settled(cluster, [grant_id(apart)]) == {PEER}
     assert {to for to, (_, ask) in said if ask == Hold((grant_id(apart),))} == {PEER}
 
 
@@ -175,11 +175,11 @@ async def test_who_waits_for_two_grants_goes_on_once_both_are_confirmed(
             await trio.sleep(0.4)
             cluster.on_event(Received(PEER, Held((key,))))
 
-    nursery.start_soon(cluster.part(Holds).run, cluster)
+    nursery.start_soon(cluster.part(Confirmations).run, cluster)
     told(cluster, GENESIS, *grants)
     monkeypatch.setattr(cluster, "commit", written)
     nursery.start_soon(speak)
-    assert await cluster.part(Holds).settled(cluster, keys) == set()
+    assert await cluster.part(Confirmations).settled(cluster, keys) == set()
     assert all(map(cluster.grants.valid, keys))
 
 
@@ -193,7 +193,7 @@ async def test_a_confirmer_s_word_that_comes_while_the_disk_writes_is_not_waited
         writing.set()
         await written.wait()
 
-    nursery.start_soon(cluster.part(Holds).run, cluster)
+    nursery.start_soon(cluster.part(Confirmations).run, cluster)
     told(cluster, GENESIS, first, second)
     monkeypatch.setattr(cluster, "commit", slowly)
     cluster.on_event(Received(PEER, Held((grant_id(first),))))
@@ -261,7 +261,9 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
 
     async def ask(within_s):
         silent.append(
-            await cluster.part(Asks).held_by({PEER: [grant_item(MINE), grant_item(GENESIS)]}, within_s)
+            await cluster.part(GrantRequests).held_by(
+                {PEER: [grant_item(MINE), grant_item(GENESIS)]}, within_s
+            )
         )
 
     question = (

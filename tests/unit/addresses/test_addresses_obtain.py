@@ -14,7 +14,7 @@ from meshd.errors import BadRequest, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk
 from meshd.model import Grant, Kind
 from meshd.networks import networks
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.removal import remove_network
 from meshd.node import Received
 from meshd.state.addresses.allocation import holdings
@@ -61,17 +61,17 @@ async def test_what_is_granted_is_on_disk_before_who_asked_goes_on_and_silence_n
 ):
     async def answers():
         await trio.sleep(0.01)
-        (request,) = cluster.part(Asks)._open
+        (request,) = cluster.part(GrantRequests)._open
         cluster.on_event(Received(PEER, BlockAnswer(request, (grant,))))
 
     grant = grant_item(Grant(b"n" * 16, 0, 4, ME, PEER, b"p" * 16))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answers)
-        assert await cluster.part(Asks).block(PEER, b"n" * 16, 4) == [grant]
+        assert await cluster.part(GrantRequests).block(PEER, b"n" * 16, 4) == [grant]
     assert cluster.store.get(Kind.GRANT, grant.id) == grant
     with pytest.raises(Unavailable, match=f"host {PEER.hex()[:8]} owns the addresses and does not answer"):
-        await cluster.part(Asks).block(PEER, b"n" * 16, 4)
-    assert cluster.part(Asks)._open == {}
+        await cluster.part(GrantRequests).block(PEER, b"n" * 16, 4)
+    assert cluster.part(GrantRequests)._open == {}
 
 
 async def test_nothing_is_fetched_ahead_for_a_network_that_was_removed_meanwhile():
@@ -91,8 +91,8 @@ async def test_an_address_that_rests_goes_to_another_host_only_if_that_one_asks_
     for index in mine:
         owner.usage.rest(network.id, index, owner.now())
     with pytest.raises(Unavailable):
-        await space.hand_on(owner, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0]))
-    (given,) = await space.hand_on(owner, asker.me, BlockAsk(1, network.id, 1, exact=True, start=mine[0]))
+        await space.transfer(owner, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0]))
+    (given,) = await space.transfer(owner, asker.me, BlockAsk(1, network.id, 1, exact=True, start=mine[0]))
     assert (given.body.start, given.body.owner) == (mine[0], asker.me)
 
 
@@ -105,7 +105,7 @@ async def test_of_two_hosts_that_ask_for_one_address_at_the_same_moment_one_gets
     async def ask(asker):
         with contextlib.suppress(Unavailable):
             got.append(
-                await space.hand_on(owner, asker.me, BlockAsk(1, network.id, 1, exact=True, start=index))
+                await space.transfer(owner, asker.me, BlockAsk(1, network.id, 1, exact=True, start=index))
             )
 
     async with trio.open_nursery() as nursery:

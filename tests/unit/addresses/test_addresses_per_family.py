@@ -14,7 +14,7 @@ from meshd.addresses.per_family import allot_within
 from meshd.endpoints.detach import detach
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
-from meshd.hosts.leave import ForgetRequest, forget, hand_on, take_over
+from meshd.hosts.leave import ForgetRequest, forget, take_over, transfer
 from meshd.model import Endpoint, Item, Kind, Rank, Version, text_ip
 from meshd.networks import networks
 from meshd.state.addresses.grants import GrantBook
@@ -185,7 +185,7 @@ async def test_a_host_uses_what_it_took_apart_itself_and_others_once_all_success
 async def test_what_a_leaving_creator_had_of_single_addresses_is_its_successors():
     world = World(3)
     network = await blue(world.hosts[0])
-    said = await hand_on(world.hosts[0])
+    said = await transfer(world.hosts[0])
     assert all("addresses" not in each.block for each in said.handed_on), "only what people know is told"
     go(world, world.hosts[0], Rank.LEFT)
     for host in world.hosts:

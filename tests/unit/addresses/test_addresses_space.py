@@ -4,7 +4,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from meshd.addresses.space import fetch, fetch_ahead, fetch_first, hand_on
+from meshd.addresses.space import fetch, fetch_ahead, prefetch_blocks, transfer
 from meshd.errors import Unavailable
 from meshd.hosts.own_record import OwnRecord
 from meshd.messages import BlockAsk
@@ -49,7 +49,7 @@ async def test_a_host_without_space_fetches_some_where_there_are_eight_addresses
 ):
     one, two = blue(2, *subnets, **fields)
     await ensure_default_bridge(two)
-    assert (fetched(fetch_first, one), fetched(fetch_first, two)) == ([], expected)
+    assert (fetched(prefetch_blocks, one), fetched(prefetch_blocks, two)) == ([], expected)
 
 
 def test_a_host_that_drains_lost_its_state_or_is_alone_fetches_nothing():
@@ -57,7 +57,7 @@ def test_a_host_that_drains_lost_its_state_or_is_alone_fetches_nothing():
     trio.run(two.part(OwnRecord).drain, True)
     three.alarms.suspend_allocation("state lost")
     four.world.cut_off.add(four.me)
-    assert [fetched(fetch_first, host) for host in (two, three, four)] == [[], [], []]
+    assert [fetched(prefetch_blocks, host) for host in (two, three, four)] == [[], [], []]
 
 
 async def test_owners_that_are_alive_are_asked_most_free_first_until_one_gives():
@@ -105,7 +105,7 @@ async def test_space_of_a_subnet_that_was_added_is_fetched_too():
 )
 async def test_what_is_asked_for_is_handed_on_and_written_down(size, exact, start, given):
     one, two = blue(2)
-    grants = await hand_on(one, two.me, BlockAsk(1, NET, size, exact, start))
+    grants = await transfer(one, two.me, BlockAsk(1, NET, size, exact, start))
     assert (one.disk.batches, owned(two)) == ([grants], [given])
 
 
@@ -122,7 +122,7 @@ async def test_what_is_unknown_or_in_use_is_not_handed_on(network, size, exact, 
     one, two = blue(2, V4, SECOND)
     use(one, 9)
     with pytest.raises(Unavailable, match=why):
-        await hand_on(one, two.me, BlockAsk(1, network, size, exact, start))
+        await transfer(one, two.me, BlockAsk(1, network, size, exact, start))
     assert one.disk.batches == []
 
 
@@ -130,13 +130,13 @@ async def test_nothing_of_a_removed_network_is_handed_on():
     one, two = blue(2)
     await remove_network(one, "blue")
     with pytest.raises(Unavailable, match="was removed"):
-        await hand_on(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+        await transfer(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
 
 
 async def test_own_space_is_confirmed_before_a_part_of_it_is_handed_on():
     one, two, three = blue(3, successors=1)
     grant = give(two, 8, 8)
-    await hand_on(two, three.me, BlockAsk(1, NET, 1, exact=True, start=9))
+    await transfer(two, three.me, BlockAsk(1, NET, 1, exact=True, start=9))
     assert two.grants.valid(grant.id)
     assert one.grants.owner_of(NET, 9) == three.me
 
@@ -148,15 +148,15 @@ async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_i
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     ask = BlockAsk(1, singles_of(NET), 1, exact=True, start=place_of(*ips))
     with pytest.raises(Unavailable, match="not this host's"):
-        await hand_on(three, two.me, ask)
+        await transfer(three, two.me, ask)
     assert three.disk.batches == [], "only the creator writes the first grant"
     with pytest.raises(Unavailable, match="the address of network blue is in use"):
-        await hand_on(one, three.me, ask)
+        await transfer(one, three.me, ask)
     one.usage.reserve(ask.network, ask.start, b"r" * 16)
     with pytest.raises(Unavailable, match="in use"):
-        await hand_on(one, two.me, ask)
+        await transfer(one, two.me, ask)
     one.usage.unreserve(b"r" * 16)
-    first, grant = await hand_on(one, two.me, ask)
+    first, grant = await transfer(one, two.me, ask)
     assert one.disk.batches == [[first], [grant]]
     assert (grant.body.parent, grant.body.start, grant.body.owner) == (first.id, ask.start, two.me)
 
@@ -166,7 +166,7 @@ async def test_a_whole_index_that_is_in_use_goes_to_nobody():
     body = Endpoint(NET, two.me, "web", 9, packed("10.1.0.9"), bytes(6), "eth0")
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     with pytest.raises(Unavailable, match="in use"):
-        await hand_on(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+        await transfer(one, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
 
 
 @pytest.mark.parametrize(("size", "exact"), [(2, True), (1, False)])
@@ -174,7 +174,7 @@ async def test_single_addresses_are_handed_on_only_one_by_one_and_by_name(size, 
     one, two = blue(2)
     use(one, *range(2, 255))
     with pytest.raises(Unavailable, match="the network is not known here"):
-        await hand_on(one, two.me, BlockAsk(1, singles_of(NET), size, exact, 8))
+        await transfer(one, two.me, BlockAsk(1, singles_of(NET), size, exact, 8))
 
 
 async def test_space_is_fetched_of_each_network_of_which_a_host_has_none():
@@ -183,7 +183,7 @@ async def test_space_is_fetched_of_each_network_of_which_a_host_has_none():
     one.world.cut_off.add(two.me)
     later = [(await create_network(one, NetworkRequest(name))).id for name in ("red", "green")]
     one.world.heal()
-    assert sorted(fetched(fetch_first, two)) == sorted(later)
+    assert sorted(fetched(prefetch_blocks, two)) == sorted(later)
 
 
 async def test_the_next_subnet_is_fetched_where_nobody_gives_any_of_the_first():
@@ -197,5 +197,5 @@ async def test_single_addresses_of_any_network_are_handed_on():
     one, two = blue(2)
     red = await create_network(one, NetworkRequest("red"))
     for singles in map(singles_of, (NET, red.id)):
-        await hand_on(one, two.me, BlockAsk(1, singles, 1, exact=True, start=9))
+        await transfer(one, two.me, BlockAsk(1, singles, 1, exact=True, start=9))
         assert one.grants.owner_of(singles, 9) == two.me

@@ -5,7 +5,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from meshd.addresses.per_family import allot
-from meshd.addresses.space import hand_on
+from meshd.addresses.space import transfer
 from meshd.addresses.split import split_for, take, write_root
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import InUse, Unavailable
@@ -126,9 +126,9 @@ async def test_a_host_that_has_not_heard_of_a_split_is_told_by_the_owner():
 async def test_only_who_asks_for_just_that_index_has_it_split():
     one, two = blue(2, V4, V6)
     await half_used(one)
-    await hand_on(one, two.me, BlockAsk(1, NET, 1, exact=False, start=9))
+    await transfer(one, two.me, BlockAsk(1, NET, 1, exact=False, start=9))
     with pytest.raises(Unavailable, match="in use"):
-        await hand_on(one, two.me, BlockAsk(1, NET, 2, exact=True, start=9))
+        await transfer(one, two.me, BlockAsk(1, NET, 2, exact=True, start=9))
     assert splits(one) == []
 
 

@@ -10,7 +10,7 @@ import trio
 
 from meshd.api.server import open_api
 from meshd.errors import Unavailable
-from meshd.http.activation import Passed, passed
+from meshd.http.activation import PassedSockets, passed
 from tests.support.world import World
 
 FIRST_FD = 1000  # far above the descriptors that earlier tests in this process have left open
@@ -140,5 +140,5 @@ def test_a_unix_socket_for_names_and_a_closed_descriptor_are_refused(unit):
 
 def test_every_socket_that_nobody_took_is_closed_and_each_name_is_told_once():
     left = [(name, socket.socket(socket.AF_UNIX)) for name in ("docker", "dns", "dns", "cni", "api")]
-    assert Passed(left).close() == ["api", "cni", "dns", "docker"]
+    assert PassedSockets(left).close() == ["api", "cni", "dns", "docker"]
     assert {sock.fileno() for _, sock in left} == {-1}

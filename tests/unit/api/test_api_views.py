@@ -12,15 +12,15 @@ from msgspec.structs import replace
 from meshd.alarms import AlarmKind
 from meshd.api.status import status as status_of
 from meshd.bridges import views as bridge_views
-from meshd.bridges.bridges import Found
-from meshd.bridges.ports import Added
+from meshd.bridges.bridges import BridgeState
+from meshd.bridges.ports import AddedPort
 from meshd.endpoints import views
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.hosts import views as host_views
 from meshd.model import Bridge, Endpoint, Network, Rank, Subnet
 from meshd.networks import views as network_views
 from meshd.networks.networks import create_network
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.state.networks.request import NetworkRequest
 from meshd.wire.keys import cluster_secret
 from tests.support.cluster import BOOT, RING
@@ -61,8 +61,8 @@ def test_a_bridge_whose_device_is_gone_is_shown_with_the_mac_that_it_will_have_a
     (host,) = World().hosts
     record, mac = Bridge("br0", bytes((2, 0, 0, 0, 0, 7)), 1500), bytes((2, 0, 0, 0, 0, 8))
     gone, there = (
-        bridge_views.bridge(host, Found(b"b" * 16, record, card, ()))
-        for card in (Card("br0", missing=True), Card("br0", mac=mac, up=True))
+        bridge_views.bridge(host, BridgeState(b"b" * 16, record, card, ()))
+        for card in (Nic("br0", missing=True), Nic("br0", mac=mac, up=True))
     )
     assert (gone.state, gone.mac, gone.created) == ("missing", "02:00:00:00:00:07", 1.5)
     assert (there.state, there.mac) == ("up", "02:00:00:00:00:08")
@@ -292,8 +292,8 @@ async def test_a_long_list_is_in_order_and_without_what_goes_in_the_loops_turns(
 
 
 def test_a_new_port_is_answered_with_its_bridge_and_warnings():
-    found = Found(b"b" * 16, Bridge("br0", bytes(6)), Card("br0", mtu=9000), ("tap0",))
-    assert shown(bridge_views.port_added(World().hosts[0], Added(found, ("mind",)))) == {
+    found = BridgeState(b"b" * 16, Bridge("br0", bytes(6)), Nic("br0", mtu=9000), ("tap0",))
+    assert shown(bridge_views.port_added(World().hosts[0], AddedPort(found, ("mind",)))) == {
         "name": "br0", "id": "62" * 16, "state": "down", "mac": "00:00:00:00:00:00", "mtu": 9000, "ports": [],
         "others": ["tap0"], "created": 0, "warnings": ["mind"],
     }  # fmt: skip

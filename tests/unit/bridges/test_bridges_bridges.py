@@ -14,7 +14,7 @@ from meshd.errors import BadRequest, Conflict, KernelError, NotFound
 from meshd.model import Bridge, BridgePort
 from meshd.plan import names
 from meshd.plan.changes.ops import DelLink, PutLink
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.plan.host.managers import Owner
 from meshd.plan.host.parents import Upper
 from meshd.plan.objects import Link
@@ -44,7 +44,7 @@ async def test_names(site, autojump_clock):
             await bridges.create(site.cluster, BridgeRequest(name))
     with pytest.raises(Conflict, match="exists on this host"):
         await bridges.create(site.cluster, BridgeRequest("eth0"))
-    site.kernel.cards["old0"] = Card(
+    site.kernel.cards["old0"] = Nic(
         "old0", kind="bridge", alias=names.lan_bridge_alias("deadbeef", bytes(16))
     )
     with pytest.raises(Conflict, match="another cluster made"):
@@ -61,7 +61,7 @@ async def test_a_bridge_whose_record_was_lost_is_taken_back_with_its_card_and_no
     await ports.confirm(site.cluster)
     (bridge_id,) = site.cluster.bridges
     on = msgspec.structs.replace(site.kernel.cards["br0"], mac=ETH_MAC, ports=("tap0", "eth0"))
-    site.kernel.cards |= {"br0": on, "tap0": Card("tap0", index=12, mac=OTHER_MAC, master="br0")}
+    site.kernel.cards |= {"br0": on, "tap0": Nic("tap0", index=12, mac=OTHER_MAC, master="br0")}
     await bridges.forget(site.cluster, bridge_id)
     for refused in (
         bridges.remove(site.cluster, "br0"),
@@ -146,7 +146,7 @@ async def test_a_card_that_is_no_port_is_told_from_one_that_joined_without_meshd
 
 
 async def test_on_a_bridge_of_the_hosts_own_the_ports_are_the_hosts(site, autojump_clock):
-    site.kernel.cards["lan0"] = Card("lan0", index=7, kind="bridge", up=True, ports=("eth1",))
+    site.kernel.cards["lan0"] = Nic("lan0", index=7, kind="bridge", up=True, ports=("eth1",))
     with pytest.raises(Conflict, match="eth1 is a port of it already"):
         await site.add("eth1", "lan0")
     for change in (site.add("eth0", "lan0"), ports.remove(site.cluster, "lan0", "eth1")):
@@ -199,7 +199,7 @@ async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager
 ):
     with pytest.raises(NotFound, match="no bridge 'x0'"):
         await bridges.remove(site.cluster, "x0")
-    site.kernel.cards["x0"] = Card("x0", kind=kind)
+    site.kernel.cards["x0"] = Nic("x0", kind=kind)
     monkeypatch.setattr(managers, "owner", lambda card: owner)
     for change, said in ((bridges.create, BridgeRequest("x0")), (bridges.remove, "x0")):
         with pytest.raises(Conflict) as caught:
@@ -211,7 +211,7 @@ async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager
 
 
 async def test_neither_a_recorded_bridge_nor_a_networks_device_is_taken_back(site):
-    for card in (site.kernel.cards["br0"], Card("eth0.10", alias=names.alias(site.cluster.mark, b"n" * 16))):
+    for card in (site.kernel.cards["br0"], Nic("eth0.10", alias=names.alias(site.cluster.mark, b"n" * 16))):
         assert bridges.unrecorded(site.cluster, card) is None
 
 

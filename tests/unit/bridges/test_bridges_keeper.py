@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.bridges import bridges, ports
 from meshd.bridges import keeper as bridgekeep
-from meshd.bridges.keeper import BACKOFF_MAX_S, Keeper
+from meshd.bridges.keeper import BACKOFF_MAX_S, PortKeeper
 from meshd.model import BridgePort
 from meshd.plan.host.bridges import DeviceConfiguration, Move
 from meshd.plan.objects import Finding
@@ -29,7 +29,7 @@ async def confirmed(site):
     await ports.confirm(site.cluster)
     site.kernel.on[2] = DeviceConfiguration()
     site.kernel.moves.clear()
-    return Keeper(site.cluster)
+    return PortKeeper(site.cluster)
 
 
 async def test_a_port_that_is_right_is_left_alone(site, autojump_clock):
@@ -93,7 +93,7 @@ async def test_what_a_bridge_made_anew_lost_is_put_on_it(site, autojump_clock):
 async def test_an_unconfirmed_port_that_somebody_takes_out_goes_back_at_once(site, autojump_clock):
     await site.add()
     site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], master="")
-    await Keeper(site.cluster).look()
+    await PortKeeper(site.cluster).look()
     await trio.sleep(0.1)
     assert (site.ports, site.reverted()) == ([], ["it is no port any more"])
 
@@ -101,7 +101,7 @@ async def test_an_unconfirmed_port_that_somebody_takes_out_goes_back_at_once(sit
 async def test_what_cannot_go_back_for_want_of_the_disk_is_tried_once_at_a_time(site, autojump_clock):
     await site.add(within=5)
     site.cluster.disk.full = True
-    keeper = Keeper(site.cluster)
+    keeper = PortKeeper(site.cluster)
     for _ in range(100):
         await keeper.look()
         await trio.sleep(1)
@@ -114,7 +114,7 @@ async def test_what_cannot_go_back_for_want_of_the_disk_is_tried_once_at_a_time(
 async def test_the_keeper_looks_when_something_changed_and_when_a_port_is_due_again(
     site, autojump_clock, monkeypatch, nursery
 ):
-    keeper, looks = Keeper(site.cluster), []
+    keeper, looks = PortKeeper(site.cluster), []
 
     async def look():
         looks.append(round(trio.current_time() - start, 1))
@@ -153,7 +153,7 @@ async def test_a_repair_that_fails_is_an_alarm_and_is_tried_ever_later_until_a_m
 
 
 async def test_a_flood_of_changes_costs_five_looks_a_second(site, autojump_clock, nursery, monkeypatch):
-    keeper, looks = Keeper(site.cluster), []
+    keeper, looks = PortKeeper(site.cluster), []
 
     async def look():
         looks.append(round(trio.current_time(), 1))
@@ -215,7 +215,7 @@ async def test_an_unconfirmed_port_waits_for_its_deadline_unless_its_bridge_is_g
 ):
     await site.add()
     del site.kernel.cards[missing]
-    await Keeper(site.cluster).look()
+    await PortKeeper(site.cluster).look()
     assert (site.ports, [*site.cluster.alarms]) == ([("eth0", True)] * stays, ["bridge-unconfirmed"] * stays)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.bridges import managers
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.plan.host.managers import Owner
 
 
@@ -28,7 +28,7 @@ def test_the_netdev_file_that_networkd_prefers_is_named(put):
 def test_the_main_interfaces_file_counts_and_of_the_others_those_that_it_takes_in(put):
     put("etc/network/interfaces", "iface eth0 inet dhcp\n")
     put("etc/network/interfaces.d/x", "iface eth1 inet dhcp\n")
-    assert [managers.owner(Card(name)) for name in ("eth0", "eth1")] == [
+    assert [managers.owner(Nic(name)) for name in ("eth0", "eth1")] == [
         Owner("ifupdown", "/etc/network/interfaces", dhcp=True),
         None,
     ]
@@ -39,5 +39,5 @@ def test_all_files_are_read_and_the_first_by_name_that_speaks_of_a_device_counts
     for number in (3, 1, 0, 4, 2):
         put(f"etc/network/interfaces.d/{number}", f"iface eth{min(number, 1)} inet manual\n")
         put(f"etc/systemd/network/{number}.netdev", f"[NetDev]\nName=br{number}\nKind=bridge\n")
-    assert managers.owner(Card("eth1")).file == "/etc/network/interfaces.d/1"
+    assert managers.owner(Nic("eth1")).file == "/etc/network/interfaces.d/1"
     assert managers.maker("br2").file == "/etc/systemd/network/2.netdev"

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from meshd.alarms import AlarmKind
 from meshd.bridges import bridges, managers, ports
-from meshd.bridges.keeper import Keeper
+from meshd.bridges.keeper import PortKeeper
 from meshd.bridges.ports import PortRequest
 from meshd.endpoints import lan
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
 from meshd.model import BridgePort
 from meshd.plan import names
-from meshd.plan.host.bridges import Card, DeviceConfiguration, Move
+from meshd.plan.host.bridges import DeviceConfiguration, Move, Nic
 from meshd.plan.host.managers import Owner
 from meshd.plan.host.parents import Upper
 from meshd.wire.items import decode_item, encode_item
@@ -221,7 +221,7 @@ async def test_a_reboot_has_undone_what_was_unconfirmed_and_the_rest_joins_again
     site.kernel.moves.clear()
     site.restarted(boot="another")
     await ports.recover(site.cluster)
-    await Keeper(site.cluster).look()
+    await PortKeeper(site.cluster).look()
     if confirmed:
         ((what, move),) = site.kernel.moves
         assert (what, move.restore, site.ports) == ("join", False, [("eth0", False)])
@@ -477,7 +477,7 @@ async def test_no_card_joins_a_bridge_whose_device_is_missing(site, autojump_clo
 async def test_ports_of_the_hosts_own_bridge_are_left_to_whoever_manages_it(
     site, autojump_clock, monkeypatch, owner, adds, removes
 ):
-    site.kernel.cards["lan0"] = Card("lan0", kind="bridge")
+    site.kernel.cards["lan0"] = Nic("lan0", kind="bridge")
     monkeypatch.setattr(managers, "owner", lambda card: owner)
     with pytest.raises(Conflict) as adding:
         await site.add(bridge="lan0")
@@ -499,7 +499,7 @@ async def test_a_lease_that_is_not_the_managers_and_rules_that_name_the_card_are
 
 async def test_a_repeated_confirmation_shows_the_bridge_of_the_last_port(site, autojump_clock):
     await site.bridge("br1")
-    site.kernel.cards["eth2"] = Card("eth2", index=4, up=True, mac=b"\2third")
+    site.kernel.cards["eth2"] = Nic("eth2", index=4, up=True, mac=b"\2third")
     for card, bridge in (("eth0", "br0"), ("eth1", "br1"), ("eth2", "br0")):
         await site.add(card, bridge)
         await trio.sleep(1)
@@ -570,7 +570,7 @@ async def test_a_bridge_takes_as_many_cards_as_its_record_holds(site):
 
 
 async def test_a_third_card_is_told_of_both_others_and_the_oldest_that_stays_gives_the_mac(site):
-    site.kernel.cards["eth2"] = Card("eth2", index=4, up=True, mac=b"\2third")
+    site.kernel.cards["eth2"] = Nic("eth2", index=4, up=True, mac=b"\2third")
     site.kernel.on = {
         2: DeviceConfiguration(b"a"),
         3: DeviceConfiguration(b"b"),

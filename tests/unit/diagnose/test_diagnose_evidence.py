@@ -90,7 +90,7 @@ class Packets(dict):
         self[name] = flows
 
     def end(self, name):
-        return dict.fromkeys(self.pop(name, ()), packetwatch.Sight(frozenset({"sent"}), "a rule"))
+        return dict.fromkeys(self.pop(name, ()), packetwatch.FlowTrace(frozenset({"sent"}), "a rule"))
 
 
 async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen():

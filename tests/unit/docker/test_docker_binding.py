@@ -19,13 +19,13 @@ from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.model import DockerNetwork, Subnet
 from meshd.networks.removal import remove_network
 from meshd.state.addresses.usage import Usage
-from meshd.state.networks.docker import Wanted
+from meshd.state.networks.docker import CreateArguments
 from tests.support.world import World, free_counts, unsigned
 from tests.unit.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
 
 V4, V6 = Subnet("10.1.0.0/20", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1")
 BOTH = (V4.cidr, V6.cidr)
-NAMED, BY_SUBNET = Wanted(NET, {"network": "blue"}, ()), Wanted(NET, {}, (V4,))
+NAMED, BY_SUBNET = CreateArguments(NET, {"network": "blue"}, ()), CreateArguments(NET, {}, (V4,))
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ async def test_a_network_goes_with_a_call_that_is_cancelled_before_its_record(ho
 
 async def test_docker_networks_of_one_subnet_share_a_network_that_goes_with_the_last(host):
     apart = await blue(host, subnets=("10.9.0.0/24",))
-    own = await bind(host, Wanted("c" * 64, {}, ()))
+    own = await bind(host, CreateArguments("c" * 64, {}, ()))
     async with trio.open_nursery() as nursery:
         for docker_id in (NET, NET2):
             nursery.start_soon(bind, host, replace(BY_SUBNET, docker_id=docker_id))
@@ -169,7 +169,7 @@ async def test_a_network_made_anew_is_found_among_others_and_needs_only_the_gate
 
 
 async def test_any_subnet_of_any_docker_network_has_it_made_anew_and_a_part_does_not_stand_for_it(host):
-    await bind(host, Wanted(NET2, {}, (Subnet("10.9.0.0/24", "10.9.0.1"),)))
+    await bind(host, CreateArguments(NET2, {}, (Subnet("10.9.0.0/24", "10.9.0.1"),)))
     await bind(host, replace(BY_SUBNET, subnets=(V4, V6), ipv6=True))
     await remove_network(host, NET[:12])
     await blue(host)

@@ -4,7 +4,7 @@ import pytest
 
 from meshd.alarms import AlarmKind
 from meshd.docker.describe import BAD_LABEL, Describer
-from meshd.docker.engine import COMPOSE_ONE_OFF, COMPOSE_SERVICE, Called
+from meshd.docker.engine import COMPOSE_ONE_OFF, COMPOSE_SERVICE, ContainerFacts
 from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest
 from meshd.model import UNKNOWN_NETNS, text_mac
@@ -30,7 +30,7 @@ class Container:
 
     async def has(self, labels, health=""):
         await self.describer.apply(
-            [Called(each, "shop-1", labels=labels, health=health) for each in self.ids]
+            [ContainerFacts(each, "shop-1", labels=labels, health=health) for each in self.ids]
         )
         await self.host.part(Declared).apply()
 
@@ -90,7 +90,9 @@ async def test_a_stopping_container_stays_out_whatever_its_health_check_says(hos
 async def test_an_endpoint_recovered_from_the_kernel_gets_its_name_and_labels_back(host):
     container = await Container.on(host, "front", owner="unknown")
     mac = text_mac(container["front"].mac)
-    await container.describer.apply([Called("lost-id", "web", labels={"meshd.label.app": "web"}, mac=mac)])
+    await container.describer.apply(
+        [ContainerFacts("lost-id", "web", labels={"meshd.label.app": "web"}, mac=mac)]
+    )
     assert (container["front"].name, container["front"].labels) == ("web", ("app=web",))
 
 

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from meshd.docker import engine, namesender
-from meshd.docker.engine import Called, Refused
+from meshd.docker.engine import ContainerFacts, Refused
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
 WEB = b'{"Name":"/web","NetworkSettings":{"Networks":{"blue":{"EndpointID":"e1"},"red":{}}}}'
@@ -60,7 +60,7 @@ async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone
 ):
     events = b'\r\n{"Type":"network","Actor":{"ID":"n1"}}\n{"Type":"container","Actor":{"ID":"a/b"}}\n'
     canned.answers |= {"/events": OK + events + b" " * 100, "/containers/c1/json": OK + WEB.ljust(100)}
-    assert await followed() == [[], [Called("e1", "web")], []]
+    assert await followed() == [[], [ContainerFacts("e1", "web")], []]
     first, *others = canned.asked
     assert others == ["/containers/json", "/containers/c1/json", "/containers/a%2Fb/json"]
     filters = json.loads(unquote(first.removeprefix("/events?filters=")))
@@ -112,7 +112,10 @@ async def test_hostname_and_short_id_are_aliases_and_the_engines_version_is_pass
     names = b'"e1","Aliases":["www"],"DNSNames":["web","www","0123456789ab","rabbit1"]'
     canned.answers["/events"] = b"HTTP/1.1 200 OK\r\nServer: Docker/28.3.1 (linux)\r\n\r\n"
     canned.answers["/containers/c1/json"] = OK + WEB.replace(b'"e1"', names)
-    assert await followed() == [[], [Called("e1", "web", ("www", "0123456789ab", "rabbit1"), docker=28)]]
+    assert await followed() == [
+        [],
+        [ContainerFacts("e1", "web", ("www", "0123456789ab", "rabbit1"), docker=28)],
+    ]
 
 
 async def test_every_container_is_read_from_answers_in_pieces_and_a_name_must_be_one_as_a_whole(
@@ -121,7 +124,7 @@ async def test_every_container_is_read_from_answers_in_pieces_and_a_name_must_be
     monkeypatch.setattr(engine, "API_READ_BYTES", 16)
     canned.answers["/containers/json"] = OK + b'[{"Id":"c1"},{"Id":"c2"}]'
     canned.answers["/containers/c2/json"] = OK + WEB.replace(b"/web", b"/web/db").replace(b"e1", b"e2")
-    assert await followed() == [[], [Called("e1", "web")], [Called("e2", "")]]
+    assert await followed() == [[], [ContainerFacts("e1", "web")], [ContainerFacts("e2", "")]]
 
 
 def described(canned, monkeypatch, *, labels=None, image=None, events=(), **config):
@@ -156,7 +159,7 @@ async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
     canned, monkeypatch, labels, image, passed
 ):
     described(canned, monkeypatch, labels=labels, image=image)
-    assert await followed() == [[], [Called("e1", "web", labels=passed, health="starting")]]
+    assert await followed() == [[], [ContainerFacts("e1", "web", labels=passed, health="starting")]]
 
 
 @pytest.mark.parametrize(
@@ -166,4 +169,4 @@ async def test_only_a_containers_own_labels_for_meshd_are_passed_on(
 )  # fmt: skip
 async def test_only_the_stop_signal_means_stopping(canned, monkeypatch, stop_signal, sent, stops):
     described(canned, monkeypatch, events=[("kill", {"signal": str(sent)})], StopSignal=stop_signal)
-    assert (await followed())[-1] == ([Called("e1", "web", health="stopping")] if stops else [])
+    assert (await followed())[-1] == ([ContainerFacts("e1", "web", health="stopping")] if stops else [])

@@ -6,7 +6,7 @@ from structlog.testing import capture_logs
 from meshd.docker import protocol as cnm
 from meshd.docker.containernames import ContainerNames
 from meshd.docker.dnswarning import ALARM
-from meshd.docker.engine import Called
+from meshd.docker.engine import ContainerFacts
 from tests.support.world import World
 from tests.unit.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
 
@@ -58,7 +58,7 @@ async def test_docker_28_gets_a_warning_while_a_container_without_resolvers_runs
 async def test_on_a_network_of_an_earlier_docker_the_engines_version_decides(version, warned):
     engine = await site()
     await engine.run()
-    await engine.cluster.part(ContainerNames)._name(Called(EP, "web", docker=version))
+    await engine.cluster.part(ContainerNames)._name(ContainerFacts(EP, "web", docker=version))
     assert (ALARM.code in engine.cluster.alarms) == warned
 
 

@@ -14,7 +14,7 @@ from meshd.errors import Unavailable
 from meshd.model import Item, Kind, Version
 from meshd.networks import networks
 from meshd.plan import names
-from meshd.plan.objects import FarEnd, Link
+from meshd.plan.objects import Link, PeerDevice
 from meshd.runtime.cluster import Cluster
 from tests.support.lost_records import (  # noqa: F401
     BLUE,
@@ -249,7 +249,7 @@ async def test_macvlans_hold_their_parents_while_they_wait_and_an_address_of_the
     for id_, parent in zip(ids, here.devices, strict=True):
         device, mark = names.container_device(id_), names.container_device_alias(cluster.mark, blue.id, id_)
         here.state.links[device] = Link(device, "macvlan", mark, 1500)
-        here.configured[device] = FarEnd("eth0", True, ("192.168.9.9",), id_[:6], parent)
+        here.configured[device] = PeerDevice("eth0", True, ("192.168.9.9",), id_[:6], parent)
     here.save()
     here.restore()
     async with here.up() as cluster:

@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from meshd.addresses.answers import answer_for
-from meshd.addresses.space import fetch_first
+from meshd.addresses.space import prefetch_blocks
 from meshd.endpoints.detach import (
     detach,
 )
@@ -487,12 +487,12 @@ async def test_a_host_that_came_after_the_network_has_space_before_it_needs_any(
     async with trio.open_nursery() as nursery:
         world.nursery = nursery
         await two.part(OwnRecord).drain(True)
-        fetch_first(two)
+        prefetch_blocks(two)
         await trio.testing.wait_all_tasks_blocked()
         assert two.asked == []
         await two.part(OwnRecord).drain(False)
         for _ in range(3):
-            fetch_first(two)
+            prefetch_blocks(two)
             await trio.testing.wait_all_tasks_blocked()
     assert two.asked == [(one.me, None)] * asked, "once; and not where a share would be less than an address"
     if asked:

@@ -14,7 +14,7 @@ from meshd.endpoints.adopt import adopt_no_more
 from meshd.endpoints.adoption import Adoption
 from meshd.endpoints.detach import detach, detach_all
 from meshd.endpoints.orphans import Orphans, namespace_ended
-from meshd.endpoints.reclaim import make_way
+from meshd.endpoints.reclaim import reclaim_and_retry
 from meshd.endpoints.records import fresh_endpoint_id
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
@@ -26,7 +26,7 @@ from meshd.plan.changes.ops import SetFirewall
 from meshd.plan.desired import desired
 from meshd.plan.host.parents import Upper
 from meshd.plan.objects import Route
-from meshd.plan.recovered import Running
+from meshd.plan.recovered import RunningEndpoint
 from meshd.state.networks.request import NetworkRequest
 from tests.support.alarms import text_of
 from tests.support.cluster import BOOT
@@ -376,9 +376,9 @@ async def test_a_passthru_endpoint_whose_container_is_gone_leaves_the_parent_to_
     await make(cluster, mode="passthru")
     await attach(cluster, ask())
     with pytest.raises(Conflict, match="takes one only"):
-        await make_way(cluster, lambda: attach(cluster, ask(cookie=6)))
+        await reclaim_and_retry(cluster, lambda: attach(cluster, ask(cookie=6)))
     cluster.kernel.links.clear()
-    again = await make_way(cluster, lambda: attach(cluster, ask(cookie=6)))
+    again = await reclaim_and_retry(cluster, lambda: attach(cluster, ask(cookie=6)))
     assert [*cluster.attachments] == [again.id]
 
 
@@ -600,7 +600,7 @@ async def test_a_vlan_sub_interface_stays_under_a_container_that_waits_to_be_ado
     cluster = lab()
     network = await make(cluster, parent="eth0.10")
     async with lan.place(cluster, network, None):
-        cluster.part(Adoption).waiting["mu1"] = Running(
+        cluster.part(Adoption).waiting["mu1"] = RunningEndpoint(
             b"e" * 16, network.id, "mu1", "eth0", b"", (), parent="eth0.10"
         )
     await lan.sweep(cluster)

@@ -5,7 +5,7 @@ import socket
 import pytest
 from msgspec.structs import replace
 
-from meshd.endpoints.limits import BRIDGE_PORTS_MAX, check_ports, neighbour_trouble, neighbours_needed
+from meshd.endpoints.limits import BRIDGE_PORTS_MAX, check_ports, neighbour_alarm, neighbours_needed
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import Unavailable
 from meshd.kernel.host.neighlimits import NeighLimit
@@ -67,16 +67,16 @@ async def test_other_hosts_and_own_endpoints_count_as_neighbours_to_learn():
 
 def test_a_small_table_is_named_with_the_setting_that_makes_it_larger():
     limits = {V4: NeighLimit(1024, 0), V6: NeighLimit(1024, 0)}
-    assert text_of(neighbour_trouble({V4: 819, V6: 0}, limits, limits)) == ""
-    assert "820 hosts" in text_of(neighbour_trouble({V4: 820, V6: 0}, limits, limits))
-    assert "net.ipv6.neigh.default.gc_thresh3" in text_of(neighbour_trouble({V4: 0, V6: 900}, limits, limits))
-    assert text_of(neighbour_trouble({V4: 900}, {V4: NeighLimit(32768, 0)}, {})) == ""
+    assert text_of(neighbour_alarm({V4: 819, V6: 0}, limits, limits)) == ""
+    assert "820 hosts" in text_of(neighbour_alarm({V4: 820, V6: 0}, limits, limits))
+    assert "net.ipv6.neigh.default.gc_thresh3" in text_of(neighbour_alarm({V4: 0, V6: 900}, limits, limits))
+    assert text_of(neighbour_alarm({V4: 900}, {V4: NeighLimit(32768, 0)}, {})) == ""
 
 
 def test_a_table_that_was_full_is_named_but_not_for_what_was_before_the_start():
     before = {V4: NeighLimit(1024, 5)}
-    assert text_of(neighbour_trouble({}, {V4: NeighLimit(1024, 5)}, before)) == ""
-    assert "was full 2 times" in text_of(neighbour_trouble({}, {V4: NeighLimit(1024, 7)}, before))
+    assert text_of(neighbour_alarm({}, {V4: NeighLimit(1024, 5)}, before)) == ""
+    assert "was full 2 times" in text_of(neighbour_alarm({}, {V4: NeighLimit(1024, 7)}, before))
 
 
 def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighbour(monkeypatch):
@@ -90,7 +90,7 @@ def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighb
 
 def test_tables_of_other_families_and_overflows_of_unknown_age_are_passed_over():
     limits = {socket.AF_BRIDGE: NeighLimit(0, 0), V4: NeighLimit(1000, 9)}
-    assert text_of(neighbour_trouble({V4: 799}, limits, {})) == ""
+    assert text_of(neighbour_alarm({V4: 799}, limits, {})) == ""
     assert "keeps 1000 neighbours; raise net.ipv4.neigh.default.gc_thresh3" in text_of(
-        neighbour_trouble({V4: 800}, limits, {})
+        neighbour_alarm({V4: 800}, limits, {})
     )

@@ -5,10 +5,10 @@ import trio
 
 from meshd.config import parse
 from meshd.endpoints.detach import detach
-from meshd.endpoints.publish import Choice, Taken, choose, read, reserved, unfit
+from meshd.endpoints.publish import Choice, PortsInUse, choose, read, reserved, unfit
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
-from meshd.kernel.firewall.nft import Elsewhere
+from meshd.kernel.firewall.nft import ForeignPort
 from meshd.kernel.host.sockets import Listener
 from meshd.model import Network, text_ip
 from meshd.networks import networks
@@ -169,7 +169,7 @@ async def test_another_hosts_own_address_is_refused():
 
 async def test_a_port_that_another_cluster_publishes_here_is_refused_and_never_chosen():
     host = await host_with_network()
-    host.kernel.elsewhere = [Elsewhere("meshd-8472", TCP, (4,), None, port) for port in (22, 8080)]
+    host.kernel.elsewhere = [ForeignPort("meshd-8472", TCP, (4,), None, port) for port in (22, 8080)]
     await refused(
         host, Conflict, r"port 8080/tcp .* another cluster's .* \(table inet meshd-8472\)", "8080:80"
     )
@@ -205,7 +205,7 @@ async def test_all_sockets_in_the_way_are_listed_but_those_that_hold_the_ports_f
         Listener(TCP, (4,), ip, port, 0, port) for ip, port in ((None, 80), (HERE, 81), (None, 82))
     ]
     for own, where, inodes in ((set(), "every address", [80, 81, 82]), ({80}, "192.0.2.1", [81, 82])):
-        with pytest.raises(Taken, match=f"uid 0 on {where}$") as caught:
+        with pytest.raises(PortsInUse, match=f"uid 0 on {where}$") as caught:
             await attach(host, ask("192.0.2.1:80-82:80-82"), own_sockets=own)
         assert caught.value.inodes == inodes
 
@@ -297,7 +297,7 @@ async def test_a_port_from_a_named_range_does_not_part_random_ones():
 async def test_a_port_that_is_published_on_two_addresses_must_be_free_on_both(address):
     host = await host_with_network()
     host.kernel.sockets = [Listener(TCP, (4,), address, 80, 0)]
-    await refused(host, Taken, text_ip(address), "192.0.2.1:80:80", "127.0.0.1:80:80")
+    await refused(host, PortsInUse, text_ip(address), "192.0.2.1:80:80", "127.0.0.1:80:80")
 
 
 def test_ports_are_published_on_every_network_that_is_not_the_lan():

@@ -49,6 +49,7 @@ from meshd.model import (
     Bridge,
     BridgePort,
     Confirmed,
+    DnsRecord,
     DockerNetwork,
     Endpoint,
     Forgotten,
@@ -63,7 +64,6 @@ from meshd.model import (
     Network,
     Noticed,
     Rank,
-    Record,
     Released,
     Removed,
     RingKeyFacts,
@@ -75,7 +75,7 @@ from meshd.model import (
     Unchecked,
     Version,
 )
-from meshd.wire.key_exchange import Given, Question
+from meshd.wire.key_exchange import Question, VersionedKey
 from meshd.wire.keys import Keyring, RingKey
 from meshd.wire.seal import Sealer
 
@@ -144,7 +144,7 @@ ITEMS: dict[str, Item] = {
     "deed-genesis": Item(
         Kind.GRANT, b"\xf0" * 16, Version(0, 0, bytes(16)), Grant(NET, 0, 4096, A, A, NO_PARENT, (B, SESSION))
     ),
-    "record": Item(Kind.RECORD, b"\x2a" * 16, Version(0, 0, A), Record(name="printer.lan", ip=bytes((192, 0, 2, 9)))),
+    "record": Item(Kind.RECORD, b"\x2a" * 16, Version(0, 0, A), DnsRecord(name="printer.lan", ip=bytes((192, 0, 2, 9)))),
     "service": Item(
         Kind.SERVICE, b"\x2c" * 16, Version(1 << 32 | 7, 2, B),
         Service(NET, "web", 5, (V4, V6), A, b"\xf1" * 16, 1_790_000_000_004, ("80:8000/tcp",), ("app=web",), ("8080:80/tcp",), "http:/ready", True),
@@ -152,7 +152,7 @@ ITEMS: dict[str, Item] = {
     "service-removed": Item(
         Kind.SERVICE, b"\x2d" * 16, Version(7, 1 << 62, B), Service(NET, "db", 5, (V4,), A, b"\xf1" * 16), dead=True
     ),
-    "record-removed": Item(Kind.RECORD, b"\x2b" * 16, Version(0, 1, A), Record(name="nas.lan", ip=bytes((192, 0, 2, 8))), dead=True),
+    "record-removed": Item(Kind.RECORD, b"\x2b" * 16, Version(0, 1, A), DnsRecord(name="nas.lan", ip=bytes((192, 0, 2, 8))), dead=True),
     "rule": Item(Kind.RULE, END, Version(0, 0, A), RULE),
     "rule-removed": Item(Kind.RULE, B, Version(0, 1, A), RULE, dead=True),
     "isolation": Item(Kind.ISOLATION, END, Version(0, 0, A), Isolation(NET, "*")),
@@ -280,7 +280,7 @@ PLAINTEXT = b"what is sealed in the golden datagrams"
 
 
 NONCE, QUESTION = b"\xa8" * 12, Question(b"\xa9" * 16, Version(1, 1_790_000_000_003, B), b"\xaa" * 32)
-GIVEN = Given(Version(1, 1_790_000_000_004, A), KEY, B, b"\xa4" * 64)
+GIVEN = VersionedKey(Version(1, 1_790_000_000_004, A), KEY, B, b"\xa4" * 64)
 
 
 def sealer(host: bytes, session: bytes) -> Sealer:

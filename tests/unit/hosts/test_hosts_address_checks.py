@@ -4,7 +4,15 @@ import re
 
 import pytest
 
-from meshd.hosts.address_checks import HEARD_S, Lasting, Shared, Translated, Whereabouts, families, unanswered
+from meshd.hosts.address_checks import (
+    HEARD_S,
+    AddressChecks,
+    Recurring,
+    SharedAddresses,
+    Translated,
+    families,
+    unanswered,
+)
 from meshd.model import Address, Forgotten, MemberFacts, Rank, Version
 from meshd.swim.members import Member
 from tests.support.alarms import text_of, texts_of
@@ -25,7 +33,7 @@ ME = member(1)
 
 
 def test_two_hosts_that_speak_from_one_address_by_turns_are_named():
-    shared, one, two, other = Shared(), member(2), member(3, "192.0.2.2"), member(4)
+    shared, one, two, other = SharedAddresses(), member(2), member(3, "192.0.2.2"), member(4)
     said = []
     for now in range(0, 30, 5):
         one.last_seen = other.last_seen = now - 1
@@ -41,7 +49,7 @@ def test_two_hosts_that_speak_from_one_address_by_turns_are_named():
 
 
 def test_hosts_that_shared_an_address_are_not_named_once_one_or_both_have_another():
-    shared, one, two = Shared(), member(2), member(3, "192.0.2.2")
+    shared, one, two = SharedAddresses(), member(2), member(3, "192.0.2.2")
     for now in range(0, 20, 5):
         one.last_seen = two.last_seen = now - 1
         said = text_of(shared.look(ME, [one, two], now, settled=True))
@@ -51,7 +59,7 @@ def test_hosts_that_shared_an_address_are_not_named_once_one_or_both_have_anothe
 
 
 def test_a_host_that_was_set_up_anew_shares_nothing_with_its_former_self():
-    shared, old, new = Shared(), member(2, heard=1), member(3, "192.0.2.2")
+    shared, old, new = SharedAddresses(), member(2, heard=1), member(3, "192.0.2.2")
     assert text_of(shared.look(ME, [old, new], 0, settled=True)) == ""
     old.last_seen, new.last_seen = 2, 4
     for now in (5, 10, 15):
@@ -60,7 +68,7 @@ def test_a_host_that_was_set_up_anew_shares_nothing_with_its_former_self():
 
 
 def test_a_host_says_who_began_at_its_own_address_after_it():
-    shared, before = Shared(), member(2, "192.0.2.1")
+    shared, before = SharedAddresses(), member(2, "192.0.2.1")
     assert text_of(shared.look(ME, [before], 0, settled=False)) == ""
     assert text_of(shared.look(ME, [before, member(3)], 5, settled=True)) == "", (
         "it was there before, as this host's old self"
@@ -76,7 +84,7 @@ def test_a_host_says_who_began_at_its_own_address_after_it():
 
 
 def test_what_is_only_learnt_now_did_not_begin_now():
-    shared = Shared()
+    shared = SharedAddresses()
     for now in (0, 5):
         assert text_of(shared.look(ME, [], now, settled=False)) == ""
     assert text_of(shared.look(ME, [member(2, "192.0.2.1")], 10, settled=True)) == ""
@@ -143,7 +151,7 @@ def test_what_answers_by_tcp_alone_is_told_with_the_way_on_which_datagrams_are_l
 
 
 def test_what_was_seen_twice_lasts_for_a_minute():
-    lasting = Lasting()
+    lasting = Recurring()
     assert [lasting.look(found, now) for found, now in (("a", 0), ("a", 1), ("", 61), ("", 62))] == [
         [],
         ["a"],
@@ -162,7 +170,7 @@ def test_nat_is_not_named_once_the_host_advertises_the_right_address():
 
 
 def test_a_host_that_starts_again_at_this_hosts_address_has_begun_there():
-    shared = Shared()
+    shared = SharedAddresses()
     said = [
         text_of(shared.look(ME, [member(2, "192.0.2.1", incarnation=n)], n, settled=True)) for n in (1, 2)
     ]
@@ -175,7 +183,7 @@ def test_hosts_are_named_in_order_and_four_at_most():
 
 
 def test_each_trouble_has_its_own_alarm_and_a_host_that_is_gone_causes_none():
-    (host,), whereabouts = World().hosts, Whereabouts()
+    (host,), whereabouts = World().hosts, AddressChecks()
     addresses = {2: "192.0.2.2", 3: "192.0.2.2", 4: "10.0.0.4", 5: "2001:db8::5", 6: "2001:db8::6"}
     host.forgotten[member(6).id] = Forgotten("host6", "host1")
     for host.world.time in (1, 2):
@@ -199,14 +207,14 @@ def test_one_datagram_is_seen_by_one_look():
 
 
 def test_a_host_that_moved_away_from_this_hosts_address_is_not_remembered():
-    shared = Shared()
+    shared = SharedAddresses()
     for now, address in enumerate(("192.0.2.2", "192.0.2.1", "192.0.2.2")):
         shared.look(ME, [member(2, address)], now, settled=True)
     assert text_of(shared.look(member(1, "192.0.2.2"), [member(2)], 3, settled=True)) == ""
 
 
 def test_all_hosts_behind_nat_and_all_shared_addresses_are_named_in_order():
-    translated, shared = Translated(), Shared()
+    translated, shared = Translated(), SharedAddresses()
     for now in (1, 2):
         others = [member(n, f"10.0.0.{n // 2}", heard=now) for n in (5, 4, 3, 2)]
         outside = {each.id: Address("203.0.113.7", 7947) for each in others}
@@ -218,7 +226,7 @@ def test_all_hosts_behind_nat_and_all_shared_addresses_are_named_in_order():
 
 
 def test_a_host_that_refutes_a_suspicion_shares_no_address_with_itself():
-    (host,), whereabouts = World().hosts, Whereabouts()
+    (host,), whereabouts = World().hosts, AddressChecks()
     for incarnation in (1, 2):
         host.members[host.me] = Member(host.me, Version(incarnation, Rank.ALIVE, host.me), ME.facts)
         whereabouts.look(host, {}, settled=True)
@@ -227,7 +235,7 @@ def test_a_host_that_refutes_a_suspicion_shares_no_address_with_itself():
 
 @pytest.mark.parametrize("settled", [True, False])
 def test_a_newcomer_at_this_hosts_address_is_an_alarm_only_once_this_host_knows_all(settled):
-    (host,), whereabouts = World().hosts, Whereabouts()
+    (host,), whereabouts = World().hosts, AddressChecks()
     whereabouts.look(host, {}, settled=settled)
     host.members[member(2).id] = member(2, "192.0.2.1")
     whereabouts.look(host, {}, settled=settled)

@@ -7,7 +7,7 @@ from meshd.alarms import AlarmKind
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import KernelError
 from meshd.hosts import health, mtuwatch, rollback
-from meshd.hosts.health import STATUS_S, keep_told, status_line
+from meshd.hosts.health import STATUS_S, status_line, update_status_line
 from meshd.hosts.mtuwatch import MtuWatch
 from meshd.model import Network, Rank, Subnet
 from meshd.networks.networks import create_network
@@ -40,7 +40,7 @@ async def test_the_manager_is_told_what_has_changed_and_again_what_did_not_reach
         return reached
 
     monkeypatch.setattr(health, "notify", notify)
-    nursery.start_soon(keep_told, host)
+    nursery.start_soon(update_status_line, host)
     await trio.sleep(1.5 * STATUS_S)
     assert len(told) > 1
     reached = True

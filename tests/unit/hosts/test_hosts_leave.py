@@ -18,12 +18,12 @@ from meshd.hosts.leave import (
     end_forgotten,
     forget,
     hand_back,
-    hand_on,
     leave,
     name_successors,
     named,
     take_over,
     told,
+    transfer,
 )
 from meshd.messages import BlockAsk
 from meshd.model import Attachment, Endpoint, Forgotten, Item, Kind, MemberFacts, Rank, Version
@@ -69,13 +69,13 @@ async def test_all_that_a_leaving_host_owned_is_handed_on_and_confirmed():
     network = await blue(world)
     one, two, three = world.hosts
     before = free_at(two, network) + free_at(one, network)
-    said = await hand_on(two)
+    said = await transfer(two)
     assert [(each.network, each.to) for each in said.handed_on] == [("blue", "host1")]
     assert said.unconfirmed == []
     assert free_at(two, network) == 0
     assert free_at(one, network) == before
     assert one.grants.quarantined(network) == []
-    assert (await hand_on(two)).handed_on == []
+    assert (await transfer(two)).handed_on == []
     assert free_at(three, network) > 0
 
 
@@ -84,7 +84,7 @@ async def test_the_creator_leaves_to_a_successor_and_who_does_not_answer_is_name
     network = await blue(world)
     one, two, three = world.hosts
     world.gossip = False
-    said = await hand_on(one)
+    said = await transfer(one)
     assert {each.to for each in said.handed_on} <= {"host2", "host3"}
     assert said.unconfirmed, "nobody has heard of it"
     world.heal()
@@ -96,24 +96,24 @@ async def test_a_leave_that_was_cut_short_is_no_less_careful_the_second_time():
     network = await blue(world)
     one, two, _ = world.hosts
     before, world.gossip = free_at(one, network) + free_at(two, network), False
-    first = await hand_on(two)  # is on its disk, and nobody has heard of it
+    first = await transfer(two)  # is on its disk, and nobody has heard of it
     assert first.unconfirmed == ["host1", "host3"]
-    assert (await hand_on(two)).unconfirmed == first.unconfirmed
+    assert (await transfer(two)).unconfirmed == first.unconfirmed
     world.heal()
-    assert await hand_on(two) == type(first)([], [])
+    assert await transfer(two) == type(first)([], [])
     assert free_at(one, network) == before
 
 
 async def test_a_host_that_is_alone_or_whose_disk_is_full_keeps_what_it_has():
     alone = World(1)
     await blue(alone)
-    assert await hand_on(alone.hosts[0]) == type(await hand_on(alone.hosts[0]))([], [])
+    assert await transfer(alone.hosts[0]) == type(await transfer(alone.hosts[0]))([], [])
     world = World(2)
     network = await blue(world)
     world.hosts[1].disk.full = True
     owned = free_at(world.hosts[1], network)
     with pytest.raises(Unavailable):
-        await hand_on(world.hosts[1])
+        await transfer(world.hosts[1])
     assert free_at(world.hosts[1], network) == owned > 0
 
 
@@ -162,7 +162,7 @@ async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_t
     world = World(3)
     network = await blue(world)
     _, two, three = world.hosts
-    await hand_on(two)  # to host1, which gave it: so host2 is the next in line for that part
+    await transfer(two)  # to host1, which gave it: so host2 is the next in line for that part
     fail(world, 1, Rank.LEFT)
     fail(world, 0)
     _, blocks = await forget(three, ForgetRequest("host1", fenced=True))
@@ -450,7 +450,7 @@ async def test_a_creators_single_addresses_go_to_its_successor_too_and_are_not_l
     network = (await create_network(one, NetworkRequest("blue", subnets=["10.1.0.0/24", "fd00:1::/64"]))).id
     own = (await create_network(two, NetworkRequest("red", subnets=["10.2.0.0/24", "fd00:2::/64"]))).id
     if how == "leaves":
-        handed = (await hand_on(one)).handed_on
+        handed = (await transfer(one)).handed_on
     else:
         fail(world, 0)
         await forget(two, ForgetRequest("host1", fenced=True))
@@ -465,7 +465,7 @@ async def test_neighbouring_blocks_are_one_line_and_one_address_is_no_range():
     one, two = world.hosts
     for start, size in ((8, 4), (12, 2), (20, 1)):
         await answer_for(one, two.me, BlockAsk(1, network, size, exact=True, start=start))
-    assert [each.block for each in (await hand_on(two)).handed_on] == ["10.1.0.8 to 10.1.0.13", "10.1.0.20"]
+    assert [each.block for each in (await transfer(two)).handed_on] == ["10.1.0.8 to 10.1.0.13", "10.1.0.20"]
 
 
 async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_and_size():
@@ -473,7 +473,7 @@ async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_a
     network, two = await blue(world), world.hosts[1]
     size = free_at(two, network)
     after(two, "commit", lambda: two.networks.pop(network))
-    assert (await hand_on(two)).handed_on == [Handed(network.hex(), f"{size} addresses", "host1")]
+    assert (await transfer(two)).handed_on == [Handed(network.hex(), f"{size} addresses", "host1")]
 
 
 async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
@@ -544,7 +544,7 @@ async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on()
     one.asks.held_by = three.asks.held_by = held_by
     three.disk.full = True  # it owns nothing, so it has nothing to write
     for host in (three, one):
-        await hand_on(host)
+        await transfer(host)
     nothing, (hosts, grants, _) = asked
     assert nothing == (set(), set(), 5)
     assert (one.me in hosts, grants) == (False, {item.id for item in one.disk.batches[-1]})
@@ -563,7 +563,7 @@ async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on(
     one, two = (world := World(2)).hosts
     made = [await blue(world), (await create_network(one, NetworkRequest("red", subnets=["10.2.0.0/24"]))).id]
     await update_network(one, "red", NetworkUpdate(("10.3.0.0/24",)))
-    handed = (await hand_on(one)).handed_on
+    handed = (await transfer(one)).handed_on
     assert sorted(each.block for each in handed) == [f"10.{n}.0.0 to 10.{n}.0.127" for n in (1, 2, 3)]
     assert all(free_at(two, singles_of(network)) for network in made)
 
@@ -580,7 +580,7 @@ async def test_only_those_in_line_are_asked_and_a_second_leave_asks_the_same_of_
 
     leaver.asks.held_by = held_by
     for _ in range(2):
-        assert (await hand_on(leaver)).unconfirmed == sorted(map(one.host_name, in_line))
+        assert (await transfer(leaver)).unconfirmed == sorted(map(one.host_name, in_line))
     assert asked[0] == asked[1]
 
 
@@ -619,7 +619,7 @@ async def test_a_suspect_host_is_neither_named_a_successor_nor_handed_anything()
     await name_successors(one)
     assert one.grants.successors(network) == (three.me,)
     one.members[two.me].suspicion, one.members[three.me].suspicion = None, Suspicion(1, 0.0, 1)
-    assert {each.to for each in (await hand_on(one)).handed_on} == {"host2"}
+    assert {each.to for each in (await transfer(one)).handed_on} == {"host2"}
 
 
 async def test_a_leaving_host_releases_all_its_endpoints_its_own_too():

@@ -16,7 +16,7 @@ from meshd.hosts.own_record import OwnRecord
 from meshd.hosts.ownaddress import CARD_WAIT_S, OwnAddress, at_start, own_facts, wanted
 from meshd.kernel.host.underlay import Underlay
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
-from meshd.plan.host.ownaddress import Held, Wanted
+from meshd.plan.host.ownaddress import AddressCriteria, Held
 from meshd.state.store import Store
 from meshd.swim.members import Member
 from tests.support.world import World
@@ -249,7 +249,7 @@ SIX = Address("2001:db8::3", 7947)
 @pytest.mark.parametrize(("seeds", "family"), [([], 0), ([SEED], 4), ([SEED, SIX], 0)])
 def test_seeds_decide_the_family_where_all_have_one(seeds, family):
     greeted = tuple(seed.packed for seed in seeds)
-    assert wanted(store((PEER, OTHER)), ME, "eth2", seeds) == Wanted(
+    assert wanted(store((PEER, OTHER)), ME, "eth2", seeds) == AddressCriteria(
         bind="eth2", family=family, before=OWN.packed, card="eth1", seeds=greeted, peers=(OTHER.packed,)
     )
 

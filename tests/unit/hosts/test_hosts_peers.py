@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from meshd.config import SOLITUDE_TOLD_S
-from meshd.hosts.peers import Solitude, namesakes
+from meshd.hosts.peers import NoPeersWatch, namesakes
 from meshd.model import Rank
 from meshd.swim.members import bearers
 from meshd.swim.suspicion import Suspicion
@@ -71,7 +71,7 @@ def test_a_name_that_several_hosts_had_means_the_one_that_is_there_and_the_other
 def test_a_host_that_hears_none_of_those_it_knows_says_so_after_a_while_and_until_it_does():
     world = World(3)
     one, two, three = world.hosts
-    solitude = Solitude()
+    solitude = NoPeersWatch()
     assert text_of(solitude.look(one)) == ""
     world.down |= {two.me, three.me}
     assert text_of(solitude.look(one)) == ""
@@ -89,7 +89,7 @@ def test_a_host_that_hears_none_of_those_it_knows_says_so_after_a_while_and_unti
 def test_a_host_whose_others_have_all_gone_for_good_is_no_lonely_one():
     world = World(2)
     one, two = world.hosts
-    solitude = Solitude()
+    solitude = NoPeersWatch()
     world.down.add(two.me)
     called(world, 1, "host2", Rank.LEFT)
     for _ in range(2):
@@ -104,7 +104,7 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     facts = msgspec.structs.replace(was.facts, address=one.members[one.me].facts.address)
     one.knows(two.me, Rank.FAILED, facts)
     world.down |= {two.me, three.me}
-    solitude = Solitude()
+    solitude = NoPeersWatch()
     solitude.look(one)
     world.time += SOLITUDE_TOLD_S
     one.members[two.me] = one.members.pop(two.me)  # behind host3
@@ -116,7 +116,7 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
 
 def test_a_host_that_hears_one_other_is_never_lonely():
     one, _ = (world := World(2)).hosts
-    solitude = Solitude()
+    solitude = NoPeersWatch()
     for world.time in (0, 1000):
         assert text_of(solitude.look(one)) == ""
 

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.model import Address
-from meshd.node.hello_schedule import Greetings
+from meshd.node.hello_schedule import HelloSchedule
 
 OWN, SEED, MEMBER, NEW = (Address(f"192.0.2.{number}", 7947) for number in range(1, 5))
 
 
 def greetings(*seeds):
     greeted = []
-    made = Greetings(
+    made = HelloSchedule(
         OWN,
         seeds,
         random.Random(1),

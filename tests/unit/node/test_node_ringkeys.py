@@ -11,7 +11,7 @@ from meshd.model import Forgotten, Item, Kind, RingKeyFacts, Version
 from meshd.node.ringkeys import KEEP_S, USE_AFTER_S, Trust, check
 from meshd.wire.errors import WireError
 from meshd.wire.hostkeys import expulsion, public_key
-from meshd.wire.key_exchange import Answer, Given, Question, open_answer, open_question, seal_answer
+from meshd.wire.key_exchange import Answer, Question, VersionedKey, open_answer, open_question, seal_answer
 from meshd.wire.keys import Keyring, RingKey
 
 CLUSTER = b"c" * 16
@@ -287,7 +287,7 @@ def test_a_member_whose_key_is_none_is_neither_asked_nor_answered(public):
 
 
 def test_an_answer_that_this_version_does_not_know_brings_no_key():
-    joining, given = host("d"), Given(Version(0, 0, b""), RingKey(0, bytes(32)))
+    joining, given = host("d"), VersionedKey(Version(0, 0, b""), RingKey(0, bytes(32)))
     question = open_question(FIRST.secret, joining.ask_to_join(FIRST, b"", 0.0)).question
     assert joining.answered(seal_answer(FIRST.secret, question, 200, given, bytes(12)), 0.0) is None
     assert joining.key == FIRST

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.model import HOST_NETNS
 from meshd.plan.desired import desired_parts, network_part
-from meshd.plan.part import add_remote, has_rival, remote_rows, remove_local, remove_remote
+from meshd.plan.part import add_remote, has_conflict, remote_rows, remove_local, remove_remote
 from tests.plan_world import BLUE, HOSTS, OVERLAY, A, B, C, blue_on_two_hosts, id_of
 
 FEW = st.integers(1, 12)  # MACs and addresses: so that some are claimed twice
@@ -36,9 +36,9 @@ def test_a_local_endpoint_takes_back_its_own_claims_and_no_others():
     gone = world.endpoints[second] = replace(world.endpoints[second], published=("80:80/tcp",))
     part = desired_parts(world.view())[BLUE]
     remove_local(part, second)
-    assert (part.own, part.publishing, has_rival(part, id_of("new"), gone)) == (set(), set(), True)
+    assert (part.own, part.publishing, has_conflict(part, id_of("new"), gone)) == (set(), set(), True)
     remove_local(part, first)
-    assert not has_rival(part, id_of("new"), gone)
+    assert not has_conflict(part, id_of("new"), gone)
 
 
 def test_endpoints_without_rows_keep_no_later_one_from_its_own():
@@ -60,17 +60,17 @@ def test_a_mac_alone_or_a_second_address_alone_makes_a_rival(host):
     world = blue_on_two_hosts()
     one = world.endpoints[world.endpoint("one", BLUE, host, "10.1.0.7", bytes(16))]
     part = desired_parts(world.view())[BLUE]
-    assert has_rival(part, id_of("new"), replace(one, ips=()))
-    assert has_rival(part, id_of("new"), replace(one, mac=bytes(6), ips=(bytes(4), bytes(16))))
+    assert has_conflict(part, id_of("new"), replace(one, ips=()))
+    assert has_conflict(part, id_of("new"), replace(one, mac=bytes(6), ips=(bytes(4), bytes(16))))
 
 
 def test_a_remote_endpoint_is_no_rival_of_itself_but_of_one_whose_address_it_takes():
     world = blue_on_two_hosts()
     other = world.endpoints[world.endpoint("other", BLUE, B, "10.1.0.7")]
     part, db = desired_parts(world.view())[BLUE], world.endpoints[id_of("db")]
-    assert not has_rival(part, id_of("db"), db)
-    assert has_rival(part, id_of("db"), replace(db, ips=other.ips))
-    assert has_rival(part, id_of("db"), replace(db, mac=other.mac))
+    assert not has_conflict(part, id_of("db"), db)
+    assert has_conflict(part, id_of("db"), replace(db, ips=other.ips))
+    assert has_conflict(part, id_of("db"), replace(db, mac=other.mac))
 
 
 def test_an_endpoint_that_moved_away_from_here_still_claims_its_address():
@@ -78,7 +78,7 @@ def test_an_endpoint_that_moved_away_from_here_still_claims_its_address():
     part, moved = desired_parts(world.view())[BLUE], replace(world.endpoints[id_of("web")], host=B)
     add_remote(part, world.view(), id_of("web"), moved)
     remove_local(part, id_of("web"))
-    assert has_rival(part, id_of("new"), moved)
+    assert has_conflict(part, id_of("new"), moved)
 
 
 @given(

@@ -9,7 +9,7 @@ from meshd import config
 from meshd.model import HOST_NETNS, text_ip
 from meshd.plan import firewall, names, recovered
 from meshd.plan.desired import desired
-from meshd.plan.objects import FarEnd, FdbKey, FdbTarget, Kernel, Link, Port, Route, made_by_attach
+from meshd.plan.objects import FdbKey, FdbTarget, Kernel, Link, PeerDevice, Port, Route, made_by_attach
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import NetworkRequest, plan_network
@@ -52,7 +52,9 @@ def far_ends(world):
     return {
         at.host_if: None
         if at.netns_cookie == HOST_NETNS
-        else FarEnd("eth0", True, tuple(map(text_ip, world.endpoints[id_].ips)), world.endpoints[id_].mac, 9)
+        else PeerDevice(
+            "eth0", True, tuple(map(text_ip, world.endpoints[id_].ips)), world.endpoints[id_].mac, 9
+        )
         for id_, at in world.attachments.items()
     }
 
@@ -143,10 +145,10 @@ def test_without_the_firewall_a_container_is_known_by_the_addresses_that_it_has_
     ("far", "row", "runs"),
     [
         (None, True, False),
-        (FarEnd("eth0", False, (), b"", 9), True, False),
-        (FarEnd("eth0", True, ("10.1.0.2",), b"", 9), False, False),
-        (FarEnd("eth0", False, ("10.1.0.2",), b"", 9), True, True),
-        (FarEnd("eth0", True, (), b"", 9), True, True),
+        (PeerDevice("eth0", False, (), b"", 9), True, False),
+        (PeerDevice("eth0", True, ("10.1.0.2",), b"", 9), False, False),
+        (PeerDevice("eth0", False, ("10.1.0.2",), b"", 9), True, True),
+        (PeerDevice("eth0", True, (), b"", 9), True, True),
     ],
     ids=["never moved", "never configured", "no row", "set down", "bridged inside"],
 )
@@ -169,7 +171,7 @@ def test_neither_a_learnt_row_nor_a_device_that_is_no_endpoints_misleads():
 
 
 def test_a_macvlan_is_recovered_with_its_whole_id_and_its_parent_once_it_has_an_address():
-    id_, far = id_of("web"), FarEnd("lan0", True, ("10.1.0.2",), b"\2" * 6, 7)
+    id_, far = id_of("web"), PeerDevice("lan0", True, ("10.1.0.2",), b"\2" * 6, 7)
     device = names.container_device(id_)
     kernel = Kernel(
         links={device: Link(device, "macvlan", names.container_device_alias(MARK, BLUE, id_), 1500)}

@@ -5,7 +5,7 @@ import pytest
 
 from meshd.model import HostFacts
 from meshd.plan import names, tunnel
-from meshd.plan.tunnel import ROUTES, Seen, SeenPeer, Steps
+from meshd.plan.tunnel import ROUTES, SeenPeer, Steps, TunnelState
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 MARK = "0badcafe"
@@ -31,7 +31,7 @@ def as_wanted(want, silent_s=5.0, **peer):
                          "keepalive": one.keepalive, "silent_s": silent_s} | peer)
         for key, one in want.peers.items()
     }  # fmt: skip
-    return Seen(want.device, frozenset(ROUTES), peers)
+    return TunnelState(want.device, frozenset(ROUTES), peers)
 
 
 def steps(want, seen, told=None, *, deletions=False):
@@ -72,7 +72,7 @@ def test_the_device_takes_what_the_underlay_leaves_and_never_loses_ipv6(underlay
 def test_nothing_is_done_where_all_is_right_and_everything_where_nothing_is():
     want = wanted()
     assert not steps(want, as_wanted(want))
-    assert steps(want, Seen()) == Steps(device=True, routes=ROUTES, peers=want.peers)
+    assert steps(want, TunnelState()) == Steps(device=True, routes=ROUTES, peers=want.peers)
 
 
 def test_a_peer_that_speaks_from_elsewhere_is_followed_until_it_is_silent():
@@ -103,7 +103,7 @@ def test_a_host_that_is_gone_for_good_is_removed_at_once():
 def test_what_differs_is_named_as_ip_names_it():
     want = wanted()
     assert list(tunnel.findings(want, as_wanted(want))) == []
-    told = [f"{one.object} {one.what}" for one in tunnel.findings(want, Seen())]
+    told = [f"{one.object} {one.what}" for one in tunnel.findings(want, TunnelState())]
     assert told == [
         "link dev mwaaaaaaaa",
         "addr fd6d:6573:6864:bad:cafe:aaaa:aaaa:aaaa/128 dev mwaaaaaaaa",
@@ -114,7 +114,7 @@ def test_what_differs_is_named_as_ip_names_it():
         "rule to fd6d:6573:6864:bad:cafe::/80 lookup local",
         "peer fd6d:6573:6864:bad:cafe:bbbb:bbbb:bbbb dev mwaaaaaaaa",
     ]
-    assert next(tunnel.findings(want, Seen())).why == "not in the kernel"
+    assert next(tunnel.findings(want, TunnelState())).why == "not in the kernel"
     down = msgspec.structs.replace(as_wanted(want), device=msgspec.structs.replace(want.device, up=False))
     assert [one.why for one in tunnel.findings(want, down)] == ["is set otherwise"]
 

@@ -12,7 +12,7 @@ from meshd.endpoints.voided import Voided
 from meshd.errors import Conflict, StateError, Unavailable
 from meshd.hosts import duplicate_id, leave
 from meshd.hosts.health import health
-from meshd.hosts.own_record import CLONED, TWIN_SILENT_S, OwnRecord
+from meshd.hosts.own_record import CLONE_SILENT_S, CLONED, OwnRecord
 from meshd.hosts.views import seeds
 from meshd.messages import BlockAnswer
 from meshd.model import (
@@ -33,7 +33,7 @@ from meshd.model import (
     Version,
 )
 from meshd.networks import networks
-from meshd.networks.grant_requests import Asks
+from meshd.networks.grant_requests import GrantRequests
 from meshd.node import Received
 from meshd.node.core import RELEARNT, ROLLED_BACK
 from meshd.plan.publish import Publication
@@ -193,14 +193,14 @@ async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_
 async def test_only_the_host_that_was_asked_answers_and_a_second_answer_is_nothing(cluster):
     async def peers():
         await trio.sleep(0.01)
-        (request,) = cluster.part(Asks)._open
+        (request,) = cluster.part(GrantRequests)._open
         for peer, why in ((OTHER, "no such"), (PEER, "busy"), (PEER, "busy again")):
             cluster.on_event(Received(peer, BlockAnswer(request, (), why)))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)
         with pytest.raises(Unavailable, match=r"not hand addresses on: busy$"):
-            await cluster.part(Asks).block(PEER, b"n" * 16, 1)
+            await cluster.part(GrantRequests).block(PEER, b"n" * 16, 1)
 
 
 async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_newer_facts(
@@ -244,12 +244,12 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     await trio.sleep(0.1)
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "an older life's, as far as is known"
     cluster.alarms.report(CLONED("copied"))
-    cluster.node.swim._own.twin_heard_at = cluster.now()
+    cluster.node.swim._own.clone_heard_at = cluster.now()
     last = twin(9)
     await trio.sleep(0.1)
     await cluster.part(OwnRecord).uphold()
     assert cluster.store.get(Kind.HOST, ME) == last
-    cluster.node.swim._own.twin_heard_at -= TWIN_SILENT_S
+    cluster.node.swim._own.clone_heard_at -= CLONE_SILENT_S
     await cluster.part(OwnRecord).uphold()
     assert cluster.store.get(Kind.HOST, ME).body == FACTS, "the other has stopped"
 

@@ -15,6 +15,7 @@ from meshd.messages import Done, Nack
 from meshd.model import (
     Attachment,
     Bridge,
+    DnsRecord,
     Forgotten,
     Item,
     Key,
@@ -22,7 +23,6 @@ from meshd.model import (
     MemberFacts,
     Network,
     Rank,
-    Record,
     Released,
     Removed,
     Version,
@@ -305,8 +305,8 @@ async def test_a_host_that_has_left_still_counts_itself_as_alive(cluster):
 
 async def test_a_name_has_the_addresses_of_all_its_records_and_goes_with_the_last(cluster, told):
     ips = (b"1111", b"2222", b"3333")
-    hear(cluster, *(record(Kind.RECORD, ip * 4, Record("db", ip)) for ip in ips))
+    hear(cluster, *(record(Kind.RECORD, ip * 4, DnsRecord("db", ip)) for ip in ips))
     for gone, ip in enumerate(ips):
         assert cluster.part(StaticNames) == {"db": ips[gone:]}
-        hear(cluster, record(Kind.RECORD, ip * 4, Record("db", ip), 1, dead=True))
+        hear(cluster, record(Kind.RECORD, ip * 4, DnsRecord("db", ip), 1, dead=True))
     assert cluster.part(StaticNames) == {}

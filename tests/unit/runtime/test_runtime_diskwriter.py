@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from meshd.errors import Unavailable
-from meshd.model import Item, Key, Kind, Record, Version
+from meshd.model import DnsRecord, Item, Key, Kind, Version
 from meshd.runtime.diskwriter import DiskWriter
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
 MIB = 1 << 20
 KEY = Key(Kind.ATTACHMENT, b"k" * 16)
 LIVE, DEAD = (
-    Item(Kind.RECORD, b"r" * 16, Version(0, n, b""), Record("a", bytes(4)), bool(n)) for n in (0, 1)
+    Item(Kind.RECORD, b"r" * 16, Version(0, n, b""), DnsRecord("a", bytes(4)), bool(n)) for n in (0, 1)
 )
 
 
@@ -69,7 +69,7 @@ async def test_a_disk_that_refused_is_tried_again_on_demand(disk, error, autojum
     for _ in range(2):
         await trio.sleep(1)
         assert disk.writer.trouble == "broken"
-        disk.writer.look_again()
+        disk.writer.recheck()
     await trio.sleep(1)
     assert (disk.writer.trouble, disk.done) == ("", ["reserve"])
 

@@ -57,10 +57,10 @@ async def test_a_fight_over_the_kernel_is_an_alarm_until_it_is_over(cluster):
         cluster.part(EventLog),
         {DelLink(f"mo{number}").named for number in range(REPAIRS_NAMED_MAX + 2)},
     )
-    log.fought_over(objects)
+    log.report_flapping(objects)
     assert cluster.alarms["kernel-fight"].endswith(" and 2 more")
     assert log.fights == len(objects)
-    log.fought_over(set())
+    log.report_flapping(set())
     assert (cluster.alarms, log.fights) == ({}, 0)
     assert [event["kind"] for event in events(cluster)] == ["kernel-fight", "kernel-fight-over"]
 
@@ -124,7 +124,7 @@ def test_no_rest_is_counted_where_all_are_named(host):
     known(host, *map(endpoint, range(32)))
     EventLog(host).membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
     assert [event["name"] for event in events(host, "member-failed")] == [f"e{n}" for n in range(32)]
-    EventLog(host).fought_over({("link", name): 0 for name in "hgfedcba"}.keys())
+    EventLog(host).report_flapping({("link", name): 0 for name in "hgfedcba"}.keys())
     objects = [f"link {name}" for name in "abcdefgh"]
     assert host.alarms == {"kernel-fight": f"another program changes what meshd sets: {'; '.join(objects)}"}
     assert events(host)[-1] == {"kind": "kernel-fight", "count": 8, "objects": objects}

@@ -11,7 +11,7 @@ from meshd.kernel.netlink.watch import KernelEvent, Overrun
 from meshd.model import Bridge
 from meshd.plan import names
 from meshd.plan.changes import kernelcache, ops
-from meshd.plan.changes.rowevents import Told
+from meshd.plan.changes.rowevents import EntryEvent
 from meshd.plan.objects import FdbKey, FdbTarget, Finding, ForwardChain, ForwardState
 from meshd.plan.tunnel import ROUTES, UNREACHABLE
 from meshd.plan.view import View
@@ -149,7 +149,7 @@ async def test_on_a_busy_host_what_only_the_second_look_finds_is_no_difference(r
         (KernelEvent("link", 2, "mo11111111"), [], [0.02]),
         (KernelEvent("link", 2, f"{names.CONTAINER_DEVICE}11111111"), [], []),
         (KernelEvent("neighbour", 2, "mo11111111", row=ROW), [], [0.02]),
-        (KernelEvent("neighbour", 2, "mo11111111", told=Told()), [], [0.02]),
+        (KernelEvent("neighbour", 2, "mo11111111", told=EntryEvent()), [], [0.02]),
     ],
 )
 async def test_an_event_is_passed_on_or_compared_by_whose_device_it_is_about(

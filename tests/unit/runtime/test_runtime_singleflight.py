@@ -5,7 +5,7 @@ import trio
 import trio.lowlevel
 import trio.testing
 
-from meshd.runtime.singleflight import Shared, SharedBy
+from meshd.runtime.singleflight import SingleFlight, SingleFlightByKey
 
 
 class Costly:
@@ -13,7 +13,7 @@ class Costly:
         self.begun = 0
         self.go = trio.Event()
         self.fails = False
-        self.shared = Shared(self.work)
+        self.shared = SingleFlight(self.work)
 
     async def work(self):
         self.begun += 1
@@ -78,7 +78,7 @@ async def test_each_question_has_its_own_answer_and_nothing_is_kept_of_it():
         await trio.lowlevel.checkpoint()
         return question.upper()
 
-    shared = SharedBy(work)
+    shared = SingleFlightByKey(work)
 
     async def ask(question):
         answers.append(await shared.get(question))

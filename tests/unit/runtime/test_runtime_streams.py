@@ -10,7 +10,7 @@ import trio.testing
 
 from meshd.config import SYNC_TIMEOUT_S
 from meshd.messages import StreamPing
-from meshd.model import Address, Item, Kind, Record, Version
+from meshd.model import Address, DnsRecord, Item, Kind, Version
 from meshd.runtime.streams import STREAM_CONNECT_S, Conversation, Streams
 from meshd.state.store import Store
 from meshd.wire.errors import WireError
@@ -145,7 +145,7 @@ async def test_items_too_large_for_a_datagram_are_fetched_by_stream(nursery):
     answering, asking = Gossip(A), Gossip(B)
     answering.node.store = Store(b"secret")
     wanted, other = (
-        Item(Kind.RECORD, id_ * 16, Version(0, 0, A), Record("n", bytes(4))) for id_ in (b"1", b"2")
+        Item(Kind.RECORD, id_ * 16, Version(0, 0, A), DnsRecord("n", bytes(4))) for id_ in (b"1", b"2")
     )
     for item in (wanted, other):
         answering.node.store.merge(item)

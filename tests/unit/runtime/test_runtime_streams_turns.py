@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from meshd.messages import Done, News, Query, Reply, StreamPing, StreamPong, SyncOpen, Want
-from meshd.model import Address, Item, Kind, Record, Version
+from meshd.model import Address, DnsRecord, Item, Kind, Version
 from meshd.node.sync import SyncSession
 from meshd.runtime import streams
 from meshd.runtime.streams import FAILURES, Conversation, Streams
@@ -22,7 +22,7 @@ from tests.support.streams import RING, A, B
 from tests.unit.steps import raising
 
 AT, QUERY = Address("127.0.0.1", 9), Query("name", b"body")
-ITEM = Item(Kind.RECORD, b"1" * 16, Version(0, 0, A), Record("n", bytes(4)))
+ITEM = Item(Kind.RECORD, b"1" * 16, Version(0, 0, A), DnsRecord("n", bytes(4)))
 SECOND = Item(Kind.RECORD, b"2" * 16, ITEM.version, ITEM.body)
 STORE = Store(b"secret")
 STORE.merge(ITEM)

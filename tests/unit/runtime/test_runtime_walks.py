@@ -18,9 +18,9 @@ from meshd.networks import networks
 from meshd.networks import views as network_views
 from meshd.networks.ensure import ensure_network
 from meshd.networks.removal import finish_removals, on_endpoint_gone
-from meshd.state.attachments import Plugged
-from meshd.state.endpoints import Roster
-from meshd.state.lookup import Catalog
+from meshd.state.attachments import AttachmentIndex
+from meshd.state.endpoints import EndpointIndex
+from meshd.state.lookup import NetworkIndex
 from meshd.state.networks.claims import Claims
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
@@ -57,15 +57,15 @@ class Counting(dict):
         return super().get(key, default)
 
 
-class Counted(Counting, Roster):
+class Counted(Counting, EndpointIndex):
     """Endpoints."""
 
 
-class CountedPlugged(Counting, Plugged):
+class CountedPlugged(Counting, AttachmentIndex):
     """Attachments."""
 
 
-class CountedCatalog(Counting, Catalog):
+class CountedCatalog(Counting, NetworkIndex):
     """Networks."""
 
 

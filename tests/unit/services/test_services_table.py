@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from meshd.model import Endpoint, Network, Service
 from meshd.plan import names
-from meshd.plan.changes.stale_flows import Tracked
+from meshd.plan.changes.stale_flows import ConntrackEntry
 from meshd.plan.served import Served
 from meshd.services import elements
 from meshd.services.balancer import Balancer
 from meshd.services.flows import StaleFlows
 from meshd.services.table import Backend, ServiceTable, selects, service_id
-from meshd.state.endpoints import Roster
+from meshd.state.endpoints import EndpointIndex
 
 NET, OTHER_NET = b"n" * 16, b"o" * 16
 ME, PEER = b"a" * 16, b"b" * 16
@@ -35,7 +35,7 @@ class Site:
 
     def __init__(self):
         self.networks = {id_: Network("blue", "overlay", ()) for id_ in (NET, OTHER_NET)}
-        self.endpoints = Roster()
+        self.endpoints = EndpointIndex()
         self.table = ServiceTable(self.networks, self.endpoints)
         self.balancer = Balancer(ME, self.table, Served(), self.networks, self.endpoints)
         self.dirty = {}
@@ -165,7 +165,7 @@ def test_hosts_whose_ids_collide_get_different_zones():
 
 
 def flow(to, port, target, target_port=5353):
-    return Tracked(17, b"\x0a\x09\x09\x09", to, port, target, target_port)
+    return ConntrackEntry(17, b"\x0a\x09\x09\x09", to, port, target, target_port)
 
 
 @pytest.mark.parametrize(("to", "port"), [(VIP, 53), (HOST_IP, 1053)])

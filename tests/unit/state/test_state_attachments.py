@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.model import HOST_NETNS, UNKNOWN_NETNS, Attachment
-from meshd.state.attachments import Plugged, place_of
+from meshd.state.attachments import AttachmentIndex, place_of
 
 IDS = [bytes([n]) * 16 for n in range(6)]
 BOOTS, COOKIES, OWNERS = ("now", "before"), (7, HOST_NETNS, UNKNOWN_NETNS), ("", "cni/a/b/eth0", "docker/n/e")
@@ -29,7 +29,7 @@ def place(attachment):
 
 @given(st.lists(steps, max_size=60))
 def test_whatever_comes_changes_and_goes_the_index_says_what_a_walk_would(steps):
-    found, plain = Plugged(), {}
+    found, plain = AttachmentIndex(), {}
     for id_, what in steps:
         if isinstance(what, Attachment):
             found[id_] = plain[id_] = what
@@ -72,7 +72,7 @@ def test_a_place_is_named_by_its_interface_or_in_an_unknown_namespace_by_its_own
 
 
 def test_a_device_goes_with_its_attachment():
-    found = Plugged()
+    found = AttachmentIndex()
     found[IDS[0]] = Attachment("now", 7, "", "eth0", "mh1", "mp1")
     assert found.has_device("mh1")
     del found[IDS[0]]

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.model import Endpoint
-from meshd.state.endpoints import Roster
+from meshd.state.endpoints import EndpointIndex
 
 IDS = [bytes([n]) * 16 for n in range(8)]
 NETWORKS, HOSTS = [b"N" * 16, b"O" * 16, b"P" * 16], [b"a" * 16, b"b" * 16, b"c" * 16]
@@ -20,7 +20,7 @@ def endpoint(network, host):
 
 @given(st.lists(placed | gone, max_size=60))
 def test_whatever_comes_moves_and_goes_the_index_says_what_a_walk_would(steps):
-    roster, plain = Roster(), {}
+    roster, plain = EndpointIndex(), {}
     for id_, *where in steps:
         if len(where) == 2:
             roster[id_] = plain[id_] = endpoint(*where)
@@ -44,7 +44,7 @@ def test_whatever_comes_moves_and_goes_the_index_says_what_a_walk_would(steps):
 
 
 def test_a_copy_is_a_plain_dict_and_stays_as_it_was():
-    roster = Roster()
+    roster = EndpointIndex()
     roster[IDS[0]] = endpoint(NETWORKS[0], HOSTS[0])
     copy = roster.copy()
     del roster[IDS[0]]

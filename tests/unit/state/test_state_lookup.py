@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from meshd.errors import Conflict, NotFound
 from meshd.model import Item, Kind, Network, Removed, Subnet, Version
-from meshd.state.lookup import Catalog, display_names, hosts_meant, resolve
+from meshd.state.lookup import NetworkIndex, display_names, hosts_meant, resolve
 
 
 def net(hex_id, name, kind=Kind.NETWORK):
@@ -101,7 +101,7 @@ named = st.tuples(st.sampled_from(sorted(item.id for item in ALL)), st.sampled_f
 
 @given(st.lists(named, max_size=30))
 def test_a_catalog_finds_and_calls_networks_as_a_walk_over_all_would(steps):
-    catalog, items = Catalog(), {}
+    catalog, items = NetworkIndex(), {}
     for id_, name in steps:
         if name is None:
             assert (catalog.pop(id_, None) is None) == (items.pop(id_, None) is None)

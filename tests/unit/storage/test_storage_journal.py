@@ -542,13 +542,13 @@ async def test_a_full_disk_takes_releases_and_nothing_else_until_there_is_room_a
             with pytest.raises(Unavailable):
                 await writer.commit([item(number)])
         writer.note(item(300))
-        writer.look_again()
+        writer.recheck()
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert loaded(tmp_path)[0] == done
         assert writer.trouble
 
         small_disk["bytes"] = 10_000
-        writer.look_again()
+        writer.recheck()
         await writer.flush()
         assert writer.trouble == ""
         assert loaded(tmp_path)[0] == [*done, item(300)]

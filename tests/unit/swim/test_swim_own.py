@@ -151,7 +151,7 @@ def test_a_clone_that_called_this_host_dead_is_answered_like_any_accuser():
     host = Driven(peers=(1,))
     host.observe(claim(ME, EPOCH + 1, Rank.FAILED, life=9))
     assert own_claims(host) == [EPOCH, EPOCH + 2]
-    assert host.swim.twin_heard_at == float("-inf")
+    assert host.swim.clone_heard_at == float("-inf")
     assert not host.happened(Cloned)
 
 
@@ -208,7 +208,7 @@ def test_a_twin_that_was_silent_for_a_while_is_told_of_anew():
     for pause in (1, 60, 60, 61):
         host.now += pause
         host.observe(claim(ME, own_claims(host)[-1] + 1, life=9))
-        assert host.swim.twin_heard_at == host.now
+        assert host.swim.clone_heard_at == host.now
     assert len(host.happened(Cloned)) == 2
 
 

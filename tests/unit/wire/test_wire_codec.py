@@ -27,6 +27,7 @@ from meshd.messages import (
 )
 from meshd.model import (
     Attachment,
+    DnsRecord,
     Endpoint,
     Grant,
     HostFacts,
@@ -34,7 +35,6 @@ from meshd.model import (
     Kind,
     MemberFacts,
     Network,
-    Record,
     Released,
     Subnet,
     Version,
@@ -354,7 +354,7 @@ def test_an_item_with_a_wrong_field_is_refused(changes):
             B,
             1,
         ),
-        lambda ip: Item(Kind.RECORD, A, Version(0, 1, B), Record("n", ip)),
+        lambda ip: Item(Kind.RECORD, A, Version(0, 1, B), DnsRecord("n", ip)),
     ],
     ids=["member", "host", "endpoint", "record"],
 )

@@ -7,11 +7,19 @@ from wire_material import KEY
 from meshd.model import Version
 from meshd.wire.errors import WireError
 from meshd.wire.header import Type
-from meshd.wire.key_exchange import Answer, Given, Question, asker_of, open_answer, seal_answer, seal_question
+from meshd.wire.key_exchange import (
+    Answer,
+    Question,
+    VersionedKey,
+    asker_of,
+    open_answer,
+    seal_answer,
+    seal_question,
+)
 
 SHARED, NONCE, ASKER, TEXT = b"k" * 32, b"n" * 12, b"a" * 16, b"q" * 16
 VERSION, PACKED_VERSION = Version(1, 2, b"w" * 16), (1).to_bytes(8) + (2).to_bytes(8) + b"w" * 16
-GIVEN = Given(VERSION, KEY, b"e" * 16, b"s" * 64)
+GIVEN = VersionedKey(VERSION, KEY, b"e" * 16, b"s" * 64)
 PACKED_GIVEN = PACKED_VERSION + b"\x12\x34" + KEY.secret + b"e" * 16 + b"s" * 64
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from meshd.model import HOST_NETNS, Subnet
 from meshd.plan import names
 from meshd.plan.changes import kinds, ops
-from meshd.plan.changes.rowevents import Told, made_anew
+from meshd.plan.changes.rowevents import EntryEvent, recreated
 from meshd.plan.desired import desired
 from meshd.plan.objects import FdbKey, FdbTarget, Link
 from tests.plan_world import BLUE, BRIDGE, LAN, OVERLAY, RED, A, B, World, id_of
@@ -120,7 +120,7 @@ def test_all_rows_that_are_fought_over_are_left_alone_and_shown(bench):
         bench.cache.repaired(puts, 0.0)
     bench.cache.repaired([], 1.0)
     bench.kernel.state.neigh.clear()
-    assert bench.cache.touched({op.key: Told(gone=True) for op in puts}, 1.0) == ([], True)
+    assert bench.cache.touched({op.key: EntryEvent(gone=True) for op in puts}, 1.0) == ([], True)
     assert counts(bench) == (4, 0)
     bench.kernel.state.addrs.clear()
     assert [*map(type, bench.compare(now=2.0))] == [ops.PutAddr] * 2
@@ -131,8 +131,8 @@ def test_all_rows_that_are_fought_over_are_left_alone_and_shown(bench):
 def test_a_row_that_was_led_elsewhere_is_repaired_in_each_network(bench):
     for network, (id_,) in ids(66).items():
         row = FdbKey(names.vxlan(network), names.endpoint_mac(id_), "master")
-        event = {replace(row, dev="eth9"): Told(bridge=names.bridge(network))}
-        assert bench.cache.touched(event, 0.0) == (made_anew(ops.PutFdb(row, FdbTarget())), True)
+        event = {replace(row, dev="eth9"): EntryEvent(bridge=names.bridge(network))}
+        assert bench.cache.touched(event, 0.0) == (recreated(ops.PutFdb(row, FdbTarget())), True)
 
 
 def test_every_endpoint_without_rows_is_counted_and_shown(bench):

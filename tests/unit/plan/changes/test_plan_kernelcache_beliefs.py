@@ -9,7 +9,7 @@ from meshd.errors import KernelError
 from meshd.model import HOST_NETNS, Attachment, Network, Subnet
 from meshd.plan import names
 from meshd.plan.changes import kinds, ops
-from meshd.plan.changes.rowevents import Told, made_anew
+from meshd.plan.changes.rowevents import EntryEvent, recreated
 from meshd.plan.desired import desired, desired_parts
 from meshd.plan.elements import element
 from meshd.plan.objects import (
@@ -83,13 +83,13 @@ def attach_to_lan(bench, name, ip):
 @pytest.mark.parametrize(
     ("rows", "repairs", "suffice"),
     [
-        ({NEIGHBOUR: Told(gone=True)}, [PUT], True),
-        ({NEIGHBOUR: Told(bytes(6))}, [PUT], True),
-        ({NEIGHBOUR: Told(MAC)}, [], True),
-        ({STRAY: Told()}, [], True),
-        ({STRAY: Told(MAC), MOVED: Told()}, [], False),
-        ({MOVED: Told(FdbTarget(), bridge=BR)}, made_anew(ops.PutFdb(ROW, FdbTarget())), True),
-        ({MOVED: Told(gone=True, bridge=BR)}, [], True),
+        ({NEIGHBOUR: EntryEvent(gone=True)}, [PUT], True),
+        ({NEIGHBOUR: EntryEvent(bytes(6))}, [PUT], True),
+        ({NEIGHBOUR: EntryEvent(MAC)}, [], True),
+        ({STRAY: EntryEvent()}, [], True),
+        ({STRAY: EntryEvent(MAC), MOVED: EntryEvent()}, [], False),
+        ({MOVED: EntryEvent(FdbTarget(), bridge=BR)}, recreated(ops.PutFdb(ROW, FdbTarget())), True),
+        ({MOVED: EntryEvent(gone=True, bridge=BR)}, [], True),
     ],
 )
 def test_an_event_leads_to_a_repair_to_a_comparison_or_to_nothing(rows, repairs, suffice):
@@ -100,8 +100,8 @@ def test_a_row_that_was_never_written_is_not_repaired_but_believed_once_it_is_th
     bench = running()
     bench.kernel.state.neigh, bench.kernel.refuse = {STRAY: MAC}, {PUT: refused(105)}
     bench.compare(deletions=False)
-    assert bench.cache.touched({NEIGHBOUR: Told(gone=True)}, 0.0) == ([], False)
-    assert bench.cache.touched({NEIGHBOUR: Told(MAC), STRAY: Told(gone=True)}, 0.0) == ([], True)
+    assert bench.cache.touched({NEIGHBOUR: EntryEvent(gone=True)}, 0.0) == ([], False)
+    assert bench.cache.touched({NEIGHBOUR: EntryEvent(MAC), STRAY: EntryEvent(gone=True)}, 0.0) == ([], True)
     assert (bench.cache.have.neigh, counts(bench)[1]) == ({NEIGHBOUR: MAC}, 0)
 
 
@@ -112,7 +112,7 @@ def test_repairs_after_events_and_comparisons_add_up_to_a_fight_that_both_keep_o
     bench.kernel.state.neigh.clear()
     assert bench.compare(now=1.0) == [PUT]
     bench.kernel.state.neigh.clear()
-    assert bench.cache.touched({NEIGHBOUR: Told(gone=True)}, 2.0) == ([], True)
+    assert bench.cache.touched({NEIGHBOUR: EntryEvent(gone=True)}, 2.0) == ([], True)
     assert counts(bench) == (1, 0)
     assert bench.compare(now=11.0) == []
     (finding,) = inspect(bench)["missing"]
@@ -390,7 +390,9 @@ def test_of_local_endpoints_that_go_one_by_one_the_last_takes_the_network_down()
         changed(bench, name)
         assert bench.kernel.state.addrs == desired(bench.world.view()).addrs
         row = FdbKey(names.veth(id_of(name)), names.endpoint_mac(id_of(name)), "master")
-        assert bench.cache.touched({row: Told(gone=True)}, 0.0) == ([], True), "it is not wanted any more"
+        assert bench.cache.touched({row: EntryEvent(gone=True)}, 0.0) == ([], True), (
+            "it is not wanted any more"
+        )
     assert_settled(bench)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from meshd.plan import names
 from meshd.plan.changes import ops
-from meshd.plan.changes.rowevents import Told, delete_of, moved_from, put_of, put_right, wanted
+from meshd.plan.changes.rowevents import EntryEvent, delete_of, moved_from, put_of, put_right, wanted
 from meshd.plan.desired import desired_parts
 from meshd.plan.objects import FdbKey, FdbTarget, Kernel, NeighKey
 from tests.plan_world import BLUE, blue_on_two_hosts, id_of, ip4
@@ -49,14 +49,14 @@ def test_a_mac_that_leads_to_another_port_of_its_bridge_has_lost_the_row_that_it
 
 def test_an_altered_row_of_a_bridge_is_made_anew():
     put = ops.PutFdb(FAR, FdbTarget())
-    assert put_right(put, Told()) == [ops.PutFdb(FAR, FdbTarget(local=True)), ops.DelFdb(FAR), put]
-    assert put_right(put, Told(gone=True)) == [put]
+    assert put_right(put, EntryEvent()) == [ops.PutFdb(FAR, FdbTarget(local=True)), ops.DelFdb(FAR), put]
+    assert put_right(put, EntryEvent(gone=True)) == [put]
     for other in (
         ops.PutFdb(NEAR, FdbTarget(local=True)),
         ops.PutFdb(FdbKey(VXLAN, REMOTE, "self"), FdbTarget(nhid=7)),
         ops.PutNeigh(NEIGHBOUR, REMOTE),
     ):
-        assert put_right(other, Told()) == [other]
+        assert put_right(other, EntryEvent()) == [other]
 
 
 def test_ops_say_what_the_row_becomes():

@@ -6,7 +6,7 @@ import pytest
 
 from meshd.model import Endpoint
 from meshd.plan import elements
-from meshd.plan.changes.stale_flows import Doubt, Published, Tracked, doubt, is_stale, made_anew
+from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, doubt, is_stale, recreated
 from meshd.plan.firewall import own_port_elements
 
 TCP, UDP = 6, 17
@@ -23,11 +23,11 @@ def port(number):
 
 HOST = {ip("192.0.2.1"), ip("2001:db8::1")}
 WEB, OLD, CLIENT = ip("10.0.0.2"), ip("10.0.0.3"), ip("198.51.100.9")
-NOW = Doubt((Published(None, TCP, 80, WEB, 80), Published(None, UDP, 53, WEB, 5353)))
+NOW = FlowChanges((Published(None, TCP, 80, WEB, 80), Published(None, UDP, 53, WEB, 5353)))
 
 
 def connection(dst, answered_from, *, protocol=UDP, dport=53, from_port=5353, src=CLIENT):
-    return Tracked(protocol, src, ip(dst), dport, answered_from, from_port)
+    return ConntrackEntry(protocol, src, ip(dst), dport, answered_from, from_port)
 
 
 @pytest.mark.parametrize(
@@ -49,24 +49,24 @@ def test_what_comes_to_a_published_port_of_the_host_leads_where_it_is_published(
 
 
 def test_published_on_one_address_it_is_that_address_s():
-    now = Doubt((Published(ip("192.0.2.1"), UDP, 53, WEB, 5353),))
+    now = FlowChanges((Published(ip("192.0.2.1"), UDP, 53, WEB, 5353),))
     assert is_stale(connection("192.0.2.1", OLD), now, set())
     assert not is_stale(connection("127.0.0.1", OLD), now, HOST)
 
 
 def test_an_address_that_is_given_up_is_on_neither_side():
-    gone = Doubt(given_up=frozenset({OLD}))
+    gone = FlowChanges(given_up=frozenset({OLD}))
     assert is_stale(connection("192.0.2.1", OLD), gone, HOST)
     assert is_stale(connection("203.0.113.7", ip("203.0.113.7"), src=OLD), gone, HOST)
     assert not is_stale(connection("192.0.2.1", WEB), gone, HOST)
 
 
 def test_what_left_without_masquerading_while_there_were_no_tables_is_begun_anew():
-    changed = made_anew({elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD)})
+    changed = recreated({elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD)})
     there, here = ip("203.0.113.7"), ip("192.0.2.1")
 
     def began(src, dst, back):
-        return is_stale(Tracked(UDP, src, dst, 53, dst, 53, back), changed, HOST)
+        return is_stale(ConntrackEntry(UDP, src, dst, 53, dst, 53, back), changed, HOST)
 
     assert began(WEB, there, WEB)
     assert not began(WEB, there, here), "masqueraded"
@@ -81,7 +81,7 @@ def test_what_leaves_as_it_is_goes_on_where_tables_are_made_anew():
         elements.element("targets4", b"mhbbbbbbbb", OLD): b"",
         elements.element("routed4", WEB): b"",
     }
-    assert made_anew(whole) == Doubt(bare=frozenset({OLD}))
+    assert recreated(whole) == FlowChanges(bare=frozenset({OLD}))
 
 
 def test_elements_say_what_is_in_doubt():
@@ -100,11 +100,11 @@ def test_elements_say_what_is_in_doubt():
         elements.element("targets4", b"mhdddddddd", WEB),  # the address is another port's now
         elements.element("macs", b"mhcccccccc", MAC),
     ]
-    assert doubt(puts, gone) == Doubt(
+    assert doubt(puts, gone) == FlowChanges(
         (Published(None, UDP, 53, WEB, 5353), Published(ip("::2"), TCP, 80, ip("fd00::2"), 81)),
         frozenset({OLD, ip("fd00::3")}),
     )
-    assert doubt({}, []) == Doubt()
+    assert doubt({}, []) == FlowChanges()
 
 
 def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint():
@@ -112,14 +112,15 @@ def test_a_virtual_address_is_given_up_with_its_network_and_not_with_an_endpoint
     vips = {ip("10.0.0.240"): 4, ip("fd00::f0"): 6}
     gone = [elements.element(f"targets{version}", b"mhcccccccc", vip) for vip, version in vips.items()]
     assert (
-        doubt({}, gone, {elements.element(f"vips{version}", vip) for vip, version in vips.items()}) == Doubt()
+        doubt({}, gone, {elements.element(f"vips{version}", vip) for vip, version in vips.items()})
+        == FlowChanges()
     )
-    assert doubt({}, gone, ()) == Doubt(given_up=frozenset(vips))
+    assert doubt({}, gone, ()) == FlowChanges(given_up=frozenset(vips))
 
 
 def test_what_the_host_itself_had_on_a_network_is_given_up_with_its_port():
     mine = Endpoint(bytes(16), bytes(16), "host1", 2, (WEB, ip("fd00::2")), MAC, "mox11111111")
-    assert doubt({}, own_port_elements("mh11111111", mine)) == Doubt(given_up=frozenset(mine.ips))
+    assert doubt({}, own_port_elements("mh11111111", mine)) == FlowChanges(given_up=frozenset(mine.ips))
 
 
 def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_in_doubt():
@@ -133,10 +134,10 @@ def test_new_tables_put_published_ports_and_unrouted_addresses_of_both_families_
         elements.element("vips6", web): b"",
     }
     ports = (Published(None, UDP, 53, web, 54), Published(OLD, TCP, 80, WEB, 81))
-    assert made_anew(whole) == Doubt(ports, bare={web})
+    assert recreated(whole) == FlowChanges(ports, bare={web})
 
 
 def test_an_ipv6_address_that_begins_like_the_loopback_is_not_this_hosts():
     assert not is_stale(
-        connection("7f00::1", OLD), Doubt((Published(None, UDP, 53, ip("fd00::2"), 53),)), HOST
+        connection("7f00::1", OLD), FlowChanges((Published(None, UDP, 53, ip("fd00::2"), 53),)), HOST
     )

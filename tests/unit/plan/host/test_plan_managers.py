@@ -6,7 +6,7 @@ import pytest
 
 from meshd.bridges import managers as files
 from meshd.plan.host import managers
-from meshd.plan.host.bridges import Card
+from meshd.plan.host.bridges import Nic
 from meshd.plan.host.managers import IFUPDOWN, NETPLAN, NETWORK_MANAGER, NETWORKD, Owner
 
 CONFIGURED = (
@@ -92,7 +92,7 @@ def test_files_are_found_by_ifindex_and_by_name(tmp_path):
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(text)
 
-    card = Card("eth0", index=2)
+    card = Nic("eth0", index=2)
     assert (files.owner(card, tmp_path), files.maker("br0", tmp_path)) == (None, None)
     put("etc/network/interfaces", "source interfaces.d/*\n")
     put("etc/network/interfaces.d/x", "iface eth0 inet dhcp\niface br7 inet manual\n  bridge_ports none\n")
@@ -100,7 +100,7 @@ def test_files_are_found_by_ifindex_and_by_name(tmp_path):
     assert files.maker("br7", tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x")
     put("run/systemd/netif/links/2", CONFIGURED.format("/etc/systemd/network/a.network"))
     assert files.owner(card, tmp_path).program == NETWORKD
-    assert files.owner(Card("eth0", index=3), tmp_path).program == IFUPDOWN
+    assert files.owner(Nic("eth0", index=3), tmp_path).program == IFUPDOWN
     put("run/NetworkManager/devices/2", "[device]\nmanaged=true\nconnection-uuid=u\n")
     assert files.owner(card, tmp_path) == Owner(NETWORK_MANAGER, "u")
     put("run/NetworkManager/devices/4", "[device]\nmanaged=true\nconnection-uuid=u\n")
@@ -109,7 +109,7 @@ def test_files_are_found_by_ifindex_and_by_name(tmp_path):
     for watched in ("eth0.nmconnection", "eth0-u.nmconnection"):
         put(f"run/NetworkManager/system-connections/{watched}", "")
         assert files.owner(card, tmp_path).program == NETWORKD, "what NetworkManager watches is whose it was"
-        assert files.owner(Card("eth0", index=4), tmp_path) == Owner(NETWORK_MANAGER, "u", watches=True)
+        assert files.owner(Nic("eth0", index=4), tmp_path) == Owner(NETWORK_MANAGER, "u", watches=True)
         (tmp_path / f"run/NetworkManager/system-connections/{watched}").unlink()
     put("etc/systemd/network/5-br0.netdev", "[NetDev]\nName = br0 \nKind=bridge\n")
     put("etc/systemd/network/6-br1.netdev", "[NetDev]\nName=br1\nKind=vlan\n")

@@ -5,7 +5,7 @@ import ipaddress
 import pytest
 
 from meshd.errors import ConfigError
-from meshd.plan.host.ownaddress import Held, Wanted, beside, choose
+from meshd.plan.host.ownaddress import AddressCriteria, Held, beside, choose
 
 PUBLIC, PRIVATE, VPN = "203.0.113.2/24 eth0", "10.0.0.2/24 eth1", "10.8.0.2/24 tun0"
 V6 = "2001:db8::2/64 eth0"
@@ -40,7 +40,7 @@ def kernel(*routes):
 
 
 def chosen(told, source, *, here="", seeds=(), peers=(), before="", **more):
-    want = Wanted(
+    want = AddressCriteria(
         seeds=tuple(map(packed, seeds)),
         peers=tuple(map(packed, peers)),
         before=packed(before) if before else b"",

@@ -6,7 +6,7 @@ import pytest
 from meshd.errors import Conflict
 from meshd.model import Network, Subnet
 from meshd.plan.host import parents
-from meshd.plan.host.parents import Asked, Other, Parent
+from meshd.plan.host.parents import OtherNetwork, Parent, ParentRequest
 
 ETH = Parent("eth0", index=2, mtu=1500, mac=b"\x02abcde", addresses=("192.0.2.1/24", "fe80::1/64"))
 
@@ -21,21 +21,21 @@ def parent(**changes):
 
 
 BROKEN = {
-    "_missing": (Asked(yard(), Parent("eth9", missing=True, mtu=1500), (), False), "eth9 of network yard does not exist on this host"),
-    "_loopback": (Asked(yard(), parent(loopback=True), (), False), "is the loopback device, which is on no LAN"),
-    "_port": (Asked(yard(), parent(master="br0", master_kind="bridge"), (), False), "is a port of bridge br0"),
-    "_down": (Asked(yard(), parent(up=False), (), False), "is down"),
+    "_missing": (ParentRequest(yard(), Parent("eth9", missing=True, mtu=1500), (), False), "eth9 of network yard does not exist on this host"),
+    "_loopback": (ParentRequest(yard(), parent(loopback=True), (), False), "is the loopback device, which is on no LAN"),
+    "_port": (ParentRequest(yard(), parent(master="br0", master_kind="bridge"), (), False), "is a port of bridge br0"),
+    "_down": (ParentRequest(yard(), parent(up=False), (), False), "is down"),
     "_other_mode": (
-        Asked(yard(), ETH, (Other("red", "macvlan", "vepa"),), False),
+        ParentRequest(yard(), ETH, (OtherNetwork("red", "macvlan", "vepa"),), False),
         "is used in macvlan mode vepa by network red",
     ),
     "_passthru": (
-        Asked(yard(mode="passthru"), ETH, (), True),
+        ParentRequest(yard(mode="passthru"), ETH, (), True),
         "carries an endpoint in mode passthru already, and takes one only",
     ),
-    "_narrow": (Asked(yard(), parent(mtu=1400), (), False), "has an MTU of 1400 bytes, less than the network's 1500"),
+    "_narrow": (ParentRequest(yard(), parent(mtu=1400), (), False), "has an MTU of 1400 bytes, less than the network's 1500"),
     "_elsewhere": (
-        Asked(yard(subnets=("10.9.0.0/24",), **{"check-subnet": "yes"}), ETH, (), False),
+        ParentRequest(yard(subnets=("10.9.0.0/24",), **{"check-subnet": "yes"}), ETH, (), False),
         "is on another LAN than 10.9.0.0/24: it has 192.0.2.1/24",
     ),
 }  # fmt: skip
@@ -55,14 +55,14 @@ def test_each_rule_is_one_line_that_names_parent_and_network(asked, words):
 @pytest.mark.parametrize(
     "asked",
     [
-        Asked(yard(), ETH, (), False),
-        Asked(yard(), parent(addresses=("10.9.0.1/24", "192.0.2.1/25")), (), False),
-        Asked(yard(), ETH, (Other("red", "macvlan", "bridge"),), True),
-        Asked(yard(mtu=0), parent(mtu=1400), (), False),
-        Asked(yard(subnets=("10.9.0.0/24",)), parent(addresses=()), (), False),
-        Asked(yard(subnets=("10.9.0.0/24",), **{"check-subnet": "no"}), ETH, (), False),
-        Asked(yard(subnets=("fd00::/64",)), ETH, (), False),  # a link-local address tells nothing
-        Asked(yard(mode="passthru"), ETH, (), False),
+        ParentRequest(yard(), ETH, (), False),
+        ParentRequest(yard(), parent(addresses=("10.9.0.1/24", "192.0.2.1/25")), (), False),
+        ParentRequest(yard(), ETH, (OtherNetwork("red", "macvlan", "bridge"),), True),
+        ParentRequest(yard(mtu=0), parent(mtu=1400), (), False),
+        ParentRequest(yard(subnets=("10.9.0.0/24",)), parent(addresses=()), (), False),
+        ParentRequest(yard(subnets=("10.9.0.0/24",), **{"check-subnet": "no"}), ETH, (), False),
+        ParentRequest(yard(subnets=("fd00::/64",)), ETH, (), False),  # a link-local address tells nothing
+        ParentRequest(yard(mode="passthru"), ETH, (), False),
     ],
 )
 def test_what_breaks_no_rule_is_allowed(asked):
@@ -74,12 +74,14 @@ def test_what_breaks_no_rule_is_allowed(asked):
 )
 def test_one_device_carries_one_mode(driver, mode):
     with pytest.raises(Conflict):
-        parents.check(Asked(yard(driver, mode), ETH, (Other("red", "macvlan", "passthru"),), False))
+        parents.check(
+            ParentRequest(yard(driver, mode), ETH, (OtherNetwork("red", "macvlan", "passthru"),), False)
+        )
 
 
 def test_a_wireless_or_promiscuous_parent_is_warned_of_and_not_refused():
     radio = parent(wireless=True, promiscuous=True)
-    parents.check(Asked(yard(), radio, (), False))
+    parents.check(ParentRequest(yard(), radio, (), False))
     wireless, promiscuous = parents.warnings(radio, yard())
     assert "eth0 is wireless" in wireless
     assert "eth0 is promiscuous" in promiscuous
@@ -115,8 +117,8 @@ def test_a_carrier_that_is_missing_is_not_said_to_be_down():
 
 
 def test_every_other_network_and_every_subnet_is_checked():
-    others = Other("red", "macvlan", "bridge"), Other("green", "macvlan", "vepa")
-    asked = Asked(
+    others = OtherNetwork("red", "macvlan", "bridge"), OtherNetwork("green", "macvlan", "vepa")
+    asked = ParentRequest(
         yard(subnets=("192.0.2.0/24", "fd00::/64")),
         parent(addresses=("192.0.2.1/16", "fd01::1/64")),
         others,

@@ -7,7 +7,7 @@ from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import Endpoint, Grant, Item, Kind, Network, Released, Subnet, Version
 from meshd.state.addresses.allocation import (
     BlockView,
-    Holding,
+    FreeSpace,
     NeedBlock,
     blocks_view,
     choose,
@@ -288,9 +288,9 @@ def test_holdings_and_blocks_add_up():
     world = World((4, 4, B), (8, 8, C))
     world.use(2, 4, 5, 9)
     assert holdings(world.space, world.book, world.usage) == [
-        Holding(C, 6, 6),
-        Holding(B, 2, 2),
-        Holding(A, 1, 1),
+        FreeSpace(C, 6, 6),
+        FreeSpace(B, 2, 2),
+        FreeSpace(A, 1, 1),
     ]
     assert blocks_view(world.space, world.book, world.usage) == [
         BlockView("10.1.0.0/30", A, 1),
@@ -333,7 +333,7 @@ def test_an_address_names_its_own_quarantine_and_not_the_one_before():
 
 def test_a_split_index_is_nobodys_and_blocks_that_touch_are_shown_as_one():
     world = World((8, 2, B), (10, 2, B), (12, 2, singles_of(NET)), (14, 2, B))
-    assert holdings(world.space, world.book, world.usage) == [Holding(A, 6, 6), Holding(B, 5, 5)]
+    assert holdings(world.space, world.book, world.usage) == [FreeSpace(A, 6, 6), FreeSpace(B, 5, 5)]
     assert blocks_view(world.space, world.book, world.usage) == [
         BlockView("10.1.0.0/29", A, 6),
         BlockView("10.1.0.8/30", B, 4),
@@ -392,7 +392,7 @@ def test_an_address_of_any_own_block_is_used_again():
 def test_what_cannot_be_handed_on_counts_as_free_beside_what_can():
     world = World((4, 2, B), (8, 4, C))
     world.hand(4, 2, C, B, world.book.held_by(NET, B)[0][0])
-    assert Holding(C, 6, 4) in holdings(world.space, world.book, world.usage)
+    assert FreeSpace(C, 6, 4) in holdings(world.space, world.book, world.usage)
 
 
 def test_low_water_counts_over_all_own_blocks():

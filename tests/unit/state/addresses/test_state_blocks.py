@@ -8,7 +8,7 @@ from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, Network, Subnet
 from meshd.state.addresses.allocation import choose
-from meshd.state.addresses.blocks import block_size, deal, genesis, hand_on
+from meshd.state.addresses.blocks import block_size, deal, genesis, transfer
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.layout import Layout
@@ -103,20 +103,20 @@ def test_blocks_double_with_demand_and_single_addresses_are_no_demand():
     given_ = []
     busy = set()
     for _ in range(4):
-        (item,) = hand_on(book, subnet, A, B, busy=busy, live=3)
+        (item,) = transfer(book, subnet, A, B, busy=busy, live=3)
         book.add(item)
         given_.append(item.body.size)
         busy.add(item.body.start)  # B has begun to use it
-        book.add(hand_on(book, subnet, A, B, exact=1000 + len(given_), busy=busy, live=3)[0])
+        book.add(transfer(book, subnet, A, B, exact=1000 + len(given_), busy=busy, live=3)[0])
     assert given_ == [64, 128, 256, 512]
 
 
 def test_an_owner_keeps_at_least_half_of_what_it_has_free():
     subnet, book = space("10.1.0.0/28"), book_of(genesis(NET, 16, A, []))
     book.add(grant_item(Grant(NET, 8, 8, B, A, genesis(NET, 16, A, []).id)))
-    (item,) = hand_on(book, subnet, B, C, size=8, busy=(), live=1)
+    (item,) = transfer(book, subnet, B, C, size=8, busy=(), live=1)
     assert item.body.size == 2
-    (item,) = hand_on(book, subnet, B, C, size=1, busy=(), live=1)
+    (item,) = transfer(book, subnet, B, C, size=1, busy=(), live=1)
     assert item.body.size == 1
 
 
@@ -124,29 +124,29 @@ def test_an_owner_of_a_small_rest_keeps_half_of_it_though_the_pool_would_give_mo
     subnet, root = space("10.1.0.0/20"), genesis(NET, 4096, A, [])
     book = book_of(root, grant_item(Grant(NET, 1024, 16, B, A, root.id)))
     assert block_size(book, subnet, C, 1) > 16
-    (item,) = hand_on(book, subnet, B, C, busy=(), live=1)
+    (item,) = transfer(book, subnet, B, C, busy=(), live=1)
     assert item.body.size == 8
 
 
 def test_the_last_free_address_is_handed_on():
     subnet, book = space("10.1.0.0/29"), book_of(genesis(NET, 8, A, []))
-    (item,) = hand_on(book, subnet, A, B, busy={2, 3, 4, 6}, live=3)
+    (item,) = transfer(book, subnet, A, B, busy={2, 3, 4, 6}, live=3)
     assert spans([item]) == [(B, 5, 1)]
 
 
 def test_a_block_is_cut_around_used_addresses_from_the_tightest_gap():
     subnet, book = space("10.1.0.0/24"), book_of(genesis(NET, 256, A, []))
     busy = {index for index in range(256) if not (32 <= index < 42 or 128 <= index < 200)}
-    (item,) = hand_on(book, subnet, A, B, busy=busy, live=4)
+    (item,) = transfer(book, subnet, A, B, busy=busy, live=4)
     assert spans([item]) == [(B, 32, 8)]
 
 
 def test_a_block_comes_from_within_the_ip_range():
     subnet, book = space("10.1.0.0/24", ip_range=("10.1.0.64/26",)), book_of(genesis(NET, 256, A, []))
-    (item,) = hand_on(book, subnet, A, B, busy=(), live=1)
+    (item,) = transfer(book, subnet, A, B, busy=(), live=1)
     assert spans([item]) == [(B, 120, 8)]
     with pytest.raises(Unavailable):
-        hand_on(book, subnet, A, B, busy=set(range(64, 128)), live=1)
+        transfer(book, subnet, A, B, busy=set(range(64, 128)), live=1)
 
 
 @given(st.sets(st.integers(0, 63)), st.integers(1, 9), st.integers(0, 64))
@@ -154,7 +154,7 @@ def test_a_hand_on_is_aligned_and_never_holds_a_busy_or_reserved_index(busy, liv
     subnet, book = space("10.1.0.0/26"), book_of(genesis(NET, 64, A, []))
     free = set(range(64)) - busy - set(subnet.reserved)
     try:
-        (item,) = hand_on(book, subnet, A, B, size=size, busy=busy, live=live)
+        (item,) = transfer(book, subnet, A, B, size=size, busy=busy, live=live)
     except Unavailable:
         assert not free
         return
@@ -170,35 +170,35 @@ def test_a_hand_on_is_aligned_and_never_holds_a_busy_or_reserved_index(busy, liv
 
 def test_asked_again_the_same_unused_block_is_named_again():
     subnet, book = space(), book_of(genesis(NET, 4096, A, []))
-    first = hand_on(book, subnet, A, B, busy=(), live=3)
+    first = transfer(book, subnet, A, B, busy=(), live=3)
     book.add(first[0])
-    assert hand_on(book, subnet, A, B, busy=(), live=3) == first
-    assert hand_on(book, subnet, A, B, busy={first[0].body.start}, live=3) != first
-    assert hand_on(book, subnet, A, C, busy=(), live=3) != first
+    assert transfer(book, subnet, A, B, busy=(), live=3) == first
+    assert transfer(book, subnet, A, B, busy={first[0].body.start}, live=3) != first
+    assert transfer(book, subnet, A, C, busy=(), live=3) != first
 
 
 def test_a_block_whose_receiver_has_handed_some_on_is_not_named_again():
     subnet, book = space(), book_of(genesis(NET, 4096, A, []))
-    (first,) = hand_on(book, subnet, A, B, busy=(), live=3)
+    (first,) = transfer(book, subnet, A, B, busy=(), live=3)
     book.add(first)
-    (second,) = hand_on(book, subnet, B, C, busy=(), live=3)
+    (second,) = transfer(book, subnet, B, C, busy=(), live=3)
     book.add(second)
-    assert hand_on(book, subnet, A, B, busy=(), live=3) != [first]
+    assert transfer(book, subnet, A, B, busy=(), live=3) != [first]
 
 
 def test_exactly_one_address_is_handed_on_and_asking_again_names_the_same_grant():
     subnet, book = space(), book_of(genesis(NET, 4096, A, []))
-    (item,) = hand_on(book, subnet, A, B, exact=77, busy={76, 78}, live=3)
+    (item,) = transfer(book, subnet, A, B, exact=77, busy={76, 78}, live=3)
     assert spans([item]) == [(B, 77, 1)]
     book.add(item)
-    assert hand_on(book, subnet, A, B, exact=77, busy={77}, live=3) == [item]
+    assert transfer(book, subnet, A, B, exact=77, busy={77}, live=3) == [item]
 
 
 def moved(book, me, to, alive):
     """Hand one address on as often as it takes until ``to`` has it; return how many grants that took."""
     for grants in range(1, 10):
-        (item,) = hand_on(book, space(), me, to, exact=77, busy=(), live=4, alive=alive)
-        again = hand_on(book, space(), me, item.body.owner, exact=77, busy=(), live=4, alive=alive)
+        (item,) = transfer(book, space(), me, to, exact=77, busy=(), live=4, alive=alive)
+        again = transfer(book, space(), me, item.body.owner, exact=77, busy=(), live=4, alive=alive)
         assert book.add(item)
         book.confirm(item.id)
         assert again == [item]
@@ -225,9 +225,9 @@ def test_where_the_blocks_owner_is_not_alive_the_next_one_up_takes_it_back_or_el
     book = book_of(genesis(NET, 4096, A, []))
     book.add(grant_item(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
     moved(book, B, C, alive={A, B, C})
-    (back,) = hand_on(book, space(), C, D, exact=77, busy=(), live=3, alive={A, C, D})
+    (back,) = transfer(book, space(), C, D, exact=77, busy=(), live=3, alive={A, C, D})
     assert back.body.owner == A
-    (on,) = hand_on(book, space(), C, D, exact=77, busy=(), live=2, alive={C, D})
+    (on,) = transfer(book, space(), C, D, exact=77, busy=(), live=2, alive={C, D})
     assert on.body.owner == D
     book.add(on)
     assert book.block_of(NET, 77)[1].depth == 3
@@ -239,12 +239,12 @@ def test_a_chain_of_hosts_that_are_all_gone_ends_at_its_limit():
     at = A
     for number in range(GRANT_DEPTH_MAX_ONE):
         to = bytes([1, number]) * 8
-        (item,) = hand_on(book, space(), at, to, exact=77, busy=(), live=1)
+        (item,) = transfer(book, space(), at, to, exact=77, busy=(), live=1)
         book.add(item)
         book.confirm(item.id)
         at = to
     with pytest.raises(Unavailable, match="was handed on 64 times"):
-        hand_on(book, space(), at, B, exact=77, busy=(), live=1)
+        transfer(book, space(), at, B, exact=77, busy=(), live=1)
     with pytest.raises(Unavailable, match="that cannot be handed on again"):
         choose(space(), book, Usage(), B, 0.0, want=77)
 
@@ -255,15 +255,15 @@ def test_space_that_is_not_confirmed_is_not_handed_on():
     book = book_of(first, dealt)
     for exact in (None, 1100):
         with pytest.raises(Unconfirmed) as caught:
-            hand_on(book, space(), B, C, exact=exact, busy=(), live=3)
+            transfer(book, space(), B, C, exact=exact, busy=(), live=3)
         assert caught.value.grants == {dealt.id}
     book.confirm(dealt.id)
-    assert hand_on(book, space(), B, C, busy=(), live=3)
+    assert transfer(book, space(), B, C, busy=(), live=3)
 
 
 def test_an_exact_block_may_lie_outside_the_ip_range():
     subnet, book = space("10.1.0.0/24", ip_range=("10.1.0.64/26",)), book_of(genesis(NET, 256, A, []))
-    assert spans(hand_on(book, subnet, A, B, exact=9, size=3, busy=(), live=1)) == [(B, 9, 3)]
+    assert spans(transfer(book, subnet, A, B, exact=9, size=3, busy=(), live=1)) == [(B, 9, 3)]
 
 
 def deep_book():
@@ -299,13 +299,13 @@ def deep_book():
 )
 def test_what_cannot_be_handed_on_is_refused_with_the_reason(me, args, busy, line):
     with pytest.raises(Unavailable) as caught:
-        hand_on(deep_book(), space(), me, b"Z" * 16, busy=busy, live=3, **args)
+        transfer(deep_book(), space(), me, b"Z" * 16, busy=busy, live=3, **args)
     assert caught.value.what == line
 
 
 def test_the_chain_grows_to_two_and_prefers_space_that_can_be_handed_on_in_turn():
     book = deep_book()
-    (item,) = hand_on(book, space(), B, D, busy=(), live=3)
+    (item,) = transfer(book, space(), B, D, busy=(), live=3)
     assert book.grant(item.body.parent).owner == B
 
 
@@ -331,11 +331,11 @@ def test_the_first_grant_is_no_demand():
 
 def test_an_address_that_ends_in_zero_is_handed_on_alone_only_by_name():
     book = handed((255, 2, B))
-    assert spans(hand_on(book, space(), B, C, busy=(), live=3)) == [(C, 255, 1)]
+    assert spans(transfer(book, space(), B, C, busy=(), live=3)) == [(C, 255, 1)]
     with pytest.raises(Unavailable, match="no free address"):
-        hand_on(book, space(), B, C, busy={255}, live=3)
-    assert spans(hand_on(book, space(), B, C, exact=256, busy=(), live=3)) == [(C, 256, 1)]
-    assert spans(hand_on(book, space(), A, C, exact=0, size=4, busy=(), live=3)) == [(C, 0, 4)]
+        transfer(book, space(), B, C, busy={255}, live=3)
+    assert spans(transfer(book, space(), B, C, exact=256, busy=(), live=3)) == [(C, 256, 1)]
+    assert spans(transfer(book, space(), A, C, exact=0, size=4, busy=(), live=3)) == [(C, 0, 4)]
 
 
 @pytest.mark.parametrize(
@@ -349,44 +349,44 @@ def test_an_address_that_ends_in_zero_is_handed_on_alone_only_by_name():
     ],
 )
 def test_the_largest_block_is_cut_from_the_end_of_the_smallest_gap_that_may_be_handed_on(steps, expected):
-    assert spans(hand_on(confirmed(*steps), space(), B, D, size=4, busy=(), live=3)) == [(D, *expected)]
+    assert spans(transfer(confirmed(*steps), space(), B, D, size=4, busy=(), live=3)) == [(D, *expected)]
 
 
 def test_confirmed_space_is_handed_on_while_other_space_waits():
     book = handed((16, 8, B), (64, 8, B), successors=[D])
     book.confirm(book.owned(NET, B)[0].grant)
-    assert spans(hand_on(book, space(), B, C, busy=(), live=3)) == [(C, 20, 4)]
+    assert spans(transfer(book, space(), B, C, busy=(), live=3)) == [(C, 20, 4)]
 
 
 def test_a_named_block_at_the_end_of_its_chain_goes_only_back():
     book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
-    assert spans(hand_on(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
+    assert spans(transfer(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
     with pytest.raises(Unavailable, match="was handed on 2 times"):
-        hand_on(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
+        transfer(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
 
 
 def test_space_at_the_end_of_a_chain_is_granted_only_if_there_is_no_other():
     book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
-    assert spans(hand_on(book, space(), C, D, busy=(), live=4)) == [(D, 64, 1)]
-    assert spans(hand_on(book, space(), C, D, busy={64}, live=4)) == [(D, 20, 4)]
+    assert spans(transfer(book, space(), C, D, busy=(), live=4)) == [(D, 64, 1)]
+    assert spans(transfer(book, space(), C, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
 def test_provisional_space_is_granted_only_if_there_is_no_other():
     book = confirmed((16, 8, B), (64, 1, B))
     book.provisional.add(book.owned(NET, B)[0].grant)
-    assert spans(hand_on(book, space(), B, D, busy=(), live=4)) == [(D, 64, 1)]
-    assert spans(hand_on(book, space(), B, D, busy={64}, live=4)) == [(D, 20, 4)]
+    assert spans(transfer(book, space(), B, D, busy=(), live=4)) == [(D, 64, 1)]
+    assert spans(transfer(book, space(), B, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
 def test_an_unused_block_is_named_again_whatever_its_neighbours_do_but_not_outside_the_range():
     book = handed((16, 8, B))
-    assert spans(hand_on(book, space(), A, B, busy={15, 24}, live=3)) == [(B, 16, 8)]
-    assert spans(hand_on(book, space(ip_range=("10.1.0.64/26",)), A, B, busy=(), live=3)) == [(B, 124, 4)]
+    assert spans(transfer(book, space(), A, B, busy={15, 24}, live=3)) == [(B, 16, 8)]
+    assert spans(transfer(book, space(ip_range=("10.1.0.64/26",)), A, B, busy=(), live=3)) == [(B, 124, 4)]
 
 
 def test_any_of_a_hosts_grants_is_named_again_and_any_busy_address_is_kept():
     book, busy = handed((16, 8, B), (32, 8, B), (77, 1, B)), (16, 78)
-    assert spans(hand_on(book, space(), A, B, busy=busy, live=3)) == [(B, 32, 8)]
-    assert spans(hand_on(book, space(), A, B, exact=77, busy=busy, live=3)) == [(B, 77, 1)]
+    assert spans(transfer(book, space(), A, B, busy=busy, live=3)) == [(B, 32, 8)]
+    assert spans(transfer(book, space(), A, B, exact=77, busy=busy, live=3)) == [(B, 77, 1)]
     with pytest.raises(Unavailable, match="is in use"):
-        hand_on(book, space(), A, B, exact=78, busy=busy, live=3)
+        transfer(book, space(), A, B, exact=78, busy=busy, live=3)

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from meshd.config import HOLD_IDS_MAX, HOLD_RETRY_S
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, Network, Subnet
-from meshd.state.addresses.blocks import deal, genesis, hand_on
+from meshd.state.addresses.blocks import deal, genesis, transfer
 from meshd.state.addresses.confirm import Confirming
 from meshd.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.state.addresses.layout import Layout
@@ -188,7 +188,7 @@ class Donors(RuleBasedStateMachine):
             return
         alive = {host.me for host in self.hosts}
         try:
-            items = hand_on(giver.book, SPACE, giver.me, taker.me, exact=exact, busy=(), live=2, alive=alive)
+            items = transfer(giver.book, SPACE, giver.me, taker.me, exact=exact, busy=(), live=2, alive=alive)
         except Unavailable:
             return
         for item in items:
@@ -325,7 +325,7 @@ class Successions(RuleBasedStateMachine):
         for taker in self.reached(giver)[:1]:
             live = {host.me for host in self.hosts}
             try:
-                items = hand_on(
+                items = transfer(
                     giver.book, SPACE, giver.me, taker.me, exact=exact, busy=(), live=2, alive=live
                 )
             except Unavailable:

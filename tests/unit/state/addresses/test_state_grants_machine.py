@@ -11,7 +11,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invar
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import NO_PARENT, Endpoint, Item, Key, Kind, Network, Released, Subnet, Version
 from meshd.state.addresses.allocation import NeedBlock, choose
-from meshd.state.addresses.blocks import deal, genesis, hand_on
+from meshd.state.addresses.blocks import deal, genesis, transfer
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import Layout
@@ -130,7 +130,7 @@ class Cluster(RuleBasedStateMachine):
         unsure = [block.grant for block in giver.book.owned(NET, owner) if not giver.book.valid(block.grant)]
         self.confirm(owner, [key for key in unsure if Key(Kind.GRANT, key) in giver.disk])
         try:
-            items = hand_on(
+            items = transfer(
                 giver.book,
                 SPACE,
                 owner,
@@ -261,11 +261,11 @@ def test_a_donor_restored_from_an_old_disk_is_found_out_and_what_it_gave_twice_i
     for host in (donor, one, two):
         host.commit(first, 0.0)
     backup = dict(donor.disk)
-    given = [*hand_on(donor.book, SPACE, donor.me, one.me, exact=8, size=4, busy=(), live=3)]
+    given = [*transfer(donor.book, SPACE, donor.me, one.me, exact=8, size=4, busy=(), live=3)]
     donor.commit(given[0], 0.0)
     donor.disk = backup
     donor.restart(random.Random(1), 0.0)
-    given += hand_on(donor.book, SPACE, donor.me, two.me, exact=10, size=4, busy=(), live=3)
+    given += transfer(donor.book, SPACE, donor.me, two.me, exact=10, size=4, busy=(), live=3)
     assert one.book.add(given[0])
     assert choose(SPACE, one.book, one.usage, one.me, 0.0) == 8
     for host in (one, two, donor):

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Network, Subnet
-from meshd.state.networks.docker import Wanted, check_fit, check_kind, filed_under, read
+from meshd.state.networks.docker import CreateArguments, check_fit, check_kind, filed_under, read
 from meshd.state.networks.request import NetworkRequest
 
 V4 = Subnet("10.1.0.0/24", "10.1.0.1")
@@ -39,7 +39,7 @@ def test_a_network_of_another_kind_is_refused_with_both_values(network, asked, w
 def test_a_switch_that_is_turned_off_does_not_fit_a_network_that_has_it_on(option):
     network = replace(BLUE, host_access=True, broadcast=True, options={"encrypted": "yes"})
     with pytest.raises(Conflict, match=f"its {option} is yes, not no"):
-        check_kind(network, read(Wanted("id", {option: "false"}, (V4,))), [option])
+        check_kind(network, read(CreateArguments("id", {option: "false"}, (V4,))), [option])
 
 
 V6 = Subnet("fd00:1::/64", "fd00:1::1")
@@ -54,9 +54,9 @@ def test_what_docker_leaves_open_or_says_alike_fits():
         rich, NetworkRequest("n", mtu=1450, vni=7, host_access=True, broadcast=True, options={"vip": "x"})
     )
     check_kind(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
-    check_fit(rich, Wanted("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
+    check_fit(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
     for network in (rich, BLUE):
-        check_fit(network, Wanted("id", {}, (V4,)))
+        check_fit(network, CreateArguments("id", {}, (V4,)))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_what_docker_leaves_open_or_says_alike_fits():
 )
 def test_a_network_that_is_not_what_docker_believes_is_refused(network, wanted, words):
     with pytest.raises(Conflict, match=words):
-        check_fit(network, replace(Wanted("id", {}, (V4,)), **wanted))
+        check_fit(network, replace(CreateArguments("id", {}, (V4,)), **wanted))
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,9 @@ def test_a_network_that_is_not_what_docker_believes_is_refused(network, wanted, 
     ],
 )
 def test_all_that_docker_says_is_in_the_request(options, wanted, asked):
-    assert read(Wanted("0123456789ABCDEF", options, (V4, Subnet(V6.cidr, "")), **wanted)) == NetworkRequest(
+    assert read(
+        CreateArguments("0123456789ABCDEF", options, (V4, Subnet(V6.cidr, "")), **wanted)
+    ) == NetworkRequest(
         "0123456789ab",
         subnets=(V4.cidr, V6.cidr),
         gateways=(V4.gateway,),
@@ -105,17 +107,17 @@ def test_all_that_docker_says_is_in_the_request(options, wanted, asked):
 )
 def test_an_unknown_option_or_value_is_refused_by_name(key, value):
     with pytest.raises(BadRequest, match=f"option {key} "):
-        read(Wanted("id", {key: value}, (V4,)))
+        read(CreateArguments("id", {key: value}, (V4,)))
 
 
 def test_dockers_id_is_filed_alike_by_all_versions_and_one_that_is_no_name_is_called_by_that():
     assert filed_under("-").hex() == "27c7367e70a13f751afa786c2c888b9b"
-    assert read(Wanted("-", {}, ())).name == "27c7367e70a1"
-    assert read(Wanted("a/b", {}, ())).name == filed_under("a/b").hex()[:12]
+    assert read(CreateArguments("-", {}, ())).name == "27c7367e70a1"
+    assert read(CreateArguments("a/b", {}, ())).name == filed_under("a/b").hex()[:12]
 
 
 def test_each_subnet_keeps_dockers_gateway():
-    assert read(Wanted("id", {}, (V4, V6))).gateways == ("10.1.0.1", "fd00:1::1")
+    assert read(CreateArguments("id", {}, (V4, V6))).gateways == ("10.1.0.1", "fd00:1::1")
 
 
 def test_a_record_without_a_mode_has_its_drivers_default():

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from meshd.errors import Unavailable
 from meshd.state.networks.pools import default_v4, default_v6, in_brief, ula48
-from meshd.state.networks.prefixes import Prefixes, Taken
+from meshd.state.networks.prefixes import Prefixes, UsedPrefix
 
 NETS = [bytes([n]) * 16 for n in range(60)]
 POOL = ["10.128.0.0/9"]
@@ -19,7 +19,7 @@ def net(text):
 
 
 def taken(*prefixes):
-    return [Prefixes(Taken(prefix, "x") for prefix in prefixes)]
+    return [Prefixes(UsedPrefix(prefix, "x") for prefix in prefixes)]
 
 
 @pytest.mark.parametrize(("driver", "length"), [("overlay", 20), ("bridge", 24)])

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.state.networks.prefixes import Prefixes, Taken, free_from, meeting, prefix_taken
+from meshd.state.networks.prefixes import Prefixes, UsedPrefix, free_from, meeting, prefix_taken
 
 
 def net(text):
@@ -20,9 +20,9 @@ few = st.tuples(st.integers(0, 255), st.integers(24, 32)).map(
 
 @given(st.lists(few, max_size=12), st.lists(few, max_size=6), few)
 def test_one_that_shares_an_address_is_found_where_there_is_any(kept, gone, wanted):
-    taken = Prefixes(Taken(prefix, str(prefix)) for prefix in [*kept, *gone])
+    taken = Prefixes(UsedPrefix(prefix, str(prefix)) for prefix in [*kept, *gone])
     for prefix in gone:
-        taken.remove(Taken(prefix, str(prefix)))
+        taken.remove(UsedPrefix(prefix, str(prefix)))
     found = taken.meeting(wanted)
     assert (found is not None) == any(wanted.overlaps(prefix) for prefix in kept)
     assert found is None or (found.prefix in kept and found.prefix.overlaps(wanted))
@@ -35,15 +35,15 @@ def test_one_that_shares_an_address_is_found_where_there_is_any(kept, gone, want
 
 
 def test_the_families_are_apart_and_each_has_its_words():
-    known = [Prefixes([Taken(net("10.0.0.0/16"), "a"), Taken(net("fd00::/64"), "b")])]
-    known.append(Prefixes([Taken(net("10.1.0.0/24"), "c")]))
+    known = [Prefixes([UsedPrefix(net("10.0.0.0/16"), "a"), UsedPrefix(net("fd00::/64"), "b")])]
+    known.append(Prefixes([UsedPrefix(net("10.1.0.0/24"), "c")]))
     assert meeting(net("10.1.0.0/16"), known).what == "c"
     assert meeting(net("fd00::/48"), known).what == "b"
     assert meeting(net("10.2.0.0/16"), known) is None
 
 
 def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
-    first, second = Taken(net("10.0.0.0/24"), "one"), Taken(net("10.0.0.0/24"), "other")
+    first, second = UsedPrefix(net("10.0.0.0/24"), "one"), UsedPrefix(net("10.0.0.0/24"), "other")
     taken = Prefixes([first, second])
     taken.remove(first)
     assert taken.meeting(net("10.0.0.0/8")) == second
@@ -65,11 +65,11 @@ def test_a_prefix_that_two_have_is_taken_until_both_are_gone():
 )
 def test_default_routes_and_nonsense_take_nothing(text, prefix):
     found = prefix_taken(text, "route")
-    assert found == (Taken(net(prefix), "route") if prefix else None)
+    assert found == (UsedPrefix(net(prefix), "route") if prefix else None)
 
 
 def prefixes(*texts):
-    return Prefixes(Taken(net(text), text) for text in texts)
+    return Prefixes(UsedPrefix(net(text), text) for text in texts)
 
 
 def test_the_largest_around_a_prefix_is_named_and_a_neighbour_is_not():
@@ -84,7 +84,7 @@ def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
         prefixes("10.0.0.0/24", "10.0.2.0/24", "10.0.1.0/24", "10.0.0.64/26", "10.0.4.0/24"),
     ]
     assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.3.0")
-    taken[1].remove(Taken(net("10.0.1.0/24"), "10.0.1.0/24"))
+    taken[1].remove(UsedPrefix(net("10.0.1.0/24"), "10.0.1.0/24"))
     assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.1.0")
     assert taken[1].meeting(net("10.0.1.128/25")) is None
     assert taken[1].meeting(net("10.0.2.128/25")).what == "10.0.2.0/24"
@@ -92,7 +92,7 @@ def test_the_search_goes_on_behind_all_that_is_taken_without_a_gap():
 
 def test_prefixes_of_one_length_are_taken_until_each_goes_and_the_first_user_is_named():
     taken = prefixes("10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/24")
-    taken.add(Taken(net("10.0.2.0/24"), "later"))
+    taken.add(UsedPrefix(net("10.0.2.0/24"), "later"))
     for text in ("10.0.0.0/24", "10.0.1.0/24"):
-        taken.remove(Taken(net(text), text))
+        taken.remove(UsedPrefix(net(text), text))
     assert {taken.meeting(net(text)).what for text in ("10.0.2.128/25", "10.0.0.0/8")} == {"10.0.2.0/24"}

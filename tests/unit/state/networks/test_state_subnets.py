@@ -12,9 +12,9 @@ from meshd.state.addresses.grants import GrantBook
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.usage import Usage
 from meshd.state.networks.lan import asked_options
-from meshd.state.networks.prefixes import Prefixes, Taken
+from meshd.state.networks.prefixes import Prefixes, UsedPrefix
 from meshd.state.networks.request import unreadable
-from meshd.state.networks.subnets import Wanted, check_free, lay_out, parse_subnets
+from meshd.state.networks.subnets import AddressSettings, check_free, lay_out, parse_subnets
 
 ID, HOST = b"N" * 16, b"H" * 16
 
@@ -27,7 +27,9 @@ def all_of(space):
 
 
 def plan(*subnets, **wanted):
-    return lay_out(ID, Network("blue", "overlay", ()), parse_subnets(subnets), Wanted(subnets, **wanted))
+    return lay_out(
+        ID, Network("blue", "overlay", ()), parse_subnets(subnets), AddressSettings(subnets, **wanted)
+    )
 
 
 ELSEWHERE = "choose another, or leave --subnet out"
@@ -208,7 +210,7 @@ def test_what_does_not_fit_the_subnets_is_refused(subnets, wanted, line):
 
 
 def test_an_overlap_names_whom_it_overlaps():
-    taken = [Prefixes([Taken(ipaddress.ip_network("10.0.0.0/8"), "route 10.0.0.0/8 of host2")])]
+    taken = [Prefixes([UsedPrefix(ipaddress.ip_network("10.0.0.0/8"), "route 10.0.0.0/8 of host2")])]
     check_free(parse_subnets(["11.0.0.0/24", "fd00::/64"]), taken)
     with pytest.raises(Conflict) as caught:
         check_free(parse_subnets(["11.0.0.0/24", "10.1.0.0/24"]), taken)
