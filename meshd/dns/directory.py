@@ -75,10 +75,11 @@ class Directory:
             self._index(due)
 
     def _index(self, ids: list[EndpointId]) -> None:
-        for id_ in ids:
-            if id_ in self._due:
-                self._names.put(id_, self._due.pop(id_), self._cluster.endpoints.get(id_))
-        self.forget()
+        due = [id_ for id_ in ids if id_ in self._due]
+        for id_ in due:
+            self._names.put(id_, self._due.pop(id_), self._cluster.endpoints.get(id_))
+        if due:
+            self.forget()
 
     def reply(self, source: str, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's own reply to a known client's request, or None if it is to be relayed."""

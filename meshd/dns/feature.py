@@ -21,6 +21,10 @@ def _hooks(cluster: Cluster) -> Hooks:
     def endpoint_changed(change: Change) -> None:
         resolver.changed(change.key.id, change.former if isinstance(change.former, Endpoint) else None)
 
+    def attachment_changed(_: Change) -> None:
+        resolver.other_bridges.changed()
+        resolver.forget()
+
     def network_changed(change: Change) -> None:
         if isinstance(change.body, Network) and not has_default_route(change.body):
             resolver.check_redirect()
@@ -29,13 +33,13 @@ def _hooks(cluster: Cluster) -> Hooks:
     return Hooks(
         parts=[resolver, names],
         index={Kind.RECORD: names.follow},
-        rulesets=[resolver.redirect],
+        rulesets=[resolver.redirect, resolver.redirect.labels],
         on_record={
             Kind.ENDPOINT: endpoint_changed,
             Kind.LOCAL_ENDPOINT: endpoint_changed,
             Kind.NETWORK: network_changed,
             Kind.LOCAL_NETWORK: network_changed,
-            Kind.ATTACHMENT: forget,
+            Kind.ATTACHMENT: attachment_changed,
             Kind.RECORD: forget,
         },
         on_event={swim.MemberAlive: forget, swim.MemberFailed: forget},

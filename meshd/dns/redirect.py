@@ -7,13 +7,18 @@ heartbeat is a packet because other programs react to changes of the ruleset.
 NAT is decided once for each connection, and nginx keeps one UDP socket for ever. Redirected UDP queries are
 therefore tracked in a conntrack zone of their own. When the redirect starts or ends, the next query falls
 into the other zone and counts as a new connection.
+
+Queries from a container's port on another program's bridge (otherbridges.py) are redirected too. Only the
+bridge family sees the port, so a second table passes it on as a label in the packet's priority. Source NAT
+then gives the query the container's meshd address, by which the server knows its clients.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 
+from meshd.kernel.firewall.nameserver import OtherPort
 from meshd.kernel.firewall.redirected import UNREACHABLE_PRIORITY
-from meshd.plan.elements import SetSpec
+from meshd.plan.elements import Elements, SetSpec
 from meshd.plan.names import BRIDGE, FORWARDED_QUERY, NAME_PORT, NAME_SERVERS
 from meshd.plan.rulesets import Ruleset
 
@@ -21,20 +26,29 @@ ALIVE_S = 6
 """Longer than a restart, and shorter than the total timeout of a container's resolver (glibc: 10 s)."""
 
 ZONE = 7953
+LABELS = 0x5300_0000  # a port's label is its ifindex XOR this
 
 _V4, _V6 = NAME_SERVERS
 _UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
+
+_OTHER = f'iifname != "{BRIDGE}*"'  # on meshd's bridges, network policy uses the priority
 
 _SETS = {
     "alive": SetSpec("inet", ("inet_service",), learned=True, size=4, timeout_s=ALIVE_S, initial=("53",)),
     "resolvers4": SetSpec("inet", ("ipv4_addr",)),
     "resolvers6": SetSpec("inet", ("ipv6_addr",)),
+    "labels4": SetSpec("inet", ("classid",)),
+    "labels6": SetSpec("inet", ("classid",)),
+    "sources4": SetSpec("inet", ("classid",), ("ipv4_addr",)),
+    "sources6": SetSpec("inet", ("classid",), ("ipv6_addr",)),
 }
 
 _CHAINS = f"""\
 	chain m_raw {{
 		type filter hook prerouting priority raw + 5; policy accept;
 		udp dport 53 iifname "{BRIDGE}*" udp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_zone
+		udp dport 53 {_OTHER} meta nfproto ipv4 meta priority @m_labels4 udp dport @m_alive goto m_zone
+		udp dport 53 {_OTHER} meta nfproto ipv6 meta priority @m_labels6 udp dport @m_alive goto m_zone
 	}}
 
 	chain m_zone {{
@@ -46,6 +60,14 @@ _CHAINS = f"""\
 		type nat hook prerouting priority dstnat - 5; policy accept;
 		udp dport 53 ct original zone {ZONE} goto m_redirect
 		iifname "{BRIDGE}*" tcp dport @m_alive meta priority != {FORWARDED_QUERY} goto m_redirect
+		tcp dport @m_alive {_OTHER} meta nfproto ipv4 meta priority @m_labels4 goto m_redirect
+		tcp dport @m_alive {_OTHER} meta nfproto ipv6 meta priority @m_labels6 goto m_redirect
+	}}
+
+	chain m_sources {{
+		type nat hook input priority 95; policy accept;
+		ip daddr {_V4} {_OTHER} snat ip to meta priority map @m_sources4
+		ip6 daddr {_V6} {_OTHER} snat ip6 to meta priority map @m_sources6
 	}}
 
 	chain m_host {{
@@ -63,18 +85,53 @@ _CHAINS = f"""\
 	}}
 """
 
+_PORT_SETS = {"ports": SetSpec("bridge", ("ifname",), ("classid",))}
+
+_PORT_CHAINS = """\
+	chain m_label {
+		type filter hook prerouting priority filter; policy accept;
+		meta pkttype host meta l4proto { tcp, udp } th dport 53 meta priority set iifname map @m_ports
+	}
+"""
+
 
 class Redirect(Ruleset):
-    """The table ``inet meshd_names``."""
+    """The table ``inet meshd_names``. ``labels`` is ``bridge meshd_dnsports``, which most hosts lack."""
 
     def __init__(self) -> None:
         super().__init__("names", _SETS, {"inet": _CHAINS}, from_records=False)
+        self.labels = Ruleset("dnsports", _PORT_SETS, {"bridge": _PORT_CHAINS}, from_records=False)
+        self._ports: Mapping[OtherPort, Sequence[bytes]] = {}
+        self._started = False
+
+    def set_ports(self, ports: Mapping[OtherPort, Sequence[bytes]]) -> None:
+        """Also redirect the queries from these ports, as if they came from the given meshd addresses."""
+        self._ports = ports
+        if self._started:
+            self._put_ports(ports)
 
     def start(self, resolvers: Iterable[str]) -> None:
         """Redirect the queries for these resolvers, and those for the server's own addresses."""
         addresses = map(ip_address, (*resolvers, *NAME_SERVERS))
         self.put("resolvers", {self.key(f"resolvers{ip.version}", ip.packed): b"" for ip in addresses})
+        self._started = True
+        self._put_ports(self._ports)
 
     def stop(self) -> None:
         """Remove the table, so that the resolvers answer for themselves."""
         self.put("resolvers", {})
+        self._started = False
+        self._put_ports({})
+
+    def _put_ports(self, ports: Mapping[OtherPort, Sequence[bytes]]) -> None:
+        labels: Elements = {}
+        sources: Elements = {}
+        for port, ips in ports.items():
+            label = port.ifindex ^ LABELS
+            for ip in sorted(ips):  # any one address of each family identifies the container
+                version = 4 if len(ip) == 4 else 6
+                labels[self.labels.key("ports", port.name)] = self.labels.value("ports", label)
+                sources[self.key(f"labels{version}", label)] = b""
+                sources[self.key(f"sources{version}", label)] = ip
+        self.put("ports", sources)
+        self.labels.put("ports", labels)

@@ -3,9 +3,10 @@
 There is no cache and no retry: the container's own resolver does both. A query leaves from a new random port,
 unless an earlier query from the same port of the container is still open. A reply is therefore as hard to
 forge as behind NAT. The sockets are in an epoll set of their own, because a trio task for each query would
-cost several times as much as the query itself.
+cost several times as much as the query itself. They come from ``_socket``, to avoid the Python wrapper.
 """
 
+import _socket
 import select
 import socket
 from collections import Counter
@@ -25,6 +26,7 @@ SWEEP_S = 0.25
 SHARING_MAX = 32  # open queries on one socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
 
+_DATAGRAM = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK  # computed once, because enum operators are slow
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 """IP_RECVERR and IPV6_RECVERR. Without them a socket does not report "host unreachable"."""
 
@@ -47,7 +49,7 @@ class _Query:
         self.peer, self.packet, self.respond, self.flow = peer, packet, respond, route.flow
         self.ids = [packet[:2]]  # of this query and of those that joined it, until each has its reply
         self.servers = route.servers[::-1]  # not asked yet; the next one is last
-        self.sockets: list[socket.socket] = []
+        self.sockets: list[_socket.socket] = []
         self.failure = b""  # an error reply, held back while another server may still answer
         self.due = 0.0
 
@@ -59,19 +61,22 @@ class Relay:
         self._refused = refused
         self._shares = Shares(slots, self._evict)
         self._epoll = select.epoll()
-        self._waiting: dict[int, tuple[socket.socket, _Query]] = {}  # by file descriptor
+        self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}  # by file descriptor
         self._joinable: dict[Any, _Query] = {}  # by the client's socket address
         self._busy = trio.Event()  # an idle relay does not wake the daemon
+        self._unsent: list[tuple[_socket.socket, bytes]] = []  # until ``flush``
+        self._replies: list[tuple[_Query, bytes]] = []  # likewise
+
+    def is_open(self, peer: Any) -> bool:
+        """Return whether a query from this socket address is open, so that another could join it."""
+        return peer in self._joinable
 
     def join(self, peer: Any, packet: bytes) -> bool:
         """Relay a query on the socket of an open query of the same flow. Return False if there is none."""
         query = self._joinable.get(peer)
         if query is None or len(query.ids) >= SHARING_MAX:
             return False
-        try:
-            query.sockets[0].send(packet)
-        except OSError:
-            return False
+        self._unsent.append((query.sockets[0], packet))
         query.ids.append(packet[:2])
         query.due = trio.current_time() + EXPIRY_S
         return True
@@ -87,6 +92,18 @@ class Relay:
             self._refused["open-queries"] += 1
             respond(message.error(packet, message.SERVFAIL))
 
+    def flush(self) -> None:
+        """Send the queries and replies of a batch. Call this after ``join`` and ``start``."""
+        for sock, packet in self._unsent:  # a failure may append to the list
+            try:
+                sock.send(packet)
+            except OSError:
+                if sock.fileno() in self._waiting:  # or else the query was evicted
+                    self._fail(*self._waiting[sock.fileno()])
+        for query, reply in self._replies:
+            query.respond(reply)
+        self._unsent, self._replies = [], []
+
     async def run(self) -> None:
         """Pass replies back until cancelled."""
         try:
@@ -99,6 +116,7 @@ class Relay:
                         for _ in range(BATCH // len(ready)):
                             if fd not in self._waiting or not self._receive(*self._waiting[fd]):
                                 break
+                    self.flush()
         finally:
             for sock, _ in self._waiting.values():
                 sock.close()
@@ -114,6 +132,7 @@ class Relay:
                     self._ask_next(query, now)
                 else:
                     self._finish(query, query.failure)
+            self.flush()
             if not self._waiting:
                 self._busy = trio.Event()
 
@@ -121,9 +140,10 @@ class Relay:
         """Send the query to its next server. If no server is left, report the failure to the client."""
         while query.servers:
             try:
-                sock = _send(query.packet, query.servers.pop(), self._epoll)
+                sock = _connect(query.servers.pop(), self._epoll)
             except OSError:
                 continue
+            self._unsent.append((sock, query.packet))
             query.sockets.append(sock)
             query.due = now + (FAILOVER_S if query.servers else EXPIRY_S)
             self._waiting[sock.fileno()] = sock, query
@@ -135,7 +155,7 @@ class Relay:
                 query, b"" if told else query.failure or message.error(query.packet, message.SERVFAIL)
             )
 
-    def _receive(self, sock: socket.socket, query: _Query) -> bool:
+    def _receive(self, sock: _socket.socket, query: _Query) -> bool:
         """Handle one reply or error. Return whether the socket may have more."""
         try:
             reply = sock.recv(message.MESSAGE_MAX_BYTES)
@@ -147,16 +167,19 @@ class Relay:
             if len(reply) < 4 or reply[:2] not in query.ids:
                 return True
             if query.flow or reply[3] & message.RCODE not in (message.SERVFAIL, message.REFUSED):
-                query.respond(reply)
+                self._replies.append((query, reply))
                 query.ids.remove(reply[:2])
                 if not query.ids:
                     self._finish(query, b"")
                 return bool(query.ids)
             query.failure = reply if len(reply) <= message.EDNS_MAX_BYTES else query.failure
+        self._fail(sock, query)
+        return False
+
+    def _fail(self, sock: _socket.socket, query: _Query) -> None:
         query.sockets.remove(sock)
         self._close(sock)
         self._ask_next(query, trio.current_time())
-        return False
 
     def _evict(self, query: _Query) -> None:
         self._refused["open-queries"] += len(query.ids)
@@ -171,19 +194,18 @@ class Relay:
         for sock in query.sockets:
             self._close(sock)
 
-    def _close(self, sock: socket.socket) -> None:
+    def _close(self, sock: _socket.socket) -> None:
         del self._waiting[sock.fileno()]
         sock.close()
 
 
-def _send(packet: bytes, server: str, epoll: select.epoll) -> socket.socket:
-    """Send a packet from a new socket, which ``epoll`` then watches. Raises OSError."""
+def _connect(server: str, epoll: select.epoll) -> _socket.socket:
+    """Connect a new socket, which ``epoll`` then watches. Raises OSError."""
     family = socket.AF_INET6 if ":" in server else socket.AF_INET
-    sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    sock = _socket.socket(family, _DATAGRAM)
     try:
         sock.setsockopt(*_RECVERR[family], 1)
         sock.connect(socket_address(server))
-        sock.send(packet)
         epoll.register(sock, select.EPOLLIN)
     except OSError:
         sock.close()

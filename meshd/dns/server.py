@@ -16,6 +16,7 @@ import trio
 
 from meshd.alarms import AlarmKind
 from meshd.dns.directory import Directory
+from meshd.dns.otherbridges import OtherBridges
 from meshd.dns.redirect import Redirect
 from meshd.dns.relay import Route
 from meshd.dns.resolvconf import HostResolvers, servers
@@ -55,6 +56,7 @@ class Resolver:
         self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = Redirect()
+        self.other_bridges = OtherBridges(cluster, self.redirect)
         self.listeners: list[Callable[[Sequence[str]], None]] = []  # told when ``redirected`` changes
         self.queries = Counter(answered=0, relayed=0)
         self._stopping = False
@@ -102,6 +104,7 @@ class Resolver:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._directory.follow)
             nursery.start_soon(self._keep_redirect)
+            nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)
             for sock in tcp:
                 nursery.start_soon(streams.run, sock)
@@ -160,6 +163,7 @@ class Resolver:
         except KernelError:
             self.redirect.stop()
             raise
+        await self.other_bridges.refresh()  # the firewalls may have changed
         if not self._stopping:
             self.redirect.start(self.redirected)
         await cluster.reconciler.settled()

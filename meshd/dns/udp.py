@@ -3,6 +3,9 @@
 A client's first query arrives on the listening socket. meshd then binds another socket to the same port and
 connects it to the client's address with port 0, which matches every port of that client. A flood now
 overflows only the flooder's own socket, and the sockets are read in turn.
+
+Each step is done for a whole batch of queries before the next step begins. Sending a packet runs the network
+stack and often the receiving process, after which the interpreter's code is no longer in the CPU's caches.
 """
 
 import contextlib
@@ -70,56 +73,74 @@ class UdpServer:
     def _read(self, sock: socket.socket, local: Any, client: str, most: int) -> None:
         if client in self._queues:
             self._queues[client] = self._queues.pop(client)
-        replies, answered, relayed = self._directory.replies, 0, 0
+        listening, replies, answers, unknown = not client, self._directory.replies, [], []
         while most > 0:
             most -= 1
             try:
                 packet, peer = sock.recvfrom(QUERY_MAX_BYTES + 1)
-                if not client and peer[0] not in self._queues and self._directory.client(peer[0]):
-                    self._open_queue(sock, local, peer[0])
-                reply = replies.get((peer[0], packet[2:]))
-                if reply is not None:
-                    sock.sendto(reply.pack(packet), peer)
-                    answered += 1
-                else:
-                    most -= 3  # parsing and relaying take longer
-                    relayed += self._handle(sock, local, packet, peer)
             except BlockingIOError:
                 self._pacer.forget(sock)
+                client = ""  # an empty queue is not paced
                 break
             except OSError:
                 continue  # the client is gone
-        else:
-            if client and relayed:
-                self._pacer.relayed(sock, relayed, _drops(sock))
-        self._queries["answered"] += answered
+            reply = replies.get((peer[0], packet[2:]))
+            if reply is not None:
+                answers.append((reply.pack(packet), peer))
+            else:
+                most -= 3  # parsing and relaying take longer
+                unknown.append((packet, peer))
+        self._queries["answered"] += len(answers)
+        relayed = [each for each in unknown if not self._answer(*each, answers)]
+        for answer in answers:
+            try:
+                sock.sendto(*answer)
+            except OSError:
+                continue
+        if listening:
+            for source in {peer[0] for _, peer in (*answers, *relayed)}:
+                if source not in self._queues and self._directory.client(source):
+                    self._open_queue(sock, local, source)
+        if relayed:
+            self._queries["relayed"] += len(relayed)
+            self._relay_all(local, relayed)
+            if client:
+                self._pacer.relayed(sock, len(relayed), _drops(sock))
 
-    def _handle(self, sock: socket.socket, local: Any, packet: bytes, peer: Any) -> bool:
-        """Answer, refuse or relay a query. Return whether it was relayed."""
+    def _answer(self, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
+        """Drop a packet, or add meshd's own reply to ``answers``. Return False if it is to be relayed."""
         if not message.is_request(packet):
-            return False
+            return True
         if self._directory.client(peer[0]) is None:
             self._refused["unknown-client"] += 1
         elif len(packet) > QUERY_MAX_BYTES:
             self._refused["too-large"] += 1
-            sock.sendto(message.error(packet, message.REFUSED), peer)
+            answers.append((message.error(packet, message.REFUSED), peer))
         elif (reply := self._directory.reply(peer[0], packet, tcp=False)) is not None:
             self._queries["answered"] += 1
-            sock.sendto(reply, peer)
+            answers.append((reply, peer))
         else:
-            self._queries["relayed"] += 1
-            if not self._relay.join(peer, packet):
-                route = self._router(socket.IPPROTO_UDP, local, peer)
-                self._relay.start(peer, packet, route, functools.partial(self._respond, local, peer))
-            return True
-        return False
+            return False
+        return True
+
+    def _relay_all(self, local: Any, queries: Sequence[tuple[bytes, Any]]) -> None:
+        relay = self._relay
+        peers = {peer for _, peer in queries if not relay.is_open(peer)}
+        routes = {peer: self._router(socket.IPPROTO_UDP, local, peer) for peer in peers}
+        for packet, peer in queries:
+            if not relay.join(peer, packet):
+                route = routes.get(peer) or self._router(socket.IPPROTO_UDP, local, peer)
+                relay.start(peer, packet, route, functools.partial(self._respond, local, peer))
+        relay.flush()
 
     def _respond(self, local: Any, peer: Any, reply: bytes) -> None:
         """Send a relayed reply. The socket on which the query arrived may be closed by now."""
         sock = self._queues.get(peer[0]) or next(s for s, at, _ in self._sockets.values() if at == local)
         self._pacer.replied(sock)
-        with contextlib.suppress(OSError):
+        try:
             sock.sendto(reply, peer)
+        except OSError:
+            return  # the client is gone
 
     def _open_queue(self, listener: socket.socket, local: Any, client: str) -> None:
         """Give a client a socket of its own. If that fails, the client stays on the listening socket."""

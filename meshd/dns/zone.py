@@ -122,12 +122,12 @@ class Zone:
         if services and (ips := [ip for network in networks for ip in services.addresses(network, name)]):
             return ips
         named = self._named(name, networks, namespace)
-        if holders := [self.endpoints[id_] for id_ in named if id_ in self.endpoints]:
+        if named and (holders := [self.endpoints[id_] for id_ in named if id_ in self.endpoints]):
             living = [endpoint for endpoint in holders if endpoint.host not in self.failed]
             ready = [endpoint for endpoint in living if readiness.overall(endpoint) is readiness.READY]
             return dict.fromkeys(ip for endpoint in ready or living or holders for ip in endpoint.ips) or None
         short = name.removeprefix(BACKENDS_PREFIX)
-        if services and (having := [network for network in networks if services.addresses(network, short)]):
+        if services and short != name and (having := [n for n in networks if services.addresses(n, short)]):
             return [ip for network in having for ip in services.backend_addresses(network, short)]
         return None
 

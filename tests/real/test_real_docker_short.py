@@ -25,6 +25,20 @@ def check_names_beside_a_bridge_network(engine: Engine) -> None:
         assert f"default via {gateway} " in engine.well("exec", "both", "ip", "route")
         wait_for("db is found", 10, lambda: engine.pings("both", "db", count=1))
     engine.well("rm", "-f", "both")
+    engine.run("plain", "aaa")
+    engine.well("network", "connect", "blue", "plain")
+    wait_for("db is found without --dns", 5, lambda: engine.pings("plain", "db", count=1))
+    engine.well("restart", "-t", "0", "plain")
+    assert "default via " + engine.networks("plain")["aaa"]["Gateway"] in engine.well(
+        "exec", "plain", "ip", "route"
+    )
+    wait_for("db is found after a restart", 5, lambda: engine.pings("plain", "db", count=1))
+    address = engine.ip("plain", "aaa")
+    engine.well("network", "disconnect", "aaa", "plain")
+    engine.run("heir", "aaa")
+    assert engine.ip("heir", "aaa") == address
+    assert "bad address" in engine.refused("exec", "heir", "ping", "-c", "1", "db")
+    engine.well("rm", "-f", "plain", "heir")
     engine.well("network", "rm", "aaa", "red")
 
 

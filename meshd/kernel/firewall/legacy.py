@@ -98,12 +98,13 @@ def read() -> dict[ForwardChain, ForwardState]:
     return found
 
 
-def closed_input() -> list[str]:
-    """Return the programs whose INPUT chain drops the DNS queries that containers send to this host."""
+def closed_input(bridge: str = "") -> list[str]:
+    """Return the programs whose INPUT chain drops the DNS queries from ``bridge``, by default from ours."""
+    device = f"{bridge}\0" if bridge else names.BRIDGE
     closed = []
     for family, server in zip(FAMILIES, names.NAME_SERVERS, strict=True):
         table = _table(family, NF_INET_LOCAL_IN) if _in_use(family) else None
-        if table is not None and _end(*table, 0, ipaddress.ip_address(server).packed) == DROP:
+        if table is not None and _end(*table, 0, ipaddress.ip_address(server).packed, device) == DROP:
             closed.append(family.command)
     return closed
 
@@ -250,15 +251,15 @@ def _chains(rules: dict[int, Rule]) -> set[str]:
     return {rule.target.removeprefix("ERROR ") for rule in rules.values() if rule.target.startswith("ERROR ")}
 
 
-def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"") -> int:
-    """Return the verdict for a packet from (``way`` 0) or to (``way`` 1) one of our bridges.
+def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"", device: str = names.BRIDGE) -> int:
+    """Return the verdict for a packet from (``way`` 0) or to (``way`` 1) a bridge, by default ours.
 
     Only rules that are certain to match are followed. ``to`` is the packed destination address, if known.
     """
     while (rule := rules.get(at)) is not None:
         at = rule.next
         named, other = (rule.into, rule.out) if way == 0 else (rule.out, rule.into)
-        if not rule.certain or other or not names.BRIDGE.encode().startswith(named):
+        if not rule.certain or other or not device.encode().startswith(named):
             continue
         if rule.destination_mask and (
             not to or int.from_bytes(to) & rule.destination_mask != rule.destination
@@ -272,6 +273,6 @@ def _end(rules: dict[int, Rule], at: int, way: int, to: bytes = b"") -> int:
             continue
         if rule.verdict < 0:
             return rule.verdict
-        if rule.verdict != at and (verdict := _end(rules, rule.verdict, way, to)) != RETURN:
+        if rule.verdict != at and (verdict := _end(rules, rule.verdict, way, to, device)) != RETURN:
             return verdict
     return RETURN

@@ -4,16 +4,17 @@ Blocking; use one thread at a time. The redirect of the queries is a ruleset (me
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from ipaddress import ip_address
+from typing import NamedTuple
 
 from meshd.errors import KernelError
-from meshd.kernel.devices import inside
-from meshd.kernel.firewall import queryaccepts
+from meshd.kernel.devices import inside, linkdump
+from meshd.kernel.firewall import foreign, queryaccepts
 from meshd.kernel.netlink.netlink import Netlink
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.kernel.rows import addresses
-from meshd.plan.names import NAME_SERVERS, NAME_TABLE
+from meshd.plan.names import NAME_SERVERS, NAME_TABLE, is_ours
 from meshd.plan.objects import Addr
 from meshd.plan.source_routing import Rule
 
@@ -24,6 +25,13 @@ BEFORE_OTHERS = 53
 """The priority of the routing rule for replies. A VPN's rules would send them into its tunnel."""
 
 
+class OtherPort(NamedTuple):
+    """The host end of a container's veth on another program's bridge."""
+
+    name: str
+    ifindex: int
+
+
 class NameServerAccess:
     """The path to the name server in one namespace. ``generation`` is NftSocket.generation."""
 
@@ -32,6 +40,7 @@ class NameServerAccess:
         self._echoes = echoes
         self._link = link
         self._checked: tuple[bool, int | None] | None = None  # ``opens`` and the generation at the last check
+        self._inputs: queryaccepts.InputChains | None = None  # as of that check
 
     def open(self, *, opens: bool = True, reply_rule: bool = True) -> None:
         """Make the server reachable, and repair what somebody has removed.
@@ -44,7 +53,7 @@ class NameServerAccess:
         """
         if self._checked != (opens, self._generation()):
             try:
-                queryaccepts.allow(self._echoes, write=opens)
+                self._inputs = queryaccepts.allow(self._echoes, write=opens)
             except KernelError:
                 self.clear()
                 raise
@@ -53,9 +62,41 @@ class NameServerAccess:
         if reply_rule:  # each time, because systemd-networkd deletes other programs' rules
             self._link.transact(_rules(inside.RTM_NEWRULE))
 
+    def other_ports(self, veths: Set[str]) -> dict[OtherPort, list[str]]:
+        """Find the ports of other bridges that lead into the same namespace as some of our ``veths``.
+
+        Return those veths for each port. A bridge is left out if a firewall would drop its redirected
+        queries, and so are all bridges unless ``open`` has succeeded. Raises KernelError.
+        """
+        if self._inputs is None:
+            return {}
+        devices = [each for each in linkdump.read(self._link, linkdump.dump_kind("veth")) if each.nsid >= 0]
+        ours: dict[int, list[str]] = {}
+        for each in devices:
+            if each.name in veths:
+                ours.setdefault(each.nsid, []).append(each.name)
+        ports = [e for e in devices if e.nsid in ours and e.port is not None and not is_ours(e.name)]
+        bridges = self._accepted({each.master for each in ports}, self._inputs) if ports else set()
+        return {OtherPort(e.name, e.ifindex): ours[e.nsid] for e in ports if e.master in bridges}
+
+    def _accepted(self, bridges: Set[int], inputs: queryaccepts.InputChains) -> set[int]:
+        """Return those of the bridges that have an address, and whose queries all firewalls accept."""
+        held = [each for each in addresses.read(self._link) if each.scope == addresses.SCOPE_GLOBAL]
+        found = set()
+        for index in bridges:
+            bridge = linkdump.get(self._link, "", index)
+            ips = [ip_address(each.ip) for each in held if each.ifindex == index]
+            if bridge is not None and ips:
+                senders = [
+                    foreign.Sender(bridge.name, "ip" if ip.version == 4 else "ip6", str(ip)) for ip in ips
+                ]
+                if queryaccepts.accepted(inputs, senders):
+                    found.add(index)
+        return found
+
     def clear(self) -> None:
         """Remove the server's addresses and routing rules."""
-        self._checked = None
+        self._checked = self._inputs = None
         self._link.transact([*addresses.delete(_own_addresses(), LOOPBACK), *_rules(inside.RTM_DELRULE)])
 
 

@@ -4,7 +4,7 @@ If another program's input chain would drop the queries, an accept rule is inser
 form that iptables-nft writes. The rule names the server's address and no port, because meshd's own table
 lets nothing else through to that address (plan/firewall.py). Blocking."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from meshd.errors import KernelError
@@ -18,15 +18,19 @@ from meshd.plan.objects import ForwardChain
 COMMENT = f"{MARK}: queries"
 DROPS = "drops what containers ask this host"
 
+InputChains = list[tuple[foreign.Table, dict[str, Any]]]
+"""Other programs' input chains, each with the rules of its table."""
 
-def allow(echoes: OwnEvents, *, write: bool) -> None:
-    """Insert the accept rules where they are needed, or with ``write`` false remove them.
+
+def allow(echoes: OwnEvents, *, write: bool) -> InputChains:
+    """Insert the accept rules where they are needed, or with ``write`` false remove them. Return the chains.
 
     Raises KernelError if a firewall still drops the queries. Its remedy has the commands to run."""
     problems = [
         (f"{program} {DROPS}", remedies.iptables_accept_queries(program)) for program in legacy.closed_input()
     ]
     chains = foreign.listing(echoes, "chain", "chains")
+    inputs: InputChains = []
     for chain in chains:
         if (
             chain.get("hook") == "input"
@@ -34,19 +38,31 @@ def allow(echoes: OwnEvents, *, write: bool) -> None:
             and not chain["table"].startswith(MARK)
         ):
             neighbours = [each["name"] for each in chains if each["table"] == chain["table"]]
-            problems += _open(echoes, chain, neighbours, write=write)
+            table = foreign.Table(echoes, chain["family"], chain["table"])
+            problems += _open(echoes, table, chain, neighbours, write=write)
+            inputs.append((table, chain))
     if problems:
         commands = dict.fromkeys(command for _, command in problems if command)
         hint = "" if commands else f"let that program accept input from {BRIDGE}*"
         raise KernelError(problems[-1][0], hint, remedy=" && ".join(commands))
+    return inputs
+
+
+def accepted(inputs: InputChains, senders: Sequence[foreign.Sender]) -> bool:
+    """Predict whether all firewalls accept the queries from a bridge for which meshd adds no rule."""
+    return not any(map(legacy.closed_input, {each.bridge for each in senders})) and all(
+        _passes(table, chain, sender.family, [sender])
+        for table, chain in inputs
+        for sender in senders
+        if chain["family"] in ("inet", sender.family)
+    )
 
 
 def _open(
-    echoes: OwnEvents, chain: dict[str, Any], neighbours: list[str], *, write: bool
+    echoes: OwnEvents, table: foreign.Table, chain: dict[str, Any], neighbours: list[str], *, write: bool
 ) -> list[tuple[str, str]]:
     """Update one input chain. Return a description and a command for each family that it still drops."""
     place = ForwardChain(chain["family"], chain["table"], chain["name"])
-    table = foreign.Table(echoes, place.family, place.table)
     own = table.rules(place.chain)
     ours = [rule for rule in own if rule.get("comment") == COMMENT]
     if not write:

@@ -20,8 +20,8 @@ _TRANSPARENT = {socket.AF_INET: (socket.IPPROTO_IP, 19), socket.AF_INET6: (socke
 """IP_TRANSPARENT and IPV6_TRANSPARENT, which allow a foreign source address."""
 
 _TUPLE_AT = frames.HEADER_BYTES + 4  # after struct nfgenmsg
-_TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 16 + size}x{size}s16xH") for size in (4, 16)}
-"""Destination address and source port of the original tuple, with which the kernel's answer always begins."""
+_TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 12}x{size}s4x{size}s16xH") for size in (4, 16)}
+"""The addresses and the source port of the original tuple, with which the kernel's answer always begins."""
 
 
 class Flow(NamedTuple):
@@ -63,8 +63,12 @@ class Flows:
             return None
         if frames.HEADER.unpack_from(answer)[1] == frames.NLMSG_ERROR:
             return None
-        server, port = _TUPLES[len(ip)].unpack_from(answer)
-        return Flow(peer[0], port, socket.inet_ntop(family, server))
+        client, server, port = _TUPLES[len(ip)].unpack_from(answer)
+        return Flow(
+            peer[0] if client == ip else socket.inet_ntop(family, client),
+            port,
+            socket.inet_ntop(family, server),
+        )
 
 
 def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:

@@ -62,6 +62,9 @@ def test_an_input_chain_that_drops_what_our_bridges_bring_is_named_by_its_comman
     assert netns.call(legacy.closed_input) == []
     load(netns, command, ":INPUT DROP; -A INPUT -i mo+ -j ACCEPT")
     assert netns.call(legacy.closed_input) == []
+    assert netns.call(legacy.closed_input, "docker0") == [command]
+    load(netns, command, ":INPUT DROP; -A INPUT -i docker0 -j ACCEPT")
+    assert netns.call(legacy.closed_input, "docker0") == []
 
 
 def test_without_the_list_of_tables_one_is_read_only_where_that_loads_no_module(netns, monkeypatch):

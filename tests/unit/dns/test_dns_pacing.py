@@ -10,7 +10,7 @@ from meshd.dns.pacing import PAUSE_S, Pacer
 
 
 @pytest.fixture
-async def queue(nursery, autojump_clock):
+async def queue(nursery):
     """Yield a pacer, a socket that holds a query, and a function that tells whether the socket is read."""
     sock, sender = socket.socketpair(type=socket.SOCK_DGRAM)
     with sock, sender, select.epoll() as epoll:
@@ -37,7 +37,7 @@ async def test_an_overflowing_queue_waits_for_its_replies(queue):
     assert is_read()
 
 
-async def test_a_pause_ends_without_replies_and_pacing_ends_with_an_empty_queue(queue):
+async def test_a_pause_ends_without_replies_and_pacing_ends_with_an_empty_queue(queue, autojump_clock):
     pacer, sock, is_read = queue
     for _ in range(2):
         pacer.relayed(sock, 2, drops=8)

@@ -37,7 +37,7 @@ class Rig:
         self.nursery, self.folder = nursery, folder
         self.host, self.peer = World(2).hosts
         self.host.networks[NET] = Network("blue", "overlay", (Subnet("127.0.0.0/24", "127.0.0.2"),))
-        self.host.kernel.names = SimpleNamespace(open=lambda **_: None)
+        self.host.kernel.names = SimpleNamespace(open=lambda **_: None, other_ports=lambda _: {})
         for last in (1, 3):
             self.plug(last, f"client{last}")
         self.resolver = Resolver(self.host)
