@@ -3,7 +3,7 @@
 import ipaddress
 import socket
 from collections.abc import Iterator
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -65,6 +65,12 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
     # Unlike the CNI plugin, meshctl does not turn IPv6 on where the namespace's owner has turned it off.
     records = (step.record() for step in steps if step.message or step.optional)
     return [StepShape(kind.decode(), data.hex()) for kind, data in records]
+
+
+def steps_from_json(plumb: object, state: object) -> Any:
+    """Like ``steps_for``, with decoded JSON. meshctl calls this if the running daemon is too old to do it."""
+    steps = steps_for(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
+    return msgspec.to_builtins(steps)
 
 
 def _missing_routes(plumb: PlumbShape, seen: inside.ContainerState) -> Iterator[inside.Route]:

@@ -163,7 +163,7 @@ class _HostIds(MutableSet):
 
 
 @cache
-def _records(number):
+def _records(number, features):
     """Return the MEMBER and HOST records of hostN. Its private key is its id, twice."""
     name = f"host{number}"
     me = hashlib.blake2b(name.encode(), digest_size=16).digest()
@@ -176,7 +176,7 @@ def _records(number):
         "0.1.0",
         key=public_key(me * 2),
         signer=Signer(me * 2).public,
-        features=SUPPORTED,
+        features=features,
     )
     return (
         Item(Kind.MEMBER, me, Version(1, Rank.ALIVE, me), facts),
@@ -187,14 +187,14 @@ def _records(number):
 class World:
     """The hosts host1 to hostN, which know each other, and the network and clock that they share."""
 
-    def __init__(self, hosts=1):
+    def __init__(self, hosts=1, features=SUPPORTED):
         self.time = 1000.0
         self.gossip = True  # whether commits reach other hosts
         self.nursery = None  # runs the hosts' background tasks; without one they are dropped
         self._down = _HostIds(self._detect_failures)
         self._cut_off = _HostIds(self._detect_failures)
         self._unreachable = set()  # pairs of observer and host
-        records = [_records(number + 1) for number in range(hosts)]
+        records = [_records(number + 1, features) for number in range(hosts)]
         self.hosts = [self._host(*own, itertools.chain(*records)) for own in records]
 
     def _host(self, member, record, records):

@@ -196,13 +196,17 @@ RUNS_PROGRAMS = re.compile(
 )
 
 
-def test_the_daemon_runs_no_program_but_nft() -> None:
+def test_the_daemon_runs_no_program_but_nft_and_the_docker_sync() -> None:
     running = {
         path.relative_to(ROOT).as_posix()
         for path in (ROOT / "meshd").rglob("*.py")
         if RUNS_PROGRAMS.search(path.read_text())
     }
-    assert running == {"meshd/kernel/firewall/nfttool.py"}
+    assert running == {
+        "meshd/kernel/firewall/nfttool.py",
+        "meshd/docker/networksync.py",
+        "meshd/docker/synccommand.py",
+    }
 
 
 def test_what_the_makefile_calls_is_there_and_executable() -> None:

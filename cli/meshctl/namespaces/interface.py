@@ -38,7 +38,7 @@ def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespa
             "interfaces": {name: index for index, name in names if name.isprintable()},
             "default_routes": _default_routes(inside),
         }
-        steps, ifname = _steps(client, endpoint["id"], state), plumb["ifname"].encode()
+        steps, ifname = _steps(client, endpoint, state), plumb["ifname"].encode()
         refused = netns.inside(
             namespace.fd,
             namespace.path,
@@ -86,12 +86,14 @@ def _default_routes(inside: Any) -> list[dict[str, int]]:
     return found
 
 
-def _steps(client: Client, endpoint: str, state: dict[str, Any]) -> list[tuple[bytes, bytes]]:
+def _steps(client: Client, endpoint: dict[str, Any], state: dict[str, Any]) -> list[tuple[bytes, bytes]]:
     try:
-        _, steps = client.post("endpoints", "steps", endpoint, body=state)
+        _, steps = client.post("endpoints", "steps", endpoint["id"], body=state)
     except Failed as error:
-        if error.status == 404 and error.what.startswith("no such path"):
-            what = "the running meshd is older than this meshctl, which cannot configure an interface with it"
-            raise Failed(what, "systemctl restart meshd") from None
-        raise
+        if error.status != 404 or not error.what.startswith("no such path"):
+            raise
+        # An earlier daemon is still running. Its successor's code is installed, but slow to import.
+        from meshd.endpoints.steps import steps_from_json
+
+        steps = steps_from_json(endpoint["plumb"], state)
     return [(step["kind"].encode(), bytes.fromhex(step["data"])) for step in steps]

@@ -9,7 +9,7 @@ from meshctl.lab.ping import Ping
 from tests.lab.labtools import Attach, Attached, no_ping_is_lost, nothing_is_deleted
 
 VERDICT_S, SOON_S = 60.0, 25.0
-DOWN = "peers cannot reach this host: eth0 is down or has no carrier"
+DOWN = "peers cannot reach this host: eth0 is down or has no carrier; check the cable, or run: ip link set eth0 up"
 
 
 def told(host: Host, kind: str, other: Host | None = None) -> int:

@@ -18,7 +18,7 @@ SECOND = Subnet("10.2.0.0/24", "10.2.0.1", 256)
 
 def blue(hosts, *subnets, successors=0, granted=True, **fields):
     """Return hosts with a network that is all the first one's. The last ones are its ``successors``."""
-    found = World(hosts).hosts
+    found = World(hosts, features=()).hosts  # an earlier version, whose grants need confirmation
     creator = found[0].me
     item = Item(
         Kind.NETWORK,

@@ -73,7 +73,7 @@ async def test_an_owner_that_has_not_heard_that_it_got_an_address_back_is_told_b
 
 
 async def test_space_whose_confirmer_is_away_is_not_used_and_the_confirmer_is_named():
-    world = World(4)
+    world = World(4, features=())
     _, successors = await made(world)
     taker = next(host for host in world.hosts[1:] if host not in successors)
     world.down.add(successors[0].me)
@@ -91,7 +91,7 @@ async def test_space_whose_confirmer_is_away_is_not_used_and_the_confirmer_is_na
 
 
 async def test_a_host_whose_only_space_is_not_confirmed_says_so():
-    world = World(4)
+    world = World(4, features=())
     _, successors = await made(world)
     taker = next(host for host in world.hosts[1:] if host not in successors)
     taker.grants.confirmed.clear()

@@ -168,7 +168,7 @@ async def test_without_who_made_the_network_the_error_names_it_and_nothing_is_ke
 
 
 async def test_a_host_uses_what_it_took_apart_itself_and_others_once_all_successors_know():
-    world = World(4)
+    world = World(4, features=())
     network = await blue(world.hosts[0])
     successors = world.hosts[0].grants.successors(network.id)
     (other,) = [host for host in world.hosts[1:] if host.me not in successors]

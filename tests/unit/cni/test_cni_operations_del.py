@@ -280,8 +280,6 @@ async def test_nothing_is_kept_of_an_add_that_has_ended(runtime, monkeypatch):
         scopes.add(made := trio.CancelScope(**said))
         return made
 
-    monkeypatch.setattr(
-        "meshd.cni.operations.trio", SimpleNamespace(CancelScope=scope, current_time=trio.current_time)
-    )
+    monkeypatch.setattr("meshd.cni.operations.trio", SimpleNamespace(**vars(trio) | {"CancelScope": scope}))
     await runtime.call("ADD")
     assert not scopes

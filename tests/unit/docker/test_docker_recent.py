@@ -58,7 +58,7 @@ async def test_docker_28_gets_a_warning_while_a_container_without_resolvers_runs
 async def test_on_a_network_of_an_earlier_docker_the_engines_version_decides(version, warned):
     engine = await site()
     await engine.run()
-    await engine.cluster.part(ContainerNames)._name(ContainerFacts(EP, "web", docker=version))
+    await engine.cluster.part(ContainerNames)._describe([ContainerFacts(EP, "web", docker=version)])
     assert (ALARM.code in engine.cluster.alarms) == warned
 
 
