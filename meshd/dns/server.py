@@ -172,6 +172,8 @@ class Resolver:
 
     async def stop(self) -> None:
         """End the redirect before the daemon exits, unless queries wait in systemd's sockets."""
+        if self._udp is not None:
+            self._udp.stop()
         if self.waits and not self._cluster.left.is_set():
             return
         self._stopping = True

@@ -46,6 +46,13 @@ class UdpServer:
         self._pacer = Pacer(self._epoll)
         self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}  # with local address and client, or ""
         self._queues: dict[str, socket.socket] = {}  # by client, least recently used first
+        self._stopping = False
+
+    def stop(self) -> None:
+        """Close the clients' sockets, so that new queries go to the listening ones, which systemd keeps."""
+        self._stopping = True
+        while self._queues and not self._epoll.closed:
+            self._close_queue(next(iter(self._queues)))
 
     def overflows(self) -> int:
         """Return how many queries the kernel has dropped from the sockets that are open now."""
@@ -97,7 +104,7 @@ class UdpServer:
                 sock.sendto(*answer)
             except OSError:
                 continue
-        if listening:
+        if listening and not self._stopping:
             for source in {peer[0] for _, peer in (*answers, *relayed)}:
                 if source not in self._queues and self._directory.client(source):
                     self._open_queue(sock, local, source)
@@ -162,6 +169,8 @@ class UdpServer:
 
     def _close_queue(self, client: str) -> None:
         fd = self._queues[client].fileno()
+        with contextlib.suppress(OSError):
+            self._queues[client].connect((client, 1))  # no longer matches, so no query arrives after the read
         self._read(*self._sockets[fd], BATCH)
         del self._sockets[fd]
         with self._queues.pop(client) as sock:
