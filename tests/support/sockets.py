@@ -23,7 +23,8 @@ def socket_in(ns, ip, protocol="tcp"):
             made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, KINDS[protocol])
         finally:
             assert libc.setns(home.fileno(), CLONE_NEWNET) == 0
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if protocol == "tcp":  # with this option, the kernel may choose the same port for two UDP sockets
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return made
 
 
