@@ -1,11 +1,13 @@
 """Feeds the cluster's records to the policy's table, and reads back what the kernel has denied."""
 
+import contextlib
 import sys
 from collections import Counter
 
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.dns.server import Resolver
+from meshd.errors import KernelError
 from meshd.feature import Feature
 from meshd.model import Endpoint, Grant, Isolation, Kind, NetworkId, text_id
 from meshd.plan.elements import Element, Usage
@@ -41,7 +43,7 @@ class Enforcer:
     def totals(self) -> dict[tuple[str, bool], int]:
         """Return how many packets were denied, by direction and by whether they were only audited.
 
-        The numbers are a few seconds old, and start at 0 with the daemon.
+        The numbers are as old as the last round of housekeeping, and start at 0 with the daemon.
         """
         return {(DIRECTIONS[way], audit): self._totals[number] for (way, audit), number in OUTCOMES.items()}
 
@@ -62,6 +64,15 @@ class Enforcer:
                 cluster.kernel.links_exist, leaving
             ):
                 tables.port_deleted(name)
+        await self._read_counters()
+
+    async def start_counting(self) -> None:
+        """Note the counts that an earlier daemon left, so that all packets from now on are counted."""
+        with contextlib.suppress(KernelError):  # ``maintain`` tries again
+            await self._read_counters()
+
+    async def _read_counters(self) -> None:
+        cluster, tables = self._cluster, self.tables
         in_use = bool(tables.ports or tables.lost)
         found = await cluster.reconciler.learned(tables, "totals") if in_use else {}
         counters = {int.from_bytes(each.key, sys.byteorder): usage.packets for each, usage in found.items()}
@@ -142,6 +153,7 @@ def _hooks(cluster: Cluster) -> Hooks:
             Kind.ATTACHMENT: attachment_changed,
             Kind.GRANT: grant_changed,
         },
+        tasks=[enforcer.start_counting],
         jobs=[Job(enforcer.maintain), Job(enforcer.prune, needs_sync=True, every_s=PRUNE_S)],
     )
 

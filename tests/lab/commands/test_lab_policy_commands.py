@@ -5,6 +5,7 @@ import shlex
 import pytest
 
 from meshctl.lab.host import wait_for
+from meshd.housekeeping import REST_AT_MOST_S
 from tests.lab.labtools import released_package
 from tests.support.published import LAN_V4, asked, served
 
@@ -68,7 +69,7 @@ def test_an_operator_audits_takes_the_suggestion_enforces_and_sees_the_drops(lab
     assert [(each["from"], each["port"], each["verdict"]) for each in first.json("policy", "denied")] == [
         ("cache", "80/tcp", "dropped")
     ]
-    wait_for("the metrics count both verdicts", 30, lambda: counted(db.host) == {"dropped", "audit"})
+    wait_for("both verdicts' metrics", 2 * REST_AT_MOST_S, lambda: counted(db.host) == {"dropped", "audit"})
 
     first.json("policy", "allow", overlay, "--from", "web", "--to", "db", "--port", "81")
     assert "wrong: nothing listens on port 81" in run(cache.host, "trace web db --port 81", 1)

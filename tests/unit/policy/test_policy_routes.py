@@ -1,13 +1,16 @@
 """Isolating, allowing, testing and listing, on hosts in memory."""
 
 import shlex
+import sys
 
 import pytest
 
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import Rank
 from meshd.plan import names
+from meshd.plan.elements import Element, Usage
 from meshd.policy import enforceable, requests
+from meshd.policy.chains import IN, OUTCOMES
 from meshd.policy.editor import Editor
 from meshd.policy.enforce import Denied, Enforcer
 from meshd.policy.records import Policies
@@ -297,3 +300,17 @@ async def test_a_trace_names_the_isolation_and_notices_a_host_that_does_not_enfo
     assert traced["remedy"] == "meshctl policy allow blue --from cache --to app=db --port 5432"
     answered = await site.ok("POST", "trace", {"from": "cache", "to": "db", "reply": {"answer": "answered"}})
     assert answered["verdict"].startswith("db answers although the policy denies cache to db, icmp")
+
+
+async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_housekeeping(site, monkeypatch):
+    await site.isolate(select="app=web")
+    enforcer, counts = site.cluster.part(Enforcer), [100, 103]
+    enforcer.tables.take_changes()
+
+    async def learned(_, name):
+        return {Element(name, OUTCOMES[IN, False].to_bytes(4, sys.byteorder)): Usage(counts.pop(0), 0)}
+
+    monkeypatch.setattr(site.cluster.reconciler, "learned", learned, raising=False)
+    await enforcer.start_counting()
+    await enforcer.maintain()
+    assert enforcer.totals()["ingress", False] == 3
