@@ -6,8 +6,10 @@ import signal
 import subprocess
 import tempfile
 import time
+import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import IO
 
 from meshctl.errors import Failed
 
@@ -54,6 +56,7 @@ class Ping:
             stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT,
         )  # fmt: skip
         self._count, self._within_s = count, within_s
+        self._abandon = weakref.finalize(self, _end, self._process, self._output)  # if ``result`` is skipped
 
     def result(self) -> Pings:
         """Wait for ping to finish, or stop it, and count the packets. Raises Failed if ping could not run."""
@@ -61,6 +64,7 @@ class Ping:
         if not self._count:
             self._process.send_signal(signal.SIGINT)
         self._process.wait(timeout=60)
+        self._abandon.detach()
         with self._output:
             self._output.seek(0)
             output = self._output.read()
@@ -85,6 +89,11 @@ class Ping:
                 return True
             time.sleep(0.001)
         return False
+
+
+def _end(process: subprocess.Popen[bytes], output: IO[str]) -> None:
+    with output, process:
+        process.kill()
 
 
 def answered(numbers: Iterable[int]) -> set[int]:

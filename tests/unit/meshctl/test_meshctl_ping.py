@@ -1,5 +1,7 @@
 """How many requests were answered, of flows of any length."""
 
+import signal
+import subprocess
 from types import SimpleNamespace
 
 import pytest
@@ -58,3 +60,10 @@ def test_a_flow_ends_with_its_next_reply_and_has_lost_its_last_requests_only_wit
     monkeypatch.setattr("subprocess.Popen", ping)
     found = Ping("ns", "10.0.0.1").result()
     assert (found.sent, found.lost) == counted
+
+
+def test_a_ping_that_is_abandoned_ends(monkeypatch):
+    with subprocess.Popen(["sleep", "30"]) as process:
+        monkeypatch.setattr("subprocess.Popen", lambda *_, **__: process)
+        Ping("ns", "10.0.0.1")
+    assert process.returncode == -signal.SIGKILL
