@@ -1,12 +1,13 @@
-"""This version beside the released one (commit 564cdd5), by turns on one host with 100,000 endpoints of others: start,
+"""This version beside a released one (by default commit 564cdd5), by turns on one host with 100,000 endpoints of others: start,
 attach, ``endpoint ls``, ``diff``, memory.
 
-    python tests/bench/bench_released.py [--size N] [--rounds N]
+    python tests/bench/bench_released.py [--size N] [--rounds N] [--commit COMMIT]
 
 Prints; asserts nothing. Processor time is the daemon's, and means more than time where other work runs beside.
 """
 
 import argparse
+import compileall
 import statistics
 import subprocess
 import sys
@@ -39,6 +40,7 @@ def measure(host: Host, package: Path | None, size: int, found: Figures) -> None
     found["start, s"].append(time.perf_counter() - begun)
     found["start, CPU s"].append(cpu_s(host.pid))
     time.sleep(2)
+    found["memory at rest, MB"].append(resident_mb(host.pid))
     api, made, took = Unix(host.socket), [], []
     for number, network in enumerate(["big", *["small"] * ATTACHES]):
         used, begun = cpu_s(host.pid), time.perf_counter()
@@ -63,6 +65,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--size", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--commit", default=RELEASED)
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="meshd-released-", dir=ROOT) as folder,
@@ -70,9 +73,10 @@ def main() -> None:
     ):
         Path(folder).chmod(0o755)
         archive = subprocess.run(
-            ["git", "archive", RELEASED, "meshd"], capture_output=True, check=True
+            ["git", "archive", options.commit, "meshd"], capture_output=True, check=True
         ).stdout
         subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+        compileall.compile_dir(folder, quiet=1)  # the daemon's user cannot write the bytecode
         lab = Lab.up(1, Path(made) / "lab")
         try:
             (host,) = lab.hosts
