@@ -248,16 +248,16 @@ def published(stack, options):
     site.wait_ready("web", 1)
     proxy = {"mode": "tcp", "port": 8081, "action": f"server web {backends[1].ip}:8000"}
     servers.append(stack.enter_context(haproxy(entry.ns, site.folder / "proxy", **proxy)))
-    urls = [f"http://{entry.address}:{port}/" for port in (8080, 8081)]
+    ways = [(site.lab.lan, f"http://{entry.address}:{port}/") for port in (8080, 8081)]
+    # The client and the backend share the CPUs with the balancer. No balancer can beat a direct call.
+    ways.append((entry.ns, f"http://{backends[1].ip}:8000/"))
     for mode in netfilter_modes(site):
         for what, flags in (("open connections", ()), ("a connection each", ("-H", "Connection: close"))):
-            rounds = [
-                [request_rates(site.lab.lan, url, flags, servers) for url in urls]
-                for _ in range(options.rounds)
-            ]
+            rounds = [[request_rates(*way, flags, servers) for way in ways] for _ in range(options.rounds)]
             for at, unit in enumerate(("/s", "/CPU s")):
-                ours, theirs = zip(*([rates[at] for rates in each] for each in rounds), strict=True)
+                ours, theirs, direct = zip(*([rates[at] for rates in each] for each in rounds), strict=True)
                 print_ratio(f"requests, {what}, br_netfilter {mode}", ours, theirs, unit, "at least 1.5")
+                print_ratio("  the limit: the entry host calls the backend", direct, theirs, unit, "none")
 
 
 @contextmanager
