@@ -20,7 +20,7 @@ async def answer_for(cluster: Cluster, asker: HostId, ask: Ask) -> BlockAnswer:
     """Grant another host's request for a block or subnet, or return the reason for refusing it."""
     try:
         if asker == cluster.me or asker not in cluster.members:
-            raise Unavailable("only another member is given addresses or subnets")
+            raise Unavailable("addresses and subnets can only be granted to another member of the cluster")
         if isinstance(ask, SubnetAsk):
             return BlockAnswer(ask.request, (await add_for(cluster, ask),))
         return BlockAnswer(ask.request, tuple(await transfer(cluster, asker, ask)))

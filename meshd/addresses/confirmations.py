@@ -61,7 +61,7 @@ class Confirmations:
                 try:
                     await cluster.commit([self._record(key) for key in done])
                 except MeshdError as error:  # the grants stay valid; a restart asks again
-                    log.warning("confirmed grants not written down", error=error.what, seldom=True)
+                    log.warning("could not save the confirmed grants", error=error.what, seldom=True)
             with trio.move_on_after(HOLD_RETRY_S if self._waiting else float("inf")):
                 await self._wake.wait()
             with trio.move_on_after(GATHER_S):
@@ -70,7 +70,7 @@ class Confirmations:
     def _record(self, key: GrantId) -> Item:
         grant = self._book.grant(key)
         if not isinstance(grant, Grant):
-            raise TypeError("a grant that is confirmed is known")
+            raise TypeError("a confirmed grant must be known")
         return Item(Kind.CONFIRMED, key, Version(0, 0, self._me), Confirmed(grant.network))
 
     async def settled(self, cluster: Cluster, keys: Collection[GrantId]) -> set[HostId]:

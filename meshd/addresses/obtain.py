@@ -48,7 +48,7 @@ async def reserve(to: Recipient, want: int | None = None) -> int:
     if want is not None:
         space = to.layout.space_at(want)
         if space is None:
-            raise ValueError("no index of this network")
+            raise ValueError("the index is not in this network")
         return await reserve_exactly(to, space, want)
     refused: list[Unavailable] = []
     for space in to.layout.spaces:
@@ -93,11 +93,10 @@ async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
     if missing:
         named = ", ".join(missing[:HOSTS_NAMED]) + (", ..." if missing[HOSTS_NAMED:] else "")
         raise Unavailable(
-            f"{unconfirmed.what}: {named}, to whom it may come back, must have that on disk first "
-            "while a member runs an earlier version of meshd",
-            f"bring {named} back, or attach on a host that has addresses already; "
-            f"if {missing[0]} is off for good: "
-            f"{shell.forget(missing[0])}",
+            f"{unconfirmed.what}: {named}, which may inherit it, must first store the grant on disk, "
+            "because a member runs an earlier version of meshd",
+            f"bring {named} back, or attach on a host that already has addresses; if {missing[0]} is off "
+            f"for good: {shell.forget(missing[0])}",
         )
 
 
@@ -151,7 +150,7 @@ def _explained(
     for holding in holdings(space, cluster.grants, cluster.usage):
         if holding.free and holding.owner in cluster.forgotten:
             name = cluster.host_name(holding.owner)
-            what = f"no free address of network {space.name} in reach: {name} holds {holding.free}"
+            what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
             return not_taken_over(cluster, f"{what} and was forgotten")
     return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint) if refusals else error
 
@@ -162,12 +161,12 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
     first = to.layout.index_of(within.network_address.packed)
     space = None if first is None else to.layout.space_at(first)
     if first is None or space is None:
-        raise BadRequest(f"no address in {within} is given out by itself", "give another --ip-range")
+        raise BadRequest(f"no address in {within} is allocated automatically", "use another --ip-range")
     part = msgspec.structs.replace(space, auto=space.auto_part(first, first + within.num_addresses))
     try:
         return _index(_take(to, part, {*cluster.members}))
     except Unavailable as error:
-        full = Unavailable(f"no free address in {within}: {error.what}", "give a larger --ip-range")
+        full = Unavailable(f"no free address in {within}: {error.what}", "use a larger --ip-range")
     used = cluster.usage.of(to.network.id).holders
     start, end = part.auto
     for _ in range(RANGE_TRIES if end > start else 0):

@@ -113,7 +113,7 @@ async def allot_within(to: Recipient, within: Prefix) -> Allotted:
         index = await obtain.reserve_within(to, within)
         return Allotted(index, to.layout.ips(index))
     use, now = to.cluster.usage.of(singles_of(to.network.id)), to.cluster.now()
-    full = Unavailable(f"no free address in {within}", "give a larger --ip-range")
+    full = Unavailable(f"no free address in {within}", "use a larger --ip-range")
     ips = ((first + offset).packed for offset in range(min(within.num_addresses, WITHIN_MAX)))
     free = (
         ip
@@ -139,7 +139,9 @@ def _check(to: Recipient, ip: bytes) -> None:
     told = f"{text_ip(ip)} of network {to.layout.name}"
     reason = to.layout.why_reserved(ip)
     if reason is not None:
-        raise BadRequest(f"{told} cannot be given to an endpoint: it is {reason}", "choose another address")
+        raise BadRequest(
+            f"{told} cannot be assigned to an endpoint: it is {reason}", "choose another address"
+        )
     for id_ in to.cluster.usage.of(to.network.id).holders.get(number(to.layout, ip), ()):
         if (service := to.cluster.served.services.get(id_)) is not None:
             raise Conflict(f"{told} is the address of service {service.name}", "choose another address")

@@ -113,13 +113,15 @@ async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
         raise Unavailable("the network is not known here, or was removed")
     space = Layout.of(known(cluster, item)).space_at(ask.start)
     if space is None or (ask.exact and ask.start + ask.size > space.end):
-        raise Unavailable("no subnet that is known here has these addresses")
+        raise Unavailable("no subnet known to this host contains these addresses")
     return space
 
 
 def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> list[Item]:
     if cluster.allocation_stopped:  # it may have stopped while this host waited for confirmers
-        raise Unavailable(f"{cluster.host_name(cluster.me)} gives nothing: {cluster.allocation_stopped}")
+        raise Unavailable(
+            f"{cluster.host_name(cluster.me)} has stopped allocating addresses: {cluster.allocation_stopped}"
+        )
     use, alive = cluster.usage.of(ask.network), cluster.alive()
     # An explicitly requested address skips the reuse delay.
     busy = {*use.used} if ask.exact else use.busy(cluster.now())

@@ -52,7 +52,8 @@ async def _own(to: Recipient, ip: bytes) -> None:
             raise
         name = cluster.host_name(owner)
         hint = (
-            f"where {name} runs an earlier version of meshd, which hands on no address by itself: upgrade it"
+            f"if {name} runs an earlier version of meshd, upgrade it: earlier versions cannot transfer an "
+            "address separately from its pair"
         )
         raise Unavailable(error.what, hint) from None
 
@@ -65,20 +66,19 @@ async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
     """
     host = creator(cluster, network)
     if host is None:
-        hint = "retry once this host has heard from the others"
-        raise Unavailable("who made the network is not known here yet", hint)
+        hint = "retry once this host has synced with the other hosts"
+        raise Unavailable("this host does not know yet which host created the network", hint)
     if host == cluster.me:
         await write_root(cluster, network)
     elif host in cluster.forgotten:
-        raise not_taken_over(cluster, f"host {cluster.host_name(host)} made the network and was forgotten")
+        raise not_taken_over(cluster, f"host {cluster.host_name(host)} created the network and was forgotten")
     elif host in cluster.alive():
         await cluster.part(GrantRequests).block(host, singles_of(network), 1, place)
     else:
         name = cluster.host_name(host)
         raise Unavailable(
-            f"host {name}, which made the network and hands on addresses by themselves, is not alive",
-            f"bring {name} back, or leave --ip out for one family; "
-            f"if it is off for good: {shell.forget(name)}",
+            f"host {name}, which created the network and grants unpaired addresses, is not alive",
+            f"bring {name} back, or omit --ip for one IP family; if it is off for good: {shell.forget(name)}",
         )
 
 
@@ -104,17 +104,17 @@ async def _split(to: Recipient, index: int) -> None:
             await cluster.part(GrantRequests).block(owner, network, 1, index)
         else:
             name = cluster.host_name(owner)
-            what = f"{told} are host {name}'s, which is not alive"
+            what = f"{told} belong to host {name}, which is not alive"
             raise Unavailable(
                 what,
                 f"choose another address, or bring {name} back; if it is off for good: {shell.forget(name)}",
             )
     key = split_grant(cluster.grants, network, index)
     if key is None:
-        raise Unavailable(f"{told} are not to be had one by one", "choose another address")
+        raise Unavailable(f"{told} cannot be allocated separately", "choose another address")
     grant = cluster.grants.grant(key)
     if grant is not None and grant.donor != cluster.me and not cluster.grants.valid(key):
-        await obtain.wait(cluster, Unconfirmed(told, [key], "can be had one by one"))
+        await obtain.wait(cluster, Unconfirmed(told, [key], "were split for separate allocation"))
 
 
 async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes]) -> None:
@@ -183,7 +183,7 @@ async def write_root(cluster: Cluster, network: NetworkId) -> Item:
     """
     item = root(cluster.grants, network)
     if item is None:
-        raise Unavailable("who made the network is not known here yet")
+        raise Unavailable("this host does not know yet which host created the network")
     if cluster.store.get(item.kind, item.id) is None:
         await cluster.commit([item])
     return item

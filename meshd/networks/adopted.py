@@ -41,7 +41,11 @@ async def adopt_networks(
         new[plain[0]] = msgspec.structs.replace(new[plain[0]], name=networks.DEFAULT_BRIDGE)
     for id_, network in new.items():
         await cluster.commit(networks.first_records(cluster, id_, network))
-        log.warning("network adopted: only the kernel told of it", network=network.name, id=text_id(id_))
+        log.warning(
+            "network adopted from the kernel's state: no record of it was found",
+            network=network.name,
+            id=text_id(id_),
+        )
     for id_ in mine.keys() & cluster.networks.keys():
         await _widen(cluster, id_, mine[id_])
     return [*new]
@@ -106,8 +110,9 @@ def _named(cluster: Cluster, item: Item, request: NetworkRequest) -> Item:
     differing = differences(named, request)
     if differing:
         what = (
-            f"network {recovered.name(item.id)} has that subnet, and is another one: {'; '.join(differing)}"
+            f"network {recovered.name(item.id)} already has that subnet, with different settings: "
+            f"{'; '.join(differing)}"
         )
-        raise Conflict(f"{what}; nothing was changed", "ask for it as it is, or choose another subnet")
+        raise Conflict(f"{what}; nothing was changed", "request the same settings, or choose another subnet")
     Layout.build(item.id, named)
     return update.changed(cluster, item, **told)

@@ -26,12 +26,15 @@ class ConflictWatch:
             return
         self._compared = dict(cluster.networks)
         apart = self._named(rivals(cluster.networks))
-        hint = "remove one of two, and make it anew without --subnet and --vni"
-        alarm = RIVALS(f"networks that no host can be on both of: {apart}", hint)
+        hint = "remove one network of each pair, and recreate it without --subnet and --vni"
+        alarm = RIVALS(f"conflicting networks that cannot be used on the same host: {apart}", hint)
         cluster.alarms.update(RIVALS, alarm if apart else None)
         twice = self._named(lan_conflicts(cluster.networks))
-        hint = "two containers on one LAN may collide: move one network's to the other, and remove it"
-        alarm = LAN_RIVALS(f"networks that give out the same addresses: {twice}", hint)
+        hint = (
+            "two containers on one LAN may get the same address: move the containers of one network to the "
+            "other, then remove the empty network"
+        )
+        alarm = LAN_RIVALS(f"networks that allocate the same addresses: {twice}", hint)
         cluster.alarms.update(LAN_RIVALS, alarm if twice else None)
 
     def _named(self, found: Sequence[NetworkConflict]) -> str:

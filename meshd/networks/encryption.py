@@ -22,8 +22,8 @@ async def check(cluster: Cluster, network: Network) -> None:
     ):
         host = cluster.host_name(cluster.me)
         what = (
-            f"host {host} cannot be on encrypted network {network.name}: it has no WireGuard; "
-            "nothing was changed"
+            f"host {host} cannot join encrypted network {network.name}: it has no WireGuard; nothing was "
+            "changed"
         )
         raise Unavailable(what, REMEDY)
 
@@ -86,7 +86,7 @@ def _outages(cluster: Cluster) -> list[Alarm]:
     if not found:
         return []
     what = (
-        f"encrypted networks do not reach {text_first(found, PEERS_NAMED_MAX)}: "
-        "two hosts behind NAT have no way to each other"
+        f"encrypted networks do not reach {text_first(found, PEERS_NAMED_MAX)}: two hosts behind NAT cannot "
+        "connect to each other"
     )
     return [TUNNEL_DOWN(what, f"forward UDP {cluster.settings.wireguard.port} to this host")]

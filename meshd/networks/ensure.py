@@ -47,9 +47,10 @@ async def ensure_network(cluster: Cluster, request: NetworkRequest) -> tuple[Ite
     differing = [] if new else differences(networks.facts(there), request)
     if differing:
         what = (
-            f"network {request.name} exists, and is another one: {'; '.join(differing)}; nothing was changed"
+            f"network {request.name} already exists with different settings: {'; '.join(differing)}; "
+            "nothing was changed"
         )
-        raise Conflict(what, f"choose another name, or use it: id {there.id.hex()}")
+        raise Conflict(what, f"choose another name, or use the existing network: id {there.id.hex()}")
     return there, new
 
 

@@ -26,7 +26,7 @@ class Refusal(Unavailable):
     """An owner has answered a request for addresses, and granted none."""
 
     def __init__(self, name: str, why: str) -> None:
-        super().__init__(f"host {name} does not hand addresses on: {why}")
+        super().__init__(f"host {name} refuses to transfer addresses: {why}")
 
 
 class GrantRequests:
@@ -80,9 +80,10 @@ class GrantRequests:
             creator,
             lambda number: SubnetAsk(number, network, tuple(subnets), tuple(gateways)),
             Unavailable(
-                f"host {name}, which adds this network's subnets, does not answer; "
-                "whether the subnet was added shows once it does",
-                f"bring {name} back: only it adds subnets, so that no address is ever given twice",
+                f"host {name}, which adds this network's subnets, does not answer; whether the subnet was "
+                "added is unknown until it does",
+                f"bring {name} back: only that host can add subnets, so that no address is ever allocated "
+                "twice",
             ),
             lambda why: Conflict(f"host {name}, which adds this network's subnets, refuses: {why}"),
         )

@@ -44,19 +44,21 @@ UNMANAGED = {
     "none": (
         "network none is a namespace without any network: there is nothing to attach to",
         (
-            "meshctl run none -- COMMAND starts a process so; "
-            "attach its namespace to another network at any time"
+            "start a process without a network with: meshctl run none -- COMMAND; you can attach its "
+            "namespace to another network at any time"
         ),
     ),
     "host": (
-        "network host is this host's own namespace: a process is in it from its start or not at all",
+        "network host is this host's own namespace: a process can only be started in it, not attached later",
         "meshctl run host -- COMMAND starts a process in it; to attach a namespace, name another network",
     ),
 }
 """Networks that exist only as names, with the error and hint for an attempt to attach to them."""
 NO_NETWORK: NetworkId = b""
-LATER = "a later version of meshd may have made it: use a host that runs one"
-NAME_AGAIN = "meshctl network create NAME, as before and with its --subnet, gives a network its name back"
+LATER = "a later version of meshd may have created it: use a host that runs that version"
+NAME_AGAIN = (
+    "to restore a network's name, run meshctl network create NAME with the original options and its --subnet"
+)
 NAMELESS_MAX = 4  # networks listed in one error message
 
 
@@ -140,7 +142,7 @@ def by_id(cluster: Cluster, network_id: NetworkId) -> Item:
         item = cluster.store.get(kind, network_id)
         if item is not None and not item.dead and network_id in cluster.networks:
             return known(cluster, item)
-    raise NotFound("the network has been removed", "meshctl network ls lists those there are")
+    raise NotFound("the network has been removed", "list the networks with: meshctl network ls")
 
 
 def facts(item: Item) -> Network:
@@ -170,8 +172,8 @@ def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
 def check_gives_addresses(cluster: Cluster) -> None:
     """Raise Unavailable if this host has stopped allocating addresses."""
     if cluster.allocation_stopped:
-        what = f"no address can be given: {cluster.allocation_stopped}"
-        raise Unavailable(what, "meshctl status says more")
+        what = f"no address can be allocated: {cluster.allocation_stopped}"
+        raise Unavailable(what, "see meshctl status for details")
 
 
 def is_local(item: Item) -> bool:
@@ -224,8 +226,8 @@ async def planned(
     Raises BadRequest, Conflict, Unavailable.
     """
     if cluster.allocation_stopped and not builtin:
-        what = f"no network can be made: {cluster.allocation_stopped}"
-        raise Unavailable(what, "meshctl status says more")
+        what = f"no network can be created: {cluster.allocation_stopped}"
+        raise Unavailable(what, "see meshctl status for details")
     vnis = (
         await vxlans.taken(cluster, encrypted=OPTION in request.options)
         if request.driver == "overlay"
@@ -238,8 +240,8 @@ async def planned(
         name = request.parent or ""
         if len(name) > NAME_MAX_BYTES and (await kernel(cluster.kernel.lan.parent, name)).missing:
             raise BadRequest(
-                f"parent {name[:80]!r} cannot be an interface's name",
-                "1 to 15 characters, or an alternative name that `ip link` shows on this host",
+                f"parent {name[:80]!r} is not a valid interface name",
+                "use 1 to 15 characters, or an alternative name that `ip link` shows on this host",
             )
     network = plan_network(
         request, network_id, creator=cluster.me, created_ms=cluster.wall_ms(), networks=claims,

@@ -40,10 +40,10 @@ async def update_network(cluster: Cluster, name_or_id: str, wanted: NetworkUpdat
     successors were forgotten) or Unavailable (the creator is unreachable, or a disk error).
     """
     if wanted == NetworkUpdate():
-        raise BadRequest("nothing to change", "name a subnet to add, or labels to set or remove")
+        raise BadRequest("nothing to change", "specify a subnet to add, or labels to set or remove")
     if wanted.gateways and not wanted.add_subnets:
         hint = "a subnet's gateway is chosen when the subnet is added"
-        raise BadRequest("a gateway without a subnet", hint)
+        raise BadRequest("a gateway was given without a subnet", hint)
     if name_or_id in networks.UNMANAGED:
         raise BadRequest(f"network {name_or_id} cannot be changed: it has neither addresses nor labels")
     item = networks.resolve(cluster, name_or_id)
@@ -76,10 +76,10 @@ def _has(network: Network, prefixes: list[Prefix], gateways: tuple[str, ...]) ->
     for prefix, gateway in choose_gateways(prefixes, gateways).items() if gateways else ():
         if str(gateway) != there[str(prefix)]:
             what = (
-                f"network {network.name} has subnet {prefix} already; "
-                f"its gateway is {there[str(prefix)]}, not {gateway}"
+                f"network {network.name} already has subnet {prefix}; its gateway is {there[str(prefix)]}, "
+                f"not {gateway}"
             )
-            raise Conflict(what, "a subnet keeps its gateway")
+            raise Conflict(what, "a subnet's gateway cannot be changed")
     return True
 
 
@@ -145,21 +145,20 @@ def reachable_opener(cluster: Cluster, item: Item) -> HostId:
     """Return the host that adds subnets to a cluster-wide network. Raises Conflict, Unavailable."""
     last, network = cluster.grants.last_root(item.id), networks.facts(item).name
     if last is None:
-        what = f"who made network {network} is not known here yet"
-        raise Unavailable(what, "retry once this host has heard from the others")
+        what = f"this host does not know yet which host created network {network}"
+        raise Unavailable(what, "retry once this host has synced with the other hosts")
     opener = _opener(cluster, last)
     if opener is None:
         name = cluster.host_name(last[1].owner)
-        what = f"host {name}, which made network {network}, was forgotten, and so were its successors"
-        hint = "make another network; a container can be on both"
-        raise Conflict(f"{what}: nobody adds subnets to it any more", hint)
+        what = f"host {name}, which created network {network}, was forgotten, and so were its successors"
+        hint = "create another network; a container can be attached to both"
+        raise Conflict(f"{what}: subnets can no longer be added to the network", hint)
     if opener not in cluster.alive():
         name = cluster.host_name(opener)
         raise Unavailable(
             f"host {name}, which adds subnets to network {network}, is not alive; nothing was changed",
-            f"bring {name} back: only it adds them, so that no address is ever given twice; "
-            "if it is off for good: "
-            f"{shell.forget(name)}",
+            f"bring {name} back: only that host can add subnets, so that no address is ever allocated "
+            f"twice; if it is off for good: {shell.forget(name)}",
         )
     return opener
 
@@ -197,25 +196,25 @@ async def _open(
     async with cluster.locks.planning:
         last = cluster.grants.last_root(item.id)
         if last is not None and last[1].owner in cluster.forgotten and await peer_waits.unheard(cluster):
-            what = f"{cluster.host_name(last[1].owner)} made the network and was forgotten"
+            what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
             raise peer_waits.not_taken_over(cluster, f"no subnet can be added: {what}")
         if not alone:
             await peer_waits.check_fresh(cluster)
         if cluster.allocation_stopped and not alone:
             what = f"no subnet can be added: {cluster.allocation_stopped}"
-            raise Unavailable(what, "meshctl status says more")
+            raise Unavailable(what, "see meshctl status for details")
         item = networks.known(cluster, _stored(cluster, item))
         opens = _planned(cluster, item, prefixes, gateways)
         last = cluster.grants.last_root(item.id)
         if last is None or _opener(cluster, last) != cluster.me:
-            raise Conflict("only the host that made a network, or its successor, adds subnets to it")
+            raise Conflict("only the host that created a network, or its successor, can add subnets to it")
         creator, me = last[1].owner, cluster.me
         size, start = space_size(opens), opens[0].start
         root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
         wider = Layout.build(item.id, with_opened(networks.facts(item), [root]))
         space = wider.space_at(start)
         if space is None:
-            raise ValueError("a subnet without its space")
+            raise ValueError("the subnet has no address space")
         made = grant_item(root)
         taken_over = [grant_item(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
         shares = deal([made, *taken_over][-1], space, networks.relied_on(cluster))

@@ -38,10 +38,9 @@ async def explain(cluster: Cluster, network: Network, error: KernelError) -> Con
         rivals = [one.name for one in here if one.vni == network.vni and one != network]
         if rivals:
             return Conflict(
-                f"vni {network.vni} is network {network.name}'s and network {rivals[0]}'s, "
-                "which is on this host: they were "
-                "made where hosts did not hear each other",
-                "remove one of the two, and make it anew without --vni",
+                f"vni {network.vni} is used by both network {network.name} and network {rivals[0]}, which "
+                "is already on this host: they were created on hosts that could not reach each other",
+                "remove one of the two networks, and recreate it without --vni",
             )
         culprits = [
             one.name for one in await _at_our_port(cluster, encrypted=encrypted) if one.vni == network.vni
@@ -50,13 +49,15 @@ async def explain(cluster: Cluster, network: Network, error: KernelError) -> Con
         holder = f"device {culprits[0]} of this host" if culprits else moved
         return Conflict(
             f"vni {network.vni} of network {network.name} is in use on UDP port {port}, by {holder}",
-            "delete that device, or make the network anew with another --vni",
+            "delete that device, or recreate the network with another --vni",
         )
     if error.errno == errno.EADDRINUSE:
         names = [one.name for one in await _at_our_port(cluster, encrypted=encrypted)]
-        holder = f"device {names[0]} of this host, set up otherwise" if names else "another program"
+        holder = (
+            f"device {names[0]} of this host, which has different settings" if names else "another program"
+        )
         return Conflict(
             f"UDP port {port}, which VXLAN needs, is in use by {holder}",
-            "delete or stop that, or set another [vxlan] port on all hosts",
+            "delete that device or stop that program, or set another [vxlan] port on all hosts",
         )
     return error

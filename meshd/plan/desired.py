@@ -72,9 +72,10 @@ neighbour solicitations (net/ipv6/ndisc.c, ndisc_send_ns).
 """
 
 WHY_NETWORK_UNKNOWN = (
-    "network unknown: its record has not arrived, or is a later version's; what is there stays"
+    "network unknown: its record has not arrived, or was written by a later version; its kernel state is "
+    "left unchanged"
 )
-WHY_ME_UNKNOWN = "this host's own VXLAN address is not known yet; what is there stays"
+WHY_ME_UNKNOWN = "this host's own VXLAN address is not known yet; the kernel state is left unchanged"
 
 
 def desired(view: View) -> objects.Kernel:

@@ -19,10 +19,13 @@ from meshd.plan.view import View
 from meshd.state.networks.encrypted import is_encrypted
 
 WHY_HOST_UNKNOWN = "host unknown yet: its record has not arrived, so its VXLAN address is not known"
-WHY_FAMILY = "its host's VXLAN address is of the other family than this host's, which one device cannot serve"
+WHY_FAMILY = (
+    "its host's VXLAN address is in a different IP family from this host's, and one VXLAN device cannot "
+    "serve both"
+)
 WHY_TAKEN = (
-    "its address or MAC is another endpoint's of this network too, which keeps the rows: detach "
-    "one of the two and attach it again"
+    "another endpoint of this network has the same address or MAC and keeps the FDB and neighbour entries: "
+    "detach one of the two and attach it again"
 )
 
 

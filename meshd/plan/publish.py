@@ -52,8 +52,8 @@ class Publication(msgspec.Struct, frozen=True):
             raise BadRequest(f"published: {text[:80]!r}: the two ranges differ in length")
         if count > PUBLISHED_PORTS_MAX:
             raise BadRequest(
-                f"published: {text[:80]!r}: {count} ports are more than {PUBLISHED_PORTS_MAX}",
-                "an address of the underlay on the endpoint serves all ports",
+                f"published: {text[:80]!r}: {count} ports exceed the limit of {PUBLISHED_PORTS_MAX}",
+                "to expose all ports, give the endpoint an address on the underlay",
             )
         family, packed = _address(text, address)
         return cls(family, packed, int(first), int(inner), count, PROTOCOLS[protocol])
@@ -196,7 +196,9 @@ def _stretches(one: Publication) -> Iterator[tuple[int, int]]:
 
 def _count(text: str, first: int, last: int) -> int:
     if not 1 <= first <= last <= 65535:
-        raise BadRequest(f"published: {text[:80]!r}: ports go from 1 to 65535, the lower one first")
+        raise BadRequest(
+            f"published: {text[:80]!r}: ports must be from 1 to 65535, with the lower port of a range first"
+        )
     return last - first + 1
 
 
@@ -208,7 +210,9 @@ def _address(text: str, said: str | None) -> tuple[int, bytes | None]:
     except ValueError:
         raise BadRequest(f"published: {text[:80]!r}: {said} is not an address") from None
     if (ip.version == 6) is not said.startswith("["):
-        raise BadRequest(f"published: {text[:80]!r}: write a v6 address in [ ], a v4 one without")
+        raise BadRequest(
+            f"published: {text[:80]!r}: write an IPv6 address in [ ], and an IPv4 address without brackets"
+        )
     if ip.is_multicast:
         raise BadRequest(f"published: {text[:80]!r}: {ip} is not a host's address")
     if ip.version == 6 and ip.is_loopback:
@@ -236,9 +240,9 @@ def check_count(ports: int) -> None:
     """Raise BadRequest if ``ports`` is more than one endpoint may publish."""
     if ports > PUBLISHED_PORTS_MAX:
         raise BadRequest(
-            f"published: {ports} ports of one endpoint are more than {PUBLISHED_PORTS_MAX}; none "
-            "was published",
-            "an address of the underlay on the container (a macvlan network) serves all ports",
+            f"published: {ports} ports on one endpoint exceed the limit of {PUBLISHED_PORTS_MAX}; none was "
+            "published",
+            "to expose all ports, give the container an address on the underlay (a macvlan network)",
         )
 
 
@@ -254,8 +258,8 @@ def recorded(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     parts = tuple(part for one in found for part in one.parts())
     if len(parts) > ARRAY_MAX:
         raise BadRequest(
-            f"published: {len(parts)} ranges of ports of one endpoint are more than {ARRAY_MAX}",
-            "publish ports that lie side by side, which are one range",
+            f"published: {len(parts)} port ranges on one endpoint exceed the limit of {ARRAY_MAX}",
+            "publish consecutive ports, which count as one range",
         )
     return parts
 
@@ -270,6 +274,6 @@ def apart(found: tuple[Publication, ...]) -> tuple[Publication, ...]:
     before: PortIndex[None] = PortIndex()
     for one in found:
         for _, other in before.clashing(one):
-            raise BadRequest(f"published: {other} and {one} both want port {one.clash(other)}")
+            raise BadRequest(f"published: {other} and {one} both use port {one.clash(other)}")
         before.add(None, one)
     return found

@@ -197,7 +197,9 @@ def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
     """Yield the missing or different parts of the tunnel, for ``meshctl diff``."""
     todo, device = steps(want, seen, None, deletions=False), f"dev {want.name}"
     if todo.device:
-        yield Finding("link", device, "not in the kernel" if seen.device is None else "is set otherwise")
+        yield Finding(
+            "link", device, "not in the kernel" if seen.device is None else "is configured differently"
+        )
     to = f"{text_ip(want.prefix)}/{PREFIX_BITS}"
     told = {
         ADDRESS: ("addr", f"{text_ip(want.address)}/128 {device}"),
@@ -210,4 +212,6 @@ def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
     for route in todo.routes:
         yield Finding(*told[route], "not in the kernel")
     for peer in todo.peers.values():
-        yield Finding("peer", f"{text_ip(peer.address)} {device}", "not in the kernel, or set otherwise")
+        yield Finding(
+            "peer", f"{text_ip(peer.address)} {device}", "not in the kernel, or configured differently"
+        )

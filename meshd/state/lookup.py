@@ -68,11 +68,13 @@ def resolve(name_or_id: str, networks: Iterable[Item]) -> Item:
     found = sorted(_beginning(name_or_id, items))
     if len(found) > 1:
         told = ", ".join(f"{shown[key]} ({key.hex()[:12]})" for key in found[:4])
-        raise Conflict(f"{name_or_id} is the beginning of {len(found)} network ids", f"one of {told}")
+        raise Conflict(
+            f"{name_or_id} is ambiguous: it is a prefix of {len(found)} network ids", f"one of {told}"
+        )
     if found:
         return items[found[0]]
     near = difflib.get_close_matches(name_or_id[:QUOTED_MAX_CHARS], shown.values(), n=3)
-    hint = f"did you mean {' or '.join(near)}?" if near else "meshctl network ls lists them"
+    hint = f"did you mean {' or '.join(near)}?" if near else "list the networks with: meshctl network ls"
     raise NotFound(f"no network {name_or_id[:QUOTED_MAX_CHARS]!r}", hint)
 
 

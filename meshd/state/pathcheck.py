@@ -56,8 +56,8 @@ def mismatches(
             fitting = f"--mtu {room}" + (" and without IPv6" if v6 and room < MTU_MIN_V6 else "")
             text = (
                 f"the path from {here} to {there} carries {carried} bytes, but network {name} needs "
-                f"{needed} (mtu {mtu} and {needed - mtu} for {takers}): larger packets are lost; widen the "
-                f"path, or make the network anew with {fitting}"
+                f"{needed} (mtu {mtu} and {needed - mtu} for {takers}): larger packets are lost; raise the "
+                f"path's MTU, or recreate the network with {fitting}"
             )
             found.append(Mismatch("narrow", (here, there), carried, needed, text))
     return found
@@ -82,8 +82,8 @@ def _differ(
     more = len(differing) - len(told)
     here = name_of(me)
     text = f"underlay MTUs differ: {here} has {mine.underlay_mtu} bytes, {', '.join(told)}" + (
-        f" and {more} more hosts something else" if more else ""
+        f" and {more} more hosts also differ" if more else ""
     )
     all_mtus = [mine.underlay_mtu, *(mtu for _, mtu in differing)]
     names = (here, *(name for name, _ in differing[:MTU_HOSTS_NAMED]))
-    return [Mismatch("differ", names, min(all_mtus), max(all_mtus), f"{text}; set the same on all")]
+    return [Mismatch("differ", names, min(all_mtus), max(all_mtus), f"{text}; set the same MTU on all hosts")]

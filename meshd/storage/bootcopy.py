@@ -88,7 +88,7 @@ class BootCopy:
         if self._leads_to(state_dir) or (kept := self.entries()) is None:
             return ""
         if not any((state_dir / name).exists() for name in FILES):
-            return "it is gone"
+            return "it is missing"
         try:
             held = _whole(state_dir)
         except LaterFormatError:
@@ -98,7 +98,9 @@ class BootCopy:
         except ValueError as error:
             return f"it is damaged ({error})"
         later = self._last_start(held) > self._last_start(kept)
-        return "" if later or _contents(held) == _contents(kept) else "it is older than what was written last"
+        return (
+            "" if later or _contents(held) == _contents(kept) else "it is older than the last state written"
+        )
 
     def begin(self, state_dir: Path) -> None:
         """Synchronise the copy with ``state_dir``, and open it for appending."""

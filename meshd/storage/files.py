@@ -15,19 +15,19 @@ from meshd.text import decode
 # Enough for 10,000 seeds. A longer file is probably the wrong one, and would be slow to parse.
 OPERATORS_MAX_BYTES = 256 * 1024
 REPLACED = ".replaced"  # suffix of a damaged or outdated file that is kept for inspection
-FULL = "free space on its file system, then start meshd again"
-NOT_OURS = "give state_dir and all in it to the daemon's user, as the unit does"
-NO_FOLDER = "a file stands where state_dir should be: move it away, or set [host] state_dir"
+FULL = "free up space on its file system, then start meshd again"
+NOT_OURS = "make the daemon's user the owner of state_dir and its contents, as the systemd unit does"
+NO_FOLDER = "state_dir is a file, not a directory: move the file away, or set [host] state_dir"
 HINTS: dict[int, str] = {
     errno.EACCES: NOT_OURS,
     errno.EPERM: NOT_OURS,
     errno.ENOSPC: FULL,
     errno.EDQUOT: FULL,
-    errno.EROFS: "state_dir must be on a file system that can be written",
-    errno.EISDIR: "a directory stands where meshd keeps a file: move it away",
+    errno.EROFS: "state_dir must be on a writable file system",
+    errno.EISDIR: "there is a directory where meshd expects a file: move the directory away",
     errno.EEXIST: NO_FOLDER,
     errno.ENOTDIR: NO_FOLDER,
-    errno.EIO: "the disk does not give what it holds: see dmesg, and replace or repair it",
+    errno.EIO: "the disk reports an I/O error: check dmesg, and replace or repair the disk",
 }
 
 
@@ -61,7 +61,7 @@ def read_operators(path: Path) -> str:
         if len(raw) <= OPERATORS_MAX_BYTES:
             return decode(raw)
         what = f"larger than {OPERATORS_MAX_BYTES // 1024} KiB"
-        hint = "this is hardly the file that was meant"
+        hint = "check that this is the right file"
     except FileNotFoundError:
         what, hint = "no such file", "run: meshctl init (first host) or meshctl join TOKEN"
     except ValueError as error:

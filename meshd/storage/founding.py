@@ -41,5 +41,5 @@ def read(keyring: Path) -> Founding:
     try:
         return msgspec.convert(toml.read(files.read_operators(path), str(path)), Founding)
     except msgspec.ValidationError as error:
-        hint = "take it from a backup, or from another host of this cluster"
+        hint = "restore it from a backup, or copy it from another host of this cluster"
         raise ConfigError(f"{path}: {error}; nothing was started", hint) from None

@@ -26,12 +26,12 @@ _STATE = ("journal", "journal.prev", "snapshot", "snapshot.prev")
 _SECRET_BYTES = 32  # wire/keys.py, cluster_secret
 KEY_BYTES = 32
 WITHOUT_STATE = (
-    "Containers that run here keep their network. What only this host knew loses its name. "
-    "A network that only this host knew is lost if it has no container here, unless it is a bridge network"
+    "Containers running on this host keep their network. Objects known only to this host lose their names. "
+    "A network known only to this host is lost if it has no container here, unless it is a bridge network"
 )
 RESTORE = (
-    "restore it from a backup; without it, move the whole state_dir aside: the host joins as a new one. "
-    f"{WITHOUT_STATE}"
+    "restore it from a backup; if there is none, move the whole state_dir aside, and the host joins as a "
+    f"new host. {WITHOUT_STATE}"
 )
 
 
@@ -62,8 +62,8 @@ def lock(state_dir: Path) -> int:
     except OSError:
         os.close(fd)
         raise StateError(
-            f"{state_dir}: another meshd runs on this state_dir; this one changed nothing",
-            "stop it first, or give this one a state_dir and run_dir of its own",
+            f"{state_dir}: another meshd is using this state_dir; nothing was changed",
+            "stop the other meshd first, or give this one its own state_dir and run_dir",
         ) from None
     return fd
 
@@ -93,7 +93,7 @@ def load(
         cloned, secret = True, found.secret  # a clone stays in the original's cluster
         _set_aside(state_dir)
     elif left := [name for name in _STATE if (state_dir / name).exists()]:
-        raise StateError(f"{path}: missing, but {left[0]} is there; nothing was changed", RESTORE)
+        raise StateError(f"{path}: missing, but {left[0]} exists; nothing was changed", RESTORE)
     made = Identity(entropy(ID_BYTES), secret, entropy(KEY_BYTES), cloned=cloned, new=True)
     _write(path, made, machine)
     return made
@@ -122,7 +122,7 @@ def restore(state_dir: Path, copy: BootCopy) -> str:
     if not kept or text == kept or (text is not None and not _is_damaged(path, text, copy)):
         return ""
     files.put_back(path, kept)
-    return f"its identity is {'gone' if text is None else 'damaged'}"
+    return f"its identity is {'missing' if text is None else 'damaged'}"
 
 
 def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
@@ -174,7 +174,7 @@ def _parse(path: Path, text: bytes) -> tuple[Identity, str]:
     if version != _FORMAT:
         what = f"{path}: written in format {version!r}, this version reads {_FORMAT}; nothing was changed"
         raise StateError(what, "run the version of meshd that wrote it, or a later one")
-    raise StateError(f"{path}: does not read as an identity; nothing was changed", RESTORE)
+    raise StateError(f"{path}: not a valid identity file; nothing was changed", RESTORE)
 
 
 def _set_aside(state_dir: Path) -> None:

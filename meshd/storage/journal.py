@@ -105,12 +105,14 @@ class Journal:
         previous, since = self._snapshot.with_suffix(".prev"), self._path.with_suffix(".prev")
         try:
             if since.exists() and not self._snapshot.exists():
-                raise ValueError("missing, though what it was made of is there")
+                raise ValueError("missing, although the journal that it was built from exists")
             return read_snapshot(self._snapshot)
         except ValueError as error:
             if isinstance(error, LaterFormatError) or not since.exists():
                 raise _refused(self._snapshot, error) from None
-            self.notes.append(f"{self._snapshot}: {error}; used {previous.name} and the journals since")
+            self.notes.append(
+                f"{self._snapshot}: {error}; used {previous.name} and the later journals instead"
+            )
         try:
             entries = read_snapshot(previous)
         except ValueError as error:
@@ -124,7 +126,9 @@ class Journal:
             raise _refused(path, error) from None
         if found.cut:
             self.cut_short = found.cut
-            self.notes.append(f"{path}: last {found.cut} bytes were cut short by a crash; dropped")
+            self.notes.append(
+                f"{path}: the last {found.cut} bytes were cut short by a crash and have been dropped"
+            )
         if found.damaged:
             self.lost = f"{path}: {found.damaged}; all other records were read"
         return found
@@ -230,8 +234,8 @@ def _keep_as(path: Path, suffix: str) -> None:
 def _refused(path: Path, error: ValueError) -> StateError:
     later = "run the version of meshd that wrote it, or a later one"
     damaged = (
-        "restore the file from a backup, or move it aside: "
-        f"the host then learns from its peers what they know. {WITHOUT_STATE}"
+        "restore the file from a backup, or move it aside: the host then recovers what its peers know. "
+        f"{WITHOUT_STATE}"
     )
     hint = later if isinstance(error, LaterFormatError) else damaged
     return StateError(f"{path}: {error}; nothing was changed", hint)

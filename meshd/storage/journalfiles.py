@@ -88,7 +88,7 @@ def unpack_entries(body: bytes) -> Iterator[Entry]:
         elif what == _FORGOTTEN and length == _KEY.size:
             yield Key(*_KEY.unpack(part))
         else:
-            raise ValueError(f"entry of unknown sort {what}")
+            raise ValueError(f"entry of unknown type {what}")
 
 
 def pack_record(body: bytes) -> bytes:
@@ -179,9 +179,9 @@ def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None
     With ``any_record``, the file contains a valid record, so an unrecognised magic is only damage.
     """
     if magic[:-1] == ours[:-1] and magic != ours and magic[-1:].isdigit():
-        raise LaterFormatError("written in another format than this version reads")
+        raise LaterFormatError("written in a format that this version cannot read")
     if magic != ours and not any_record:
-        raise ValueError("not a file of meshd's")
+        raise ValueError("not a meshd file")
 
 
 def _entries(body: bytes) -> list[Entry]:
@@ -189,4 +189,4 @@ def _entries(body: bytes) -> list[Entry]:
     try:
         return list(unpack_entries(body))
     except ValueError as error:
-        raise LaterFormatError(f"holds what this version does not know ({error})") from None
+        raise LaterFormatError(f"contains data that this version does not recognise ({error})") from None

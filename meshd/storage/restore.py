@@ -76,11 +76,11 @@ def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
     except LaterFormatError:
         return ""
     if text is None:
-        wrong = "gone" if not seed.exists() or _same_cluster(copy, seed) else ""
+        wrong = "missing" if not seed.exists() or _same_cluster(copy, seed) else ""
     elif _ring(text) is None or nearly_equal(text, kept):
         wrong = "damaged"
     else:
-        wrong = "older than what was written last" if behind else ""
+        wrong = "older than the last one written" if behind else ""
     if not wrong:
         return ""
     files.put_back(path, kept)

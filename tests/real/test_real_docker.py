@@ -502,13 +502,13 @@ def test_networks_of_dockers_own_are_joined_by_their_subnet(
 
 BAD = {
     "no such network": (("-o", "network=nosuch", "--ipam-driver", "meshd", "--ipam-opt", "network=nosuch"), "no network 'nosuch'"),
-    "no name for IPAM": (("-o", "network={net}"), "meshctl docker create {net} does it right"),
+    "no name for IPAM": (("-o", "network={net}"), "run meshctl docker create {net}, or pass"),
     "another subnet": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--subnet", "10.1.0.0/24"), "has subnet"),
-    "an option that means nothing": (("-o", "colour=red"), "option colour means nothing to meshd; known: network"),
+    "an option that means nothing": (("-o", "colour=red"), "option colour is not a meshd option; known: network"),
     "an IPAM option that means nothing": (("--ipam-driver", "meshd", "--ipam-opt", "colour=red"), "ipam-opt colour means nothing"),
     "host": (("-o", "network=host", "--ipam-driver", "meshd"), "host's own namespace"),
-    "no IPv6 there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--ipv6"), "leave --ipv6 out"),
-    "not internal there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--internal"), "leave --internal out"),
+    "no IPv6 there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--ipv6"), "has no IPv6 subnet"),
+    "not internal there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--internal"), "omit --internal"),
     "a parent that is not there": (("-o", "driver=macvlan", "-o", "mode=l2", "--subnet", "10.5.0.0/24"), "macvlan has no mode 'l2'"),
     "a cipher": (("-o", "encrypted=aes", "--subnet", "10.5.0.0/24"), "option encrypted cannot be 'aes'"),
 }  # fmt: skip

@@ -150,8 +150,8 @@ def test_the_advice_word_for_word_has_the_cards_own_manager_make_the_bridge(
     host.run("meshctl", "bridge", "create", "br0")
     error, first, *commands = hints(host, "bridge", "port", "add", "br0", "eth0")
     assert error.startswith(f"error: {name} (")
-    assert "looks after eth0 and would undo what meshd does to it; nothing was changed" in error
-    assert first == f"have {name} make the bridge in meshd's stead:"
+    assert "manages eth0 and would undo what meshd does to it; nothing was changed" in error
+    assert first == f"have {name} create the bridge instead of meshd:"
     assert device_configuration(host, "eth0") == before
     follow(host, manager, commands)
 
@@ -202,7 +202,7 @@ def test_a_card_of_ifupdowns_is_a_port_of_ours_before_and_after_a_boot_and_a_bri
     before, mac = device_configuration(host, "eth0"), link(host, "eth0")["address"]
     host.run("meshctl", "bridge", "create", "br0")
     said = host.run("meshctl", "bridge", "port", "add", "br0", "eth0").stderr
-    assert f"warning: {manager.file} configures eth0 at boot, as before, and br0 takes it over" in said
+    assert f"warning: {manager.file} still configures eth0 at boot, and br0 then takes it over" in said
     host.run("meshctl", "bridge", "confirm")
 
     def seen() -> list[Any]:
@@ -230,7 +230,7 @@ def test_a_card_of_ifupdowns_is_a_port_of_ours_before_and_after_a_boot_and_a_bri
     assert hint.startswith("leave it to that")
     host.sh(f"ip addr del {second(host)} dev eth1; ifup br7")
     error, hint = hints(host, "bridge", "port", "add", "br7", "eth1")
-    assert error.endswith(f"it was left alone; ifupdown ({manager.file}) looks after br7")
+    assert error.endswith(f"it was left alone; ifupdown ({manager.file}) manages br7")
     edit, _, commands = hint.partition(", then ")
     assert edit == f"add eth1 to bridge_ports of iface br7 in {manager.file}"
     host.sh(f"sed -i 's/bridge_ports none/bridge_ports eth1/' {manager.file}; {commands}")
@@ -294,7 +294,7 @@ def test_a_manager_whose_files_match_our_bridge_is_kept_off_by_the_lines_that_ar
     wait_for("networkd to configure lan2", lambda: "lan2" not in host.sh(manager.unmanaged).split(), UNIT_S)
     error, *commands = hints(host, "bridge", "port", "add", "lan2", "eth2")
     assert error == (
-        "error: systemd-networkd (/etc/systemd/network/80-all.network) looks after lan2 too; nothing was changed"
+        "error: systemd-networkd (/etc/systemd/network/80-all.network) manages lan2 too; nothing was changed"
     )
     follow(host, manager, commands)
     wait_for("networkd to leave lan2 alone", lambda: "lan2" in host.sh(manager.unmanaged).split(), UNIT_S)

@@ -199,7 +199,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
         watchdog, *feeding = args["watchdog"]
         assert (watchdog.period_s, feeding) == (30, [daemon.notify, "WATCHDOG=1"])
         assert watchdog.stalled(1000) == ["gossip", "netlink", "api", "cni"]
-        with pytest.raises(StateError, match="another meshd runs"):
+        with pytest.raises(StateError, match="another meshd is using"):
             identity.lock(server.state_dir)
     assert process.tuned.pop("signal") == (signal.SIGHUP, signal.SIG_IGN), "a reload must not end a start"
     assert process.tuned.keys() == {"log", "set_threshold", "freeze", "mallopt", "setswitchinterval"}

@@ -216,7 +216,7 @@ async def test_an_identity_that_is_harmed_before_a_reboot_is_restored(server, ha
     there = path.exists()
     async with server.started() as cluster:
         assert (server.host.who, path.read_bytes()) == (replace(before.who, new=False), whole)
-        assert f"its identity is {'damaged' if there else 'gone'}" in cluster.alarms["state-restored"]
+        assert f"its identity is {'damaged' if there else 'missing'}" in cluster.alarms["state-restored"]
     assert path.with_suffix(".replaced").exists() == there
 
 
@@ -264,10 +264,10 @@ def test_without_a_copy_the_hint_says_what_a_new_identity_costs(server):
     (kept,) = (server.folder / "run").rglob("identity")
     kept.unlink()  # as an earlier version leaves it
     (server.state_dir / "identity").write_text("{")
-    with pytest.raises(StateError, match="does not read as an identity") as caught:
+    with pytest.raises(StateError, match="not a valid identity file") as caught:
         server.load()
-    assert "Containers that run here keep their network" in caught.value.hint
-    assert "What only this host knew loses its name" in caught.value.hint
+    assert "Containers running on this host keep their network" in caught.value.hint
+    assert "Objects known only to this host lose their names" in caught.value.hint
 
 
 @pytest.mark.parametrize(("state", "alarmed"), [("whole", False), ("lost", True), ("emptied", False)])
@@ -295,7 +295,7 @@ async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock
         journal.notes, journal.lost, journal.restored = (
             ["older snapshot", "cut short"],
             "a record",
-            "it is gone",
+            "it is missing",
         )
         with capture_logs() as logged:
             startup.report_state(cluster, server.host)

@@ -1,10 +1,10 @@
 """Describes how the kernel differs from the desired state, for ``meshctl diff``."""
 
 from collections.abc import Iterator, Mapping
-from shlex import quote
 
 import msgspec
 
+from meshd import shell
 from meshd.plan import names
 from meshd.plan.changes import kernels, kinds
 from meshd.plan.changes.devices import differences, is_not
@@ -13,11 +13,13 @@ from meshd.plan.changes.kinds import Kind, Named
 from meshd.plan.objects import Dump, Finding, Kernel, made_by_attach
 
 WHY_ABSENT = "not in the kernel"
-WHY_NO_VETH = "gone: its namespace ended or somebody deleted it; released unless it comes back"
+WHY_NO_VETH = (
+    "missing: its namespace or the device was deleted; the endpoint is released unless the device reappears"
+)
 WHY_STALE = "no record explains it"
 WHY_LOST = "an operator's bridge whose record was lost"
-WHY_SHUT = "that chain drops what is forwarded for our networks"
-WHY_ACCEPTS_NOT_NEEDED = "nothing is dropped there for want of them, or open_forward is off"
+WHY_SHUT = "that chain drops traffic forwarded for meshd's networks"
+WHY_ACCEPTS_NOT_NEEDED = "that chain drops nothing without these rules, or open_forward is off"
 
 _ABSENT = object()
 
@@ -82,7 +84,9 @@ def _otherwise(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Na
 def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     for name in actual.links.keys() - desired.links.keys():
         lan = names.is_lan_bridge(actual.links[name].alias)
-        why = f"{WHY_LOST}: meshctl bridge create {quote(name)} takes it back" if lan else WHY_STALE
+        why = (
+            f"{WHY_LOST}; to restore it, run: {shell.meshctl('bridge', 'create', name)}" if lan else WHY_STALE
+        )
         yield kinds.LINK.named(name), why
     for kind in (*kinds.ON_DEVICES, kinds.NEXTHOP):
         for key, value in kind.of(actual).items():

@@ -564,7 +564,7 @@ def _adapts(op: ops.Op, before: objects.Kernel) -> bool:
 
 
 def _flapping(wait: float) -> KernelError:
-    return KernelError(f"{kinds.FOUGHT_OVER}; tried again in {wait:.0f} s")
+    return KernelError(f"{kinds.FOUGHT_OVER}; retrying in {wait:.0f} s")
 
 
 def _is_local(view: View, id_: EndpointId) -> bool:

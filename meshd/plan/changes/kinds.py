@@ -17,7 +17,7 @@ Named = tuple[str, str]
 """The fields ``object`` and ``what`` of a Finding. An object and all ops on it have the same name."""
 
 NFT = "nft"
-FOUGHT_OVER = "another program undoes it again and again, so it is left alone for now"
+FOUGHT_OVER = "another program keeps reverting it, so meshd is leaving it alone for now"
 
 
 class Kind(NamedTuple):
@@ -88,7 +88,9 @@ ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
 """The kinds that the kernel deletes along with their device."""
 
 FIREWALL = TABLES.named("")
-WHY_LEGACY = "that chain drops what is forwarded for our networks, and meshd does not write such tables"
+WHY_LEGACY = (
+    "that chain drops traffic forwarded for meshd's networks, and meshd does not modify tables of that type"
+)
 
 
 def opened_by_hand(value: ForwardChain) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from meshd import shell
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Bridge
 from meshd.plan import names
@@ -70,37 +71,43 @@ def check_name(name: str) -> None:
     odd = any(c in "/:%" or c.isspace() or not c.isprintable() for c in name)
     if odd or name in ("", *RESERVED) or len(name.encode()) > IFNAME_BYTES:
         raise BadRequest(
-            f"bridge: {name[:64]!r} cannot be an interface's name",
-            "1 to 15 bytes, no /, :, % or space; e.g. br0",
+            f"bridge: {name[:64]!r} is not a valid interface name",
+            "use 1 to 15 bytes without /, :, % or spaces, such as br0",
         )
     if names.is_ours(name) or name.startswith(names.BRIDGE):  # firewall rules match on this prefix
-        raise BadRequest(f"bridge: {name!r} is named as meshd names its own devices", "choose another name")
+        raise BadRequest(
+            f"bridge: {name!r} matches the names that meshd reserves for its own devices",
+            "choose another name",
+        )
 
 
 def _faults(card: Nic, above: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield each reason why an interface cannot be a bridge port, with a hint."""
-    name_another = "name a network card"
+    name_another = "specify a NIC"
     if card.missing:
-        yield "does not exist on this host", "see `ip link` for those it has"
+        yield "does not exist on this host", "`ip link` lists this host's interfaces"
     if card.loopback:
-        yield "is the loopback device, which is on no LAN", name_another
+        yield "is the loopback device, which is not connected to a LAN", name_another
     if card.alias.startswith(f"{names.MARK}:"):
-        yield "is a device of meshd's own", name_another
+        yield "is one of meshd's own devices", name_another
     if card.master:
-        what = f"is a port of {card.master_kind or 'device'} {card.master} already"
-        yield what, "take it out there first, or add that device itself if it is a bond or team"
+        what = f"is already a port of {card.master_kind or 'device'} {card.master}"
+        yield what, "remove it from that device first, or add that device itself if it is a bond or team"
     if card.kind == "bridge":
-        yield "is a bridge itself, and bridges do not nest", name_another
+        yield "is a bridge itself, and bridges cannot be nested", name_another
     if not card.ethernet:
-        yield "is no Ethernet device", name_another
+        yield "is not an Ethernet device", name_another
     if card.wireless:
-        what = "is wireless: access points take only frames from the MAC that associated"
-        yield what, "use a wired card; or give endpoints an overlay or bridge network"
+        what = "is wireless: access points only accept frames from the MAC address that associated with them"
+        yield what, "use a wired NIC, or attach endpoints to an overlay or bridge network"
     if above:
-        hint = "remove those first; a macvlan network with --parent BRIDGE does the same on the bridge"
+        hint = (
+            "remove those devices first; a macvlan network with --parent BRIDGE does the same job on the "
+            "bridge"
+        )
         yield f"is the parent of {', '.join(above)}", hint
     if not card.up:
-        yield "is down", "ip link set it up"
+        yield "is down", f"bring it up with: {shell.command('ip', 'link', 'set', card.name, 'up')}"
 
 
 def check_port(card: Nic, bridge: str, above: Sequence[str] = ()) -> None:

@@ -53,14 +53,14 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
             first = _keeping(seen) if family == "IPv6" else []
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             summary = (
-                f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} do "
-                "not reach the outside"
+                f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} cannot "
+                "reach external hosts"
             )
             alarms.append(NOT_FORWARDING(summary, remedy=shell.command("sysctl", "-w", *first, knob)))
     alarms += [
         IGNORES_ADVERTISEMENTS(
-            f"{device.name} ignores router advertisements since this host forwards IPv6: the default "
-            "route or the addresses that it had from them are gone or will be",
+            f"{device.name} ignores router advertisements because this host forwards IPv6: the default "
+            "route or addresses that it learned from them have expired or will expire",
             remedy=shell.command("sysctl", "-w", _always(device)),
         )
         for device in seen.devices

@@ -106,7 +106,7 @@ def told(owner: Owner, device: str) -> str:
     where = (
         f" ({'connection ' if owner.program == NETWORK_MANAGER else ''}{owner.file})" if owner.file else ""
     )
-    return f"{owner.program}{where} looks after {device}"
+    return f"{owner.program}{where} manages {device}"
 
 
 def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
@@ -114,7 +114,10 @@ def have_it_make(owner: Owner, bridge: str, card: str, mac: str) -> list[str]:
 
     The first line is a heading. The others are commands to run as root.
     """
-    lines = [f"have {owner.program} make the bridge in meshd's stead:", f"meshctl bridge rm {quote(bridge)}"]
+    lines = [
+        f"have {owner.program} create the bridge instead of meshd:",
+        f"meshctl bridge rm {quote(bridge)}",
+    ]
     if owner.program == NETPLAN:
         return [
             *lines,
@@ -167,7 +170,7 @@ def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
     """Return instructions, one per line, for adding a NIC to a bridge that meshd does not manage."""
     if owner is None:
         add = shell.command("ip", "link", "set", card, "master", bridge)
-        return [f"{add} adds a port to it; or meshctl bridge create another"]
+        return [f"add the port with: {add}; or create another bridge with meshctl bridge create"]
     if owner.program == NETPLAN:
         return [f"add {card} to bridges: {bridge}: interfaces: in /etc/netplan, then netplan try"]
     if owner.program == NETWORK_MANAGER:
@@ -190,8 +193,8 @@ def add_port_there(owner: Owner | None, bridge: str, card: str) -> list[str]:
 def take_port_out(owner: Owner | None, bridge: str, card: str) -> str:
     """Return instructions for removing a NIC from a bridge that meshd does not manage."""
     if owner is None:
-        return f"ip link set {quote(card)} nomaster takes it out"
-    return f"take {card} out of {bridge} where {owner.program} is told to put it there"
+        return f"remove the port with: {shell.command('ip', 'link', 'set', card, 'nomaster')}"
+    return f"remove {card} from {bridge} in the configuration of {owner.program}"
 
 
 def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
@@ -208,8 +211,7 @@ def keep_off(owner: Owner, bridge: str, card: str = "") -> list[str]:
 def at_boot(owner: Owner, bridge: str, card: str) -> str:
     """Explain how ifupdown's configuration of a NIC interacts with meshd's bridge."""
     text = (
-        f"{owner.file} configures {card} at boot, as before, and {bridge} takes it over: do not run "
-        f"ifdown {card}, nor restart networking, which fails since its default route is on {bridge} (all "
-        "stays right)"
+        f"{owner.file} still configures {card} at boot, and {bridge} then takes it over: do not run ifdown "
+        f"{card} or restart networking, which fails (without harm) because the default route is on {bridge}"
     )
-    return text + (f"; its lease is renewed on {card} and follows to {bridge}" if owner.dhcp else "")
+    return text + (f"; the DHCP lease is renewed on {card} and then moved to {bridge}" if owner.dhcp else "")

@@ -22,9 +22,9 @@ def orphans(
         attachment = attachments.get(id_)
         if attachment is None or not attachment.parent_index or attachment.parent_index in devices:
             continue
-        again = " and came back" if attachment.parent in devices.values() else ""
+        again = " and has reappeared" if attachment.parent in devices.values() else ""
         found[id_] = (
-            f"its parent {attachment.parent} went away{again}, and took the device in the container along: "
-            "attach it again as before"
+            f"its parent {attachment.parent} disappeared{again}; the container's interface was deleted with "
+            "it: attach the container again with the same options"
         )
     return found

@@ -17,7 +17,7 @@ from meshd.errors import ConfigError
 
 ELSEWHERE = (ipaddress.ip_address("192.0.0.8").packed, ipaddress.ip_address("100::1").packed)
 """Addresses that no host has (RFC 7600, RFC 6666), so only a default route matches them."""
-SEE = "see `ip address` for those it has"
+SEE = "`ip address` lists this host's addresses"
 
 Source = Callable[[bytes, str], bytes | None]
 """Returns the kernel's source address for a destination, through the named interface or any ("").
@@ -82,7 +82,7 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
         return _on_nic(others, here, source)
     kind = f"IPv{family} address" if family else "address"
     if wanted.bind:
-        raise ConfigError(f"gossip.bind: no interface {wanted.bind} of this host has any {kind}", SEE)
+        raise ConfigError(f"gossip.bind: this host has no interface {wanted.bind} with an {kind}", SEE)
     if not (wanted.before and wanted.card):
         return _first(wanted, held, source, kind)
     if wanted.waited:
@@ -90,8 +90,8 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
             if ipaddress.ip_address(other) in way.network:
                 return way.ip
     raise ConfigError(
-        f"{wanted.card} has no {kind} any more",
-        "give it one; or, to be on another interface from now on, set gossip.bind to that",
+        f"{wanted.card} no longer has an {kind}",
+        "assign it an address, or set gossip.bind to another interface to use that one from now on",
     )
 
 
@@ -140,11 +140,11 @@ def _first(wanted: AddressCriteria, held: Sequence[Held], source: Source, kind: 
     if len({each.card for each in offered}) == 1:
         return _on_nic((), offered, source)
     if not offered:
-        raise ConfigError(f"gossip.bind: this host has no {kind} that others could reach", SEE)
+        raise ConfigError(f"gossip.bind: this host has no {kind} that other hosts could reach", SEE)
     those = ", ".join(f"{ipaddress.ip_address(each.ip)} ({each.card})" for each in offered)
     raise ConfigError(
-        f"gossip.bind: this host has no default route to choose an address by; it has {those}",
-        "set gossip.bind to the one that the other hosts reach this one at, or to its interface",
+        f"gossip.bind: cannot choose an address because this host has no default route; it has {those}",
+        "set gossip.bind to the address at which the other hosts reach this host, or to its interface",
     )
 
 

@@ -4,6 +4,7 @@ import ipaddress
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
+from meshd import shell
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network
 from meshd.plan.host.bridges import Nic
@@ -76,7 +77,7 @@ def _elsewhere(asked: ParentRequest) -> str:
         prefix = ipaddress.ip_network(subnet.cidr)
         same = [mine for mine in held if mine.version == prefix.version and not mine.is_link_local]
         if same and not any(mine.network.overlaps(prefix) for mine in same):
-            return f"is on another LAN than {prefix}: it has {', '.join(map(str, same))}"
+            return f"is on a different LAN from {prefix}: it has {', '.join(map(str, same))}"
     return ""
 
 
@@ -84,26 +85,35 @@ def faults(asked: ParentRequest) -> Iterator[tuple[str, str]]:
     """Yield each reason why the parent cannot carry the network, with a hint."""
     parent, mtu = asked.parent, asked.network.mtu
     if parent.missing:
-        yield "does not exist on this host", "see `ip link` for those it has; --parent names one on all hosts"
+        yield (
+            "does not exist on this host",
+            "`ip link` lists this host's interfaces; --parent names the same interface on all hosts",
+        )
     if parent.loopback:
-        yield "is the loopback device, which is on no LAN", "name the network card with --parent"
+        yield "is the loopback device, which is not connected to a LAN", "specify a NIC with --parent"
     if not parent.ethernet:
-        yield "is no Ethernet interface", "name the network card with --parent, or use an overlay network"
+        yield (
+            "is not an Ethernet interface",
+            "specify an Ethernet NIC with --parent, or use an overlay network",
+        )
     if parent.master:
         what = f"is a port of {parent.master_kind or 'device'} {parent.master}"
-        yield what, "name the bridge or bond itself as the parent"
+        yield what, "use the bridge or bond itself as the parent"
     if not parent.up:
-        yield "is down", "ip link set it up"
+        yield "is down", f"bring it up with: {shell.command('ip', 'link', 'set', parent.name, 'up')}"
     if other := _other_mode(asked):
-        yield other, "one device carries one mode: use the same, or another parent"
+        yield other, "a parent interface supports only one mode: use the same mode, or another parent"
     if asked.occupied and mode_of(asked.network) == "passthru":
-        what = "carries an endpoint in mode passthru already, and takes one only"
+        what = "already has an endpoint in mode passthru, which allows only one"
         yield what, "use mode bridge, or one parent for each endpoint"
     if mtu > parent.mtu:
         what = f"has an MTU of {parent.mtu} bytes, less than the network's {mtu}"
-        yield what, "raise it, or make the network with a smaller --mtu"
+        yield what, "raise the parent's MTU, or create the network with a smaller --mtu"
     if elsewhere := _elsewhere(asked):
-        yield elsewhere, "use the LAN's own subnet; --opt check-subnet=no where the LAN carries both"
+        yield (
+            elsewhere,
+            "use the LAN's own subnet, or pass --opt check-subnet=no if the LAN carries both subnets",
+        )
 
 
 def check(asked: ParentRequest) -> None:
@@ -133,13 +143,13 @@ def warnings(parent: Parent, network: Network) -> list[str]:
     told = []
     if parent.solicits != "yes" and has_ipv6(network):
         told.append(
-            f"parent {parent.name} has no usable link-local address, so the LAN was not asked who "
-            "has an IPv6 address: two may have the same"
+            f"parent {parent.name} has no usable link-local address, so IPv6 duplicate address detection "
+            "was skipped: an address may already be in use on the LAN"
         )
     if parent.wireless and network.driver == "macvlan":
         told.append(
-            f"parent {parent.name} is wireless: access points drop frames from a MAC that did not "
-            "associate, so macvlan endpoints are likely not to be heard; ipvlan is"
+            f"parent {parent.name} is wireless: access points drop frames from a MAC address that did not "
+            "associate, so macvlan endpoints will probably be unreachable; ipvlan works"
         )
     if parent.promiscuous:
         told.append(
@@ -170,7 +180,7 @@ def check_carrier(carrier: Parent, network: str, wanted: str) -> None:
         wrong = "is down"
     if wrong:
         raise Conflict(
-            f"parent {wanted} of network {network} does not exist on this host, and cannot be made: "
+            f"parent {wanted} of network {network} does not exist on this host and cannot be created: "
             f"{carrier.name} {wrong}",
             "see `ip link`",
         )

@@ -131,7 +131,7 @@ def choose(
     others = [holding for holding in holdings(space, book, usage) if holding.owner != me]
     askable = [holding.owner for holding in others if holding.free and holding.owner not in tried]
     if askable:
-        what = f"this host has no free address of network {space.name}"
+        what = f"this host has no free address in network {space.name}"
         raise NeedBlock(what, space.network, askable, exact=None, size=space.size)
     for last in (cooled, _never_used(space, valid, use), _least_recently_released(space, valid, use)):
         if last is not None:
@@ -152,7 +152,7 @@ def _explicit(
     ip = f"{space.text(want)} of network {space.name}"
     reason = space.why_reserved(want)
     if reason is not None:
-        raise BadRequest(f"{ip} cannot be given to an endpoint: it is {reason}", "choose another address")
+        raise BadRequest(f"{ip} cannot be assigned to an endpoint: it is {reason}", "choose another address")
     holders = [holder for holder in use.holders.get(want, ()) if holder not in mine]
     if holders:
         raise InUse(f"{ip} is in use by endpoint {min(holders).hex()}", "choose another address", holders)
@@ -165,20 +165,25 @@ def _explicit(
             raise Unconfirmed(ip, [leaf.grant])
         return want
     if owner == SERVICES:
-        raise Unavailable(f"{ip} is set aside for a service", "choose another address")
+        raise Unavailable(f"{ip} is reserved for a service", "choose another address")
     if owner == singles_of(space.network):
-        raise Unavailable(f"{ip} is given out without what shares its index", "name it alone")
+        raise Unavailable(
+            f"{ip} is allocated separately from its paired address in the other IP family",
+            "request this address on its own",
+        )
     if leaf.depth >= GRANT_DEPTH_MAX_ONE:
         raise Unavailable(
-            f"{ip} is in a block of {name_of(owner)} that cannot be handed on again",
+            f"{ip} is in a block owned by {name_of(owner)} that cannot be transferred again",
             f"attach on {name_of(owner)}, or choose another address",
         )
     if owner in tried:
         raise Unavailable(
-            f"{ip} is in a block of {name_of(owner)}, which did not hand it on",
+            f"{ip} is in a block owned by {name_of(owner)}, which did not transfer it",
             f"choose another address, or bring {_back(name_of(owner))}",
         )
-    raise NeedBlock(f"{ip} is in a block of {name_of(owner)}", space.network, [owner], exact=want, size=1)
+    raise NeedBlock(
+        f"{ip} is in a block owned by {name_of(owner)}", space.network, [owner], exact=want, size=1
+    )
 
 
 def _unowned(
@@ -189,10 +194,12 @@ def _unowned(
         if bad.start <= want < bad.start + bad.size:
             first, second = (name_of(holder) for holder in bad.holders)
             return Unavailable(
-                f"{ip} is quarantined: {name_of(bad.donor)} gave it to both {first} and {second}",
-                f"choose another address; {name_of(bad.donor)} runs from old or cloned state",
+                f"{ip} is quarantined: {name_of(bad.donor)} granted it to both {first} and {second}",
+                f"choose another address; {name_of(bad.donor)} is running with outdated or cloned state",
             )
-    return Unavailable(f"nobody is known to own {ip} yet", "retry once this host has heard from the others")
+    return Unavailable(
+        f"the owner of {ip} is not known yet", "retry once this host has synced with the other hosts"
+    )
 
 
 def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
@@ -231,17 +238,17 @@ def _exhausted(
 ) -> Unavailable:
     """Return an error that names the hosts with free addresses, or says that there are none."""
     if others:
-        named = [f"{name_of(other.owner)} holds {other.free}" for other in others[:OWNERS_NAMED]]
+        named = [f"{name_of(other.owner)} has {other.free} free" for other in others[:OWNERS_NAMED]]
         rest = len(others) - len(named)
-        told = ", ".join(named) + (f", {rest} more hosts hold some" if rest else "")
+        told = ", ".join(named) + (f", and {rest} more hosts have free addresses" if rest else "")
         return Unavailable(
-            f"no free address of network {space.name} in reach: {told}",
-            f"remove endpoints here, or bring {_back(name_of(others[0].owner))}",
+            f"no free address of network {space.name} is reachable: {told}",
+            f"remove endpoints on this host, or bring {_back(name_of(others[0].owner))}",
         )
     if next(book.blocks(space.network), None) is None:
         return Unavailable(
-            f"nobody is known to own the addresses of network {space.name} yet",
-            "retry once this host has heard from the others",
+            f"the owners of the addresses of network {space.name} are not known yet",
+            "retry once this host has synced with the other hosts",
         )
     return Full(space.name, space.usable(*space.auto))
 

@@ -63,7 +63,7 @@ def deal(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list
     """
     grant = genesis_item.body
     if not isinstance(grant, Grant):
-        raise TypeError("deal takes the item that genesis made")
+        raise TypeError("deal requires the item returned by genesis")
     others = [host for host in dict.fromkeys(hosts) if host != grant.owner]
     low, high = space.auto
     share = int((high - low) * DEAL_SHARE)
@@ -179,14 +179,17 @@ def _exactly(
             return grant_item(grant)
     leaf = next((b for b in book.owned(space.network, me) if b.start <= start and end <= b.end), None)
     if leaf is None:
-        raise Unavailable(f"{what} of network {space.name} is not this host's to hand on")
+        raise Unavailable(f"this host cannot transfer {what} of network {space.name}: it is not the owner")
     chain = book.chain(leaf.grant)
     if to not in chain and leaf.depth >= GRANT_DEPTH_MAX and end - start == 1:
         upward = [host for host in reversed(chain[:GRANT_DEPTH_MAX]) if host in alive and host != me]
         to = upward[0] if upward else to
     most = GRANT_DEPTH_MAX_ONE if end - start == 1 else GRANT_DEPTH_MAX
     if leaf.depth >= most and to not in chain:
-        raise Unavailable(f"{what} of network {space.name} was handed on {most} times and stays where it is")
+        raise Unavailable(
+            f"{what} of network {space.name} has been transferred {most} times and cannot be transferred "
+            "again"
+        )
     taken = min((index for index in busy if start <= index < end), default=None)
     if taken is not None:
         raise Unavailable(f"{space.text(taken)} of network {space.name} is in use or was just released")
@@ -213,5 +216,5 @@ def _given_and_unused(
 
 def _nothing_to_give(book: GrantBook, space: IndexSpace, me: HostId) -> str:
     if not book.owned(space.network, me):
-        return f"this host owns no address of network {space.name}"
-    return f"this host has no free address of network {space.name} to hand on"
+        return f"this host owns no addresses in network {space.name}"
+    return f"this host has no free address in network {space.name} to transfer"

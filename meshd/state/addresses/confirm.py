@@ -33,8 +33,10 @@ class Unconfirmed(Unavailable):
 
     code = "unconfirmed"
 
-    def __init__(self, what: str, grants: Iterable[GrantId], why: str = "was handed on to this host") -> None:
-        super().__init__(f"{what} {why} and may not be used yet", "retry")
+    def __init__(
+        self, what: str, grants: Iterable[GrantId], why: str = "was transferred to this host"
+    ) -> None:
+        super().__init__(f"{what} {why} but cannot be used yet", "retry")
         self.grants = frozenset(grants)
 
 

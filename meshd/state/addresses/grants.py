@@ -225,14 +225,14 @@ class GrantBook:
         """Return why a grant is invalid, "" if it is valid, or None if that cannot be decided yet."""
         if grant.parent == NO_PARENT:
             sound = grant.donor == grant.owner and grant.start == 0 and not grant.opens
-            return "" if sound else "genesis by another than the creator"
+            return "" if sound else "root grant not written by the network's creator"
         parent = self._grants.get(grant.parent)
         if parent is None or self._standing[grant.parent] is _Standing.WAITING:
             return None
         if self._standing[grant.parent] is _Standing.INVALID:
             return "its parent is invalid"
         if grant.network != parent.network:
-            return "its parent is of another network"
+            return "its parent belongs to another network"
         if grant.opens:
             return added_subnets.fault(
                 grant, parent, of_root=bool(parent.opens) or parent.parent == NO_PARENT

@@ -179,7 +179,7 @@ class Layout(msgspec.Struct, frozen=True):
         Raises BadRequest if the network is removed or its subnets are invalid.
         """
         if not isinstance(item.body, Network):
-            raise BadRequest(f"network {item.id.hex()[:8]} is removed")
+            raise BadRequest(f"network {item.id.hex()[:8]} has been removed")
         known = _built.get(item.id)
         if known is not None and known[0] is item.body:
             return known[1]
@@ -229,8 +229,8 @@ class Layout(msgspec.Struct, frozen=True):
         found = next((subnet for subnet in self.subnets if subnet.index(address) is not None), None)
         if found is None:
             raise BadRequest(
-                f"{address} is in no subnet of network {self.name} ({self.text})",
-                "choose one inside, or leave --ip out",
+                f"{address} is not in any subnet of network {self.name} ({self.text})",
+                "choose an address in one of these subnets, or omit --ip",
             )
         return found
 
@@ -267,7 +267,7 @@ class Layout(msgspec.Struct, frozen=True):
             self._subnet_of(address)
         if len({address.version for address in found}) < len(found):
             raise BadRequest(
-                f"{' and '.join(map(str, found))} are too many: an endpoint has one address of a "
+                f"too many addresses ({' and '.join(map(str, found))}): an endpoint has one address per IP "
                 f"family on network {self.name}",
                 "give one --ip, or one for IPv4 and one for IPv6",
             )
@@ -360,7 +360,7 @@ def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[Pla
     ranges = sorted((of[0].start, of[0].start + _size(of)) for of in found)
     if any(first[1] > second[0] for first, second in itertools.pairwise(ranges)):
         told = ", ".join(str(subnet.prefix) for subnet in subnets)
-        raise BadRequest(f"network {network.name} has subnets that share indices ({told})")
+        raise BadRequest(f"network {network.name} has subnets whose address indices overlap ({told})")
     return found
 
 
@@ -410,7 +410,8 @@ def _kept(network: Network) -> dict[Ip, str]:
     told = [(subnet.gateway, "the gateway") for subnet in network.subnets]
     told += [(ip, EXCLUDED) for ip in network.exclude]
     told += [
-        (str(ip), "a virtual address, which endpoints take by themselves") for ip in vips_of(network.options)
+        (str(ip), "a virtual address, which endpoints configure themselves")
+        for ip in vips_of(network.options)
     ]
     kept: dict[Ip, str] = {}
     for text, reason in told:

@@ -125,5 +125,5 @@ def split(book: GrantBook, network: NetworkId, index: int, me: HostId) -> Item:
     """Create the grant that splits an index. ``me`` must own the index, and it must be unused."""
     owner, leaf = book.block_of(network, index) or (None, None)
     if leaf is None or owner != me:
-        raise ValueError("an index is split by its owner")
+        raise ValueError("only the owner of an index can split it")
     return grant_item(Grant(network, index, 1, singles_of(network), me, leaf.grant))

@@ -51,7 +51,7 @@ def plan_opening(
     opens = tuple(Subnet(str(prefix), str(chosen[prefix]), start) for prefix in prefixes)
     if len(prefixes) == 2 and prefixes[1].num_addresses < prefixes[0].num_addresses:
         raise BadRequest(
-            f"subnet {prefixes[1]} holds fewer addresses than {prefixes[0]}",
+            f"subnet {prefixes[1]} has fewer addresses than {prefixes[0]}",
             f"use a /{96 + prefixes[0].prefixlen} or a larger one, such as a /64",
         )
     layout = Layout.build(network_id, msgspec.structs.replace(network, subnets=network.subnets + opens))
@@ -60,25 +60,26 @@ def plan_opening(
     lacks = has - {prefix.version for prefix in space.prefixes} if space is not None else has
     if lacks:
         raise BadRequest(
-            f"subnet {prefixes[0]} would have no IPv{min(lacks)} addresses to go with it, as "
-            f"network {network.name} has",
-            f"add an IPv{min(lacks)} subnet in the same command: --add-subnet twice",
+            f"subnet {prefixes[0]} needs a matching IPv{min(lacks)} subnet, because network {network.name} "
+            f"has IPv{min(lacks)} addresses",
+            f"add an IPv{min(lacks)} subnet in the same command by passing --add-subnet twice",
         )
     return opens
 
 
 def _check_number(network: Network, prefixes: Sequence[Prefix]) -> None:
     if not prefixes:
-        raise BadRequest("no subnet was named")
+        raise BadRequest("no subnet was specified")
     if len({prefix.version for prefix in prefixes}) != len(prefixes):
         raise BadRequest(
-            f"{len(prefixes)} subnets at once ({', '.join(map(str, prefixes))})",
-            "add one after the other; in one command only an IPv4 and an IPv6 one that go together",
+            f"cannot add {len(prefixes)} subnets at once ({', '.join(map(str, prefixes))})",
+            "add them one at a time; one command can only combine an IPv4 subnet with its matching IPv6 "
+            "subnet",
         )
     if len(network.subnets) + len(prefixes) > SUBNETS_MAX:
         raise BadRequest(
-            f"network {network.name} has {len(network.subnets)} subnets; at most {SUBNETS_MAX}",
-            "make a second network",
+            f"network {network.name} has {len(network.subnets)} subnets; the limit is {SUBNETS_MAX}",
+            "create a second network",
         )
 
 
@@ -106,18 +107,18 @@ def fault(grant: Grant, parent: Grant, *, of_root: bool) -> str:
     ``of_root`` means that its parent is the genesis grant or itself opens a subnet.
     """
     if not of_root or grant.donor != grant.owner or grant.owner != parent.owner:
-        return "opens a subnet without being the creator's"
+        return "it adds a subnet but does not come from the network's creator"
     try:
         prefixes = [ipaddress.ip_network(subnet.cidr) for subnet in grant.opens]
         gateways = [ipaddress.ip_address(subnet.gateway) for subnet in grant.opens]
         size = space_size(grant.opens)
     except ValueError:
-        return "opens what is no subnet"
+        return "it adds an invalid subnet"
     if any(gateway not in prefix for gateway, prefix in zip(gateways, prefixes, strict=True)):
         return "its gateway is in another subnet"
     placed = grant.start == _start(min(prefixes, key=lambda prefix: prefix.version))
     if grant.size != size or not placed or any(subnet.start != grant.start for subnet in grant.opens):
-        return "its space is not that of its subnets"
+        return "its address space does not match its subnets"
     return ""
 
 

@@ -27,7 +27,7 @@ def parse(text: str) -> tuple[str, ...]:
     asked = {word.strip() for word in text.split(",")}
     unknown = sorted(asked - set(KNOWN))
     if unknown:
-        raise BadRequest(f"{OPTION}: {unknown[0][:80]!r} is nothing to allow", f"known: {', '.join(KNOWN)}")
+        raise BadRequest(f"{OPTION}: {unknown[0][:80]!r} is not a valid value", f"known: {', '.join(KNOWN)}")
     return tuple(word for word in KNOWN if word in asked)
 
 

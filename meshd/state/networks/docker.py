@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
+from meshd import shell
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, Network, Subnet
 from meshd.state.networks.encrypted import is_encrypted
@@ -50,7 +51,7 @@ def read(wanted: CreateArguments) -> NetworkRequest:
     unknown = sorted(options.keys() - {*OWN_KEYS, *OPTIONS})
     if unknown:
         raise BadRequest(
-            f"option {unknown[0][:80]} means nothing to meshd",
+            f"option {unknown[0][:80]} is not a meshd option",
             f"known: network, {', '.join(key for key in (*OWN_KEYS, *OPTIONS))}",
         )
     driver = options.pop("driver", "overlay")
@@ -82,13 +83,13 @@ def read(wanted: CreateArguments) -> NetworkRequest:
 
 def _flag(key: str, value: str) -> bool:
     if value not in FLAGS:
-        raise BadRequest(f"option {key} cannot be {value[:80]!r}", "yes or no")
+        raise BadRequest(f"option {key} cannot be {value[:80]!r}", "use yes or no")
     return FLAGS[value]
 
 
 def _number(key: str, value: str) -> int:
     if not (value.isascii() and value.isdigit() and len(value) < 10):
-        raise BadRequest(f"option {key} cannot be {value[:80]!r}", "a whole number")
+        raise BadRequest(f"option {key} cannot be {value[:80]!r}", "use a whole number")
     return int(value)
 
 
@@ -104,24 +105,24 @@ def check_fit(facts: Network, wanted: CreateArguments) -> None:
         gateway = there.get(subnet.cidr)
         if gateway is None:
             raise Conflict(
-                f"network {facts.name} has subnet {', '.join(there)}, and Docker would use {subnet.cidr}",
-                f"meshctl docker create {facts.name} does it right; by hand: --ipam-driver meshd "
-                f"--ipam-opt network={facts.name}",
+                f"network {facts.name} has subnet {', '.join(there)}, but Docker would use {subnet.cidr}",
+                f"run {shell.meshctl('docker', 'create', facts.name)}, or pass these options to Docker: "
+                f"{shell.command('--ipam-driver', 'meshd', '--ipam-opt', 'network=' + facts.name)}",
             )
         if subnet.gateway and subnet.gateway != gateway:
             raise Conflict(
                 f"the gateway of network {facts.name} is {gateway} on every host, not {subnet.gateway}",
-                f"give --gateway {gateway}",
+                f"use --gateway {gateway}",
             )
     if wanted.internal and not facts.internal:
         raise Conflict(
-            f"network {facts.name} is not internal, and Docker's would be",
-            "leave --internal out, or meshctl network create --internal makes one that is",
+            f"network {facts.name} is not internal, but the Docker network would be",
+            "omit --internal, or create an internal network with: meshctl network create --internal",
         )
     if wanted.ipv6 and not any(":" in cidr for cidr in there):
         raise Conflict(
             f"network {facts.name} has no IPv6 subnet",
-            "leave --ipv6 out, or meshctl network create --ipv6 makes one that has",
+            "omit --ipv6, or create a network that has IPv6 with: meshctl network create --ipv6",
         )
 
 
@@ -147,11 +148,11 @@ def check_kind(facts: Network, asked: NetworkRequest, given: Collection[str] = (
     for key, value in want.items():
         if value != there.get(key):
             raise Conflict(
-                f"network {facts.name} has subnet {facts.subnets[0].cidr} already; its {key} is "
+                f"network {facts.name} already has subnet {facts.subnets[0].cidr}; its {key} is "
                 f"{_word(there.get(key))}, not {_word(value)}",
-                "for another LAN: meshctl network create with --parent, then meshctl docker create"
+                "for another LAN, run meshctl network create with --parent, then meshctl docker create"
                 if key == "parent"
-                else "choose another --subnet, or the same options",
+                else "choose another --subnet, or use the same options as that network",
             )
 
 

@@ -33,7 +33,7 @@ def plan_vni(
         if not 1 <= wanted <= config.VNI_MAX:
             raise BadRequest(f"vni {wanted} is not between 1 and {config.VNI_MAX}")
         if (holder := used(wanted)) is not None:
-            raise Conflict(f"vni {wanted} is used by {holder}", "choose another, or leave --vni out")
+            raise Conflict(f"vni {wanted} is used by {holder}", "choose another vni, or omit --vni")
         return wanted
     count = config.VNI_MAX - VNI_MIN + 1
     hashed = hashlib.blake2b(network_id, digest_size=8, person=b"meshd vni").digest()
@@ -86,14 +86,16 @@ def plan_mtu(
         raise BadRequest(f"mtu {room} is too small: {needs}, but {why}", _widened(driver, lacking, ipv6=ipv6))
     mtu = room if wanted is None else wanted
     if driver == "overlay" and mtu > room:
-        raise BadRequest(f"mtu {wanted} does not fit: {why}", f"at most {room}; leave --mtu out to get that")
+        raise BadRequest(f"mtu {wanted} does not fit: {why}", f"the maximum is {room}; omit --mtu to use it")
     if mtu > MTU_MAX:
-        raise BadRequest(f"mtu {mtu} is above {MTU_MAX}", "leave --mtu out to get what the underlay carries")
+        raise BadRequest(
+            f"mtu {mtu} is above {MTU_MAX}", "omit --mtu to use the largest MTU that the underlay supports"
+        )
     if mtu < least:
         what = f"mtu {mtu} is too small: {needs}"
         if room < least:
             raise BadRequest(what, f"use --mtu {least} or more")
-        raise BadRequest(what, "leave --mtu out to get what the underlay carries")
+        raise BadRequest(what, "omit --mtu to use the largest MTU that the underlay supports")
     return mtu
 
 
@@ -102,8 +104,8 @@ def _widened(driver: str, lacking: int, *, ipv6: bool) -> str:
     if not ipv6:
         return wider
     if driver == "overlay":
-        return f"make the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or {wider}"
+        return f"create the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or {wider}"
     return (
-        "make the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or with --mtu "
+        "create the network without IPv6 (neither --ipv6 nor an IPv6 subnet), or with --mtu "
         f"{config.MTU_MIN_V6}, or {wider}"
     )

@@ -95,24 +95,27 @@ def plan_options(
             if value is not None:
                 raise BadRequest(
                     f"{article(driver)} network has no {flag}",
-                    f"leave --{flag} out, or use -d macvlan or -d ipvlan",
+                    f"omit --{flag}, or use -d macvlan or -d ipvlan",
                 )
         return dict(options)
     if mode is not None and mode not in MODES[driver]:
         raise BadRequest(f"{driver} has no mode {mode[:80]!r}", f"one of {', '.join(MODES[driver])}")
     if parent is not None and (not PARENT.fullmatch(parent) or parent in (".", "..")):
         raise BadRequest(
-            f"parent {parent[:80]!r} cannot be an interface's name",
-            "see `ip link` for its names: no /, : or space",
+            f"parent {parent[:80]!r} is not a valid interface name",
+            "`ip link` lists the interfaces; a name cannot contain /, : or a space",
         )
     if parent == "lo":
-        raise BadRequest("parent lo is the loopback device, which is on no LAN", "name the network card")
+        raise BadRequest(
+            "parent lo is the loopback device, which is not connected to a LAN",
+            "specify a network interface on the LAN",
+        )
     if not subnets:
         raise BadRequest(
             f"{article(driver)} network needs the LAN's own subnet",
             (
-                "--subnet, with --gateway for the LAN's router and --ip-range for the part that "
-                "nobody else gives out"
+                "pass --subnet, with --gateway for the LAN's router and --ip-range for addresses that "
+                "nothing else on the LAN assigns"
             ),
         )
     mode = mode or MODES[driver][0]
@@ -141,5 +144,5 @@ def _check_parent(driver: str, parent: str, mode: str, others: Iterable[tuple[Ne
         if other.driver in LAN_DRIVERS and (other.driver, mode_of(other)) != (driver, mode):
             raise Conflict(
                 f"parent {parent} is used in {other.driver} mode {mode_of(other)} by network {other.name}",
-                "one device carries one mode: use the same, or another parent",
+                "a parent interface supports only one mode: use the same mode, or another parent",
             )

@@ -86,7 +86,7 @@ def _choose(
     lengths = [max(length, pool.prefixlen) for pool in pools]
     counts = [1 << (size - pool.prefixlen) for pool, size in zip(pools, lengths, strict=True)]
     if not pools:
-        raise Unavailable(f"no subnet: {key} is empty", f"give --subnet, or set {key} in the configuration")
+        raise Unavailable(f"no subnet: {key} is empty", f"pass --subnet, or set {key} in the configuration")
     total = sum(counts)
     draw = int.from_bytes(hashlib.blake2b(network_id, digest_size=8, person=b"meshd pool").digest(), "big")
     halves = ((0, (total + 1) // 2), ((total + 1) // 2, total // 2))
@@ -105,7 +105,7 @@ def _choose(
     raise Unavailable(
         f"no subnet is free: all {total} prefixes in {key} ({', '.join(map(str, pools))}) overlap "
         "networks or routes",
-        f"give --subnet, remove networks, or add to {key} in the configuration",
+        f"pass --subnet, remove networks, or extend {key} in the configuration",
     )
 
 

@@ -73,15 +73,22 @@ endpoints is blocked. The other options are described in their own modules in th
 
 WHY_NOT_ASKED = {
     "host access": (
-        "its host reaches its endpoints anyway",
-        "the kernel separates host and endpoints, except on ipvlan and in macvlan modes bridge and vepa",
+        "the host can already reach the network's endpoints",
+        (
+            "the kernel isolates the host from the endpoints, except with ipvlan and the macvlan modes "
+            "bridge and vepa"
+        ),
     ),
-    "broadcast": ("its frames for all reach all anyway", "the LAN carries what it carries"),
+    "broadcast": (
+        "broadcast frames already reach all of its endpoints",
+        "the LAN determines which broadcasts are delivered",
+    ),
 }
 """For each overlay flag: why a bridge network does not need it, and why a LAN network cannot have it."""
 
 ONE_LAN = (
-    "choose another; LANs that have one subnet need networks with a --parent each, and without --host-access"
+    "choose another subnet; if two LANs use the same subnet, each network needs its own --parent and "
+    "cannot use --host-access"
 )
 
 
@@ -258,7 +265,7 @@ def check_addable(
         raise BadRequest(
             f"network {network.name} has an mtu of {network.mtu}: IPv6 (RFC 8200) needs "
             f"{config.MTU_MIN_V6}; nothing was changed",
-            "add the IPv4 subnet alone; for IPv6 make another network on a wider underlay",
+            "add only the IPv4 subnet; for IPv6, create another network on an underlay with a larger MTU",
         )
     lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
     concerned = _concerned(network.driver, network.options, prefixes, me, hosts)
@@ -306,20 +313,18 @@ def _check_kubernetes(request: NetworkRequest) -> None:
 
 def _check_flags(request: NetworkRequest) -> None:
     if request.driver != "overlay" and request.vni is not None:
-        raise BadRequest(
-            f"{article(request.driver)} network has no vni", "leave --vni out, or use -d overlay"
-        )
+        raise BadRequest(f"{article(request.driver)} network has no vni", "omit --vni, or use -d overlay")
     shim = request.driver in LAN_DRIVERS and (request.mode or MODES[request.driver][0]) in SHIM_MODES
     if request.driver != "overlay" and ((request.host_access and not shim) or request.broadcast):
         asked = "host access" if request.host_access and not shim else "broadcast"
         why = WHY_NOT_ASKED[asked][request.driver in LAN_DRIVERS]
         raise BadRequest(
-            f"{asked} is nothing to ask of {article(request.driver)} network: {why}", "leave it out"
+            f"{asked} does not apply to {article(request.driver)} network: {why}", "omit the option"
         )
     if request.internal and request.host_access:
         raise BadRequest(
-            "an internal network keeps its endpoints away from every host, and host access lets "
-            "them reach this one",
+            "an internal network cannot have host access: it isolates its endpoints from every host, "
+            "including this one",
             "leave out --internal or --host-access",
         )
 
@@ -328,16 +333,19 @@ def _check_name(name: str, networks: Claims, *, builtin: bool) -> None:
     if not NAME.fullmatch(name):
         raise BadRequest(
             f"network name {name[:QUOTED_MAX_CHARS]!r} is not allowed",
-            "1 to 63 of a-z, 0-9, '_', '.' and '-', starting with a letter or digit",
+            "use 1 to 63 of the characters a-z, 0-9, '_', '.' and '-', starting with a letter or digit",
         )
     if name in BUILTIN_NAMES and not builtin:
         raise BadRequest(f"network name {name} is reserved: it always exists", "choose another name")
     if ID.fullmatch(name):  # it could shadow another network's id
-        raise BadRequest(f"network name {name} has the form of an id", "choose another name")
+        raise BadRequest(f"network name {name} looks like a network id", "choose another name")
     for id_, network in networks.named(name):
         if network.removing:
-            raise Conflict(f"network {name} is being removed", "wait for its last endpoint")
-        raise Conflict(f"network {name} exists", f"choose another name, or use it: id {id_.hex()}")
+            raise Conflict(f"network {name} is being removed", "wait until its last endpoint is detached")
+        raise Conflict(
+            f"network {name} already exists",
+            f"choose another name, or use the existing network: id {id_.hex()}",
+        )
 
 
 def _check_options(options: Mapping[str, str], driver: str) -> None:
@@ -358,19 +366,19 @@ def _check_options(options: Mapping[str, str], driver: str) -> None:
             f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {article(driver)} network",
             "known: "
             f"{', '.join(key for key, of in OPTIONS.items() if not of.drivers or driver in of.drivers)}; "
-            "--mtu, --vni, --internal, --parent and --mode are flags of their own",
+            "--mtu, --vni, --internal, --parent and --mode are separate flags",
         )
 
 
 def check_labels(labels: Mapping[str, str]) -> None:
     """Raise BadRequest if there are too many labels, or one is too long or has an invalid key."""
     if len(labels) > LABELS_MAX:
-        raise BadRequest(f"{len(labels)} labels; at most {LABELS_MAX}", "give fewer")
+        raise BadRequest(f"{len(labels)} labels were given; the limit is {LABELS_MAX}", "give fewer")
     for key, value in labels.items():
         if not key or len(key) > LABEL_KEY_MAX_CHARS or not key.isprintable():
             raise BadRequest(
                 f"label {key[:QUOTED_MAX_CHARS]!r} is not allowed",
-                f"a key has 1 to {LABEL_KEY_MAX_CHARS} printable characters",
+                f"a key must have 1 to {LABEL_KEY_MAX_CHARS} printable characters",
             )
         if len(value) > LABEL_VALUE_MAX_CHARS:
             raise BadRequest(
@@ -379,4 +387,6 @@ def check_labels(labels: Mapping[str, str]) -> None:
             )
     total = sum(len(key.encode()) + len(value.encode()) for key, value in labels.items())
     if total > LABELS_MAX_BYTES:
-        raise BadRequest(f"labels take {total} bytes; at most {LABELS_MAX_BYTES} together", "give fewer")
+        raise BadRequest(
+            f"the labels take {total} bytes in total; the limit is {LABELS_MAX_BYTES}", "give fewer"
+        )

@@ -26,7 +26,7 @@ def parse(text: str) -> frozenset[int]:
     asked = {word.strip() for word in text.split(",")}
     unknown = sorted(asked - BYTES.keys())
     if unknown:
-        raise BadRequest(f"{OPTION}: {unknown[0][:80]!r} is no family", "ipv6, ipv4 or both: ipv4,ipv6")
+        raise BadRequest(f"{OPTION}: {unknown[0][:80]!r} is not an IP family", "use ipv6, ipv4 or ipv4,ipv6")
     return frozenset(BYTES[word] for word in asked)
 
 
@@ -43,14 +43,15 @@ def check(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool)
     asked = families(options)
     if asked and internal:
         raise BadRequest(
-            f"nothing leaves an internal network, so that {OPTION} has no meaning", "leave one out"
+            f"{OPTION} does not apply to an internal network, because no traffic leaves it",
+            "omit one of the two options",
         )
     given = {BYTES["ipv6" if ":" in cidr else "ipv4"] for cidr in subnets}
     for name, length in BYTES.items():
         if length in asked - given:
             raise BadRequest(
-                f"{OPTION}={name} needs a subnet that is led to this host from outside",
-                f"name the {name.replace('ip', 'IP')} subnet: --subnet",
+                f"{OPTION}={name} needs a subnet that is routed to this host from outside",
+                f"specify the {name.replace('ip', 'IP')} subnet with --subnet",
             )
 
 

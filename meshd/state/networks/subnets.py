@@ -26,7 +26,7 @@ from meshd.state.networks.prefixes import Prefixes, meeting
 POOL_MAX_BITS = 24  # largest index space: a /8
 EXCLUDE_MAX = 256  # --exclude addresses of one network
 
-OTHER_GATEWAY = "choose an address between the first and the last of the subnet, or leave --gateway out"
+OTHER_GATEWAY = "choose an address between the subnet's first and last addresses, or omit --gateway"
 
 
 class AddressSettings(msgspec.Struct, frozen=True):
@@ -64,12 +64,12 @@ def parse_subnets(texts: Sequence[str], what: str = "subnet") -> list[Prefix]:
     """
     if len(texts) > SUBNETS_MAX:
         raise BadRequest(
-            f"{len(texts)} subnets; a network has at most {SUBNETS_MAX}", "make a second network"
+            f"{len(texts)} subnets were given; a network has at most {SUBNETS_MAX}", "create a second network"
         )
     prefixes = sorted((_subnet(text, what) for text in texts), key=lambda prefix: prefix.version)
     for first, second in itertools.combinations(prefixes, 2):
         if first.version == second.version and first.overlaps(second):
-            raise BadRequest(f"{what} {first} overlaps {what} {second}", "give subnets that share no address")
+            raise BadRequest(f"{what} {first} overlaps {what} {second}", "use subnets that do not overlap")
     return prefixes
 
 
@@ -82,18 +82,22 @@ def _subnet(text: str, what: str) -> Prefix:
             f"use a /{prefix.max_prefixlen - 2} or a larger one",
         )
     if prefix.version == 4 and bits > POOL_MAX_BITS:
-        raise BadRequest(f"subnet {prefix} is too large: at most a /{32 - POOL_MAX_BITS}", "use a part of it")
+        raise BadRequest(
+            f"subnet {prefix} is too large: at most a /{32 - POOL_MAX_BITS}", "use a smaller subnet"
+        )
     for forbidden, what in UNUSABLE:
         if forbidden.version == prefix.version and forbidden.overlaps(prefix):
             raise BadRequest(
                 f"subnet {prefix} cannot be used: {forbidden} is {what}",
-                "choose another, or leave --subnet out",
+                "choose another subnet, or omit --subnet",
             )
     return prefix
 
 
 def check_free(
-    prefixes: Sequence[Prefix], taken: Sequence[Prefixes], hint: str = "choose another, or leave --subnet out"
+    prefixes: Sequence[Prefix],
+    taken: Sequence[Prefixes],
+    hint: str = "choose another subnet, or omit --subnet",
 ) -> None:
     """Raise Conflict, with ``hint``, if a subnet overlaps a network or a route."""
     for prefix in prefixes:
@@ -123,8 +127,8 @@ def lay_out(
         layout = Layout.build(network_id, planned)
     if not any(space.usable(*space.auto) for space in layout.spaces):
         raise BadRequest(
-            f"no address is left to give out in {', '.join(planned.ip_range) or layout.text}",
-            "exclude less or use a larger range",
+            f"no address is left to allocate in {', '.join(planned.ip_range) or layout.text}",
+            "exclude fewer addresses, or use a larger range",
         )
     return planned
 
@@ -135,9 +139,9 @@ def _check_vips(network: Network, gateways: Mapping[Prefix, Ip]) -> None:
         address, prefix = _address(str(ip), list(gateways), "virtual address")
         if address == gateways[prefix]:
             raise BadRequest(
-                f"virtual address {address} is the gateway, which is every host's", "name another"
+                f"virtual address {address} is the gateway address, which every host uses", "name another"
             )
-        ends = {prefix.network_address: "own"}
+        ends = {prefix.network_address: "network"}
         if prefix.version == 4:
             ends[prefix.broadcast_address] = "broadcast"
         if address in ends:
@@ -155,8 +159,9 @@ def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
     four, six = ([prefix for prefix in prefixes if prefix.version == version] for version in (4, 6))
     if four and len(six) > len(four):
         raise BadRequest(
-            f"{len(six)} IPv6 subnets for {len(four)} IPv4 ones: an endpoint has an address of each family",
-            "give as many IPv4 subnets, or fewer IPv6 ones",
+            f"{len(six)} IPv6 subnets for {len(four)} IPv4 subnets: each endpoint has one address of each "
+            "IP family",
+            "specify as many IPv4 subnets as IPv6 subnets, or fewer IPv6 subnets",
         )
     placed: list[PlacedSubnet] = []
     end = 0
@@ -172,7 +177,7 @@ def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
             if last.end < end:
                 bits = (end - last.start - 1).bit_length()
                 raise BadRequest(
-                    f"subnet {last.prefix} holds fewer addresses than "
+                    f"subnet {last.prefix} has fewer addresses than "
                     f"{_told(four[len(six) - 1 :], number, first)}",
                     f"use a /{128 - bits} or a larger one, such as a /64",
                 )
@@ -191,14 +196,17 @@ def _address(text: str, prefixes: Sequence[Prefix], what: str) -> tuple[Ip, Pref
     if inside is None:
         raise BadRequest(
             f"{what} {address} is outside the subnets ({', '.join(map(str, prefixes))})",
-            "it must lie in one of them; --subnet sets them",
+            "it must be inside one of the subnets, which are set with --subnet",
         )
     return address, inside
 
 
 def _excluded(prefixes: Sequence[Prefix], texts: Sequence[str]) -> list[Ip]:
     if len(texts) > EXCLUDE_MAX:
-        raise BadRequest(f"{len(texts)} excluded addresses; at most {EXCLUDE_MAX}", "give --ip-range instead")
+        raise BadRequest(
+            f"{len(texts)} excluded addresses were given; the limit is {EXCLUDE_MAX}",
+            "use --ip-range instead",
+        )
     return list(dict.fromkeys(_address(text, prefixes, "excluded address")[0] for text in texts))
 
 
@@ -211,14 +219,18 @@ def choose_gateways(
         address, prefix = _address(text, prefixes, "gateway")
         if prefix in chosen:
             raise BadRequest(
-                f"two gateways for subnet {prefix} ({chosen[prefix]}, {address})", "give one for each subnet"
+                f"two gateways for subnet {prefix} ({chosen[prefix]}, {address})",
+                "specify one gateway per subnet",
             )
         if address == prefix.network_address:
-            raise BadRequest(f"gateway {address} is the own address of subnet {prefix}", OTHER_GATEWAY)
+            raise BadRequest(f"gateway {address} is the network address of subnet {prefix}", OTHER_GATEWAY)
         if prefix.version == 4 and address == prefix.broadcast_address:
             raise BadRequest(f"gateway {address} is the broadcast address of subnet {prefix}", OTHER_GATEWAY)
         if address in excluded:
-            raise BadRequest(f"gateway {address} is also excluded", "the gateway is never given out anyway")
+            raise BadRequest(
+                f"gateway {address} is also excluded",
+                "the gateway is never assigned to an endpoint, so it does not need to be excluded",
+            )
         chosen[prefix] = address
     barred = set(excluded)
     for prefix in prefixes:
@@ -241,12 +253,12 @@ def _ranges(prefixes: Sequence[Prefix], texts: Sequence[str]) -> tuple[str, ...]
         if subnet is None:
             raise BadRequest(
                 f"ip-range {inner} is outside the subnets ({', '.join(map(str, prefixes))})",
-                "it must lie in one of them; --subnet sets them",
+                "it must be inside one of the subnets, which are set with --subnet",
             )
         if subnet in seen:
             raise BadRequest(
-                f"two ip-ranges in subnet {subnet} ({seen[subnet]}, {inner}); one is supported",
-                "give one for each subnet, and --exclude for single addresses",
+                f"two ip-ranges in subnet {subnet} ({seen[subnet]}, {inner}); only one is supported",
+                "specify one range per subnet, and use --exclude for single addresses",
             )
         seen[subnet] = inner
     return tuple(str(inner) for inner in seen.values())

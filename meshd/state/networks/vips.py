@@ -31,7 +31,7 @@ def parse(text: str) -> tuple[Ip, ...]:
     for part in text.split(","):
         try:
             if "%" in part:
-                raise ValueError("a scope means nothing here")
+                raise ValueError("a scope is not allowed here")
             prefix = ipaddress.ip_network(part.strip())
         except ValueError:
             raise BadRequest(

@@ -82,7 +82,7 @@ def test_without_a_default_route_and_with_several_cards_the_operator_has_to_say(
     with pytest.raises(ConfigError) as told:
         underlay(host)
     assert told.value.what == (
-        "gossip.bind: this host has no default route to choose an address by; it has "
+        "gossip.bind: cannot choose an address because this host has no default route; it has "
         "192.0.2.10 (eth0), 198.51.100.10 (eth1), 2001:db8::10 (eth1)"
     )
 
@@ -134,7 +134,7 @@ def test_no_better_route_moves_a_host_that_has_its_address(host):
 def test_a_lost_address_is_replaced_by_another_of_its_card_alone(host):
     route(host, "default", "via", "198.51.100.1")
     host.run("ip", "addr", "del", "192.0.2.10/24", "dev", "eth0")
-    with pytest.raises(ConfigError, match="eth0 has no IPv4 address any more"):
+    with pytest.raises(ConfigError, match="eth0 no longer has an IPv4 address"):
         underlay(host, seeds=["203.0.113.1"], before="192.0.2.10", card="eth0")
     host.run("ip", "addr", "add", "192.0.2.33/24", "dev", "eth0")
     assert underlay(host, seeds=["203.0.113.1"], before="192.0.2.10", card="eth0").address == "192.0.2.33"
@@ -164,7 +164,7 @@ def test_a_named_card_has_the_address_whatever_it_is(host):
 
 @pytest.mark.parametrize("bind", ["eth7", "far0", "lo"])
 def test_a_named_card_without_address_is_an_error_that_names_it(host, bind):
-    with pytest.raises(ConfigError, match=f"no interface {bind} of this host has any address"):
+    with pytest.raises(ConfigError, match=f"this host has no interface {bind} with an address"):
         underlay(host, bind)
 
 
@@ -191,7 +191,7 @@ def test_v4_goes_before_v6(host):
 def test_a_family_that_was_asked_for_is_never_left_for_the_other(host):
     route(host, "default", "via", "2001:db8::1")
     assert underlay(host).address == "2001:db8::10"
-    with pytest.raises(ConfigError, match="no default route to choose"):
+    with pytest.raises(ConfigError, match="this host has no default route"):
         underlay(host, family=4)
     route(host, "default", "via", "192.0.2.1")
     assert underlay(host, family=4).address == "192.0.2.10"

@@ -265,7 +265,7 @@ def test_a_stopped_daemon_leaves_nothing_unconfirmed_behind(lab3: Lab, host: Hos
     if NETIF.is_dir():
         refused = host.meshctl("bridge", "port", "add", "br0", "eth0").stderr.splitlines()
         assert refused[0].startswith(
-            "error: systemd-networkd (/etc/systemd/network/lan.network) looks after eth0"
+            "error: systemd-networkd (/etc/systemd/network/lan.network) manages eth0"
         )
         assert refused[-1] == "hint: networkctl reload"
         host.stop()
@@ -420,19 +420,19 @@ BAD = [
     ),
     (("bridge", "port", "add", "br0", "lo"), "it is the loopback device"),
     (("bridge", "port", "add", "br0", "down0"), "it is down"),
-    (("bridge", "port", "add", "br0", "taken0"), "it is a port of bridge br7 already"),
+    (("bridge", "port", "add", "br0", "taken0"), "it is already a port of bridge br7"),
     (("bridge", "port", "add", "br0", "parent0"), "it is the parent of macvlan mv0"),
     (("bridge", "port", "add", "br0", "br7"), "it is a bridge itself"),
-    (("bridge", "port", "add", "br0", "br0"), "it is a device of meshd's own"),
-    (("bridge", "port", "add", "br0", "tun0"), "it is no Ethernet device"),
+    (("bridge", "port", "add", "br0", "br0"), "it is one of meshd's own devices"),
+    (("bridge", "port", "add", "br0", "tun0"), "it is not an Ethernet device"),
     (("bridge", "port", "add", "br7", "eth0"), "br7 exists on this host: a bridge that is not meshd's"),
     (("bridge", "port", "add", "nosuch", "eth0"), "no bridge 'nosuch'"),
     (("bridge", "port", "rm", "br7", "taken0"), "br7 exists on this host: a bridge that is not meshd's"),
     (("bridge", "confirm"), "no bridge port waits for confirmation"),
     (("bridge", "create", "br7"), "br7 exists on this host: a bridge that is not meshd's"),
     (("bridge", "create", "eth0"), "eth0 exists on this host"),
-    (("bridge", "create", "mo01234567"), "named as meshd names its own devices"),
-    (("bridge", "create", "default"), "cannot be an interface's name"),
+    (("bridge", "create", "mo01234567"), "meshd reserves for its own devices"),
+    (("bridge", "create", "default"), "is not a valid interface name"),
     (("bridge", "rm", "br7"), "br7 exists on this host: a bridge that is not meshd's"),
 ]
 

@@ -55,10 +55,14 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
     shim = f"ms{first.devices}"
     assert ping(first.ns, GATEWAY).lost == 0
     card(False)
-    wait_for("the endpoint is stale", 25, lambda: gone(host, CARD, "went away", "attach it again")(first))
+    wait_for(
+        "the endpoint is stale",
+        25,
+        lambda: gone(host, CARD, "disappeared", "attach the container again")(first),
+    )
     assert "eth0" not in wires.ip("-n", first.ns, "link")
     said = host.meshctl("diff").stdout
-    assert f"its parent {CARD} went away, and took the device in the container along" in said
+    assert f"its parent {CARD} disappeared; the container's interface was deleted with it" in said
     assert f"its parent {CARD} is not on this host; made again once it is back" in said
     wait_for(
         "status says so", 25, lambda: any(f"its parent {CARD}" in line for line in host.status()["health"])
@@ -73,7 +77,7 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
     wait_for("a restarted daemon knows it too", 25, lambda: gone(host, CARD)(first))
     card(True)
     wait_for("the host's own device is back", 25, lambda: shim in links(host))
-    wait_for("the reason is another", 25, lambda: gone(host, "and came back")(first))
+    wait_for("the reason is another", 25, lambda: gone(host, "and has reappeared")(first))
     again = host.json("attach", yard, "--netns", first.path, "--name", first.name)
     assert [again[key] for key in ("id", "ips", "mac")] == [
         first.endpoint[key] for key in ("id", "ips", "mac")

@@ -195,4 +195,6 @@ def test_a_vpn_with_a_better_default_route_moves_no_host(lab: Lab) -> None:
 
 def cut_off(host: Host) -> bool:
     """Whether a host says that its interface has no address."""
-    return any("peers cannot reach this host: eth0 has no IPv4" in line for line in host.status()["health"])
+    return any(
+        "peers cannot reach this host: eth0 no longer has an IPv4" in line for line in host.status()["health"]
+    )

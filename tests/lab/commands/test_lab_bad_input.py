@@ -21,7 +21,7 @@ FAILED, USAGE, UNREACHABLE = 1, 2, 3
 NOBODY = 65534
 
 REFUSED: dict[str, tuple[str, int, str]] = {
-    "a network's name that is taken": ("network create taken --internal", FAILED, "network taken exists.*internal is no, not yes.*"),
+    "a network's name that is taken": ("network create taken --internal", FAILED, "network taken already exists.*internal is no, not yes.*"),
     "a name that always exists": ("network create host", FAILED, "network name host is reserved: it always exists"),
     "a subnet that overlaps another network's": (
         "network create new --subnet 10.66.0.128/25", FAILED,
@@ -66,7 +66,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "forgetting a host that does not exist": ("forget nowhere --fenced", FAILED, "no host 'nowhere'"),
     "an address outside the subnet": (
         "attach taken --netns {ns} --ip 10.99.0.1", FAILED,
-        r"10\.99\.0\.1 is in no subnet of network taken \(10\.66\.0\.0/24\)",
+        r"10\.99\.0\.1 is not in any subnet of network taken \(10\.66\.0\.0/24\)",
     ),
     "the gateway's address": ("attach taken --netns {ns} --ip 10.66.0.1", FAILED, r"10\.66\.0\.1 .*gateway.*"),
     "an address that is no address": ("attach taken --netns {ns} --ip 10.66.0.300", USAGE, r".*10\.66\.0\.300.*"),
@@ -241,8 +241,7 @@ def test_a_state_dir_that_another_daemon_uses(lab3: Lab, tmp_path: Path) -> None
     status, said = foreground(host, config(tmp_path, host, port=7999))
     assert status == FAILED
     assert (
-        said[0]
-        == f"error: {tmp_path / 'state'}: another meshd runs on this state_dir; this one changed nothing"
+        said[0] == f"error: {tmp_path / 'state'}: another meshd is using this state_dir; nothing was changed"
     )
 
 

@@ -38,13 +38,13 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "a parent that does not exist": (f"attach on-nix {AT}", FAILED, "parent nix0 of network on-nix does not exist on this host"),
     "a VLAN of a parent that does not exist": (
         f"attach on-vlan {AT}", FAILED,
-        "parent nix0.10 of network on-vlan does not exist on this host, and cannot be made: nix0 does not exist on this host",
+        "parent nix0.10 of network on-vlan does not exist on this host and cannot be created: nix0 does not exist on this host",
     ),
     "a parent that is a bridge's port": (f"attach on-port {AT}", FAILED, "parent w0 of network on-port is a port of bridge wbr"),
     "a parent that is down": (f"attach on-down {AT}", FAILED, "parent w2 of network on-down is down"),
     "a parent on another LAN": (
         f"attach on-else {AT}", FAILED,
-        r"parent w4 of network on-else is on another LAN than 10\.65\.0\.0/24: it has 10\.60\.0\.1/24",
+        r"parent w4 of network on-else is on a different LAN from 10\.65\.0\.0/24: it has 10\.60\.0\.1/24",
     ),
     "a parent whose MTU is less": (
         f"attach on-wide {AT}", FAILED, "parent w4 of network on-wide has an MTU of 1500 bytes, less than the network's 9000",
@@ -54,7 +54,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     ),
     "a second endpoint in mode passthru": (
         f"attach on-alone {AT}", FAILED,
-        "parent w5 of network on-alone carries an endpoint in mode passthru already, and takes one only",
+        "parent w5 of network on-alone already has an endpoint in mode passthru, which allows only one",
     ),
     "a MAC of its own in mode passthru": (
         f"attach on-alone {AT} --mac 02:00:00:00:00:07", FAILED,
@@ -63,9 +63,9 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "two modes on one parent": (
         f"{CREATE} --parent w4 --mode vepa", FAILED, "parent w4 is used in macvlan mode bridge by network on-(else|wide)",
     ),
-    "the loopback as parent": (f"{CREATE} --parent lo", FAILED, "parent lo is the loopback device, which is on no LAN"),
+    "the loopback as parent": (f"{CREATE} --parent lo", FAILED, "parent lo is the loopback device, which is not connected to a LAN"),
     "a parent's name that is too long": (
-        f"{CREATE} --parent abcdefghijklmnop", FAILED, "parent 'abcdefghijklmnop' cannot be an interface's name",
+        f"{CREATE} --parent abcdefghijklmnop", FAILED, "parent 'abcdefghijklmnop' is not a valid interface name",
     ),
     "a mode that does not exist": (f"{CREATE} --mode l2", FAILED, "macvlan has no mode 'l2'"),
     "a parent for an overlay": ("network create new --parent eth0", FAILED, "an overlay network has no parent"),
@@ -78,7 +78,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     ),
     "nothing left to give out": (
         f"{CREATE} --gateway 10.70.0.1 --ip-range 10.70.0.2/32 --exclude 10.70.0.2", FAILED,
-        r"no address is left to give out in 10\.70\.0\.2/32",
+        r"no address is left to allocate in 10\.70\.0\.2/32",
     ),
     "a network's name that is too long": (f"network create {'a' * 64} -d bridge", FAILED, "network name 'a+' is not allowed"),
     "an endpoint's name that is too long": (f"attach red {AT} --name {'a' * 64}", FAILED, "name: not 1 to 63 of .*"),

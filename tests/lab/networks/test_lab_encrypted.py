@@ -70,7 +70,7 @@ def test_a_host_without_wireguard_is_refused_by_name(lab: Lab, pair: list[Attach
     ):
         done = third.meshctl(*command)
         assert done.returncode == 1
-        assert "host host3 cannot be on encrypted network" in done.stderr
+        assert "host host3 cannot join encrypted network" in done.stderr
         assert "hint: " in done.stderr
 
 

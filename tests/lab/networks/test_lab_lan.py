@@ -128,8 +128,8 @@ def test_each_wrong_parent_is_one_clear_line_with_nothing_half_made(
     cases = {
         ("10.61.0.0/24", "--parent", "nix0"): "does not exist on this host",
         ("10.63.0.0/24", "--parent", "w0"): "is a port of bridge wbr",
-        ("10.65.0.0/24", "--parent", "eth0"): "is on another LAN than 10.65.0.0/24: it has 192.0.2.1/24",
-        ("10.66.0.0/24", "--parent", "nix0.10"): "cannot be made: nix0 does not exist on this host",
+        ("10.65.0.0/24", "--parent", "eth0"): "is on a different LAN from 10.65.0.0/24: it has 192.0.2.1/24",
+        ("10.66.0.0/24", "--parent", "nix0.10"): "cannot be created: nix0 does not exist on this host",
     }
     before = links(host)
     try:

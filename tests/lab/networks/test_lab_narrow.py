@@ -85,7 +85,7 @@ def test_ipv6_is_refused_where_it_does_not_fit_with_the_reason_and_what_works(na
     done = host.meshctl("network", "create", "six", "--ipv6")
     assert done.returncode == 1
     assert f"mtu {room} is too small: IPv6 (RFC 8200) needs 1280, but host" in done.stderr
-    assert "make the network without IPv6" in done.stderr
+    assert "create the network without IPv6" in done.stderr
     done = host.meshctl(
         "network", "update", "blue", "--add-subnet", "10.9.0.0/24", "--add-subnet", "fd09::/64"
     )

@@ -99,7 +99,7 @@ def test_where_a_host_cannot_have_a_device_it_is_refused_and_the_limitation_is_t
     lan = ("-d", "macvlan", "--subnet", "10.62.0.0/24", "--host-access")
     for mode in ("private", "passthru"):
         told = refused(host, "network", "create", "no", *lan, "--mode", mode)
-        assert "except on ipvlan and in macvlan modes bridge and vepa" in told
+        assert "except with ipvlan and the macvlan modes bridge and vepa" in told
     done = host.meshctl(
         "network",
         "create",

@@ -139,7 +139,7 @@ async def test_of_a_range_without_indices_sixteen_addresses_are_tried_that_are_n
 
 async def test_the_second_address_is_checked_like_the_first():
     (one,) = blue(1, V4, V6)
-    with pytest.raises(BadRequest, match="fd00:1::1 of network blue cannot be given"):
+    with pytest.raises(BadRequest, match="fd00:1::1 of network blue cannot be assigned"):
         await allot(recipient(one), packed("10.1.0.9", "fd00:1::1"))
 
 

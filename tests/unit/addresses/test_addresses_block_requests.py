@@ -80,7 +80,7 @@ async def test_silence_and_refusal_name_the_host_and_write_nothing(hosts, autoju
     answering(two, refusal="no disk")
     with pytest.raises(Conflict, match="host1, which adds this network's subnets, refuses: no disk"):
         await two.asks.subnet(one.me, NET, ["10.2.0.0/24"], [])
-    with pytest.raises(Unavailable, match="host1 does not hand addresses on: no disk"):
+    with pytest.raises(Unavailable, match="host1 refuses to transfer addresses: no disk"):
         await two.asks.block(one.me, NET, 4)
     assert two.disk.batches == []
 
@@ -89,7 +89,7 @@ async def test_a_refusal_is_cut_to_what_a_message_holds(hosts):
     one, two, *_ = hosts
     one.alarms.suspend_allocation("x" * 300)
     answer = await answer_for(one, two.me, BlockAsk(7, NET, 4, exact=False, start=0))
-    assert answer == BlockAnswer(7, (), "host1 gives nothing: ".ljust(200, "x"))
+    assert answer == BlockAnswer(7, (), "host1 has stopped allocating addresses: ".ljust(200, "x"))
 
 
 @pytest.mark.parametrize("size", [1, 2])
@@ -219,7 +219,7 @@ async def test_who_waits_has_confirmers_asked_at_once_and_goes_on_with_their_wor
         assert await at_once(taker.part(Confirmations).settled(taker, [taker.key]), speak()) == [None, set()]
         await wait_all_tasks_blocked()
     assert trio.current_time() == 1
-    assert [line["event"] for line in logged] == ["confirmed grants not written down"] * disk_full
+    assert [line["event"] for line in logged] == ["could not save the confirmed grants"] * disk_full
 
 
 @pytest.mark.parametrize(("down", "waited"), [(1, 2), (2, 0)])

@@ -80,8 +80,8 @@ async def test_space_whose_confirmer_is_away_is_not_used_and_the_confirmer_is_na
     with pytest.raises(Unavailable) as caught:
         await attach(taker, ask(ips=("10.1.0.5",)))
     assert caught.value.what == (
-        f"10.1.0.5 of network blue was handed on to this host and may not be used yet: {successors[0].name}, to whom it may "
-        "come back, must have that on disk first while a member runs an earlier version of meshd"
+        f"10.1.0.5 of network blue was transferred to this host but cannot be used yet: {successors[0].name}, which may "
+        "inherit it, must first store the grant on disk, because a member runs an earlier version of meshd"
     )
     assert caught.value.hint.startswith(f"bring {successors[0].name} back")
     assert not taker.endpoints
@@ -96,7 +96,7 @@ async def test_a_host_whose_only_space_is_not_confirmed_says_so():
     taker = next(host for host in world.hosts[1:] if host not in successors)
     taker.grants.confirmed.clear()
     world.down.add(successors[1].me)
-    with pytest.raises(Unavailable, match=f"may not be used yet: {successors[1].name}"):
+    with pytest.raises(Unavailable, match=f"cannot be used yet: {successors[1].name}"):
         await attach(taker, ask())
 
 
@@ -338,11 +338,11 @@ async def test_a_host_that_learns_while_it_waits_that_its_state_was_lost_gives_n
     answer = await answer_for(
         giver, successors[0].me, BlockAsk(1, network.id, 4, exact=False, start=block.start)
     )
-    assert answer.refusal.endswith("gives nothing: state lost")
+    assert answer.refusal.endswith("has stopped allocating addresses: state lost")
     assert giver.grants.owned(network.id, giver.me) == before
     giver.alarms.resume_allocation()
     giver.grants.confirmed.clear()
-    with pytest.raises(Unavailable, match="no address can be given: state lost"):
+    with pytest.raises(Unavailable, match="no address can be allocated: state lost"):
         await attach(giver, ask())
 
 

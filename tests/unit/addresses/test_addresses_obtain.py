@@ -116,7 +116,7 @@ async def test_of_two_hosts_that_ask_for_one_address_at_the_same_moment_one_gets
 
 async def test_an_index_outside_the_network_is_not_reserved():
     (one,) = blue(1)
-    with pytest.raises(ValueError, match="no index of this network"):
+    with pytest.raises(ValueError, match="not in this network"):
         await reserve(recipient(one), 256)
 
 
@@ -125,7 +125,7 @@ async def test_a_network_is_not_called_full_while_a_host_that_is_away_has_addres
     give(two, 256, 256)
     use(one, *range(2, 255))
     one.world.down.add(two.me)
-    with pytest.raises(Unavailable, match="in reach: host2 holds 253"):
+    with pytest.raises(Unavailable, match="is reachable: host2 has 253"):
         await reserve(recipient(one))
     assert (asked(one), unreachable(one, NET)) == ([], {two.me})
     one.world.down.clear()
@@ -178,7 +178,7 @@ async def test_a_host_that_can_have_nothing_confirmed_takes_one_block_and_no_mor
     _, two, three = blue(3, successors=1)
     give(two, 8, 1)
     two.world.down.add(three.me)
-    with pytest.raises(Unavailable, match="may not be used yet: host3"):
+    with pytest.raises(Unavailable, match="cannot be used yet: host3"):
         await reserve(recipient(two))
     assert asked(two) == ["host1"]
 
@@ -193,7 +193,7 @@ async def test_three_missing_confirmers_are_named(hosts, named):
     one.asks.confirmed = confirmed
     with pytest.raises(Unavailable) as caught:
         await wait(one, Unconfirmed("space", []))
-    assert f"yet: {named}, to whom" in caught.value.what
+    assert f"yet: {named}, which may inherit" in caught.value.what
     assert caught.value.hint.endswith("meshctl forget host1 --fenced")
 
 
@@ -205,7 +205,7 @@ async def test_an_owner_that_answers_without_the_address_is_asked_once():
         return []
 
     two.asks.block = block
-    with pytest.raises(Unavailable, match="in a block of host1, which did not hand it on"):
+    with pytest.raises(Unavailable, match="in a block owned by host1, which did not transfer it"):
         await reserve(recipient(two), 9)
     assert asked(two) == ["host1"]
 
@@ -249,12 +249,12 @@ async def test_a_range_that_is_used_up_or_outside_the_networks_own_gives_nothing
     use(one, 16, 17)
     with pytest.raises(Unavailable, match=f"no free address in {within}") as caught:
         await reserve_within(recipient(one), ip_network(within))
-    assert caught.value.hint == "give a larger --ip-range"
+    assert caught.value.hint == "use a larger --ip-range"
 
 
 async def test_a_range_without_indices_is_refused():
     (one,) = blue(1, V4, V6)
-    with pytest.raises(BadRequest, match="no address in fd00:1::1:0/126 is given out"):
+    with pytest.raises(BadRequest, match="no address in fd00:1::1:0/126 is allocated automatically"):
         await reserve_within(recipient(one), ip_network("fd00:1::1:0/126"))
 
 
@@ -268,7 +268,7 @@ async def test_confirmers_are_not_waited_for_again_after_an_owner_gave_nothing(a
 
     one.alarms.suspend_allocation("state lost")
     two.asks.confirmed = confirmed
-    with pytest.raises(Unavailable, match="may not be used yet: host3"):
+    with pytest.raises(Unavailable, match="cannot be used yet: host3"):
         await reserve(recipient(two))
     assert trio.current_time() == 2
 

@@ -109,7 +109,7 @@ async def test_what_is_reserved_for_one_family_is_free_in_the_other():
     assert ips(await run(host, "fd00:1::7"))[1] == "fd00:1::7"
     assert ips(await run(host, "fd00:1::ff"))[1] == "fd00:1::ff"
     for refused in ("fd00:1::10", "10.1.0.7", "10.1.0.255", "10.1.0.0", "fd00:1::", "10.1.0.1"):
-        with pytest.raises(BadRequest, match="cannot be given to an endpoint"):
+        with pytest.raises(BadRequest, match="cannot be assigned to an endpoint"):
             await run(host, refused)
 
 
@@ -175,7 +175,7 @@ async def test_a_host_uses_what_it_took_apart_itself_and_others_once_all_success
     assert ips(await run(other, "fd00:1::20")) == ["10.1.0.32", "fd00:1::20"]
     world.down.add(successors[0])
     assert ips(await run(world.hosts[0], "10.1.0.10", "fd00:1::10")) == ["10.1.0.10", "fd00:1::10"]
-    with pytest.raises(Unavailable, match=f"{other.host_name(successors[0])}, to whom it may come back"):
+    with pytest.raises(Unavailable, match=f"{other.host_name(successors[0])}, which may inherit it"):
         await run(other, "10.1.0.16")
     world.down.clear()
     world.heal()
@@ -223,7 +223,7 @@ class Asks(InstantAsks):
         if getattr(host, "earlier", False):
             if network not in host.networks:
                 raise Unavailable(
-                    f"host {host.name} does not hand addresses on: the network is not known here"
+                    f"host {host.name} refuses to transfer addresses: the network is not known here"
                 )
             real, space.split.split_for = space.split.split_for, _nothing
             try:

@@ -113,8 +113,8 @@ async def test_what_is_asked_for_is_handed_on_and_written_down(size, exact, star
     ("network", "size", "exact", "start", "why"),
     [
         (b"?" * 16, 1, True, 9, "the network is not known here"),
-        (NET, 1, False, 512, "no subnet that is known here"),
-        (NET, 3, True, 254, "no subnet that is known here"),
+        (NET, 1, False, 512, "no subnet known to this host"),
+        (NET, 3, True, 254, "no subnet known to this host"),
         (NET, 2, True, 8, "10.1.0.9 of network blue is in use"),
     ],
 )
@@ -147,7 +147,7 @@ async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_i
     body = Endpoint(NET, two.me, "web", 9, ips, bytes(6), "eth0", apart=(9,))
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     ask = BlockAsk(1, singles_of(NET), 1, exact=True, start=place_of(*ips))
-    with pytest.raises(Unavailable, match="not this host's"):
+    with pytest.raises(Unavailable, match="it is not the owner"):
         await transfer(three, two.me, ask)
     assert three.disk.batches == [], "only the creator writes the first grant"
     with pytest.raises(Unavailable, match="the address of network blue is in use"):

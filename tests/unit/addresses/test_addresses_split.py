@@ -79,9 +79,11 @@ async def test_an_index_is_not_split_without_its_owner():
     await half_used(two)
     give(two, 8, 1)
     one.world.down.add(two.me)
-    with pytest.raises(Unavailable, match="fd00:1::9 of network blue are host host2's, which is not alive"):
+    with pytest.raises(
+        Unavailable, match="fd00:1::9 of network blue belong to host host2, which is not alive"
+    ):
         await take(recipient(one), SIX)
-    with pytest.raises(Unavailable, match="in a block of host2, which did not hand it on"):
+    with pytest.raises(Unavailable, match="in a block owned by host2, which did not transfer it"):
         await take(recipient(one), *packed("fd00:1::8"))
     assert asked(one) == []
 
@@ -99,7 +101,7 @@ async def test_an_address_is_not_used_where_the_owner_answers_and_has_not_split_
     one, two = blue(2, V4, V6)
     found = await half_used(two)
     two.usage.forget(found.id, two.now())
-    with pytest.raises(Unavailable, match="not to be had one by one"):
+    with pytest.raises(Unavailable, match="cannot be allocated separately"):
         await take(recipient(one), SIX)
 
 
@@ -159,7 +161,7 @@ async def test_a_split_by_another_host_is_used_once_the_successor_has_it_and_tol
     one, two, three = blue(3, V4, V6, successors=1)
     await take(recipient(two), FOUR)
     one.world.down.add(three.me)
-    with pytest.raises(Unavailable, match="can be had one by one and may not be used yet: host3"):
+    with pytest.raises(Unavailable, match="were split for separate allocation but cannot be used yet: host3"):
         await take(recipient(one), SIX)
     assert [await split_for(one, NET, 9)] == two.disk.batches[-1]
     one.usage.unreserve(b"e" * 16)
@@ -169,17 +171,17 @@ async def test_a_split_by_another_host_is_used_once_the_successor_has_it_and_tol
 
 async def test_no_single_address_is_given_before_the_creator_is_known():
     (one,) = blue(1, V4, V6, granted=False)
-    with pytest.raises(Unavailable, match="who made the network is not known") as caught:
+    with pytest.raises(Unavailable, match="which host created the network") as caught:
         await take(recipient(one), FAR)
-    assert caught.value.hint == "retry once this host has heard from the others"
-    with pytest.raises(Unavailable, match="who made the network is not known"):
+    assert caught.value.hint == "retry once this host has synced with the other hosts"
+    with pytest.raises(Unavailable, match="which host created the network"):
         await write_root(one, NET)
 
 
 async def test_a_creator_that_is_away_is_named_and_not_asked():
     one, two = blue(2, V4, V6)
     one.world.down.add(one.me)
-    with pytest.raises(Unavailable, match=r"host1, which made the network .* is not alive") as caught:
+    with pytest.raises(Unavailable, match=r"host1, which created the network .* is not alive") as caught:
         await take(recipient(two), FAR)
     assert caught.value.hint.endswith("meshctl forget host1 --fenced")
     assert asked(two) == []
@@ -190,12 +192,12 @@ async def test_the_host_that_refuses_a_single_address_is_the_one_to_upgrade():
     one.disk.full = True
     with pytest.raises(Unavailable) as caught:
         await take(recipient(three), FAR)
-    assert caught.value.hint.startswith("where host1 runs an earlier version")
+    assert caught.value.hint.startswith("if host1 runs an earlier version")
     one.disk.full = False
     await take(recipient(two), FAR)
     with pytest.raises(Unavailable) as caught:
         await take(recipient(three), FAR)
-    assert caught.value.hint.startswith("where host2 runs an earlier version")
+    assert caught.value.hint.startswith("if host2 runs an earlier version")
 
 
 @pytest.mark.parametrize("whole_first", [True, False])

@@ -455,7 +455,7 @@ async def test_reload_tells_what_changed_and_a_wrong_file_is_an_error_that_names
         (
             "/v1/endpoints",
             WEB | {"published": [f"{port}:80" for port in range(1, 16_386)]},
-            "published: 16385 ports of one endpoint are more than 16384; none was published",
+            "published: 16385 ports on one endpoint exceed the limit of 16384; none was published",
         ),
         (
             "/v1/endpoints",

@@ -190,7 +190,7 @@ async def test_bridges_and_ports_are_changed_one_at_a_time(site, autojump_clock,
     ("kind", "owner", "what", "whose"),
     [
         ("", None, "a network card", ""),
-        ("vlan", Owner("ifupdown", "/f"), "a vlan device", "; ifupdown (/f) looks after x0"),
+        ("vlan", Owner("ifupdown", "/f"), "a vlan device", "; ifupdown (/f) manages x0"),
         ("bridge", Owner("NetworkManager", "u", watches=True), "a bridge", ""),
     ],
 )

@@ -272,7 +272,7 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
     monkeypatch.setattr(
         managers, "owner", lambda card: Owner(program, "/etc/x") if card.name == "eth0" else None
     )
-    with pytest.raises(Conflict, match=f"{program}.* looks after eth0 and would undo") as caught:
+    with pytest.raises(Conflict, match=f"{program}.* manages eth0 and would undo") as caught:
         await site.add()
     assert caught.value.lines[-1] == PROGRAMS[program]
     assert (site.ports, site.kernel.moves) == ([], [])
@@ -281,7 +281,7 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
 async def test_a_bridge_that_a_manager_takes_for_its_own_is_refused(site, autojump_clock, monkeypatch):
     owner = Owner("systemd-networkd", "/etc/systemd/network/all.network")
     monkeypatch.setattr(managers, "owner", lambda card: owner if card.name == "br0" else None)
-    with pytest.raises(Conflict, match="looks after br0 too") as caught:
+    with pytest.raises(Conflict, match="manages br0 too") as caught:
         await site.add()
     assert "Unmanaged=yes" in caught.value.hint
     assert caught.value.lines == ["networkctl reload"]
@@ -293,8 +293,8 @@ async def test_ifupdown_is_warned_of(site, autojump_clock, monkeypatch):
     )
     site.kernel.on[2] = DeviceConfiguration(b"", 3, leased=("192.0.2.5",))
     added = await site.add()
-    assert "do not run ifdown eth0, nor restart networking" in added.warnings[0]
-    assert "its lease is renewed on eth0 and follows to br0" in added.warnings[0]
+    assert "do not run ifdown eth0 or restart networking" in added.warnings[0]
+    assert "the DHCP lease is renewed on eth0 and then moved to br0" in added.warnings[0]
     assert "a DHCP client looks after" not in " ".join(added.warnings)
 
 
@@ -365,9 +365,9 @@ async def test_what_does_not_move_in_one_step_does_not_move(site, autojump_clock
         ({"missing": True}, "does not exist"),
         ({"loopback": True}, "loopback"),
         ({"alias": "meshd:1:2"}, "meshd's own"),
-        ({"master": "bond0", "master_kind": "bond"}, "a port of bond bond0 already"),
-        ({"kind": "bridge"}, "bridges do not nest"),
-        ({"ethernet": False}, "no Ethernet"),
+        ({"master": "bond0", "master_kind": "bond"}, "already a port of bond bond0"),
+        ({"kind": "bridge"}, "bridges cannot be nested"),
+        ({"ethernet": False}, "not an Ethernet"),
         ({"wireless": True}, "wireless"),
         ({"up": False}, "is down"),
     ],
@@ -466,11 +466,15 @@ async def test_no_card_joins_a_bridge_whose_device_is_missing(site, autojump_clo
 @pytest.mark.parametrize(
     ("owner", "adds", "removes"),
     [
-        (Owner("NetworkManager", "u"), "nmcli connection add", "take eth0 out of lan0 where NetworkManager"),
+        (
+            Owner("NetworkManager", "u"),
+            "nmcli connection add",
+            "remove eth0 from lan0 in the configuration of NetworkManager",
+        ),
         (
             Owner("NetworkManager", "u", watches=True),
-            "ip link set eth0 master lan0",
-            "ip link set eth0 nomaster",
+            "add the port with: ip link set eth0 master lan0",
+            "remove the port with: ip link set eth0 nomaster",
         ),
     ],
 )

@@ -267,7 +267,7 @@ async def test_one_port_too_many_is_told_with_the_limit(host, runtime):
     ports = [{"hostPort": port, "containerPort": 80} for port in range(1, 16_386)]
     code, told = await runtime.code("ADD", {"runtimeConfig": {"portMappings": ports}})
     assert (code, mine(host)) == (7, [])
-    assert "16385 ports of one endpoint are more than 16384" in told
+    assert "16385 ports on one endpoint exceed the limit of 16384" in told
 
 
 @pytest.mark.parametrize(

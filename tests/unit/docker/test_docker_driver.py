@@ -86,7 +86,7 @@ async def test_only_root_and_the_daemons_own_user_may_call():
 
 
 # --- bad input ------------------------------------------------------------------------------------------------
-WITH_BODY = {path[1:]: method for path, method in METHODS.items() if method.form is not plugin.cnm.Nothing}
+WITH_BODY = {path[1:]: method for path, method in METHODS.items() if method.form is not plugin.cnm.Empty}
 
 
 @pytest.mark.parametrize("method", WITH_BODY)
@@ -184,16 +184,20 @@ async def test_the_pool_and_the_gateway_are_the_networks():
         ({"network": "host"}, {}, "host's own namespace"),
         ({"network": "blue", "driver": "overlay"}, {}, "option driver says nothing of network blue"),
         ({"network": "blue"}, {"pool": "172.18.0.0/16"}, "--ipam-opt network=blue"),
-        ({"network": "blue"}, {"gateway": "10.1.0.2/20"}, "give --gateway 10.1.0.1"),
-        ({"network": "blue"}, {"com.docker.network.internal": True}, "leave --internal out"),
-        ({"network": "blue"}, {"v6": ""}, "leave --ipv6 out"),
-        ({"colour": "red"}, {}, "option colour means nothing to meshd; known: network, driver, parent, mode"),
+        ({"network": "blue"}, {"gateway": "10.1.0.2/20"}, "use --gateway 10.1.0.1"),
+        ({"network": "blue"}, {"com.docker.network.internal": True}, "omit --internal"),
+        ({"network": "blue"}, {"v6": ""}, "omit --ipv6"),
+        ({"colour": "red"}, {}, "option colour is not a meshd option; known: network, driver, parent, mode"),
         ({"encrypted": "aes"}, {"pool": "10.9.0.0/24"}, "option encrypted cannot be 'aes'"),
         ({"driver": "nosuch"}, {"pool": "10.9.0.0/24"}, "unknown driver 'nosuch'; one of overlay"),
         ({"mode": "bridge"}, {"pool": "10.9.0.0/24"}, "an overlay network has no mode"),
         ({"driver": "macvlan", "mode": "l2"}, {"pool": "10.9.0.0/24"}, "macvlan has no mode 'l2'"),
-        ({"broadcast": "maybe"}, {"pool": "10.9.0.0/24"}, "option broadcast cannot be 'maybe'; yes or no"),
-        ({"mtu": "big"}, {"pool": "10.9.0.0/24"}, "option mtu cannot be 'big'; a whole number"),
+        (
+            {"broadcast": "maybe"},
+            {"pool": "10.9.0.0/24"},
+            "option broadcast cannot be 'maybe'; use yes or no",
+        ),
+        ({"mtu": "big"}, {"pool": "10.9.0.0/24"}, "option mtu cannot be 'big'; use a whole number"),
         ({"driver": "bridge"}, {}, "its driver is overlay, not bridge; choose another --subnet"),
         ({}, {"pool": "10.1.0.0/24"}, "overlaps network blue"),
         ({}, {"pool": "10.9.0.0"}, "host bits|prefix"),
@@ -439,7 +443,7 @@ async def test_names_that_docker_does_not_tell_may_be_given_as_options():
     "kw, words",
     [
         ({"colour": "red"}, "driver-opt colour means nothing to meshd; known: name, alias, allow"),
-        ({"allow": "all"}, "allow: 'all' is nothing to allow"),
+        ({"allow": "all"}, "allow: 'all' is not a valid value"),
         ({"name": "-x"}, "name: not 1 to 63 of"),
         ({"name": 7}, "--driver-opt"),
         ({"mac": "03:00:00:00:00:01"}, "not a unicast address"),

@@ -102,7 +102,7 @@ async def test_dockers_own_ipam_is_blamed_only_for_an_address_that_it_gave(space
 async def test_too_many_ports_are_refused_before_any_is_chosen(monkeypatch):
     monkeypatch.setattr("meshd.plan.publish.PUBLISHED_PORTS_MAX", 2)
     engine, anywhere = await site(), {"HostPort": 0, "HostPortEnd": 0}
-    assert "3 ports of one endpoint are more than 2" in (await engine.run(ports=[anywhere] * 3))["Err"]
+    assert "3 ports on one endpoint exceed the limit of 2" in (await engine.run(ports=[anywhere] * 3))["Err"]
     assert "Err" not in await engine.run(EP2, ports=[anywhere, {"HostPortEnd": 0}])
     named, drawn = sorted(
         int(text.split(":")[0]) for each in engine.cluster.endpoints.values() for text in each.published

@@ -166,12 +166,12 @@ async def test_what_an_endpoint_may_send_besides_its_own_is_this_host_s_record_a
         (ask(mac="02-00-00-00-00-01"), BadRequest, "mac: .* not of the form"),
         (ask(mac="02:00:00:00:00:01:02"), BadRequest, "mac: .* not of the form"),
         (ask(mac="2:0:0:0:0:1"), BadRequest, "mac: .* not of the form"),
-        (ask(ips=("10.9.0.1",)), BadRequest, "10.9.0.1 is in no subnet"),
+        (ask(ips=("10.9.0.1",)), BadRequest, "10.9.0.1 is not in any subnet"),
         (ask(ips=("banana",)), BadRequest, "banana"),
         (ask(ips=("10.1.0.1",)), BadRequest, "10.1.0.1 .* the gateway"),
         (ask(ips=("10.1.0.255",)), BadRequest, "broadcast"),
-        (ask(ips=("10.1.0.5", "10.1.0.6")), BadRequest, "are too many"),
-        (ask(allow=("everything",)), BadRequest, "allow: 'everything' is nothing to allow"),
+        (ask(ips=("10.1.0.5", "10.1.0.6")), BadRequest, "too many addresses"),
+        (ask(allow=("everything",)), BadRequest, "allow: 'everything' is not a valid value"),
     ],
 )
 async def test_what_cannot_be_is_refused_with_nothing_changed(request_, error, words):
@@ -366,7 +366,7 @@ async def test_without_anybody_to_ask_the_error_says_who_holds_the_free_addresse
     await made(one)
     world.heal()
     world.down.add(one.me)
-    with pytest.raises(Unavailable, match=r"in reach: host1 holds \d+"):
+    with pytest.raises(Unavailable, match=r"is reachable: host1 has \d+"):
         await attach(two, ask())
     assert two.asked == []
 
@@ -439,7 +439,7 @@ async def test_what_is_asked_for_beyond_the_subnet_is_refused(start, size):
     one, two = world.hosts
     network = await made(one)
     answer = await answer_for(one, two.me, BlockAsk(9, network.id, size, exact=True, start=start))
-    assert answer == BlockAnswer(9, (), "no subnet that is known here has these addresses")
+    assert answer == BlockAnswer(9, (), "no subnet known to this host contains these addresses")
 
 
 async def test_an_owner_answers_only_what_is_on_its_disk():

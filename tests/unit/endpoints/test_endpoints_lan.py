@@ -290,7 +290,7 @@ async def test_no_ipvlan_is_created_that_could_change_the_mode_of_another(autoju
     assert (await attach(cluster, ask())).created
 
 
-WHY = "its parent eth0 went away"
+WHY = "its parent eth0 disappeared"
 
 
 async def test_an_endpoint_that_lost_its_device_is_attached_again_with_what_it_had(autojump_clock):
@@ -364,7 +364,7 @@ async def test_records_follow_the_mac_and_addresses_of_an_ipvlans_parent(autojum
 
 async def test_a_parent_with_a_long_name_must_exist_where_the_network_is_created(autojump_clock):
     cluster, altname = lab(), "enP65p1s0f0np0v12"
-    with pytest.raises(BadRequest, match="cannot be an interface's name"):
+    with pytest.raises(BadRequest, match="is not a valid interface name"):
         await make(cluster, parent=altname)
     cluster.kernel.lan.devices[altname] = ETH
     await make(cluster, parent=altname)
@@ -375,7 +375,7 @@ async def test_a_passthru_endpoint_whose_container_is_gone_leaves_the_parent_to_
     cluster = lab()
     await make(cluster, mode="passthru")
     await attach(cluster, ask())
-    with pytest.raises(Conflict, match="takes one only"):
+    with pytest.raises(Conflict, match="allows only one"):
         await reclaim_and_retry(cluster, lambda: attach(cluster, ask(cookie=6)))
     cluster.kernel.links.clear()
     again = await reclaim_and_retry(cluster, lambda: attach(cluster, ask(cookie=6)))

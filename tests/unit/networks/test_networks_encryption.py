@@ -27,7 +27,7 @@ async def test_a_host_without_wireguard_takes_no_encrypted_network(pair):
     await encryption.check(one, RED)
     one.wireguard.kind = lambda name: ""
     await encryption.check(one, Network("blue", "overlay", ()))
-    with pytest.raises(Unavailable, match=r"host host1 cannot be on encrypted network red") as caught:
+    with pytest.raises(Unavailable, match=r"host host1 cannot join encrypted network red") as caught:
         await encryption.check(one, RED)
     assert "wireguard-go" in caught.value.hint
 

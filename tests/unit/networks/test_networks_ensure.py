@@ -39,7 +39,9 @@ async def test_only_a_network_that_was_just_made_may_have_a_twin_that_is_waited_
 async def test_another_network_of_that_name_is_refused_and_the_difference_named(autojump_clock):
     one, two = World(2).hosts
     await ensure_network(one, BLUE)
-    with pytest.raises(Conflict, match="network blue exists, and is another one: internal is no, not yes"):
+    with pytest.raises(
+        Conflict, match="network blue already exists with different settings: internal is no, not yes"
+    ):
         await ensure_network(two, NetworkRequest("blue", internal=True))
 
 
@@ -119,7 +121,7 @@ async def test_a_host_that_gives_no_address_still_has_its_default_bridge_and_mak
     (one,) = World(1).hosts
     one.alarms.suspend_allocation("its state was lost")
     assert (await ensure_default_bridge(one)).body.name == "bridge"
-    with pytest.raises(Unavailable, match="no network can be made: its state was lost"):
+    with pytest.raises(Unavailable, match="no network can be created: its state was lost"):
         await ensure_network(one, BLUE)
 
 

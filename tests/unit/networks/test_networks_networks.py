@@ -302,7 +302,8 @@ async def test_networks_in_each_others_way_are_an_alarm_until_one_is_gone():
     for host, said in ((one, True), (two, False)):
         ConflictWatch(host).check()
         assert (
-            "networks that no host can be on both of: blue and loc (10.1.0.0/25); " in str(dict(host.alarms))
+            "conflicting networks that cannot be used on the same host: blue and loc (10.1.0.0/25); "
+            in str(dict(host.alarms))
         ) == said
     await remove_network(one, "loc")
     assert mine.id not in one.networks
@@ -323,7 +324,7 @@ async def test_two_networks_that_two_halves_of_a_cluster_made_of_one_lan_are_an_
     for host in world.hosts:
         ConflictWatch(host).check()
         (said,) = host.alarms.values()
-        assert said.startswith("networks that give out the same addresses: ")
+        assert said.startswith("networks that allocate the same addresses: ")
         assert "red" in said
         assert "blue" in said
     await remove_network(one, "red")
@@ -341,7 +342,7 @@ async def test_two_networks_of_one_vni_are_both_named_where_a_host_is_to_be_on_b
     assert "by device vx0 of this host" in (await explain(two, network, refused)).what
     two.endpoints[b"e" * 16] = Endpoint(red, two.me, "web", 2, (), bytes(6), "eth0")
     error = await explain(two, network, refused)
-    assert "vni 77 is network blue's and network red's, which is on this host" in error.what
+    assert "vni 77 is used by both network blue and network red, which is already on this host" in error.what
 
 
 @pytest.mark.parametrize(
@@ -382,7 +383,7 @@ def test_a_network_that_this_version_cannot_read_is_found_only_for_its_endpoints
         networks.by_id(host, later.id)
     with pytest.raises(NotFound, match="no network 'blue'"):
         networks.resolve(host, "blue")
-    with pytest.raises(Conflict, match="abcd is the beginning of 2 network ids"):
+    with pytest.raises(Conflict, match="abcd is ambiguous: it is a prefix of 2 network ids"):
         networks.of_endpoints(host, "abcd")
 
 
@@ -399,7 +400,7 @@ def test_a_name_or_a_whole_id_is_found_without_a_walk_and_the_name_goes_first():
 def test_a_host_that_lost_its_state_takes_no_endpoints():
     (host,) = World().hosts
     host.alarms.suspend_allocation("state lost")
-    with pytest.raises(Unavailable, match="no address can be given: state lost"):
+    with pytest.raises(Unavailable, match="no address can be allocated: state lost"):
         networks.check_takes_endpoints(host, record("01", "red").body)
 
 

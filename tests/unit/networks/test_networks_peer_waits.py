@@ -40,7 +40,9 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     await leave.take_over(heir)
     assert leave.awaited(heir) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
-    with pytest.raises(Unavailable, match=r"host3 holds 3 and was forgotten; .* waits for host2") as caught:
+    with pytest.raises(
+        Unavailable, match=r"host3 has 3 free and was forgotten; .* waits for host2"
+    ) as caught:
         await attach(heir, ask(cookie=3))
     assert caught.value.hint.endswith("meshctl forget host2 --fenced")
 

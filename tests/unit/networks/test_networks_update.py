@@ -113,13 +113,13 @@ async def test_a_full_network_counts_all_its_subnets():
         (more("10.2.0.0/31"), BadRequest, "subnet 10.2.0.0/31 has no room for a gateway and an endpoint"),
         (more("127.0.0.0/24"), BadRequest, "subnet 127.0.0.0/24 cannot be used: 127.0.0.0/8 is loopback addresses"),
         (more("10.2.0.0/24", gateways=("10.3.0.1",)), BadRequest, "gateway 10.3.0.1 is outside the subnets (10.2.0.0/24)"),
-        (more("10.2.0.0/24", "10.3.0.0/24"), BadRequest, "2 subnets at once (10.2.0.0/24, 10.3.0.0/24)"),
+        (more("10.2.0.0/24", "10.3.0.0/24"), BadRequest, "cannot add 2 subnets at once (10.2.0.0/24, 10.3.0.0/24)"),
         (NetworkUpdate(), BadRequest, "nothing to change"),
-        (NetworkUpdate(gateways=("10.1.0.5",)), BadRequest, "a gateway without a subnet"),
+        (NetworkUpdate(gateways=("10.1.0.5",)), BadRequest, "a gateway was given without a subnet"),
         (
             more("10.1.0.0/24", gateways=("10.1.0.5",)),
             Conflict,
-            "network blue has subnet 10.1.0.0/24 already; its gateway is 10.1.0.1, not 10.1.0.5",
+            "network blue already has subnet 10.1.0.0/24; its gateway is 10.1.0.1, not 10.1.0.5",
         ),
         (NetworkUpdate(labels={"": "x"}), BadRequest, "label ''"),
     ],
@@ -208,7 +208,7 @@ async def test_a_network_whose_creator_and_successors_were_forgotten_gets_no_mor
     for host in {world.hosts[0].me, *successors}:
         left.take(forgotten(host, left.me))
     with pytest.raises(
-        Conflict, match="which made network blue, was forgotten, and so were its successors"
+        Conflict, match="which created network blue, was forgotten, and so were its successors"
     ) as caught:
         await update_network(left, "blue", more("10.2.0.0/24"))
     assert "another network" in caught.value.hint
@@ -246,9 +246,9 @@ async def test_a_stranger_a_removed_network_and_no_subnet_are_refused_by_the_cre
     one, two = world.hosts
     network = await made(world, "10.1.0.0/24")
     for asker, of, named, why in (
-        (b"?" * 16, network.id, ("10.2.0.0/24",), "only another member"),
+        (b"?" * 16, network.id, ("10.2.0.0/24",), "only be granted to another member"),
         (two.me, b"?" * 16, ("10.2.0.0/24",), "not known here"),
-        (two.me, network.id, (), "no subnet was named"),
+        (two.me, network.id, (), "no subnet was specified"),
     ):
         assert why in (await answer_for(one, asker, SubnetAsk(1, of, named))).refusal
 
@@ -510,7 +510,7 @@ async def test_a_network_that_is_removed_while_an_update_waits_is_not_changed(wa
 
 async def test_no_subnet_is_added_before_the_creator_is_known():
     (one,) = blue(1, granted=False)
-    with pytest.raises(Unavailable, match="who made network blue is not known here yet"):
+    with pytest.raises(Unavailable, match="does not know yet which host created network blue"):
         await update_network(one, "blue", more("10.2.0.0/24"))
 
 
@@ -518,7 +518,7 @@ async def test_no_subnet_is_added_before_the_creator_is_known():
 async def test_a_host_that_is_not_the_creator_adds_no_subnet_for_another(granted):
     one, two = blue(2, granted=granted)
     ask = SubnetAsk(1, NET, ("10.2.0.0/24",))
-    assert (await answer_for(two, one.me, ask)).refusal.startswith("only the host that made a network")
+    assert (await answer_for(two, one.me, ask)).refusal.startswith("only the host that created a network")
     await remove_network(one, "blue")
     assert (await answer_for(two, one.me, ask)).refusal == "the network is not known here, or was removed"
 

@@ -58,9 +58,7 @@ async def test_any_network_here_with_the_same_number_is_named(host, vni, rival):
     for id_ in host.networks:
         host.endpoints[id_] = Endpoint(id_, host.me, "web", 2, (), bytes(6), "eth0")
     green = replace(host.networks[NET], name="green", vni=vni)
-    assert (
-        f"and network {rival}'s" in (await explain(host, green, KernelError("mv", errno=errno.EEXIST))).what
-    )
+    assert f"and network {rival}," in (await explain(host, green, KernelError("mv", errno=errno.EEXIST))).what
 
 
 async def test_the_port_of_the_settings_counts(host):

@@ -252,10 +252,10 @@ def with_a_local_mac(world):
     ("spoil", "left_out", "word"),
     [
         (without_host, "db", "host unknown yet"),
-        (on_the_other_family, "db", "other family"),
-        (with_the_same_address, max("db", "twin", key=id_of), "another endpoint's"),
-        (with_a_local_address, "db", "another endpoint's"),
-        (with_a_local_mac, "db", "another endpoint's"),
+        (on_the_other_family, "db", "different IP family"),
+        (with_the_same_address, max("db", "twin", key=id_of), "same address or MAC"),
+        (with_a_local_address, "db", "same address or MAC"),
+        (with_a_local_mac, "db", "same address or MAC"),
     ],
 )
 def test_an_endpoint_that_cannot_be_reached_has_no_rows_and_a_finding(spoil, left_out, word):

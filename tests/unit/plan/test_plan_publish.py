@@ -39,13 +39,13 @@ WRONG = {
     ":8080:80": "not of the form",
     "8080:80/": "not of the form",
     "8080:80/icmp": "protocol icmp is not one of",
-    "0:80": "ports go from 1 to 65535",
-    "70000:80": "ports go from 1 to 65535",
-    "81-80:1-2": "lower one first",
+    "0:80": "ports must be from 1 to 65535",
+    "70000:80": "ports must be from 1 to 65535",
+    "81-80:1-2": "lower port of a range first",
     "80-82:80-81": "differ in length",
-    f"1-{PUBLISHED_PORTS_MAX + 1}:1-{PUBLISHED_PORTS_MAX + 1}": "are more than",
+    f"1-{PUBLISHED_PORTS_MAX + 1}:1-{PUBLISHED_PORTS_MAX + 1}": "exceed the limit",
     "300.0.2.1:80:80": "not an address",
-    "[1.2.3.4]:80:80": r"write a v6 address in \[ \]",
+    "[1.2.3.4]:80:80": r"write an IPv6 address in \[ \]",
     "[::1]:80:80": "does not route ::1",
     "224.0.0.1:80:80": "not a host's address",
     "２:80": "not of the form",  # digits to Python, not to anybody else
@@ -81,9 +81,9 @@ def test_two_clash_where_they_want_one_port_of_one_address(pair):
 
 def test_several_are_each_taken_once_and_must_not_clash_nor_be_too_many():
     assert list(map(str, parse_all(("80:80", "80:80/tcp", "81:80")))) == ["80:80/tcp", "81:80/tcp"]
-    with pytest.raises(BadRequest, match=r"80:80/tcp and 0\.0\.0\.0:80:90/tcp both want port 80"):
+    with pytest.raises(BadRequest, match=r"80:80/tcp and 0\.0\.0\.0:80:90/tcp both use port 80"):
         parse_all(("80:80", "0.0.0.0:80:90"))
-    with pytest.raises(BadRequest, match="are more than"):
+    with pytest.raises(BadRequest, match="exceed the limit"):
         parse_all((f"1-{PUBLISHED_PORTS_MAX}:1-{PUBLISHED_PORTS_MAX}", "60000:80"))
 
 
@@ -105,7 +105,7 @@ def test_a_range_that_is_kept_in_parts_is_shown_whole_and_all_else_as_it_is():
 
 
 def test_thousands_of_ports_that_do_not_lie_side_by_side_are_refused():
-    with pytest.raises(BadRequest, match=f"1025 ranges of ports .* more than {ARRAY_MAX}"):
+    with pytest.raises(BadRequest, match=f"1025 port ranges .* limit of {ARRAY_MAX}"):
         parse_all(f"{port}:80" for port in range(1, 2 * ARRAY_MAX + 2, 2))
 
 

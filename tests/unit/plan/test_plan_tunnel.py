@@ -116,7 +116,7 @@ def test_what_differs_is_named_as_ip_names_it():
     ]
     assert next(tunnel.findings(want, TunnelState())).why == "not in the kernel"
     down = msgspec.structs.replace(as_wanted(want), device=msgspec.structs.replace(want.device, up=False))
-    assert [one.why for one in tunnel.findings(want, down)] == ["is set otherwise"]
+    assert [one.why for one in tunnel.findings(want, down)] == ["is configured differently"]
 
 
 def test_the_device_carries_the_cluster_s_mark():

@@ -131,7 +131,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
         networks.resolve(cluster, "odd")
     assert why in caught.value.what
     assert networks.of_endpoints(cluster, "odd") == id_, "they can be listed, and detached"
-    with pytest.raises(Conflict, match="network odd exists"):
+    with pytest.raises(Conflict, match="network odd already exists"):
         await networks.create_network(cluster, NetworkRequest("odd", "bridge"))
     (line,) = health(cluster)
     assert "8 addresses of network" in line
@@ -199,7 +199,7 @@ async def test_only_the_host_that_was_asked_answers_and_a_second_answer_is_nothi
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)
-        with pytest.raises(Unavailable, match=r"not hand addresses on: busy$"):
+        with pytest.raises(Unavailable, match=r"refuses to transfer addresses: busy$"):
             await cluster.part(GrantRequests).block(PEER, b"n" * 16, 1)
 
 

@@ -283,7 +283,7 @@ async def test_a_fight_is_told_given_in_to_and_told_to_be_over(rig, event, autoj
     assert ROW not in rig.kernel.state.neigh
     assert rig.reconciler.counts()["missing"] == 1
     (finding,) = (await rig.reconciler.diff())["missing"]
-    assert finding.why.startswith("not in the kernel; another program undoes it again and again")
+    assert finding.why.startswith("not in the kernel; another program keeps reverting it")
     await trio.sleep(FIGHT_BACKOFF_S + RECONCILE_S)
     assert rig.right()
     await trio.sleep(FIGHT_WINDOW_S + RECONCILE_S)
@@ -577,7 +577,7 @@ async def test_a_device_that_went_with_its_parent_is_noticed_told_of_and_never_r
     rig.kernel.devices = {}
     rig.event(KernelEvent("link", 7, "eth1", gone=True))
     await trio.sleep(1)
-    assert rig.reconciler.orphans()[web].startswith("its parent eth1 went away")
+    assert rig.reconciler.orphans()[web].startswith("its parent eth1 disappeared")
     assert rig.reconciler.vanished(trio.current_time() + 100 * VANISHED_GRACE_S) == []
     (finding,) = [one for one in (await rig.reconciler.diff())["missing"] if one.what == f"dev {link}"]
     assert finding.why == rig.reconciler.orphans()[web]

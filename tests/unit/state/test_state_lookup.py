@@ -73,13 +73,13 @@ def test_the_hint_names_what_comes_near():
     assert caught.value.hint == "did you mean red?"
     with pytest.raises(NotFound) as caught:
         resolve("zzzz", ALL)
-    assert caught.value.hint == "meshctl network ls lists them"
+    assert caught.value.hint == "list the networks with: meshctl network ls"
 
 
 def test_a_beginning_that_fits_several_names_them():
     with pytest.raises(Conflict) as caught:
         resolve("ab12", ALL)
-    assert caught.value.what == "ab12 is the beginning of 2 network ids"
+    assert caught.value.what == "ab12 is ambiguous: it is a prefix of 2 network ids"
     assert caught.value.hint == "one of blue~ab120 (ab1200000000), blue~ab12f (ab12ff000000)"
 
 

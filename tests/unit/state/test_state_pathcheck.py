@@ -41,16 +41,16 @@ def test_a_narrow_path_is_told_with_both_names_and_the_numbers():
     )
     assert found.text == (
         "the path from host1 to host3 carries 1499 bytes, but network blue needs 1500 (mtu 1450 and 50 for "
-        "VXLAN): larger packets are lost; widen the path, or make the network anew with --mtu 1449"
+        "VXLAN): larger packets are lost; raise the path's MTU, or recreate the network with --mtu 1449"
     )
 
 
 @pytest.mark.parametrize(
     ("carried", "v6", "remedy"),
     [
-        (1330, True, "make the network anew with --mtu 1280"),
-        (1329, True, "make the network anew with --mtu 1279 and without IPv6"),
-        (1280, False, "make the network anew with --mtu 1230"),
+        (1330, True, "recreate the network with --mtu 1280"),
+        (1329, True, "recreate the network with --mtu 1279 and without IPv6"),
+        (1280, False, "recreate the network with --mtu 1230"),
     ],
 )
 def test_no_network_is_proposed_that_would_be_refused(carried, v6, remedy):
@@ -86,7 +86,7 @@ def test_underlays_that_differ_are_told_once_with_all_names():
     assert (found.kind, found.carried, found.needed) == ("differ", 1500, 9000)
     assert (
         found.text
-        == "underlay MTUs differ: host1 has 9000 bytes, host2 1500, host3 1500; set the same on all"
+        == "underlay MTUs differ: host1 has 9000 bytes, host2 1500, host3 1500; set the same MTU on all hosts"
     )
 
 
@@ -98,7 +98,7 @@ def test_of_many_differing_hosts_some_are_named_and_the_rest_counted():
     ids = [bytes([n]) * 16 for n in range(20)]
     hosts = {id_: HostFacts(f"h{n:02}", bytes(4), 1, 9000 if n else 1500) for n, id_ in enumerate(ids)}
     (found,) = mismatches(ids[0], ids, hosts, {}, {}, lambda id_: hosts[id_].name)
-    assert found.text.endswith("h05 9000 and 14 more hosts something else; set the same on all")
+    assert found.text.endswith("h05 9000 and 14 more hosts also differ; set the same MTU on all hosts")
 
 
 def test_a_host_that_does_not_know_its_own_underlay_compares_nothing():

@@ -85,7 +85,7 @@ def test_state_that_was_harmed_under_running_containers_is_restored_whole(host, 
     if harm == "older":
         shutil.copytree(older, host.disk, dirs_exist_ok=True)
     assert host.daemon([attached(4)]) == {2, 3}
-    why = {"moved away": "it is gone", "older": "it is older"}.get(harm, "it is damaged (")
+    why = {"moved away": "it is missing", "older": "it is older"}.get(harm, "it is damaged (")
     assert host.restored.startswith(why)
     assert host.daemon() == {2, 3, 4}
     assert host.restored == ""
@@ -210,7 +210,7 @@ def test_versions_of_gossiped_items_count_too(host):
     host.daemon([newer])
     (host.disk / "journal").write_bytes(saved)
     host.daemon()
-    assert host.restored == "it is older than what was written last"
+    assert host.restored == "it is older than the last state written"
 
 
 def contents(folder):
@@ -260,7 +260,7 @@ def test_a_disk_that_has_lost_one_local_entry_is_restored(host, last):
     host.daemon([attached(1)], [last])
     (host.disk / "journal").write_bytes(contents(host.disk)["journal"][:-1])
     host.daemon()
-    assert host.restored == "it is older than what was written last"
+    assert host.restored == "it is older than the last state written"
 
 
 def test_only_the_last_start_of_this_host_says_whether_the_disk_is_later(host):

@@ -31,7 +31,7 @@ def test_a_directory_in_the_place_of_a_file_is_named(tmp_path, use):
         use(tmp_path / "f")
     assert f"{tmp_path / 'f'}" in caught.value.what
     assert "cannot be used: Is a directory; nothing was started" in caught.value.what
-    assert caught.value.hint == "a directory stands where meshd keeps a file: move it away"
+    assert caught.value.hint == "there is a directory where meshd expects a file: move the directory away"
 
 
 @pytest.mark.parametrize(
@@ -39,10 +39,10 @@ def test_a_directory_in_the_place_of_a_file_is_named(tmp_path, use):
     [
         (errno.EACCES, "the daemon's user"),
         (errno.EPERM, "the daemon's user"),
-        (errno.ENOSPC, "free space"),
-        (errno.EDQUOT, "free space"),
-        (errno.EROFS, "can be written"),
-        (errno.EIO, "see dmesg"),
+        (errno.ENOSPC, "free up space"),
+        (errno.EDQUOT, "free up space"),
+        (errno.EROFS, "writable file system"),
+        (errno.EIO, "check dmesg"),
     ],
 )
 def test_what_an_operator_can_mend_has_a_hint(tmp_path, number, remedy):
@@ -57,7 +57,7 @@ def test_a_file_in_the_place_of_state_dir_is_named(tmp_path, state_dir):
     (tmp_path / "file").write_text("precious")
     with pytest.raises(StateError, match=r"file.*cannot be used") as caught:
         identity.lock(tmp_path / state_dir)
-    assert "move it away" in caught.value.hint
+    assert "move the file away" in caught.value.hint
     assert (tmp_path / "file").read_text() == "precious"
 
 
@@ -85,7 +85,7 @@ def test_an_operators_file_may_come_from_windows(tmp_path, encoding):
         (
             lambda path: path.write_text("#" * 262_145),
             "larger than 256 KiB",
-            "hardly the file that was meant",
+            "check that this is the right file",
         ),
     ],
 )

@@ -43,7 +43,7 @@ def described(**changed):
 )  # fmt: skip
 def test_a_file_that_is_no_identity_is_refused_and_left(tmp_path, text):
     (tmp_path / "identity").write_text(text)
-    with pytest.raises(StateError, match="does not read as an identity"):
+    with pytest.raises(StateError, match="not a valid identity file"):
         identity.load(tmp_path, SECRET, os.urandom, "m")
     assert (tmp_path / "identity").read_text() == text
 
@@ -58,14 +58,14 @@ def test_an_identity_of_a_later_format_is_refused_and_left(tmp_path):
 @pytest.mark.parametrize("kept", ["journal", "journal.prev", "snapshot", "snapshot.prev"])
 def test_a_journal_without_its_identity_is_not_run_under_another_id(tmp_path, kept):
     (tmp_path / kept).write_bytes(b"what the host that was here owns")
-    with pytest.raises(StateError, match=f"identity: missing, but {kept} is there; nothing was changed"):
+    with pytest.raises(StateError, match=f"identity: missing, but {kept} exists; nothing was changed"):
         identity.load(tmp_path, SECRET, os.urandom, "m")
     assert [path.name for path in tmp_path.iterdir()] == [kept]
 
 
 def test_two_daemons_on_one_state_dir_are_one_too_many(tmp_path):
     fd = identity.lock(tmp_path)
-    with pytest.raises(StateError, match="another meshd runs on this state_dir"):
+    with pytest.raises(StateError, match="another meshd is using this state_dir"):
         identity.lock(tmp_path)
     os.close(fd)
     os.close(identity.lock(tmp_path))

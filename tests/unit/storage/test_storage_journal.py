@@ -143,7 +143,7 @@ def test_a_mended_journal_goes_on_where_its_last_record_ends(tmp_path):
 
 def test_what_is_no_journal_is_refused_and_left(tmp_path):
     (tmp_path / "journal").write_bytes(b"a letter to somebody, and nothing of ours")
-    with pytest.raises(StateError, match=r"journal: not a file of meshd's; nothing was changed") as caught:
+    with pytest.raises(StateError, match=r"journal: not a meshd file; nothing was changed") as caught:
         loaded(tmp_path)
     assert "move it aside" in caught.value.hint
     assert (tmp_path / "journal").read_bytes().startswith(b"a letter")

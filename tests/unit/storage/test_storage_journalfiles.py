@@ -60,8 +60,8 @@ def test_a_journal_gives_all_its_whole_records_and_says_where_the_first_is_lost(
         (b"\0\0\0\1", "entry header cut short"),
         (b"\0\0\0\x11\2short", "entry cut short"),
         (b"\0\0\0\1\1\xc0", "item: bad-item"),
-        (b"\0\0\0\0\2", "entry of unknown sort 2"),
-        (b"\0\0\0\x11\3" + bytes(17), "entry of unknown sort 3"),
+        (b"\0\0\0\0\2", "entry of unknown type 2"),
+        (b"\0\0\0\x11\3" + bytes(17), "entry of unknown type 3"),
     ],
 )
 def test_a_whole_record_that_does_not_decode_is_a_later_versions(tmp_path, body, why):
@@ -73,9 +73,9 @@ def test_a_whole_record_that_does_not_decode_is_a_later_versions(tmp_path, body,
 @pytest.mark.parametrize(
     ("read", "data", "why"),
     [
-        (read_journal, b"hello", "not a file of meshd's"),
-        (read_journal, b"meshdjnd", "not a file of meshd's"),
-        (read_snapshot, b"?" * 50, "not a file of meshd's"),
+        (read_journal, b"hello", "not a meshd file"),
+        (read_journal, b"meshdjnd", "not a meshd file"),
+        (read_snapshot, b"?" * 50, "not a meshd file"),
         (read_snapshot, pack_snapshot([])[:-1], "shorter than its header"),
         (read_snapshot, pack_snapshot([])[:17] + b"\1" + pack_snapshot([])[18:], "checksum does not match"),
     ],

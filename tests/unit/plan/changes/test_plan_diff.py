@@ -471,7 +471,7 @@ def test_an_operators_bridge_without_a_record_comes_with_the_command_that_takes_
     have.links["br0"] = Link("br0", "bridge", names.lan_bridge_alias("deadbeef", bytes(16)), mtu=1500)
     (stale,) = found(have)["stale"]
     assert (stale.object, stale.what) == ("link", "dev br0")
-    assert stale.why.endswith("meshctl bridge create br0 takes it back")
+    assert stale.why.endswith("to restore it, run: meshctl bridge create br0")
 
 
 def test_a_finding_names_the_row_as_bridge_and_ip_do():
@@ -500,7 +500,7 @@ def test_a_vanished_veth_says_why_it_may_be_so():
     del have.links[VETH]
     (finding,) = found(have)["missing"]
     assert finding.what == f"dev {VETH}"
-    assert "namespace ended" in finding.why
+    assert "namespace or the device was deleted" in finding.why
 
 
 def test_a_refused_op_is_shown_with_the_kernels_words():

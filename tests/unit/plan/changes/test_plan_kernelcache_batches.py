@@ -154,7 +154,9 @@ def test_every_orphan_is_shown_with_its_reason(bench):
     for id_ in every(2):
         bench.world.attachments[id_] = replace(bench.world.attachments[id_], parent="eth7", parent_index=999)
         del bench.kernel.state.links[names.veth(id_)]
-    assert [one.why.startswith("its parent eth7 went") for one in inspect(bench)["missing"]] == [True] * 2
+    assert [one.why.startswith("its parent eth7 disappeared") for one in inspect(bench)["missing"]] == [
+        True
+    ] * 2
 
 
 def test_the_hosts_own_devices_take_their_own_addresses_and_routes_along(bench):

@@ -116,7 +116,7 @@ def test_repairs_after_events_and_comparisons_add_up_to_a_fight_that_both_keep_o
     assert counts(bench) == (1, 0)
     assert bench.compare(now=11.0) == []
     (finding,) = inspect(bench)["missing"]
-    assert finding.why == f"not in the kernel; {kinds.FOUGHT_OVER}; tried again in 50 s"
+    assert finding.why == f"not in the kernel; {kinds.FOUGHT_OVER}; retrying in 50 s"
     bench.compare(now=61.0)
     assert_settled(bench)
 

@@ -16,11 +16,11 @@ def test_nothing_is_said_where_no_network_needs_forwarding(device):
 def test_each_family_that_is_off_is_told_with_its_command():
     v4, v6 = texts_of(advice(Forwarding(False, False), ["red", "blue", "bridge"], ["blue"]))
     assert v4 == (
-        "IPv4 is not forwarded on this host: endpoints of network blue and 2 more networks do not reach the outside; "
+        "IPv4 is not forwarded on this host: endpoints of network blue and 2 more networks cannot reach external hosts; "
         "run: sysctl -w net/ipv4/ip_forward=1"
     )
     assert v6.endswith(
-        "endpoints of network blue do not reach the outside; run: sysctl -w net/ipv6/conf/all/forwarding=1"
+        "endpoints of network blue cannot reach external hosts; run: sysctl -w net/ipv6/conf/all/forwarding=1"
     )
     assert texts_of(advice(Forwarding(True, True), ["red"], ["red"])) == []
 

@@ -157,7 +157,9 @@ def test_every_manager_has_its_own_lines_and_they_are_shell(owner):
 
 
 def test_a_bridge_of_nobodys_gets_a_port_by_hand():
-    assert managers.add_port_there(None, "virbr0", "eth0")[0].startswith("ip link set eth0 master virbr0")
+    assert managers.add_port_there(None, "virbr0", "eth0")[0].startswith(
+        "add the port with: ip link set eth0 master virbr0"
+    )
 
 
 @pytest.mark.parametrize(
@@ -185,13 +187,13 @@ def test_a_managers_bridge_takes_the_place_of_ours_and_has_the_cards_mac_and_met
 
 def test_advice_speaks_of_a_file_a_card_and_a_lease_only_where_there_is_one():
     assert [managers.told(owner, "eth0") for owner in (Owner(NETPLAN), Owner(NETPLAN, "f"), Owner(NETWORK_MANAGER, "u"))] == [
-        "netplan looks after eth0", "netplan (f) looks after eth0", "NetworkManager (connection u) looks after eth0",
+        "netplan manages eth0", "netplan (f) manages eth0", "NetworkManager (connection u) manages eth0",
     ]  # fmt: skip
     assert managers.keep_off(Owner(NETWORK_MANAGER), "br0")[0] == (
         r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0\n' >/etc/NetworkManager/conf.d/meshd-br0.conf"
     )
     for dhcp in (False, True):
-        assert ("its lease" in managers.at_boot(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
+        assert ("DHCP lease" in managers.at_boot(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
 
 
 def test_both_of_our_files_come_before_the_cards_own():

@@ -20,7 +20,7 @@ def test_a_card_that_is_gone_or_another_of_its_name_took_it_along():
     attachments = {ONE: on("eth1", 7), TWO: on("eth2", 8), THREE: on("", 0)}
     found = orphans([bytes(16), ONE, THREE], attachments, {1: "lo"})
     assert list(found) == [ONE]
-    assert found[ONE].startswith("its parent eth1 went away, and took")
+    assert found[ONE].startswith("its parent eth1 disappeared; the container's")
     found = orphans(attachments, attachments, {1: "lo", 8: "eth2", 9: "eth1"})
     assert list(found) == [ONE]
-    assert found[ONE].startswith("its parent eth1 went away and came back, and took")
+    assert found[ONE].startswith("its parent eth1 disappeared and has reappeared; the container's")

@@ -95,7 +95,7 @@ def test_a_host_that_an_earlier_version_put_at_its_public_address_goes_where_it_
 def test_a_card_that_lost_its_address_is_waited_for():
     """Its lease is renewed, or its switch starts: the default route of another card leads elsewhere."""
     for waited in (False, True):
-        with pytest.raises(ConfigError, match="eth1 has no IPv4 address any more"):
+        with pytest.raises(ConfigError, match="eth1 no longer has an IPv4 address"):
             chosen([PUBLIC], TWO_CARDS, peers=["10.0.0.1"], before="10.0.0.2", card="eth1", waited=waited)
 
 
@@ -124,7 +124,7 @@ def test_a_named_card_is_kept_to():
         chosen([PUBLIC, PRIVATE], by, here="eth1", bind="eth1", before="203.0.113.2", card="eth0")
         == "10.0.0.2"
     )
-    with pytest.raises(ConfigError, match="no interface eth1 of this host has any IPv4 address"):
+    with pytest.raises(ConfigError, match="this host has no interface eth1 with an IPv4 address"):
         chosen([PUBLIC], by, bind="eth1", before="10.0.0.2", card="eth1", waited=True)
 
 
@@ -133,7 +133,7 @@ def test_the_family_of_the_seeds_and_then_of_the_address_before_is_kept_to():
     assert chosen([PUBLIC, V6], by) == "203.0.113.2"
     assert chosen([PUBLIC, V6], by, family=6) == "2001:db8::2"
     assert chosen([PUBLIC, V6], by, seeds=["2001:db8:1::1"]) == "2001:db8::2"
-    with pytest.raises(ConfigError, match="eth0 has no IPv4 address any more"):
+    with pytest.raises(ConfigError, match="eth0 no longer has an IPv4 address"):
         chosen([V6], by, before="203.0.113.2", card="eth0")
 
 
@@ -149,7 +149,7 @@ def test_without_any_route_the_only_card_is_taken():
     assert chosen([docker, PRIVATE, "10.0.0.3/24 eth1"], nowhere) == "10.0.0.2"
     with pytest.raises(ConfigError, match=r"it has 203\.0\.113\.2 \(eth0\), 10\.0\.0\.2 \(eth1\)$"):
         chosen([docker, PUBLIC, PRIVATE], nowhere)
-    with pytest.raises(ConfigError, match="this host has no address that others could reach"):
+    with pytest.raises(ConfigError, match="this host has no address that other hosts could reach"):
         chosen([docker], nowhere)
 
 

@@ -22,7 +22,7 @@ def parent(**changes):
 
 BROKEN = {
     "_missing": (ParentRequest(yard(), Parent("eth9", missing=True, mtu=1500), (), False), "eth9 of network yard does not exist on this host"),
-    "_loopback": (ParentRequest(yard(), parent(loopback=True), (), False), "is the loopback device, which is on no LAN"),
+    "_loopback": (ParentRequest(yard(), parent(loopback=True), (), False), "is the loopback device, which is not connected to a LAN"),
     "_port": (ParentRequest(yard(), parent(master="br0", master_kind="bridge"), (), False), "is a port of bridge br0"),
     "_down": (ParentRequest(yard(), parent(up=False), (), False), "is down"),
     "_other_mode": (
@@ -31,12 +31,12 @@ BROKEN = {
     ),
     "_passthru": (
         ParentRequest(yard(mode="passthru"), ETH, (), True),
-        "carries an endpoint in mode passthru already, and takes one only",
+        "already has an endpoint in mode passthru, which allows only one",
     ),
     "_narrow": (ParentRequest(yard(), parent(mtu=1400), (), False), "has an MTU of 1400 bytes, less than the network's 1500"),
     "_elsewhere": (
         ParentRequest(yard(subnets=("10.9.0.0/24",), **{"check-subnet": "yes"}), ETH, (), False),
-        "is on another LAN than 10.9.0.0/24: it has 192.0.2.1/24",
+        "is on a different LAN from 10.9.0.0/24: it has 192.0.2.1/24",
     ),
 }  # fmt: skip
 
@@ -98,7 +98,7 @@ def test_a_lan_that_cannot_be_asked_about_ipv6_addresses_is_warned_of_where_ther
 
 @pytest.mark.parametrize("carrier", [Parent("eth9", missing=True), parent(up=False), parent(loopback=True)])
 def test_a_vlan_sub_interface_is_not_made_on_what_cannot_carry_it(carrier):
-    with pytest.raises(Conflict, match="cannot be made"):
+    with pytest.raises(Conflict, match="cannot be created"):
         parents.check_carrier(carrier, "yard", "eth9.10")
     parents.check_carrier(ETH, "yard", "eth0.10")
 
@@ -112,7 +112,7 @@ def test_a_missing_feature_is_named_as_people_and_as_the_kernel_call_it(kind):
 
 
 def test_a_carrier_that_is_missing_is_not_said_to_be_down():
-    with pytest.raises(Conflict, match="made: eth9 does not exist"):
+    with pytest.raises(Conflict, match="created: eth9 does not exist"):
         parents.check_carrier(Parent("eth9", missing=True, up=False), "yard", "eth9.10")
 
 
@@ -126,6 +126,6 @@ def test_every_other_network_and_every_subnet_is_checked():
     )
     assert [words for words, _ in parents.faults(asked)] == [
         "is used in macvlan mode vepa by network green",
-        "is on another LAN than fd00::/64: it has fd01::1/64",
+        "is on a different LAN from fd00::/64: it has fd01::1/64",
     ]
     assert parents.warnings(parent(solicits="soon"), asked.network)

@@ -175,7 +175,10 @@ def test_an_owner_at_the_end_of_a_chain_is_asked_last():
     assert caught.value.owners == [A, C]
     with pytest.raises(Unavailable) as failed:
         world.choose(D, tried={A, C})
-    assert failed.value.what == "no free address of network blue in reach: host1 holds 9, host3 holds 4"
+    assert (
+        failed.value.what
+        == "no free address of network blue is reachable: host1 has 9 free, host3 has 4 free"
+    )
     assert failed.value.hint.endswith(
         "or bring host1 back; if it is off for good: meshctl forget host1 --fenced"
     )
@@ -186,8 +189,8 @@ def test_a_long_list_of_owners_is_cut_short():
     with pytest.raises(Unavailable) as caught:
         choose(world.space, world.book, world.usage, b"F" * 16, 0.0, tried={A, B, C, D, b"E" * 16})
     assert caught.value.what == (
-        "no free address of network blue in reach: 41414141 holds 9, 42424242 holds 1, 43434343 holds 1, "
-        "2 more hosts hold some"
+        "no free address of network blue is reachable: 41414141 has 9 free, 42424242 has 1 free, 43434343 has 1 free, "
+        "and 2 more hosts have free addresses"
     )
 
 
@@ -202,7 +205,7 @@ def test_a_full_network_says_so():
 def test_before_the_first_grant_has_arrived_nobody_is_known_to_own_anything():
     world = World()
     for args in ({}, {"want": 9}):
-        with pytest.raises(Unavailable, match=r"nobody is known to own .* yet"):
+        with pytest.raises(Unavailable, match=r"the owners? of .* not known yet"):
             choose(world.space, GrantBook(), world.usage, A, 0.0, **args)
 
 
@@ -217,7 +220,7 @@ def test_an_explicit_address_elsewhere_needs_exactly_that_one_from_its_owner():
     with pytest.raises(NeedBlock) as caught:
         World((8, 8, B)).choose(want=9)
     assert (caught.value.owners, caught.value.exact, caught.value.size) == ([B], 9, 1)
-    assert caught.value.what == "10.1.0.9 of network blue is in a block of host2"
+    assert caught.value.what == "10.1.0.9 of network blue is in a block owned by host2"
 
 
 @pytest.mark.parametrize(
@@ -226,18 +229,26 @@ def test_an_explicit_address_elsewhere_needs_exactly_that_one_from_its_owner():
         (
             0,
             BadRequest,
-            "10.1.0.0 of network blue cannot be given to an endpoint: it is the subnet's own address",
+            "10.1.0.0 of network blue cannot be assigned to an endpoint: it is the subnet's own address",
         ),
-        (1, BadRequest, "10.1.0.1 of network blue cannot be given to an endpoint: it is the gateway"),
+        (1, BadRequest, "10.1.0.1 of network blue cannot be assigned to an endpoint: it is the gateway"),
         (
             15,
             BadRequest,
-            "10.1.0.15 of network blue cannot be given to an endpoint: it is the broadcast address",
+            "10.1.0.15 of network blue cannot be assigned to an endpoint: it is the broadcast address",
         ),
-        (3, BadRequest, "10.1.0.3 of network blue cannot be given to an endpoint: it is excluded"),
+        (3, BadRequest, "10.1.0.3 of network blue cannot be assigned to an endpoint: it is excluded"),
         (4, Conflict, "10.1.0.4 of network blue is in use by endpoint 00000000000000000000000000000004"),
-        (10, Unavailable, "10.1.0.10 of network blue is in a block of host2, which did not hand it on"),
-        (12, Unavailable, "10.1.0.12 of network blue is quarantined: host1 gave it to both host3 and host4"),
+        (
+            10,
+            Unavailable,
+            "10.1.0.10 of network blue is in a block owned by host2, which did not transfer it",
+        ),
+        (
+            12,
+            Unavailable,
+            "10.1.0.12 of network blue is quarantined: host1 granted it to both host3 and host4",
+        ),
     ],
 )
 def test_an_explicit_address_that_cannot_be_had_says_why(want, error, line):

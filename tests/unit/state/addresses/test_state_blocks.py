@@ -243,9 +243,9 @@ def test_a_chain_of_hosts_that_are_all_gone_ends_at_its_limit():
         book.add(item)
         book.confirm(item.id)
         at = to
-    with pytest.raises(Unavailable, match="was handed on 64 times"):
+    with pytest.raises(Unavailable, match="has been transferred 64 times"):
         transfer(book, space(), at, B, exact=77, busy=(), live=1)
-    with pytest.raises(Unavailable, match="that cannot be handed on again"):
+    with pytest.raises(Unavailable, match="that cannot be transferred again"):
         choose(space(), book, Usage(), B, 0.0, want=77)
 
 
@@ -279,22 +279,22 @@ def deep_book():
         (A, {"exact": 5}, {5}, "10.1.0.5 of network blue is in use or was just released"),
         (A, {"exact": 4, "size": 4}, {6, 7}, "10.1.0.6 of network blue is in use or was just released"),
         (A, {"exact": 1}, (), "10.1.0.1 of network blue is reserved: the gateway"),
-        (A, {"exact": 1030}, (), "10.1.4.6 of network blue is not this host's to hand on"),
+        (A, {"exact": 1030}, (), "this host cannot transfer 10.1.4.6 of network blue: it is not the owner"),
         (
             A,
             {"exact": 1020, "size": 8},
             (),
-            "10.1.3.252 to 10.1.4.3 of network blue is not this host's to hand on",
+            "this host cannot transfer 10.1.3.252 to 10.1.4.3 of network blue: it is not the owner",
         ),
-        (A, {"exact": 4096}, (), "10.1.16.0 of network blue is not this host's to hand on"),
+        (A, {"exact": 4096}, (), "this host cannot transfer 10.1.16.0 of network blue: it is not the owner"),
         (
             C,
             {"exact": 1030, "size": 2},
             (),
-            "10.1.4.6 to 10.1.4.7 of network blue was handed on 2 times and stays where it is",
+            "10.1.4.6 to 10.1.4.7 of network blue has been transferred 2 times and cannot be transferred again",
         ),
-        (D, {}, (), "this host owns no address of network blue"),
-        (A, {}, range(4096), "this host has no free address of network blue to hand on"),
+        (D, {}, (), "this host owns no addresses in network blue"),
+        (A, {}, range(4096), "this host has no free address in network blue to transfer"),
     ],
 )
 def test_what_cannot_be_handed_on_is_refused_with_the_reason(me, args, busy, line):
@@ -361,7 +361,7 @@ def test_confirmed_space_is_handed_on_while_other_space_waits():
 def test_a_named_block_at_the_end_of_its_chain_goes_only_back():
     book = confirmed((16, 8, B), (16, 8, C), (64, 1, C))
     assert spans(transfer(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
-    with pytest.raises(Unavailable, match="was handed on 2 times"):
+    with pytest.raises(Unavailable, match="has been transferred 2 times"):
         transfer(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
 
 

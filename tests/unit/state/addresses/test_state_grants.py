@@ -133,9 +133,12 @@ def test_a_grant_without_its_parent_counts_for_nobody_until_the_parent_is_there(
     [
         (child(GENESIS, 24, 16, B), "outside its parent"),
         (child(GENESIS, 0, 8, B, donor=C), "its donor does not own the parent"),
-        (msgspec.structs.replace(child(GENESIS, 0, 8, B), network=OTHER), "its parent is of another network"),
-        (Grant(OTHER, 0, 8, B, A, NO_PARENT), "genesis by another than the creator"),
-        (Grant(OTHER, 8, 8, A, A, NO_PARENT), "genesis by another than the creator"),
+        (
+            msgspec.structs.replace(child(GENESIS, 0, 8, B), network=OTHER),
+            "its parent belongs to another network",
+        ),
+        (Grant(OTHER, 0, 8, B, A, NO_PARENT), "root grant not written by the network's creator"),
+        (Grant(OTHER, 8, 8, A, A, NO_PARENT), "root grant not written by the network's creator"),
     ],
 )
 def test_a_grant_that_cannot_be_right_is_kept_and_reported_but_counts_for_nobody(bad, why):

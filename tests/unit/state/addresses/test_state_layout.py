@@ -64,9 +64,9 @@ def test_a_v6_only_network_hands_out_the_first_65536_addresses():
 @pytest.mark.parametrize(
     ("subnets", "ip", "line"),
     [
-        ((V4, V6), "10.2.0.9", "10.2.0.9 is in no subnet of network blue (10.1.0.0/24, fd00:1::/64)"),
-        ((V4, V6), "fd00:2::1", "fd00:2::1 is in no subnet of network blue (10.1.0.0/24, fd00:1::/64)"),
-        ((V6,), "10.1.0.9", "10.1.0.9 is in no subnet of network blue (fd00:1::/64)"),
+        ((V4, V6), "10.2.0.9", "10.2.0.9 is not in any subnet of network blue (10.1.0.0/24, fd00:1::/64)"),
+        ((V4, V6), "fd00:2::1", "fd00:2::1 is not in any subnet of network blue (10.1.0.0/24, fd00:1::/64)"),
+        ((V6,), "10.1.0.9", "10.1.0.9 is not in any subnet of network blue (fd00:1::/64)"),
         ((V6,), "fd00:1::9%eth0", "'fd00:1::9%eth0' is not an IPv4 or IPv6 address"),
         ((V4,), "9" * 5000, f"'{'9' * 80}' is not an IPv4 or IPv6 address"),
         ((V4,), "ten", "'ten' is not an IPv4 or IPv6 address"),
@@ -93,7 +93,10 @@ def test_addresses_of_different_indices_or_of_none_are_not_together():
 def test_two_addresses_of_one_family_are_too_many():
     with pytest.raises(BadRequest) as caught:
         laid(V4, V6).wanted(["10.1.0.9", "10.1.0.10"])
-    assert "10.1.0.9 and 10.1.0.10 are too many: an endpoint has one address of a family" in caught.value.what
+    assert (
+        "too many addresses (10.1.0.9 and 10.1.0.10): an endpoint has one address per IP family"
+        in caught.value.what
+    )
     assert caught.value.hint == "give one --ip, or one for IPv4 and one for IPv6"
 
 
@@ -167,11 +170,11 @@ def test_ranges_that_share_no_number_are_refused():
         ((), "network blue has no subnet"),
         (
             (V4, Subnet("10.2.0.0/24", "10.2.0.1", 128)),
-            "network blue has subnets that share indices (10.1.0.0/24, 10.2.0.0/24)",
+            "network blue has subnets whose address indices overlap (10.1.0.0/24, 10.2.0.0/24)",
         ),
         (
             (V6, Subnet("fd00:2::/64", "fd00:2::1", 65535)),
-            "network blue has subnets that share indices (fd00:1::/64, fd00:2::/64)",
+            "network blue has subnets whose address indices overlap (fd00:1::/64, fd00:2::/64)",
         ),
         ((Subnet("10.1.0.0/24", "gate"),), "network blue: 'gate' is not an IPv4 or IPv6 address"),
     ],
@@ -255,7 +258,7 @@ def test_a_blocks_part_in_a_space_is_named_by_its_subnet():
 
 
 def test_a_removed_network_has_no_layout():
-    with pytest.raises(BadRequest, match="network 00010203 is removed"):
+    with pytest.raises(BadRequest, match="network 00010203 has been removed"):
         Layout.of(Item(Kind.NETWORK, ID, Version(1, 0, ID), Removed("blue"), dead=True))
 
 
@@ -284,7 +287,7 @@ def test_what_is_outside_the_subnets_has_no_addresses_and_cannot_be_wanted():
     layout = laid(V4, V6)
     assert (layout.ips(256), layout.spaces[0].part(300, 400)) == ((), (300, 300))
     assert layout.wanted(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
-    with pytest.raises(BadRequest, match="in no subnet"):
+    with pytest.raises(BadRequest, match="not in any subnet"):
         layout.wanted(["10.1.0.9", "fd00:2::9"])
 
 
@@ -326,7 +329,7 @@ def test_a_space_reserves_its_first_index_for_a_gateway_and_none_behind_its_last
 
 def test_spaces_may_be_listed_in_any_order_and_no_two_share_indices():
     assert [one.start for one in laid(SECOND, V4).spaces] == [256, 0]
-    with pytest.raises(BadRequest, match="share indices"):
+    with pytest.raises(BadRequest, match="indices overlap"):
         laid(V4, V6, SECOND, Subnet("10.3.0.0/24", "10.3.0.1", 320))
 
 

@@ -61,7 +61,7 @@ def test_an_endpoint_of_single_addresses_is_known_by_one_that_nobody_had_with_it
 def test_single_addresses_begin_with_the_creator_and_its_successors_whoever_works_it_out():
     book = GrantBook()
     assert root(book, NET) is None
-    with pytest.raises(ValueError, match="by its owner"):
+    with pytest.raises(ValueError, match="only the owner"):
         split(book, NET, 16, A)
     first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
     assert book.add(first)
@@ -83,7 +83,7 @@ def test_a_parted_index_is_nobodys_for_good():
     assert all(not block.start <= 16 < block.end for block in book.owned(NET, A))
     assert book.confirmers(grant.id) == {B}
     for host in (A, B):
-        with pytest.raises(ValueError, match="by its owner"):
+        with pytest.raises(ValueError, match="only the owner"):
             split(book, NET, 16, host)
 
 

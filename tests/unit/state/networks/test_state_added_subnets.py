@@ -69,12 +69,12 @@ def test_a_pair_goes_together_and_a_v6_only_network_grows_by_v6():
 @pytest.mark.parametrize(
     ("network", "texts", "line"),
     [
-        (blue(V4, V6), ("fd00:2::/64",), "subnet fd00:2::/64 would have no IPv4 addresses to go with it, as network blue has"),
-        (blue(V4, Subnet("fd00:1::/120", "fd00:1::1")), ("10.2.0.0/24",), "subnet 10.2.0.0/24 would have no IPv6 addresses to go with it, as network blue has"),
-        (blue(), ("10.2.0.0/24", "10.3.0.0/24"), "2 subnets at once (10.2.0.0/24, 10.3.0.0/24)"),
-        (blue(), ("10.2.0.0/24", "fd00:2::/124"), "subnet fd00:2::/124 holds fewer addresses than 10.2.0.0/24"),
-        (blue(*(Subnet(f"10.{n}.0.0/30", f"10.{n}.0.1", 4 * n) for n in range(16))), ("10.99.0.0/24",), "network blue has 16 subnets; at most 16"),
-        (blue(), (), "no subnet was named"),
+        (blue(V4, V6), ("fd00:2::/64",), "subnet fd00:2::/64 needs a matching IPv4 subnet, because network blue has IPv4 addresses"),
+        (blue(V4, Subnet("fd00:1::/120", "fd00:1::1")), ("10.2.0.0/24",), "subnet 10.2.0.0/24 needs a matching IPv6 subnet, because network blue has IPv6 addresses"),
+        (blue(), ("10.2.0.0/24", "10.3.0.0/24"), "cannot add 2 subnets at once (10.2.0.0/24, 10.3.0.0/24)"),
+        (blue(), ("10.2.0.0/24", "fd00:2::/124"), "subnet fd00:2::/124 has fewer addresses than 10.2.0.0/24"),
+        (blue(*(Subnet(f"10.{n}.0.0/30", f"10.{n}.0.1", 4 * n) for n in range(16))), ("10.99.0.0/24",), "network blue has 16 subnets; the limit is 16"),
+        (blue(), (), "no subnet was specified"),
     ],
 )  # fmt: skip
 def test_what_cannot_be_added_is_refused(network, texts, line):
@@ -111,16 +111,16 @@ def test_added_subnets_stay_in_the_order_of_their_addition_whatever_order_their_
 @pytest.mark.parametrize(
     ("grant", "why"),
     [
-        (opening("10.2.0.0/24", owner=B), "opens a subnet without being the creator's"),
-        (opening("10.2.0.0/24", owner=B, donor=A), "opens a subnet without being the creator's"),
-        (opening("10.2.0.0/24", opens=(Subnet("ten", "10.2.0.1", 5),)), "opens what is no subnet"),
+        (opening("10.2.0.0/24", owner=B), "it adds a subnet but does not come from the network's creator"),
+        (opening("10.2.0.0/24", owner=B, donor=A), "it adds a subnet but does not come from the network's creator"),
+        (opening("10.2.0.0/24", opens=(Subnet("ten", "10.2.0.1", 5),)), "it adds an invalid subnet"),
         (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.3.0.1", 5),)), "its gateway is in another subnet"),
-        (opening("10.2.0.0/24", start=0), "its space is not that of its subnets"),
-        (opening("10.2.0.0/24", donor=B), "opens a subnet without being the creator's"),
-        (opening("10.2.0.0/24", start=0, parent=NO_PARENT), "genesis by another than the creator"),
-        (opening("10.2.0.0/24", start=512, opens=(Subnet("10.2.0.0/24", "10.2.0.1", 512),)), "its space is not that of its subnets"),
-        (opening("10.2.0.0/24", size=512), "its space is not that of its subnets"),
-        (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.2.0.1", 7),)), "its space is not that of its subnets"),
+        (opening("10.2.0.0/24", start=0), "its address space does not match its subnets"),
+        (opening("10.2.0.0/24", donor=B), "it adds a subnet but does not come from the network's creator"),
+        (opening("10.2.0.0/24", start=0, parent=NO_PARENT), "root grant not written by the network's creator"),
+        (opening("10.2.0.0/24", start=512, opens=(Subnet("10.2.0.0/24", "10.2.0.1", 512),)), "its address space does not match its subnets"),
+        (opening("10.2.0.0/24", size=512), "its address space does not match its subnets"),
+        (opening("10.2.0.0/24", opens=(Subnet("10.2.0.0/24", "10.2.0.1", 7),)), "its address space does not match its subnets"),
     ],
 )  # fmt: skip
 def test_a_grant_that_may_not_open_what_it_says_counts_for_nobody(grant, why):
@@ -220,7 +220,7 @@ def test_a_pair_has_as_many_indices_as_its_ipv4_subnet():
     ("changed", "why"),
     [
         ({"gateway": "fd00:3::1"}, "its gateway is in another subnet"),
-        ({"start": 0}, "its space is not that of its subnets"),
+        ({"start": 0}, "its address space does not match its subnets"),
     ],
 )
 def test_both_subnets_of_a_pair_are_checked(changed, why):

@@ -31,7 +31,7 @@ YARD = Network("yard", "macvlan", (V4,), options={"parent": "eth0", "mode": "vep
 def test_a_network_of_another_kind_is_refused_with_both_values(network, asked, words):
     with pytest.raises(Conflict) as caught:
         check_kind(network, NetworkRequest("n", **asked))
-    assert caught.value.what == f"network {network.name} has subnet 10.1.0.0/24 already; its {words}"
+    assert caught.value.what == f"network {network.name} already has subnet 10.1.0.0/24; its {words}"
     assert ("another LAN" in caught.value.hint) == words.startswith("parent")
 
 
@@ -63,7 +63,7 @@ def test_what_docker_leaves_open_or_says_alike_fits():
     ("network", "wanted", "words"),
     [
         (replace(BLUE, removing=True), {}, "is being removed"),
-        (BLUE, {"subnets": (V4, V6)}, "and Docker would use fd00:1::/64"),
+        (BLUE, {"subnets": (V4, V6)}, "but Docker would use fd00:1::/64"),
         (BLUE, {"subnets": (Subnet(V4.cidr, "10.1.0.9"),)}, "is 10.1.0.1 on every host, not 10.1.0.9"),
         (BLUE, {"internal": True}, "is not internal"),
         (BLUE, {"ipv6": True}, "has no IPv6 subnet"),

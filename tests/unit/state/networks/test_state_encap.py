@@ -178,7 +178,14 @@ def test_what_just_fits_is_allowed():
             "host1's underlay has 570 bytes",
             "raise the underlay's MTU by 6 or more",
         ),
-        ("bridge", 500, 576, False, "needs 576", "leave --mtu out to get what the underlay carries"),
+        (
+            "bridge",
+            500,
+            576,
+            False,
+            "needs 576",
+            "omit --mtu to use the largest MTU that the underlay supports",
+        ),
     ],
 )
 def test_where_ipv4_does_not_fit_what_works_is_named(driver, wanted, underlay, encrypted, why, hint):

@@ -79,7 +79,7 @@ def test_every_free_prefix_of_a_pool_is_given_before_none_is_left():
         caught.value.what
         == "no subnet is free: all 16 prefixes in pools.v4 (10.0.0.0/16) overlap networks or routes"
     )
-    assert caught.value.hint == "give --subnet, remove networks, or add to pools.v4 in the configuration"
+    assert caught.value.hint == "pass --subnet, remove networks, or extend pools.v4 in the configuration"
 
 
 def test_an_empty_pool_is_named():

@@ -162,12 +162,12 @@ REFUSED = [
     ({"name": "-a"}, BadRequest, "network name '-a' is not allowed"),
     ({"name": "blue~ab12"}, BadRequest, "network name 'blue~ab12' is not allowed"),
     ({"name": "x" * 64}, BadRequest, f"network name '{'x' * 64}' is not allowed"),
-    ({"name": "0a" * 16}, BadRequest, f"network name {'0a' * 16} has the form of an id"),
+    ({"name": "0a" * 16}, BadRequest, f"network name {'0a' * 16} looks like a network id"),
     ({"name": "none"}, BadRequest, "network name none is reserved: it always exists"),
     ({"name": "host"}, BadRequest, "network name host is reserved: it always exists"),
     ({"name": "bridge", "driver": "bridge"}, BadRequest, "network name bridge is reserved: it always exists"),
-    ({"name": "blue"}, Conflict, "network blue exists"),
-    ({"name": "lan"}, Conflict, "network lan exists"),
+    ({"name": "blue"}, Conflict, "network blue already exists"),
+    ({"name": "lan"}, Conflict, "network lan already exists"),
     ({"name": "old"}, Conflict, "network old is being removed"),
     ({"driver": "macvlan"}, BadRequest, "a macvlan network needs the LAN's own subnet"),
     ({"driver": "ipvlan"}, BadRequest, "an ipvlan network needs the LAN's own subnet"),
@@ -175,9 +175,9 @@ REFUSED = [
     ({"driver": "bridge", "mode": "l2"}, BadRequest, "a bridge network has no mode"),
     (LAN | {"mode": "l2"}, BadRequest, "macvlan has no mode 'l2'"),
     (LAN | {"driver": "ipvlan", "mode": "bridge"}, BadRequest, "ipvlan has no mode 'bridge'"),
-    (LAN | {"parent": "lo"}, BadRequest, "parent lo is the loopback device, which is on no LAN"),
-    (LAN | {"parent": "e" * 128}, BadRequest, f"parent '{'e' * 80}' cannot be an interface's name"),
-    (LAN | {"parent": "et/h0"}, BadRequest, "parent 'et/h0' cannot be an interface's name"),
+    (LAN | {"parent": "lo"}, BadRequest, "parent lo is the loopback device, which is not connected to a LAN"),
+    (LAN | {"parent": "e" * 128}, BadRequest, f"parent '{'e' * 80}' is not a valid interface name"),
+    (LAN | {"parent": "et/h0"}, BadRequest, "parent 'et/h0' is not a valid interface name"),
     (LAN | {"parent": "eth7", "mode": "vepa"}, Conflict,
      "parent eth7 is used in macvlan mode bridge by network yard"),
     (LAN | {"parent": "eth7", "driver": "ipvlan"}, Conflict,
@@ -192,14 +192,14 @@ REFUSED = [
     ({"options": {"speed": "9"}}, BadRequest, "unknown option 'speed' of an overlay network"),
     ({"driver": "bridge", "vni": 9}, BadRequest, "a bridge network has no vni"),
     ({"driver": "bridge", "broadcast": True}, BadRequest,
-     "broadcast is nothing to ask of a bridge network: its frames for all reach all anyway"),
+     "broadcast does not apply to a bridge network: broadcast frames already reach all of its endpoints"),
     (LAN | {"host_access": True, "broadcast": True}, BadRequest,
-     "broadcast is nothing to ask of a macvlan network: the LAN carries what it carries"),
+     "broadcast does not apply to a macvlan network: the LAN determines which broadcasts are delivered"),
     ({"internal": True, "host_access": True}, BadRequest,
-     "an internal network keeps its endpoints away from every host, and host access lets them reach this one"),
-    ({"options": {"routed": "ipv4"}}, BadRequest, "routed=ipv4 needs a subnet that is led to this host from outside"),
+     "an internal network cannot have host access: it isolates its endpoints from every host, including this one"),
+    ({"options": {"routed": "ipv4"}}, BadRequest, "routed=ipv4 needs a subnet that is routed to this host from outside"),
     ({"options": {"routed": "ipv4"}, "internal": True}, BadRequest,
-     "nothing leaves an internal network, so that routed has no meaning"),
+     "routed does not apply to an internal network, because no traffic leaves it"),
     ({"vni": 77}, Conflict, "vni 77 is used by network blue"),
     ({"mtu": 1400}, BadRequest, "mtu 1400 does not fit: host2's underlay has 1400 bytes, of which VXLAN takes 50"),
     ({"mtu": 1000, "ipv6": True}, BadRequest, "mtu 1000 is too small: IPv6 (RFC 8200) needs 1280"),
@@ -217,8 +217,8 @@ REFUSED = [
     ({"labels": {"a\nb": "x"}}, BadRequest, "label 'a\\nb' is not allowed"),
     ({"labels": {"k" * 256: "x"}}, BadRequest, f"label '{'k' * 80}' is not allowed"),
     ({"labels": {"k": "v" * 1025}}, BadRequest, "label k: its value has 1025 characters"),
-    ({"labels": {str(n): "" for n in range(65)}}, BadRequest, "65 labels; at most 64"),
-    ({"labels": {str(n): "v" * 1024 for n in range(17)}}, BadRequest, "labels take 17432 bytes; at most 16384 together"),
+    ({"labels": {str(n): "" for n in range(65)}}, BadRequest, "65 labels were given; the limit is 64"),
+    ({"labels": {str(n): "v" * 1024 for n in range(17)}}, BadRequest, "the labels take 17432 bytes in total; the limit is 16384"),
 ]  # fmt: skip
 
 
@@ -282,8 +282,8 @@ def test_a_network_that_is_the_lan_may_have_the_subnet_that_hosts_route_and_says
 
 @pytest.mark.parametrize(
     ("driver", "flag", "words"),
-    [("bridge", "host_access", "of a bridge network: its host reaches its endpoints anyway"),
-     ("ipvlan", "broadcast", "of an ipvlan network: the LAN carries what it carries")],
+    [("bridge", "host_access", "to a bridge network: the host can already reach the network's endpoints"),
+     ("ipvlan", "broadcast", "to an ipvlan network: the LAN determines which broadcasts are delivered")],
 )  # fmt: skip
 def test_what_only_an_overlay_can_have_is_refused_elsewhere_with_the_reason(driver, flag, words):
     with pytest.raises(BadRequest, match=words):
@@ -311,7 +311,7 @@ def test_what_containers_are_allowed_to_send_is_checked_and_said_to_all_where_it
     assert plan(options={"allow": "router-advertisements"}).broadcast
     assert plan(options={"allow": "forwarding, router-advertisements"}).broadcast
     assert not plan(driver="bridge", options={"allow": "router-advertisements"}).broadcast
-    with pytest.raises(BadRequest, match="'all' is nothing to allow"):
+    with pytest.raises(BadRequest, match="'all' is not a valid value"):
         plan(options={"allow": "all"})
     with pytest.raises(BadRequest, match="unknown option 'allow' of a macvlan network"):
         plan(options={"allow": "forwarding"}, **LAN)
@@ -339,7 +339,7 @@ def test_lans_behind_different_parents_may_have_one_subnet_and_no_other_networks
     for request in ({**same, "driver": "macvlan", "parent": "eth7"}, same, shared):
         with pytest.raises(Conflict, match="overlaps network yard") as refused:
             plan(networks=[YARD], **request)
-        assert "--parent each" in refused.value.hint
+        assert "its own --parent" in refused.value.hint
     for driver in ("overlay", "bridge"):
         with pytest.raises(Conflict, match="overlaps network yard"):
             plan(networks=[YARD], driver=driver, subnets=same["subnets"])
@@ -468,7 +468,7 @@ def test_a_network_of_a_later_driver_has_no_mode_on_its_parent_and_keeps_its_sub
             {"driver": "ipvlan", "options": {"mode": "l2", "speed": "9"}},
             "unknown option 'speed' of an ipvlan network",
         ),
-        ({"options": {"routed": "ipx"}}, "routed: 'ipx' is no family"),
+        ({"options": {"routed": "ipx"}}, "routed: 'ipx' is not an IP family"),
         (
             {"subnets": (Subnet("10.1.0.5/24", "10.1.0.1"),)},
             "subnet '10.1.0.5/24': 10.1.0.5/24 has host bits set",

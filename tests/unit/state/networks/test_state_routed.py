@@ -20,7 +20,7 @@ def test_families_are_read_in_any_order():
 def test_what_is_no_family_is_refused(text):
     with pytest.raises(BadRequest) as refused:
         parse(text)
-    assert refused.value.hint == "ipv6, ipv4 or both: ipv4,ipv6"
+    assert refused.value.hint == "use ipv6, ipv4 or ipv4,ipv6"
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def test_what_is_no_family_is_refused(text):
         ("ipv6", (), False, "--subnet"),
         ("ipv6", (V4,), False, "IPv6 subnet"),
         ("ipv4,ipv6", (V6,), False, "IPv4 subnet"),
-        ("ipv6", (V6,), True, "leave one out"),
+        ("ipv6", (V6,), True, "omit one of the two options"),
     ],
 )
 def test_what_nobody_could_answer_is_refused(asked, subnets, internal, words):

@@ -32,7 +32,7 @@ def plan(*subnets, **wanted):
     )
 
 
-ELSEWHERE = "choose another, or leave --subnet out"
+ELSEWHERE = "choose another subnet, or omit --subnet"
 
 
 @pytest.mark.parametrize(
@@ -59,8 +59,8 @@ ELSEWHERE = "choose another, or leave --subnet out"
         ("10.1.0.0/32", "subnet 10.1.0.0/32 has no room for a gateway and an endpoint", "use a /30 or a larger one"),
         ("10.1.0.0/31", "subnet 10.1.0.0/31 has no room for a gateway and an endpoint", "use a /30 or a larger one"),
         ("fd00::/127", "subnet fd00::/127 has no room for a gateway and an endpoint", "use a /126 or a larger one"),
-        ("10.0.0.0/7", "subnet 10.0.0.0/7 is too large: at most a /8", "use a part of it"),
-        ("0.0.0.0/0", "subnet 0.0.0.0/0 is too large: at most a /8", "use a part of it"),
+        ("10.0.0.0/7", "subnet 10.0.0.0/7 is too large: at most a /8", "use a smaller subnet"),
+        ("0.0.0.0/0", "subnet 0.0.0.0/0 is too large: at most a /8", "use a smaller subnet"),
         ("0.1.0.0/16", "subnet 0.1.0.0/16 cannot be used: 0.0.0.0/8 is this-network addresses (RFC 1122)", ELSEWHERE),
         ("127.0.0.0/24", "subnet 127.0.0.0/24 cannot be used: 127.0.0.0/8 is loopback addresses", ELSEWHERE),
         ("169.254.0.0/16", "subnet 169.254.0.0/16 cannot be used: 169.254.0.0/16 is link-local addresses", ELSEWHERE),
@@ -106,13 +106,13 @@ def test_the_last_v6_subnet_goes_with_all_v4_subnets_that_are_left():
         (("fd00::/64", "10.1.0.0/24", "10.1.0.0/24"), "subnet 10.1.0.0/24 overlaps subnet 10.1.0.0/24"),
         (
             ("10.1.0.0/24", "fd00::/64", "fd01::/64"),
-            "2 IPv6 subnets for 1 IPv4 ones: an endpoint has an address of each family",
+            "2 IPv6 subnets for 1 IPv4 subnets: each endpoint has one address of each IP family",
         ),
         (
             ("10.1.0.0/24", "10.2.0.0/24", "fd00::/120"),
-            "subnet fd00::/120 holds fewer addresses than 10.1.0.0/24 and 10.2.0.0/24",
+            "subnet fd00::/120 has fewer addresses than 10.1.0.0/24 and 10.2.0.0/24",
         ),
-        (tuple(f"10.{n}.0.0/24" for n in range(17)), "17 subnets; a network has at most 16"),
+        (tuple(f"10.{n}.0.0/24" for n in range(17)), "17 subnets were given; a network has at most 16"),
     ],
 )
 def test_several_subnets_that_do_not_go_together_are_refused(subnets, line):
@@ -164,7 +164,7 @@ NET30 = "10.1.0.0/30"
         (("fd00::/64",), {"gateways": ("fd00::1%x",)}, "gateway 'fd00::1%x' is not an IPv4 or IPv6 address"),
         (("10.1.0.0/24",), {"gateways": ("10.2.0.1",)}, "gateway 10.2.0.1 is outside the subnets (10.1.0.0/24)"),
         (("10.1.0.0/24",), {"gateways": ("fd00::1",)}, "gateway fd00::1 is outside the subnets (10.1.0.0/24)"),
-        (("10.1.0.0/24",), {"gateways": ("10.1.0.0",)}, "gateway 10.1.0.0 is the own address of subnet 10.1.0.0/24"),
+        (("10.1.0.0/24",), {"gateways": ("10.1.0.0",)}, "gateway 10.1.0.0 is the network address of subnet 10.1.0.0/24"),
         (
             ("10.1.0.0/24",),
             {"gateways": ("10.1.0.255",)},
@@ -182,13 +182,13 @@ NET30 = "10.1.0.0/30"
             {"exclude": ("10.2.0.1",)},
             "excluded address 10.2.0.1 is outside the subnets (10.1.0.0/24, fd00::/64)",
         ),
-        (("10.1.0.0/16",), {"exclude": ("10.1.0.9",) * 257}, "257 excluded addresses; at most 256"),
+        (("10.1.0.0/16",), {"exclude": ("10.1.0.9",) * 257}, "257 excluded addresses were given; the limit is 256"),
         ((NET30,), {"exclude": ("10.1.0.1", "10.1.0.2")}, "no address of subnet 10.1.0.0/30 is left for the gateway"),
-        ((NET30,), {"exclude": ("10.1.0.2",)}, "no address is left to give out in 10.1.0.0/30"),
+        ((NET30,), {"exclude": ("10.1.0.2",)}, "no address is left to allocate in 10.1.0.0/30"),
         (
             ("10.1.0.0/24",),
             {"ip_range": ("10.1.0.0/31",)},
-            "no address is left to give out in 10.1.0.0/31",
+            "no address is left to allocate in 10.1.0.0/31",
         ),
         (("10.1.0.0/24",), {"ip_range": ("10.1.0.9/25",)}, "ip-range 10.1.0.9/25 has host bits set"),
         (("10.1.0.0/24",), {"ip_range": ("10.1.0.0",)}, "ip-range '10.1.0.0' has no prefix length"),
@@ -198,9 +198,9 @@ NET30 = "10.1.0.0/30"
         (
             ("10.1.0.0/24",),
             {"ip_range": ("10.1.0.0/25", "10.1.0.128/25")},
-            "two ip-ranges in subnet 10.1.0.0/24 (10.1.0.0/25, 10.1.0.128/25); one is supported",
+            "two ip-ranges in subnet 10.1.0.0/24 (10.1.0.0/25, 10.1.0.128/25); only one is supported",
         ),
-        (("10.1.0.0/16", "fd00::/120"), {}, "subnet fd00::/120 holds fewer addresses than 10.1.0.0/16"),
+        (("10.1.0.0/16", "fd00::/120"), {}, "subnet fd00::/120 has fewer addresses than 10.1.0.0/16"),
     ],
 )  # fmt: skip
 def test_what_does_not_fit_the_subnets_is_refused(subnets, wanted, line):
@@ -215,7 +215,7 @@ def test_an_overlap_names_whom_it_overlaps():
     with pytest.raises(Conflict) as caught:
         check_free(parse_subnets(["11.0.0.0/24", "10.1.0.0/24"]), taken)
     assert caught.value.what == "subnet 10.1.0.0/24 overlaps route 10.0.0.0/8 of host2"
-    assert caught.value.hint == "choose another, or leave --subnet out"
+    assert caught.value.hint == "choose another subnet, or omit --subnet"
 
 
 @pytest.mark.parametrize(
@@ -280,6 +280,6 @@ def test_the_last_address_of_an_ipv6_subnet_may_be_its_gateway():
     ],
 )
 def test_an_ipv6_subnet_that_is_too_small_is_told_what_it_must_hold(six, short, length):
-    with pytest.raises(BadRequest, match=f"holds fewer addresses than {short}$") as caught:
+    with pytest.raises(BadRequest, match=f"has fewer addresses than {short}$") as caught:
         plan("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", *six)
     assert caught.value.hint == f"use a /{length} or a larger one, such as a /64"

@@ -38,9 +38,9 @@ def test_addresses_and_prefixes_of_both_families_may_be_named():
         ("10.1.0.0/25", "option vip names more than 64 addresses"),
         ("10.1.0.64/26,10.1.0.9", "option vip names more than 64 addresses"),
         ("10.2.0.5", "virtual address 10.2.0.5 is outside the subnets (10.1.0.0/24)"),
-        ("10.1.0.9,10.1.0.1", "virtual address 10.1.0.1 is the gateway, which is every host's"),
+        ("10.1.0.9,10.1.0.1", "virtual address 10.1.0.1 is the gateway address, which every host uses"),
         ("10.1.0.255", "virtual address 10.1.0.255 is the broadcast address of subnet 10.1.0.0/24"),
-        ("10.1.0.0", "virtual address 10.1.0.0 is the own address of subnet 10.1.0.0/24"),
+        ("10.1.0.0", "virtual address 10.1.0.0 is the network address of subnet 10.1.0.0/24"),
     ],
 )
 def test_what_cannot_be_a_virtual_address_is_refused(vip, line):
