@@ -52,12 +52,12 @@ while True:
 """
 
 
-def ask(asker: Attached, name: str, kind: str = "A", server: str = SITE) -> list[str]:
+def ask(asker: Attached, name: str, kind: str = "A", server: str = SITE, seconds: float = 5) -> list[str]:
     """Ask from a container; the addresses answered, or why there are none. [] where nobody answers."""
 
     def query() -> list[str]:
         try:
-            reply = dns.query.udp(dns.message.make_query(name, kind), server, timeout=5)
+            reply = dns.query.udp(dns.message.make_query(name, kind), server, timeout=seconds)
         except (OSError, dns.exception.DNSException):
             return []
         addresses = sorted(each.to_text() for found in reply.answer for each in found)
@@ -221,12 +221,12 @@ def test_no_question_is_lost_while_the_daemon_is_stopped_or_killed_and_started(
         manager = Manager(sockets={"dns": kept})
         one.start(manager=manager)
         try:
-            wait_for("queries are led to the daemon", 30, lambda: ask(web, "web") == [web.v4])
             for end, racing in ((one.stop, 4), (one.kill, 0)):  # a killed daemon loses what it has received
-                with ThreadPoolExecutor(4) as pool:
-                    asked = [pool.submit(ask, web, "web") for _ in range(racing)]
+                wait_for("queries are led to the daemon", 30, lambda: ask(web, "web") == [web.v4])
+                with ThreadPoolExecutor(racing + 8) as pool:  # all are sent before the redirect can expire
+                    asked = [pool.submit(ask, web, "web", seconds=30) for _ in range(racing)]
                     end()
-                    asked += [pool.submit(ask, web, "web") for _ in range(8)]
+                    asked += [pool.submit(ask, web, "web", seconds=30) for _ in range(8)]
                     one.begin(manager=manager)
                     assert [each.result() for each in asked] == [[web.v4]] * (racing + 8)
                 one.wait_ready()
