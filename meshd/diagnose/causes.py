@@ -254,6 +254,21 @@ def misrouted(place: Place, route: Route | None) -> Iterator[Step]:
         yield wrong_route(place, route, f"although the address is on {route.subnet_device}")
 
 
+def overlapping_subnet(
+    place: Place, route: Route, device: Device, subnet: str, network: str
+) -> Iterator[Step]:
+    """Report that another interface's subnet captures packets for the ``subnet`` of ``device``."""
+    captured = route.kind == "unicast" and route.device == route.subnet_device != device.name
+    if captured and route.subnet != subnet:  # a second interface on the same network is fine
+        detail = (
+            f"{place} routes packets for {route.destination} out of {route.device}, "
+            f"whose subnet {route.subnet} overlaps {network}'s {subnet}"
+        )
+        command = (*_ip(route), "route", "replace", route.destination, "dev", device.name, *_table(route))
+        hint = f"give {route.device} another subnet, or route this address past it"
+        yield place.fault("route", detail, *command, hint=hint)
+
+
 def wrong_neighbour(place: Place, route: Route, name: str, mac: str) -> Iterator[Step]:
     """Report a neighbour entry for the next hop, ``name``, that does not have the expected ``mac``."""
     if mac and route.neighbour_mac not in ("", mac):

@@ -161,6 +161,8 @@ class _Journey:
         if route.neighbour == "failed":
             yield from causes.dropped(place, inside.seen.get("arp", Seen()), resolution.label, resolution)
         usual = route.gateway == path.gateway and device is not None and route.device == device.name
+        if device is not None and self._on_link:
+            yield from causes.overlapping_subnet(place, route, device, path.subnet, path.network)
         if route.subnet or route.kind == "local":
             yield from causes.misrouted(place, route)
         elif (
@@ -257,10 +259,13 @@ class _Journey:
 
     def _look_inside(self, end: End, detail: str) -> Step:
         """Report a fault in a container that could not be entered, or whose survey shows nothing."""
-        other = self.receiver if end is self.sender else self.sender
+        path = self.path
         remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
-        if end.id not in self.path.inside:
-            command = shell.meshctl("trace", end.id[:12], other.ip)
+        if end.id not in path.inside:
+            # Only an address selects IPv6, and only an id is unique among replicas and networks.
+            to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
+            port = ("--port", path.port) if path.port else ()
+            command = shell.meshctl("trace", path.source.id[:12], to, *port)
             remedy += f"; this command inspects them, as root on {end.host_name}: {command}"
         return Step("container", "wrong", detail, end.host_name, remedy)
 
@@ -276,7 +281,8 @@ class _Journey:
         seen = inside.seen.get("in", Seen())
         traffic = self.traffic
         yield from causes.dropped(place, seen, what, traffic)
-        if answered:
+        # If FROM is on another host, only the survey has seen probes and their answers.
+        if answered or (path.reply is None and "leaves" in inside.seen.get("out", Seen()).stages):
             return
         yield from causes.changed(place, seen, what, traffic)
         if "arrives" in seen.stages and "taken" not in seen.stages:

@@ -11,6 +11,7 @@ from typing import Literal, TypeVar
 import msgspec
 import trio
 
+from meshd import shell
 from meshd.diagnose.evidence import Question, decode
 from meshd.diagnose.facts import HexId, Silence
 from meshd.errors import BadRequest, MeshdError
@@ -120,6 +121,10 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
     except ConnectionRefusedError:
         return Silence(f"no daemon runs on {name}: {address} refuses", f"on {name}: systemctl start meshd")
     except (OSError, trio.TooSlowError):
-        remedy = f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts"
+        back = shell.meshctl("ping", cluster.host_name(cluster.me))
+        remedy = (
+            f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts; "
+            f"to check its own routes and firewall, on {name}: {back}"
+        )
         return Silence(f"{name} is off or cut off: {address} does not answer", remedy)
     return None

@@ -68,11 +68,28 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
         direct = await trace.trace(cluster, TraceRequest(source.id, text_id(backend.id), tcp.get(port, 0)))
         if not direct.ok:
             failed = [step for step in direct.steps if step.state == "wrong"]
+            if failed[0].step == "port" and port:
+                first = _with_mapping(failed[0], service, port, tcp[port], f"{network}/{service.name}")
+                return Verdict(False, first.detail, first.remedy, [*steps, first, *failed[1:]])
             return msgspec.structs.replace(direct, steps=steps + failed)
     if request.reply is not None:
         what = f"{there} does not answer {source.name}, although nothing is wrong with the backends examined"
         return _wrong(steps, "reply", what, f"on {source.host_name}: meshctl doctor; meshctl diff")
     return Verdict(True, f"nothing wrong was found up to {there}", "", steps)
+
+
+def _with_mapping(step: Step, service: Service, port: int, target: int, name: str) -> Step:
+    """Extend the report of a backend's closed port, since the service may name the wrong port."""
+    ports = []  # all of them, because --port replaces the whole setting
+    for each in spec.port_maps(service.ports):
+        to = "PORT" if (each.port, each.protocol) == (port, "tcp") else each.target
+        ports.append(f"{each.port}:{to}/{each.protocol}")
+    update = shell.meshctl("service", "update", name, *(word for each in ports for word in ("--port", each)))
+    return msgspec.structs.replace(
+        step,
+        detail=f"service {service.name} forwards port {port} to port {target}, but {step.detail}",
+        remedy=f"if the backends use another port: {update}; otherwise {step.remedy}",
+    )
 
 
 async def _find(cluster: Cluster, source: str, target: str) -> _Found | None:

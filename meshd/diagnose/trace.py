@@ -16,6 +16,7 @@ from meshd.diagnose.path import judge, judge_hosts
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import EndpointId, HostId, Item, Network, NetworkId, text_first, text_id, text_ip, text_mac
 from meshd.networks import networks
+from meshd.plan import names
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.firewall import isolates_ports
 from meshd.runtime.cluster import Cluster
@@ -56,6 +57,7 @@ class Ends(msgspec.Struct, frozen=True):
     ``here`` is true if the source is on this host. ``mtu`` is the MTU of the source's interface.
     ``port`` is the TCP port to probe by default, if the target is a service.
     ``local`` has the ids of the ends that are endpoints on this host.
+    ``bridge`` is the device through which this host reaches the target, if only the target is on this host.
     """
 
     source: End
@@ -64,6 +66,7 @@ class Ends(msgspec.Struct, frozen=True):
     mtu: int
     port: int = 0
     local: list[str] = []
+    bridge: str = ""
 
 
 class _Found(msgspec.Struct, frozen=True):
@@ -80,7 +83,9 @@ async def ends(cluster: Cluster, source: str, target: str) -> Ends:
     found = await _find(cluster, source, target)
     local = [end.id for end in (found.source, found.target) if end.id and end.host == cluster.me.hex()]
     mtu = networks.mtu(cluster, found.item)
-    return Ends(found.source, found.target, found.source.id in local, mtu, local=local)
+    arrives = local == [found.target.id] and found.barred is None and _is_ours(networks.facts(found.item))
+    bridge = names.bridge(found.item.id) if arrives else ""
+    return Ends(found.source, found.target, found.source.id in local, mtu, local=local, bridge=bridge)
 
 
 async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:

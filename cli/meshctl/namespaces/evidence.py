@@ -9,7 +9,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -49,9 +49,18 @@ def collected(ends: Mapping[str, Any], port: int) -> Iterator[dict[str, Any]]:
             size = within(lambda: probe.full_size(target["ip"], mtu)) if reply["full"] is False else 0
             stack.enter_context(probe.going_on(within, *at, size))
         if takes_surveys and any(entered.values()) and not works:
-            with progress("inspecting the containers"):
+            with progress("inspecting the containers"), _probes_for_remote_source(ends, port):
                 fields["inside"] = _survey(entered, source, target, port)
         yield fields
+
+
+def _probes_for_remote_source(ends: Mapping[str, Any], port: int) -> AbstractContextManager[None]:
+    """If FROM is on another host, send probes with its address, so that TO's survey has packets to follow."""
+    if not (bridge := ends.get("bridge")):
+        return nullcontext()
+    return probe.going_on(
+        lambda work: work(), ends["source"]["ip"], ends["target"]["ip"], port, bridge=bridge
+    )
 
 
 def _survey(

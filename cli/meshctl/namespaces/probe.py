@@ -33,6 +33,7 @@ AGAIN_S = 0.1  # interval between probes while the daemons trace them
 IP_MTU_DISCOVER, IP_PMTUDISC_PROBE = 10, 3  # linux/in.h: set DF and ignore the cached path MTU
 IPV6_MTU_DISCOVER, IPV6_PMTUDISC_PROBE, IPV6_DONTFRAG = 23, 3, 62  # linux/in6.h
 IP_MTU, IPV6_MTU = 14, 24
+IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75
 ECHO_REQUEST, ECHO_REPLY, IP_HEADER, ICMP_HEADER = {4: 8, 6: 128}, {4: 0, 6: 129}, {4: 20, 6: 40}, 8
 _ECHO = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence
 NO_WAY = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
@@ -144,14 +145,22 @@ def _several(attempt: Callable[[], str]) -> str:
 
 
 @contextmanager
-def going_on(within: Within, source: str, target: str, port: int, size: int = 0) -> Iterator[None]:
-    """Send probes while the block runs, so that they can be traced. ``size`` is that of a ping."""
+def going_on(
+    within: Within, source: str, target: str, port: int, size: int = 0, *, bridge: str = ""
+) -> Iterator[None]:
+    """Send probes while the block runs, so that they can be traced. ``size`` is that of a ping.
+
+    With ``bridge``, the host sends them through that device on behalf of ``source``, a remote endpoint.
+    """
     over = threading.Event()
 
     def probe() -> None:
         while not over.wait(AGAIN_S):
             with suppress(OSError):
-                _connect(source, target, port, wait_s=0) if port else _ping(source, target, size, wait_s=0)
+                if port:
+                    _connect(source, target, port, wait_s=0, bridge=bridge)
+                else:
+                    _exchange(source, target, size, 1, 1, wait_s=0, bridge=bridge)
 
     thread = threading.Thread(target=within, args=(probe,))
     thread.start()
@@ -162,11 +171,21 @@ def going_on(within: Within, source: str, target: str, port: int, size: int = 0)
         thread.join()
 
 
-def _connect(source: str, target: str, port: int, wait_s: float = ANSWER_S) -> str:
+def _bind(sock: socket.socket, source: str, bridge: str) -> None:
+    """Bind a socket to ``source``. With ``bridge``, the address need not be local. Raises OSError."""
+    if bridge:
+        v6 = ":" in source
+        level, option = (socket.IPPROTO_IPV6, IPV6_TRANSPARENT) if v6 else (socket.IPPROTO_IP, IP_TRANSPARENT)
+        sock.setsockopt(level, option, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, bridge.encode())
+    sock.bind((source, 0))
+
+
+def _connect(source: str, target: str, port: int, wait_s: float = ANSWER_S, bridge: str = "") -> str:
     with socket.socket(_family(target), socket.SOCK_STREAM) as sock:
         sock.settimeout(wait_s)
         try:
-            sock.bind((source, 0))
+            _bind(sock, source, bridge)
             sock.connect((target, port))
         except ConnectionRefusedError:
             return "refused"
@@ -175,10 +194,10 @@ def _connect(source: str, target: str, port: int, wait_s: float = ANSWER_S) -> s
         return "answered"
 
 
-def _ping(source: str, target: str, size: int, wait_s: float = ANSWER_S) -> str:
+def _ping(source: str, target: str, size: int) -> str:
     """Ping once. ``size`` is the whole packet's size, or 0 for a small packet."""
     try:
-        return "answered" if _exchange(source, target, size, 1, 1, wait_s) else "silent"
+        return "answered" if _exchange(source, target, size, 1, 1, ANSWER_S) else "silent"
     except OSError as error:
         return "unreachable" if error.errno in NO_WAY else "silent"
 
@@ -191,7 +210,9 @@ def _pings(source: str, target: str, size: int, count: int, enough: int = 0) -> 
         return 0
 
 
-def _exchange(source: str, target: str, size: int, count: int, enough: int, wait_s: float) -> int:
+def _exchange(
+    source: str, target: str, size: int, count: int, enough: int, wait_s: float, bridge: str = ""
+) -> int:
     """Send pings without fragmentation, and count the answers. Raises OSError if none can be sent."""
     version = 6 if ":" in target else 4
     protocol = socket.IPPROTO_ICMPV6 if version == 6 else socket.IPPROTO_ICMP
@@ -205,7 +226,7 @@ def _exchange(source: str, target: str, size: int, count: int, enough: int, wait
             sock.setsockopt(socket.IPPROTO_IPV6, IPV6_DONTFRAG, 1)
         else:
             sock.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, IP_PMTUDISC_PROBE)
-        sock.bind((source, 0))
+        _bind(sock, source, bridge)
         for number in range(count):
             with suppress(PermissionError):  # the namespace's own firewall dropped it
                 ours = (int.from_bytes(identifier, "big"), number)

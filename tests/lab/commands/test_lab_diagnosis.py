@@ -126,6 +126,25 @@ def test_the_cause_is_named_and_traffic_flows_after_the_remedy(site, name):
         site.run(case.undo, check=False)
 
 
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("far port", "db drops packets from web to db: 'tcp dport 80 drop'"),
+        pytest.param("far ignores pings", "db ignores pings", marks=pytest.mark.long),
+    ],
+)
+def test_the_command_printed_for_the_other_host_names_the_cause(site, name, cause):
+    case = BREAKAGES[name]
+    try:
+        site.run(case.script, check=True)
+        arguments = site.trace(case.trace)["remedy"].partition("as root on host2: meshctl ")[2].split()
+        found = json.loads(site.lab.hosts[1].meshctl("-o", "json", *arguments).stdout)
+        assert found["verdict"].startswith(cause)
+    finally:
+        site.run(case.undo, check=False)
+    assert site.lab.hosts[1].json(*arguments)["ok"]
+
+
 @pytest.mark.long
 def test_a_service_that_listens_only_on_localhost_is_told_from_one_that_is_not_running(site):
     trace = "web near --port 81"

@@ -107,6 +107,32 @@ def test_what_is_wrong_is_named_with_a_remedy(verdict):
     assert found.remedy or verdict == "host2 is off"
 
 
+@pytest.mark.parametrize(
+    ("ip", "port", "arguments"), [(DB.ip, 80, "aa bb --port 80"), ("fd00::3", 0, "aa fd00::3")]
+)
+def test_the_command_for_the_other_host_traces_the_same_path(ip, port, arguments):
+    delivered = seen(THERE, out_bare=Seen(frozenset({"port_in", "port_out"})))
+    there = {**delivered, "interfaces": {}, "survey": Survey({"port bb": Device("mhbb")})}
+    found = judge(broken(there=there, target=replace(DB, ip=ip), port=port))
+    assert found.remedy.endswith(f"as root on host2: meshctl trace {arguments}")
+
+
+@pytest.mark.parametrize(("subnet", "blamed"), [("10.1.0.0/24", True), ("10.1.0.0/20", False)])
+def test_an_overlapping_subnet_is_blamed_but_not_a_second_interface_on_the_network(subnet, blamed):
+    route = Route(WEB.ip, "unicast", "docker0", prefix=subnet, subnet=subnet, subnet_device="docker0")
+    inside = {DB.id: Survey({"interface": Device("eth0")}, {"out": route})}
+    found = judge(broken(reply=None, inside=inside, subnet="10.1.0.0/20"))
+    assert found.verdict.endswith("docker0, whose subnet 10.1.0.0/24 overlaps blue's 10.1.0.0/20") == blamed
+    assert found.ok != blamed
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_redirect_in_the_target_is_blamed_only_if_no_answer_leaves(answers):
+    redirected = Seen(frozenset({"arrives", "taken"}), changed="'redirect to :15006'", change="redirect")
+    inside = {DB.id: Survey(seen={"in": redirected, "out": LEFT if answers else Seen()})}
+    assert judge(broken(reply=None, inside=inside, port=80)).ok == answers
+
+
 def test_counters_and_odd_routes_are_not_blamed_where_the_probes_passed():
     odd = Route(
         "192.0.2.2",

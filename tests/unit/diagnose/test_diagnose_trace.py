@@ -14,6 +14,7 @@ from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.hosts import queries
 from meshd.model import Address, Endpoint, Forgotten, Rank
 from meshd.networks.networks import create_network
+from meshd.plan import names
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
@@ -111,7 +112,8 @@ async def site(monkeypatch):
 async def test_an_end_is_found_by_name_alias_address_or_id(site, text):
     web = End("web", "10.1.0.2", "aa" * 16, "02:00:00:00:00:aa", site.one.me.hex(), "host1", "alive")
     db = End("db", "10.1.0.3", "bb" * 16, "02:00:00:00:00:bb", site.two.me.hex(), "host2", "alive")
-    assert await ends(site.one, text, "web") == Ends(db, web, False, 1450, local=[web.id])
+    bridge = names.bridge(site.blue)
+    assert await ends(site.one, text, "web") == Ends(db, web, False, 1450, local=[web.id], bridge=bridge)
 
 
 async def test_a_whole_id_comes_before_a_name_and_a_name_before_the_beginning_of_an_id(site):
@@ -216,6 +218,7 @@ async def test_a_connection_tells_why_a_host_is_silent(site, autojump_clock, ip,
     found = await site.ping("host2")
     assert (found.verdict, found.rtt_ms) == (verdict, None)
     assert site.tcp.tried == ([(ip, 7002)] if ip else [])
+    assert found.remedy.endswith("on host2: meshctl ping host1") == ("cut off" in verdict)
 
 
 @pytest.mark.parametrize(

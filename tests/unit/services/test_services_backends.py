@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.diagnose import services as traced
-from meshd.diagnose.facts import Reply
+from meshd.diagnose.facts import Reply, Step, Verdict
 from meshd.diagnose.trace import TraceRequest
 from meshd.dns import message
 from meshd.dns.zone import Client, Zone
@@ -222,6 +222,20 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
                 assert (answer.count, answer.data[-4:]) == (1, ip)
         assert zone.answer("web", message.A, Client(())) is None
         assert b"\3web\4blue" in zone.answer(ip_address(address).reverse_pointer, message.PTR, client).data
+
+
+async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock, monkeypatch):
+    async def refused(cluster, request):
+        step = Step("port", "wrong", f"nothing listens on port {request.port}", "host1", "start it")
+        return Verdict(False, step.detail, step.remedy, [step])
+
+    monkeypatch.setattr(traced.trace, "trace", refused)
+    async with running(monkeypatch) as site:
+        await attach(site.one, ask(cookie=8, name="client"))
+        await manage.update(site.one, "web", ServiceUpdate(ports=("80:8000", "80:53/udp")))
+        found = await traced.diagnose(site.one, TraceRequest("client", "web", reply=Reply("refused")))
+        assert found.verdict == "service web forwards port 80 to port 8000, but nothing listens on port 8000"
+        assert "update blue/web --port 80:PORT/tcp --port 80:53/udp; otherwise start it" in found.remedy
 
 
 async def test_trace_lists_the_backends_and_why_each_is_out(autojump_clock, monkeypatch):
