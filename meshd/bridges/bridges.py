@@ -10,6 +10,7 @@ import msgspec
 import structlog
 import trio
 
+from meshd import shell
 from meshd.bridges import managers
 from meshd.endpoints import lan
 from meshd.errors import Conflict, NotFound
@@ -83,8 +84,10 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
         maker = await trio.to_thread.run_sync(managers.maker, request.name)
         if maker is not None:
             raise Conflict(
-                f"{maker.program} is to make bridge {request.name} ({maker.file}); nothing was changed",
-                "leave it to that, or choose another name; network create --parent takes it as it is",
+                f"{maker.program} is configured to create bridge {request.name} ({maker.file}); "
+                "nothing was changed",
+                "let that program create it, or choose another name; "
+                "network create --parent can use the bridge as it is",
             )
         bridge_id = cluster.entropy(ID_BYTES)
         bridge = Bridge(request.name, names.lan_bridge_mac(bridge_id), cluster.wall_ms())
@@ -120,7 +123,7 @@ async def _take_back(cluster: Cluster, bridge_id: bytes, card: Nic) -> BridgeSta
     )
     await save(cluster, bridge_id, Bridge(card.name, card.mac, cluster.wall_ms(), kept))
     await cluster.reconciler.settled()
-    log.info("bridge taken back", bridge=card.name, ports=[port.name for port in kept])
+    log.info("existing bridge adopted", bridge=card.name, ports=[port.name for port in kept])
     return await found(cluster, bridge_id)
 
 
@@ -131,20 +134,22 @@ async def owner_of(card: Nic) -> Owner | None:
 
 def taken(cluster: Cluster, card: Nic, owner: Owner | None) -> Conflict:
     """Return the error for a bridge name that an existing device has, saying who owns that device."""
-    what = "a bridge" if card.kind == "bridge" else f"a {card.kind} device" if card.kind else "a network card"
+    what = "a bridge" if card.kind == "bridge" else f"a {card.kind} device" if card.kind else "a NIC"
     if unrecorded(cluster, card) is not None:
         return Conflict(
-            f"{card.name} is a bridge that meshd made and has no record of any more; it was left alone",
-            f"meshctl bridge create {quote(card.name)} takes it back, with its port and its addresses",
+            f"{card.name} is a bridge that meshd created but no longer has a record of; it was left alone",
+            f"{shell.meshctl('bridge', 'create', card.name)} adopts it again, "
+            "with its port and its addresses",
         )
     if names.is_lan_bridge(card.alias):
         return Conflict(
-            f"{card.name} is a bridge that the meshd of another cluster made; it was left alone",
-            f"if that cluster is gone, `ip link set {quote(card.name)} alias ''` makes it the host's own",
+            f"{card.name} is a bridge that another cluster's meshd created; it was left alone",
+            f"if that cluster is gone, `{shell.command('ip', 'link', 'set', card.name, 'alias', '')}` makes "
+            "it an ordinary host bridge",
         )
     whose = f"; {advice.told(owner, card.name)}" if owner and not owner.watches else ""
     return Conflict(
-        f"{card.name} exists on this host: {what} that is not meshd's; it was left alone{whose}",
+        f"{card.name} exists on this host: {what} that meshd does not manage; it was left alone{whose}",
         "choose another name",
     )
 
@@ -160,7 +165,7 @@ async def remove(cluster: Cluster, name: str) -> None:
             if card.missing:
                 raise
             what = taken(cluster, card, await owner_of(card)).what
-            raise Conflict(what, "meshctl bridge ls lists meshd's own") from None
+            raise Conflict(what, "meshctl bridge ls lists the bridges that meshd manages") from None
         ports = sorted({port.name for port in bridge.ports} | {*card.ports})
         if ports:
             own = next((port.name for port in bridge.ports), None)

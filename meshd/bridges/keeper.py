@@ -69,7 +69,7 @@ class PortKeeper:
             card, device = await brief(cluster, name), await brief(cluster, bridge.name)
             out = card.master != bridge.name
             if port.deadline_ms and not card.missing and (out or device.missing):
-                await ports.go_back(cluster, bridge_id, port, "it is no port any more")
+                await ports.go_back(cluster, bridge_id, port, "it is no longer a port of the bridge")
                 return
             trouble = wrong(bridge, card) if not port.deadline_ms else ""
             if trouble:
@@ -126,9 +126,9 @@ def wrong(bridge: Bridge, card: Nic) -> str:
     if card.master and card.master != bridge.name:
         return (
             f"{card.name} should be a port of bridge {bridge.name}, "
-            f"and another program gave it to {card.master}"
+            f"but another program moved it to {card.master}"
         )
-    return "" if card.master else f"{card.name} is no port of bridge {bridge.name} at the moment"
+    return "" if card.master else f"{card.name} is currently not a port of bridge {bridge.name}"
 
 
 async def findings(cluster: Cluster) -> list[Finding]:

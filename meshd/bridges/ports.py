@@ -14,6 +14,7 @@ from shlex import quote
 import msgspec
 import trio
 
+from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.bridges.bridges import BridgeState, boottime_ms, find, found, look, owner_of, publish, save, taken
 from meshd.endpoints import lan
@@ -87,9 +88,10 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
     """
     if not CONFIRM_MIN_S <= request.confirm_within_s <= CONFIRM_MAX_S:
         raise BadRequest(
-            f"confirm_within_s: {request.confirm_within_s:.10g} "
-            f"is not {CONFIRM_MIN_S:g} to {CONFIRM_MAX_S:g}",
-            "long enough to see that the host is still reached, short enough to wait for",
+            f"confirm_within_s: {request.confirm_within_s:.10g} is not between {CONFIRM_MIN_S:g} and "
+            f"{CONFIRM_MAX_S:g}",
+            "allow enough time to check that the host is still reachable, "
+            "but no more than you can wait for a rollback",
         )
     async with cluster.locks.bridging:
         bridge_id, bridge = await _named(cluster, request.bridge, request.interface, adding=True)
@@ -97,8 +99,10 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         if any(port.name == card.name for port in bridge.ports):
             return AddedPort(await found(cluster, bridge_id), (), new=False)
         if len(bridge.ports) >= PORTS_MAX:
-            what = f"bridge {bridge.name} has {PORTS_MAX} cards, and takes no more; nothing was changed"
-            raise Conflict(what, "take one out, or use another bridge")
+            what = (
+                f"bridge {bridge.name} already has the maximum of {PORTS_MAX} interfaces; nothing was changed"
+            )
+            raise Conflict(what, "remove one, or use another bridge")
         device = await look(cluster, bridge.name)
         await _check_may_join(cluster, card, device)
         owner = await _managed(card, device)
@@ -127,7 +131,9 @@ async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
     """Raise Conflict, BadRequest or Unavailable if the NIC cannot be added to the bridge now."""
     waiting = pending(cluster)
     if waiting is not None:
-        what = f"{waiting.port.name} in {waiting.bridge.name} is not confirmed yet, and goes back in"
+        what = (
+            f"{waiting.port.name} in {waiting.bridge.name} is not confirmed yet, and will be rolled back in"
+        )
         what = f"{what} {max(0, waiting.left_s):.0f} s; nothing was changed"
         raise Conflict(what, "meshctl bridge confirm, or wait")
     if using := await lan.users(cluster, card.name):
@@ -135,13 +141,13 @@ async def _check_may_join(cluster: Cluster, card: Nic, device: Nic) -> None:
             f"{card.name} cannot be a port of {device.name}: "
             f"it is the parent of endpoints of {', '.join(using)}"
         )
-        hint = f"detach them first, and have those networks made with --parent {device.name}"
+        hint = f"detach them first, and recreate those networks with {shell.command('--parent', device.name)}"
         raise Conflict(f"{what}; nothing was changed", hint)
     in_kernel_thread, sharing = cluster.reconciler.in_kernel_thread, cluster.kernel.bridging.sharing
     above = [] if card.missing else await in_kernel_thread(sharing, card.index)
     rules.check_port(card, device.name, [*map(str, above)])
     if device.missing:
-        what = f"bridge {device.name} is being made anew just now; nothing was changed"
+        what = f"bridge {device.name} is being recreated; nothing was changed"
         raise Unavailable(what, "try again")
 
 
@@ -162,7 +168,7 @@ async def _named(cluster: Cluster, name: str, interface: str, *, adding: bool) -
         if not adding:
             raise Conflict(what, advice.take_port_out(owner, name, interface)) from None
         if interface in card.ports:
-            raise Conflict(f"{what}; {interface} is a port of it already") from None
+            raise Conflict(f"{what}; {interface} is already one of its ports") from None
         raise _refusal(what, advice.add_port_there(owner, name, interface)) from None
 
 
@@ -178,11 +184,11 @@ async def _managed(card: Nic, device: Nic) -> advice.Owner | None:
     """
     owner, other = await owner_of(card), await owner_of(device)
     if owner is not None and owner.watches:
-        would = f"watches {card.name}, and would configure it anew once it leaves {device.name}"
+        would = f"watches {card.name}, and would reconfigure it once it leaves {device.name}"
         remedy = advice.keep_off(owner, device.name, card.name)
         raise _refusal(f"{owner.program} {would}; nothing was changed", remedy)
     if owner is not None and owner.program in advice.KEEPS_AT_IT:
-        what = f"{advice.told(owner, card.name)} and would undo what meshd does to it; nothing was changed"
+        what = f"{advice.told(owner, card.name)} and would undo meshd's changes; nothing was changed"
         raise _refusal(what, advice.have_it_make(owner, device.name, card.name, text_mac(card.mac)))
     if other is not None and other.program in advice.KEEPS_AT_IT and not other.watches:
         what = f"{advice.told(other, device.name)} too; nothing was changed"
@@ -206,15 +212,15 @@ async def _port(cluster: Cluster, card: Nic, device: Nic, confirm_within_s: floa
     )
     if not had.fits:
         raise Conflict(
-            f"{card.name} has {had.count} addresses and routes, more than move in one step; "
+            f"{card.name} has {had.count} addresses and routes, too many to move in one step; "
             "nothing was changed",
-            "have a routing daemon's routes withdrawn first: it installs them anew on the bridge",
+            "if a routing daemon installed the routes, withdraw them first: "
+            "it will reinstall them on the bridge",
         )
     if had.advertised and not device.accept_ra:
         raise Conflict(
-            f"{card.name} has its IPv6 default route or addresses from router advertisements, "
-            f"which {device.name} would "
-            "ignore: they would expire; nothing was changed",
+            f"{card.name} gets its IPv6 default route or addresses from router advertisements, "
+            f"which {device.name} would ignore, so they would expire; nothing was changed",
             f"sysctl -w net.ipv6.conf.{quote(device.name)}.accept_ra=2, and the same line in /etc/sysctl.d",
         )
     now = boottime_ms()
@@ -233,21 +239,20 @@ def warnings(
     ``follows`` is true if the NIC's DHCP client is known to follow it to the bridge.
     """
     told = [
-        f"a DHCP client looks after {ip} on {card}: "
-        f"have it run on {bridge.name} instead before the lease ends"
+        f"a DHCP client manages {ip} on {card}: move the client to {bridge.name} before the lease expires"
         for ip in had.leased
         if not follows
     ]
     if had.count:
         told.append(
-            f"firewall and ip rules, sysctls and sockets that name {card} "
-            f"do not apply to {bridge.name}, which packets "
-            "come by now"
+            f"firewall and ip rules, sysctls and sockets that name {card} do not apply to {bridge.name}, "
+            "where packets now arrive"
         )
     if bridge.ports:
         others = ", ".join(port.name for port in bridge.ports)
         told.append(
-            f"if {card} and {others} lead to one switch, that is a loop: {bridge.name} runs no spanning tree"
+            f"if {card} and {others} are connected to the same switch, they form a loop: "
+            f"{bridge.name} runs no spanning tree"
         )
     return told
 
@@ -278,7 +283,8 @@ def port_alarm(name: str) -> AlarmKind:
 
 def _waits(bridge: str, port: BridgePort) -> Alarm:
     return WAITS(
-        f"{port.name} leaves bridge {bridge} again unless it is confirmed", remedy="meshctl bridge confirm"
+        f"{port.name} will be removed from bridge {bridge} unless the change is confirmed",
+        remedy="meshctl bridge confirm",
     )
 
 
@@ -292,7 +298,9 @@ async def confirm(cluster: Cluster) -> BridgeState:
         if waiting is None:
             return await found(cluster, _confirmed_last(cluster))
         if waiting.left_s <= 0:
-            raise Conflict(f"too late: {waiting.port.name} is going back out of {waiting.bridge.name}")
+            raise Conflict(
+                f"too late: {waiting.port.name} is already being removed from {waiting.bridge.name}"
+            )
         kept = msgspec.structs.replace(waiting.port, deadline_ms=0)
         await save(cluster, waiting.id, with_port(waiting.bridge, kept))
         cluster.alarms.clear(WAITS)
@@ -311,10 +319,14 @@ def _confirmed_last(cluster: Cluster) -> bytes:
     decided = ("bridge-port-confirmed", "bridge-port-reverted")
     last = next((e for e in reversed(cluster.events.kept()) if e["kind"] in decided), None)
     if last is not None and last["kind"] == "bridge-port-reverted":
-        what = f"{last['port']} left {last['bridge']} again: {last['why']}"
-        raise Conflict(f"no bridge port waits for confirmation: {what}", "meshctl bridge port add, again")
+        what = f"{last['port']} was removed from {last['bridge']}: {last['why']}"
+        raise Conflict(
+            f"no bridge port is waiting for confirmation: {what}", "run meshctl bridge port add again"
+        )
     if not moved:
-        raise Conflict("no bridge port waits for confirmation", "meshctl bridge ls lists bridges and ports")
+        raise Conflict(
+            "no bridge port is waiting for confirmation", "meshctl bridge ls lists bridges and ports"
+        )
     return max(moved)[1]
 
 
@@ -338,10 +350,10 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
             device = await look(cluster, name)
             if interface in device.ports:
                 raise Conflict(
-                    f"{interface} is no port of {name} that meshd was asked for; nothing was changed",
+                    f"{interface} is a port of {name} that meshd did not add; nothing was changed",
                     f"ip link set {quote(interface)} nomaster",
                 )
-            raise NotFound(f"{interface[:64]} is no port of {name}", "meshctl bridge ls lists them")
+            raise NotFound(f"{interface[:64]} is not a port of {name}", "meshctl bridge ls lists them")
         refused = await _take_out(cluster, bridge_id, port, strict=not port.deadline_ms)
         if refused:
             raise refused[0]
@@ -382,7 +394,7 @@ async def expire(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
         if left_ms <= 0:
             break
         await trio.sleep(min(left_ms / 1000, DEADLINE_STEP_S))
-    await revert(cluster, bridge_id, port, "nobody confirmed it in time")
+    await revert(cluster, bridge_id, port, "it was not confirmed in time")
 
 
 async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
@@ -394,7 +406,7 @@ async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str)
             return
         except MeshdError as error:
             cluster.alarms.report(
-                ALARM(f"{port.name} should leave its bridge again, and cannot: {error.what}")
+                ALARM(f"cannot remove {port.name} from its bridge to roll back the change: {error.what}")
             )
             await trio.sleep(REVERT_RETRY_S)
 
@@ -411,7 +423,9 @@ async def go_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str
     refused = await _take_out(cluster, bridge_id, port)
     if refused:
         told = "; ".join(error.what for error in refused[:REFUSED_NAMED])
-        cluster.alarms.report(ALARM(f"{port.name} left its bridge, but not all came back with it: {told}"))
+        cluster.alarms.report(
+            ALARM(f"{port.name} left its bridge, but its configuration was not fully restored: {told}")
+        )
     else:
         cluster.alarms.clear(ALARM)
     publish("bridge-port-reverted", cluster, bridge=cluster.bridges[bridge_id].name, port=port.name, why=why)
@@ -429,13 +443,17 @@ async def recover(cluster: Cluster) -> None:
     port = waiting.port
     card = await look(cluster, port.name)
     if port.boot_id != cluster.boot_id:
-        why = "the host was restarted before anybody confirmed it"
+        why = "the host was restarted before the change was confirmed"
     elif waiting.left_s > 0 and card.master == waiting.bridge.name:
         cluster.alarms.report(_waits(waiting.bridge.name, port))
         cluster.background(expire, cluster, waiting.id, port)
         return
     else:
-        why = "nobody confirmed it in time" if waiting.left_s <= 0 else "the daemon ended while it was added"
+        why = (
+            "it was not confirmed in time"
+            if waiting.left_s <= 0
+            else "the daemon exited while the port was being added"
+        )
     try:
         await go_back(cluster, waiting.id, port, why)
     except MeshdError:
@@ -444,7 +462,7 @@ async def recover(cluster: Cluster) -> None:
 
 async def stop(cluster: Cluster) -> None:
     """Roll back an unconfirmed port before the daemon stops, since nothing would do so afterwards."""
-    waiting, why = pending(cluster), "the daemon was stopped before anybody confirmed it"
+    waiting, why = pending(cluster), "the daemon was stopped before the change was confirmed"
     if waiting is not None:
         with trio.move_on_after(STOP_S):
             await revert(cluster, waiting.id, waiting.port, why)

@@ -177,7 +177,7 @@ def read_config(text: bytes, command: str) -> Config:
         raise CniRefusal(Code.INVALID, f"name: {shown(name)} is not the name of a network configuration")
     network = raw.get("network", name)
     if not isinstance(network, str) or not network:
-        raise CniRefusal(Code.INVALID, f"network: {shown(network)} is not a network's name")
+        raise CniRefusal(Code.INVALID, f"network: {shown(network)} is not a valid network name")
     if command != "DEL":  # DEL must work even if the configuration has become invalid
         _supported(raw)
     return Config(version, name, network, raw)
@@ -197,11 +197,11 @@ def _supported(raw: Mapping[str, Any]) -> None:
             what = f"capabilities: meshd has no capability {shown(key)}"
             raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
     if raw.get("ipam"):
-        what = f"ipam: {shown(raw['ipam'])}: addresses are the network's"
-        raise CniRefusal(Code.UNSUPPORTED, what, "leave ipam out")
+        what = f"ipam: {shown(raw['ipam'])}: the meshd network allocates the addresses"
+        raise CniRefusal(Code.UNSUPPORTED, what, "remove the ipam key")
     if raw.get("ipMasq") is False:
-        what = "ipMasq: false: whether a network is masqueraded is said where it is created"
-        raise CniRefusal(Code.UNSUPPORTED, what, "leave it out, or use a network made with --internal")
+        what = "ipMasq: false: masquerading is set when the network is created"
+        raise CniRefusal(Code.UNSUPPORTED, what, "remove the key, or use a network created with --internal")
 
 
 def _unknown_keys(raw: Mapping[str, Any]) -> list[str]:
@@ -218,7 +218,7 @@ def container(environment: Mapping[str, str]) -> str:
     """Return CNI_CONTAINERID. Raises CniRefusal."""
     found = environment.get("CNI_CONTAINERID", "")
     if not CONTAINER_ID.fullmatch(found) or len(found) > NAME_MAX_CHARS:
-        raise CniRefusal(Code.ENVIRONMENT, f"CNI_CONTAINERID: {shown(found)} is not a container's id")
+        raise CniRefusal(Code.ENVIRONMENT, f"CNI_CONTAINERID: {shown(found)} is not a valid container id")
     return found
 
 
@@ -227,7 +227,7 @@ def ifname(environment: Mapping[str, str]) -> str:
     found = environment.get("CNI_IFNAME", "")
     if not IFNAME.fullmatch(found) or found in IFNAMES_TAKEN:
         what = f"CNI_IFNAME: {shown(found)} cannot be an endpoint's interface"
-        raise CniRefusal(Code.ENVIRONMENT, what, "use eth0 or the like")
+        raise CniRefusal(Code.ENVIRONMENT, what, "use a name such as eth0")
     return found
 
 
@@ -245,7 +245,10 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
     lenient = found.get("IgnoreUnknown", "").lower() in ("1", "true", "yes", "on")
     for key in found:
         if not lenient and key.upper() not in ARGS and not key.startswith(RUNTIME_ARGS):
-            hint = "known are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_...; IgnoreUnknown=1 lets it pass"
+            hint = (
+                "known keys are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_...; "
+                "IgnoreUnknown=1 ignores other keys"
+            )
             raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {key} is unknown", hint)
     return found
 
@@ -299,7 +302,7 @@ def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterabl
     """Yield a warning for each part of a request that meshd ignores rather than fail the container."""
     for alias in aliases:
         if not names.is_name(alias):
-            yield f"alias {shown(alias)} is left out: a name has 1 to 63 letters, digits, '_', '.' and '-'"
+            yield f"alias {shown(alias)} is ignored: a name has 1 to 63 letters, digits, '_', '.' and '-'"
     if runtime.get("netOutRules"):
         yield "netOutRules are not enforced: meshd does not restrict the container's outbound traffic"
     if unknown := _unknown_keys(config.raw):

@@ -114,9 +114,7 @@ class Cni:
             return code, refused.what, records.refused(code, refused.what, refused.hint)
         except Exception as fault:
             self.log.error("cni request failed", exc_info=fault)
-            body = records.refused(
-                Code.FAULT, "meshd failed to answer, this is a fault in meshd", "see its log"
-            )
+            body = records.refused(Code.FAULT, "internal error: this is a bug in meshd", "see meshd's log")
             return int(Code.FAULT), repr(fault), body
 
     async def answer(self, call: CniCall) -> bytes:
@@ -144,7 +142,7 @@ class Cni:
                     return await operation(self.cluster, call, config)
                 finally:
                     del self._adding[owner]
-        what = "a DEL of the same interface came meanwhile; nothing is left of this attempt"
+        what = "a DEL for the same interface arrived in the meantime; this attempt was rolled back"
         raise CniRefusal(Code.AGAIN, what)
 
     async def _wait_for_start(self) -> None:
@@ -274,7 +272,7 @@ def _check_network(network: Network, asked: AddRequest) -> None:
         raise CniRefusal(
             Code.UNSUPPORTED,
             f"runtimeConfig.bandwidth.ingressRate: {asked.bandwidth.ingressrate}: "
-            "an endpoint on the LAN itself has no end on this host",
+            "an endpoint directly on the LAN has no host-side interface to limit",
             "limit it at the switch, or use an overlay or bridge network",
         )
     if asked.needs_ipv6 and not any(":" in subnet.cidr for subnet in network.subnets):
@@ -388,7 +386,9 @@ async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
         await detach_all_ahead(cluster, stale)
     except MeshdError as error:
         left = sum(id_ in cluster.attachments for id_ in stale)
-        raise CniRefusal(Code.AGAIN, f"{left} of {len(stale)} are not freed: {error.what}") from None
+        raise CniRefusal(
+            Code.AGAIN, f"{left} of {len(stale)} stale endpoints were not freed: {error.what}"
+        ) from None
     return records.done()
 
 
@@ -403,19 +403,19 @@ async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
         )
         other = next(there, None)
         what = f"container {owner.container} has no endpoint {owner.ifname}"
-        hint = f"it is attached by {other}" if other else "meshctl endpoint ls lists all"
+        hint = f"it is attached through {other}" if other else "meshctl endpoint ls lists all endpoints"
         raise CniRefusal(Code.UNKNOWN_CONTAINER, what, hint)
     if not previous(config):
-        raise CniRefusal(Code.INVALID, "prevResult: missing; CHECK compares with what ADD answered")
+        raise CniRefusal(Code.INVALID, "prevResult: missing; CHECK needs the result of ADD")
     attachment = cluster.attachments[id_]
     wrong = _differences(cluster, call, config, id_)
     if attachment.host_if != attachment.peer_if:
         exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
-        wrong += [] if exists else [f"the host's end {attachment.host_if} is gone"]
+        wrong += [] if exists else [f"the host-side interface {attachment.host_if} is gone"]
     network = networks.resolve(cluster, text_id(cluster.endpoints[id_].network))
     wrong += [error.what for _, error in refusals(cluster, network, attachment)]
     if wrong:
-        raise CniRefusal(Code.DIFFERENT, "; ".join(wrong), "attach it anew")
+        raise CniRefusal(Code.DIFFERENT, "; ".join(wrong), "reattach the container")
     return records.done()
 
 
@@ -443,11 +443,11 @@ def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointI
     for text in shown.ips:
         address = ipaddress.ip_interface(text)
         if text not in ips:
-            wrong.append(f"prevResult does not say {text}")
+            wrong.append(f"prevResult does not list {text}")
         if seen.ifindex and (address.ip.packed, address.network.prefixlen) not in seen.addresses:
             wrong.append(f"{ifname} does not have {text}")
     there = {(text_ip(default.via) if default.via else "") for default in seen.defaults}
-    return wrong + [f"the default route by {via} is missing" for _, via in defaults if via not in there]
+    return wrong + [f"the default route via {via} is missing" for _, via in defaults if via not in there]
 
 
 ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
@@ -469,7 +469,7 @@ async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     if cluster.reconciler.failures():
         await cluster.reconciler.settled()
     for _, refused in refusals(cluster, network, ANY_ENDPOINT):
-        what = f"the kernel refuses: {refused.what}"
+        what = f"the kernel refused a change: {refused.what}"
         raise CniRefusal(Code.LIMITED, what, "meshctl diff lists what is missing")
     return records.done()
 

@@ -45,7 +45,11 @@ async def transfer(cluster: Cluster, id_: EndpointId, siblings: Sequence[Endpoin
         for sibling in sorted(_live(cluster, siblings), key=lambda each: _order(cluster, each)):
             await _move(cluster, id_, sibling, _published(cluster, id_))
     except MeshdError as error:
-        log.warning("published ports end with their network", endpoint=text_id(id_), error=error.what)
+        log.warning(
+            "could not move published ports to the container's other network",
+            endpoint=text_id(id_),
+            error=error.what,
+        )
 
 
 async def _move(

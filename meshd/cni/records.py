@@ -50,11 +50,11 @@ def _records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
     at = 0
     while at < len(body):
         if len(body) - at < _HEAD.size:
-            raise BadRequest("a record is cut off")
+            raise BadRequest("a record is truncated")
         tag, length = _HEAD.unpack_from(body, at)
         at += _HEAD.size
         if len(body) - at < length:
-            raise BadRequest("a record is cut off")
+            raise BadRequest("a record is truncated")
         yield tag, body[at : at + length]
         at += length
 

@@ -36,7 +36,7 @@ async def open_cni(
     except OSError as error:
         standing.close()
         what = f"{run_dir}: cannot be written: {error.strerror}"
-        raise Unavailable(what, "give the folder to the daemon's user") from None
+        raise Unavailable(what, "make the daemon's user the owner of the directory") from None
     cni, access = Cni(cluster, run_dir), Access(os.geteuid(), None)
     server = Server(
         cni.handle,

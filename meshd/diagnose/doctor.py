@@ -63,10 +63,10 @@ def agreement(cluster: Cluster) -> Finding:
     """Check that this host's digest recently matched another host's."""
     since = cluster.now() - cluster.node.agreed_at
     if len(cluster.alive()) == 1:
-        return Finding("agreement", OK, "no other host is alive to disagree")
+        return Finding("agreement", OK, "no other live host to compare with")
     if since < AGREED_S:
-        return Finding("agreement", OK, f"held the same as another host {max(since, 0):.0f} s ago")
-    detail = "no other host has held the same records for a minute: TCP to them may be closed"
+        return Finding("agreement", OK, f"records matched another host's {max(since, 0):.0f} s ago")
+    detail = "records have not matched any other host's for a minute: TCP to the other hosts may be blocked"
     return Finding("agreement", WARN, detail, "meshctl events")
 
 
@@ -80,7 +80,7 @@ def versions(cluster: Cluster) -> Finding:
     if keyless:
         names = text_first(sorted(map(cluster.host_name, keyless)), NAMED_MAX)
         return Finding(
-            "versions", WARN, f"{names}: a version that cannot take a new key; upgrade meshd there"
+            "versions", WARN, f"{names}: this version cannot receive a new key; upgrade meshd there"
         )
     if others:
         return Finding("versions", WARN, f"{__version__} here, {', '.join(sorted(others))} elsewhere")
@@ -91,7 +91,7 @@ def operator_key(cluster: Cluster) -> Finding:
     """Check that there is an operator key, which is needed to expel a stolen host."""
     if cluster.operator:
         return Finding("operator's key", OK, cluster.operator.hex()[:16])
-    return Finding("operator's key", WARN, "there is none: no host can be expelled", "meshctl key operator")
+    return Finding("operator's key", WARN, "not set, so no host can be expelled", "meshctl key operator")
 
 
 def kernel(cluster: Cluster) -> Finding:
@@ -99,8 +99,8 @@ def kernel(cluster: Cluster) -> Finding:
     counts = {what: count for what, count in cluster.reconciler.counts().items() if count}
     if counts:
         shown = ", ".join(f"{count} {what}" for what, count in counts.items())
-        return Finding("kernel", WARN, f"not as it should be: {shown}", "meshctl diff")
-    return Finding("kernel", OK, "has what it should")
+        return Finding("kernel", WARN, f"differs from the desired state: {shown}", "meshctl diff")
+    return Finding("kernel", OK, "matches the desired state")
 
 
 def room(cluster: Cluster) -> Finding:
@@ -123,7 +123,7 @@ def loop(cluster: Cluster) -> Finding:
     """Check the event loop's lag."""
     worst = cluster.lag.worst_s(cluster.now())
     state = OK if worst < LAG_S else WARN
-    return Finding("daemon", state, f"at worst {worst * 1000:.0f} ms late within a minute")
+    return Finding("daemon", state, f"event loop lag of at most {worst * 1000:.0f} ms in the last minute")
 
 
 LOOKED_AT: tuple[Callable[[Cluster], Finding], ...] = (
@@ -151,12 +151,12 @@ async def clocks(cluster: Cluster) -> Finding:
         return (
             Finding("clock", OK, "no other host to compare with")
             if not others
-            else Finding("clock", WARN, "no other host answers questions by TCP")
+            else Finding("clock", WARN, "no other host answers queries over TCP")
         )
     name, most = max(off.items(), key=lambda each: abs(each[1]))
     if abs(most) >= CLOCK_OFF_S:
-        return Finding("clock", WARN, f"{most:+.1f} s against {name}", "timedatectl status")
-    return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} others")
+        return Finding("clock", WARN, f"{most:+.1f} s relative to {name}", "timedatectl status")
+    return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} other hosts")
 
 
 async def examine(cluster: Cluster) -> list[Finding]:

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import trio
 
+from meshd import shell
 from meshd.endpoints import reserved
 from meshd.endpoints.detach import detach
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
@@ -68,10 +69,10 @@ def network_of(cluster: Cluster, docker_id: str) -> Item | None:
     binding = bound(cluster, docker_id)
     if binding is None:
         what = (
-            f"meshd knows no Docker network {docker_id[:SHORT_ID]}: "
-            "its state on this host is younger than that network"
+            f"meshd has no record of Docker network {docker_id[:SHORT_ID]}: "
+            "meshd's state on this host is newer than that network"
         )
-        raise NotFound(what, f"docker network rm {docker_id[:SHORT_ID]}, then create it anew")
+        raise NotFound(what, f"docker network rm {docker_id[:SHORT_ID]}, then recreate it")
     if binding.request:
         return _made_for(cluster, binding)
     for item in networks.live(cluster):
@@ -80,8 +81,8 @@ def network_of(cluster: Cluster, docker_id: str) -> Item | None:
     for item in networks.live(cluster):
         if networks.facts(item).name == binding.name and _fits(item, binding.subnets):
             return item
-    hint = "meshctl network create and meshctl docker create make one anew"
-    what = f"network {binding.name}, which this Docker network is, was removed"
+    hint = "recreate it with meshctl network create and meshctl docker create"
+    what = f"network {binding.name}, which backs this Docker network, was removed"
     raise NotFound(what, f"docker network rm {docker_id[:SHORT_ID]}; {hint}")
 
 
@@ -104,7 +105,7 @@ async def ensure(cluster: Cluster, docker_id: str) -> Item:
         if item is None and binding is not None:
             item = await networks.create_network(cluster, _asked(binding))
     if item is None:
-        raise NotFound(f"Docker network {docker_id[:SHORT_ID]} was removed meanwhile")
+        raise NotFound(f"Docker network {docker_id[:SHORT_ID]} was removed in the meantime")
     return item
 
 
@@ -113,8 +114,10 @@ def _asked(binding: DockerNetwork) -> NetworkRequest:
     try:
         return msgspec.json.decode(binding.request, type=NetworkRequest)
     except msgspec.ValidationError as error:
-        what = f"network {binding.name} has gone, and cannot be made anew by this version of meshd: {error}"
-        hint = f"docker network rm {binding.docker_id[:SHORT_ID]}, then create it anew"
+        what = (
+            f"network {binding.name} no longer exists, and this version of meshd cannot recreate it: {error}"
+        )
+        hint = f"docker network rm {binding.docker_id[:SHORT_ID]}, then recreate it"
         raise Conflict(what, hint) from None
 
 
@@ -138,10 +141,11 @@ def with_subnets(cluster: Cluster, cidrs: Sequence[str]) -> Item | None:
     found = _all_with(cluster, cidrs)
     if len({parent_of(networks.facts(item)) for item in found}) > 1:
         names = sorted(networks.facts(item).name for item in found)
+        option = f"network={names[0]}"
         raise Conflict(
-            f"networks {' and '.join(names)} have subnet {cidrs[0]}; nothing was made",
-            f"meshctl docker create {names[0]} says which; "
-            f"by hand: -o network={names[0]} --ipam-opt network={names[0]}",
+            f"networks {' and '.join(names)} have subnet {cidrs[0]}; nothing was created",
+            f"choose one with {shell.meshctl('docker', 'create', names[0])}, "
+            f"or pass {shell.command('-o', option, '--ipam-opt', option)} to docker network create",
         )
     return found[0] if found else None
 
@@ -178,8 +182,8 @@ async def bind(cluster: Cluster, wanted: CreateArguments) -> Item:
         name = wanted.options.get("network")
         if name is not None:
             for other in sorted(wanted.options.keys() - {"network"}):
-                what = f"option {other[:80]} says nothing of network {name[:80]}, which exists already"
-                raise BadRequest(what, "leave it out; -o network= is the only one needed")
+                what = f"option {other[:80]} does not apply to network {name[:80]}, which already exists"
+                raise BadRequest(what, "omit it; -o network= is the only option needed")
             item = networks.resolve(cluster, name)
             check_fit(networks.facts(item), wanted)
             await _keep(cluster, wanted, item, "")

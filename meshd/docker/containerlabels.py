@@ -47,7 +47,10 @@ def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> 
     """
     ids = [id_ for id_, network in networks.items() if declaration.network in ("", network.name)]
     if not ids:
-        raise BadRequest(f"the container is not on network {declaration.network[:80]}", "connect it to it")
+        raise BadRequest(
+            f"the container is not on network {declaration.network[:80]}",
+            "connect the container to that network",
+        )
     first, *others = sorted(ids, key=lambda id_: (networks[id_].internal, networks[id_].name))
     unpublished = declaration._replace(settings=declaration.settings._replace(published=()))
     return {first: declaration} | dict.fromkeys(others, unpublished)

@@ -68,14 +68,14 @@ class ContainerNames:
         if settings.names and isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM):
             self._cluster.alarms.report(
                 ALARM(
-                    f"container names are not read: {settings.socket}: {error.strerror}",
+                    f"cannot read container names: {settings.socket}: {error.strerror}",
                     "set [docker] names = false, or add the daemon's user to the socket's group "
                     "with SupplementaryGroups=docker",
                     remedy="systemctl edit meshd",
                 )
             )
         else:
-            log.info("container names are not read for now", error=str(error), seldom=True)
+            log.info("cannot read container names for now", error=str(error), seldom=True)
 
     async def _describe(self, container: list[ContainerFacts]) -> None:
         await self.describer.apply(container)

@@ -23,7 +23,7 @@ from meshd.state.readiness import Health
 log = structlog.get_logger("meshd.docker")
 
 BAD_LABEL = AlarmKind("docker-labels", check="names")
-UNVERIFIED = "its labels are not used, because Docker does not show its image's labels"
+UNVERIFIED = "its labels are ignored, because Docker does not report its image's labels"
 
 
 def may_be_dockers(attachment: Attachment) -> bool:
@@ -63,7 +63,7 @@ class Describer:
                     cluster, id_, partial(_updated, called, known, service.name if service else "")
                 )
             except MeshdError as error:
-                log.info("container not named", container=called.name, error=error.what)
+                log.info("could not name the container's endpoint", container=called.name, error=error.what)
                 continue
             if service is not None and called.health != Health.STOPPING:
                 cluster.part(Declared).declare(id_, service)

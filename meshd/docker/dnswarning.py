@@ -47,7 +47,9 @@ class DnsWarning:
             return
         for id_ in [id_ for id_, logged in self._logged.items() if not logged]:
             log.warning(
-                "container will not find the cluster's names", container=endpoints[id_].name, hint=REMEDY
+                "container will not be able to resolve the cluster's names",
+                container=endpoints[id_].name,
+                hint=REMEDY,
             )
             self._logged[id_] = True
         self._cluster.alarms.report(

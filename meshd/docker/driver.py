@@ -60,7 +60,7 @@ async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
 async def not_in_swarm(_cluster: Cluster, _ask: cnm.Empty) -> cnm.Empty:
     """Refuse the calls that only Swarm managers make, to drivers with global scope."""
     what = "meshd's networks have scope local: Swarm does not manage them"
-    raise BadRequest(what, "docker network create on each engine, with the same -o network=NAME")
+    raise BadRequest(what, "run docker network create on each engine, with the same -o network=NAME")
 
 
 # --- networks -----------------------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
     """Read the endpoint's name, aliases, labels and allowed traffic from --driver-opt. Raises BadRequest."""
     if (ask.Options or {}).get(cnm.IFNAME):
         what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
-        raise BadRequest(what, "leave it out (in Compose: interface_name)")
+        raise BadRequest(what, "omit it (in Compose: interface_name)")
     said = ask.Options or {}
     labelled = {key: value for key, value in said.items() if key.startswith(labels.OPTION_PREFIX)}
     others = own_options({key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS)
@@ -178,7 +178,7 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
     """Return the user's options, without Docker's own labels. Raises BadRequest for an unknown option."""
     options = {key: value for key, value in (said or {}).items() if not key.startswith(cnm.DOCKERS_OWN)}
     for key in sorted(options.keys() - set(known)):
-        raise BadRequest(f"{flag} {key[:80]} means nothing to meshd", f"known: {', '.join(known)}")
+        raise BadRequest(f"{flag} {key[:80]} is not a meshd option", f"known: {', '.join(known)}")
     return options
 
 
@@ -198,8 +198,7 @@ def _explained(cluster: Cluster, ask: cnm.CreateEndpoint, error: InUse) -> InUse
     if binding is None or binding.ours or "in use" not in error.what:
         return error
     return InUse(
-        f"{error.what}, and Docker's own IPAM, which counts the addresses of this engine alone, "
-        "gave it again",
+        f"{error.what}; Docker's own IPAM assigned it again because it only tracks this engine's addresses",
         "create the Docker network with --ipam-driver meshd, or with another --ip-range on each engine",
         error.holders,
     )
@@ -321,8 +320,11 @@ def live_endpoint(cluster: Cluster, docker_network: str, docker_endpoint: str) -
     """Find a live endpoint by Docker's ids. Raises NotFound."""
     id_ = docker.endpoint_of(cluster, docker_network, docker_endpoint)
     if id_ is None or id_ not in cluster.endpoints:
-        what = f"meshd has no endpoint {docker_endpoint[:SHORT_ID]}: it was released, since its link had gone"
-        raise NotFound(what, "docker restart the container, or disconnect and connect it")
+        what = (
+            f"meshd has no endpoint {docker_endpoint[:SHORT_ID]}: "
+            "it was released because its link had disappeared"
+        )
+        raise NotFound(what, "restart the container with docker restart, or disconnect and reconnect it")
     return id_
 
 

@@ -189,7 +189,11 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
     except Refused:
         return _Running([])
     except trio.TooSlowError:  # dockerd is in the middle of starting or stopping it, perhaps for ever
-        log.info("container not named", container=container, error=f"no answer within {ANSWER_S:g} s")
+        log.info(
+            "could not name the container's endpoint",
+            container=container,
+            error=f"no answer within {ANSWER_S:g} s",
+        )
         return _Running([])
     status = found.State.Health.Status if found.State.Health else ""
     labels, health = await _own_labels(path, found), status if status in HEALTH else ""

@@ -50,7 +50,7 @@ class Pool(NamedTuple):
             inner = ipaddress.ip_network(part) if part else None
             return cls(bytes.fromhex(network), ipaddress.ip_network(subnet), inner)
         except ValueError:
-            raise BadRequest(f"no pool of meshd's has the id {text[:80]!r}") from None
+            raise BadRequest(f"no meshd pool has the id {text[:80]!r}") from None
 
     async def item(self, cluster: Cluster) -> Item | None:
         """Return the pool's network, or None if no network has the subnet yet.
@@ -77,7 +77,7 @@ async def request_pool(cluster: Cluster, ask: cnm.RequestPool) -> cnm.PoolGiven:
     if part is not None and (
         part.version != subnet.version or not part.subnet_of(subnet)  # type: ignore[arg-type]
     ):
-        raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "it must lie in it")
+        raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "choose a range inside the subnet")
     network = found.id if found is not None and name is not None else b""
     data = {} if found is None else {cnm.GATEWAY: f"{_gateway(found, subnet)}/{subnet.prefixlen}"}
     return cnm.PoolGiven(str(Pool(network, subnet, part)), str(subnet), data)
@@ -90,14 +90,14 @@ def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
         return wanted
     if wanted is not None:
         what = f"network {name} has subnet {', '.join(map(str, subnets))}, not {wanted}"
-        raise Conflict(what, "leave --subnet out, or give that one")
+        raise Conflict(what, "omit --subnet, or specify the network's subnet")
     for prefix in subnets:
         if prefix.version == family:
             return prefix
     if family == 6:
-        raise BadRequest(f"network {name} has no IPv6 subnet", "leave --ipv6 out")
-    what = f"network {name} has no IPv4 subnet, and this Docker asks for one"
-    raise BadRequest(what, "Docker 28 or later makes a network without: --ipv4=false --ipv6")
+        raise BadRequest(f"network {name} has no IPv6 subnet", "omit --ipv6")
+    what = f"network {name} has no IPv4 subnet, but this Docker engine requests one"
+    raise BadRequest(what, "Docker 28 or later can create an IPv6-only network: --ipv4=false --ipv6")
 
 
 def _free(cluster: Cluster, v6: bool) -> Prefix:
@@ -121,14 +121,17 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     try:
         item = await pool.item(cluster)
     except NotFound:
-        hint = "docker network rm this one; meshctl network create and meshctl docker create make one anew"
+        hint = (
+            "remove this network with docker network rm, "
+            "then recreate it with meshctl network create and meshctl docker create"
+        )
         raise NotFound(f"the network that had subnet {pool.subnet} was removed", hint) from None
     length = pool.subnet.prefixlen
     if gateway:
         given = _as_gateway(item, pool.subnet, wanted)
     elif item is None:  # --aux-address of a network that is about to be created and will exclude it
         if wanted is None:
-            hint = "docker network rm this one, and create it anew"
+            hint = "remove this network with docker network rm, then recreate it"
             raise NotFound(f"no network has subnet {pool.subnet}", hint)
         given = wanted
     elif wanted is not None and Layout.of(item).why_reserved(wanted.packed) == EXCLUDED:
@@ -160,7 +163,9 @@ def _wanted(text: str, subnet: Prefix) -> Ip | None:
         return None
     address = parse_address(text.partition("/")[0], "address ")
     if address.version != subnet.version or address not in subnet:
-        raise BadRequest(f"address {address} is outside subnet {subnet}", "choose one inside")
+        raise BadRequest(
+            f"address {address} is outside subnet {subnet}", "choose an address inside the subnet"
+        )
     return address
 
 
@@ -171,7 +176,7 @@ def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
     there = parse_address(_gateway(item, subnet))
     if wanted not in (None, there):
         what = f"the gateway of network {networks.facts(item).name} is {there} on every host, not {wanted}"
-        raise Conflict(what, f"leave --gateway out, or give --gateway {there}")
+        raise Conflict(what, f"omit --gateway, or specify --gateway {there}")
     return there
 
 

@@ -11,6 +11,7 @@ import msgspec
 import structlog
 import trio
 
+from meshd import shell
 from meshd.docker import driver, ipam, ports
 from meshd.docker import protocol as cnm
 from meshd.endpoints.reclaim import reclaim_and_retry
@@ -90,10 +91,11 @@ class PoolsAsked:
         self._last = None
         pool = answer.Pool if isinstance(answer, cnm.PoolGiven) else ""
         network = (ask.Options or {}).get("network")
+        create = f"use {shell.meshctl('docker', 'create', network)}, or " if network else ""
         raise Conflict(
-            f"subnet {pool} overlaps a route or name server that this host has, the network's own perhaps, "
-            "and Docker takes such a subnet only where it is named",
-            f"{f'meshctl docker create {network} names it, or ' if network else ''}add --subnet {pool}",
+            f"subnet {pool} overlaps a route or name server of this host (possibly the network's own), "
+            "and Docker accepts such a subnet only if it is specified explicitly",
+            f"{create}add --subnet {pool}",
         )
 
 
@@ -115,7 +117,7 @@ class CnmApi:
         try:
             if not self.access.may_change(request.peer):
                 what = f"uid {request.peer.uid} may not use this socket"
-                raise Forbidden(what, "it is for dockerd, as root")
+                raise Forbidden(what, "only dockerd, running as root, may use it")
             ask = cnm.Empty() if method.form is cnm.Empty else decode(request.body, method.form)
             answer = await reclaim_and_retry(self.cluster, lambda: method.call(self.cluster, ask))
             self._pools.answered(ask, answer)

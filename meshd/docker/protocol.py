@@ -12,9 +12,7 @@ PLUGIN_JSON = "application/vnd.docker.plugins.v1.2+json"
 
 DockerId = Annotated[
     str,
-    msgspec.Meta(
-        min_length=1, max_length=128, pattern=r"^[A-Za-z0-9_.-]+\Z", description="an id of Docker's"
-    ),
+    msgspec.Meta(min_length=1, max_length=128, pattern=r"^[A-Za-z0-9_.-]+\Z", description="a Docker id"),
 ]
 Text = Annotated[str, msgspec.Meta(max_length=255)]
 Strings = Annotated[dict[Text, Text], msgspec.Meta(max_length=64)]

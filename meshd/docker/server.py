@@ -67,7 +67,7 @@ class DockerServer:
                 await self._stopping.wait()
                 return
             standing = self._stand()
-        log.info("Docker's plugin socket is served", path=self._path)
+        log.info("serving the Docker plugin socket", path=self._path)
         self._serving = ApiServer(standing, self._server)
         await self._serving.serve(task_status)
 
@@ -79,7 +79,7 @@ class DockerServer:
             standing = stand(self._path, DOCKER_MODE, None, self._passed)
         except (MeshdError, PermissionError) as error:  # if dockerd created /run/docker, only root may use it
             why = error.what if isinstance(error, MeshdError) else f"{self._path}: {error.strerror}"
-            self._troubled(f"Docker's plugin socket is not served: {why}")
+            self._troubled(f"cannot serve the Docker plugin socket: {why}")
             return None
         self._troubled("")
         return standing

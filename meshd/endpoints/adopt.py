@@ -228,5 +228,5 @@ async def _settle_lost(cluster: Cluster) -> None:
             continue
         for twin in twins:  # adopted under a new id before the peer with the record returned
             await amend.rename(cluster, twin, body.name, body.aliases)
-        log.info("endpoint released: nothing of it is here", endpoint=text_id(id_))
+        log.info("endpoint released: no trace of it on this host", endpoint=text_id(id_))
         await detach(cluster, id_)

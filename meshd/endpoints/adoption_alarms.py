@@ -23,8 +23,8 @@ NAMED_MAX = 4
 
 def report_waiting(cluster: Cluster) -> None:
     """Raise the ADOPTING alarm, which stops the allocation of addresses."""
-    why = "this host runs containers that it has no record of, and asks the other hosts first"
-    cluster.alarms.report(ADOPTING(f"{why}; until then no endpoint is added here"))
+    why = "this host runs containers that it has no record of, and is asking the other hosts for the records"
+    cluster.alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done"))
 
 
 def report_outcome(cluster: Cluster) -> None:
@@ -33,10 +33,13 @@ def report_outcome(cluster: Cluster) -> None:
     if named := _nameless(cluster, cluster.networks):
         said.append(f"networks {named} ({networks.NAME_AGAIN})")
     if named := _nameless(cluster, cluster.endpoints):
-        said.append(f"endpoints {named} (a container gets its name back when it is started anew)")
+        said.append(f"endpoints {named} (a container gets its name back when it is restarted)")
     if said:
         cluster.alarms.report(
-            ADOPTED(f"records were lost, and written anew from the kernel without names: {'; '.join(said)}")
+            ADOPTED(
+                "records were lost and have been rebuilt from the kernel's state, without names: "
+                f"{'; '.join(said)}"
+            )
         )
     else:
         cluster.alarms.clear(ADOPTED)
@@ -44,10 +47,9 @@ def report_outcome(cluster: Cluster) -> None:
         cluster.alarms.report(
             KEPT(
                 "containers run on networks or subnets that no host has a record of "
-                f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}), "
-                "and keep their traffic",
-                "start a host that knows these networks, "
-                "or end the containers and then create the networks anew",
+                f"({text_first(sorted(cluster.kept), NAMED_MAX, text_id)}); their traffic is not interrupted",
+                "start a host that knows these networks, or stop the containers and then recreate the "
+                "networks",
             )
         )
     else:
@@ -69,13 +71,12 @@ def cut_off(cluster: Cluster, devices: Sequence[str]) -> None:
     logged.
     """
     named = text_first(devices, NAMED_MAX)
-    log.warning("deleted devices of containers that no record explains", devices=named)
+    log.warning("deleted container devices that have no record", devices=named)
     if cluster.part(Adoption).lost_state:
         cluster.alarms.report(
             CUT_OFF(
-                "containers have lost their network, since their endpoint or network was removed, "
-                "or their address is another's "
-                f"(devices {named})",
+                "containers have lost their network, because their endpoint or network was removed or "
+                f"their address belongs to another endpoint (devices {named})",
                 "recreate them, then",
                 remedy="systemctl restart meshd",
             )

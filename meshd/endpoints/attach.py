@@ -49,7 +49,7 @@ from meshd.state.networks.lan import LAN_DRIVERS, article, is_routed
 
 log = structlog.get_logger("meshd.attach")
 
-OTHER_MAC = "choose another, or leave --mac out"
+OTHER_MAC = "choose another MAC address, or omit --mac"
 
 
 async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
@@ -60,8 +60,8 @@ async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
     """
     request = wanted.request
     if request.netns.boot_id not in ("", cluster.boot_id):
-        what = "netns.boot_id: the namespace is of another boot or host"
-        raise BadRequest(what, "ask the daemon of the host it is on")
+        what = "netns.boot_id: the namespace belongs to another boot or host"
+        raise BadRequest(what, "send the request to the daemon on the namespace's host")
     place = place_of(request.netns.cookie, request.ifname, wanted.owner)
     async with cluster.locks.place(place):
         network = networks.resolve(cluster, request.network)
@@ -75,8 +75,8 @@ async def attach(cluster: Cluster, wanted: CheckedRequest) -> Attached:
         await encryption.check(cluster, facts)
         check_ports(cluster, network.id, facts.name, facts.driver)
         if wanted.allow and facts.driver not in allowed.DRIVERS:
-            what = f"allow: nothing is guarded on {article(facts.driver)} network like {facts.name}"
-            raise BadRequest(what, "leave it out")
+            what = f"allow: {article(facts.driver)} network like {facts.name} is not filtered by meshd"
+            raise BadRequest(what, "omit it")
         try:
             return await _create(cluster, network, wanted)
         except BaseException:
@@ -159,14 +159,14 @@ def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
     """Raise Conflict if the MAC is already in use on the network."""
     what = f"mac: {text_mac(mac)} is"
     if mac == names.gateway_mac(network.id):
-        raise Conflict(f"{what} the gateway's of network {networks.facts(network).name}", OTHER_MAC)
+        raise Conflict(f"{what} used by the gateway of network {networks.facts(network).name}", OTHER_MAC)
     for id_ in cluster.endpoints.on(network.id):
         other = cluster.endpoints[id_]
         if other.mac == mac:
-            whose = f"endpoint {other.name}'s on {cluster.host_name(other.host)}"
+            whose = f"used by endpoint {other.name} on {cluster.host_name(other.host)}"
             raise InUse(f"{what} {whose}", OTHER_MAC, [id_])
     if (attaching := cluster.locks.macs.get((network.id, mac))) is not None:
-        raise InUse(f"{what} an endpoint's that is being attached", OTHER_MAC, [attaching])
+        raise InUse(f"{what} used by an endpoint that is being attached", OTHER_MAC, [attaching])
 
 
 def _former_id(cluster: Cluster, network: Item, allotted: Allotted) -> EndpointId | None:
@@ -264,7 +264,7 @@ def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdErr
         return _Occupied(f"{where} has an interface {peer.peer} already", "use another ifname")
     if error.errno == errno.ESRCH:
         what = f"netns.pid: there is no process {peer.pid} here"
-        return BadRequest(what, "who names one has it wait for the answer")
+        return BadRequest(what, "the process must keep running until the request is answered")
     return error
 
 
@@ -277,7 +277,7 @@ async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
     ends = await cluster.reconciler.in_kernel_thread(cluster.kernel.ends_at, pid, ifname, cluster.mark)
     strays = [name for name in ends if not cluster.attachments.has_device(name)]
     for name in strays:
-        log.info("deleted what an attach left that was cut short", link=name)
+        log.info("deleted a link left by an interrupted attach", link=name)
         await delete_link(cluster, name)
     return bool(strays)
 
@@ -302,9 +302,9 @@ def _records(cluster: Cluster, new: Attached) -> list[Item]:
     """
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
-        raise Conflict(f"network {networks.facts(new.network).name} was removed meanwhile")
+        raise Conflict(f"network {networks.facts(new.network).name} was removed during the attach")
     if (former := item_of(cluster, new.id)) is not None and not former.dead:
         where = cluster.host_name(cluster.endpoints[new.id].host)
-        raise Conflict(f"{new.endpoint.name}'s address was attached on {where} meanwhile")
+        raise Conflict(f"{new.endpoint.name}'s address was attached on {where} in the meantime")
     endpoint = first_item(cluster, new.id, new.endpoint, local=networks.is_local(new.network))
     return [endpoint, Item(Kind.ATTACHMENT, new.id, endpoint.version._replace(counter=0), new.attachment)]

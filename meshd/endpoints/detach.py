@@ -48,8 +48,11 @@ async def detach(
     if attachment is None:
         return await release(cluster, [endpoint_id])
     if attachment.netns_cookie == HOST_NETNS and not force:
-        what = f"endpoint {text_id(endpoint_id)} is this host itself"
-        hint = "meshd releases it with the last other endpoint here, or with a --kubernetes network itself"
+        what = f"endpoint {text_id(endpoint_id)} is the host's own endpoint"
+        hint = (
+            "meshd releases it with the last other endpoint on this host or, on a --kubernetes network, "
+            "when the network is removed"
+        )
         raise Conflict(what, hint)
     return await _unplug(cluster, {endpoint_id: attachment}, ended)
 
@@ -175,7 +178,7 @@ async def release_vanished(cluster: Cluster, endpoint_ids: Iterable[EndpointId])
         if endpoint is None or cluster.attachments.get(endpoint_id) != attachment:
             continue
         if await detach(cluster, endpoint_id):
-            log.info("released: its link is gone", endpoint=text_id(endpoint_id), name=endpoint.name)
+            log.info("endpoint released: its link is gone", endpoint=text_id(endpoint_id), name=endpoint.name)
 
 
 async def release_other_boots(cluster: Cluster) -> int:
@@ -183,7 +186,7 @@ async def release_other_boots(cluster: Cluster) -> int:
     left = [e for e, attachment in cluster.attachments.items() if attachment.boot_id != cluster.boot_id]
     if left:
         await release(cluster, left)
-        log.info("released what an earlier boot left", endpoints=len(left))
+        log.info("released endpoints left from an earlier boot", endpoints=len(left))
     return len(left)
 
 

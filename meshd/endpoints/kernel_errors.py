@@ -15,9 +15,8 @@ from meshd.runtime.cluster import Cluster
 log = structlog.get_logger("meshd.endpoints")
 
 IPV6_OFF_HINT = (
-    "sysctl -w net.ipv6.conf.default.disable_ipv6=0, which devices made from then on follow, "
-    "and the same line in "
-    "/etc/sysctl.d; or use a network without IPv6"
+    "run sysctl -w net.ipv6.conf.default.disable_ipv6=0, which applies to new devices, "
+    "and add the setting to /etc/sysctl.d; or use a network without IPv6"
 )
 
 
@@ -59,4 +58,4 @@ async def delete_link(cluster: Cluster, name: str) -> None:
     try:
         await cluster.reconciler.in_kernel_thread(cluster.kernel.delete_link, name)
     except MeshdError as error:
-        log.warning("link stays for now", link=name, error=error.what, seldom=True)
+        log.warning("could not delete link, will retry", link=name, error=error.what, seldom=True)

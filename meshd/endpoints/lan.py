@@ -64,9 +64,10 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
     facts = networks.facts(network)
     if wanted_mac is not None and shares_parents_mac(facts):
         what = (
-            f"mac: endpoints of {article(facts.driver)} network in mode {mode_of(facts)} have their parent's"
+            f"mac: endpoints of {article(facts.driver)} network in mode {mode_of(facts)} use their parent's "
+            "MAC address"
         )
-        raise BadRequest(what, "leave --mac out")
+        raise BadRequest(what, "omit --mac")
     async with cluster.locks.lan:
         parent = await _parent(cluster, network)
         cluster.locks.parents[parent.name] += 1
@@ -77,7 +78,7 @@ async def place(cluster: Cluster, network: Item, wanted_mac: bytes | None) -> As
             for line in warnings:
                 log.warning("parent", network=facts.name, warning=line)
             if not facts.host_access:
-                warnings.append(f"{facts.name}: this host and the endpoint do not reach each other")
+                warnings.append(f"{facts.name}: this host and the endpoint cannot reach each other")
             yield ChosenParent(ready, tuple(warnings))
     except BaseException:
         cluster.locks.parents[parent.name] -= 1
@@ -237,7 +238,7 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
             )
             if wanted:
                 what = f"address in use on the LAN of {parent.name}: {told}; nothing was changed"
-                raise Conflict(what, "choose another --ip, or give whoever has it another")
+                raise Conflict(what, "choose another --ip, or change the address of the device that uses it")
             keeper = cluster.entropy(ID_BYTES)
             passed_over.append(keeper)
             cluster.usage.reserve(network.id, allotted.index, keeper)
@@ -245,8 +246,8 @@ async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alo
     finally:
         for keeper in passed_over:
             cluster.usage.unreserve(keeper)
-    what = f"{STRANGERS_MAX} addresses in a row are in use on the LAN of {parent.name}, lastly {told}"
-    hint = "give this network a part of the LAN that nobody else gives out: --ip-range or --exclude"
+    what = f"{STRANGERS_MAX} addresses in a row are in use on the LAN of {parent.name}, most recently {told}"
+    hint = "give this network a part of the LAN that nothing else allocates from: --ip-range or --exclude"
     raise Conflict(f"{what}; nothing was changed", hint)
 
 
@@ -340,9 +341,11 @@ async def tend(cluster: Cluster) -> None:
                 if carrier.missing or not carrier.up:
                     continue
                 await _create_vlan(cluster, network_id, parent, carrier, vlan[1])
-                log.info("VLAN sub-interface made again", link=parent)
+                log.info("VLAN sub-interface recreated", link=parent)
             except MeshdError as error:
-                log.warning("VLAN sub-interface not made again", link=parent, error=error.what, seldom=True)
+                log.warning(
+                    "could not recreate VLAN sub-interface", link=parent, error=error.what, seldom=True
+                )
 
 
 def may_be_made_for(parent: str) -> bool:
@@ -382,4 +385,4 @@ async def sweep(cluster: Cluster) -> None:
                 else:
                     await delete_link(cluster, name)
         except MeshdError as error:
-            log.warning("VLAN sub-interfaces not looked at", error=error.what, seldom=True)
+            log.warning("could not check VLAN sub-interfaces", error=error.what, seldom=True)

@@ -36,7 +36,7 @@ def check_ports(cluster: Cluster, network: NetworkId, name: str, driver: str) ->
         return
     used = sum(endpoint in cluster.attachments for endpoint in here)
     if used >= room:
-        what = f"network {name} has {used} endpoints on this host, and its bridge has no port for another"
+        what = f"network {name} has {used} endpoints on this host, and its bridge has no free port"
         hint = "attach it on another host, or to another network"
         raise Unavailable(f"{what}: Linux allows {BRIDGE_PORTS_MAX}; nothing was changed", hint)
 
@@ -63,11 +63,11 @@ def neighbour_alarm(
             continue
         since, count = limit.refused - before.get(family, limit).refused, needed.get(family, 0)
         if since > 0:
-            summary = f"the kernel's table of learned neighbours was full {since} times since meshd started"
+            summary = f"the kernel's neighbour table has overflowed {since} times since meshd started"
         elif count >= NEIGHBOURS_ALARM * limit.most:
             summary = (
-                f"{count} hosts and endpoints may have to be learned "
-                f"and the kernel keeps {limit.most} neighbours"
+                f"{count} hosts and endpoints may need neighbour entries, "
+                f"and the kernel's limit is {limit.most}"
             )
         else:
             continue

@@ -65,10 +65,12 @@ def unfit(facts: Network) -> BadRequest | None:
     """Return the error to raise if a network does not support published ports, otherwise None."""
     what = f"published: network {facts.name} is"
     if facts.internal:
-        return BadRequest(f"{what} internal: nothing leads into it", "attach to another network as well")
+        return BadRequest(
+            f"{what} internal, so it cannot be reached from outside", "attach to another network as well"
+        )
     if facts.driver in LAN_DRIVERS:
-        what = f"{what} the LAN itself, where its endpoints have addresses of their own"
-        return BadRequest(what, "leave --publish out, or attach to another network as well")
+        what = f"{what} directly on the LAN, where its endpoints have their own addresses"
+        return BadRequest(what, "omit --publish, or attach to another network as well")
     return None
 
 
@@ -93,7 +95,7 @@ async def check(
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
     tunnel = _tunnel(cluster)
     if _in_the_way(tunnel, _index(wanted)):
-        what = f"{_port(tunnel)} the one by which its overlay networks' traffic comes"
+        what = f"{_port(tunnel)} reserved for overlay network traffic"
         raise BadRequest(what, "choose another host port")
     ask = cluster.reconciler.in_kernel_thread
     warnings = _absent(cluster, wanted, await ask(cluster.kernel.local_addresses))
@@ -106,7 +108,7 @@ async def check(
     for listener in taken[:1]:
         where = text_ip(listener.address) if listener.address else "every address"
         what = f"{_port(listener)} taken by a socket of uid {listener.uid} on {where}"
-        hint = "choose another host port, or stop that service: ss -lntup names it"
+        hint = "choose another host port, or stop that service (find it with ss -lntup)"
         raise PortsInUse(what, hint, [one.inode for one in taken])
     for other in await ask(cluster.kernel.published_elsewhere):
         if _in_the_way(other, index):
@@ -134,10 +136,11 @@ def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) 
         if host != cluster.me and facts is not None and facts.vtep in absent:
             raise BadRequest(
                 f"published: {text_ip(facts.vtep)} is not an address of this host",
-                f"it is host {cluster.host_name(host)}'s; ip address lists what this host has",
+                f"it belongs to host {cluster.host_name(host)}; `ip address` lists this host's addresses",
             )
     return tuple(
-        f"published: {text_ip(ip)} is not an address of this host; its ports are reached here once it is"
+        f"published: {text_ip(ip)} is not an address of this host; "
+        "the ports become reachable once the host has that address"
         for ip in absent
     )
 
@@ -186,7 +189,7 @@ async def choose(
         else:
             if choice.anywhere:
                 what = f"every port from {choice.wanted.first} to {choice.last} of this host is in use"
-                raise Unavailable(f"published: {what}", "name a host port: -p HOSTPORT:PORT")
+                raise Unavailable(f"published: {what}", "specify a host port: -p HOSTPORT:PORT")
             one = choice.wanted
         chosen.append(one)
         taken.add(None, one)
@@ -247,6 +250,6 @@ def _service_at(cluster: Cluster, one: Publication) -> str | None:
 
 def _has(one: Publication, other: Publication, holder: str) -> str:
     return (
-        f"published: port {one.clash(other)}/{PROTOCOL_NAMES[one.protocol]} of this host "
-        f"is {holder}'s already ({other})"
+        f"published: port {one.clash(other)}/{PROTOCOL_NAMES[one.protocol]} of this host is already used by "
+        f"{holder} ({other})"
     )

@@ -23,8 +23,8 @@ def same(cluster: Cluster, there: EndpointId, network: Item, wanted: CheckedRequ
     endpoint, attachment, request = cluster.endpoints[there], cluster.attachments[there], wanted.request
     here = f"{request.ifname} of this namespace is"
     if wanted.owner and attachment.owner != wanted.owner:
-        whose = attachment.owner or f"meshctl attach's, named {endpoint.name}"
-        raise InUse(f"{here} attached already: {whose}", "detach that first", [there])
+        whose = attachment.owner or f"endpoint {endpoint.name}, created by meshctl attach"
+        raise InUse(f"{here} already attached: {whose}", "detach it first", [there])
     if endpoint.network != network.id:
         other = cluster.networks.shown(endpoint.network) or text_id(endpoint.network)
         what = f"{here} endpoint {endpoint.name} of network {other}"
@@ -42,8 +42,8 @@ def same(cluster: Cluster, there: EndpointId, network: Item, wanted: CheckedRequ
     }
     differing = [f"{key} is {is_}, not {want}" for key, (want, is_) in asked.items() if want and want != is_]
     if differing:
-        what = f"{here} attached to network {request.network} already: {'; '.join(differing)}"
-        raise InUse(what, "detach it first to change that", [there])
+        what = f"{here} already attached to network {request.network}: {'; '.join(differing)}"
+        raise InUse(what, "detach it first to change these settings", [there])
     return Attached(there, endpoint, attachment, network, created=False)
 
 
@@ -67,7 +67,7 @@ async def renew_device(cluster: Cluster, found: Attached) -> Attached:
         )
         before, item = cluster.store.get(Kind.ATTACHMENT, id_), own_item(cluster, id_)
         if before is None or item is None:
-            raise Conflict(f"endpoint {endpoint.name} was detached meanwhile")
+            raise Conflict(f"endpoint {endpoint.name} was detached in the meantime")
         current = cluster.endpoints[id_]
         endpoint = inherited.applied(current, networks.facts(network), where.parent)
         changes: list[tuple[Item, Body]] = [

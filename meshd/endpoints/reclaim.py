@@ -49,7 +49,7 @@ def _forget_hint(cluster: Cluster, holders: Iterable[EndpointId]) -> str:
         member = cluster.members.get(host)
         if member is not None and member.state == State.FAILED:
             name = shlex.quote(member.facts.name)
-            return f"; its host {name} has failed, and if it is off for good: {shell.forget(name)}"
+            return f"; its host {name} has failed; if that host is permanently off: {shell.forget(name)}"
     return ""
 
 

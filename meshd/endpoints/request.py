@@ -103,7 +103,7 @@ async def check(request: AttachRequest) -> CheckedRequest:
     """Parse a request and run the checks that do not depend on its network. Raises BadRequest."""
     if request.ifname in IFNAMES_TAKEN:
         what = f"ifname: {request.ifname} cannot be an endpoint's interface"
-        raise BadRequest(what, "use eth0 or the like")
+        raise BadRequest(what, "use a name such as eth0")
     mac = None if request.mac is None else _parse_mac(request.mac)
     allow = allowed.parse(",".join(request.allow)) if request.allow else ()
     labels = from_mapping(request.labels)

@@ -27,10 +27,10 @@ async def shadowed(cluster: Cluster) -> Alarm | None:
     if not told:
         return None
     return SHADOWED(
-        "sockets of this host are behind published ports and get nothing: "
+        "published ports hide sockets on this host, which receive no traffic: "
         f"{text_first(told, PEERS_NAMED_MAX)}",
-        "give that service another port (ss -lntup names it), "
-        "or attach the endpoint anew without that --publish",
+        "move that service to another port (find it with ss -lntup), "
+        "or reattach the endpoint without that --publish",
     )
 
 
@@ -53,4 +53,4 @@ def _before(cluster: Cluster, socket: Listener) -> Iterator[str]:
             where = text_ip(socket.address) if socket.address else "every address"
             over = f" over IPv{min(lost)}" if len(lost) < len(socket.families) else ""
             port = f"{socket.port}/{PROTOCOL_NAMES[socket.protocol]}"
-            yield f"{port} on {where} (uid {socket.uid}){over}, which endpoint {endpoint.name} has"
+            yield f"{port} on {where} (uid {socket.uid}){over}, published by endpoint {endpoint.name}"

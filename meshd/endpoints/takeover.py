@@ -34,7 +34,7 @@ async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | Non
     await cluster.commit([plugged] if item is record else [item, plugged])
     cluster.locks.left.add(item.id)  # Docker will move the device back to the host without notifying us
     cluster.part(Adoption).written.append(item.id)
-    log.warning("endpoint taken over: only its device told where it is", endpoint=text_id(item.id))
+    log.warning("endpoint taken over: its attachment was rebuilt from its device", endpoint=text_id(item.id))
 
 
 def _anew(cluster: Cluster, found: RunningEndpoint) -> Item | None:

@@ -32,9 +32,9 @@ def families(me: Member, others: Iterable[Member]) -> Alarm | None:
         return None
     here, there = ("IPv4", "IPv6") if len(me.facts.address) == 4 else ("IPv6", "IPv4")
     return FAMILIES(
-        f"this host has an {here} address and these an {there} one, so that they never meet: "
+        f"this host has an {here} address and cannot reach these hosts, which have {there} addresses: "
         f"{_listed(apart)}",
-        "set [gossip] bind to addresses of one family",
+        "set [gossip] bind to the same address family on all hosts",
     )
 
 
@@ -52,22 +52,24 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
     if astray:
         there = text_ip(seen[astray[0].id])
         summary = (
-            f"NAT changes this host's address: it says that it is at {text_ip(me.facts.address)}, "
-            f"and is seen at {there} by {_listed(astray)}"
+            f"NAT changes this host's address: it advertises {text_ip(me.facts.address)}, "
+            f"but is seen at {there} by {_listed(astray)}"
         )
-        hint = f'where {there} leads to this host from there, set [gossip] advertise = "{there}", then'
+        hint = f'if those hosts can reach this host at {there}, set [gossip] advertise = "{there}", then'
         alarms.append(TCP_ONLY(summary, hint, remedy="meshctl reload"))
     if heard:
         summary = (
-            f"datagrams to {_listed(heard)} are not answered, TCP is, and datagrams from there arrive: "
-            "what this host sends by UDP is lost on the way"
+            f"UDP datagrams to {_listed(heard)} are not answered, "
+            "although TCP works and incoming datagrams arrive: "
+            "this host's outgoing UDP traffic is being lost"
         )
-        alarms.append(TCP_ONLY(summary, "look at firewalls there, here and in between"))
+        alarms.append(TCP_ONLY(summary, "check the firewalls on both hosts and between them"))
     if unheard:
         summary = (
-            f"datagrams to {_listed(unheard)} are not answered, TCP is, and none has come from there since"
+            f"UDP datagrams to {_listed(unheard)} are not answered and none have arrived from there since, "
+            "although TCP works"
         )
-        alarms.append(TCP_ONLY(summary, "look whether firewalls let UDP pass, both ways"))
+        alarms.append(TCP_ONLY(summary, "check that the firewalls allow UDP in both directions"))
     return alarms
 
 
@@ -107,7 +109,7 @@ class Translated:
         self._looked = now
         lasting = self._astray.look([each for each in found if each[1] != each[2]], now)
         moved = [
-            f"{names[id_]} says that it is at {text_ip(ip)}, and is heard from {text_ip(source)}"
+            f"{names[id_]} advertises {text_ip(ip)}, but its packets come from {text_ip(source)}"
             for id_, ip, source in lasting
             if addresses.get(id_) == ip
         ]
@@ -115,7 +117,8 @@ class Translated:
             return None
         return TRANSLATED(
             f"NAT changes addresses: {text_first(sorted(moved), PEERS_NAMED_MAX)}",
-            "there, set [gossip] advertise to the address that leads to it from here, then",
+            "on each of those hosts, set [gossip] advertise to the address at which this host can reach "
+            "it, then",
             remedy="meshctl reload",
         )
 
@@ -146,9 +149,9 @@ class SharedAddresses:
         if not found:
             return None
         return SHARED(
-            f"several hosts have one address: {text_first(sorted(found), PEERS_NAMED_MAX)}; "
-            "what is sent there reaches one or the other",
-            f"give each its own; where one is off for good: {shell.forget()}",
+            f"several hosts have the same address: {text_first(sorted(found), PEERS_NAMED_MAX)}; "
+            "traffic to that address may reach any of them",
+            f"give each host its own address; if a host is permanently off: {shell.forget()}",
         )
 
     def _taken(self, mine: Collection[Member], others: Collection[Member], *, settled: bool) -> list[str]:

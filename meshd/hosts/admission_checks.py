@@ -28,7 +28,7 @@ REJOIN = "get a new token with `meshctl token` on a member, then run here"
 JOIN = "meshctl join TOKEN"
 # `meshctl join` recognises the following texts by their first words.
 TOKENS = {
-    Answer.USED_UP: "the token was for one host, and another one has joined by it",
+    Answer.USED_UP: "the token is single-use, and another host has already joined with it",
     Answer.EXPIRED: "the token has expired",
     Answer.REVOKED: "the token was revoked",
     Answer.OUTDATED: "the token is older than the cluster's latest key rotation or expulsion",
@@ -57,17 +57,19 @@ def _refused(cluster: Cluster) -> Alarm | None:
     if answer is None:
         return REFUSED(
             f"{OTHER_OPERATOR} (it trusts {cluster.operator.hex() or 'none'})",
-            "`meshctl key operator` on a member shows the right one; then run here",
+            "`meshctl key operator` on a member shows the correct key; then run here",
             remedy="meshctl key trust KEY",
         )
     if answer in TOKENS:
         return _rejoin(TOKENS[answer])
-    says = f"{cluster.host_name(host)} says" if host else "the token was refused: its maker says"
+    says = (
+        f"{cluster.host_name(host)} says" if host else "the token was refused: the host that issued it says"
+    )
     if answer == Answer.NOT_ADMITTED:
         return _rejoin(f"{says} that this host is not admitted: it was not listed at the latest expulsion")
     return REFUSED(
         f"{says} that this host was {'expelled' if answer == Answer.EXPELLED else 'forgotten'}",
-        f"to make it a new host, {REJOIN}",
+        f"to rejoin as a new host, {REJOIN}",
         remedy=f"{reset_instructions(cluster.settings)}; {JOIN}",
     )
 
@@ -109,7 +111,7 @@ def check_stranded_networks(cluster: Cluster) -> None:
     network, first = map(text_id, endpoints[0])
     cluster.alarms.report(
         STRANDED(
-            f"{names}: the network was withdrawn, because the host that made it was expelled or is not "
+            f"{names}: the network was withdrawn, because the host that created it was expelled or is not "
             "admitted",
             "detach each endpoint, starting with",
             remedy=shell.meshctl("detach", network, "--endpoint", first),

@@ -82,7 +82,7 @@ class Offload:
         """Describe the results behind the outcome."""
         tried = {each: self._hosts(each, name) for each in ("wrong", "right", "untested")}
         if not self._found:
-            return "no network with --host-access has endpoints both here and on another living host"
+            return "no network with --host-access has endpoints both here and on another live host"
         words = {"wrong": "wrong at", "right": "right at", "untested": "no answer from"}
         return "; ".join(
             f"{words[each]} {text_first(hosts, OFFLOAD_HOSTS_NAMED)}"
@@ -179,11 +179,13 @@ def trouble(devices: Sequence[Device], wrong: Sequence[str]) -> Alarm:
         if each.active
     ]
     by = ", ".join(f"{each.name} ({each.driver})" if each.driver else each.name for each in devices)
-    hint = "" if off else "no card here computes any: look at what is between them"
+    hint = (
+        "" if off else "no NIC on this host has checksum offload enabled: check the devices between the hosts"
+    )
     where = text_first(wrong, OFFLOAD_HOSTS_NAMED)
     return ALARM(
-        f"checksums of overlay packets that leave by {by or 'this host'} arrive wrong at {where}: "
-        "TCP and UDP do not pass",
+        f"overlay packets sent through {by or 'this host'} arrive at {where} with wrong checksums: "
+        "TCP and UDP traffic is dropped",
         hint,
         remedy=" && ".join(off),
     )

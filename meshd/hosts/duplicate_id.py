@@ -45,8 +45,9 @@ def found(cluster: Cluster, event: Cloned) -> None:
         return
     cluster.alarms.report(
         CLONED(
-            f"another daemon with this host's identity runs at {where}: one disk is a copy of the other, "
-            "and the original gives out addresses again a minute after the copy has stopped",
+            f"another daemon with this host's identity runs at {where}: "
+            "one disk is a copy of the other; the original resumes allocating addresses a minute after the "
+            "copy stops",
             "on the host that is the copy",
             remedy=reset_instructions(cluster.settings),
         )
@@ -63,10 +64,9 @@ async def give_way(state_dir: str, where: str) -> None:
     """Stop this daemon, which is a copy of the one at ``where``. It will restart as a new host."""
     identity.disown(Path(state_dir))
     raise StateError(
-        f"this host has the identity of the one at {where}, which was here first: "
-        "one disk is a copy of the other; its "
-        "state is set aside",
-        "start meshd again, which systemd does by itself: it begins as a host of its own",
+        f"this host has the same identity as the host at {where}, which was running first: "
+        "one disk is a copy of the other; this host's state has been set aside",
+        "restart meshd (systemd does so automatically): it will start as a new host",
     )
 
 

@@ -36,7 +36,7 @@ async def settings(cluster: Cluster) -> list[Setting]:
     try:
         wanted, said = await in_thread(_read, cluster.source)
     except ConfigError as error:
-        raise ConfigError(f"{error.what}; meshd goes on with the settings it has", error.hint) from None
+        raise ConfigError(f"{error.what}; meshd keeps its current settings", error.hint) from None
     running, default = msgspec.to_builtins(cluster.settings), msgspec.to_builtins(Settings())
     found = _found_out(cluster)
     settings = []

@@ -71,8 +71,8 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
     member, others = _named(cluster, host), {_named(cluster, other).id for other in without}
     if not cluster.operator:
         raise Conflict(
-            "this cluster has no operator's key, which `expel` needs; nothing was changed",
-            "make one: meshctl key operator",
+            "this cluster has no operator key, which `expel` needs; nothing was changed",
+            "create one: meshctl key operator",
         )
     number = records.number(cluster.node, member.id)
     text = expulsion(cluster.cluster_id, member.id, number)
@@ -166,10 +166,11 @@ def _named(cluster: Cluster, host: str) -> Member:
     if len(meant) > 1:
         listed = ", ".join(_described(cluster, cluster.members[each]) for each in meant)
         raise Conflict(
-            f"{host} names {len(meant)} hosts: {listed}; nothing was changed", "give the id: meshctl expel ID"
+            f"{host} matches {len(meant)} hosts: {listed}; nothing was changed",
+            "specify the host by id: meshctl expel ID",
         )
     if meant[0] == cluster.me:
-        raise Conflict("this host does not expel itself", "meshctl leave, or expel it from another host")
+        raise Conflict("a host cannot expel itself", "meshctl leave, or expel it from another host")
     return cluster.members[meant[0]]
 
 

@@ -55,7 +55,7 @@ def status_line(cluster: Cluster) -> str:
         f"kernel {drift or 'in sync'}",
     ]
     if trouble := len(health(cluster)):
-        parts.append(f"{trouble} to see to (meshctl status)")
+        parts.append(f"{trouble} needing attention (meshctl status)")
     return "STATUS=" + "; ".join(parts)
 
 
@@ -75,7 +75,8 @@ def check_disk(cluster: Cluster) -> None:
         where = cluster.settings.host.state_dir
         cluster.alarms.report(
             DISK(
-                f"the state cannot be written to {where}: {trouble}", "until it can, nothing new is made here"
+                f"the state cannot be written to {where}: {trouble}",
+                "until it is writable, nothing new can be created on this host",
             )
         )
         cluster.disk.recheck()

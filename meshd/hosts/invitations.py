@@ -106,7 +106,7 @@ async def admit(cluster: Cluster, event: JoinAsked) -> None:
                 await cluster.commit(records)
             refusal = gate.judge(applicant, cluster.wall_ms())
             log.info(
-                "a host came by an invitation", id=text_id(applicant.host), at=str(event.source),
+                "a host joined with an invitation", id=text_id(applicant.host), at=str(event.source),
                 token=token_id(applicant.token), refused="" if refusal is None else refusal.name.lower(),
             )  # fmt: skip
             cluster.node.admit(applicant, event.source, cluster.now(), cluster.wall_ms())
@@ -124,8 +124,9 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
     """Revoke a token, whichever host created it. Raises NotFound, Conflict, Unavailable."""
     if id_ == _shared_id(cluster):
         raise Conflict(
-            "the shared token contains the ring key, and ends only with it; nothing was changed",
-            "to end this and all other tokens: meshctl key rotate",
+            "the shared token contains the ring key and stays valid until that key is rotated; "
+            "nothing was changed",
+            "to invalidate this token and all others: meshctl key rotate",
         )
     found, unanswered = await _revoke(cluster, id_), list[str]()
     if not found:
@@ -136,7 +137,7 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
         raise Unavailable(
             f"no host that answered has a token {id_[:64]!r}; no answer from "
             f"{text_first(unanswered, NAMED_MAX)}; nothing was changed",
-            "try again when they are back, or end all tokens: meshctl key rotate",
+            "try again when they are back, or invalidate all tokens: meshctl key rotate",
         )
     raise NotFound(f"no token {id_[:64]!r}", "meshctl token ls lists them")
 
@@ -200,4 +201,4 @@ async def revoke_asked(cluster: Cluster, body: bytes) -> list[ListedToken]:
     try:
         return await _revoke(cluster, msgspec.json.decode(body, type=str))
     except msgspec.DecodeError:
-        raise BadRequest("the question is not a token's id") from None
+        raise BadRequest("the query is not a token id") from None

@@ -89,9 +89,11 @@ async def leave(cluster: Cluster) -> Farewell:
             cluster.alarms.resume_allocation()
             raise
     for each in handed.handed_on:
-        log.info("addresses handed on", network=each.network, block=each.block, to=each.to)
+        log.info("addresses transferred", network=each.network, block=each.block, to=each.to)
     if handed.unconfirmed:
-        log.warning("left without word that they have what was handed on", hosts=handed.unconfirmed)
+        log.warning(
+            "left the cluster before these hosts confirmed the address transfer", hosts=handed.unconfirmed
+        )
     _good_bye(cluster)
     return handed
 
@@ -107,8 +109,8 @@ async def _at_rest(cluster: Cluster) -> None:
             await trio.sleep(LEAVE_REST_STEP_S)
     if not cluster.locks.at_rest:
         raise Unavailable(
-            f"an endpoint has been being attached or detached for {LEAVE_REST_S:g} s; nothing was released",
-            "try again once that has ended: meshctl events tells",
+            f"an attach or detach has been in progress for {LEAVE_REST_S:g} s; nothing was released",
+            "try again when it has finished (see meshctl events)",
         )
 
 
@@ -195,7 +197,7 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
     member = named(cluster, request.host)
     name = cluster.host_name(member.id)
     if member.id == cluster.me:
-        raise Conflict("this host does not forget itself", "meshctl leave")
+        raise Conflict("a host cannot forget itself", "meshctl leave")
     if member.id in cluster.forgotten:
         return member, transferred(cluster, member.id)
     if member.state in ("alive", "suspect"):
@@ -203,10 +205,10 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
         raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
     if not request.fenced:
         what = (
-            f"host {name}: its addresses go to others, who use them though it may still run; "
+            f"host {name} may still be running, and other hosts would reuse its addresses; "
             "nothing was changed"
         )
-        raise BadRequest(what, "make sure that it is off, then say so: --fenced")
+        raise BadRequest(what, "make sure that the host is off, then confirm with --fenced")
     at_ms = cluster.wall_ms()
     forgotten = Forgotten(member.facts.name, cluster.bare_name(cluster.me), at_ms)
     record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, cluster.me), forgotten)
@@ -262,7 +264,7 @@ def _waiting(hosts: Sequence[str]) -> Alarm | None:
     return TAKEOVER_WAITS(
         "the addresses that this host inherits from a forgotten host stay unused until it has heard from "
         f"{text_first(hosts, peer_waits.HOSTS_NAMED)}",
-        f"start {hosts[0]}; if it is off for good",
+        f"start {hosts[0]}; if it is permanently off",
         remedy=shell.forget(hosts[0]),
     )
 
@@ -350,8 +352,8 @@ def named(cluster: Cluster, host: str) -> Member:
     if len(named) > 1:
         ids = ", ".join(f"{text_id(member.id)} ({member.state})" for member in named)
         failed = [text_id(member.id) for member in named if member.state == State.FAILED]
-        hint = f"say which by its id: {shell.forget(failed[0])}" if failed else "say the id"
-        raise Conflict(f"{host} is {len(named)} hosts: {ids}; nothing was changed", hint)
+        hint = f"specify the host by id: {shell.forget(failed[0])}" if failed else "specify the host by id"
+        raise Conflict(f"{host} matches {len(named)} hosts: {ids}; nothing was changed", hint)
     return named[0]
 
 
@@ -394,4 +396,4 @@ def told(forgotten: Forgotten) -> str:
     """Return the message that a forgotten or expelled host shows."""
     when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(forgotten.at_ms // 1000))
     how = "expelled" if forgotten.number else "forgotten"
-    return f"this host was {how} on {forgotten.by} at {when}: its addresses are others' now"
+    return f"this host was {how} on {forgotten.by} at {when}: its addresses now belong to other hosts"

@@ -41,7 +41,11 @@ class MtuWatch:
         """Return a line for each mismatch, at most a handful."""
         lines = list(self._found)
         more = len(lines) - MTU_HOSTS_NAMED
-        return lines if more <= 0 else [*lines[:MTU_HOSTS_NAMED], f"{more} more paths are as narrow"]
+        return (
+            lines
+            if more <= 0
+            else [*lines[:MTU_HOSTS_NAMED], f"the MTU of {more} more paths is also too small"]
+        )
 
 
 def _fields(found: Mismatch) -> dict[str, object]:

@@ -68,7 +68,7 @@ async def obey(cluster: Cluster, request: OperatorRequest) -> Operator:
     key = bytes.fromhex(request.key)
     if cluster.operator not in (b"", key) and not request.replace:
         raise Conflict(
-            f"this host trusts another operator's key already, {cluster.operator.hex()}; nothing was changed",
+            f"this host already trusts another operator key, {cluster.operator.hex()}; nothing was changed",
             "if its code is lost: meshctl key operator --replace",
         )
     again = [*_signed_again(cluster, key, request.signatures)]
@@ -95,7 +95,7 @@ def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> I
             raise BadRequest(f"signatures: {id_[:64]!r} was not expelled; nothing was changed")
         item, text = by_id[id_]
         if not signed(key, bytes.fromhex(signature), text):
-            raise BadRequest(f"signatures: that for {id_} does not verify; nothing was changed")
+            raise BadRequest(f"signatures: the signature for {id_} is not valid; nothing was changed")
         yield expulsion.signed_again(item, bytes.fromhex(signature), cluster.wall_ms())
 
 
@@ -131,9 +131,8 @@ def look(cluster: Cluster) -> None:
     theirs = [f"{key.hex()} on {text_first(sorted(others[key]), PEERS_NAMED_MAX)}" for key in sorted(others)]
     cluster.alarms.report(
         DISAGREE(
-            "hosts trust different operators' keys, so `expel` is refused: "
-            f"{cluster.operator.hex() or 'none'} here, "
-            f"{text_first(theirs, PEERS_NAMED_MAX)}",
+            "hosts trust different operator keys, so `expel` is refused: "
+            f"{cluster.operator.hex() or 'none'} here, {text_first(theirs, PEERS_NAMED_MAX)}",
             "on each host whose key does not belong to your code",
             remedy="meshctl key trust KEY",
         )

@@ -85,7 +85,10 @@ class OwnRecord:
         """Clear the clone alarm once the other daemon with this identity is silent. Call periodically."""
         cluster = self._cluster
         if cluster.alarms.is_active(CLONED) and self._clone_silent_s > CLONE_QUIET_S:
-            why = "another daemon had this host's identity: what it gave away is not known here yet"
+            why = (
+                "another daemon used this host's identity, "
+                "and this host does not know yet which addresses it gave away"
+            )
             cluster.node.distrust(why, cluster.now())
             cluster.gossip.pump()
             cluster.alarms.clear(CLONED)

@@ -94,7 +94,7 @@ def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, 
         if facts is None or not want.before or not was_there:
             raise
         address = Address.unpack(want.before, 0).host
-        log.warning("this host's address is not there yet", address=address, error=error.what)
+        log.warning("this host's address is not available yet", address=address, error=error.what)
         return Underlay(address, facts.card, facts.underlay_mtu, facts.routes, up=False)
 
 
@@ -164,7 +164,7 @@ class OwnAddress:
             cluster.part(Offload).devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
         except KernelError as error:
-            cluster.alarms.report(ALARM(f"whether peers can reach this host is not known: {error.what}"))
+            cluster.alarms.report(ALARM(f"cannot tell whether peers can reach this host: {error.what}"))
             return
         except MeshdError as error:
             if isinstance(error, ConfigError) and self._lost_at is None:
@@ -202,10 +202,10 @@ class OwnAddress:
             return None
         peer, here = found
         return TWO_NETWORKS(
-            f"{alive[peer]} is at {text_ip(peer)}, in the network of {here.card}, "
-            f"and this host is at {underlay.address} "
-            f"({underlay.device}): the overlay between them takes both networks",
-            f"set [gossip] bind to {here.card}, or, if it is to be so, to {underlay.device}, then",
+            f"{alive[peer]} is at {text_ip(peer)}, on the network of {here.card}, "
+            f"but this host is at {underlay.address} ({underlay.device}): "
+            "overlay traffic between them uses both networks",
+            f"set [gossip] bind to {here.card}, or to {underlay.device} if this is intended, then",
             remedy="systemctl restart meshd",
         )
 
@@ -246,7 +246,7 @@ class OwnAddress:
         if address == self._told:
             return
         cluster = self._cluster
-        log.warning("peers reach this host elsewhere", before=str(self._told), now=str(address))
+        log.warning("this host's advertised address changed", before=str(self._told), now=str(address))
         cluster.events.publish("address-changed", before=self._told.host, address=address.host)
         self._told = address
         cluster.node.move(address, cluster.now())

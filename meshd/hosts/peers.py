@@ -30,9 +30,9 @@ def namesakes(members: Iterable[Member]) -> Alarm | None:
     if not shared:
         return None
     return NAMESAKES(
-        f"several hosts have one name: {text_first(shared, PEERS_NAMED_MAX)}; "
-        "they are told apart by id alone",
-        "give each its own hostname, or [host] name, and restart meshd there",
+        f"several hosts have the same name: {text_first(shared, PEERS_NAMED_MAX)}; "
+        "only their ids distinguish them",
+        "give each host a unique hostname or [host] name, and restart meshd there",
     )
 
 
@@ -57,13 +57,15 @@ class NoPeersWatch:
         names = text_first(sorted(cluster.host_name(member.id) for member in others), PEERS_NAMED_MAX)
         forget = shell.forget(others[0].facts.name) if len(others) == 1 else shell.forget()
         hint = (
-            "where they run, look whether UDP and TCP to them are open; "
-            "where all got other addresses or another port, name one as it is "
-            f"now in [gossip] seeds, then meshctl reload; where they are off for good: {forget}"
+            "if they are running, check that UDP and TCP to them are open; "
+            "if they all have new addresses or a new port, "
+            "put the current address of one in [gossip] seeds, then meshctl reload; "
+            f"if they are permanently off: {forget}"
         )
         twins = [cluster.host_name(each.id) for each in others if each.facts.address == mine.facts.address]
         if twins:
             hint += (
-                f"; {min(twins)} has this host's own address, {mine.address.host}: give one of them another"
+                f"; {min(twins)} has the same address as this host, {mine.address.host}: "
+                "change one of the two"
             )
-        return ALONE(f"none of the other hosts is heard: {names}", hint)
+        return ALONE(f"none of the other hosts is reachable: {names}", hint)

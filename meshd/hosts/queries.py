@@ -24,14 +24,16 @@ async def answer(cluster: Cluster, name: str, body: bytes) -> list[Reply]:
     """Answer another host's query."""
     answerer = cluster.hooks.queries.get(name)
     if answerer is None:
-        return [Reply(b"", f"its version answers no question about {name[:32]!r}: upgrade meshd there")]
+        return [
+            Reply(b"", f"its meshd version does not support the query {name[:32]!r}: upgrade meshd there")
+        ]
     try:
         with trio.fail_after(ANSWERED_WITHIN_S):
             found = msgspec.json.encode(await answerer(body))
     except MeshdError as error:
         return [Reply(b"", error.what[:500])]
     except trio.TooSlowError:
-        return [Reply(b"", f"it found no answer within {ANSWERED_WITHIN_S:g} s")]
+        return [Reply(b"", f"the query timed out after {ANSWERED_WITHIN_S:g} s")]
     ends = range(QUERY_MAX_BYTES, len(found) + QUERY_MAX_BYTES, QUERY_MAX_BYTES)
     return [Reply(found[end - QUERY_MAX_BYTES : end], more=end < len(found)) for end in ends]
 
@@ -41,7 +43,7 @@ def read(body: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=shape)
     except msgspec.DecodeError as error:
-        raise BadRequest(f"its version does not understand the question: {error}") from None
+        raise BadRequest(f"its meshd version does not understand the query: {error}") from None
 
 
 async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape: type[T]) -> T:
@@ -58,11 +60,12 @@ async def ask(cluster: Cluster, host: HostId, name: str, question: object, shape
                 replies = await cluster.streams.query(host, address, Query(name, body))
         except FAILURES:
             raise Unavailable(
-                f"host {called} does not answer at {address} by TCP, or its version answers no questions"
+                f"host {called} does not answer at {address} over TCP, "
+                "or its meshd version does not support queries"
             ) from None
     if error := replies[-1].error:
         raise Unavailable(f"host {called}: {error}")
     try:
         return msgspec.json.decode(b"".join(reply.body for reply in replies), type=shape)
     except msgspec.DecodeError as error:
-        raise Unavailable(f"host {called} answers in a form that is not understood here: {error}") from None
+        raise Unavailable(f"host {called} sent a reply that this host cannot decode: {error}") from None

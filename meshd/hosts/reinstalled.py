@@ -64,7 +64,7 @@ async def succeed(cluster: Cluster) -> None:
     if any(each.what.startswith(ENDS_HERE) for each in stale):
         return
     for before in found:
-        log.warning("this host was set up anew: the one before is given up", id=text_id(before.id))
+        log.warning("this host was reinstalled: forgetting its previous identity", id=text_id(before.id))
         await leave.forget(cluster, leave.ForgetRequest(text_id(before.id), fenced=True))
 
 
@@ -83,7 +83,7 @@ def unsettled(cluster: Cluster) -> Alarm | None:
         if silent and not same_machine(cluster, before, now):
             name = cluster.host_name(before.id)
             found[name] = (
-                f"{cluster.host_name(now.id)} at {now.address.host} has taken the place of {name}, "
+                f"{cluster.host_name(now.id)} at {now.address.host} has replaced {name}, "
                 "which failed and still owns addresses"
             )
     if not found:

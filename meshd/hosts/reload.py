@@ -115,7 +115,9 @@ async def reload(cluster: Cluster) -> Reloaded:
     cluster.part(Expiry).check()
     cluster.part(OwnAddress).changed()
     if restart:
-        text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} then)" for c in restart)
+        text = ", ".join(
+            f"{c.key} ({_text(c.before)} now, {_text(c.after)} after the restart)" for c in restart
+        )
         cluster.alarms.report(
             RESTART(
                 f"{source} has settings that need a restart of meshd: {text}",
@@ -152,7 +154,8 @@ def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str
     names = ", ".join(unused)
     what = f"has key {names}, which this host does not use" if unused else "is not the ring in use"
     state_dir = cluster.settings.host.state_dir
-    return [f"{path} {what}: the live ring is kept in {state_dir}, the file seeds it at a first start"]
+    why = f"the live ring is stored in {state_dir}, and this file only seeds it at the first start"
+    return [f"{path} {what}: {why}"]
 
 
 def _text(value: object) -> str:

@@ -58,7 +58,7 @@ class RingFile:
                 await trio.to_thread.run_sync(self._write, copy, format_keyring(ring))
             except StateError as error:
                 what = error.what.removesuffix("; nothing was started")
-                raise Unavailable(f"the ring key cannot be kept: {what}", error.hint) from None
+                raise Unavailable(f"the ring key cannot be saved: {what}", error.hint) from None
             self._kept = ring
 
     def _write(self, copy: BootCopy, text: str) -> None:
@@ -99,7 +99,7 @@ async def change_if_due(cluster: Cluster) -> None:
     Call periodically. Raises Unavailable (disk).
     """
     if cluster.node.ring_key_due(cluster.now()):
-        log.info("a new ring key is due: the present one was made without knowing of all expelled hosts")
+        log.info("a new ring key is due: the current key was created before all expelled hosts were known")
         await change(cluster)
 
 
@@ -109,8 +109,8 @@ def check_up_to_date(cluster: Cluster) -> None:
         raise Unavailable(
             "this host has not received all records of the latest expulsion yet, or is not admitted; "
             "nothing was changed",
-            "try again in some seconds; if the host that ran `meshctl expel` is lost, repeat that "
-            "command here",
+            "try again in a few seconds; if the host that ran `meshctl expel` is lost, "
+            "repeat that command here",
         )
 
 
@@ -125,18 +125,17 @@ def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None
     )
     if keyless:
         raise Conflict(
-            f"{text_first(keyless, NAMED_MAX)} ran a version that cannot take a new key, "
-            "and would be left out; nothing was "
-            "changed",
-            "upgrade meshd there, or go on without: --leave-out",
+            f"{text_first(keyless, NAMED_MAX)} ran a version that cannot receive a new key, "
+            "and would be left out; nothing was changed",
+            "upgrade meshd there, or continue without those hosts: --leave-out",
         )
     expelled = without or cluster.node.authority.expelled
     if expelled and (distrusting := sorted(map(cluster.host_name, _distrusting(cluster) - {*without}))):
         raise Conflict(
-            f"{text_first(distrusting, NAMED_MAX)}: another operator's key is trusted there than here, "
-            "so a new ring key would "
-            "not be; nothing was changed",
-            f"on each: meshctl key trust {cluster.operator.hex()}; or go on without: --leave-out",
+            f"{text_first(distrusting, NAMED_MAX)}: a different operator key is trusted there, "
+            "so a new ring key would be rejected; nothing was changed",
+            f"on each of those hosts: meshctl key trust {cluster.operator.hex()}; or continue without them: "
+            "--leave-out",
         )
 
 

@@ -48,6 +48,6 @@ class Watch:
         """
         now = self._cluster.now()
         if now >= self._rests_until and (step := self._clocks.step()):
-            self._cluster.node.renew(f"the wall clock was set by {step:+.1f} s", now)
+            self._cluster.node.renew(f"the wall clock jumped by {step:+.1f} s", now)
             self._cluster.gossip.pump()
             self._rests_until = now + REST_S

@@ -126,16 +126,16 @@ class Seeds:
         """Return an alarm if some seeds cannot be resolved."""
         missing = [f"{seed.host} ({why})" for seed, why in sorted(self._why.items()) if seed in self._found]
         missing += [
-            f"{seed.host} (has no IPv{self.family} address, as this host has)"
+            f"{seed.host} (has no IPv{self.family} address, which this host needs)"
             for seed, found in sorted(self._found.items())
             if found and self.family and all(_family(address) != self.family for address in found)
         ]
         if not missing:
             return None
         return ALARM(
-            f"seeds are not found by their names: {text_first(missing, PEERS_NAMED_MAX)}",
-            "mend the name or the resolver (getent ahosts "
-            "NAME shows what it says), or write an address in [gossip] seeds, then",
+            f"cannot resolve the names of these seeds: {text_first(missing, PEERS_NAMED_MAX)}",
+            "correct the name or the resolver (test with getent ahosts NAME), "
+            "or put an IP address in [gossip] seeds, then",
             remedy="meshctl reload",
         )
 
@@ -150,9 +150,8 @@ class Seeds:
         silent = self._alone_since is not None and cluster.now() - self._alone_since >= SOLITUDE_TOLD_S
         unanswered = UNANSWERED(
             f"none of the seeds answers: {text_first(away, PEERS_NAMED_MAX)}",
-            "look whether meshd runs there, with the key that "
-            "this host has, and whether UDP and TCP to it are open; "
-            "or name a living host in [gossip] seeds, then",
+            "check that meshd is running there with the same key as this host, "
+            "and that UDP and TCP to it are open; or put a running host in [gossip] seeds, then",
             remedy="meshctl reload",
         )
         cluster.alarms.update(ALARM, self.trouble())

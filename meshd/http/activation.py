@@ -68,16 +68,16 @@ def _adopt(fd: int, name: str) -> socket.socket:
         sock = socket.socket(fileno=fd)
         inet = sock.family in (socket.AF_INET, socket.AF_INET6)
         if name == DNS and not inet:
-            why = "no socket of UDP or TCP"
+            why = "not a UDP or TCP socket"
         elif name != DNS and (sock.family, sock.type) != (socket.AF_UNIX, socket.SOCK_STREAM):
             why = "not a unix stream socket"
         elif sock.type == socket.SOCK_STREAM and not sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-            why = "it does not listen"
+            why = "not a listening socket"
         else:
             sock.setblocking(False)
             return sock
         sock.close()
     except OSError as error:
         why = error.strerror or "not a socket"
-    what = f"the socket {name!r} that the service manager passes cannot be served: {why}"
+    what = f"cannot serve the socket {name!r} passed by the service manager: {why}"
     raise Unavailable(what, "its .socket unit needs ListenStream=/PATH and Accept=no")

@@ -63,7 +63,7 @@ def _there(body: bytes, message: str) -> str:
     """Quote the body at the offset in msgspec's message "... (byte 12)"."""
     place = re.search(r"\(byte (\d+)\)", message)
     there = body[int(place[1]) :][:SHOWN_BYTES].decode(errors="replace") if place else ""
-    return f": there is {there!a}" if there else ""
+    return f": found {there!a}" if there else ""
 
 
 def depth(body: bytes, enough: int) -> int:

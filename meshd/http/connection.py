@@ -95,7 +95,7 @@ class Connection:
         except Exception as error:
             self.server.log.error("request failed", method=request.method, path=request.path, exc_info=error)
             return self.server.refuse(
-                MeshdError("meshd failed to answer, this is a fault in meshd", "see its log, and report it")
+                MeshdError("internal error: this is a bug in meshd", "see meshd's log, and report the bug")
             )
 
     # --- reading ----------------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class Connection:
         try:
             event = await self._event(trio.current_time() + config.API_HEADER_S)
         except trio.TooSlowError:
-            raise TimedOut(f"no whole request header within {config.API_HEADER_S:g} s") from None
+            raise TimedOut(f"no complete request header within {config.API_HEADER_S:g} s") from None
         if not isinstance(event, h11.Request):
             return None
         self.bodiless = event.method == b"HEAD"
@@ -152,7 +152,7 @@ class Connection:
                 if len(body) > limit:
                     raise too_large
         except trio.TooSlowError:
-            raise TimedOut(f"no whole request body within {REQUEST_S:g} s") from None
+            raise TimedOut(f"no complete request body within {REQUEST_S:g} s") from None
         return bytes(body)
 
     async def _event(self, until: float) -> object:

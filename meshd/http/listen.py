@@ -47,7 +47,7 @@ def stand(path: str, mode: int, group: int | None, passed: Sequence[socket.socke
         _make(Path(path).parent)
         return Listeners(path, [listen(path, mode, group)], kept=False)
     for place in sorted({str(sock.getsockname()) for sock in passed} - {path}):
-        log.warning("systemd listens elsewhere than the configuration says", unit=place, configured=path)
+        log.warning("systemd's socket path differs from the configured path", unit=place, configured=path)
     return Listeners(path, list(passed), kept=True)
 
 
@@ -86,7 +86,7 @@ def _make(run_dir: Path) -> None:
     try:
         run_dir.mkdir(mode=0o755, parents=True, exist_ok=True)
     except OSError as error:
-        hint = "make the directory and give it to the daemon's user, or set [host] run_dir"
+        hint = "create the directory and make the daemon's user its owner, or set [host] run_dir"
         raise Unavailable(f"{run_dir}: cannot be used as run_dir: {error.strerror}", hint) from None
 
 
@@ -109,9 +109,12 @@ def _check_free(path: str) -> None:
     except OSError as error:
         raise Unavailable(f"cannot listen at {path}: {error.strerror}") from None
     if not stat.S_ISSOCK(mode):
-        raise Conflict(f"{path} exists and is not a socket, left as it is", "move it away")
+        raise Conflict(f"{path} exists and is not a socket; it was left unchanged", "move it away")
     if _answers(path):
-        raise Conflict(f"another process answers at {path}, left as it is", "is meshd running already?")
+        raise Conflict(
+            f"another process is listening at {path}; the socket was left unchanged",
+            "is meshd running already?",
+        )
 
 
 def _answers(path: str) -> bool:

@@ -46,12 +46,12 @@ def _canned(response: Response) -> bytes:
 
 _BUSY = Unavailable(
     "meshd is busy: too many connections to this socket",
-    "close idle ones, or try again in a moment",
+    "close idle connections, or try again in a moment",
     code="busy",
 )
 _SLOW_READERS = Unavailable(
-    "meshd is busy: other clients are still reading long answers",
-    "try again in a moment, or ask for less: the endpoints of one network or host",
+    "meshd is busy: other clients are still reading long responses",
+    "try again in a moment, or request less, such as the endpoints of one network or host",
     code="busy",
 )
 _SHORTAGE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -168,7 +168,7 @@ class Server:
             except OSError as error:
                 if error.errno not in _SHORTAGE:
                     raise
-                self.log.warning("api cannot accept", error=error.strerror, seldom=True)
+                self.log.warning("api cannot accept connections", error=error.strerror, seldom=True)
                 await trio.sleep(ACCEPT_PAUSE_S)
                 continue
             sock.setblocking(False)

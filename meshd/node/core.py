@@ -817,7 +817,9 @@ class Node:
         """Process the consequences of the inputs, then pack the outgoing datagrams."""
         if self._relearning and self.in_sync(now):
             self._relearning = False
-            text = "this host has learnt what its peers, if it has any, know of its lost or rolled-back state"
+            text = (
+                "this host has recovered its lost or rolled-back state, as far as its peers (if any) know it"
+            )
             self._events.append(RELEARNT(text))
         self.ring_talk.settle(now)
         if (ring := self.ring.ring(now)) != self.sealer.keyring:
@@ -893,7 +895,7 @@ class Node:
         """
         self._unread_by.add(peer)
         if len(self._unread_by) == min(2, len(self.swim.alive_ids()) - 1):
-            self.renew("no other host reads the datagrams of this one, and streams pass", now)
+            self.renew("no other host accepts this host's UDP datagrams, although TCP works", now)
 
     def _seal(self, host: HostId, plaintext: bytes, now: float) -> None:
         address = self.address_of(host)

@@ -104,8 +104,8 @@ class Dismissal:
         silent = [member for member in missing if member.id not in self._answers]
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
-            f"{record.body.by} says that this host was forgotten, so it gives out no addresses; it stops "
-            f"once all other hosts confirm that (waiting for: {names or 'none'})"
+            f"{record.body.by} says that this host was forgotten, so this host allocates no addresses; "
+            f"it will stop once all other hosts confirm that (waiting for: {names or 'none'})"
         )
         node.emit(FORGOTTEN(text, "to join as a new host, stop meshd and empty its state_dir"))
 

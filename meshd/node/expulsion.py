@@ -79,7 +79,7 @@ def signed_again(item: Item, signature: bytes, now_ms: int) -> Item:
     """Return the next version of an expulsion or a roll, with another operator key's signature."""
     body = item.body
     if not isinstance(body, Forgotten | Roll):
-        raise TypeError("the operator does not sign this record")
+        raise TypeError("this is not a record that the operator signs")
     incarnation = body.number if isinstance(body, Forgotten) else 0
     version = Version(incarnation, max(now_ms, item.version.counter + 1), item.version.writer)
     return Item(item.kind, item.id, version, msgspec.structs.replace(body, signature=signature))

@@ -62,7 +62,7 @@ class DiskWriter:
                 f"free space on, or repair, the file system of {self._journal.directory}",
             ) from waiter.error
         if not waiter.written:
-            raise Unavailable("this daemon is stopping; nothing was changed", "try again once it runs")
+            raise Unavailable("this daemon is stopping; nothing was changed", "try again once it is running")
 
     def note(self, entry: Entry) -> None:
         """Queue an entry that could be fetched from peers again, to be written soon or with the next commit.

@@ -69,10 +69,10 @@ class EventLog:
         for op in ops:
             chain = str(op.key)
             if isinstance(op, PutForwardAccepts):
-                log.info("accepts put where another firewall drops what is forwarded", chain=chain)
+                log.info("added accept rules to another firewall that drops forwarded packets", chain=chain)
                 self._publish("forward-opened", chain=chain)
             else:
-                log.info("accepts taken out where nothing is dropped for want of them", chain=chain)
+                log.info("removed accept rules that another firewall no longer needs", chain=chain)
                 self._publish("forward-left", chain=chain)
 
     def report_flapping(self, objects: Set[kinds.Named]) -> None:
@@ -87,7 +87,8 @@ class EventLog:
         more = len(objects) - len(shown)
         rest = f" and {more} more" if more else ""
         alarms.report(
-            FIGHT(f"another program changes what meshd sets: {'; '.join(shown)}{rest}"), event=False
+            FIGHT(f"another program keeps changing meshd's kernel configuration: {'; '.join(shown)}{rest}"),
+            event=False,
         )
         log.warning("kernel fight", objects=shown, count=len(objects))
         self._publish("kernel-fight", count=len(objects), objects=shown)
@@ -142,8 +143,9 @@ class EventLog:
             one, other = (cluster.host_name(holder) for holder in bad.holders)
             text = (
                 f"{self._range(network_id, bad.start, bad.size)} of network {name}: "
-                f"host {cluster.host_name(bad.donor)} gave it to both {one} and {other}, from old or "
-                "cloned state; nobody gives these addresses out any more, endpoints that have one stay"
+                f"host {cluster.host_name(bad.donor)} gave it to both {one} and {other}, "
+                "because of old or cloned state; these addresses are no longer allocated, "
+                "but existing endpoints keep theirs"
             )
             cluster.alarms.report(QUARANTINE(text, subject=grants), event=False)
             self._publish("conflict", alarm=QUARANTINE.code, network=name, hosts=[one, other], text=text)

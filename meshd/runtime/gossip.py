@@ -53,7 +53,7 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
             ) from None
         what = f"cannot use {proto} {address}: {error.strerror}; nothing was started"
         if error.errno == errno.EACCES:
-            hint = "set [gossip] port to 1024 or more: those below need a privilege"
+            hint = "set [gossip] port to 1024 or higher: lower ports are privileged"
             raise ConfigError(f"gossip.port: {what}", hint) from None
         hint = "set [gossip] bind to an address that this host has"
         raise ConfigError(f"gossip.bind: {what}", hint) from None

@@ -150,7 +150,7 @@ class Locks:
         """Reject new attaches to a network. Raises InUse if one is in progress."""
         if self.is_attaching(network):
             raise InUse(
-                f"an endpoint is being attached to network {name} just now",
+                f"an endpoint is currently being attached to network {name}",
                 "detach it, then try again",
                 self._attaching[network],
             )

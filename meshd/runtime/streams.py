@@ -212,7 +212,7 @@ class Streams:
                             self._node.take_fetched(item, peer, self._gossip.now())
                         self._gossip.pump()
         except FAILURES as error:
-            what = "fetch failed; the digest will find it"
+            what = "fetch failed; the next digest comparison will recover the records"
             log.info(what, peer=peer.hex(), error=_words(error), seldom=True)
 
     async def probe(self, peer: HostId, address: Address, nonce: int) -> None:

@@ -189,7 +189,12 @@ class Tables(ABC):
         known = with_opened(network, self.grants.opened(network_id))
         why = unreadable(network_id, known)
         if why:
-            log.warning("network not followed", network=network.name, id=text_id(network_id), why=why)
+            log.warning(
+                "network ignored: this version cannot read its record",
+                network=network.name,
+                id=text_id(network_id),
+                why=why,
+            )
         return None if why else known
 
     def _update_subnets(self, network_id: NetworkId) -> None:

@@ -83,7 +83,7 @@ class Watchdog:
             if stalled != self._stalled:
                 self._stalled = stalled
                 if stalled:
-                    log.error("the watchdog is not fed: these loops have stalled", loops=stalled)
+                    log.error("watchdog notifications stopped: these loops have stalled", loops=stalled)
                 else:
-                    log.warning("the watchdog is fed again")
+                    log.warning("watchdog notifications resumed")
             await trio.sleep(self.period_s * WATCHDOG_FEED_SHARE)

@@ -278,7 +278,7 @@ def test_published_ports_and_networks_without_a_way_out(
     one.run("web", blue, "-p", "8080:80", command=serve)
     ask = f"import socket; print(socket.create_connection(('{one.host.address}', 8080), 5).recv(99).decode())"
     wait_for("the port answers", SOON_S, lambda: "hello" in two.host.run(sys.executable, "-c", ask).stdout)
-    assert "port 8080/tcp of this host is endpoint" in one.refused(
+    assert "port 8080/tcp of this host is already used by endpoint" in one.refused(
         "run", "--rm", "--network", blue, "-p", "8080:80", IMAGE
     )
     one.run("any", blue, "-p", "80")
@@ -505,7 +505,7 @@ BAD = {
     "no name for IPAM": (("-o", "network={net}"), "run meshctl docker create {net}, or pass"),
     "another subnet": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--subnet", "10.1.0.0/24"), "has subnet"),
     "an option that means nothing": (("-o", "colour=red"), "option colour is not a meshd option; known: network"),
-    "an IPAM option that means nothing": (("--ipam-driver", "meshd", "--ipam-opt", "colour=red"), "ipam-opt colour means nothing"),
+    "an IPAM option that means nothing": (("--ipam-driver", "meshd", "--ipam-opt", "colour=red"), "ipam-opt colour is not a meshd option"),
     "host": (("-o", "network=host", "--ipam-driver", "meshd"), "host's own namespace"),
     "no IPv6 there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--ipv6"), "has no IPv6 subnet"),
     "not internal there": (("-o", "network={net}", "--ipam-driver", "meshd", "--ipam-opt", "network={net}", "--internal"), "omit --internal"),

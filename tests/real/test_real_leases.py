@@ -101,7 +101,7 @@ def test_a_lease_that_dhclient_renews_on_the_card_follows_to_the_bridge(lan: Boo
     host.run("meshctl", "bridge", "create", "br3")
     said = host.run("meshctl", "bridge", "port", "add", "br3", "eth1").stderr
     assert "the DHCP lease is renewed on eth1 and then moved to br3" in said
-    assert "have it run on br3 instead" not in said
+    assert "move the client to br3" not in said
     host.run("meshctl", "bridge", "confirm")
     left = leased(host, "br3")[address]
 

@@ -91,7 +91,7 @@ def engine(accident: Accident, tmp_path: Path) -> Iterator[Engine]:
 
 
 def is_waiting(alarm: str) -> bool:
-    return "its state was lost" in alarm or "asks the other hosts" in alarm
+    return "its state was lost" in alarm or "is asking the other hosts" in alarm
 
 
 def addresses(host: Host) -> set[str]:

@@ -150,7 +150,7 @@ def test_the_advice_word_for_word_has_the_cards_own_manager_make_the_bridge(
     host.run("meshctl", "bridge", "create", "br0")
     error, first, *commands = hints(host, "bridge", "port", "add", "br0", "eth0")
     assert error.startswith(f"error: {name} (")
-    assert "manages eth0 and would undo what meshd does to it; nothing was changed" in error
+    assert "manages eth0 and would undo meshd's changes; nothing was changed" in error
     assert first == f"have {name} create the bridge instead of meshd:"
     assert device_configuration(host, "eth0") == before
     follow(host, manager, commands)
@@ -176,9 +176,9 @@ def test_the_advice_word_for_word_has_the_cards_own_manager_make_the_bridge(
     holds()
     assert host.sh("meshctl -o json bridge ls") == "[]\n"
     error, *_ = hints(host, "bridge", "create", "br0")
-    assert f"a bridge that is not meshd's; it was left alone; {name} (" in error
+    assert f"a bridge that meshd does not manage; it was left alone; {name} (" in error
     error, *_ = hints(host, "bridge", "port", "add", "br0", "eth0")
-    assert error.endswith("eth0 is a port of it already")
+    assert error.endswith("eth0 is already one of its ports")
 
     _, *commands = hints(host, "bridge", "port", "add", "br0", "eth1")
     follow(host, manager, commands)
@@ -226,8 +226,10 @@ def test_a_card_of_ifupdowns_is_a_port_of_ours_before_and_after_a_boot_and_a_bri
     text = f"\nauto br7\niface br7 inet static\n    address {second(host)}\n    bridge_ports none\n"
     host.write(manager.file, (host.root / manager.file.lstrip("/")).read_text() + text)
     error, hint = hints(host, "bridge", "create", "br7")
-    assert error == f"error: ifupdown is to make bridge br7 ({manager.file}); nothing was changed"
-    assert hint.startswith("leave it to that")
+    assert (
+        error == f"error: ifupdown is configured to create bridge br7 ({manager.file}); nothing was changed"
+    )
+    assert hint.startswith("let that program create it")
     host.sh(f"ip addr del {second(host)} dev eth1; ifup br7")
     error, hint = hints(host, "bridge", "port", "add", "br7", "eth1")
     assert error.endswith(f"it was left alone; ifupdown ({manager.file}) manages br7")
@@ -253,9 +255,7 @@ def test_a_card_that_network_manager_only_watches_is_a_port_of_ours_once_it_is_t
     assert before["addresses"] == [second(host)]
     host.run("meshctl", "bridge", "create", "br2")
     error, *commands = hints(host, "bridge", "port", "add", "br2", "eth1")
-    assert error.startswith(
-        "error: NetworkManager watches eth1, and would configure it anew once it leaves br2"
-    )
+    assert error.startswith("error: NetworkManager watches eth1, and would reconfigure it once it leaves br2")
     follow(host, manager, commands)
     assert device_configuration(host, "eth1") == before
     host.run("meshctl", "bridge", "port", "add", "br2", "eth1")

@@ -137,7 +137,7 @@ def test_a_running_container_leaves_a_network_and_comes_back_with_its_port(
         assert fetched(podman, 8096) == "served\n"
         taken = podman.run("run", "--rm", "--network", NETWORK, "-p", "8096:80", NAME, *SERVE, check=False)
         assert taken.returncode != 0
-        assert "port 8096/tcp of this host is endpoint db's already" in taken.stderr
+        assert "port 8096/tcp of this host is already used by endpoint db" in taken.stderr
     finally:
         podman.run("rm", "-f", "-t", "0", "db")
     podman.place.wait_no_endpoints(NETWORK)

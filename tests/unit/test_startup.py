@@ -315,7 +315,7 @@ async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_anothe
         nursery.start_soon(there.streams.serve)
         question = Address(THERE, PORT), Query("weather", b"")
         (reply,) = await here.streams.query(there.me, *question)
-        assert "no question about 'weather'" in reply.error
+        assert "does not support the query 'weather'" in reply.error
         with pytest.raises(FAILURES):
             await here.streams.query(PEER, *question)
         there.node.authority.expelled[here.me] = Forgotten("h", "p")

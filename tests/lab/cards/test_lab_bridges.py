@@ -191,11 +191,11 @@ def test_an_unconfirmed_card_goes_back_by_itself_under_a_session(lab3: Lab, host
             session.goes_on()
     assert (carried(host, "eth0"), carried(host, "br0")) == (before, NOTHING)
     wait_for("it is told", SOON_S, lambda: told(host, "bridge-port-reverted") != [])
-    assert told(host, "bridge-port-reverted")[-1] == "nobody confirmed it in time"
+    assert told(host, "bridge-port-reverted")[-1] == "it was not confirmed in time"
     late = host.meshctl("bridge", "confirm")
     assert (late.returncode, late.stderr.splitlines()[0]) == (
         1,
-        "error: no bridge port waits for confirmation: eth0 left br0 again: nobody confirmed it in time",
+        "error: no bridge port is waiting for confirmation: eth0 was removed from br0: it was not confirmed in time",
     )
 
 
@@ -340,7 +340,9 @@ def test_a_reboot_undoes_what_is_unconfirmed_and_brings_back_what_is_confirmed(
     else:
         assert host.get("bridges")[0]["ports"] == []
         assert (master(host), carried(host, "br0")) == ("", NOTHING)
-        assert told(host, "bridge-port-reverted") == ["the host was restarted before anybody confirmed it"]
+        assert told(host, "bridge-port-reverted") == [
+            "the host was restarted before the change was confirmed"
+        ]
     for port in host.get("bridges")[0]["ports"]:
         host.json("bridge", "port", "rm", "br0", port["name"])
     host.stop()
@@ -359,7 +361,7 @@ def test_a_bridge_whose_record_was_lost_with_the_hosts_state_is_taken_back_and_t
         lose_state(host)
         host.start()
         refused = host.meshctl("bridge", "port", "rm", "br0", "eth0")
-        assert "hint: meshctl bridge create br0 takes it back" in refused.stderr
+        assert "hint: meshctl bridge create br0 adopts it again" in refused.stderr
         (port,) = host.json("bridge", "create", "br0")["ports"]
         assert (port["name"], port["state"], carried(host, "br0")) == ("eth0", "up", before)
         host.wait_in_sync()
@@ -425,15 +427,21 @@ BAD = [
     (("bridge", "port", "add", "br0", "br7"), "it is a bridge itself"),
     (("bridge", "port", "add", "br0", "br0"), "it is one of meshd's own devices"),
     (("bridge", "port", "add", "br0", "tun0"), "it is not an Ethernet device"),
-    (("bridge", "port", "add", "br7", "eth0"), "br7 exists on this host: a bridge that is not meshd's"),
+    (
+        ("bridge", "port", "add", "br7", "eth0"),
+        "br7 exists on this host: a bridge that meshd does not manage",
+    ),
     (("bridge", "port", "add", "nosuch", "eth0"), "no bridge 'nosuch'"),
-    (("bridge", "port", "rm", "br7", "taken0"), "br7 exists on this host: a bridge that is not meshd's"),
-    (("bridge", "confirm"), "no bridge port waits for confirmation"),
-    (("bridge", "create", "br7"), "br7 exists on this host: a bridge that is not meshd's"),
+    (
+        ("bridge", "port", "rm", "br7", "taken0"),
+        "br7 exists on this host: a bridge that meshd does not manage",
+    ),
+    (("bridge", "confirm"), "no bridge port is waiting for confirmation"),
+    (("bridge", "create", "br7"), "br7 exists on this host: a bridge that meshd does not manage"),
     (("bridge", "create", "eth0"), "eth0 exists on this host"),
     (("bridge", "create", "mo01234567"), "meshd reserves for its own devices"),
     (("bridge", "create", "default"), "is not a valid interface name"),
-    (("bridge", "rm", "br7"), "br7 exists on this host: a bridge that is not meshd's"),
+    (("bridge", "rm", "br7"), "br7 exists on this host: a bridge that meshd does not manage"),
 ]
 
 

@@ -122,12 +122,12 @@ def test_a_host_that_is_at_its_public_address_though_peers_are_private_says_so(l
         return [
             line
             for line in second.status()["health"]
-            if "the overlay between them takes both networks" in line
+            if "overlay traffic between them uses both networks" in line
         ]
 
     wait_for("it says so", 45, lambda: bool(said()))
     assert (
-        f"host1 is at {private(first)}, in the network of eth1, and this host is at {second.address} (eth0)"
+        f"host1 is at {private(first)}, on the network of eth1, but this host is at {second.address} (eth0)"
         in said()[0]
     )
     second.stop()

@@ -114,7 +114,7 @@ def test_hosts_get_back_in_after_the_key_and_the_operator_have_changed(lab: Lab)
     off.stop()
     replaced = first.json("key", "operator", "--replace")
     (lab.dir / "operator-code").write_text(replaced["code"])
-    assert says(emptied, "different operators' keys").endswith("meshctl key trust KEY")
+    assert says(emptied, "different operator keys").endswith("meshctl key trust KEY")
     for host in (emptied, thief):
         host.json("key", "trust", replaced["key"])
     first.json("expel", "host4", "--leave-out")

@@ -108,7 +108,7 @@ def test_a_copy_that_hears_of_the_first_later_makes_way_for_it(lab4: Lab) -> Non
         subprocess.run(host.argv("nft", "-f", "-"), input=rules, text=True, check=True)
     fourth.begin()
     wait_for("the copy ends", 60, lambda: not fourth.alive)
-    assert f"this host has the identity of the one at {second.address}" in fourth.log.read_text()
+    assert f"this host has the same identity as the host at {second.address}" in fourth.log.read_text()
     for host in (second, fourth):
         host.run("nft", "delete", "table", "inet", "apart")
     fourth.start()

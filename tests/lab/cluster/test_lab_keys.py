@@ -68,7 +68,7 @@ def test_a_token_for_one_host_lets_in_one_and_says_so_to_the_next(lab: Lab) -> N
     wait_for("it has ended", SETTLE_S, lambda: not fourth.alive)
     joins(lab, fourth, token)
     wait_for("it is refused", SETTLE_S, lambda: refusal(fourth) != "")
-    assert "was for one host, and another one has joined by it" in refusal(fourth)
+    assert "is single-use, and another host has already joined with it" in refusal(fourth)
     fourth.stop()
     late = inviting.json("token", "--expires", "1s")["token"]
     time.sleep(1)

@@ -45,7 +45,7 @@ def test_two_hosts_with_one_address_are_named_by_themselves_and_by_others(trio_o
     third.configure(gossip={"bind": "192.0.2.2"})
     third.start()
     both = [f"{host.name} ({id_of(host)} at 192.0.2.2)" for host in (second, third)]
-    wait_said(first, "several hosts have one address: ", *both)
+    wait_said(first, "several hosts have the same address: ", *both)
     for host in (first, second, third):
         assert not says(host, "UDP"), host.status()["health"]
 
@@ -61,7 +61,7 @@ def test_a_host_behind_nat_and_those_outside_name_both_addresses(trio_of_hosts: 
         wait_said(
             host,
             "NAT",
-            f"host3 says that it is at {nat.private(third)}, and is heard from {nat.public(third)}",
+            f"host3 advertises {nat.private(third)}, but its packets come from {nat.public(third)}",
         )
     assert not says(third, "firewalls"), third.status()["health"]
 
@@ -84,7 +84,7 @@ def test_a_service_that_takes_a_published_port_later_is_told_of(trio_of_hosts: L
         try:
             assert service.stdout is not None
             assert service.stdout.readline() == "listening\n"
-            wait_said(host, "8080/tcp on every address (uid 0), which endpoint web has")
+            wait_said(host, "8080/tcp on every address (uid 0), published by endpoint web")
         finally:
             service.kill()
     wait_for("it is over", SEEN_S, lambda: not says(host, "8080/tcp"))

@@ -58,7 +58,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     ),
     "a MAC of its own in mode passthru": (
         f"attach on-alone {AT} --mac 02:00:00:00:00:07", FAILED,
-        "mac: endpoints of a macvlan network in mode passthru have their parent's",
+        "mac: endpoints of a macvlan network in mode passthru use their parent's MAC address",
     ),
     "two modes on one parent": (
         f"{CREATE} --parent w4 --mode vepa", FAILED, "parent w4 is used in macvlan mode bridge by network on-(else|wide)",
@@ -92,13 +92,13 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "a multicast MAC": (f"attach red {AT} --mac 01:00:5e:00:00:01", USAGE, "--mac: '01:00:5e:00:00:01' is not an interface's address: it is multicast or all zero"),
     "the MAC of nobody": (f"attach red {AT} --mac 00:00:00:00:00:00", USAGE, "--mac: '00:00:00:00:00:00' is not an interface's address: it is multicast or all zero"),
     "a MAC that is none": (f"attach red {AT} --mac 02-00-00-00-00-01", USAGE, ".*02-00-00-00-00-01.*"),
-    "another endpoint's MAC": (f"attach bridge {AT} --mac {{mac}}", FAILED, "mac: {mac} is endpoint web's on host1"),
+    "another endpoint's MAC": (f"attach bridge {AT} --mac {{mac}}", FAILED, "mac: {mac} is used by endpoint web on host1"),
     "a port that an endpoint publishes": (
         f"attach red {AT} --publish 8080:80", FAILED,
-        r"published: port 8080/tcp of this host is endpoint web's already \(8080:80/tcp\)",
+        r"published: port 8080/tcp of this host is already used by endpoint web \(8080:80/tcp\)",
     ),
     "a range with a port that an endpoint publishes": (
-        f"attach red {AT} --publish 8078-8082:78-82", FAILED, "published: port 8080/tcp of this host is endpoint web's already .*",
+        f"attach red {AT} --publish 8078-8082:78-82", FAILED, "published: port 8080/tcp of this host is already used by endpoint web .*",
     ),
     "a port of the host's own": (
         f"attach red {AT} --publish 7947:80/udp", FAILED, "published: port 7947/udp of this host is taken by a socket of uid .*",
@@ -109,9 +109,9 @@ REFUSED: dict[str, tuple[str, int, str]] = {
     "publishing over IPv6 where there is none": (
         f"attach red {AT} --publish [2001:db8::1]:80:80", FAILED, ".*network red has no IPv6 subnet",
     ),
-    "publishing from the LAN": (f"attach yard {AT} --publish 80:80", FAILED, "published: network yard is the LAN itself, .*"),
+    "publishing from the LAN": (f"attach yard {AT} --publish 80:80", FAILED, "published: network yard is directly on the LAN, .*"),
     "publishing from an internal network": (
-        f"attach den {AT} --publish 80:80", FAILED, "published: network den is internal: nothing leads into it",
+        f"attach den {AT} --publish 80:80", FAILED, "published: network den is internal, so it cannot be reached from outside",
     ),
     "ranges of two lengths": (f"attach red {AT} --publish 80-82:80-83", FAILED, "published: '80-82:80-83': the two ranges differ in length"),
     "the same port twice": (f"attach red {AT} --publish 81:80 --publish 81:82", FAILED, "published: .*81.*"),

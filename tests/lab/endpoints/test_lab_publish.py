@@ -269,7 +269,7 @@ def test_a_port_that_is_taken_is_refused_at_once_in_one_line(lab3: Lab, attach: 
         assert hint.startswith("hint: ")
         return error
 
-    assert f"port 8080/tcp of this host is endpoint {web.name}'s already" in refused("8080")
+    assert f"port 8080/tcp of this host is already used by endpoint {web.name}" in refused("8080")
     assert "port 7947/tcp of this host is taken by a socket of uid" in refused("7947")
     assert f"{wires.address(2)} is not an address of this host" in refused(f"{wires.address(2)}:8081")
     assert host.meshctl("attach", "bridge", "--netns", f"/run/netns/{ns}", "--publish", "80").returncode == 2

@@ -157,7 +157,7 @@ def test_a_bridge_takes_endpoints_up_to_the_kernels_limit_and_refuses_the_next_i
     ns = lab3.container("late")
     told = host.meshctl("attach", network, "--netns", f"/run/netns/{ns}")
     assert told.returncode == 1
-    assert f"has {PORTS_MAX} endpoints on this host, and its bridge has no port for another" in told.stderr
+    assert f"has {PORTS_MAX} endpoints on this host, and its bridge has no free port" in told.stderr
     assert ping(first.ns, host.get("networks", network)["gateways"][0]).lost == 0
     host.wait_in_sync()
     for id_ in ids:

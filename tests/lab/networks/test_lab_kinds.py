@@ -98,7 +98,7 @@ def test_the_hosts_own_endpoint_goes_with_the_last_other_one_and_not_before(
     mine = own(first, network)
     refused = first.meshctl("detach", network, "--endpoint", mine["id"])
     assert refused.returncode == 1
-    assert "this host itself" in refused.stderr
+    assert "the host's own endpoint" in refused.stderr
     first.json("detach", network, "--netns", one.path)
     first.wait_in_sync()
     assert own(first, network) == mine
@@ -136,7 +136,7 @@ def test_a_card_that_spoils_checksums_within_the_tunnel_is_told_with_what_to_swi
         subprocess.run([*lan, SPOILS], check=True)
         wait_for("it is wrong", 60, lambda: checksums(first) == ("wrong", "wrong at host2"))
         (line,) = first.status()["health"]
-        assert "that leave by eth0 (veth) arrive wrong at host2" in line
+        assert "sent through eth0 (veth) arrive at host2" in line
         no_ping_is_lost([(here, there)])  # which is what makes it hard to find
         wait_for("the other's card is right", 60, lambda: checksums(second) == ("right", "right at host1"))
         assert second.status()["offload"][0]["computes"] == "card"

@@ -78,7 +78,7 @@ def test_routes_come_and_go_with_the_endpoints_and_the_device_with_the_last(
     host.json("detach", open_yard, "--netns", second.path)
     assert ways(host, device) == set(first.ips)
     told = refused(host, "detach", open_yard, "--endpoint", mine["id"])
-    assert "this host itself" in told
+    assert "the host's own endpoint" in told
     host.run("ip", "link", "del", device)
     wait_for("the device and all that is on it are back", 25, lambda: ways(host, device) == set(first.ips))
     host.wait_in_sync()
@@ -116,6 +116,6 @@ def test_where_a_host_cannot_have_a_device_it_is_refused_and_the_limitation_is_t
     ns = lab3.container("told")
     done = host.meshctl("attach", "plain", "--netns", f"/run/netns/{ns}")
     assert done.returncode == 0
-    assert "warning: plain: this host and the endpoint do not reach each other" in done.stderr
+    assert "warning: plain: this host and the endpoint cannot reach each other" in done.stderr
     host.json("detach", "plain", "--netns", f"/run/netns/{ns}")
     host.json("network", "rm", "plain")

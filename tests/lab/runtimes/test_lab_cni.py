@@ -359,7 +359,7 @@ def test_ours_publishes_and_limits_itself_and_passes_on_what_came_before(lab3: L
             "TimeoutError",
             "ConnectionRefusedError",
         )
-    with pytest.raises(CniError, match="8081/tcp of this host is endpoint") as refused:
+    with pytest.raises(CniError, match="8081/tcp of this host is already used by endpoint") as refused:
         runtime.add(
             "c2",
             f"/run/netns/{lab3.container('own2')}",

@@ -189,7 +189,9 @@ def test_a_reload_uses_what_it_can_and_names_what_needs_a_restart(host: Host) ->
             "changed: log.level: error -> info",
             "needs a restart: gossip.port: 7947 -> 8000",
         ]
-        assert any("gossip.port (7947 now, 8000 then)" in line for line in host.status()["health"])
+        assert any(
+            "gossip.port (7947 now, 8000 after the restart)" in line for line in host.status()["health"]
+        )
         host.configure(gossip={"port": 7947})
         assert host.meshctl("reload").stdout == "nothing has changed\n"
         assert host.status()["health"] == []

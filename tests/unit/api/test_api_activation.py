@@ -70,7 +70,7 @@ def test_what_is_not_passed_to_this_process_is_not_touched(environ, unit):
     [
         (socket.AF_UNIX, socket.SOCK_DGRAM, "not a unix stream"),
         (socket.AF_INET, socket.SOCK_STREAM, "not a unix stream"),
-        (socket.AF_UNIX, socket.SOCK_STREAM, "does not listen"),
+        (socket.AF_UNIX, socket.SOCK_STREAM, "not a listening socket"),
     ],
 )
 def test_a_socket_that_cannot_be_served_is_refused_by_name(family, kind, why):
@@ -133,7 +133,7 @@ def test_a_socket_without_a_name_is_unknown_and_a_count_that_is_none_passes_noth
 
 def test_a_unix_socket_for_names_and_a_closed_descriptor_are_refused(unit):
     give(unit)
-    for why in ("no socket of UDP or TCP", "Bad file descriptor"):
+    for why in ("not a UDP or TCP socket", "Bad file descriptor"):
         with pytest.raises(Unavailable, match=why), passed(variables("dns", 1), FIRST_FD):
             raise AssertionError("unreachable")
 

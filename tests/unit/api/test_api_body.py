@@ -97,7 +97,7 @@ def test_a_file_from_windows_may_be_sent_as_it_is(encoding):
 
 
 def test_what_is_no_json_is_named():
-    with pytest.raises(BadRequest, match=r"\(byte 1\): there is '\\u201cname"):
+    with pytest.raises(BadRequest, match=r"\(byte 1\): found '\\u201cname"):
         decode("{\u201cname\u201d: 1}".encode(), Form)
 
 
@@ -115,7 +115,7 @@ class Described(msgspec.Struct):
         (b'{"bare":"b"}', "bare: expected `str` matching regex '^a'"),
         (b'{"inner":{"bare":"b"}}', "inner.bare: expected `str` matching regex '^a'"),
         (b"{", "body: not JSON: Input data was truncated"),
-        (b"x" * 99, f"body: not JSON: JSON is malformed: invalid character (byte 0): there is '{'x' * 30}'"),
+        (b"x" * 99, f"body: not JSON: JSON is malformed: invalid character (byte 0): found '{'x' * 30}'"),
         ('\ufeff{"word":"b"}'.encode("utf-16-be"), "word: not a word"),
     ],
 )

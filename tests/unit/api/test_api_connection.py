@@ -197,7 +197,7 @@ async def test_only_a_broken_listener_ends_the_server(autojump_clock, tmp_path, 
         async with serving(tmp_path) as site, await site.connect():
             await trio.sleep(1)
     assert caught.group_contains(OSError, match=f"Errno {errno.EBADF}]")
-    assert site.log.lines == [("api cannot accept", {"error": "no", "seldom": True})] * 3
+    assert site.log.lines == [("api cannot accept connections", {"error": "no", "seldom": True})] * 3
 
 
 async def test_an_audit_line_says_who_did_what_and_how_long_it_took(autojump_clock):

@@ -374,7 +374,7 @@ def test_a_stale_socket_is_replaced_a_served_one_and_a_file_are_not(tmp_path):
     dead = listen(path, 0o600)
     dead.close()
     alive = listen(path, 0o600)
-    with pytest.raises(Conflict, match="another process answers"):
+    with pytest.raises(Conflict, match="another process is listening"):
         listen(path, 0o600)
     remove(path, alive)
     (tmp_path / "api.sock").write_text("precious")

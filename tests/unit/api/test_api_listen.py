@@ -78,7 +78,7 @@ def test_a_daemon_whose_backlog_is_full_keeps_its_socket(path):
     with listen(str(path), 0o600) as busy:
         busy.listen(0)
         for _ in range(3):
-            with pytest.raises(Conflict, match="another process answers"):
+            with pytest.raises(Conflict, match="another process is listening"):
                 listen(str(path), 0o600)
 
 

@@ -69,7 +69,7 @@ async def test_a_second_daemon_leaves_the_first_ones_socket_alone(tmp_path):
     api = await open_api(host, tmp_path)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(api.serve)
-        with pytest.raises(Conflict, match="another process answers"):
+        with pytest.raises(Conflict, match="another process is listening"):
             await open_api(host, tmp_path)
         assert (tmp_path / "api.sock").is_socket()
         await api.stop()
@@ -88,7 +88,9 @@ async def test_a_folder_of_dockers_that_is_roots_alone_is_told_of_and_ends_nothi
             await plugin.stop()
     finally:
         os.seteuid(0)
-    assert told == [f"Docker's plugin socket is not served: {tmp_path}/plugins/meshd.sock: Permission denied"]
+    assert told == [
+        f"cannot serve the Docker plugin socket: {tmp_path}/plugins/meshd.sock: Permission denied"
+    ]
 
 
 async def test_dockers_socket_is_served_once_its_place_is_free_and_the_alarm_is_over(tmp_path, monkeypatch):

@@ -47,7 +47,7 @@ async def test_names(site, autojump_clock):
     site.kernel.cards["old0"] = Nic(
         "old0", kind="bridge", alias=names.lan_bridge_alias("deadbeef", bytes(16))
     )
-    with pytest.raises(Conflict, match="another cluster made"):
+    with pytest.raises(Conflict, match="another cluster's meshd created"):
         await bridges.create(site.cluster, BridgeRequest("old0"))
     with pytest.raises(NotFound):
         await site.add(bridge="nosuch")
@@ -68,9 +68,9 @@ async def test_a_bridge_whose_record_was_lost_is_taken_back_with_its_card_and_no
         ports.remove(site.cluster, "br0", "eth0"),
         site.add("eth1"),
     ):
-        with pytest.raises(Conflict, match="no record of any more") as caught:
+        with pytest.raises(Conflict, match="no longer has a record of") as caught:
             await refused
-        assert caught.value.hint.startswith("meshctl bridge create br0 takes it back")
+        assert caught.value.hint.startswith("meshctl bridge create br0 adopts it again")
     found, new = await bridges.create(site.cluster, BridgeRequest("br0"))
     assert (found.id, found.bridge.mac, found.others) == (bridge_id, ETH_MAC, ("tap0",))
     assert found.bridge.ports == (BridgePort("eth0", ETH_MAC, BOOT, 2, 9, moved_ms=1_000_000),)
@@ -83,7 +83,7 @@ async def test_a_bridge_that_a_manager_is_to_make_is_not_made(site, autojump_clo
     folder = tmp_path / "etc/systemd/network"
     folder.mkdir(parents=True)
     (folder / "1.netdev").write_text("[NetDev]\nName=br5\nKind=bridge\n")
-    with pytest.raises(Conflict, match="systemd-networkd is to make bridge br5"):
+    with pytest.raises(Conflict, match="systemd-networkd is configured to create bridge br5"):
         await bridges.create(site.cluster, BridgeRequest("br5"))
 
 
@@ -137,20 +137,20 @@ async def test_a_bridge_that_other_devices_are_on_stays(site):
 
 
 async def test_a_card_that_is_no_port_is_told_from_one_that_joined_without_meshd(site):
-    with pytest.raises(NotFound, match="eth0 is no port of br0"):
+    with pytest.raises(NotFound, match="eth0 is not a port of br0"):
         await ports.remove(site.cluster, "br0", "eth0")
     site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], ports=("eth0",))
-    with pytest.raises(Conflict, match="no port of br0 that meshd was asked for") as caught:
+    with pytest.raises(Conflict, match="a port of br0 that meshd did not add") as caught:
         await ports.remove(site.cluster, "br0", "eth0")
     assert caught.value.hint == "ip link set eth0 nomaster"
 
 
 async def test_on_a_bridge_of_the_hosts_own_the_ports_are_the_hosts(site, autojump_clock):
     site.kernel.cards["lan0"] = Nic("lan0", index=7, kind="bridge", up=True, ports=("eth1",))
-    with pytest.raises(Conflict, match="eth1 is a port of it already"):
+    with pytest.raises(Conflict, match="eth1 is already one of its ports"):
         await site.add("eth1", "lan0")
     for change in (site.add("eth0", "lan0"), ports.remove(site.cluster, "lan0", "eth1")):
-        with pytest.raises(Conflict, match="lan0 exists on this host: a bridge that is not meshd's"):
+        with pytest.raises(Conflict, match="lan0 exists on this host: a bridge that meshd does not manage"):
             await change
     assert site.kernel.moves == []
 
@@ -189,7 +189,7 @@ async def test_bridges_and_ports_are_changed_one_at_a_time(site, autojump_clock,
 @pytest.mark.parametrize(
     ("kind", "owner", "what", "whose"),
     [
-        ("", None, "a network card", ""),
+        ("", None, "a NIC", ""),
         ("vlan", Owner("ifupdown", "/f"), "a vlan device", "; ifupdown (/f) manages x0"),
         ("bridge", Owner("NetworkManager", "u", watches=True), "a bridge", ""),
     ],
@@ -206,7 +206,7 @@ async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager
             await change(site.cluster, said)
         assert (
             caught.value.what
-            == f"x0 exists on this host: {what} that is not meshd's; it was left alone{whose}"
+            == f"x0 exists on this host: {what} that meshd does not manage; it was left alone{whose}"
         )
 
 
@@ -244,7 +244,7 @@ async def test_each_step_of_a_port_is_an_event_and_a_warning_unless_it_settles_s
         ("confirmed", {}),
         ("removed", {}),
         ("added", {"confirm_within_s": 1}),
-        ("reverted", {"why": "nobody confirmed it in time"}),
+        ("reverted", {"why": "it was not confirmed in time"}),
     ]
     assert [event for event in site.cluster.events.kept() if event["kind"] != "alarm"] == [
         {"time": 1234.5, "kind": f"bridge-port-{kind}", "bridge": "br0", "port": "eth0", **more}

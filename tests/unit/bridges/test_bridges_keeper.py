@@ -63,7 +63,7 @@ async def test_a_card_that_another_bridge_has_is_left_there(site, autojump_clock
     site.kernel.cards["eth0"] = msgspec.structs.replace(eth0, master="virbr0", master_kind="bridge")
     await keeper.look()
     assert site.kernel.moves == []
-    assert "gave it to virbr0" in site.cluster.alarms["bridge-port eth0"]
+    assert "moved it to virbr0" in site.cluster.alarms["bridge-port eth0"]
     (finding,) = await bridgekeep.findings(site.cluster)
     assert (finding.object, finding.what) == ("port", "dev eth0 master br0")
     site.kernel.cards["eth0"] = eth0
@@ -95,7 +95,7 @@ async def test_an_unconfirmed_port_that_somebody_takes_out_goes_back_at_once(sit
     site.kernel.cards["eth0"] = msgspec.structs.replace(site.kernel.cards["eth0"], master="")
     await PortKeeper(site.cluster).look()
     await trio.sleep(0.1)
-    assert (site.ports, site.reverted()) == ([], ["it is no port any more"])
+    assert (site.ports, site.reverted()) == ([], ["it is no longer a port of the bridge"])
 
 
 async def test_what_cannot_go_back_for_want_of_the_disk_is_tried_once_at_a_time(site, autojump_clock):
@@ -172,7 +172,7 @@ async def test_a_second_port_is_put_back_without_a_write_and_that_is_an_event(si
     await ports.confirm(site.cluster)
     site.change("eth1", master="")
     assert await bridgekeep.findings(site.cluster) == [
-        Finding("port", "dev eth1 master br0", "eth1 is no port of bridge br0 at the moment")
+        Finding("port", "dev eth1 master br0", "eth1 is currently not a port of bridge br0")
     ]
     site.cluster.disk.full = True
     await trio.sleep(5)

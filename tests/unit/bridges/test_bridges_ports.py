@@ -40,7 +40,7 @@ async def test_what_is_confirmed_in_time_stays(site, autojump_clock):
     added = await site.add()
     assert (site.ports, site.master()) == ([("eth0", True)], "br0")
     assert bridges.port_state(site.cluster, added.found, added.found.bridge.ports[0]) == ("unconfirmed", 60.0)
-    assert site.cluster.alarms["bridge-unconfirmed"].startswith("eth0 leaves bridge br0 again unless")
+    assert site.cluster.alarms["bridge-unconfirmed"].startswith("eth0 will be removed from bridge br0 unless")
     await trio.sleep(59)
     found = await ports.confirm(site.cluster)
     assert bridges.port_state(site.cluster, found, found.bridge.ports[0]) == ("up", None)
@@ -63,20 +63,20 @@ async def test_what_is_not_goes_back_and_the_bridge_has_its_own_mac_again(site, 
     assert (site.ports, site.master(), bridge.mac) == ([], "", names.lan_bridge_mac(bridge_id))
     assert site.kernel.cards["br0"].mac == bridge.mac
     assert site.kernel.moves[-1][1].restore
-    assert (site.reverted(), site.cluster.alarms) == (["nobody confirmed it in time"], {})
-    with pytest.raises(Conflict, match="no bridge port waits"):
+    assert (site.reverted(), site.cluster.alarms) == (["it was not confirmed in time"], {})
+    with pytest.raises(Conflict, match="no bridge port is waiting"):
         await ports.confirm(site.cluster)
 
 
 async def test_to_confirm_again_is_no_error_unless_a_port_went_back_since(site, autojump_clock):
-    with pytest.raises(Conflict, match="no bridge port waits"):
+    with pytest.raises(Conflict, match="no bridge port is waiting"):
         await ports.confirm(site.cluster)
     await site.add()
     first = await ports.confirm(site.cluster)
     assert await ports.confirm(site.cluster) == first
     await site.add("eth1", within=5)
     await trio.sleep(6)
-    with pytest.raises(Conflict, match="eth1 left br0 again: nobody confirmed it in time"):
+    with pytest.raises(Conflict, match="eth1 was removed from br0: it was not confirmed in time"):
         await ports.confirm(site.cluster)
     await site.add("eth1")
     await ports.confirm(site.cluster)
@@ -118,7 +118,7 @@ async def test_going_back_is_tried_until_it_works_and_nobody_can_confirm_any_mor
     site.kernel.refuse = REFUSED
     await trio.sleep(10)
     assert (site.ports, "cannot" in site.cluster.alarms["bridge-revert"]) == ([("eth0", True)], True)
-    with pytest.raises(Conflict, match="too late: eth0 is going back out of br0"):
+    with pytest.raises(Conflict, match="too late: eth0 is already being removed from br0"):
         await ports.confirm(site.cluster)
     site.kernel.refuse = None
     await trio.sleep(2)
@@ -136,7 +136,7 @@ async def test_what_does_not_come_back_with_the_card_is_said(site, autojump_cloc
 async def test_one_change_waits_at_a_time(site, autojump_clock):
     await site.bridge("br1")
     await site.add()
-    with pytest.raises(Conflict, match=r"eth0 in br0 is not confirmed yet, and goes back in 60 s"):
+    with pytest.raises(Conflict, match=r"eth0 in br0 is not confirmed yet, and will be rolled back in 60 s"):
         await site.add("eth1", "br1")
     await ports.confirm(site.cluster)
     await site.add("eth1", "br1")
@@ -176,7 +176,7 @@ async def test_a_restart_goes_on_waiting_or_undoes(site, autojump_clock, nursery
     assert site.ports == ([("eth0", True)] if passed_s < 60 else [])
     assert ("bridge-unconfirmed" in site.cluster.alarms) == (passed_s < 60)
     await trio.sleep(60)
-    assert (site.ports, site.master(), site.reverted()) == ([], "", ["nobody confirmed it in time"])
+    assert (site.ports, site.master(), site.reverted()) == ([], "", ["it was not confirmed in time"])
 
 
 async def test_a_restart_undoes_what_was_recorded_and_not_done(site, autojump_clock, monkeypatch):
@@ -204,7 +204,7 @@ async def test_a_restart_undoes_what_was_recorded_and_not_done(site, autojump_cl
     assert (site.ports, site.master()) == ([("eth0", True)], "")
     monkeypatch.setattr(ports, "save", saved)
     await ports.recover(site.cluster)
-    assert (site.ports, site.reverted()) == ([], ["the daemon ended while it was added"])
+    assert (site.ports, site.reverted()) == ([], ["the daemon exited while the port was being added"])
     assert site.kernel.moves[-1][0] == "leave"
     assert site.kernel.moves[-1][1].restore
 
@@ -229,7 +229,7 @@ async def test_a_reboot_has_undone_what_was_unconfirmed_and_the_rest_joins_again
         assert (port.boot_id, port.index) == ("another", 5)
     else:
         assert (site.kernel.moves, site.ports) == ([], [])
-        assert site.reverted() == ["the host was restarted before anybody confirmed it"]
+        assert site.reverted() == ["the host was restarted before the change was confirmed"]
 
 
 @pytest.mark.parametrize("boot", [None, "another"])
@@ -295,7 +295,7 @@ async def test_ifupdown_is_warned_of(site, autojump_clock, monkeypatch):
     added = await site.add()
     assert "do not run ifdown eth0 or restart networking" in added.warnings[0]
     assert "the DHCP lease is renewed on eth0 and then moved to br0" in added.warnings[0]
-    assert "a DHCP client looks after" not in " ".join(added.warnings)
+    assert "a DHCP client manages" not in " ".join(added.warnings)
 
 
 async def test_a_card_that_network_manager_watches_is_refused_with_the_lines_that_keep_it_off(
@@ -303,9 +303,7 @@ async def test_a_card_that_network_manager_watches_is_refused_with_the_lines_tha
 ):
     owner = Owner("NetworkManager", "uuid", watches=True)
     monkeypatch.setattr(managers, "owner", lambda card: owner)
-    with pytest.raises(
-        Conflict, match="watches eth0, and would configure it anew once it leaves br0"
-    ) as caught:
+    with pytest.raises(Conflict, match="watches eth0, and would reconfigure it once it leaves br0") as caught:
         await site.add()
     assert "unmanaged-devices+=interface-name:br0;interface-name:eth0" in caught.value.hint
     assert caught.value.lines == ["nmcli general reload"]
@@ -321,7 +319,7 @@ async def test_leases_and_advertisements(site, autojump_clock):
     assert "net.ipv6.conf.br0.accept_ra=2" in caught.value.hint
     site.kernel.cards["br0"] = msgspec.structs.replace(site.kernel.cards["br0"], accept_ra=True)
     added = await site.add()
-    assert "a DHCP client looks after 192.0.2.5 on eth0" in added.warnings[0]
+    assert "a DHCP client manages 192.0.2.5 on eth0" in added.warnings[0]
 
 
 async def test_a_network_in_the_way_is_named_and_not_the_device_that_a_host_has_on_it(
@@ -381,7 +379,7 @@ async def test_a_device_that_cannot_be_a_port_is_refused_with_a_hint(site, autoj
 
 
 async def test_a_long_time_is_told_in_plain_digits(site, autojump_clock):
-    with pytest.raises(BadRequest, match="3596400 is not 1 to 3600"):
+    with pytest.raises(BadRequest, match="3596400 is not between 1 and 3600"):
         await site.add(within=3_596_400.0)
 
 
@@ -457,7 +455,7 @@ async def test_a_caller_that_goes_leaves_no_move_half_done(site, autojump_clock)
 
 async def test_no_card_joins_a_bridge_whose_device_is_missing(site, autojump_clock):
     del site.kernel.cards["br0"]
-    with pytest.raises(Unavailable, match="br0 is being made anew"):
+    with pytest.raises(Unavailable, match="br0 is being recreated"):
         await site.add()
     with pytest.raises(NotFound, match="no bridge 'eth1'"):
         await site.add(bridge="eth1")
@@ -497,7 +495,7 @@ async def test_a_lease_that_is_not_the_managers_and_rules_that_name_the_card_are
     monkeypatch.setattr(managers, "owner", lambda card: Owner("ifupdown", "/etc/network/interfaces"))
     site.kernel.on[2] = DeviceConfiguration(b"", 1, leased=("192.0.2.5",))
     _, lease, rules = (await site.add()).warnings
-    assert lease.startswith("a DHCP client looks after 192.0.2.5 on eth0: have it run on br0")
+    assert lease.startswith("a DHCP client manages 192.0.2.5 on eth0: move the client to br0")
     assert "that name eth0 do not apply to br0" in rules
 
 
@@ -514,7 +512,7 @@ async def test_other_events_do_not_hide_that_a_port_went_back(site, autojump_clo
     await site.add()
     await ports.stop(site.cluster)
     site.cluster.events.publish("endpoint-up")
-    with pytest.raises(Conflict, match="eth0 left br0 again: the daemon was stopped"):
+    with pytest.raises(Conflict, match="eth0 was removed from br0: the daemon was stopped"):
         await ports.confirm(site.cluster)
 
 
@@ -566,7 +564,7 @@ async def test_a_bridge_takes_as_many_cards_as_its_record_holds(site):
     await bridges.save(site.cluster, id_, replace(bridge, ports=others))
     await site.add()
     await ports.confirm(site.cluster)
-    with pytest.raises(Conflict, match="bridge br0 has 64 cards, and takes no more"):
+    with pytest.raises(Conflict, match="bridge br0 already has the maximum of 64 interfaces"):
         await site.add("eth1")
     assert not (await site.add()).new
     (record,) = site.cluster.disk.batches[-1]
@@ -584,9 +582,9 @@ async def test_a_third_card_is_told_of_both_others_and_the_oldest_that_stays_giv
         added = await site.add(card)
         await ports.confirm(site.cluster)
     assert [line.partition(": ")[0] for line in added.warnings] == [
-        "a DHCP client looks after 192.0.2.5 on eth2",
-        "a DHCP client looks after 2001:db8::5 on eth2",
-        "if eth2 and eth0, eth1 lead to one switch, that is a loop",
+        "a DHCP client manages 192.0.2.5 on eth2",
+        "a DHCP client manages 2001:db8::5 on eth2",
+        "if eth2 and eth0, eth1 are connected to the same switch, they form a loop",
     ]
     assert site.kernel.moves[-1][1].others == b"ab"
     await ports.remove(site.cluster, "br0", "eth0")

@@ -155,7 +155,7 @@ async def test_what_an_attach_by_hand_holds_is_not_given_away(host, runtime):
     await attach(host, AttachRequest("blue", Netns(7, BOOT), name="web"))
     code, said = await runtime.code("ADD")
     assert code == 101
-    assert "meshctl attach's, named web" in said
+    assert "endpoint web, created by meshctl attach" in said
     assert len(mine(host)) == 1
 
 
@@ -355,7 +355,7 @@ ERRORS = [
     ({}, {"args": "IgnoreUnknown=0;FOO=bar"}, 4, "FOO is unknown"),
     ({"name": 5}, {}, 7, "name: 5"),
     ({"name": "n" * 256}, {}, 7, "is not the name of a network configuration"),
-    ({"network": ""}, {}, 7, "is not a network's name"),
+    ({"network": ""}, {}, 7, "is not a valid network name"),
     ({"args": {"cni": 5}}, {}, 7, "args.cni: 5"),
     ({"prevResult": {"routes": [{}, 5]}}, {}, 7, "prevResult.routes"),
     ({"prevResult": {"interfaces": 5}}, {}, 7, "prevResult.interfaces"),
@@ -437,7 +437,7 @@ async def test_a_published_port_that_is_taken_is_a_sentence(runtime):
     runtime.cookie = 8
     code, said = await runtime.code("ADD", ports, container="c2")
     assert code == 101
-    assert "port 80/tcp of this host is endpoint" in said
+    assert "port 80/tcp of this host is already used by endpoint" in said
 
 
 async def test_nothing_is_left_where_the_answer_cannot_be_made(host, runtime, monkeypatch):
@@ -500,7 +500,7 @@ async def test_another_protocol_or_path_is_refused(runtime):
             records.read(plugin.pack([*newer, (b"E", b""), (b"C", b"")]))
         assert different.value.hint == "run meshctl cni install again"
     for cut in (b"V", b"V\0\0\0\5a"):
-        with pytest.raises(Exception, match="cut off"):
+        with pytest.raises(Exception, match="truncated"):
             records.read(cut)
     with pytest.raises(plugin.Fail) as caught:
         plugin.output_of(await runtime.raw("FOO", b"{}"))

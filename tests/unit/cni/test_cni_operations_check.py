@@ -41,11 +41,11 @@ async def test_check_finds_nothing_wrong_right_after_an_add(host, runtime):
         ("mac", "has MAC 02:61:61:61:61:61, not"),
         ("down", "eth0 is down"),
         ("address", "eth0 does not have fd00:1::2/64"),
-        ("route", "the default route by 10.1.0.1 is missing"),
+        ("route", "the default route via 10.1.0.1 is missing"),
         ("cookie", "another namespace"),
         ("host end", "is gone"),
         ("refused", "operation not supported"),
-        ("prevResult", "prevResult does not say 10.1.0.2/24"),
+        ("prevResult", "prevResult does not list 10.1.0.2/24"),
     ],
 )
 async def test_check_says_what_is_wrong(host, runtime, change, says):
@@ -90,15 +90,15 @@ async def test_check_names_all_that_is_wrong_at_once(host, runtime):
     host.kernel.links.clear()
     host.reconciler.refused = not_supported(link) | {SetFirewall(""): KernelError("nftables")}
     _, said = await runtime.code("CHECK", {"prevResult": told})
-    assert {*said.removesuffix(" (attach it anew)").split("; ")} == {
+    assert {*said.removesuffix(" (reattach the container)").split("; ")} == {
         "it is attached in another namespace",
         *(
             f"{lacks} {ip}"
-            for lacks in ("prevResult does not say", "eth0 does not have")
+            for lacks in ("prevResult does not list", "eth0 does not have")
             for ip in ("10.1.0.2/24", "fd00:1::2/64")
         ),
-        *(f"the default route by {via} is missing" for via in ("10.1.0.1", "fd00:1::1")),
-        f"the host's end {link} is gone",
+        *(f"the default route via {via} is missing" for via in ("10.1.0.1", "fd00:1::1")),
+        f"the host-side interface {link} is gone",
         f"device {link}: no",
         "nftables",
     }
@@ -111,7 +111,7 @@ async def test_check_of_what_is_not_attached(host, runtime):
     assert (await runtime.code("CHECK"))[0] == 7  # no prevResult
     code, said = await runtime.code("CHECK", {"name": "green", "prevResult": {"ips": []}})
     assert code == 3
-    assert "it is attached by blue" in said
+    assert "it is attached through blue" in said
 
 
 # --- versions, STATUS -------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ async def test_check_compares_a_mac_only_where_the_result_has_one(host, runtime)
     await runtime.call("CHECK", {"prevResult": told})
     told["interfaces"][1]["mac"], runtime.link = "02:00:00:00:00:01", b""
     wrong = f"there is no interface eth0; prevResult says MAC 02:00:00:00:00:01, not {endpoint.mac.hex(':')}"
-    assert await runtime.code("CHECK", {"prevResult": told}) == (103, f"{wrong} (attach it anew)")
+    assert await runtime.code("CHECK", {"prevResult": told}) == (103, f"{wrong} (reattach the container)")
 
 
 async def test_check_takes_a_default_route_without_a_gateway_but_no_other_prefix_length(host, runtime):
@@ -181,11 +181,11 @@ async def test_check_takes_a_default_route_without_a_gateway_but_no_other_prefix
     runtime.addresses = address_dump((endpoint.ips[0], 16), (endpoint.ips[1], 64))
     assert await runtime.code("CHECK", {"prevResult": told}) == (
         103,
-        "eth0 does not have 10.1.0.2/24 (attach it anew)",
+        "eth0 does not have 10.1.0.2/24 (reattach the container)",
     )
 
 
 @pytest.mark.parametrize("other", [{"container": "c2"}, {"ifname": "eth1"}])
 async def test_check_points_to_no_other_interfaces_configuration(runtime, other):
     await runtime.call("ADD")
-    assert (await runtime.code("CHECK", **other))[1].endswith("(meshctl endpoint ls lists all)")
+    assert (await runtime.code("CHECK", **other))[1].endswith("(meshctl endpoint ls lists all endpoints)")

@@ -234,7 +234,7 @@ async def test_gc_that_the_disk_refuses_is_to_be_tried_again_and_says_how_many_a
     host.disk.full = True
     code, said = await runtime.code("GC", kept, container="", ifname="")
     assert (code, len(mine(host))) == (11, 3)
-    assert said.startswith("2 of 2 are not freed: ")
+    assert said.startswith("2 of 2 stale endpoints were not freed: ")
     host.disk.full = False
     assert await runtime.code("GC", kept, container="", ifname="") == (0, "")
     assert [a.owner for a in host.attachments.values()] == ["cni/blue/c3/eth0"]

@@ -26,7 +26,7 @@ def test_only_an_executable_that_says_so_looks_at_sockets():
 
 @pytest.mark.parametrize("rest", [b"C\0\0\0", b"C\0\0\0\2a"])
 def test_a_last_record_that_lacks_one_byte_is_refused(rest):
-    with pytest.raises(BadRequest, match="cut off"):
+    with pytest.raises(BadRequest, match="truncated"):
         records.read(b"V\0\0\0\x011" + rest)
 
 

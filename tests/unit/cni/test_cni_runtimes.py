@@ -117,7 +117,7 @@ async def test_an_address_may_be_named_twice(runtime):
 
 async def test_an_alias_that_cannot_be_a_name_is_left_out_with_a_warning(host, runtime):
     (warning,) = await warnings(runtime, runtimeConfig={"aliases": ["a" * 64, "www"]})
-    assert "is left out" in warning
+    assert "is ignored" in warning
     assert [each.aliases for each in host.endpoints.values()] == [("www",)]
 
 

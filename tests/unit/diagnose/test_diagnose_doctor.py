@@ -18,9 +18,9 @@ from tests.unit.diagnose.asking import connected, ranked
 @pytest.mark.parametrize(
     ("off_s", "state", "detail"),
     [
-        ((0, -3600), doctor.WARN, "-3600.0 s against host3"),
-        ((3600, 1), doctor.WARN, "+3600.0 s against host2"),
-        ((-1, 1.5), doctor.OK, "within 1.5 s of 2 others"),
+        ((0, -3600), doctor.WARN, "-3600.0 s relative to host3"),
+        ((3600, 1), doctor.WARN, "+3600.0 s relative to host2"),
+        ((-1, 1.5), doctor.OK, "within 1.5 s of 2 other hosts"),
     ],
 )
 async def test_the_clock_that_is_most_off_is_named_whether_it_is_ahead_or_behind(
@@ -58,10 +58,10 @@ def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
 @pytest.mark.parametrize(
     ("hosts", "ago_s", "line"),
     [
-        (1, 900, ("ok", "no other host is alive to disagree")),
-        (2, -2, ("ok", "held the same as another host 0 s ago")),
-        (2, 59, ("ok", "held the same as another host 59 s ago")),
-        (2, 60, ("warn", "no other host has held the same records for a minute: TCP to them may be closed", "meshctl events")),
+        (1, 900, ("ok", "no other live host to compare with")),
+        (2, -2, ("ok", "records matched another host's 0 s ago")),
+        (2, 59, ("ok", "records matched another host's 59 s ago")),
+        (2, 60, ("warn", "records have not matched any other host's for a minute: TCP to the other hosts may be blocked", "meshctl events")),
     ],
 )  # fmt: skip
 def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
@@ -75,7 +75,7 @@ def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
     [
         ((__version__, ""), b"k", ("ok", __version__)),
         (("9.2", "9.1"), b"k", ("warn", f"{__version__} here, 9.1, 9.2 elsewhere")),
-        (("9.2", "9.1"), b"", ("warn", "host2, host3: a version that cannot take a new key; upgrade meshd there")),
+        (("9.2", "9.1"), b"", ("warn", "host2, host3: this version cannot receive a new key; upgrade meshd there")),
     ],
 )  # fmt: skip
 def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, key, line):
@@ -91,7 +91,7 @@ def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, key, line):
 
 def test_a_cluster_without_an_operators_key_is_warned():
     (here,) = World().hosts
-    none = Finding("operator's key", "warn", "there is none: no host can be expelled", "meshctl key operator")
+    none = Finding("operator's key", "warn", "not set, so no host can be expelled", "meshctl key operator")
     assert doctor.operator_key(here) == none
     here.operator = bytes(range(32))
     assert doctor.operator_key(here) == Finding("operator's key", "ok", "0001020304050607")
@@ -99,11 +99,13 @@ def test_a_cluster_without_an_operators_key_is_warned():
 
 def test_what_the_kernel_has_wrong_is_counted():
     (here,) = World().hosts
-    assert doctor.kernel(here) == Finding("kernel", "ok", "has what it should")
+    assert doctor.kernel(here) == Finding("kernel", "ok", "matches the desired state")
     here.reconciler.found["stale"] = ["a", "b"]
-    assert doctor.kernel(here) == Finding("kernel", "warn", "not as it should be: 2 stale", "meshctl diff")
+    assert doctor.kernel(here) == Finding(
+        "kernel", "warn", "differs from the desired state: 2 stale", "meshctl diff"
+    )
     here.reconciler.found["missing"] = ["c"]
-    assert doctor.kernel(here).detail == "not as it should be: 1 missing, 2 stale"
+    assert doctor.kernel(here).detail == "differs from the desired state: 1 missing, 2 stale"
 
 
 def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp_path):
@@ -121,16 +123,18 @@ def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp
 def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
     (here,) = World().hosts
     here.lag.note(here.now(), ms / 1000)
-    assert doctor.loop(here) == Finding("daemon", state, f"at worst {ms} ms late within a minute")
+    assert doctor.loop(here) == Finding(
+        "daemon", state, f"event loop lag of at most {ms} ms in the last minute"
+    )
 
 
 @pytest.mark.parametrize(
     ("hosts", "silent", "line"),
     [
         (1, 0, ("ok", "no other host to compare with")),
-        (2, 1, ("warn", "no other host answers questions by TCP")),
-        (3, 1, ("ok", "within 0.1 s of 1 others")),
-        (10, 0, ("ok", "within 0.1 s of 8 others")),
+        (2, 1, ("warn", "no other host answers queries over TCP")),
+        (3, 1, ("ok", "within 0.1 s of 1 other hosts")),
+        (10, 0, ("ok", "within 0.1 s of 8 other hosts")),
     ],
 )
 async def test_the_clock_is_compared_with_some_of_those_that_answer(hosts, silent, line):
@@ -142,7 +146,9 @@ async def test_the_clock_is_compared_with_some_of_those_that_answer(hosts, silen
 async def test_another_clock_is_compared_with_the_middle_of_the_round_trip():
     here, there = connected(2)
     here.wall_ms, there.wall_ms = iter([10_000, 16_000]).__next__, lambda: 15_000
-    assert await doctor.clocks(here) == Finding("clock", "warn", "+2.0 s against host2", "timedatectl status")
+    assert await doctor.clocks(here) == Finding(
+        "clock", "warn", "+2.0 s relative to host2", "timedatectl status"
+    )
 
 
 def test_an_alarm_is_listed_under_its_own_check_with_its_whole_remedy():
@@ -186,5 +192,5 @@ async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
 async def test_neither_records_nor_clock_are_compared_with_a_failed_host():
     here, there = connected(2)
     ranked(here, there, Rank.FAILED)
-    assert doctor.agreement(here).detail == "no other host is alive to disagree"
+    assert doctor.agreement(here).detail == "no other live host to compare with"
     assert (await doctor.clocks(here)).detail == "no other host to compare with"

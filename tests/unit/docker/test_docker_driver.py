@@ -134,8 +134,8 @@ async def test_of_a_docker_network_that_is_not_known_what_ends_succeeds_and_what
     answer = await engine.post(method, body)
     begins = {
         "NetworkDriver.CreateEndpoint": "docker network rm a1b2c3d4e5f6",
-        "NetworkDriver.Join": "docker restart the container",
-        "NetworkDriver.ProgramExternalConnectivity": "docker restart the container",
+        "NetworkDriver.Join": "restart the container with docker restart",
+        "NetworkDriver.ProgramExternalConnectivity": "restart the container with docker restart",
     }
     if method == "NetworkDriver.CreateNetwork":
         assert answer == {}  # without options: a network of its own
@@ -182,7 +182,7 @@ async def test_the_pool_and_the_gateway_are_the_networks():
         ({"network": "nosuch"}, {}, "no network 'nosuch'"),
         ({"network": "none"}, {}, "nothing to attach to"),
         ({"network": "host"}, {}, "host's own namespace"),
-        ({"network": "blue", "driver": "overlay"}, {}, "option driver says nothing of network blue"),
+        ({"network": "blue", "driver": "overlay"}, {}, "option driver does not apply to network blue"),
         ({"network": "blue"}, {"pool": "172.18.0.0/16"}, "--ipam-opt network=blue"),
         ({"network": "blue"}, {"gateway": "10.1.0.2/20"}, "use --gateway 10.1.0.1"),
         ({"network": "blue"}, {"com.docker.network.internal": True}, "omit --internal"),
@@ -265,7 +265,7 @@ async def test_a_docker_network_of_a_later_version_is_made_anew_unless_it_was_as
     await cluster.commit([msgspec.structs.replace(kept, version=version, body=body)])
     body = {"NetworkID": NET, "EndpointID": EP, "Interface": {"Address": "10.9.0.2/24"}}
     said = await engine.refused("NetworkDriver.CreateEndpoint", body)
-    assert "cannot be made anew by this version of meshd: Object contains unknown field `speed`" in said
+    assert "this version of meshd cannot recreate it: Object contains unknown field `speed`" in said
 
 
 async def test_two_networks_made_at_once_for_one_subnet_become_one_when_the_hosts_know_both():
@@ -352,7 +352,7 @@ async def test_a_network_removed_under_dockers_hands_is_said_to_be_and_one_made_
         if others:
             await blue(engine.cluster, subnets=others)
         assert (
-            "network blue, which this Docker network is, was removed; docker network rm a1b2c3d4e5f6"
+            "network blue, which backs this Docker network, was removed; docker network rm a1b2c3d4e5f6"
             in await engine.refused("NetworkDriver.CreateEndpoint", body)
         )
     await remove_network(engine.cluster, "blue")
@@ -442,7 +442,7 @@ async def test_names_that_docker_does_not_tell_may_be_given_as_options():
 @pytest.mark.parametrize(
     "kw, words",
     [
-        ({"colour": "red"}, "driver-opt colour means nothing to meshd; known: name, alias, allow"),
+        ({"colour": "red"}, "driver-opt colour is not a meshd option; known: name, alias, allow"),
         ({"allow": "all"}, "allow: 'all' is not a valid value"),
         ({"name": "-x"}, "name: not 1 to 63 of"),
         ({"name": 7}, "--driver-opt"),
@@ -584,16 +584,16 @@ async def test_a_full_subnet_is_followed_by_the_networks_next_with_its_gateway_a
 @pytest.mark.parametrize("pool", ["", "x", "||", "zz|10.1.0.0/20|", "|10.1.0.0/20|x", "|10.1.0.5/20|"])
 async def test_a_pool_that_meshd_has_not_made_up_is_refused(pool):
     engine = await site()
-    assert "no pool of meshd's" in await engine.refused("IpamDriver.RequestAddress", {"PoolID": pool})
+    assert "no meshd pool" in await engine.refused("IpamDriver.RequestAddress", {"PoolID": pool})
 
 
 @pytest.mark.parametrize(
     "body, words",
     [
         ({"Options": {"network": "nosuch"}}, "no network 'nosuch'"),
-        ({"Options": {"colour": "red"}}, "ipam-opt colour means nothing to meshd; known: network"),
+        ({"Options": {"colour": "red"}}, "ipam-opt colour is not a meshd option; known: network"),
         ({"Options": {"network": "blue"}, "Pool": "10.9.0.0/24"}, "network blue has subnet 10.1.0.0/20"),
-        ({"Options": {"network": "blue"}, "V6": True}, "leave --ipv6 out"),
+        ({"Options": {"network": "blue"}, "V6": True}, "omit --ipv6"),
         ({"Options": {"network": "six"}}, "Docker 28 or later"),
         ({"Pool": "10.9.0.1/24"}, "host bits set"),
         ({"Pool": "10.9.0.0/24", "SubPool": "10.8.0.0/25"}, "outside subnet 10.9.0.0/24"),
@@ -862,7 +862,7 @@ async def test_a_port_that_is_left_to_meshd_is_a_free_one():
     "port, words",
     [
         ({"HostPort": 22, "HostPortEnd": 22}, "port 22/tcp of this host is taken by a socket of uid 0"),
-        ({"HostPort": 8000, "HostPortEnd": 8000}, "port 8000/tcp of this host is endpoint"),
+        ({"HostPort": 8000, "HostPortEnd": 8000}, "port 8000/tcp of this host is already used by endpoint"),
         ({"Proto": 47}, "protocol 47 is not one of tcp, udp, sctp"),
         ({"Port": 0}, "-p[0].Port: expected"),
         ({"HostIP": "::1"}, "publish on 127.0.0.1 instead"),
@@ -891,7 +891,7 @@ async def test_ports_that_the_firewall_refuses_are_not_published():
 
 async def test_an_internal_network_publishes_nothing():
     engine = await site(internal=True)
-    assert "nothing leads into it" in (await engine.run(ports=[{}]))["Err"]
+    assert "cannot be reached from outside" in (await engine.run(ports=[{}]))["Err"]
 
 
 # --- the LAN itself -------------------------------------------------------------------------------------------
@@ -916,7 +916,7 @@ async def test_on_a_macvlan_network_an_address_that_a_stranger_has_is_passed_ove
         ["10.44.0.2"],
         ["10.44.0.5"],
     ]  # .3 and .4 are strangers'
-    assert "is the LAN itself" in (await engine.run(EP3, ports=[{}]))["Err"]
+    assert "is directly on the LAN" in (await engine.run(EP3, ports=[{}]))["Err"]
     for endpoint in (EP, EP2, EP3):
         await engine.stop(endpoint)
     await trio.testing.wait_all_tasks_blocked()

@@ -117,7 +117,7 @@ async def test_the_pool_of_a_removed_network_gives_no_address_and_takes_any_back
     for pool, words in (
         (engine.pools[NET, 4], "the network that had subnet 10.1.0.0/20 was removed"),
         ("|10.9.0.0/24|", "no network has subnet 10.9.0.0/24"),
-        ("", "no pool of meshd's"),
+        ("", "no meshd pool"),
     ):
         assert words in await engine.refused("IpamDriver.RequestAddress", {"PoolID": pool})
         assert await engine.well("IpamDriver.ReleaseAddress", {"PoolID": pool, "Address": "10.1.0.7"}) == {}

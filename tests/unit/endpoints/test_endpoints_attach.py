@@ -190,7 +190,7 @@ async def test_a_mac_that_somebody_on_the_network_has_is_refused_naming_whom():
     for n in (1, 2):
         await attach(one, ask(cookie=n, name=f"web{n}", mac=f"02:00:00:00:00:0{n}"))
     for n in (1, 2):
-        with pytest.raises(Conflict, match=f"endpoint web{n}'s on host1"):
+        with pytest.raises(Conflict, match=f"endpoint web{n} on host1"):
             await attach(two, ask(mac=f"02:00:00:00:00:0{n}"))
 
 
@@ -645,7 +645,7 @@ async def test_a_mac_is_one_networks_and_never_its_gateways():
     (host,) = World().hosts
     gateway = names.gateway_mac((await made(host)).id).hex(":")
     await made(host, "red", subnet="10.2.0.0/24")
-    with pytest.raises(Conflict, match="is the gateway's of network blue"):
+    with pytest.raises(Conflict, match="is used by the gateway of network blue"):
         await attach(host, ask(mac=gateway))
     for cookie, network in enumerate(("blue", "red"), 1):
         await attach(host, ask(network, cookie, mac="02:00:00:00:00:01"))

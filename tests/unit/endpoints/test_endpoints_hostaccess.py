@@ -79,7 +79,7 @@ async def test_nobody_detaches_it_by_hand_but_a_host_that_leaves_does():
     await made(world)
     await attach(one, ask(1))
     (mine,) = own(one)
-    with pytest.raises(Conflict, match="this host itself"):
+    with pytest.raises(Conflict, match="the host's own endpoint"):
         await detach(one, mine)
     assert await detach(one, mine, force=True)
 

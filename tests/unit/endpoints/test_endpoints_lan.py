@@ -91,7 +91,7 @@ async def test_an_id_whose_device_name_an_endpoint_on_the_lan_has_is_not_drawn_a
 async def test_where_the_parents_mac_is_all_there_is_the_record_says_so(autojump_clock, driver, mode):
     cluster = lab()
     await make(cluster, driver, mode=mode)
-    with pytest.raises(BadRequest, match="have their parent's"):
+    with pytest.raises(BadRequest, match="use their parent's MAC address"):
         await attach(cluster, ask(mac="02:00:00:00:00:07"))
     made = await attach(cluster, ask())
     assert made.endpoint.mac == ETH.mac
@@ -152,7 +152,7 @@ async def test_a_card_that_has_just_come_up_is_waited_for_before_it_asks_for_ipv
 async def test_a_port_of_the_host_leads_to_nobody_on_the_lan(autojump_clock):
     cluster = lab()
     await make(cluster)
-    with pytest.raises(BadRequest, match="network yard is the LAN itself"):
+    with pytest.raises(BadRequest, match="network yard is directly on the LAN"):
         await attach(cluster, ask(published=("8080:80",)))
     assert (cluster.kernel.links, cluster.attachments, free_counts(cluster)) == ({}, {}, {})
 
@@ -489,13 +489,13 @@ async def test_the_hosts_own_device_goes_before_the_vlan_sub_interface_that_it_i
 async def test_a_macvlan_has_the_mac_that_is_asked_for_and_no_guard(autojump_clock):
     cluster = lab()
     network = await make(cluster, mode="vepa", mtu=1400)
-    with pytest.raises(BadRequest, match="allow: nothing is guarded on a macvlan network like yard"):
+    with pytest.raises(BadRequest, match="allow: a macvlan network like yard is not filtered"):
         await attach(cluster, ask(allow=("forwarding",)))
     made = await attach(cluster, ask(mac="02:00:00:00:00:07"))
     (device,) = cluster.kernel.links.values()
     assert made.attachment.parent_index == device.parent == 2
     assert (device.mac.hex(), device.mode, device.mtu) == ("020000000007", "vepa", 1400)
-    assert made.warnings == ("yard: this host and the endpoint do not reach each other",)
+    assert made.warnings == ("yard: this host and the endpoint cannot reach each other",)
     assert (cluster.reconciler.told[-1], cluster.reconciler.settles) == ((network.id, made.id), 0)
 
 

@@ -76,7 +76,7 @@ def test_a_small_table_is_named_with_the_setting_that_makes_it_larger():
 def test_a_table_that_was_full_is_named_but_not_for_what_was_before_the_start():
     before = {V4: NeighLimit(1024, 5)}
     assert text_of(neighbour_alarm({}, {V4: NeighLimit(1024, 5)}, before)) == ""
-    assert "was full 2 times" in text_of(neighbour_alarm({}, {V4: NeighLimit(1024, 7)}, before))
+    assert "has overflowed 2 times" in text_of(neighbour_alarm({}, {V4: NeighLimit(1024, 7)}, before))
 
 
 def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighbour(monkeypatch):
@@ -91,6 +91,6 @@ def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighb
 def test_tables_of_other_families_and_overflows_of_unknown_age_are_passed_over():
     limits = {socket.AF_BRIDGE: NeighLimit(0, 0), V4: NeighLimit(1000, 9)}
     assert text_of(neighbour_alarm({V4: 799}, limits, {})) == ""
-    assert "keeps 1000 neighbours; raise net.ipv4.neigh.default.gc_thresh3" in text_of(
+    assert "limit is 1000; raise net.ipv4.neigh.default.gc_thresh3" in text_of(
         neighbour_alarm({V4: 800}, limits, {})
     )

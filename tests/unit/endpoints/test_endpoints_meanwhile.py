@@ -43,7 +43,7 @@ async def test_a_network_that_is_removed_meanwhile_gets_no_endpoint():
     (host,) = World().hosts
     network = await made(host)
     meanwhile(host, lambda: host.take(removed(network)))
-    with pytest.raises(Conflict, match="network blue was removed meanwhile"):
+    with pytest.raises(Conflict, match="network blue was removed during the attach"):
         await attach(host, ask())
     assert nothing_is_left(host)
 
@@ -57,7 +57,7 @@ async def test_an_address_that_another_host_attaches_meanwhile_is_that_hosts():
     there = msgspec.structs.replace(before.endpoint, host=two.me)
     version = Version(ended.version.incarnation + 1, MOVED, two.me)
     meanwhile(one, lambda: one.take(Item(Kind.ENDPOINT, before.id, version, there, origin=two.me, seq=1)))
-    with pytest.raises(Conflict, match="address was attached on host2 meanwhile"):
+    with pytest.raises(Conflict, match="address was attached on host2 in the meantime"):
         await attach(one, ask(ips=("10.1.0.9",)))
     assert (one.kernel.links, [*one.attachments], one.endpoints[before.id]) == ({}, [], there)
 
@@ -88,7 +88,7 @@ async def test_a_network_whose_removal_begins_meanwhile_gets_no_endpoint():
         network, version=network.version._replace(counter=1), body=replace(network.body, removing=True)
     )
     meanwhile(host, lambda: host.take(closing))
-    with pytest.raises(Conflict, match="network blue was removed meanwhile"):
+    with pytest.raises(Conflict, match="network blue was removed during the attach"):
         await attach(host, ask())
     assert nothing_is_left(host)
 
@@ -97,7 +97,7 @@ async def test_a_bridge_network_whose_record_is_dropped_meanwhile_gets_no_endpoi
     (host,) = World().hosts
     network = await made(host, driver="bridge")
     meanwhile(host, lambda: host.store.drop(network.key))
-    with pytest.raises(Conflict, match="network blue was removed meanwhile"):
+    with pytest.raises(Conflict, match="network blue was removed during the attach"):
         await attach(host, ask())
 
 

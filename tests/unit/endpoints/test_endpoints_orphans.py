@@ -54,7 +54,7 @@ async def test_a_device_is_renewed_under_its_lock_and_with_the_warnings_of_its_p
 async def test_one_that_is_released_meanwhile_gets_no_device(autojump_clock):
     cluster, made = await orphaned()
     before(cluster.reconciler, "in_kernel_thread", lambda: release(cluster, [made.id]))
-    with pytest.raises(Conflict, match="endpoint e0 was detached meanwhile"):
+    with pytest.raises(Conflict, match="endpoint e0 was detached in the meantime"):
         await attach(cluster, ask(cookie=1))
     assert cluster.kernel.links == {}
 

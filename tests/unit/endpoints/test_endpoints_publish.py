@@ -58,7 +58,7 @@ async def test_a_port_is_one_endpoints_and_free_again_when_that_is_gone():
     host = await host_with_network()
     found = await attach(host, ask("8080-8089:80-89"))
     name = found.endpoint.name
-    await refused(host, Conflict, rf"port 8085/tcp of this host is endpoint {name}'s already", "8085:1")
+    await refused(host, Conflict, rf"port 8085/tcp of this host is already used by endpoint {name}", "8085:1")
     await attach(host, ask("8085:1/udp", cookie=8))
     await detach(host, found.id)
     await attach(host, ask("8085:1", cookie=9))
@@ -68,7 +68,7 @@ async def test_the_vxlan_port_is_never_published_for_all_that_comes_by_it_would_
     host = await host_with_network()  # where no overlay has an endpoint yet, no socket has it
     host.settings, port = parse("[vxlan]\nport = 4800", "f"), 4800
     for published in (f"{port}:80/udp", "4000-5000:4000-5000/udp", f"127.0.0.1:{port}:80/udp"):
-        await refused(host, BadRequest, f"port {port}/udp of this host is the one by which", published)
+        await refused(host, BadRequest, f"port {port}/udp of this host is reserved for overlay", published)
     await attach(host, ask(f"{port}:80"))
     assert [
         one.first
@@ -82,7 +82,7 @@ async def test_a_media_servers_ports_may_be_said_one_by_one():
     assert len(made.endpoint.published) == 16
     again = await attach(host, ask("10000-26383:10000-26383/udp"))
     assert not again.created
-    with pytest.raises(Conflict, match="port 26383/udp of this host is endpoint"):
+    with pytest.raises(Conflict, match="port 26383/udp of this host is already used by endpoint"):
         await attach(host, ask("26383:80/udp", cookie=8))
 
 
@@ -157,7 +157,7 @@ async def test_an_address_that_may_come_is_published_on_with_a_warning_that_name
     host = await host_with_network()
     made = await attach(host, ask("192.0.2.9:80:80", "192.0.2.9:81:81", "192.0.2.1:80:80", "127.0.0.1:80:80"))
     (warning,) = made.warnings
-    assert "192.0.2.9 is not an address of this host; its ports are reached here once it is" in warning
+    assert "192.0.2.9 is not an address of this host; the ports become reachable once" in warning
 
 
 async def test_another_hosts_own_address_is_refused():
@@ -216,7 +216,7 @@ async def test_on_a_network_of_both_families_a_socket_of_either_is_in_the_way():
     for family in (4, 6):
         host.kernel.sockets = [Listener(TCP, (family,), None, 8080, 0)]
         await refused(host, Conflict, "taken by a socket", "8080:80")
-    await refused(host, BadRequest, "overlay networks' traffic", "[::]:4789:80/udp")
+    await refused(host, BadRequest, "overlay network traffic", "[::]:4789:80/udp")
 
 
 async def test_only_the_address_of_another_living_host_cannot_come_here():

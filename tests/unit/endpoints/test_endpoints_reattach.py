@@ -74,7 +74,7 @@ async def test_a_runtimes_endpoint_is_shown_to_meshctl_and_refused_to_another_ru
     await made(host)
     first = await attach(host, ask(), "cni/blue/c1/eth0")
     assert (await attach(host, ask())).id == first.id
-    with pytest.raises(InUse, match=r"attached already: cni/blue/c1/eth0$") as caught:
+    with pytest.raises(InUse, match=r"already attached: cni/blue/c1/eth0$") as caught:
         await attach(host, ask(), "cni/blue/c2/eth0")
     assert caught.value.holders == (first.id,)
 

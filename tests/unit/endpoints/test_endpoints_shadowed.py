@@ -34,7 +34,7 @@ async def test_a_socket_that_came_later_is_told_of_until_one_of_both_has_gone():
     assert text_of(await shadowed(host)) == ""
     host.kernel.sockets = [Listener(TCP, (4,), None, 8080, 33), Listener(TCP, (4,), None, 8081, 0)]
     said = text_of(await shadowed(host))
-    assert "get nothing: 8080/tcp on every address (uid 33), which endpoint web has; " in said
+    assert "receive no traffic: 8080/tcp on every address (uid 33), published by endpoint web; " in said
     await detach(host, found.id)
     assert text_of(await shadowed(host)) == ""
 
@@ -45,12 +45,12 @@ async def test_a_socket_that_came_later_is_told_of_until_one_of_both_has_gone():
         (
             "8080:80",
             Listener(TCP, (4, 6), None, 8080, 0),
-            "8080/tcp on every address (uid 0) over IPv4, which",
+            "8080/tcp on every address (uid 0) over IPv4, published by",
         ),
         (
             "8080:80",
             Listener(TCP, (4,), bytes((127, 0, 0, 1)), 8080, 0),
-            "8080/tcp on 127.0.0.1 (uid 0), which",
+            "8080/tcp on 127.0.0.1 (uid 0), published by",
         ),
         ("8080-8089:80-89/udp", Listener(UDP, (4,), None, 8085, 0), "8085/udp on every address"),
         ("192.0.2.1:8080:80", Listener(TCP, (4,), None, 8080, 0), "8080/tcp on every address"),
@@ -91,7 +91,7 @@ async def test_sockets_behind_dockers_ports_are_named_once_each_in_order_and_fou
     await attach(host, AttachRequest("blue", Netns(8, BOOT)))
     host.kernel.sockets = [Listener(TCP, (4, 6), None, port, 0) for port in (84, 83, 82, 81, 80, 80)]
     named = (
-        f"{port}/tcp on every address (uid 0) over IPv6, which endpoint web has" for port in range(80, 84)
+        f"{port}/tcp on every address (uid 0) over IPv6, published by endpoint web" for port in range(80, 84)
     )
     assert f": {', '.join(named)} and 1 more;" in text_of(await shadowed(host))
 
@@ -99,7 +99,7 @@ async def test_sockets_behind_dockers_ports_are_named_once_each_in_order_and_fou
 async def test_a_socket_of_both_families_loses_the_one_that_is_published():
     host, _ = await host_with("[::]:8080:80", subnets=("10.1.0.0/24", "fd00:1::/64"))
     host.kernel.sockets = [Listener(TCP, (4, 6), None, 8080, 0)]
-    assert "(uid 0) over IPv6, which" in text_of(await shadowed(host))
+    assert "(uid 0) over IPv6, published by" in text_of(await shadowed(host))
 
 
 @pytest.mark.parametrize("view", ["endpoints", "attachments", "networks"])
@@ -119,4 +119,4 @@ async def test_each_endpoint_before_a_socket_is_named_whatever_others_are_passed
         if name == "ended":
             del host.endpoints[found.id]
     host.kernel.sockets = [Listener(TCP, (4,), None, 80, 0)]
-    assert re.findall(r"endpoint (\w+) has", text_of(await shadowed(host))) == ["a", "b"]
+    assert re.findall(r"published by endpoint (\w+)", text_of(await shadowed(host))) == ["a", "b"]

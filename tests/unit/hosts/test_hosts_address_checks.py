@@ -96,7 +96,7 @@ def test_a_host_whose_packets_come_from_elsewhere_is_behind_nat():
     assert text_of(translated.look([one], outside, 1)) == ""
     one.last_seen = 4
     said = text_of(translated.look([one], outside, 5))
-    assert "host2 says that it is at 10.0.0.2, and is heard from 203.0.113.7;" in said
+    assert "host2 advertises 10.0.0.2, but its packets come from 203.0.113.7;" in said
     assert "[gossip] advertise" in said
     assert text_of(translated.look([one], outside, 5 + HEARD_S)) == said
     assert text_of(translated.look([one], outside, 6 + HEARD_S)) == "", "it is silent"
@@ -121,7 +121,7 @@ def test_who_is_behind_nat_is_told_at_which_address_the_others_see_it():
     inside, others = member(1, "10.0.0.2"), [member(2, unanswered=1), member(3, unanswered=1, heard=2)]
     seen = {each.id: bytes((203, 0, 113, 7)) for each in others}
     (said,) = texts_of(unanswered(inside, others, seen))
-    assert "it says that it is at 10.0.0.2, and is seen at 203.0.113.7 by host2 (" in said
+    assert "it advertises 10.0.0.2, but is seen at 203.0.113.7 by host2 (" in said
     assert '[gossip] advertise = "203.0.113.7"' in said
     assert "NAT" not in str(texts_of(unanswered(inside, others, dict.fromkeys(seen, bytes((10, 0, 0, 2))))))
     assert texts_of(unanswered(inside, [member(2)], seen)) == [], "datagrams are answered by now"
@@ -132,10 +132,8 @@ def test_hosts_of_the_other_family_are_named(mine, theirs):
     here = member(1, mine)
     assert text_of(families(here, [member(3, mine[:-1] + "3")])) == ""
     said = text_of(families(here, [member(2, theirs), member(3, mine[:-1] + "3")]))
-    assert (
-        "an IPv6 address and these an IPv4" if ":" in mine else "an IPv4 address and these an IPv6"
-    ) in said
-    assert f"never meet: host2 (02020202 at {theirs});" in said
+    assert ("which have IPv4 addresses" if ":" in mine else "which have IPv6 addresses") in said
+    assert f"addresses: host2 (02020202 at {theirs});" in said
 
 
 def test_what_answers_by_tcp_alone_is_told_with_the_way_on_which_datagrams_are_lost():
@@ -143,10 +141,10 @@ def test_what_answers_by_tcp_alone_is_told_with_the_way_on_which_datagrams_are_l
     heard, silent = member(2, heard=9, unanswered=5), member(3, heard=4, unanswered=5)
     one, other = texts_of(unanswered(ME, [silent, heard, member(4)], {}))
     assert one.startswith(
-        "datagrams to host2 (02020202 at 192.0.2.2) are not answered, TCP is, and datagrams from there arrive"
+        "UDP datagrams to host2 (02020202 at 192.0.2.2) are not answered, although TCP works and incoming"
     )
     assert other.startswith(
-        "datagrams to host3 (03030303 at 192.0.2.3) are not answered, TCP is, and none has come"
+        "UDP datagrams to host3 (03030303 at 192.0.2.3) are not answered and none have arrived"
     )
 
 

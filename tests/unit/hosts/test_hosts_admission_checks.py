@@ -21,7 +21,7 @@ def said(host):
 @pytest.mark.parametrize(
     ("answer", "words", "command"),
     [
-        (Answer.USED_UP, "the token was for one host", JOIN),
+        (Answer.USED_UP, "the token is single-use", JOIN),
         (Answer.EXPIRED, "the token has expired", JOIN),
         (Answer.REVOKED, "the token was revoked", JOIN),
         (Answer.OUTDATED, "the token is older", JOIN),

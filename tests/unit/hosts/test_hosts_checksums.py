@@ -95,7 +95,7 @@ async def test_nothing_is_tried_where_the_host_itself_is_on_no_overlay():
     assert (asked, offload.outcome) == ([], "untested")
     assert (
         offload.detail(str)
-        == "no network with --host-access has endpoints both here and on another living host"
+        == "no network with --host-access has endpoints both here and on another live host"
     )
 
 
@@ -106,13 +106,16 @@ async def test_a_wrong_checksum_is_an_alarm_with_the_command_that_mends_it_until
     await offload.look(first, kernel(whole=[False], bare=[True])[0])
     assert offload.outcome == "wrong"
     assert first.alarms[ALARM.code] == (
-        "checksums of overlay packets that leave by eth0 (vmxnet3), vlan7 arrive wrong at host2: TCP and UDP do not pass; "
+        "overlay packets sent through eth0 (vmxnet3), vlan7 arrive at host2 with wrong checksums: "
+        "TCP and UDP traffic is dropped; "
         "run: ethtool -K eth0 tx-checksum-ip-generic off tx-udp_tnl-segmentation off"
     )
     offload.devices = [msgspec.structs.replace(CARD, active=())]
     world.time += 5
     await offload.look(first, kernel(whole=[False], bare=[True])[0])
-    assert first.alarms[ALARM.code].endswith("no card here computes any: look at what is between them")
+    assert first.alarms[ALARM.code].endswith(
+        "no NIC on this host has checksum offload enabled: check the devices between the hosts"
+    )
     world.time += 5
     await offload.look(first, kernel(whole=[True])[0])
     assert offload.outcome == "wrong"  # by the other family, which was not tried anew yet
@@ -135,7 +138,9 @@ async def test_the_family_is_named_where_the_other_one_fares_otherwise():
         offload.detail(first.host_name)
         == "wrong at host2 (IPv6), host3 (IPv6); right at host2 (IPv4), host3 (IPv4)"
     )
-    assert "arrive wrong at host2 (IPv6), host3 (IPv6): TCP and UDP" in first.alarms[ALARM.code]
+    assert (
+        "arrive at host2 (IPv6), host3 (IPv6) with wrong checksums: TCP and UDP" in first.alarms[ALARM.code]
+    )
 
 
 async def test_a_verdict_of_wrong_takes_four_packets_of_each_kind():
@@ -189,7 +194,7 @@ async def test_hosts_that_answer_nothing_are_no_alarm_and_four_of_them_are_named
 
 def test_the_remedy_has_a_command_for_each_card():
     assert "off && ethtool -K eth1 " in trouble([CARD, replace(CARD, name="eth1")], ["host2"]).remedy
-    assert "that leave by this host arrive wrong" in trouble([], ["host2"]).summary
+    assert "sent through this host arrive at host2" in trouble([], ["host2"]).summary
 
 
 @pytest.mark.parametrize("replies", [True, False])

@@ -57,9 +57,7 @@ def test_what_the_file_says_now_waits_for_a_reload_or_a_restart(told):
 
 
 def test_a_file_that_is_wrong_is_named(told):
-    with pytest.raises(
-        ConfigError, match=r"gossip\.prot: unknown key.*; meshd goes on with the settings it has"
-    ):
+    with pytest.raises(ConfigError, match=r"gossip\.prot: unknown key.*; meshd keeps its current settings"):
         told("", "[gossip]\nprot = 1")
 
 

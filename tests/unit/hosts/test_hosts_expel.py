@@ -20,10 +20,10 @@ def test_a_draft_needs_an_operator_and_another_known_host(tmp_path):
     host, *_ = keyed(tmp_path)
     with pytest.raises(NotFound):
         expel.draft(host, "nobody")
-    with pytest.raises(Conflict, match="does not expel itself"):
+    with pytest.raises(Conflict, match="cannot expel itself"):
         expel.draft(host, "host1")
     host.operator = b""
-    with pytest.raises(Conflict, match="has no operator's key"):
+    with pytest.raises(Conflict, match="has no operator key"):
         expel.draft(host, "host2")
 
 
@@ -31,7 +31,7 @@ def test_a_draft_needs_an_operator_and_another_known_host(tmp_path):
 def test_a_name_that_two_hosts_have_had_is_refused_with_both_ids(tmp_path, rank):
     host, second, _ = keyed(tmp_path)
     know(host, "host2", OTHER, rank)
-    with pytest.raises(Conflict, match="host2 names 2 hosts") as refused:
+    with pytest.raises(Conflict, match="host2 matches 2 hosts") as refused:
         expel.draft(host, "host2")
     assert all(each.hex() in refused.value.what for each in (second.me, OTHER))
     assert expel.draft(host, OTHER.hex()).id == OTHER.hex()
@@ -114,7 +114,7 @@ async def test_a_host_that_trusts_another_operator_is_left_out_only_on_request(t
     host, second, _ = keyed(tmp_path)
     host.hosts[second.me] = msgspec.structs.replace(host.hosts[second.me], operator=b"")
     draft = expel.draft(host, "host3")
-    with pytest.raises(Conflict, match=r"^host2: another operator"):
+    with pytest.raises(Conflict, match=r"^host2: a different operator"):
         await expel.expel(host, signed(draft))
     await expel.expel(host, signed(draft, leave_out=True))
     assert host.forgotten

@@ -26,7 +26,7 @@ def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_
     host.alarms.report(AlarmKind("disk")("full"))
     host.reconciler.found |= {"missing": ["a", "b"], "stale": ["c"]}
     assert status_line(host) == (
-        "STATUS=host1: hosts: 2 alive, 1 failed; 0 endpoints here; kernel 2 missing, 1 stale; 1 to see to (meshctl status)"
+        "STATUS=host1: hosts: 2 alive, 1 failed; 0 endpoints here; kernel 2 missing, 1 stale; 1 needing attention (meshctl status)"
     )
 
 
@@ -78,7 +78,7 @@ async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(
     host.now = trio.current_time
     clocks = rollback.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
     await look_every_second(rollback.Watch(host, clocks), 2.5 * rollback.REST_S)
-    first, later = "the wall clock was set by +2.0 s", "the wall clock was set by +120.0 s"
+    first, later = "the wall clock jumped by +2.0 s", "the wall clock jumped by +120.0 s"
     assert renewed == [first, 1, later, 61, later, 121]
 
 
@@ -107,11 +107,11 @@ async def test_health_has_a_line_from_each_source():
         "NAT changes this host's address",
     ]
     assert [line[: len(start)] for line, start in zip(health.health(host), starts, strict=True)] == starts
-    assert "; 3 endpoints here; kernel in sync; 7 to see to" in status_line(host)
+    assert "; 3 endpoints here; kernel in sync; 7 needing attention" in status_line(host)
     assert "; 0 endpoints here" in status_line(other)
 
 
-@pytest.mark.parametrize(("narrow", "more"), [(5, []), (6, ["1 more paths are as narrow"])])
+@pytest.mark.parametrize(("narrow", "more"), [(5, []), (6, ["the MTU of 1 more paths is also too small"])])
 def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow, more):
     host, *others = World(narrow + 1).hosts
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)

@@ -214,7 +214,7 @@ async def test_what_is_refused_names_the_reason_and_changes_nothing():
     assert "--fenced" in caught.value.hint
     twin = MemberFacts("host3", bytes((192, 0, 2, 9)), 7947, b"t" * 16)
     one.knows(b"t" * 16, Rank.FAILED, twin)
-    with pytest.raises(Conflict, match=rf"host3 is 2 hosts: .*{'74' * 16} \(failed\)") as caught:
+    with pytest.raises(Conflict, match=rf"host3 matches 2 hosts: .*{'74' * 16} \(failed\)") as caught:
         await forget(one, ForgetRequest("host3", fenced=True))
     assert caught.value.hint.endswith(f": meshctl forget {'74' * 16} --fenced")
     with pytest.raises(NotFound):
@@ -372,7 +372,7 @@ async def test_a_host_that_was_forgotten_ends_once_it_has_learnt_all_and_taken_d
     await end_forgotten(cluster, Forgotten("h", "p", 0))
     assert steps == [("taken down", True), ("left", True)]
     assert cluster.left.is_set()
-    assert "its addresses are others' now" in cluster.allocation_stopped
+    assert "its addresses now belong to other hosts" in cluster.allocation_stopped
 
 
 async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoints_anew(cluster):
@@ -500,9 +500,9 @@ async def test_a_failed_successor_is_said_to_be_away():
 def test_a_name_of_a_living_host_and_of_one_that_left_means_neither():
     one, two = World(2).hosts
     one.knows(b"n" * 16, Rank.LEFT, one.members[two.me].facts)
-    with pytest.raises(Conflict, match="host2 is 2 hosts") as caught:
+    with pytest.raises(Conflict, match="host2 matches 2 hosts") as caught:
         named(one, "host2")
-    assert caught.value.hint == "say the id"
+    assert caught.value.hint == "specify the host by id"
 
 
 async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_record_is_written(monkeypatch):

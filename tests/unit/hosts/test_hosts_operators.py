@@ -36,7 +36,7 @@ async def alone(tmp_path):
 
 async def test_a_former_key_is_dropped_once_the_new_one_has_signed_all_that_it_had(alone):
     request = OperatorRequest(NEW_KEY.hex(), signatures(alone))
-    with pytest.raises(Conflict, match="trusts another operator's key already"):
+    with pytest.raises(Conflict, match="already trusts another operator key"):
         await operators.obey(alone, request)
     shown = await operators.obey(alone, msgspec.structs.replace(request, replace=True))
     assert (shown.key, shown.former) == (NEW_KEY.hex(), [OPERATORS_KEY.hex()])
@@ -65,7 +65,7 @@ async def test_former_keys_are_kept_while_a_member_has_not_been_heard_with_the_n
 
 async def test_a_key_with_a_wrong_signature_is_not_trusted(alone):
     (id_, _), (_, other) = signatures(alone).items()
-    for wrong, words in (({"00" * 16: other}, "was not expelled"), ({id_: other}, "does not verify")):
+    for wrong, words in (({"00" * 16: other}, "was not expelled"), ({id_: other}, "is not valid")):
         with pytest.raises(BadRequest, match=words):
             await operators.obey(alone, OperatorRequest(NEW_KEY.hex(), wrong, replace=True))
     assert alone.operator == OPERATORS_KEY

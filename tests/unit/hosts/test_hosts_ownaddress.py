@@ -237,7 +237,7 @@ async def test_a_peer_in_the_network_of_another_card_is_told_of_unless_the_opera
     near = Held(bytes((192, 0, 2, 9)), 24, "eth1")
     follower.there = msgspec.structs.replace(follower.there, held=(near,))
     await follower.own._look()
-    assert "host2 is at 192.0.2.2, in the network of eth1" in follower.alarms["two-networks"]
+    assert "host2 is at 192.0.2.2, on the network of eth1" in follower.alarms["two-networks"]
     follower.settings = parse('[gossip]\nbind = "eth0"', "f")
     await follower.own._look()
     assert follower.alarms == {}
@@ -286,7 +286,7 @@ def failing(host, error):
             [True] * 2,
         ),
         (Unavailable("no disk"), "peers cannot reach this host: no disk", [False] * 2),
-        (KernelError("no answer"), "whether peers can reach this host is not known: no answer", [False] * 2),
+        (KernelError("no answer"), "cannot tell whether peers can reach this host: no answer", [False] * 2),
     ],
 )
 async def test_only_a_minute_without_an_address_ends_the_wait_for_the_card(

@@ -28,7 +28,7 @@ def test_living_hosts_of_one_name_are_named_with_what_tells_them_apart():
     assert text_of(namesakes(members.values())) == ""
     called(world, 2, "host2")
     said = text_of(namesakes(members.values()))
-    assert said.startswith("several hosts have one name: host2 (")
+    assert said.startswith("several hosts have the same name: host2 (")
     for host, address in ((world.hosts[1], "192.0.2.2"), (world.hosts[2], "192.0.2.3")):
         assert f"{host.me.hex()[:8]} at {address}" in said
     members[world.hosts[2].me].suspicion = Suspicion(1, 0.0, 1)
@@ -78,8 +78,8 @@ def test_a_host_that_hears_none_of_those_it_knows_says_so_after_a_while_and_unti
     world.time += SOLITUDE_TOLD_S - 1
     assert text_of(solitude.look(one)) == ""
     world.time += 1
-    assert text_of(solitude.look(one)).startswith("none of the other hosts is heard: host2, host3; ")
-    assert "own address" not in text_of(solitude.look(one))
+    assert text_of(solitude.look(one)).startswith("none of the other hosts is reachable: host2, host3; ")
+    assert "same address" not in text_of(solitude.look(one))
     world.down.remove(two.me)
     assert text_of(solitude.look(one)) == ""
     world.down.add(two.me)
@@ -108,9 +108,9 @@ def test_a_lonely_host_names_who_is_known_at_its_own_address():
     solitude.look(one)
     world.time += SOLITUDE_TOLD_S
     one.members[two.me] = one.members.pop(two.me)  # behind host3
-    assert text_of(solitude.look(one)).startswith("none of the other hosts is heard: host2, host3; ")
+    assert text_of(solitude.look(one)).startswith("none of the other hosts is reachable: host2, host3; ")
     assert text_of(solitude.look(one)).endswith(
-        "; host2 has this host's own address, 192.0.2.1: give one of them another"
+        "; host2 has the same address as this host, 192.0.2.1: change one of the two"
     )
 
 

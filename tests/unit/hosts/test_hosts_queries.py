@@ -30,9 +30,9 @@ async def test_an_answer_of_any_length_comes_whole_and_a_refusal_with_its_reason
     assert await queries.ask(host, host.me, "long", 1, list[str]) == ["1"] * QUERY_MAX_BYTES
     with pytest.raises(Unavailable, match="host1: no such thing"):
         await queries.ask(host, host.me, "missing", 1, list[str])
-    with pytest.raises(Unavailable, match="answers no question about 'else': upgrade meshd there"):
+    with pytest.raises(Unavailable, match="does not support the query 'else': upgrade meshd there"):
         await queries.ask(host, host.me, "else", 1, list[str])
-    with pytest.raises(Unavailable, match="in a form that is not understood here"):
+    with pytest.raises(Unavailable, match="a reply that this host cannot decode"):
         await queries.ask(host, host.me, "long", 1, list[int])
     with pytest.raises(Unavailable, match=r"address of host .* is not known"):
         await queries.ask(host, b"x" * 16, "long", 1, list[str])
@@ -70,8 +70,8 @@ async def test_who_asks_waits_a_second_longer_than_who_answers(monkeypatch, auto
 
     host, other = asking(slow)
     host.hooks.queries["slow"] = slow
-    assert await queries.answer(host, "slow", b"") == [Reply(b"", "it found no answer within 10 s")]
-    with pytest.raises(Unavailable, match=f"host host2 does not answer at {THERE} by TCP"):
+    assert await queries.answer(host, "slow", b"") == [Reply(b"", "the query timed out after 10 s")]
+    with pytest.raises(Unavailable, match=f"host host2 does not answer at {THERE} over TCP"):
         await queries.ask(host, other, "slow", None, str)
     assert trio.current_time() == 10 + 11
 

@@ -58,7 +58,7 @@ async def test_where_it_may_be_another_machine_an_operator_is_asked_with_the_com
         await succeed(host)
         assert not host.forgotten
         called = "host3" if "name" in differs else old.me.hex()[:8]
-        place = f"{differs.get('name', 'host3')} at 192.0.2.3 has taken the place of {called}, "
+        place = f"{differs.get('name', 'host3')} at 192.0.2.3 has replaced {called}, "
         assert text_of(unsettled(host)).startswith(place)
         assert text_of(unsettled(host)).endswith(f": meshctl forget {called} --fenced")
 

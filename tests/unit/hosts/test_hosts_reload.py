@@ -118,7 +118,7 @@ async def test_a_reload_uses_what_it_can_and_says_what_waits_until_there_is_noth
     assert await reloaded(both) == (["gossip.seeds"], ["gossip.port"])
     assert (host.settings.gossip.port, host.settings.gossip.seeds) == (7947, ("192.0.2.2",))
     assert did == ["names", "seeds", "paths", "pump", "address"]
-    assert "gossip.port (7947 now, 7000 then)" in host.alarms[RESTART.code]
+    assert "gossip.port (7947 now, 7000 after the restart)" in host.alarms[RESTART.code]
     assert await reloaded('seeds = ["192.0.2.2"]') == ([], [])
     assert host.alarms == {}
     assert [event["kind"] for event in host.events.kept()] == ["alarm", "reloaded"], (
@@ -150,7 +150,7 @@ async def test_log_and_core_get_the_new_settings_but_nothing_where_the_keyring_i
     assert (await reload(host)).notes == []
     assert host.used == [LogSettings(level="debug"), [Address("192.0.2.2", 7947)]]
     assert host.alarms["restart-needed"].endswith(
-        ': host.name (the default now, "a" then), vxlan.port (4789 now, 8472 then); run: systemctl restart meshd'
+        ': host.name (the default now, "a" after the restart), vxlan.port (4789 now, 8472 after the restart); run: systemctl restart meshd'
     )
     assert [event["changed"] for event in host.events.kept() if "changed" in event] == [
         ["gossip.seeds", "log.level"]

@@ -26,7 +26,7 @@ def test_hosts_of_earlier_versions_are_named_and_one_that_is_expelled_does_not_c
     first, second, _ = World(3).hosts
     with_key(first, second, b"")
     with pytest.raises(
-        Conflict, match="host2 ran a version that cannot take a new key, and would be left out; nothing"
+        Conflict, match="host2 ran a version that cannot receive a new key, and would be left out; nothing"
     ):
         ringkeys.check_all_follow(first)
     ringkeys.check_all_follow(first, without=[second.me])
@@ -40,7 +40,7 @@ def test_hosts_that_obey_another_operator_are_named_where_one_is_expelled():
     first.hosts[third.me] = msgspec.structs.replace(first.hosts[third.me], operator=first.operator)
     ringkeys.check_all_follow(first)
     with pytest.raises(
-        Conflict, match=r"host2: another operator's key is trusted there .*; nothing was changed"
+        Conflict, match=r"host2: a different operator key is trusted there.*; nothing was changed"
     ) as refused:
         ringkeys.check_all_follow(first, without=[third.me])
     assert first.operator.hex() in refused.value.hint
@@ -100,7 +100,7 @@ async def test_a_host_makes_a_key_by_itself_only_when_one_is_due(tmp_path, due):
 async def test_a_ring_that_could_not_be_kept_is_not_announced_and_is_written_later(tmp_path):
     host, *_ = rotating(tmp_path)
     (tmp_path / "keyring").mkdir()
-    with pytest.raises(Unavailable, match="the ring key cannot be kept: ") as caught:
+    with pytest.raises(Unavailable, match="the ring key cannot be saved: ") as caught:
         await ringkeys.change(host)
     assert "nothing was started" not in caught.value.what
     assert host.disk.batches == ["pump"]
@@ -148,7 +148,7 @@ def test_after_an_expulsion_each_new_key_needs_one_operator_on_all_living_hosts(
     host.world.down.add(dead.me)
     del host.hosts[unknown.me]
     host.node.authority.expelled[b"t" * 16] = Forgotten("thief", "host1")
-    with pytest.raises(Conflict, match=r"^host2: another operator"):
+    with pytest.raises(Conflict, match=r"^host2: a different operator"):
         ringkeys.check_all_follow(host)
     ringkeys.check_all_follow(host, without=[other.me])
 
@@ -157,7 +157,7 @@ def test_five_hosts_that_would_be_left_out_are_named_in_order(tmp_path):
     host, *others = rotating(tmp_path, 7)
     named = "^host2, host3, host4, host5, host6 and 1 more"
     host.operator = b"o" * 32
-    with pytest.raises(Conflict, match=f"{named}: another operator"):
+    with pytest.raises(Conflict, match=f"{named}: a different operator"):
         ringkeys.check_all_follow(host, without=[host.me])
     for other in reversed(others):
         host.members[other.me] = host.members.pop(other.me)

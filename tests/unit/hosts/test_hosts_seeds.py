@@ -64,7 +64,7 @@ async def test_a_name_that_is_not_there_or_hangs_holds_up_no_other_and_is_told(a
     said = text_of(seeds.trouble())
     for part in (
         "gone (Name or service not known)", f"slow (no answer within {LOOKUP_S:g} s)",
-        "six (has no IPv4 address, as this host has)",
+        "six (has no IPv4 address, which this host needs)",
     ):  # fmt: skip
         assert part in said
     assert "good" not in said
@@ -174,10 +174,10 @@ async def test_an_error_without_a_number_is_told_in_its_words_until_the_seed_is_
     seeds = Seeds(["b", "a"], refuse)
     seeds.family = 4
     await seeds.look()
-    assert "names: a (label too long), b (label too long);" in text_of(seeds.trouble())
+    assert "seeds: a (label too long), b (label too long);" in text_of(seeds.trouble())
     seeds.use(parse_all(["a"]))
     seeds.use(parse_all(["a", "b"]))
-    assert "names: a (label too long);" in text_of(seeds.trouble())
+    assert "seeds: a (label too long);" in text_of(seeds.trouble())
 
 
 @pytest.mark.parametrize("found", [[ONE.host], None])

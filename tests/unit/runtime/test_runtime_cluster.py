@@ -176,7 +176,7 @@ async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_tha
         assert "runs at 192.0.2.2" in cluster.allocation_stopped
     time[0] += CLONE_QUIET_S
     cluster.part(OwnRecord).check_clone()
-    assert "what it gave away is not known here yet" in cluster.allocation_stopped
+    assert "does not know yet which addresses it gave away" in cluster.allocation_stopped
     assert cluster.alarms.state_in_doubt
     cluster.on_event(RELEARNT("learnt"))
     assert cluster.allocation_stopped == ""
@@ -185,7 +185,9 @@ async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_tha
 
 async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_anew(tmp_path):
     identity.load(tmp_path, b"s" * 32, os.urandom, "machine")
-    with pytest.raises(StateError, match=r"the identity of the one at 192\.0\.2\.2, which was here first"):
+    with pytest.raises(
+        StateError, match=r"the same identity as the host at 192\.0\.2\.2, which was running first"
+    ):
         await duplicate_id.give_way(str(tmp_path), "192.0.2.2")
     assert identity.load(tmp_path, b"s" * 32, os.urandom, "machine").cloned
 

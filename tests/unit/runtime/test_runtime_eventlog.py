@@ -126,7 +126,9 @@ def test_no_rest_is_counted_where_all_are_named(host):
     assert [event["name"] for event in events(host, "member-failed")] == [f"e{n}" for n in range(32)]
     EventLog(host).report_flapping({("link", name): 0 for name in "hgfedcba"}.keys())
     objects = [f"link {name}" for name in "abcdefgh"]
-    assert host.alarms == {"kernel-fight": f"another program changes what meshd sets: {'; '.join(objects)}"}
+    assert host.alarms == {
+        "kernel-fight": f"another program keeps changing meshd's kernel configuration: {'; '.join(objects)}"
+    }
     assert events(host)[-1] == {"kind": "kernel-fight", "count": 8, "objects": objects}
 
 

@@ -311,7 +311,7 @@ async def test_refused_datagrams_are_logged_less_and_less_often(monkeypatch):
     ("number", "kind", "what", "hint"),
     [
         (errno.EADDRINUSE, socket.SOCK_STREAM, "gossip.port: TCP [::1]:9 is in use by another program", "sport = :9"),
-        (errno.EACCES, socket.SOCK_DGRAM, "gossip.port: cannot use UDP [::1]:9: no", "1024 or more"),
+        (errno.EACCES, socket.SOCK_DGRAM, "gossip.port: cannot use UDP [::1]:9: no", "1024 or higher"),
         (errno.EINVAL, socket.SOCK_DGRAM, "gossip.bind: cannot use UDP [::1]:9: no", "that this host has"),
     ],
 )  # fmt: skip

@@ -200,4 +200,4 @@ async def test_a_long_start_is_no_stall_and_a_stall_and_its_end_are_logged_once(
     for name in names:
         watchdog.loop(name).goes_round()
     await trio.sleep(15)
-    assert (fed.times, logged) == ([100, 107.5, 115, 145, 152.5], [names, "the watchdog is fed again"])
+    assert (fed.times, logged) == ([100, 107.5, 115, 145, 152.5], [names, "watchdog notifications resumed"])
