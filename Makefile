@@ -1,4 +1,4 @@
-# One command for each thing. `make demo` and `make test` need a Debian machine and root, nothing else.
+# `make help` lists the targets. `make demo` and `make test` need only a Debian machine and root.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -8,40 +8,40 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 BIN := .venv/bin
 export PATH := $(PATH):/usr/sbin:/sbin
 export MAKECMDGOALS
-unexport PYTHONDONTWRITEBYTECODE  # as images of Python set it: compiling took a third of the tests' time
+unexport PYTHONDONTWRITEBYTECODE  # Python's container images set it, and recompiling takes a third of the test time
 
-# where `make install` puts things
+# The installation directory for `make install`.
 PREFIX ?= /opt/meshd
 export PREFIX
 
 .PHONY: help setup demo quick test test-platforms test-real check reference offered format bench soak mutants deb install clean
 
-help:  ## show this
+help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 23
 
-setup:  ## install what is missing: Debian packages, .venv with meshd and meshctl
+setup:  ## install missing Debian packages, and create .venv with meshd and meshctl
 	@.ci/setup
 
-demo: setup  ## three hosts on this machine, told step by step
+demo: setup  ## run a three-host cluster on this machine and explain each step
 	@$(BIN)/python -m meshctl.lab.demo
 
-quick: setup  ## the unit tests, without the property tests and those marked slow
+quick: setup  ## run the unit tests, except property tests and tests marked slow
 	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 2 --dist loadfile -m 'not slow and not hypothesis' $(or $(ARGS),tests/unit)
 
 # Eight workers keep two cores busy, because lab tests often wait. Files run in the order of their folders, which
 # puts the short unit tests last, so that all workers finish together.
-test: setup  ## every test, with one line of summary
+test: setup  ## run the test suite and print a one-line summary
 	@$(BIN)/python -m pytest -q -p no:cacheprovider -n 8 --dist loadfile --no-loadscope-reorder $(ARGS)
 
-test-platforms: setup  ## the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
+test-platforms: setup  ## run the demo and kernel tests on Debian 13, and on Debian's Linux 6.1 under QEMU
 	@$(BIN)/python -m tests.platforms.suites quick
 
-test-real: setup  ## real container runtimes, orchestrators, booted systemd and Debian's kernels, at length
+test-real: setup  ## run the long tests with real container runtimes, orchestrators, booted systemd and Debian's kernels
 	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/real $(ARGS)
 	@MESHD_REAL=1 $(BIN)/python -m pytest -q -p no:cacheprovider -m long tests/lab
 	@$(BIN)/python -m tests.platforms.suites full
 
-check: setup  ## format, lint, types, import rules, promises to users
+check: setup  ## check formatting, lint, types, import rules and interface compatibility
 	@$(BIN)/ruff format --check --quiet .
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
@@ -54,29 +54,29 @@ check: setup  ## format, lint, types, import rules, promises to users
 reference: setup  ## regenerate the manual's reference pages from the code
 	@$(BIN)/python -m tests.reference --write
 
-offered: setup  ## add what is new to the lists of what users rely on
+offered: setup  ## record additions to the public interface in the compatibility lists
 	@$(BIN)/python -m tests.offered --add
 	@MESHD_OFFERED=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/lab/commands/test_lab_contract.py -k 'json or route'
 
-format: setup  ## let ruff write the format and the fixes it is sure of
+format: setup  ## format the code and apply ruff's safe fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 
-bench: setup  ## figures, measured on this machine
+bench: setup  ## run the benchmarks on this machine
 	@shopt -s nullglob; for script in tests/bench/bench_*.py; do echo "== $$script"; $(BIN)/python "$$script"; done
 
-soak: setup  ## long simulations, many more generated examples, daemons killed at random
+soak: setup  ## run long simulations, property tests with many more examples, and random daemon kills
 	@MESHD_SOAK=1 $(BIN)/python -m pytest -q -p no:cacheprovider tests/sim tests/unit tests/kernel/policy tests/lab/faults/test_lab_healing.py tests/lab/networks/test_lab_bridge.py tests/lab/faults/test_lab_crash.py tests/lab/faults/test_lab_monkey.py tests/lab/faults/test_lab_soak.py $(ARGS)
 
-mutants: setup  ## put bugs in and list those that no test catches; ARGS: source files or folders
+mutants: setup  ## inject bugs and list those that no test catches; ARGS: source files or folders
 	@tests/mutants/run $(or $(ARGS),--sample 40 meshd cli)
 
 deb:  ## build dist/meshd_VERSION_ARCH.deb, which installs without a network
 	@systemd/deb/build
 
-install:  ## install on this host, with the unit and its settings; takes PREFIX= and PYTHON= (3.11 or later)
+install:  ## install on this host, with the systemd unit and its settings; accepts PREFIX= and PYTHON= (3.11 or later)
 	@systemd/install
 
-clean:  ## remove what the targets above made here
+clean:  ## remove .venv, caches and build output
 	@rm -rf .venv .hypothesis .mypy_cache .ruff_cache .import_linter_cache .pytest_cache dist build
 	@find meshd cli tests -name __pycache__ -prune -exec rm -rf {} +
