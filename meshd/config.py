@@ -289,7 +289,8 @@ def _check_values(settings: Settings, source: str) -> None:
     ):
         if len(path.encode()) > SUN_PATH_BYTES:
             raise ConfigError(
-                f"{source}: {key}: {path} is too long: a socket's path has at most {SUN_PATH_BYTES} bytes"
+                f"{source}: {key}: {path} is too long: "
+                f"a socket path can be at most {SUN_PATH_BYTES} bytes long"
             )
     _check_addresses(settings.gossip, source)
     ports: dict[int, str] = {}
@@ -299,7 +300,7 @@ def _check_values(settings: Settings, source: str) -> None:
         ("wireguard.port", settings.wireguard.port),
     ):
         if (other := ports.setdefault(port, key)) != key:
-            what = f"{source}: {key}: {port} is {other} too; both are UDP ports of this host"
+            what = f"{source}: {key}: {port} is also used by {other}; the two UDP ports must differ"
             raise ConfigError(what)
     for resolver in settings.dns.upstream:
         _address(resolver, source, "dns.upstream")
@@ -319,7 +320,7 @@ def _check_values(settings: Settings, source: str) -> None:
                 raise ConfigError(f"{source}: {key}: {prefix} is not an IPv{version} prefix")
             if network.prefixlen > (smallest := BRIDGE_PREFIX_V4 if version == 4 else ULA_PREFIX):
                 raise ConfigError(
-                    f"{source}: {key}: {prefix} has no room for any network: the smallest takes a /{smallest}"
+                    f"{source}: {key}: {prefix} has no room for any network: the smallest needs a /{smallest}"
                 )
             for unusable, what in UNUSABLE:
                 if unusable.version == version and unusable.overlaps(network):
@@ -331,12 +332,12 @@ def _check_addresses(gossip: GossipSettings, source: str) -> None:
     bind = gossip.bind
     bound = None  # if bind names an interface, the daemon picks the family of the seeds
     if bind is not None and not is_interface(bind):
-        hint = "see `ip address` for those this host has, or leave it out"
+        hint = "see `ip address` for this host's addresses, or leave it unset"
         bound = _host_address(bind, source, "gossip.bind", hint).version
     if (advertise := gossip.advertise) is not None:
         hint = (
-            "set it to the address at which the other hosts reach this one, or leave it out: "
-            "it is that of gossip.bind then"
+            "set it to the address at which the other hosts reach this host, "
+            "or leave it unset to use the address of gossip.bind"
         )
         told = _host_address(advertise, source, "gossip.advertise", hint).version
         if bound not in (None, told):
@@ -351,15 +352,15 @@ def _check_addresses(gossip: GossipSettings, source: str) -> None:
         except ValueError as error:
             raise ConfigError(f"{source}: gossip.seeds: {text!r} {error}") from None
         if seed.family:
-            hint = "name a host of the cluster as `meshctl members` shows it"
+            hint = "give the address of a cluster member as `meshctl members` shows it"
             _host_address(seed.host, source, "gossip.seeds", hint)
     family = seeds_family(gossip.seeds)
     if bound is not None and family not in (0, bound):
         key = "gossip.bind" if gossip.advertise is None else "gossip.advertise"
         raise ConfigError(
             f"{source}: gossip.seeds: all are IPv{family} addresses, and {key} is not: "
-            "no host is reached by both",
-            f"set {key} to this host's IPv{family} address, or leave it out",
+            "they must be in the same address family",
+            f"set {key} to this host's IPv{family} address, or leave it unset",
         )
 
 
@@ -372,8 +373,9 @@ def own_name(settings: Settings, hostname: str, source: str) -> str:
     name = settings.host.name or hostname[:NAME_MAX_CHARS]
     if not name or not name.isprintable():  # also rejects undecodable bytes
         raise ConfigError(
-            f"{source}: host.name: not set, and this machine's hostname {hostname!a} is none",
-            "set it, or give the machine one: hostnamectl hostname NAME",
+            f"{source}: host.name: not set, and this machine's hostname {hostname!a} is not a valid host "
+            "name",
+            "set it, or set the machine's hostname: hostnamectl hostname NAME",
         )
     return name
 
@@ -399,12 +401,12 @@ def _host_address(
     """Parse an address at which other hosts can reach a host. Raises ConfigError."""
     ip = _address(text, source, key)
     if ip.is_unspecified or ip.is_multicast:
-        raise ConfigError(f"{source}: {key}: {ip} is no address that a host is reached at", hint)
+        raise ConfigError(f"{source}: {key}: {ip} is not a usable host address", hint)
     if ip.version == 6 and ip.is_link_local:
-        raise ConfigError(f"{source}: {key}: {ip} is link-local: it means nothing without an interface", hint)
+        raise ConfigError(f"{source}: {key}: {ip} is link-local: it is ambiguous without an interface", hint)
     if ip.version == 6 and ip.ipv4_mapped:  # it would count as IPv6
         raise ConfigError(
-            f"{source}: {key}: {text!r} is an IPv4 address in IPv6's form: write {ip.ipv4_mapped}"
+            f"{source}: {key}: {text!r} is an IPv4 address in IPv6 notation: write {ip.ipv4_mapped}"
         )
     return ip
 

@@ -142,8 +142,8 @@ async def _serve(
             await nursery.start(plugin.run)
         dns = passed.take("dns")
         for unserved in passed.close():
-            log.warning("a socket that systemd passes is not served", name=unserved)
-        notify("STATUS=reading and adopting what the kernel holds")
+            log.warning("ignoring an unused socket passed by systemd", name=unserved)
+        notify("STATUS=reading and adopting the kernel's state")
         await cluster.reconciler.start()
         nursery.start_soon(cluster.reconciler.run)
         cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)

@@ -43,9 +43,9 @@ def parse(text: str, port: int) -> Seed:
         try:
             version = ipaddress.ip_address(host).version
         except ValueError:
-            raise ValueError(f"is neither an address nor a host's name, {FORM}") from None
+            raise ValueError(f"is neither an address nor a host name, {FORM}") from None
         if bracketed is not None and version == 4:
-            raise ValueError("has brackets around an IPv4 address: leave them out")
+            raise ValueError("has brackets around an IPv4 address: remove them")
     return Seed(host, port)
 
 

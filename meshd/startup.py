@@ -132,7 +132,7 @@ async def replace_cloned_identity(
     there = duplicate_id.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
     if there is None or not await duplicate_id.answers(place.udp, host.who.host, host.ring, there):
         return host
-    log.warning("this disk is a copy of that of a host that runs: its state is set aside", at=str(there))
+    log.warning("this disk is a clone of a running host's disk: moving its state aside", at=str(there))
     host.journal.close()
     state_dir = Path(settings.host.state_dir)
     who = identity.load(state_dir, host.who.secret, os.urandom, machine_id(), copied=True)
@@ -225,14 +225,14 @@ def report_state(cluster: Cluster, host: Host) -> None:
             f"the state in {journal.directory} was replaced by the copy that meshd keeps until a reboot: "
             f"{journal.restored}; nothing was lost"
         )
-        hint = "look after that disk"
+        hint = "check that disk for faults"
         if journal.restored == restore.EMPTY:
             anew = duplicate_id.reset_instructions(cluster.settings)
-            hint += f"; for a new host instead, whose containers may lose their names: {anew}"
+            hint += f"; to start as a new host instead (containers may lose their names): {anew}"
         cluster.alarms.report(RESTORED(summary, hint))
     if who.cloned:
         cluster.alarms.report(
-            CLONED_IMAGE("the state on this disk was another machine's: this host has a new identity")
+            CLONED_IMAGE("the state on this disk came from another machine: this host has a new identity")
         )
 
 
@@ -242,8 +242,8 @@ def _check_not_forgotten(store: Store, me: HostId, state_dir: Path) -> None:
     if item is not None and isinstance(item.body, Forgotten):
         raise Expelled(
             f"{leave.told(item.body)}; nothing was started",
-            f"to come again as a new host: move {state_dir} away, then start meshd; if the cluster's "
-            "key has changed since: meshctl join TOKEN",
+            f"to rejoin as a new host: move {state_dir} away, then start meshd; "
+            "if the cluster's key has changed since: meshctl join TOKEN",
         )
 
 
@@ -257,7 +257,7 @@ def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
         except ConfigError as error:
             raise StateError(
                 f"{error.what}; nothing was changed",
-                "restore it from a backup, or remove it: the [gossip] keyring seeds it",
+                "restore it from a backup, or remove it: meshd recreates it from the [gossip] keyring",
             ) from None
     ring = keys.parse_keyring(files.read_operators(path), str(path))
     files.write(live, keys.format_keyring(ring))

@@ -51,7 +51,7 @@ def first_lookalike(text: str) -> str:
     for character in text:
         meant = lookalike(character)
         if meant is not None:
-            remedy = f"write {meant}" if meant.strip() else "write a space" if meant else "leave it out"
+            remedy = f"write {meant}" if meant.strip() else "write a space" if meant else "remove it"
             name = unicodedata.name(character, "no character").lower()
             return f"U+{ord(character):04X} ({name}): {remedy}"
     return ""

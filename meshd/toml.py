@@ -9,7 +9,7 @@ from meshd.errors import ConfigError
 from meshd.text import first_lookalike
 
 SHOWN_CHARS = 20
-QUOTES = 'text is in straight quotes: name = "host1"; numbers, true and false are not'
+QUOTES = 'strings need straight quotes: name = "host1"; numbers, true and false need none'
 KEY_PARTS_MAX = 32  # tomllib takes quadratic time in the number of parts: 2 s for 30,000
 _PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
 INLINE_PARTS_MAX = 128  # after a brace or comma, which may be in a comment; no DNS name has this many
@@ -51,8 +51,8 @@ def _there(text: str, message: str) -> str:
         return ""
     line, column = text.split("\n")[int(place[1]) - 1], int(place[2]) - 1
     if odd := first_lookalike(line.partition("#")[0]):
-        return f": there is {odd}"
-    return f": there is {line[column:][:SHOWN_CHARS]!r}" if line[column:] else ""
+        return f": found {odd}"
+    return f": found {line[column:][:SHOWN_CHARS]!r}" if line[column:] else ""
 
 
 def _with_lookalikes(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
@@ -71,4 +71,4 @@ def blemish(value: str) -> str:
     """Describe a lookalike character or stray space, or return "". Paths may have any visible character."""
     is_path = value.startswith("/")
     odd = first_lookalike("".join(c for c in value if not (is_path and c.isprintable())))
-    return odd or ("white space around it: leave that out" if value != value.strip() else "")
+    return odd or ("leading or trailing white space: remove it" if value != value.strip() else "")

@@ -143,9 +143,9 @@ def mistake(raw: bytes) -> str:
         return f"line {line}: byte 0x{raw[error.start]:02X} is not UTF-8 text"
     except json.JSONDecodeError as error:
         there = error.doc[error.pos : error.pos + SHOWN_CHARS]
-        return f"line {error.lineno}, column {error.colno}: {error.msg}; there is {there!a}"
+        return f"line {error.lineno}, column {error.colno}: {error.msg}; found {there!a}"
     except RecursionError:
-        return "it is nested too deep"
+        return "it is nested too deeply"
     return f"it is {json.dumps(found)[:SHOWN_CHARS]}"
 
 
@@ -163,7 +163,7 @@ def version(config: "dict[str, Any]", _raw: bytes) -> bytes:
     quote = _json.encode_basestring_ascii
     asked = config.get("cniVersion", VERSIONS[-1])
     if type(asked) is not str:
-        raise Fail(DECODING, "cniVersion: not a text")
+        raise Fail(DECODING, "cniVersion: not a string")
     versions = ",".join(map(quote, VERSIONS))
     return f'{{"cniVersion":{quote(asked)},"supportedVersions":[{versions}]}}\n'.encode()
 
@@ -195,9 +195,9 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
     if not refused:
         return output_of(wanted)
     if wanted[0][0] == b"n":
-        raise Fail(KERNEL, refused, "the endpoint was there before this attempt, and still is")
+        raise Fail(KERNEL, refused, "the endpoint existed before this attempt and was kept")
     undo(path, raw)
-    raise Fail(KERNEL, refused, "nothing is left of this attempt")
+    raise Fail(KERNEL, refused, "this attempt was rolled back")
 
 
 def own_sockets(asked: bytes) -> bytes:
@@ -300,7 +300,7 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
         except (LookupError, TypeError, AttributeError, ValueError, OSError):
             raise error from None  # there is no usable prevResult
     if wrong:
-        raise Fail(DIFFERENT, "; ".join(wrong), "attach it anew")
+        raise Fail(DIFFERENT, "; ".join(wrong), "attach the container again")
     return b""
 
 
@@ -333,7 +333,7 @@ def differences(result: "dict[str, Any]", seen: dict[bytes, bytes]) -> list[str]
     }
     defaults = [each.get("gw", "") for each in result.get("routes") or () if each["dst"].endswith("/0")]
     missing = [gateway for gateway in defaults if packed_ip(gateway) not in gateways]
-    return wrong + [f"the default route by {gateway or name} is missing" for gateway in missing]
+    return wrong + [f"the default route via {gateway or name} is missing" for gateway in missing]
 
 
 def packed_ip(text: str) -> bytes:
@@ -427,7 +427,7 @@ def socket_of(config: "dict[str, Any]") -> str:
     """Return the daemon's socket. Raises Fail."""
     path = config.get("socket", SOCKET)
     if type(path) is not str or path[:1] != "/" or "\0" in path:
-        raise Fail(7, f"socket: {path!r} is not an absolute path", f"leave it out for {SOCKET}")
+        raise Fail(7, f"socket: {path!r} is not an absolute path", f"omit it to use {SOCKET}")
     return path
 
 
@@ -470,16 +470,16 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
             if not answer:
                 raise  # otherwise the daemon responded without reading the whole request
     except (BlockingIOError, TimeoutError):
-        what = "did not answer" if sent else "is busy: it took no request"
+        what = "did not answer" if sent else "is busy: it did not accept the request"
         raise Silent(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
     except OSError as error:
         raise Silent(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
     header, _, body = answer.partition(b"\r\n\r\n")
     found, status = unpack(body), header[9:12].decode(errors="replace")
     if status == "503":  # too many connections: meshd/http/server.py
-        raise Silent(f"meshd at {path} is busy: too many ask at once", "try again in a moment", False)
+        raise Silent(f"meshd at {path} is busy: too many concurrent requests", "try again in a moment", False)
     if status != "200" or not found or found[-1][0] != b".":
-        raise Silent(f"meshd at {path} gave no whole answer, status {status}", LOOK, True)
+        raise Silent(f"meshd at {path} sent an incomplete response, status {status}", LOOK, True)
     return found
 
 
@@ -514,7 +514,9 @@ def enter() -> tuple[int, _socket.socket, bytes]:
     """
     path = posix.environ.get(b"CNI_NETNS", b"")
     if not path:
-        raise Fail(ENVIRONMENT, "CNI_NETNS: not set", "it is the path of the container's network namespace")
+        raise Fail(
+            ENVIRONMENT, "CNI_NETNS: not set", "set it to the path of the container's network namespace"
+        )
     shown = path.decode(errors="replace")
     try:
         looked = posix.open(path, posix.O_PATH | posix.O_CLOEXEC)  # O_PATH avoids opening a device or FIFO
@@ -528,7 +530,9 @@ def enter() -> tuple[int, _socket.socket, bytes]:
         there = netlink()
         return namespace, there, there.getsockopt(_socket.SOL_SOCKET, SO_NETNS_COOKIE, 8)
     except (FileNotFoundError, ProcessLookupError, NotADirectoryError):
-        raise Fail(UNKNOWN_CONTAINER, f"CNI_NETNS: there is no {shown}", "the container has ended") from None
+        raise Fail(
+            UNKNOWN_CONTAINER, f"CNI_NETNS: {shown} does not exist", "the container has exited"
+        ) from None
     except OSError as error:
         raise Fail(ENVIRONMENT, f"CNI_NETNS: {shown}: {error.strerror}") from None
 
@@ -543,7 +547,10 @@ def setns(namespace: int, shown: str) -> None:
     process = _ctypes.dlopen(None, 2)  # type: ignore[arg-type]
     function = _ctypes.dlsym(process, "setns")
     if _ctypes.call_function(function, (namespace, CLONE_NEWNET)) != 0:
-        raise Fail(ENVIRONMENT, f"CNI_NETNS: {shown} is not a network namespace, or this is not root")
+        raise Fail(
+            ENVIRONMENT,
+            f"CNI_NETNS: {shown} is not a network namespace, or the plugin is not running as root",
+        )
 
 
 def netlink() -> _socket.socket:

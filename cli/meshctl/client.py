@@ -27,17 +27,18 @@ UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 SAFE_METHODS = ("GET", "HEAD")
 
 CONFIG = "/etc/meshd/meshd.toml"  # without it `systemctl start meshd` starts nothing, and reports success
-OTHER_SOCKET = "--socket or MESHD_SOCKET names another socket"
+OTHER_SOCKET = "to use another socket, set --socket or MESHD_SOCKET"
 NO_CONFIG = (
-    f"this host is in no cluster yet: meshctl init makes one, meshctl join TOKEN joins it; {OTHER_SOCKET}"
+    "this host is not in a cluster yet: create one with meshctl init, or join one with meshctl join TOKEN; "
+    f"{OTHER_SOCKET}"
 )
 CONNECT_HINTS: dict[int, str] = {
     errno.ENOENT: f"start it: systemctl start meshd; {OTHER_SOCKET}",
-    errno.ECONNREFUSED: "the daemon has stopped: systemctl start meshd; one of a lab: meshctl lab start HOST",
+    errno.ECONNREFUSED: "the daemon has stopped: systemctl start meshd; in a lab: meshctl lab start HOST",
     errno.EACCES: "run as root or as a member of the group meshd",
 }
 LOOK = "look for an error in: journalctl -u meshd -n 20"
-NAMES_IT = "--socket or MESHD_SOCKET names the daemon's api.sock"
+NAMES_IT = "set --socket or MESHD_SOCKET to the daemon's api.sock"
 
 
 class _UnixConnection(http.client.HTTPConnection):
@@ -178,11 +179,11 @@ class Client:
 
     def _not_connected(self, error: OSError) -> Unreachable:
         if error.errno == errno.EAGAIN:  # the listen backlog stayed full
-            what = f"meshd at {self.path} is busy: it took no connection within {ANSWER_S:.0f} s"
-            return Unreachable(what, f"try again; if it stays so, {LOOK}")
+            what = f"meshd at {self.path} is busy: it did not accept the connection within {ANSWER_S:.0f} s"
+            return Unreachable(what, f"try again; if this persists, {LOOK}")
         what = f"meshd is not reachable at {self.path}"
         if error.errno is None:
-            return Unreachable(f"{what}: a socket's path has at most 107 bytes", NAMES_IT)
+            return Unreachable(f"{what}: a socket path can be at most 107 bytes long", NAMES_IT)
         if _mode(self.path) not in (0, None, stat.S_IFSOCK):
             return Unreachable(f"{what}: it is not a socket", NAMES_IT)
         no_config = error.errno == errno.ENOENT and _mode(CONFIG) == 0
@@ -191,15 +192,15 @@ class Client:
 
     def _broken(self, error: Exception, method: str) -> Unreachable:
         """Build the error for a connection that failed before the response was complete."""
-        unsure = "it may have been done all the same: look before you try again"
+        unsure = "the request may still have taken effect: check before you try again"
         hint = "" if method in SAFE_METHODS else unsure
         # systemd keeps the socket open, so this timeout also occurs if the daemon cannot start.
         if isinstance(error, TimeoutError):
             what = f"meshd at {self.path} did not answer within {self._timeout_s:.0f} s"
             return Unreachable(what, f"{LOOK}\n{hint}".rstrip())
         if isinstance(error, (OSError, http.client.IncompleteRead)):
-            return Unreachable(f"meshd at {self.path} closed the connection before it had answered", hint)
-        return Unreachable(f"what answers at {self.path} does not speak HTTP", NAMES_IT)
+            return Unreachable(f"meshd at {self.path} closed the connection before it answered", hint)
+        return Unreachable(f"the server at {self.path} does not speak HTTP", NAMES_IT)
 
     def _document(self, raw: bytes, keys: Sequence[str] = ()) -> Any:
         try:
@@ -210,7 +211,7 @@ class Client:
                 return msgspec.json.decode(raw, type=list[record] if keys else Any)
             return json.loads(raw) if raw.strip() else {}
         except ValueError:
-            what = f"what answers at {self.path} is not meshd: its answer is not JSON"
+            what = f"the server at {self.path} is not meshd: its response is not JSON"
             raise Unreachable(what, NAMES_IT) from None
 
 

@@ -48,4 +48,6 @@ def ask(invocation: Invocation) -> None:
         return
     click.echo("Continue? [y/N] ", nl=False, err=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Failed("cancelled; nothing was changed", "stop the containers first, or repeat it with --yes")
+        raise Failed(
+            "cancelled; nothing was changed", "stop the containers first, or repeat the command with --yes"
+        )

@@ -94,7 +94,7 @@ class Listing:
             if template == "json":
                 invocation.output, template = "json", None
             if quiet + (template is not None) + (invocation.output == "json") > 1:
-                raise WrongUsage("--quiet, --format and -o json exclude each other: give one")
+                raise WrongUsage("--quiet, --format and -o json are mutually exclusive")
             if quiet:
                 template = f"{{{{.{self.quiet}}}}}"
             order = None if sort is None else self.order(sort)
@@ -146,7 +146,7 @@ class Listing:
             if column.head == name.upper():
                 return column
         heads = ", ".join(column.head.lower() for column in self.columns)
-        raise WrongUsage(f"{option}: there is no column {name!r}", f"there are {heads}")
+        raise WrongUsage(f"{option}: there is no column {name!r}", f"the columns are {heads}")
 
     def filter(self, wanted: Sequence[str]) -> Callable[[Record], bool]:
         """Build a predicate from the --filter options. Raises WrongUsage.
@@ -189,8 +189,8 @@ class Listing:
         text = text.removeprefix("table ").replace(r"\t", "\t").replace(r"\n", "\n")
         literal, names = FIELD.split(text)[::2], FIELD.findall(text)
         if any("{{" in part for part in literal):
-            what = "--format: only {{.COLUMN}} is understood between braces"
-            raise WrongUsage(what, "for more: -o json, and jq")
+            what = "--format: only {{.COLUMN}} is supported between braces"
+            raise WrongUsage(what, "for anything else, use -o json with jq")
         columns = [self.column(name, "--format") for name in names]
 
         def line(cells: Iterable[str]) -> str:

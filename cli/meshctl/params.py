@@ -98,7 +98,7 @@ def _word(value: str) -> str:
     if not value:
         raise ValueError("must not be empty")
     if TYPOGRAPHIC.search(value):
-        raise ValueError(f"{value!r} can be no name")
+        raise ValueError(f"{value!r} is not a valid name")
     return _utf8(value)
 
 
@@ -117,7 +117,7 @@ def _ip(value: str) -> str:
     except ValueError:
         raise ValueError(f"{value!r} is not an IPv4 or IPv6 address") from None
     if ip.version == 6 and ip.ipv4_mapped:
-        raise ValueError(f"{value!r} is an IPv4 address in IPv6's form: write {ip.ipv4_mapped}")
+        raise ValueError(f"{value!r} is an IPv4 address in IPv6 notation: write {ip.ipv4_mapped}")
     return str(ip)
 
 
@@ -130,7 +130,7 @@ def _cidr(value: str) -> str:
     except ValueError:
         raise ValueError(f"{value!r} is not ADDRESS/LENGTH, e.g. 10.1.0.0/20") from None
     if "/" not in value:
-        raise ValueError(f"{value!r} has no length, e.g. {value}/{20 if network.version == 4 else 64}")
+        raise ValueError(f"{value!r} has no prefix length, e.g. {value}/{20 if network.version == 4 else 64}")
     if str(network.network_address) != str(ipaddress.ip_address(value.partition("/")[0])):
         raise ValueError(f"{value!r} has host bits set; its network is {network}")
     return str(network)
@@ -142,7 +142,7 @@ def _mac(value: str) -> str:
         raise ValueError(f"{value!r} is not an Ethernet address, e.g. 02:42:0a:01:00:05")
     mac = value.lower()
     if int(mac[:2], 16) & 1 or mac == "00:00:00:00:00:00":
-        raise ValueError(f"{value!r} is not an interface's address: it is multicast or all zero")
+        raise ValueError(f"{value!r} is not a valid interface address: it is multicast or all zero")
     return mac
 
 
@@ -150,7 +150,7 @@ def _ifname(value: str, limit: int = IFNAME_BYTES) -> str:
     """Check an interface's name as the kernel does (dev_valid_name)."""
     bad = any(c in "/:%" or c.isspace() or not c.isprintable() for c in value)
     if bad or value in ("", ".", "..", "lo") or len(value.encode()) > limit:
-        raise ValueError(f"{value!r} cannot be an interface's name: 1 to {limit} bytes, no /, : or space")
+        raise ValueError(f"{value!r} is not a valid interface name: 1 to {limit} bytes, no /, : or space")
     return value
 
 
@@ -158,7 +158,7 @@ def _duration(value: str) -> float:
     """Parse a duration such as 60s, 5m or 1h into seconds. A bare number means seconds."""
     found = LENGTH_OF_TIME.fullmatch(value)
     if not found:
-        raise ValueError(f"{value!r} is not a time, e.g. 60s, 5m or 1h")
+        raise ValueError(f"{value!r} is not a duration, e.g. 60s, 5m or 1h")
     return float(found[1]) * UNITS_S[found[2] or "s"]
 
 

@@ -100,7 +100,7 @@ def _what(error: click.UsageError) -> str:
         words = "missing command"
     words = words.replace("is not a valid integer range", "is not a whole number")
     extra = r"got unexpected extra arguments? \((.*)\)"
-    words = re.sub(extra, r"not expected here: \1", words, flags=re.I | re.S)
+    words = re.sub(extra, r"unexpected argument: \1", words, flags=re.I | re.S)
     if isinstance(error, click.BadParameter) and error.param:
         return f"{_name(error.param)}: {words}"
     return words[:1].lower() + words[1:]
@@ -111,7 +111,7 @@ def _hint(error: click.UsageError) -> str:
         return "meshctl --help, or --help after the command"
     if odd := TYPOGRAPHIC.search(error.message):
         return (
-            f"type it anew: U+{ord(odd[0]):04X} came with what was copied, and is no plain quote, "
+            f"retype the command: the pasted text contains U+{ord(odd[0]):04X}, which is not a plain quote, "
             "hyphen or space"
         )
     if isinstance(error, click.NoSuchOption):

@@ -124,7 +124,7 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
         why = (
             f"carries the mark {seen.alias}"
             if linkdump.marked(seen)
-            else "is named like ours, without our mark"
+            else "is named like a meshd device but lacks meshd's mark"
         )
         _foreign(found, "link", seen.name, why)
     return ours
@@ -142,7 +142,7 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], 
             found.ours.addrs[Addr(device.name, address.ip, address.prefix)] = None
         else:
             what = f"{text_ip(address.ip)}/{address.prefix} dev {device.name}"
-            _foreign(found, "address", what, "was not put there by meshd")
+            _foreign(found, "address", what, "was not created by meshd")
 
 
 def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], found: Dump) -> None:
@@ -169,7 +169,7 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, linkdump.LinkInfo], fou
                 found.ours.routes[Route(name, route.ip, route.source, prefix, table)] = None
             elif route.protocol != _PROTOCOL_KERNEL:
                 what = f"{text_ip(route.ip)}/{route.prefix} dev {name}"
-                _foreign(found, "route", what, "was not put there by meshd")
+                _foreign(found, "route", what, "was not created by meshd")
 
 
 def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
@@ -199,7 +199,7 @@ def _fdb(
         elif target is not None:
             _foreign(found, "fdb", _fdb_text(key, row), "is a second address for one MAC")
         elif not _fdb_is_the_kernels(row, own_macs):
-            _foreign(found, "fdb", _fdb_text(key, row), "was not put there by meshd")
+            _foreign(found, "fdb", _fdb_text(key, row), "was not created by meshd")
 
 
 def _cross_off(expected: dict[K, V], key: K, value: V) -> bool:
@@ -242,4 +242,4 @@ def _neighbours(
                         neigh[key] = mac
                 elif lasting and row.mac[:1] and not row.mac[0] & 1 and any(row.mac):
                     what = f"{text_ip(ip)} dev {device.name} lladdr {text_mac(row.mac)}"
-                    _foreign(found, "neighbour", what, "was not put there by meshd")
+                    _foreign(found, "neighbour", what, "was not created by meshd")

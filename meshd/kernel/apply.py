@@ -109,7 +109,7 @@ class Applier:
             if kept:
                 guards = [op for op in same if _guards(op, kept)]
                 failures += [
-                    (op, KernelError(kinds.text(op.named), words="what it guards is still there"))
+                    (op, KernelError(kinds.text(op.named), words="the object that it protects still exists"))
                     for op in guards
                 ]
                 same = [op for op in same if op not in guards]

@@ -83,7 +83,7 @@ def encode_message(message: Message) -> bytes:
 def encode_news(items: Sequence[bytes]) -> bytes:
     """Encode a News message from encoded items. Raises ValueError above MAX_ITEMS_PER_MESSAGE."""
     if len(items) > MAX_ITEMS_PER_MESSAGE:
-        raise ValueError(f"{len(items)} items; at most {MAX_ITEMS_PER_MESSAGE} go in a message")
+        raise ValueError(f"{len(items)} items; at most {MAX_ITEMS_PER_MESSAGE} fit in a message")
     return array([pack(_TAGS[News]), array(items)])
 
 
@@ -143,7 +143,7 @@ def _check_sizes(messages: Sequence[Message]) -> None:
                 try:
                     encode_item(item)
                 except BadRequest:
-                    raise WireError("bad-item", "too large to be passed on") from None
+                    raise WireError("bad-item", "too large to be forwarded") from None
 
 
 def _simple(raw: tuple[Any, ...], shape: type) -> Message:

@@ -6,42 +6,42 @@ from meshd.model import HostId, text_id
 REASONS: dict[str, str] = {
     # framing: the sender may not have a key
     "short": "it is shorter than an empty sealed datagram",
-    "long": "it is longer than a datagram may be that is no padded probe",
+    "long": "it exceeds the size limit for datagrams other than padded probes",
     "version": "its first byte is not this wire version",
     "type": "its type is unknown",
     "not-for-me": "it is addressed to another host or to an earlier start of this one",
     "unknown-key": "it is sealed with a key that is not on the ring",
     "unknown-session": "its sender's session is unknown",
     "retired-session": "its sender's session has been replaced by a later one",
-    "counter": "its counter is above what a session may reach",
+    "counter": "its counter exceeds the limit for a session",
     "replayed": "it was received before, or is older than the replay window",
-    "bad-tag": "it does not verify",
-    "rate-limited": "there are more greetings than this host looks at",
+    "bad-tag": "it failed authentication",
+    "rate-limited": "greetings are arriving faster than this host's rate limit",
     # greetings: the sender holds a key
     "own-session": "it is this host's own greeting",
     "own-id": "another process greets with this host's id: a cloned disk, or a greeting of an earlier start",
     "malformed": "its sealed body has the wrong size",
-    "not-asked": "it answers no question that this host has open",
+    "not-asked": "it does not match any pending request from this host",
     "expelled": "its sender was expelled from the cluster",
     "former-key": "its sender is unknown and uses a ring key that has been replaced",
     "no-host-key": "its sender's own key is not known",
-    "stale": "it is from before an incarnation that this host knows of",
+    "stale": "it predates an incarnation that this host already knows",
     # streams
     "early-data": "data follows the greeting before it was answered",
     "wrong-host": "the other end is not the host that was asked for, or asks for another one",
     "record-length": "a record's length is out of bounds",
-    "record-order": "a record does not fit what came before it",
+    "record-order": "a record is out of sequence",
     "blob-length": "a run of records is longer than any message",
-    "broken": "the stream was refused before",
+    "broken": "the stream was already rejected",
     "cut-short": "the stream ended without an end record",
-    "out-of-turn": "a message does not fit what the stream is about",
-    "bucket-count": "a number of buckets is no power of two",
+    "out-of-turn": "a message is unexpected on this stream",
+    "bucket-count": "the bucket count is not a power of two",
     # contents
-    "not-msgpack": "it is not msgpack within the bounds",
+    "not-msgpack": "it is not valid msgpack, or exceeds the size limits",
     "too-deep": "it nests deeper than any message",
     "not-messages": "it is not an array of tagged messages",
-    "bad-message": "a message has wrong fields",
-    "bad-item": "an item has wrong fields",
+    "bad-message": "a message has invalid fields",
+    "bad-item": "an item has invalid fields",
     "local-kind": "an item is of a kind that never leaves its host",
 }
 """The description of each reason for rejecting input."""
@@ -68,7 +68,7 @@ class UnknownSession(PeerError):
     code = "unknown-session"
 
     def __init__(self, host: HostId) -> None:
-        super().__init__(f"no session is known of host {text_id(host)}")
+        super().__init__(f"there is no session with host {text_id(host)}")
         self.host = host
 
 
@@ -78,4 +78,6 @@ class SessionExhausted(MeshdError):
     code = "session-exhausted"
 
     def __init__(self) -> None:
-        super().__init__("this session has sealed as many datagrams as one key may", "restart meshd")
+        super().__init__(
+            "this session has reached the limit of datagrams that one key may encrypt", "restart meshd"
+        )

@@ -152,7 +152,7 @@ def _body(kind: int, dead: bool, raw: Any) -> Body:
     if shape is None:
         if kind == Kind.ATTACHMENT and raw is None:
             return None
-        raise WireError("bad-item", "dead, which this kind never is")
+        raise WireError("bad-item", "a tombstone, which this kind does not allow")
     body: Body = convert(with_rest(raw, shape), shape, "bad-item")
     rule = _RULES.get(shape)
     if rule is not None and not rule(body):

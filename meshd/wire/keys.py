@@ -74,13 +74,13 @@ def parse_keyring(text: str, source: str) -> Keyring:
         where = f"{source}: line {number}"
         key = _parse_line(words, where)
         if key.id in keys:
-            raise ConfigError(f"{where}: key id {key.id:04x} is on line {keys[key.id]} already")
+            raise ConfigError(f"{where}: key id {key.id:04x} is already on line {keys[key.id]}")
         if any(key.secret == other.secret for other in found):
-            raise ConfigError(f"{where}: the same key is on the ring under another id already")
+            raise ConfigError(f"{where}: the same key is already on the ring under another id")
         keys[key.id] = number
         found.append(key)
     if not found:
-        hint = "meshctl init makes one, meshctl join TOKEN brings the cluster's"
+        hint = "create a key with meshctl init, or get the cluster's key with meshctl join TOKEN"
         raise ConfigError(f"{source}: no key", hint)
     if len(found) > RING_KEYS_MAX:
         raise ConfigError(f"{source}: {len(found)} keys; at most {RING_KEYS_MAX} are allowed")
@@ -96,7 +96,7 @@ def _parse_line(words: str, where: str) -> RingKey:
     try:
         secret = base64.b64decode(encoded, validate=True)
     except (binascii.Error, ValueError):
-        raise ConfigError(f"{where}: what follows the key id is not base64") from None
+        raise ConfigError(f"{where}: the text after the key id is not base64") from None
     if len(secret) != SECRET_BYTES:
         raise ConfigError(f"{where}: the key has {len(secret)} bytes; it must have {SECRET_BYTES}")
     return RingKey(int(digits, 16), secret)

@@ -30,7 +30,7 @@ def plain(value: Any) -> Any:
 def array(parts: Sequence[bytes]) -> bytes:
     """Build an array from encoded elements. Raises ValueError above ARRAY_MAX, which receivers reject."""
     if len(parts) > ARRAY_MAX:
-        raise ValueError(f"{len(parts)} elements; at most {ARRAY_MAX} go in an array")
+        raise ValueError(f"{len(parts)} elements; at most {ARRAY_MAX} fit in an array")
     return array_header(len(parts)) + b"".join(parts)
 
 

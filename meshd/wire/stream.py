@@ -119,7 +119,9 @@ class Channel:
         if self._finished:
             raise ValueError("the stream is finished: nothing can be sent after it")
         if len(plaintext) > STREAM_BLOB_MAX_BYTES:
-            raise ValueError(f"{len(plaintext)} bytes are no blob; at most {STREAM_BLOB_MAX_BYTES} are")
+            raise ValueError(
+                f"{len(plaintext)} bytes do not fit in a blob; at most {STREAM_BLOB_MAX_BYTES} do"
+            )
         at = 0
         while len(plaintext) - at > _PART_BYTES:
             self._queue(_MORE, plaintext[at : at + _PART_BYTES])

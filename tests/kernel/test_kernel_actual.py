@@ -224,7 +224,7 @@ def test_an_address_taken_over_from_somebody_becomes_ours(host):
 def test_a_finding_says_why(host):
     host.run("ip", "link", "add", "mo99999999", "type", "bridge")
     (finding,) = dump(host).foreign
-    assert finding == Finding("link", "mo99999999", "is named like ours, without our mark")
+    assert finding == Finding("link", "mo99999999", "is named like a meshd device but lacks meshd's mark")
 
 
 # --- devices that iproute2 made, with our mark ---------------------------------------------------------------------
@@ -333,10 +333,10 @@ def test_what_is_on_an_operators_bridge_is_the_hosts_own_and_its_routes_are_not_
         ({"kind": "vlan", "alias": ALIAS}, None),
         ({"kind": "tun", "alias": ALIAS, "name": "mw00000000"}, None),
         ({"kind": "tun", "alias": ALIAS}, f"carries the mark {ALIAS}"),
-        ({"kind": "tun", "name": "mw00000000"}, "is named like ours, without our mark"),
+        ({"kind": "tun", "name": "mw00000000"}, "is named like a meshd device but lacks meshd's mark"),
         ({"peer": 1}, None),
-        ({"peer": 1, "nsid": 0}, "is named like ours, without our mark"),
-        ({"peer": 1, "alias": "mine"}, "is named like ours, without our mark"),
+        ({"peer": 1, "nsid": 0}, "is named like a meshd device but lacks meshd's mark"),
+        ({"peer": 1, "alias": "mine"}, "is named like a meshd device but lacks meshd's mark"),
     ],
 )
 def test_our_vlan_our_tunnel_and_the_other_end_of_our_pair_are_neither_compared_nor_foreign(

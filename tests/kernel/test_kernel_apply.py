@@ -209,7 +209,7 @@ def test_a_port_that_is_not_deleted_stays_guarded(host, monkeypatch):
         patch.setattr("meshd.kernel.devices.links.Links.delete", lambda links, names: [busy] * len(names))
         failed = apply(host, *delete)
     assert [op for op, _ in failed] == [delete[0], *delete[1:3], delete[4]]
-    assert {error.words for _, error in failed[1:]} == {"what it guards is still there"}
+    assert {error.words for _, error in failed[1:]} == {"the object that it protects still exists"}
     found = ours(host).elements
     assert guards.keys() <= found.keys()
     assert other not in found

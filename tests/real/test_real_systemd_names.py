@@ -113,7 +113,7 @@ def test_udev_changes_nothing_on_the_devices_of_meshd(lan: BootedLan) -> None:
 
 def test_dnsmasq_asks_meshd_by_the_documented_line(lan: BootedLan) -> None:
     first, _ = lan.hosts
-    assert "does not run here; nothing was changed" in first.run("meshctl", "dns", "host").stderr
+    assert "is not running on this host; nothing was changed" in first.run("meshctl", "dns", "host").stderr
     line = re.search(r"`(server=/mesh\.internal/\S+)`", (ROOT / "docs/names.md").read_text())
     assert line is not None
     first.write("/etc/dnsmasq.conf", f"{line[1]}\nserver={SITE}\n")

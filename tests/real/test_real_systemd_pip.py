@@ -67,7 +67,7 @@ def test_what_pip_installs_is_a_host_of_systemds_and_goes_again(host: BootedHost
     wait_ready(host)
 
     said = host.run("meshctl", "uninstall").stdout
-    assert "/etc/meshd, /var/lib/meshd and the user meshd stay" in said
+    assert "/etc/meshd, /var/lib/meshd and the user meshd are kept" in said
     wait_for("the daemon to end", lambda: host.run("pgrep", "-u", "meshd", check=False).stdout == "", UNIT_S)
     assert host.sh("find /usr/local/lib /etc/systemd -name '*meshd*'") == ""
     assert host.run("systemctl", "cat", "meshd.service", check=False).returncode != 0
@@ -108,7 +108,7 @@ def test_what_make_install_runs_brings_the_service_up_and_a_purge_leaves_nothing
     links = host.sh("ip -o link")
 
     said = host.run("meshctl", "uninstall")
-    assert "2 endpoint(s) on this host keep their traffic for now" in said.stderr
+    assert "2 endpoint(s) on this host stay connected for now" in said.stderr
     assert ask(host, "status") is None
     assert host.sh("ip -o link").count("alias meshd:") == links.count("alias meshd:") > 3
     assert "table inet meshd" in host.sh("nft list tables")

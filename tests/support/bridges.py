@@ -17,7 +17,7 @@ from meshd.runtime.alarms import Alarms
 from tests.support.world import World
 
 ETH_MAC, OTHER_MAC = bytes.fromhex("0200000000e0"), bytes.fromhex("0200000000e1")
-REFUSED = KernelError("eth0 could not become a port: all is as it was", errno=16)
+REFUSED = KernelError("eth0 could not become a port: the change was rolled back", errno=16)
 
 
 @pytest.fixture(autouse=True)

@@ -31,12 +31,12 @@ BAD = [
     ('[gossip]\nseeds = ["host2:x"]', f"f: gossip.seeds: 'host2:x' is not HOST:PORT, {FORM}"),
     (
         '[gossip]\nseeds = ["192.0.2"]',
-        f"f: gossip.seeds: '192.0.2' is neither an address nor a host's name, {FORM}",
+        f"f: gossip.seeds: '192.0.2' is neither an address nor a host name, {FORM}",
     ),
     ('[gossip]\nadvertise = "host1"', "f: gossip.advertise: 'host1' is not an IPv4 or IPv6 address"),
     (
         '[gossip]\nadvertise = "0.0.0.0"',
-        "f: gossip.advertise: 0.0.0.0 is no address that a host is reached at",
+        "f: gossip.advertise: 0.0.0.0 is not a usable host address",
     ),
     (
         '[gossip]\nbind = "192.0.2.9"\nadvertise = "2001:db8::1"',
@@ -44,7 +44,7 @@ BAD = [
     ),
     (
         '[gossip]\nadvertise = "192.0.2.9"\nseeds = ["[2001:db8::1]:7947"]',
-        "f: gossip.seeds: all are IPv6 addresses, and gossip.advertise is not: no host is reached by both",
+        "f: gossip.seeds: all are IPv6 addresses, and gossip.advertise is not: they must be in the same address family",
     ),
     ('[pools]\nv4 = ["fd00::/48"]', "f: pools.v4: fd00::/48 is not an IPv4 prefix"),
     ('[pools]\nv4 = ["10.0.0.1/8"]', "f: pools.v4: 10.0.0.1/8 has host bits set"),
@@ -56,30 +56,33 @@ BAD = [
     ('[host]\nname = "a b"', "f: host.name: 'a b' is not a host name"),
     ('[host]\nname = ""', "f: host.name: '' is not a host name"),
     (f'[host]\nname = "{"n" * 64}"', f"f: host.name: '{'n' * 63}' is not a host name"),
-    ('[host]\nname = "a\\n"', "f: host.name: 'a\\n' has white space around it: leave that out"),
+    ('[host]\nname = "a\\n"', "f: host.name: 'a\\n' has leading or trailing white space: remove it"),
     ('[host]\nstate_dir = ""', "f: host.state_dir: '' is not an absolute path"),
     ('[host]\nrun_dir = "run"', "f: host.run_dir: 'run' is not an absolute path"),
     ('[gossip]\nkeyring = "keyring"', "f: gossip.keyring: 'keyring' is not an absolute path"),
     (
         '[gossip]\nbind = "192.0.2.9"\nseeds = ["[2001:db8::1]:7947"]',
-        "f: gossip.seeds: all are IPv6 addresses, and gossip.bind is not: no host is reached by both",
+        "f: gossip.seeds: all are IPv6 addresses, and gossip.bind is not: they must be in the same address family",
     ),
     (
         '[gossip]\nbind = "2001:db8::9"\nseeds = ["192.0.2.1:7947"]',
-        "f: gossip.seeds: all are IPv4 addresses, and gossip.bind is not: no host is reached by both",
+        "f: gossip.seeds: all are IPv4 addresses, and gossip.bind is not: they must be in the same address family",
     ),
     (
         '[gossip]\nbind = "0.0.0.0"',
-        "f: gossip.bind: 0.0.0.0 is no address that a host is reached at",
+        "f: gossip.bind: 0.0.0.0 is not a usable host address",
     ),
     (
         '[gossip]\nbind = "ff02::1"',
-        "f: gossip.bind: ff02::1 is no address that a host is reached at",
+        "f: gossip.bind: ff02::1 is not a usable host address",
     ),
-    ("[gossip]\nport = 4789", "f: vxlan.port: 4789 is gossip.port too; both are UDP ports of this host"),
+    (
+        "[gossip]\nport = 4789",
+        "f: vxlan.port: 4789 is also used by gossip.port; the two UDP ports must differ",
+    ),
     (
         "[wireguard]\nport = 4789",
-        "f: wireguard.port: 4789 is vxlan.port too; both are UDP ports of this host",
+        "f: wireguard.port: 4789 is also used by vxlan.port; the two UDP ports must differ",
     ),
     (
         '[gossip]\nseeds = ["192.0.2.2:\u0667"]',
@@ -91,39 +94,39 @@ BAD = [
     ),
     (
         '[gossip]\nbind = "fe80::1"',
-        "f: gossip.bind: fe80::1 is link-local: it means nothing without an interface",
+        "f: gossip.bind: fe80::1 is link-local: it is ambiguous without an interface",
     ),
     (
         f'[host]\nrun_dir = "/{"r" * 89}"',
-        f"f: host.run_dir: /{'r' * 89}/api.sock is too long: a socket's path has at most 98 bytes",
+        f"f: host.run_dir: /{'r' * 89}/api.sock is too long: a socket path can be at most 98 bytes long",
     ),
     (
         f'[host]\ndocker_plugin_socket = "/{"s" * 98}"',
-        f"f: host.docker_plugin_socket: /{'s' * 98} is too long: a socket's path has at most 98 bytes",
+        f"f: host.docker_plugin_socket: /{'s' * 98} is too long: a socket path can be at most 98 bytes long",
     ),
     (
         '[pools]\nv4 = ["10.0.0.0/25"]',
-        "f: pools.v4: 10.0.0.0/25 has no room for any network: the smallest takes a /24",
+        "f: pools.v4: 10.0.0.0/25 has no room for any network: the smallest needs a /24",
     ),
     (
         '[pools]\nv6 = ["fd00::/65"]',
-        "f: pools.v6: fd00::/65 has no room for any network: the smallest takes a /64",
+        "f: pools.v6: fd00::/65 has no room for any network: the smallest needs a /64",
     ),
     (
         '[gossip]\nbind = "::ffff:192.0.2.1"',
-        "f: gossip.bind: '::ffff:192.0.2.1' is an IPv4 address in IPv6's form: write 192.0.2.1",
+        "f: gossip.bind: '::ffff:192.0.2.1' is an IPv4 address in IPv6 notation: write 192.0.2.1",
     ),
     (
         '[gossip]\nseeds = ["[::ffff:192.0.2.1]:7947"]',
-        "f: gossip.seeds: '::ffff:192.0.2.1' is an IPv4 address in IPv6's form: write 192.0.2.1",
+        "f: gossip.seeds: '::ffff:192.0.2.1' is an IPv4 address in IPv6 notation: write 192.0.2.1",
     ),
     (
         '[gossip]\nseeds = ["[192.0.2.1]:7947"]',
-        "f: gossip.seeds: '[192.0.2.1]:7947' has brackets around an IPv4 address: leave them out",
+        "f: gossip.seeds: '[192.0.2.1]:7947' has brackets around an IPv4 address: remove them",
     ),
     (
         '[gossip]\nseeds = ["host2", "192.0.2.1", "0.0.0.0:7947"]',
-        "f: gossip.seeds: 0.0.0.0 is no address that a host is reached at",
+        "f: gossip.seeds: 0.0.0.0 is not a usable host address",
     ),
     (
         '[pools]\nv4 = ["10.0.0.0/8", "127.0.0.0/8"]',
@@ -145,7 +148,7 @@ BAD = [
     ('[host]\nstate_dir = "/\\u0000"', "f: host.state_dir: '/\\x00' is not an absolute path"),
     (
         f'[host]\nrun_dir = "/{"é" * 45}"',
-        f"f: host.run_dir: /{'é' * 45}/api.sock is too long: a socket's path has at most 98 bytes",
+        f"f: host.run_dir: /{'é' * 45}/api.sock is too long: a socket path can be at most 98 bytes long",
     ),
     ('[host]\nname = "-a"', "f: host.name: '-a' is not a host name"),
     (f'[gossip]\nbind = "{"e" * 128}"', f"f: gossip.bind: '{'e' * 128}' is not an IPv4 or IPv6 address"),

@@ -176,7 +176,7 @@ async def test_a_start_recovers_then_serves_then_adopts_the_kernel_and_only_then
         assert [step for step in process.start if step not in TASKS] == [
             "STATUS=loading the state", "lock", "open kernel", "watch kernel", "read ahead", "load", "look for twin",
             "tell of state", "publish", "underlay", "take over", "default bridge", "release other boots", "sweep",
-            "recover ports", "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting what the kernel holds", "adopt",
+            "recover ports", "keep Docker's addresses", "serve", "serve", "STATUS=reading and adopting the kernel's state", "adopt",
             "catch up", "READY=1",
         ]  # fmt: skip
         assert TASKS.keys() - process.start == {"metrics"}
@@ -292,7 +292,7 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
                 passed["cni"],
                 passed["dns"],
             ]
-            assert {line["name"] for line in logged if "is not served" in line["event"]} == {"other", "odd"}
+            assert {line["name"] for line in logged if "unused socket" in line["event"]} == {"other", "odd"}
             cluster.part(Resolver).waits = True
             await process.signal(signal.SIGTERM)
             assert process.steps[-2:] == ["flush", "close kernel"]

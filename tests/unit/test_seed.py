@@ -30,7 +30,7 @@ def test_a_seed_is_an_address_or_a_name(text, seed, family):
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "is neither an address nor a host's name"),
+        ("", "is neither an address nor a host name"),
         (":7947", "is neither"),
         ("192.0.2", "is neither"),
         ("3221225986", "is neither"),

@@ -70,7 +70,7 @@ def test_a_host_that_was_forgotten_does_not_start(server):
     server.load((Kind.FORGOTTEN, Forgotten("h", "p")))
     with pytest.raises(Expelled, match="nothing was started") as caught:
         server.load()
-    assert caught.value.hint.startswith(f"to come again as a new host: move {server.state_dir} away")
+    assert caught.value.hint.startswith(f"to rejoin as a new host: move {server.state_dir} away")
 
 
 def test_a_journal_that_cannot_be_opened_is_an_error_with_its_name(server):

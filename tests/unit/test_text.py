@@ -27,7 +27,7 @@ def test_bytes_that_are_no_text_are_named_with_their_line(ends):
         ("ok \u201ctrue\u201d", 'U+201C (left double quotation mark): write "'),
         ("\u2018", "U+2018 (left single quotation mark): write '"),
         ("a\u00a0b", "U+00A0 (no-break space): write a space"),
-        ("a\u200bb", "U+200B (zero width space): leave it out"),
+        ("a\u200bb", "U+200B (zero width space): remove it"),
         ("\u2013", "U+2013 (en dash): write -"),
         ("\uff17", "U+FF17 (fullwidth digit seven): write 7"),
         ("\u0667", "U+0667 (arabic-indic digit seven): write 7"),

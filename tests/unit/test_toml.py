@@ -10,37 +10,40 @@ from meshd.toml import read
 BAD = [
     (
         "[host]\nname = \u201chost1\u201d",
-        'not TOML: Invalid value (at line 2, column 8): there is U+201C (left double quotation mark): write "',
+        'not TOML: Invalid value (at line 2, column 8): found U+201C (left double quotation mark): write "',
     ),
     (
         'seeds = ["192.0.2.2:7947\u201d, "192.0.2.3:7947"]',
-        'not TOML: Unclosed array (at line 1, column 29): there is U+201D (right double quotation mark): write "',
+        'not TOML: Unclosed array (at line 1, column 29): found U+201D (right double quotation mark): write "',
     ),
     (
         'name =\u00a0"host1"  # don\u2019t',
-        "not TOML: Invalid value (at line 1, column 7): there is U+00A0 (no-break space): write a space",
+        "not TOML: Invalid value (at line 1, column 7): found U+00A0 (no-break space): write a space",
     ),
     (
         "port = \uff17\uff19",
-        "not TOML: Invalid value (at line 1, column 8): there is U+FF17 (fullwidth digit seven): write 7",
+        "not TOML: Invalid value (at line 1, column 8): found U+FF17 (fullwidth digit seven): write 7",
     ),
-    ("```toml\n[host]\n```", "not TOML: Invalid statement (at line 1, column 1): there is '```toml'"),
+    ("```toml\n[host]\n```", "not TOML: Invalid statement (at line 1, column 1): found '```toml'"),
     ("a = 1\na = 2", "not TOML: Cannot overwrite a value (at line 2, column 6)"),
     (
         f"a = {'b' * 21}  # don\u2019t",
-        f"not TOML: Invalid value (at line 1, column 5): there is '{'b' * 20}'",
+        f"not TOML: Invalid value (at line 1, column 5): found '{'b' * 20}'",
     ),
-    ('a = " b"', "a: ' b' has white space around it: leave that out"),
+    ('a = " b"', "a: ' b' has leading or trailing white space: remove it"),
     ("a =", "not TOML: Invalid value (at line 1, column 4)"),
-    ('a = "b"\n[c]\nd = 1\ne = ["f", "g "]', "c.e: 'g ' has white space around it: leave that out"),
-    ('[gossip]\nbind = "192.0.2.1 "', "gossip.bind: '192.0.2.1 ' has white space around it: leave that out"),
+    ('a = "b"\n[c]\nd = 1\ne = ["f", "g "]', "c.e: 'g ' has leading or trailing white space: remove it"),
+    (
+        '[gossip]\nbind = "192.0.2.1 "',
+        "gossip.bind: '192.0.2.1 ' has leading or trailing white space: remove it",
+    ),
     (
         '[gossip]\nseeds = ["192.0.2.\uff12:7947"]',
         "gossip.seeds: '192.0.2.\uff12:7947' has U+FF12 (fullwidth digit two): write 2",
     ),
     (
         'state_dir = "/var/lib/meshd\u200b"',
-        "state_dir: '/var/lib/meshd\\u200b' has U+200B (zero width space): leave it out",
+        "state_dir: '/var/lib/meshd\\u200b' has U+200B (zero width space): remove it",
     ),
 ]
 

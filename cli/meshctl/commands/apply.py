@@ -42,7 +42,8 @@ def apply(invocation: Invocation, files: tuple[str, ...], dry_run: bool, prune: 
     """
     if files[1:]:
         raise WrongUsage(
-            f"--file: given {len(files)} times", "join the files: cat a.toml b.toml | meshctl apply -f -"
+            f"--file: given {len(files)} times",
+            "concatenate the files: cat a.toml b.toml | meshctl apply -f -",
         )
     name = "standard input" if files[0] == "-" else escaped(files[0].encode(errors="replace").decode())
     content = base64.b64encode(_read(files[0], name)).decode()

@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import itertools
 import re
+import shlex
 import socket
 import threading
 from collections.abc import Callable, Sequence
@@ -227,8 +228,7 @@ def _wait_until_reached(client: Client, endpoint: str) -> None:
         if away:
             warn(
                 f"meshd does not answer on {printable(away)}: "
-                "endpoints there are not reached from this one until it does "
-                "(meshctl members)"
+                "this endpoint cannot reach the endpoints there until it does (meshctl members)"
             )
 
 
@@ -254,7 +254,7 @@ def _exactly_one(command: str, **given: object) -> None:
     if count == 0:
         raise WrongUsage(f"missing option: {' or '.join(names)}", f"meshctl {command} --help")
     if count > 1:
-        raise WrongUsage(f"{' and '.join(names)} exclude each other: give one", f"meshctl {command} --help")
+        raise WrongUsage(f"{' and '.join(names)} are mutually exclusive", f"meshctl {command} --help")
 
 
 def _undo(client: Client, network: str, endpoint: str, error: BaseException) -> None:
@@ -262,8 +262,8 @@ def _undo(client: Client, network: str, endpoint: str, error: BaseException) -> 
         remove_endpoint(client, endpoint)
     except CommandError as second:
         if isinstance(error, CommandError):
-            remedy = f"meshctl detach {network} --endpoint {endpoint}"
-            error.hint = f"the endpoint is left ({second.what}): {remedy}"
+            remedy = f"meshctl detach {shlex.quote(network)} --endpoint {endpoint}"
+            error.hint = f"the endpoint could not be removed ({second.what}): {remedy}"
 
 
 def _by_name(client: Client, network: str, wanted: str) -> list[str]:
@@ -285,7 +285,7 @@ def _by_name(client: Client, network: str, wanted: str) -> list[str]:
         raise
     raise Failed(
         f"endpoint {wanted} is on {other}, not on {network}; nothing was changed",
-        f"meshctl detach {other} --endpoint {wanted}",
+        f"meshctl detach {shlex.quote(other)} --endpoint {shlex.quote(wanted)}",
     )
 
 

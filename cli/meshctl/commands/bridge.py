@@ -16,7 +16,7 @@ from meshctl.report import note, removed, warn
 def _port(port: Record) -> str:
     name, state, left = (port.get(key) for key in ("name", "state", "seconds_left"))
     if left is not None:
-        return f"{name} ({state}, back in {left:.0f} s)"
+        return f"{name} ({state}, rollback in {left:.0f} s)"
     return f"{name} (missing)" if state == "missing" else str(name)
 
 
@@ -42,7 +42,7 @@ def create(invocation: Invocation, name: str) -> None:
     """Create the bridge NAME on this host, without ports."""
     status, made = Client(invocation.socket).post("bridges", body={"name": name})
     if status == HTTPStatus.OK:
-        note(f"bridge {name} exists already")
+        note(f"bridge {name} already exists")
     invocation.emit(made, lambda: BRIDGES.lines(invocation, [made]))
 
 
@@ -90,11 +90,14 @@ def add(invocation: Invocation, bridge: str, interface: str, within_s: float) ->
     for line in made.get("warnings") or []:
         warn(line)
     if status == HTTPStatus.OK:
-        note(f"{interface} is a port of {bridge} already")
+        note(f"{interface} is already a port of {bridge}")
         ports = {port.get("name"): port for port in made.get("ports") or []}
         within_s = round(ports.get(interface, {}).get("seconds_left") or 0)
     if within_s:
-        warn(f"{interface} goes back in {within_s:g} s unless `meshctl bridge confirm` comes first")
+        warn(
+            f"the change to {interface} is rolled back in {within_s:g} s unless you run `meshctl bridge "
+            "confirm`"
+        )
     invocation.emit(made, lambda: BRIDGES.lines(invocation, [made]))
 
 
@@ -122,5 +125,5 @@ def confirm(invocation: Invocation) -> None:
     ports = [port for each in client.get("bridges") for port in each.get("ports") or []]
     _, kept = client.post("bridges", "confirm")
     if all(port.get("seconds_left") is None for port in ports):
-        note("no port waits for confirmation: those that are there stay")
+        note("no port is waiting for confirmation; existing ports are kept")
     invocation.emit(kept, lambda: BRIDGES.lines(invocation, [kept]))

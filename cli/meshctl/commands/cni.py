@@ -79,7 +79,7 @@ def install_plugin(invocation: Invocation, executable: bytes, directory: Path) -
     """Install a plugin and print its path."""
     path, new = put(executable, directory)
     if not new:
-        note(f"{path} is installed already")
+        note(f"{path} is already installed")
     invocation.emit({"installed": str(path)}, lambda: [f"installed {path}"])
 
 
@@ -87,7 +87,9 @@ def source() -> Path:
     """Return the path of the plugin's source file in this package. Raises Failed."""
     found = importlib.util.find_spec("meshcni.plugin")
     if found is None or found.origin is None or not Path(found.origin).is_file():
-        raise Failed("the CNI executable is not installed beside meshctl", "install the whole package meshd")
+        raise Failed(
+            "the CNI executable is not installed beside meshctl", "install the complete meshd package"
+        )
     return Path(found.origin)
 
 
@@ -99,7 +101,7 @@ def build(text: Path) -> bytes:
     try:
         return subprocess.run(command, input=text.read_bytes(), capture_output=True, check=True).stdout
     except FileNotFoundError:
-        what = f"there is no {PYTHON}, which runs the CNI executable"
+        what = f"the CNI executable needs {PYTHON}, which does not exist"
         raise Failed(what, "install Python 3.11 or later") from None
     except subprocess.CalledProcessError as error:
         words = error.stderr.decode(errors="replace")[-200:]

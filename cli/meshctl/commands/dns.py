@@ -27,7 +27,7 @@ SETTINGS = {
     "default-route": "no", "domain": "~mesh.internal", "llmnr": "no", "mdns": "no", "dnssec": "no",
     "dnsovertls": "no", "dns": f"{ADDRESS}:7953",
 }  # fmt: skip
-HARMLESS = "this host finds all other names as before"
+HARMLESS = "this host resolves all other names as before"
 
 
 @click.group(cls=Group)
@@ -58,7 +58,7 @@ def add(invocation: Invocation, name: str, address: str) -> None:
     """
     status, made = Client(invocation.socket).post("dns", body={"name": name, "address": address})
     if status == HTTPStatus.OK:
-        note(f"{name} leads to {address} already")
+        note(f"{name} already resolves to {address}")
     invocation.emit(made, lambda: NAMES.lines(invocation, [made]))
 
 
@@ -86,7 +86,7 @@ def host(invocation: Invocation) -> None:
         _make_device()
         _notify_resolved()
     else:
-        note(f"{RESOLVED} does not run here; nothing was changed")
+        note(f"{RESOLVED} is not running on this host; nothing was changed")
     invocation.emit({"device": DEVICE if runs else ""}, list)
 
 

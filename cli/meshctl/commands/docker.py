@@ -124,7 +124,7 @@ def sync(ctx: click.Context, host: str | None) -> None:
 
 def _check_selection(command: str, networks: tuple[str, ...], every: bool) -> None:
     if bool(networks) == every:
-        what = "NETWORK and --all exclude each other" if every else "missing argument: NETWORK or --all"
+        what = "NETWORK and --all are mutually exclusive" if every else "missing argument: NETWORK or --all"
         raise WrongUsage(what, f"meshctl docker {command} --help")
 
 
@@ -135,9 +135,9 @@ def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[s
     network_id = done.stdout.strip()
     if done.returncode and "already exists" in done.stderr:
         network_id = _existing(command, found)
-        note(f"Docker knows network {found['name']} already, as {command[-1]}")
+        note(f"Docker already has network {found['name']}, as {command[-1]}")
     elif done.returncode:
-        raise _failed(done.stderr, f"docker ended with status {done.returncode}")
+        raise _failed(done.stderr, f"docker exited with status {done.returncode}")
     return {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
 
 
@@ -149,7 +149,7 @@ def _remove(network: dict[str, Any], host: str | None) -> None:
     if users := _docker(host, "ps", "--all", "--format={{.Names}}", *filters).split():
         raise Failed(
             f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
-            f"remove them, or for each one: docker network disconnect {name} CONTAINER",
+            f"remove them, or disconnect each one: docker network disconnect {shlex.quote(name)} CONTAINER",
         )
     _docker(host, "network", "rm", network["Id"])
 
@@ -192,7 +192,7 @@ def _docker(host: str | None, *args: str) -> str:
     """Run docker and return its output. Raises Failed."""
     done = _run(["docker", *(["--host", host] if host else []), *args])
     if done.returncode:
-        raise _failed(done.stderr, f"docker ended with status {done.returncode}")
+        raise _failed(done.stderr, f"docker exited with status {done.returncode}")
     return done.stdout
 
 
@@ -200,7 +200,9 @@ def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
     try:
         return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     except FileNotFoundError:
-        raise Failed("docker is not installed here", f"where it is: {shlex.join(command)}") from None
+        raise Failed(
+            "docker is not installed here", f"on a host that has Docker, run: {shlex.join(command)}"
+        ) from None
 
 
 def _existing(command: list[str], found: dict[str, Any]) -> str:
@@ -220,18 +222,18 @@ def _existing(command: list[str], found: dict[str, Any]) -> str:
         }
         subnets = [each["Subnet"] for each in present["IPAM"].get("Config") or []]
     except (ValueError, KeyError, TypeError, AttributeError):
-        raise _failed(done.stderr, "docker network inspect gave no answer") from None
+        raise _failed(done.stderr, "docker network inspect returned nothing") from None
     differing = [
         f"{key} is {printable(actual)}, not {printable(wanted)}"
         for key, (actual, wanted) in compared.items()
         if actual != wanted
     ]
     strange = [subnet for subnet in subnets if subnet not in found["subnets"]]
-    differing += [f"{subnet} is no subnet of {found['name']}" for subnet in strange]
+    differing += [f"{subnet} is not a subnet of {found['name']}" for subnet in strange]
     if differing:
         raise Failed(
-            f"Docker has another network {name}: {'; '.join(differing)}; nothing was changed",
-            f"docker network rm {name}, or choose another name for this one: --name",
+            f"Docker has a different network named {name}: {'; '.join(differing)}; nothing was changed",
+            f"docker network rm {shlex.quote(name)}, or choose another name with --name",
         )
     return str(present["Id"])
 
@@ -243,11 +245,11 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
     """
     network = str(found["name"])
     if network in ("none", "host"):
-        what = f"network {network} is only a name: Docker has one of its own"
+        what = f"network {network} cannot be created in Docker, which has a built-in network of that name"
         raise Failed(what, f"docker run --network {network}")
     if (name or network) in BUILT_IN:
-        what = f"Docker has a network {name or network} of its own; nothing was made"
-        raise Failed(what, f"--name says what it is to call this one: --name meshd-{network}")
+        what = f"Docker has a built-in network named {name or network}; nothing was created"
+        raise Failed(what, f"choose another name for it in Docker: --name {shlex.quote(f'meshd-{network}')}")
     option = f"network={network}"
     command = ["docker", *(["--host", host] if host else []), "network", "create"]
     command += ["--driver", "meshd", "--ipam-driver", "meshd", "--ipam-opt", option, "--opt", option]
@@ -264,9 +266,12 @@ def _failed(words: str, otherwise: str) -> Failed:
     """Build an error from Docker's message, or from ``otherwise`` if Docker printed none."""
     hint = ""
     if "plugin" in words and "not found" in words:
-        hint = "meshd's plugin socket is not served, or not where this engine looks: meshctl status says why"
+        hint = (
+            "meshd is not serving its plugin socket, or this Docker engine looks for it elsewhere: "
+            "see meshctl status"
+        )
     elif "Cannot connect to the Docker daemon" in words:
-        hint = "start Docker, or name its socket: --host unix:///run/docker.sock"
+        hint = "start Docker, or specify its socket: --host unix:///run/docker.sock"
     text = " ".join(words.split())
     for prefix in ("Error response from daemon:", "remote:"):
         text = text.removeprefix(prefix).strip()

@@ -107,7 +107,7 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
     size = file.stat().st_size
     document = {"file": str(file), "bytes": size, "hosts": sorted(found)}
     invocation.emit(
-        document, lambda: [f"wrote {file}: {size // 1024 + 1} KiB, of {printable(sorted(found))}"]
+        document, lambda: [f"wrote {file}: {size // 1024 + 1} KiB, from {printable(sorted(found))}"]
     )
 
 

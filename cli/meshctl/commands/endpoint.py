@@ -155,8 +155,8 @@ def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
             ids = ", ".join(shown)
             more = f" and {len(matching) - SHOWN} more" if len(matching) > SHOWN else ""
             raise Failed(
-                f"{wanted} means {len(matching)} endpoints: {ids}{more}",
-                "give the id, or more of it",
+                f"{wanted} matches {len(matching)} endpoints: {ids}{more}",
+                "give the id, or a longer prefix of it",
                 code="conflict",
             )
     raise Failed(f"no such endpoint: {wanted}", "meshctl endpoint ls", code="not-found")

@@ -56,7 +56,7 @@ def events(invocation: Invocation, choice: Choice, follow: bool) -> None:
     client = Client(invocation.socket)
     if follow:
         if choice.order:
-            raise WrongUsage("--sort and --follow exclude each other: events come as they happen")
+            raise WrongUsage("--sort and --follow are mutually exclusive: events are printed as they happen")
         found = _followed(client)
     else:
         kept = [*client.lines("events", follow=0)]

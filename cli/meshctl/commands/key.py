@@ -72,7 +72,7 @@ def operator(invocation: Invocation, replace: bool) -> None:
     present = client.get("operator")
     if present["key"] and not replace:
         raise Failed(
-            f"this cluster has an operator's key already, {present['key']}; nothing was changed",
+            f"this cluster already has an operator key, {present['key']}; nothing was changed",
             "if its code is lost: meshctl key operator --replace",
         )
     code = operators.new_code(os.urandom(operators.CODE_BYTES))
@@ -85,7 +85,7 @@ def operator(invocation: Invocation, replace: bool) -> None:
         lines += [
             "on each other host, as root:",
             f"  meshctl key trust {public}",
-            "then, on one: meshctl key rotate",
+            "then, on any one host: meshctl key rotate",
         ]
     invocation.emit({"code": code, "key": public}, lambda: lines)
 
@@ -99,7 +99,7 @@ def trust(invocation: Invocation, key: str) -> None:
     KEY is the code's public key, as printed by `meshctl key operator`.
     """
     _, found = Client(invocation.socket).post("operator", body={"key": key.lower(), "replace": True})
-    invocation.emit(found, lambda: [f"this host obeys the operator with the key {found.get('key')}"])
+    invocation.emit(found, lambda: [f"this host trusts the operator key {found.get('key')}"])
 
 
 @click.command()
@@ -162,9 +162,9 @@ def _show_roll(draft: Record) -> None:
         "get the new key:"
     )
     click.echo("\n".join([what, *table(head, rows)]), err=True)
-    note("a listed host that you do not know may be the thief's: leave it out with --without ID")
+    note("a listed host that you do not recognise may belong to an attacker: exclude it with --without ID")
     if draft.get("left_out"):
-        note(f"these will need a new token to return: {printable(draft['left_out'])}")
+        note(f"these hosts will need a new token to rejoin: {printable(draft['left_out'])}")
     if away := [each["name"] for each in draft["staying"] if each["state"] != "alive"]:
         warn(
             f"{printable(away)}: not reachable; a host that joined there and is not listed will need "

@@ -51,7 +51,7 @@ def drain(invocation: Invocation) -> None:
     until you run `meshctl undrain`.
     """
     found = _set_draining(Client(invocation.socket), True)
-    line = f"this host takes no new endpoints; {found.get('endpoints')} still here (meshctl endpoint ls)"
+    line = f"this host accepts no new endpoints; {found.get('endpoints')} still here (meshctl endpoint ls)"
     invocation.emit(found, lambda: [line])
 
 
@@ -60,13 +60,13 @@ def drain(invocation: Invocation) -> None:
 def undrain(invocation: Invocation) -> None:
     """Accept new endpoints on this host again, after `meshctl drain`."""
     found = _set_draining(Client(invocation.socket), False)
-    invocation.emit(found, lambda: ["this host takes new endpoints"])
+    invocation.emit(found, lambda: ["this host accepts new endpoints"])
 
 
 def _set_draining(client: Client, wanted: bool) -> Any:
     """Drain or undrain this host and return the response. Prints a note if it was already in that state."""
     if client.get("status")["host"]["draining"] == wanted:
-        note("this host is draining already" if wanted else "this host is not draining")
+        note("this host is already draining" if wanted else "this host is not draining")
     return client.post("drain" if wanted else "undrain")[1]
 
 
@@ -88,20 +88,20 @@ def leave(invocation: Invocation, yes: bool) -> None:
     except Unreachable:
         if invocation.socket != UNITS_SOCKET or not systemd.has_left():
             raise
-        note("this host has left the cluster before")
+        note("this host has already left the cluster")
         found = {"handed_on": [], "unconfirmed": []}
     invocation.emit(found, lambda: _leave_lines(found))
 
 
 def _leave_lines(found: dict[str, Any]) -> list[str]:
-    lines = [f"handed on: {_handed(each)}" for each in found.get("handed_on") or []]
+    lines = [f"transferred: {_handed(each)}" for each in found.get("handed_on") or []]
     silent = found.get("unconfirmed") or []
     if silent:
-        lines.append(f"not confirmed by {printable(silent)}: they learn of it from the others")
+        lines.append(f"not confirmed by {printable(silent)}: they will find out from the other hosts")
     return [
         *lines,
-        "this host has left the cluster and its daemon stops",
-        "where systemd starts it at boot: systemctl disable meshd",
+        "this host has left the cluster and its daemon is stopping",
+        "if systemd starts it at boot: systemctl disable meshd",
     ]
 
 
@@ -146,14 +146,14 @@ def handed_lines(found: dict[str, Any]) -> list[str]:
     blocks = found.get("blocks") or []
     away = {printable(each.get("to")): printable(each["away"]) for each in blocks if each.get("away")}
     return [
-        *(f"handed on: {_handed(each)}" for each in blocks),
+        *(f"transferred: {_handed(each)}" for each in blocks),
         *(
-            f"{name} has {state}: nobody uses what goes to it until it is back; if it never will be: "
-            f"{forget_command(name)}"
+            f"{name} has {state}: the address blocks transferred to it stay unused until it returns; "
+            f"if it will never return: {forget_command(name)}"
             for name, state in sorted(away.items())
         ),
         *(
-            f"the takeover waits for {name}, which has failed: start it, or if it is off for good: "
+            f"the takeover is waiting for {name}, which has failed: start it, or if it is permanently off: "
             f"{forget_command(name)}"
             for name in map(printable, found.get("waiting_for") or [])
             if name not in away

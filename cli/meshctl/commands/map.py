@@ -145,8 +145,8 @@ def _serve(invocation: Invocation, client: Client, listener: tuple[str, int]) ->
     try:
         server = _Server(listener, lambda *args: _Exchange(client, folder, *args))
     except OSError as error:
-        what = f"nothing can be served at {address} port {port}: {reason(error)}"
-        raise Failed(what, "--serve without an address takes a free port") from None
+        what = f"cannot listen on {address} port {port}: {reason(error)}"
+        raise Failed(what, "--serve without an address picks a free port") from None
     with server:
         shown = f"[{address}]" if ":" in address else address
         url = f"http://{shown}:{server.server_address[1]}{folder}"
@@ -190,7 +190,7 @@ class _Exchange(http.server.BaseHTTPRequestHandler):
         elif part == "":
             self._answer(200, page({}))
         elif part not in PARTS:
-            self._answer(404, {"error": f"there is only {', '.join(PARTS)}"})
+            self._answer(404, {"error": f"the only paths are {', '.join(PARTS)}"})
         else:
             try:
                 self._answer(200, PARTS[part](self.client))

@@ -115,8 +115,8 @@ def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any
     if unknown := sorted(key for key in options.keys() - {*CONTAINER_OPTIONS} if not key.startswith(LABEL)):
         raise Failed(
             f"--network {network['name']}:{unknown[0]}=: meshd has no such option",
-            "besides podman's ip, ip6, mac, alias and interface_name it has "
-            f"{', '.join(CONTAINER_OPTIONS)} and {LABEL}KEY",
+            "besides podman's ip, ip6, mac, alias and interface_name, "
+            f"the options are {', '.join(CONTAINER_OPTIONS)} and {LABEL}KEY",
         )
     metric = options.get("metric", (network.get("options") or {}).get("metric"))
     return {
@@ -168,4 +168,4 @@ def _message(error: Exception) -> str:
         case OSError():
             return reason(error)
         case _:
-            return f"the request is not as netavark's plugin API has it: {type(error).__name__} {error}"
+            return f"the request does not follow netavark's plugin API: {type(error).__name__} {error}"

@@ -117,14 +117,18 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
             del wanted[flag]
     status, made = Client(invocation.socket).post("networks", body=wanted)
     if status == HTTPStatus.OK:
-        note(f"network {wanted['name']} exists already, as asked")
+        note(f"network {wanted['name']} already exists with these settings")
     if wanted["driver"] in ON_THE_LAN and not wanted["host_access"]:
         what = (
-            f"a host and its own endpoints on {wanted['name']} do not reach each other: "
-            "the kernel keeps them apart"
+            f"a host and its own endpoints on {wanted['name']} cannot reach each other: "
+            "the kernel isolates them"
         )
         can_have_access = wanted.get("mode") not in ("private", "passthru")
-        warn(f"{what}; --host-access gives each host a device of its own there" if can_have_access else what)
+        warn(
+            f"{what}; --host-access gives each host its own interface on the network"
+            if can_have_access
+            else what
+        )
     invocation.emit(made, lambda: NETWORKS.lines(invocation, [made]))
 
 

@@ -4,6 +4,7 @@ Every flag and option is either honoured or refused. One that is not given match
 """
 
 import ipaddress
+import shlex
 from collections.abc import Iterator
 from typing import Any
 
@@ -43,7 +44,7 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
         if differences := [*_differences(found, request)]:
             raise Failed(
                 f"network {name} exists, but {'; '.join(differences)}; nothing was changed",
-                "leave that out to join the network as it is, or choose another name",
+                "omit the differing settings to join the network as it is, or choose another name",
             )
         _check_routes(wanted, found["subnets"])
     return {
@@ -69,10 +70,13 @@ def _refuse_unsupported(wanted: dict[str, Any], name: str) -> None:
         (
             any(subnet.get("lease_range") for subnet in wanted.get("subnets") or []),
             "--ip-range",
-            f"run meshctl network create {name} --subnet CIDR --ip-range CIDR, then join that network",
+            (
+                f"run meshctl network create {shlex.quote(name)} --subnet CIDR --ip-range CIDR, "
+                "then join that network"
+            ),
         ),
-        (ipam != "host-local", f"--ipam-driver {ipam}", "leave it out: meshd assigns the addresses"),
-        (wanted.get("network_interface"), "--interface-name", "leave it out: meshd names its own devices"),
+        (ipam != "host-local", f"--ipam-driver {ipam}", "omit it: meshd assigns the addresses"),
+        (wanted.get("network_interface"), "--interface-name", "omit it: meshd names its own devices"),
         (
             wanted.get("network_dns_servers"),
             "--dns on a network",
@@ -161,11 +165,12 @@ def _check_routes(wanted: dict[str, Any], subnets: list[str]) -> None:
     for route in wanted.get("routes") or []:
         what = f"--route {route['destination']}"
         if not route.get("gateway"):
-            raise Failed(f"{what}: meshd supports only routes by a gateway; nothing was created")
+            raise Failed(f"{what}: meshd supports only routes via a gateway; nothing was created")
         gateway = ipaddress.ip_address(route["gateway"])
         same_family = gateway.version == ipaddress.ip_network(route["destination"], strict=False).version
         if not (same_family and any(gateway in ipaddress.ip_network(cidr) for cidr in subnets)):
             raise Failed(
-                f"{what}: the gateway {gateway} is in no subnet of that family; nothing was created",
+                f"{what}: the gateway {gateway} is not in any subnet of that address family; "
+                "nothing was created",
                 f"the subnets are {', '.join(subnets)}" if subnets else "give --subnet as well",
             )

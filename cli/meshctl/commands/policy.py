@@ -127,7 +127,7 @@ def _once(option: str, values: tuple[str, ...]) -> str:
 
 def _changed(invocation: Invocation, status: int, change: Record) -> None:
     if status == HTTPStatus.OK:
-        note("the policy has this entry already")
+        note("the policy already has this entry")
     _warn(change)
     invocation.emit(change, lambda: ENTRIES.lines(invocation, change["entries"]))
 
@@ -206,7 +206,7 @@ def denied(invocation: Invocation, choice: Choice, network: str | None, suggest:
     policy allows it. Read suggested commands before you run them: they also allow unwanted attempts.
     """
     if suggest and choice.write:
-        raise WrongUsage("--suggest excludes --quiet and --format")
+        raise WrongUsage("--suggest cannot be combined with --quiet or --format")
     answer = _warn(Client(invocation.socket).get("policy", "denied", network=network))
     flows = [flow for flow in answer["flows"] if choice.wanted(flow)]
     flows = choice.order(flows) if choice.order else flows

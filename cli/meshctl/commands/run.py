@@ -27,10 +27,11 @@ COMMAND_LINE = "meshctl.commands.run:argv"
 DRAIN_S = 3.0  # for a backend's connections to end; well below the 10 s after which supervisors kill
 DRAIN_LIMIT_S = DRAIN_S + 1.0  # the longest delay of a stop signal, even if the daemon hangs
 WITHOUT_ENDPOINT = {
-    "none": "on network none a process has its loopback alone, nothing that others could reach",
-    "host": "on network host a process has this host's own interfaces, addresses and ports: "
-    "it listens on a port "
-    "itself, and nothing stands between that could be published or named",
+    "none": "on network none a process has only a loopback interface and cannot be reached",
+    "host": (
+        "on network host a process uses this host's interfaces, addresses and ports directly, "
+        "so there is no endpoint to publish or name"
+    ),
 }
 
 
@@ -124,7 +125,7 @@ def _refuse_endpoint_options(ctx: click.Context, network: str, wanted: dict[str,
     for name in wanted:
         if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT):
             flag = next(p.opts[-1] for p in ctx.command.params if p.name == name)
-            raise WrongUsage(f"{flag} cannot be met: {WITHOUT_ENDPOINT[network]}", f"leave {flag} out")
+            raise WrongUsage(f"{flag} cannot be used: {WITHOUT_ENDPOINT[network]}", f"omit {flag}")
 
 
 def _drain(client: Client, endpoint: str) -> None:

@@ -143,7 +143,7 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
     ):
         if given[f"no_{option}"]:
             if key in changes:
-                raise click.UsageError(f"--{option} and --no-{option} exclude each other")
+                raise click.UsageError(f"--{option} and --no-{option} are mutually exclusive")
             changes[key] = empty
     if not changes:
         raise click.UsageError("nothing to change: give --select, --port, --publish, --check or --affinity")

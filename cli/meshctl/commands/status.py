@@ -33,14 +33,18 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
     hosts, networks = _count(cluster.get("alive"), "host"), _count(found.get("networks"), "network")
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
     figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
-    drained = ["draining: it takes no new endpoints until meshctl undrain"] if host.get("draining") else []
+    drained = (
+        ["draining: it accepts no new endpoints until you run meshctl undrain"]
+        if host.get("draining")
+        else []
+    )
     troubles = _troubles(client, found)
     if not troubles:
         return ["; ".join([f"all is well on {name}: {figures}", *drained])]
     lines = [
         coloured_state(line, 0, line.partition(":")[0]) if terminal.colours() else line for line in troubles
     ]
-    return [f"{name} has {_count(len(troubles), 'problem')} to see to; {figures}", *lines, *drained]
+    return [f"{name} has {_count(len(troubles), 'problem')}; {figures}", *lines, *drained]
 
 
 def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
@@ -48,20 +52,23 @@ def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
     lines = (
         []
         if found.get("ready")
-        else ["starting: meshd is not ready; if it stays so: journalctl -u meshd -n 20"]
+        else ["starting: meshd is not ready; if this persists: journalctl -u meshd -n 20"]
     )
     cluster, kernel = found.get("cluster") or {}, found.get("kernel") or {}
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
         if failed := _names(members, "failed"):
             forget = forget_command(_failed_host(members))
-            remedy = f"start meshd there, or open UDP and TCP 7947 both ways; off for good: {forget}"
+            remedy = (
+                "start meshd there, or open UDP and TCP 7947 in both directions; if it is permanently off: "
+                f"{forget}"
+            )
             lines.append(f"failed: {failed}: {remedy}")
         if suspect := _names(members, "suspect"):
-            lines.append(f"suspect: {suspect}: no answer just now; look again in some seconds")
+            lines.append(f"suspect: {suspect}: not responding; check again in a few seconds")
     if not kernel.get("in_sync"):
         drift = ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
-        lines.append(f"kernel: {drift}: meshd mends that within a minute; if it stays: meshctl diff")
+        lines.append(f"kernel: {drift}: meshd repairs this within a minute; if it persists: meshctl diff")
     return lines + [f"health: {printable(line)}" for line in found.get("health") or []]
 
 
@@ -90,7 +97,11 @@ def _details(found: dict[str, Any]) -> list[str]:
         [
             ("ready", found.get("ready")),
             ("host", f"{host.get('name')} ({host.get('address')}), id {host.get('id')}"),
-            *([("draining", "takes no new endpoints until meshctl undrain")] if host.get("draining") else []),
+            *(
+                [("draining", "accepts no new endpoints until you run meshctl undrain")]
+                if host.get("draining")
+                else []
+            ),
             ("cluster", f"{', '.join(counts)}; id {cluster.get('id')}"),
             ("digest", found.get("digest")),
             ("networks", found.get("networks")),

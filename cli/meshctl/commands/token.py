@@ -49,7 +49,7 @@ def token(ctx: click.Context, once: bool, expires: float | None) -> None:
     own_key = once or expires is not None
     if ctx.invoked_subcommand is not None:
         if own_key:
-            raise WrongUsage("--once and --expires are for making a token", "meshctl token --help")
+            raise WrongUsage("--once and --expires apply only when creating a token", "meshctl token --help")
         return
     invocation: Invocation = ctx.obj
     client = Client(invocation.socket)
@@ -70,7 +70,9 @@ def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
     """List the valid tokens of all members, without their keys."""
     found = Client(invocation.socket).get("tokens")
     if found["unanswered"]:
-        warn(f"tokens made on {printable(found['unanswered'])} are not listed: unreachable, or not upgraded")
+        warn(
+            f"tokens created on {printable(found['unanswered'])} are not listed: unreachable, or not upgraded"
+        )
     return [each for each in found["tokens"] if all_ or each["state"] == "valid"]
 
 
@@ -85,7 +87,7 @@ def revoke(invocation: Invocation, id_: str) -> None:
     """
     wanted = _id_of(decode(id_)) if PREFIX in id_.lower() else id_.lower()
     if len(wanted) != ID_DIGITS or not wanted.isalnum():
-        raise WrongUsage("that is neither a token nor a token's id", "meshctl token ls lists the ids")
+        raise WrongUsage("that is neither a token nor a token id", "meshctl token ls lists the ids")
     found = Client(invocation.socket).delete("tokens", wanted)
     if found["joined"]:
         note(f"hosts that joined with it stay members: {printable(found['joined'])}")

@@ -47,7 +47,7 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
     if program is None:
         raise Failed("tcpdump is not installed", "apt install tcpdump")
     written = ["-U", "-w", file] if file else ["-l"]
-    sys.stderr.write(f"note: {device}; Ctrl-C ends it\n")
+    sys.stderr.write(f"note: {device}; press Ctrl-C to stop\n")
     os.execv(program, [program, "-n", "-i", device, *written, "--", *expression])  # noqa: S606
 
 
@@ -59,7 +59,8 @@ def _device(client: Client, what: str) -> str:
             here = next((name for name in found if (NET / name).exists()), None)
             if here is None:
                 raise Failed(
-                    f"network {what} has no device on this host", "it has one while an endpoint is here"
+                    f"network {what} has no device on this host",
+                    "the device exists only while the network has an endpoint on this host",
                 )
             return here
     endpoints = client.get("endpoints")
@@ -70,8 +71,8 @@ def _device(client: Client, what: str) -> str:
     if not (NET / device).exists():
         raise Failed(
             f"endpoint {what} has no device in this host's namespace",
-            f"it is on host {endpoint['host']}; "
-            "one on a macvlan or ipvlan network has its device in the container alone",
+            f"it is on host {endpoint['host']}; on a macvlan or ipvlan network, "
+            "the device exists only inside the container",
         )
     return device
 

@@ -50,17 +50,17 @@ class Lab:
         fails.
         """
         if os.geteuid() != 0:
-            what = "a lab needs root: it makes network namespaces; nothing was made"
+            what = "a lab needs root: it creates network namespaces; nothing was created"
             raise Failed(what, "sudo meshctl lab up")
         if not 1 <= hosts <= HOSTS_MAX:
-            raise Failed(f"a lab has 1 to {HOSTS_MAX} hosts, not {hosts}; nothing was made")
+            raise Failed(f"a lab has 1 to {HOSTS_MAX} hosts, not {hosts}; nothing was created")
         if (directory / "lab.json").exists():
             there = len(cls.load(directory).hosts)
-            what = f"a lab is up in {directory} already, with --hosts {there}; nothing was made"
-            raise Failed(what, "meshctl lab down, or another --dir")
+            what = f"a lab is already up in {directory}, with --hosts {there}; nothing was created"
+            raise Failed(what, "run meshctl lab down, or choose another --dir")
         if directory.exists() and any(directory.iterdir()):
-            what = f"{directory} is not empty; nothing was made"
-            raise Failed(what, "--dir names a folder for the lab alone")
+            what = f"{directory} is not empty; nothing was created"
+            raise Failed(what, "choose an empty or new directory with --dir")
         lab = cls(directory, wires.new_id(), hosts, underlay)
         try:
             lab._build(mtu)
@@ -133,7 +133,7 @@ class Lab:
         for host in self.hosts:
             if host.name == name:
                 return host
-        raise Failed(f"no host {name} in this lab", f"there are {', '.join(h.name for h in self.hosts)}")
+        raise Failed(f"no host {name} in this lab", f"the hosts are {', '.join(h.name for h in self.hosts)}")
 
     def container(self, name: str) -> str:
         """Create a namespace for a container and return its name in /run/netns."""

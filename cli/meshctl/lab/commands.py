@@ -66,7 +66,7 @@ def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, direct
     if with_docker:
         docker.check()
     if (directory / "lab.json").exists() and len(there := Lab.load(directory).hosts) == hosts:
-        note(f"a lab is up in {directory} already")
+        note(f"a lab is already up in {directory}")
         for host in there:
             if not host.alive and (host.dir / "etc" / "meshd.toml").exists():
                 with progress(f"starting meshd on {host.name}"):
@@ -79,7 +79,9 @@ def up(invocation: Invocation, hosts: int, bare: bool, with_docker: bool, direct
         with progress("starting Docker"):
             docker.start(Lab.load(directory).hosts)
     where = "" if directory == DEFAULT_DIR else f"--dir {shlex.quote(str(directory))} "
-    command = "init; on the others meshctl join, as that prints it" if bare else "status"
+    command = (
+        "init; then run the meshctl join command that it prints on the other hosts" if bare else "status"
+    )
     _print(invocation, directory, f"next: meshctl lab exec {where}host1 -- meshctl {command}")
 
 
@@ -117,7 +119,7 @@ def kill(invocation: Invocation, directory: Path, host: str) -> None:
     """Kill HOST's daemon with SIGKILL."""
     chosen = Lab.load(directory).host(host)
     if not chosen.alive:
-        raise Failed(f"meshd does not run on {host}", f"meshctl lab start {host}")
+        raise Failed(f"meshd is not running on {host}", f"meshctl lab start {shlex.quote(host)}")
     chosen.kill()
     invocation.emit(_row(chosen), list)
 

@@ -3,6 +3,7 @@
 import fcntl
 import importlib.util
 import os
+import shlex
 import socket
 import stat
 import subprocess
@@ -70,11 +71,14 @@ def start(
     """
     installed = importlib.util.find_spec("meshd")
     if installed is None or not installed.submodule_search_locations:
-        what = "the package meshd is not installed beside meshctl"
+        what = "the meshd package is not installed beside meshctl"
         raise Failed(what, "make setup, or pip install the checkout")
     code = package or Path(installed.submodule_search_locations[0])
     if not all(file.stat().st_mode & stat.S_IROTH for file in code.rglob("*.py")):
-        raise Failed(f"{code} is closed to other users, and the daemon runs as one", f"chmod -R a+rX {code}")
+        raise Failed(
+            f"{code} is not readable by other users, and the daemon runs as its own user",
+            f"chmod -R a+rX {shlex.quote(str(code))}",
+        )
     command = _command(keeper, host_dir, config, mounts, code)
     environment = {
         "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",

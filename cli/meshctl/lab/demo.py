@@ -104,7 +104,7 @@ class Demo:
             self.expect_none_lost(result, f"from {a} to {b} ({ip})")
         mean = sum(result.mean_ms for result in results) / len(results)
         sent = sum(result.sent for result in results)
-        ways = f"{len(pairs)} ways between {', '.join(names)}"
+        ways = f"{len(pairs)} paths between {', '.join(names)}"
         self.story.saw(f"{ways}: {sent} sent, 0 lost, mean {mean:.2f} ms")
 
     def expect_none_lost(self, result: Pings, where: str) -> None:
@@ -136,7 +136,7 @@ class Demo:
         began = time.monotonic()
         for host in self.lab.hosts:
             host.wait_rows(*(endpoint["mac"] for endpoint in self.endpoints.values()))
-        self.story.saw(f"every host's kernel has every row, seen {_ms_since(began)} later")
+        self.story.saw(f"every host's kernel has the FDB entries of all endpoints after {_ms_since(began)}")
 
     def reach(self) -> None:
         """Ping over the overlay."""
@@ -152,8 +152,10 @@ class Demo:
             expect(done.returncode == 0, f"the process reaches {name}, but: {done.stdout}{done.stderr}")
             self.story.saw(next(line for line in done.stdout.splitlines() if "bytes from" in line))
         names = {endpoint["name"] for endpoint in self.third.json("endpoint", "ls", "--network", "blue")}
-        expect(names == set(self.containers), f"their endpoints are gone again, but there are {names}")
-        self.story.saw(f"they have ended, and their endpoints are gone: {', '.join(sorted(names))} are left")
+        expect(names == set(self.containers), f"the processes' endpoints are removed, but found {names}")
+        self.story.saw(
+            f"the processes exited and their endpoints were removed; {', '.join(sorted(names))} remain"
+        )
 
     def service(self) -> None:
         """Balance connections over two backends, and show that a drained or failing one gets none."""
@@ -199,7 +201,7 @@ class Demo:
             seen.keys() == {f"{name} {source}" for name in backends}, f"{backends} answer, not {dict(seen)}"
         )
         shares = ", ".join(f"{seen[f'{name} {source}']} by {name}" for name in backends)
-        self.story.saw(f"{caller} calls {target} {CALLS} times: answered {shares}; the caller is {source}")
+        self.story.saw(f"{caller} calls {target} {CALLS} times: answered {shares}; source address {source}")
 
     def policy(self) -> None:
         """Isolate the database, and show that only web reaches it and that the drops are visible."""
@@ -240,8 +242,10 @@ class Demo:
             rows = self.first.run("bridge", "fdb", "show", "dev", vxlan).stdout.splitlines()
             return any(row.startswith(mac) and " self " in f"{row} " for row in rows)
 
-        self.repaired("the row for db", ("bridge", "fdb", "del", mac, "dev", vxlan, "self"), row_is_there)
-        self.repaired("the vxlan device", ("ip", "link", "delete", vxlan), row_is_there)
+        self.repaired(
+            "the FDB entry for db", ("bridge", "fdb", "del", mac, "dev", vxlan, "self"), row_is_there
+        )
+        self.repaired("the VXLAN device", ("ip", "link", "delete", vxlan), row_is_there)
         self.expect_in_sync(*self.lab.hosts)
         self.ping_all("web", "db", "cache")
 
@@ -254,12 +258,12 @@ class Demo:
         before = repairs()
         self.story.typed(shlex.join(command), self.first.name)
         done = self.first.run(*command)
-        expect(done.returncode == 0, f"{shlex.join(command)} works by hand: {done.stderr.strip()}")
+        expect(done.returncode == 0, f"{shlex.join(command)} succeeds: {done.stderr.strip()}")
         began = time.monotonic()
-        wait_for(f"{what} is back", REPAIR_S, is_back)
+        wait_for(f"{what} is restored", REPAIR_S, is_back)
         took = _ms_since(began)
         wait_for(f"a kernel-repaired event for {what}", REPAIR_S, lambda: repairs() > before)
-        self.story.saw(f"{what} came back after {took}, with a kernel-repaired event")
+        self.story.saw(f"{what} was restored after {took}, with a kernel-repaired event")
 
     def crash(self) -> None:
         """Kill a daemon and restart it, and show that containers lose no packets meanwhile."""
@@ -269,12 +273,12 @@ class Demo:
             for ip in self.addresses["db"]
         ]
         try:
-            self.story.saw(f"web, cache ping db every {PING_EVERY_MS} ms, over IPv4 and IPv6, from here on")
+            self.story.saw(f"web and cache now ping db every {PING_EVERY_MS} ms, over IPv4 and IPv6")
             self.kill_and_start(self.second)
         finally:
             results = [each.result() for each in pings]
         for result in results:
-            self.expect_none_lost(result, "across the crash")
+            self.expect_none_lost(result, "during the crash")
         self.story.saw(f"the pings to db: {sum(r.sent for r in results)} sent, 0 lost")
         kept = {e["name"]: e["ips"] for e in self.second.json("endpoint", "ls", "--network", "blue")}
         expected = self.endpoints["db"]["ips"]
@@ -301,7 +305,7 @@ class Demo:
         for each in self.lab.hosts:
             each.wait_alive(3)
         took = time.monotonic() - began
-        self.story.saw(f"ready after {ready:.1f} s; after {took:.1f} s all three see three alive again")
+        self.story.saw(f"ready after {ready:.1f} s; after {took:.1f} s every host sees all three alive again")
         self.expect_in_sync(*self.lab.hosts)
 
     def expel(self) -> None:
@@ -315,9 +319,12 @@ class Demo:
         names = f"{self.first.name} and {self.second.name}"
         keys = {host.status()["keys"]["primary"] for host in (self.first, self.second)}
         expect(
-            len(keys) == 1 and before not in keys, f"they share another key than {before}, but have {keys}"
+            len(keys) == 1 and before not in keys,
+            f"the remaining hosts share a key other than {before}, but they have {keys}",
         )
-        self.story.saw(f"{names} have the key {keys.pop()} instead of {before}, and no row of cache ({mac})")
+        self.story.saw(
+            f"{names} have the key {keys.pop()} instead of {before}, and no FDB entry for cache ({mac})"
+        )
         self.ping_all("web", "db")
         self.expect_in_sync(self.first, self.second)
 
@@ -329,21 +336,29 @@ class Demo:
         expect(self.lab.id not in wires.ip("netns", "list"), "no namespace is left")
         expect(not self.lab.dir.exists(), f"nothing is left in {self.lab.dir}")
         expect(not any(host.alive for host in self.lab.hosts), "no daemon is left")
-        self.story.saw(f"{namespaces} namespaces and {self.lab.dir} are gone, and so is every daemon")
+        self.story.saw(
+            f"{namespaces} namespaces and {self.lab.dir} were removed, and every daemon has stopped"
+        )
 
 
 STEPS: tuple[tuple[str, Callable[[Demo], None]], ...] = (
-    ("each knows the others", Demo.members),
-    ("an overlay network, dual stack, with an endpoint on each host", Demo.overlay),
-    ("they reach each other as if they shared a switch, from the first packet on", Demo.reach),
-    ("a process joins the network for as long as it runs, and finds the others by name", Demo.run_command),
-    ("a service spreads connections over its healthy backends, also from a port on every host", Demo.service),
+    ("every host knows the other members", Demo.members),
+    ("create a dual-stack overlay network with an endpoint on each host", Demo.overlay),
+    (
+        "the endpoints reach each other as if they shared a switch, without losing the first packet",
+        Demo.reach,
+    ),
+    ("a process joins the network while it runs, and finds the other endpoints by name", Demo.run_command),
+    (
+        "a service balances connections over its healthy backends, and publishes a port on every host",
+        Demo.service,
+    ),
     ("the database is isolated: web reaches it, and cache does not", Demo.policy),
-    ("a bridge network on host1, with the outside behind it", Demo.bridge),
-    ("what is deleted by hand comes back", Demo.repair),
-    ("host2's daemon is killed, noticed and started again; traffic does not care", Demo.crash),
-    ("host3 was stolen: it is thrown out, and the others go on with another key", Demo.expel),
-    ("everything is taken down again", Demo.down),
+    ("a bridge network on host1, with access to the outside", Demo.bridge),
+    ("meshd restores kernel objects that are deleted by hand", Demo.repair),
+    ("host2's daemon is killed, detected as failed and restarted; traffic is not interrupted", Demo.crash),
+    ("host3 was stolen: it is expelled, and the other hosts switch to a new key", Demo.expel),
+    ("the lab is removed", Demo.down),
 )
 
 
@@ -374,7 +389,7 @@ def main() -> int:
         story.say(f"   failed: {error.what}", RED)
         if error.hint:
             story.say(f"   hint: {error.hint}")
-        story.say(f"demo: step {story.step_number} did not hold")
+        story.say(f"demo: step {story.step_number} failed")
         return 1
     story.say(f"demo: all {story.step_number} steps held, {time.monotonic() - began:.1f} s", GREEN)
     return 0

@@ -47,10 +47,10 @@ def check() -> None:
     """Raise Failed unless the programs that ``start`` needs are installed."""
     if missing := [program for program in PACKAGES if _find(program) is None]:
         packages = " ".join(PACKAGES[program] for program in missing)
-        raise Failed(f"--docker needs {', '.join(missing)}; nothing was made", f"apt install {packages}")
+        raise Failed(f"--docker needs {', '.join(missing)}; nothing was created", f"apt install {packages}")
     if b"ld-linux" in Path(_find("busybox") or "").read_bytes()[:4096]:  # where an ELF file names its loader
         raise Failed(
-            "--docker needs a statically linked busybox; nothing was made", "apt install busybox-static"
+            "--docker needs a statically linked busybox; nothing was created", "apt install busybox-static"
         )
 
 
@@ -85,7 +85,7 @@ def remove_cgroups(host: Host) -> None:
         return not any(tree.exists() for tree in trees)
 
     with suppress(Failed):  # an empty control group does no harm
-        wait_for(f"the containers of {host.name} have ended", END_S, removed)
+        wait_for(f"the containers of {host.name} have exited", END_S, removed)
 
 
 def _wait_for_engine(host: Host) -> None:

@@ -152,7 +152,9 @@ def ready(keeper: subprocess.Popen[str]) -> None:
     with keeper.stdout, keeper.stderr:
         if not keeper.stdout.readline():
             why = keeper.stderr.read().strip()
-            raise Failed(f"a lab's host cannot have files of its own: {why}", "it takes root and overlayfs")
+            raise Failed(
+                f"cannot set up a private file system for a lab host: {why}", "a lab needs root and overlayfs"
+            )
 
 
 def enter(keeper: int, *command: str) -> list[str]:

@@ -111,7 +111,9 @@ class Host:
         """The pid of the process that holds the host's namespaces. Raises Failed if it has exited."""
         pid, runs = self._keeper.read()
         if not runs:
-            raise Failed(f"{self.name} is gone: the process that kept it has ended", "meshctl lab down")
+            raise Failed(
+                f"{self.name} is gone: the process that held its namespaces has exited", "meshctl lab down"
+            )
         return pid
 
     def environment(self) -> dict[str, str]:
@@ -148,7 +150,7 @@ class Host:
         """Run ``meshctl -o json ARGS`` on this host and return the document. Raises Failed with its error."""
         done = self.meshctl("-o", "json", *args)
         if done.returncode:
-            error = done.stderr.strip() or done.stdout.strip() or f"it ended with status {done.returncode}"
+            error = done.stderr.strip() or done.stdout.strip() or f"it exited with status {done.returncode}"
             raise Failed(f"meshctl {' '.join(args)} on {self.name}: {error}")
         return json.loads(done.stdout)
 
@@ -176,7 +178,7 @@ class Host:
     def begin(self, package: Path | None = None, manager: daemon.Manager | None = None) -> None:
         """Start the daemon without waiting for it. ``package``, ``manager``: see daemon.start."""
         if self.alive:
-            raise Failed(f"meshd already runs on {self.name}, pid {self.pid}")
+            raise Failed(f"meshd is already running on {self.name}, pid {self.pid}")
         if self._process is not None:
             self._process.wait()  # returns at once, since the process is not alive
         daemon.give(self.dir / "etc")  # like the unit, make files that root wrote readable
@@ -192,7 +194,7 @@ class Host:
 
         def ready() -> bool:
             if not self.alive:
-                raise Failed(f"meshd on {self.name} ended instead of becoming ready")
+                raise Failed(f"meshd on {self.name} exited before it became ready")
             return bool(self.status()["ready"])
 
         try:
@@ -225,7 +227,7 @@ class Host:
 
     def wait_rows(self, *macs: str, there: bool = True) -> None:
         """Wait until all these MACs have FDB entries or, if ``there`` is false, until none has."""
-        what = f"{self.name} has {'rows' if there else 'no row'} for {', '.join(macs)}"
+        what = f"{self.name} has {'FDB entries' if there else 'no FDB entry'} for {', '.join(macs)}"
 
         def so() -> bool:
             rows = self.rows()
@@ -250,6 +252,6 @@ class Host:
         if self.alive:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
-            wait_for(f"meshd on {self.name} ends after {number.name}", STOP_S, lambda: not self.alive)
+            wait_for(f"meshd on {self.name} exits after {number.name}", STOP_S, lambda: not self.alive)
         if self._process is not None:
             self._process.wait()

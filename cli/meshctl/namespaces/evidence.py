@@ -42,7 +42,7 @@ def collected(ends: Mapping[str, Any], port: int) -> Iterator[dict[str, Any]]:
         if (within := entered.get(source["id"])) is not None:
             at = (source["ip"], target["ip"], port)
             mtu = ends["mtu"] if target["id"] else 0  # outside the cluster, path MTU discovery applies
-            with progress("trying the path"):
+            with progress("testing the path"):
                 reply = within(lambda: probe.try_path(*at, mtu))
             fields["reply"] = reply if takes_surveys else {key: reply[key] for key in ("answer", "full")}
             works = reply["answer"] == "answered" and reply["full"] is not False and not reply.get("lost")

@@ -64,10 +64,10 @@ def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
     holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)
     for _, attributes in plugin.entries(plugin.link(inside, name.encode()), IFINFOMSG.size):
         if holder is host or attributes.get(plugin.IFLA_ADDRESS, b"").hex(":") != plumb["mac"]:
-            raise Failed(f"{path} has an interface {name} already", "--ifname names another")
+            raise Failed(f"{path} already has an interface {name}", "choose another name with --ifname")
         return None
     if holder is None:
-        what = f"the link {made} of this endpoint is gone: neither on this host nor in {path}"
+        what = f"this endpoint's interface {made} is gone: it is neither on this host nor in {path}"
         raise Failed(what, "detach the endpoint and attach again")
     return holder
 

@@ -68,7 +68,7 @@ def opened(path: str) -> Iterator[Namespace]:
     try:
         if os.path.samestat(os.fstat(fd), os.stat("/proc/self/ns/net")):
             what = f"{path} is this host's own namespace; nothing was changed"
-            raise Failed(what, "name a container's namespace")
+            raise Failed(what, "specify a container's namespace")
         yield Namespace(fd, path, inside(fd, path, _cookie))
     finally:
         os.close(fd)
@@ -122,7 +122,9 @@ def _open(path: str) -> int:
         raise refused(f"{path} cannot be opened", error) from None
     try:
         if _filesystem(looked) != NSFS_MAGIC:
-            raise Failed(f"{path} is not a network namespace", f"see {NAMED}, or name a process with --pid")
+            raise Failed(
+                f"{path} is not a network namespace", f"see {NAMED}, or specify a process with --pid"
+            )
         fd = os.open(f"/proc/self/fd/{looked}", os.O_RDONLY | os.O_CLOEXEC)
     finally:
         os.close(looked)
@@ -135,7 +137,9 @@ def _open(path: str) -> int:
 def _missing(path: str) -> Failed:
     if path.startswith("/proc/") and path.endswith("/ns/net"):
         return Failed(f"no process has the id {path.split('/')[2]}", code="not-found")
-    return Failed(f"no such network namespace: {path}", "ip netns lists those with names", code="not-found")
+    return Failed(
+        f"no such network namespace: {path}", "ip netns lists the named namespaces", code="not-found"
+    )
 
 
 def _filesystem(fd: int) -> int:

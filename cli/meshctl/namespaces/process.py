@@ -50,7 +50,7 @@ class Child:
         if code := self._errno():
             self.abandon()
             error = OSError(code, os.strerror(code))
-            raise netns.refused("a network namespace cannot be made", error)
+            raise netns.refused("a network namespace cannot be created", error)
 
     @property
     def namespace(self) -> str:

@@ -54,7 +54,7 @@ class ExistingConfig(NamedTuple):
             if value is not None and value != present[option]
         ]
         if differing:
-            what = f"this host is set up already, by {self.path}: {'; '.join(differing)}; nothing was changed"
+            what = f"this host is already set up by {self.path}: {'; '.join(differing)}; nothing was changed"
             raise Failed(what, "set it in that file, then: systemctl restart meshd")
 
 

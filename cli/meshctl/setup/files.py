@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 GOSSIP_PORT = 7947  # the daemon's default
 USER = "meshd"  # owns the configuration files, if this user exists
 EXISTS_HINT = (
-    "this host is set up already: systemctl start meshd, or in a lab meshctl lab start HOST; "
-    "to begin anew: meshctl leave, "
-    "then remove its meshd.toml, cluster.toml, keyring and state_dir (/var/lib/meshd)"
+    "this host is already set up: systemctl start meshd, or in a lab meshctl lab start HOST; "
+    "to start over: meshctl leave, then remove its meshd.toml, cluster.toml, "
+    "keyring and state_dir (/var/lib/meshd)"
 )
 
 
@@ -131,7 +131,7 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
             with contextlib.suppress(OSError):
                 directory.rmdir()
         if isinstance(error, FileExistsError) and (path := error.filename2):  # only link(2) sets filename2
-            raise Failed(f"{path} exists already; nothing was changed", EXISTS_HINT) from None
+            raise Failed(f"{path} already exists; nothing was changed", EXISTS_HINT) from None
         raise not_written(directory, error, "--config-dir") from None
 
 
@@ -147,7 +147,7 @@ def put(path: Path, content: bytes, mode: int) -> bool:
 def not_written(path: Path, error: OSError, option: str) -> Failed:
     """Build the error for a path that cannot be written. ``option`` is the flag that selects another path."""
     hint = (
-        f"run as root, or name a directory of yours with {option}"
+        f"run as root, or choose a writable directory with {option}"
         if isinstance(error, PermissionError)
         else ""
     )

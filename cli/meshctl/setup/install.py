@@ -48,7 +48,7 @@ ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of syste
 DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"  # answers while meshd is down
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
 MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # we install drop-ins for these
-SOURCES = "WHEEL, a checkout's folder or git+URL"  # pip's possible sources; no package index has meshd
+SOURCES = "WHEEL, a checkout directory or git+URL"  # pip's possible sources; no package index has meshd
 PROGRAM = re.compile(r"(?m)^(Exec[A-Za-z]*=[+-]*)/opt/meshd/bin/(\S+)")
 PLAIN_WORD = re.compile(r"[\w@%+=:,./-]+")  # needs no quotes in a unit's command line
 
@@ -76,18 +76,18 @@ def install(invocation: Invocation, root: Path) -> None:
     renamed = distribution.forget_former(Path(__file__).parents[2])
     written, new = write(scripts, root)
     if not new:
-        note("all is installed already")
+        note("everything is already installed")
     if root == Path("/"):
         _apply()
     lines = [
         f"wrote {len(written)} files, most below /{LIBRARY}, for {scripts}/meshd",
         (
-            "next: meshctl init (first host) or meshctl join TOKEN; where meshd runs already: "
+            "next: meshctl init (first host) or meshctl join TOKEN; if meshd is already running: "
             "systemctl restart meshd"
         ),
     ]
     if renamed:
-        lines.insert(0, f"pip lists it as {distribution.NAME} now, and no more as {distribution.FORMER}")
+        lines.insert(0, f"pip now lists the package as {distribution.NAME} instead of {distribution.FORMER}")
     document = {"scripts": str(scripts), "written": [str(path) for path in written]}
     invocation.emit(document, lambda: lines)
 
@@ -102,7 +102,7 @@ def check_package(root: Path, remedy: str) -> None:
     """Raise Failed if the units were installed by the Debian package, because only dpkg may change those."""
     for place in PACKAGE_UNITS:
         if (root / place).exists():
-            raise Failed(f"{root / place} is there, from a package; nothing was changed", remedy)
+            raise Failed(f"{root / place} was installed by a package; nothing was changed", remedy)
 
 
 def _check(scripts: Path, root: Path) -> None:
@@ -110,13 +110,13 @@ def _check(scripts: Path, root: Path) -> None:
     check_package(root, "remove the package first, or use its meshctl")
     program = scripts / "meshd"
     if not program.is_file():
-        what = f"there is no {program}; nothing was changed"
-        raise Failed(what, f"install the whole package, with pip: {SOURCES}")
+        what = f"{program} does not exist; nothing was changed"
+        raise Failed(what, f"install the complete package with pip: {SOURCES}")
     needed = [program, *runnable.interpreter_files(), Path(__file__)]
     if root == Path("/") and (obstacle := runnable.obstacle(*needed, sandboxed=systemd.runs())):
         raise Failed(
             f"the unit's user cannot run {program}; nothing was changed: {obstacle}",
-            "use a Python (3.11 or later) and a folder that all users can read: "
+            "use a Python (3.11 or later) and a directory that all users can read: "
             f"/usr/bin/python3 -m venv --clear /opt/meshd; /opt/meshd/bin/pip install {SOURCES}",
         )
 
@@ -149,7 +149,7 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             new |= files.put(path, "".join(f"{line}\n" for line in sorted(lines)).encode(), 0o644)
             written.append(path)
     except OSError as error:
-        raise Failed(f"{path} cannot be written: {reason(error)}", "run as root, and once more") from None
+        raise Failed(f"{path} cannot be written: {reason(error)}", "run the command again as root") from None
     return written, new
 
 
@@ -167,7 +167,7 @@ def _accept_ra() -> list[str]:
 
 def _apply() -> None:
     """Make systemd load and apply the installed files. Raises Failed."""
-    hint = "the files are written; once that is mended, run it again"
+    hint = "the files are written; fix this error, then run the command again"
     systemd.call("systemd-sysusers", "meshd.conf", hint=hint)
     folders = [f"--prefix={path}" for path in ("/etc/meshd", "/var/lib/meshd", "/run/meshd")]
     systemd.call("systemd-tmpfiles", "--create", *folders, "meshd.conf", hint=hint)
@@ -175,7 +175,7 @@ def _apply() -> None:
     try:
         systemd.call("/bin/sh", str(texts() / "apply-sysctl"), *settings, hint=hint)
     except CommandError as error:
-        warn(f"{error.what}; meshctl status says what this host lacks")
+        warn(f"{error.what}; meshctl status shows what is missing on this host")
     if systemd.runs():
         systemd.call("systemctl", "daemon-reload", hint=hint)
         systemd.call("systemctl", "restart", "systemd-modules-load.service", hint=hint)

@@ -78,13 +78,15 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     It is safe to run again: existing files are never replaced, and only unfinished steps are done.
     """
     if port == VXLAN_PORT:
-        raise WrongUsage(f"--port: {port} is the port of the overlay's own traffic", "meshctl init --help")
+        raise WrongUsage(
+            f"--port: {port} is the VXLAN port, which carries overlay traffic", "meshctl init --help"
+        )
     existing, code = read_existing(config_dir, STATE_DIR), ""
     if existing is not None and existing.first:
         existing.check(**own, port=port)
         started = start(config_dir)
         text = encode(_token_again(Client(invocation.socket), existing))
-        note("this host is the first of its cluster already")
+        note("this host has already created its cluster")
     else:
         chosen = of_first_host(own["bind"])
         _check_advertise(own["advertise"], chosen.address)
@@ -97,14 +99,14 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         try:
             started = start(config_dir)
         except Failed as error:  # the code is not stored, so a second init cannot show it
-            error.hint += "\nonce meshd runs, get an operator's code: meshctl key operator --replace"
+            error.hint += "\nonce meshd is running, get an operator code: meshctl key operator --replace"
             raise
         _warn_of_loopback(address)
         if own["advertise"] is None:
             _warn_of_others(chosen, config_dir)
         text = encode(made)
     document = {**_described(config_dir, started), "token": text, "join": f"meshctl join {text}"}
-    lines = ["on each further host, as root:", f"  {document['join']}"]
+    lines = ["on each additional host, as root:", f"  {document['join']}"]
     if code:
         document["operator_code"] = code
         lines += code_lines(code)
@@ -139,18 +141,18 @@ def join(
     If TOKEN is "-", it is read from standard input, up to the first empty line.
     """
     if bool(token) == (token_file is not None):
-        what = "TOKEN and --token-file exclude each other" if token else "missing argument: TOKEN"
+        what = "TOKEN and --token-file are mutually exclusive" if token else "missing argument: TOKEN"
         raise WrongUsage(what, "meshctl join --help")
     given = decode(" ".join(token)) if token and token != ("-",) else read(token_file or sys.stdin)
     existing = read_existing(config_dir, STATE_DIR)
     if existing is not None and given.key in existing.keys:
         existing.check(**own)
-        note("this host is in that cluster already")
+        note("this host is already in that cluster")
     elif existing is not None and existing.same_cluster(given):
         existing.check(**own)
         write_token(existing.keyring, given)
         _present_token(Client(invocation.socket))
-        note("this host is set up for that cluster already; its token is replaced")
+        note("this host is already set up for that cluster; its token was replaced")
     else:
         existing = None
         check_join(given.seeds, own["bind"], GOSSIP_PORT)
@@ -197,13 +199,13 @@ def _check_advertise(advertise: str | None, *others: str) -> None:
         return
     ip = ipaddress.ip_address(advertise)
     if ip.is_unspecified or ip.is_multicast or ip.is_link_local:
-        what = f"--advertise: {advertise} leads to no host"
-        raise WrongUsage(what, "name the address that leads to this one")
+        what = f"--advertise: {advertise} is not a usable host address"
+        raise WrongUsage(what, "give the address at which other hosts reach this host")
     if all(ip.version != ipaddress.ip_address(other).version for other in others):
         raise WrongUsage(
             f"--advertise: {advertise} is IPv{ip.version}, and {others[0]} is not: "
-            "no host is reached by both",
-            "name an address of that family",
+            "they must be in the same address family",
+            "give an address of the same family",
         )
 
 
@@ -217,14 +219,14 @@ def _check_state(directory: Path, key: str) -> None:
     with contextlib.suppress(OSError):
         if key not in (Path(STATE_DIR) / "keyring").read_text(errors="replace").splitlines():
             raise Failed(
-                f"{STATE_DIR} is of the cluster that this host was in before; nothing was changed",
-                f"to begin anew: systemctl stop meshd; rm -rf {STATE_DIR} {BOOT_COPY}",
+                f"{STATE_DIR} holds the state of this host's previous cluster; nothing was changed",
+                f"to start over: systemctl stop meshd; rm -rf {STATE_DIR} {BOOT_COPY}",
             )
 
 
 def _warn_of_loopback(bind: str) -> None:
     if not is_interface(bind) and ipaddress.ip_address(bind).is_loopback:
-        warn(f"no other host reaches {bind}, so none joins by it or hears of this one")
+        warn(f"other hosts cannot reach {bind}, so they cannot join through this host or discover it")
 
 
 def _warn_of_others(own: ChosenAddress, directory: Path) -> None:
@@ -236,10 +238,10 @@ def _warn_of_others(own: ChosenAddress, directory: Path) -> None:
         is_public = ipaddress.ip_address(own.address).is_global
         public = ", a public address, and only networks with --encrypted are encrypted" if is_public else ""
         warn(
-            f"the other hosts are to reach this one at {own.address} ({own.interface}){public}; it has "
-            f"{', '.join(own.others)} too: to be there instead, "
-            f"set [gossip] bind in {directory.absolute() / 'meshd.toml'} "
-            "to that interface, restart meshd, and pass on what `meshctl token` prints"
+            f"other hosts will reach this host at {own.address} ({own.interface}){public}; "
+            f"it also has {', '.join(own.others)}: to use another address, "
+            f"set [gossip] bind in {directory.absolute() / 'meshd.toml'} to its interface, restart meshd, "
+            "and get a new token with `meshctl token`"
         )
 
 
@@ -345,7 +347,7 @@ def _wait_for_others(
             raise Failed(
                 f"no other member was seen within {SEEN_WITHIN_S:.0f} s; "
                 "the files are written and meshd keeps trying",
-                f"check that UDP and TCP to {', '.join(given.seeds)} are open both ways and that the token "
-                "is not of an older key",
+                f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that "
+                "the key was not rotated after the token was created",
             )
         time.sleep(LOOK_EVERY_S)

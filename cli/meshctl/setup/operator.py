@@ -42,13 +42,13 @@ def asked_for(operator: str) -> str:
     """
     code = os.environ.get(VARIABLE, "")
     if not code and sys.stdin.isatty():
-        code = click.prompt("operator's code (not shown)", hide_input=True, err=True)
+        code = click.prompt("operator code (not shown)", hide_input=True, err=True)
     elif not code:
         code = sys.stdin.readline()
     if public_key(code) != operator:
         raise Failed(
-            "this is not the code of the operator whom this host obeys; nothing was changed",
-            "it is the one that `meshctl init` or `meshctl key operator` printed; if it is lost: "
+            "this code does not match the operator key that this host trusts; nothing was changed",
+            "use the code that `meshctl init` or `meshctl key operator` printed; if it is lost: "
             "meshctl key operator --replace",
         )
     return code
@@ -58,7 +58,7 @@ def code_lines(code: str) -> list[str]:
     """Return the lines that show a new operator code to the user."""
     return [
         (
-            "the operator's code, which `meshctl expel` asks for when a host is stolen; no host keeps it, "
+            "the operator code, which `meshctl expel` asks for when a host is stolen; no host stores it, "
             "so write it down:"
         ),
         f"  {code}",
@@ -76,7 +76,7 @@ def _key(code: str) -> Any:
         secret = b""
     if len(secret) != CODE_BYTES:
         raise WrongUsage(
-            "that is no operator's code: it has 24 letters and digits", f"in scripts: {VARIABLE}=CODE"
+            "that is not an operator code: a code has 24 letters and digits", f"in scripts: {VARIABLE}=CODE"
         )
     try:
         return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(b"meshd/1 operator" + secret).digest())

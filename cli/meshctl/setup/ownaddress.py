@@ -58,10 +58,10 @@ def of_first_host(bind: str | None) -> ChosenAddress:
     shown = {each: f"{each.at.ip} ({interfaces[each.ifindex].name})" for each in addresses}
     if address is None:
         raise Failed(
-            "this host's address is not clear: it has no default route, and "
-            f"{', '.join(shown[each] for each in offered) or 'no address that others could reach'}; "
+            "cannot choose this host's address: it has no default route, "
+            f"and {', '.join(shown[each] for each in offered) or 'no address that others could reach'}; "
             "nothing was changed",
-            "name the address that the other hosts reach it at, or its interface, with --bind",
+            "use --bind to give the address or interface at which other hosts reach this host",
         )
     index = next(each.ifindex for each in addresses if str(each.at.ip) == address)
     return ChosenAddress(
@@ -79,16 +79,16 @@ def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
         own = {each.at.ip for each in addresses if not each.at.is_loopback}
         if all(ip in own and number == port for ip, number in places):
             raise Failed(
-                f"the token's host is at {places[0][0]}, and so is this one: it is that host, "
-                "or both have one address, as virtual "
-                "machines often do on their first interface; nothing was changed",
+                f"the token's host is at {places[0][0]}, and so is this host: either this is the same host, "
+                "or both have the same address, as virtual machines often do on their first interface; "
+                "nothing was changed",
                 "on the token's host, set [gossip] bind in /etc/meshd/meshd.toml to the interface that "
                 "both share, then: "
                 "systemctl restart meshd; meshctl token",
             )
         if not any(ip.is_loopback or ip in own or host.source(str(ip)) for ip, _ in places):
             those = ", ".join(str(ip) for ip, _ in places)
-            what = f"no route leads from this host to the token's: {those}; nothing was changed"
+            what = f"this host has no route to the token's hosts: {those}; nothing was changed"
             raise Failed(what, "see: ip route")
 
 
@@ -100,7 +100,7 @@ def _check_family(bind: str, families: set[int], addresses: Sequence[Address], h
         _check_own(bind, addresses)
         own = {ipaddress.ip_address(bind).version}
     if not families & own:
-        what = f"--bind {bind}: the token's hosts are reached by IPv{families.pop()}; nothing was changed"
+        what = f"--bind {bind}: the token's hosts are reached over IPv{families.pop()}; nothing was changed"
         raise Failed(what, SHOW_ADDRESSES)
 
 
@@ -108,7 +108,7 @@ def _check_own(bind: str, addresses: Sequence[Address]) -> None:
     """Raise Failed if other hosts cannot reach this one at ``bind``."""
     ip = ipaddress.ip_address(bind)
     if ip.is_unspecified or ip.is_multicast or (ip.version == 6 and ip.is_link_local):
-        what = f"--bind {bind} is no address that others can reach; nothing was changed"
+        what = f"--bind {bind} is not an address that other hosts can reach; nothing was changed"
         raise Failed(what, SHOW_ADDRESSES)
     if not any(each.at.ip == ip or (each.at.is_loopback and ip in each.at.network) for each in addresses):
         raise Failed(f"--bind {bind} is not an address of this host; nothing was changed", SHOW_ADDRESSES)
@@ -123,7 +123,7 @@ def _on(name: str, interfaces: Mapping[int, Interface], addresses: Sequence[Addr
         index = interfaces[index].master
     here = [each for each in addresses if each.ifindex in indexes and not each.at.is_loopback]
     if not here:
-        what = "has no address" if indexes else "is no interface of this host"
+        what = "has no address" if indexes else "is not an interface of this host"
         raise Failed(f"--bind {name}: {name} {what}; nothing was changed", SHOW_ADDRESSES)
     return here
 

@@ -52,7 +52,7 @@ def wait_left() -> None:
 
 def start() -> None:
     """Enable and start the unit. Raises Failed with systemctl's error message."""
-    hint = f"the files are written; look with: journalctl -u {UNIT} -n 20"
+    hint = f"the files are written; check the log: journalctl -u {UNIT} -n 20"
     try:
         call("systemctl", "enable", "--quiet", "--now", UNIT, hint=hint)
     except Failed as error:
@@ -68,7 +68,7 @@ def call(*command: str, hint: str) -> None:
         with progress(" ".join(command)):
             done = subprocess.run(command, capture_output=True, text=True, timeout=CALL_S, check=False)
     except subprocess.TimeoutExpired:
-        raise Failed(f"{' '.join(command)} did not end within {CALL_S:.0f} s", hint) from None
+        raise Failed(f"{' '.join(command)} did not finish within {CALL_S:.0f} s", hint) from None
     except OSError as error:
         raise Failed(f"{Path(command[0]).name} cannot be run: {reason(error)}", hint) from None
     if done.returncode != 0:

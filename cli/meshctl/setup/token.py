@@ -31,7 +31,7 @@ TOKEN_MAX_CHARACTERS = 4096
 TEXT_MAX_BYTES = 4 * TOKEN_MAX_CHARACTERS  # leaves room for text that was copied with the token
 HYPHENS = {"\u2010": "-", "\u2011": "-", "\u2212": "-", "\u2013": "--", "\u2014": "--"}
 UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-AGAIN = "copy it whole, as `meshctl token` or `meshctl init` printed it"
+AGAIN = "copy the whole token, as `meshctl token` or `meshctl init` printed it"
 
 
 class Token(NamedTuple):
@@ -97,13 +97,15 @@ def decode(text: str) -> Token:
     """Decode the token in ``text``, which may be a whole pasted join command. Raises WrongUsage."""
     body, rest = _find(text)
     if rest.startswith("--"):
-        raise WrongUsage(f"what follows the token is not read: {rest}", "give flags to this command itself")
+        raise WrongUsage(
+            f"unexpected text after the token: {rest}", "pass flags as separate arguments of this command"
+        )
     try:
         token = from_daemon(json.loads(body))
         _check(token)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        what = str(error) if type(error) is ValueError else "seeds or key are not what they should be"
-        raise WrongUsage(f"the token does not hold what it should: {what}", AGAIN) from None
+        what = str(error) if type(error) is ValueError else "its seeds or key are malformed"
+        raise WrongUsage(f"the token's content is invalid: {what}", AGAIN) from None
     return token
 
 
@@ -117,7 +119,7 @@ def _find(text: str) -> tuple[bytes, str]:
     if start is None:
         raise WrongUsage("that is not a meshd token: it does not begin with meshd1.", AGAIN)
     if start[0].lower() != PREFIX:
-        raise WrongUsage(f"the token is of another version of meshd: {start[0][:-1]}", "upgrade meshd here")
+        raise WrongUsage(f"the token is from another version of meshd: {start[0][:-1]}", "upgrade meshd here")
     end = 0
     for at, word in enumerate(words, start=1):  # the checksum shows at which word the token ends
         end += len(word)
@@ -170,7 +172,7 @@ def _check(token: Token) -> None:
     if len(base64.b64decode(encoded, validate=True)) != KEY_BYTES:
         raise ValueError(f"its key is not {KEY_BYTES} bytes long")
     if not all(map(HEX.fullmatch, (token.operator, token.secret, *token.former))):
-        raise ValueError("its operator or secret is no key")
+        raise ValueError("its operator key or secret is not a valid key")
     for prefix in token.v6:
         ipaddress.IPv6Network(prefix)
 

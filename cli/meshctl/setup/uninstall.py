@@ -67,10 +67,13 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     if purge:
         removed += _purge(root)
     elif here and (left := _attached()):
-        warn(f"{left} endpoint(s) on this host keep their traffic for now, but nothing repairs it any more")
+        warn(
+            f"{left} endpoint(s) on this host stay connected for now, "
+            "but meshd no longer repairs their networking"
+        )
     if name:
         warn(f"{name} had not left its cluster; on another host: {forget_command(name)}")
-    kept = "nothing is left" if purge else "/etc/meshd, /var/lib/meshd and the user meshd stay"
+    kept = "nothing is left" if purge else "/etc/meshd, /var/lib/meshd and the user meshd are kept"
     document = {"removed": [str(path) for path in removed]}
     invocation.emit(document, lambda: [f"removed {len(removed)} files; {kept}"])
 
@@ -85,7 +88,10 @@ def _confirm_purge(invocation: Invocation, yes: bool) -> None:
         if cutoff.confirm(invocation, None, yes=yes):
             return
     if count := _attached():
-        warn(f"this disconnects {count} endpoint(s) on this host; meshd is not there to list them")
+        warn(
+            f"this disconnects {count} endpoint(s) on this host; "
+            "they cannot be listed because meshd is not reachable"
+        )
         if not yes:
             cutoff.ask(invocation)
 
@@ -124,7 +130,7 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
             path = root / place
             if path.is_symlink():
                 if path.is_dir():
-                    warn(f"{path} was a link: what is in {path.readlink()} is left")
+                    warn(f"{path} was a symbolic link: the contents of {path.readlink()} were kept")
                 path.unlink()
             # Since Python 3.12, is_mount() is also true for a file on overlayfs.
             elif path.is_dir() and path.is_mount():
@@ -138,7 +144,7 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
                 continue
             removed.append(path)
     except OSError as error:
-        raise Failed(f"{path} cannot be removed: {reason(error)}", "run as root, and once more") from None
+        raise Failed(f"{path} cannot be removed: {reason(error)}", "run the command again as root") from None
     return removed
 
 

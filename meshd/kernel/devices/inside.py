@@ -151,8 +151,8 @@ def plumb(
     else:
         steps.append(Step(True, "", _link(0, linkwrite.NO_LINK_LOCAL), _INDEX_OF_LINK, optional=True))
     steps += [_address(ifname, ip, prefix) for ip, prefix in addrs]
-    steps.append(Step(True, f"{ifname} cannot be set up", _link(IFF_UP, b""), _INDEX_OF_LINK))
-    steps.append(Step(True, "lo cannot be set up", _link(IFF_UP, linkwrite.named("lo"))))
+    steps.append(Step(True, f"{ifname} cannot be brought up", _link(IFF_UP, b""), _INDEX_OF_LINK))
+    steps.append(Step(True, "lo cannot be brought up", _link(IFF_UP, linkwrite.named("lo"))))
     return steps + [_route(ifname, route) for route in routes]
 
 
@@ -169,11 +169,11 @@ def shape(host_if: str, ifname: str, ingress: tuple[int, int], egress: tuple[int
     """
     steps: list[Step] = []
     if egress[0]:
-        steps.append(Step(True, f"{ifname} cannot be limited", shaping.limit(*egress), shaping.INDEX_AT))
+        steps.append(Step(True, f"{ifname} cannot be rate-limited", shaping.limit(*egress), shaping.INDEX_AT))
     if ingress[0]:
         steps += [
             Step(False, f"{host_if} cannot be found", linkdump.get_request(host_if)),
-            Step(False, f"{host_if} cannot be limited", shaping.limit(*ingress), shaping.INDEX_AT),
+            Step(False, f"{host_if} cannot be rate-limited", shaping.limit(*ingress), shaping.INDEX_AT),
         ]
     return steps
 
@@ -251,7 +251,7 @@ def _way(way: Way, ifname: str, there: ContainerState) -> Iterator[Step]:
                 True, "", pack_rule(RTM_DELRULE, way.version, Rule(rule.priority, rule.table)), optional=True
             )
     for rule in rules:
-        what = f"{way.ifname} cannot have a routing table of its own"
+        what = f"{way.ifname} cannot have its own routing table"
         yield Step(True, what, pack_rule(RTM_NEWRULE, way.version, rule))
 
 

@@ -175,7 +175,8 @@ class Links:
                 error = _gone(link.master)
             if link.parent and parent is None:
                 error = KernelError(
-                    f"its parent {link.parent} is not on this host; made again once it is back"
+                    f"its parent {link.parent} is not on this host; "
+                    "the device will be recreated when the parent returns"
                 )
             if link.kind == "ipvlan" and parent is not None and seen is None:
                 other = uppers.ipvlan_on(self._netlink, parent.ifindex)
@@ -275,7 +276,7 @@ def _objection(link: Link, seen: LinkInfo | None, parent: int) -> KernelError | 
     why = f"kind is {seen.kind or 'none'}, should be {link.kind}" if have is None else why_remake(link, have)
     if not why:
         return None
-    return KernelError(f"device {link.name} has to be made anew", errno=errno.EEXIST, words=why)
+    return KernelError(f"device {link.name} must be recreated", errno=errno.EEXIST, words=why)
 
 
 def _is_right(link: Link, seen: LinkInfo, master: int) -> bool:
@@ -290,7 +291,7 @@ def _gone(name: str) -> KernelError:
 def name_taken(name: str) -> KernelError:
     """Return the error for another program's device that has one of our names."""
     return KernelError(
-        f"device {name} was left alone",
+        f"device {name} was not changed",
         "delete or rename it, if nothing else needs it",
         errno=errno.EEXIST,
         words="it exists without meshd's mark",

@@ -1,6 +1,7 @@
 """Reads the parent interface of a macvlan or ipvlan network. plan/host/parents.py decides if it is usable."""
 
 import ipaddress
+import shlex
 import socket
 from collections.abc import Collection, Sequence
 from typing import Literal
@@ -28,8 +29,9 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
         index = _default_device(link)
         if index not in devices:
             raise Unavailable(
-                "this host has no default route to find the LAN's device by; nothing was changed",
-                "make the network with --parent, naming it on every host",
+                "this host has no default route from which to determine the LAN interface; "
+                "nothing was changed",
+                "create the network with --parent, naming an interface that exists on every host",
             )
     else:
         found = _find(devices.values(), name)
@@ -73,11 +75,11 @@ def check_new_vlan(link: netlink.Netlink, name: str, parent: int, number: int) -
     if other := _vlan_on(devices, parent, number):
         what = f"parent {name} exists on this host as {other.name}; nothing was changed"
         alias = shell.command("ip", "link", "property", "add", "dev", other.name, "altname", name)
-        raise Conflict(what, f"use --parent {other.name}, or: {alias}")
+        raise Conflict(what, f"use --parent {shlex.quote(other.name)}, or: {alias}")
     master = next((seen.master for seen in devices if seen.ifindex == parent), 0)
     if master and (other := _vlan_on(devices, master, number)):
-        what = f"{name} would take the frames of {other.name}, the same VLAN on its bridge or bond"
-        raise Conflict(f"{what}; nothing was changed", f"use --parent {other.name}")
+        what = f"{name} would capture the frames of {other.name}, the same VLAN on its bridge or bond"
+        raise Conflict(f"{what}; nothing was changed", f"use --parent {shlex.quote(other.name)}")
 
 
 def _vlan_on(devices: Collection[linkdump.LinkInfo], lower: int, number: int) -> linkdump.LinkInfo | None:

@@ -77,7 +77,7 @@ def join(
     ]
     if not refused and not left:
         return before
-    why = refused[0] if refused else KernelError(f"{card.name} keeps {_told(left)}")
+    why = refused[0] if refused else KernelError(f"{card.name} still has {_told(left)}")
     wanted = {configuration.key(thing) for thing in on_bridge}
     problems = _carry_out(link, _puts(before, card, card))
     _wait_for(link, later, card)
@@ -85,7 +85,7 @@ def join(
         *_drops(
             [t for t in configuration.read(link, bridge.number) if configuration.key(t) not in wanted], bridge
         ),
-        _link(card, f"{card.name} on its own", frames.u32(IFLA_MASTER, 0)),
+        _link(card, f"{card.name} as a standalone interface", frames.u32(IFLA_MASTER, 0)),
     ]
     problems += _carry_out(link, put_back)
     raise _undone(why, card, before, configuration.read(link, card.number), problems)
@@ -108,7 +108,7 @@ def leave(
 
     Raises KernelError if the kernel cannot be queried at all.
     """
-    away = _link(card, f"{card.name} on its own", frames.u32(IFLA_MASTER, 0))
+    away = _link(card, f"{card.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
     put_back = _puts(lost, source or card, card)
     if bridge is None:
         return _carry_out(link, [*put_back, away])
@@ -177,7 +177,7 @@ def _puts(things: Sequence[ConfigItem], source: Device, target: Device) -> list[
 
 def _drops(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
     return [
-        (message, _AWAY, f"taking what is moved off {device.name}")
+        (message, _AWAY, f"removing the moved configuration from {device.name}")
         for message in configuration.drop(things, device)
     ]
 
@@ -204,12 +204,14 @@ def _undone(
     if missing or problems:
         told = _told(missing) if missing else problems[0].what
         return KernelError(
-            f"{card.name} could not become a port ({why.what}), and lacks {told} now",
-            "set it up anew as this host's own network configuration does, "
-            "e.g. ifup or networkctl reconfigure",
+            f"{card.name} could not become a port ({why.what}), and is now missing {told}",
+            "reapply this host's network configuration to the interface, "
+            "e.g. with ifup or networkctl reconfigure",
             errno=why.errno,
         )
-    return KernelError(f"{card.name} could not become a port: {why.what}; all is as it was", errno=why.errno)
+    return KernelError(
+        f"{card.name} could not become a port: {why.what}; the change was rolled back", errno=why.errno
+    )
 
 
 def _told(things: Sequence[ConfigItem]) -> str:

@@ -10,7 +10,7 @@ KINDS = {
     "macvlan": "macvlan networks",
     "ipvlan": "ipvlan networks",
     "vlan": "macvlan and ipvlan networks on a VLAN (8021q)",
-    "wireguard": "encrypted networks by the kernel",
+    "wireguard": "encrypted networks with in-kernel WireGuard",
 }
 """Maps each device kind to the feature that needs it."""
 

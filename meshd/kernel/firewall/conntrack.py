@@ -113,7 +113,7 @@ class Conntrack:
         deletes = [_request(IPCTNL_MSG_CT_DELETE, entry.family, name) for name, entry in stale.items()]
         for error in self._socket().transact(deletes):
             if error is not None and error.errno != errno.ENOENT:
-                raise KernelError("forgetting connections", errno=error.errno, words=error.words)
+                raise KernelError("deleting conntrack entries", errno=error.errno, words=error.words)
         return len(stale)
 
     def open_connections(self, ips: Set[bytes]) -> int:

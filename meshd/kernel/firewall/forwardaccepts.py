@@ -86,7 +86,7 @@ class ForwardAccepts:
         lines = [f"delete rule {where} handle {handle}" for handle in handles]
         lines += [f"insert rule {where} {rule}" for rule in reversed(rules)]
         if lines:
-            about = f"chain {where} was left as it was"
+            about = f"chain {where} was not changed"
             try:
                 nfttool.run(self._echoes, ["-f", "-"], "\n".join(lines) + "\n", about=about)
             except KernelError as error:

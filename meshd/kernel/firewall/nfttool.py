@@ -20,7 +20,7 @@ def run(
     arguments: list[str],
     script: str = "",
     *,
-    about: str = "the firewall was left as it was",
+    about: str = "the firewall was not changed",
 ) -> str:
     """Run nft, and return its output. Raises KernelError with ``about`` and nft's message.
 
@@ -55,7 +55,7 @@ def run(
                 "the firewall", errno=errno.ETIMEDOUT, words=f"nft took over {NFT_TIMEOUT_S:.0f} s"
             ) from None
     if process.returncode:
-        first = (words.strip() or f"nft exited {process.returncode}").splitlines()[0]
+        first = (words.strip() or f"nft exited with status {process.returncode}").splitlines()[0]
         code = errno.EPERM if "not permitted" in words else errno.EINVAL
         raise KernelError(about, errno=code, words=first)
     return output

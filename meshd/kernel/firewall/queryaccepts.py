@@ -16,7 +16,7 @@ from meshd.plan.names import BRIDGE, MARK, NAME_PORT
 from meshd.plan.objects import ForwardChain
 
 COMMENT = f"{MARK}: queries"
-DROPS = "drops what containers ask this host"
+DROPS = "drops containers' DNS queries to this host"
 
 InputChains = list[tuple[foreign.Table, dict[str, Any]]]
 """Other programs' input chains, each with the rules of its table."""

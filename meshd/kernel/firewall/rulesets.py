@@ -79,7 +79,7 @@ class RulesetTables:
         if not self._wanted:
             return [], [Finding(*self._named, WHY_STALE + refused)] if text else []
         if text != self._text:
-            why = "differs from what it should say" if text else WHY_ABSENT
+            why = "differs from the desired ruleset" if text else WHY_ABSENT
             return [Finding(*self._named, why + refused)], []
         missing = [
             Finding(*self._name(element, data), ("differs" if element in have else WHY_ABSENT) + refused)

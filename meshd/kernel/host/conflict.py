@@ -48,7 +48,7 @@ def ask(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, 
     messages = [use(index, ip) for ip in asked]
     refused = next((error for error in link.transact(messages) if error is not None), None)
     if refused is not None:
-        raise KernelError("asking the LAN for an address", errno=refused.errno, words=refused.words)
+        raise KernelError("probing the LAN for an address conflict", errno=refused.errno, words=refused.words)
     return fixed
 
 

@@ -182,7 +182,9 @@ class Netlink:
         if not settled:
             return read
         raise KernelError(
-            "reading the kernel's state", errno=errno.EINTR, words="interrupted by changes each time"
+            "reading the kernel's state",
+            errno=errno.EINTR,
+            words="every attempt was interrupted by concurrent changes",
         )
 
     def dump_once(self, message: bytes, take: Callable[[bytes], None]) -> bool:

@@ -14,8 +14,8 @@ from meshd.errors import KernelError
 from meshd.kernel.netlink import mmsg, netlink
 from meshd.kernel.rows import bymac, rows
 
-READING = "reading the rows of bridges and VXLAN devices"
-BROKE_OFF = "the list broke off"
+READING = "reading the FDB entries of bridges and VXLAN devices"
+BROKE_OFF = "the dump ended early"
 
 
 class Prefetch:

@@ -138,11 +138,11 @@ class Wireguard:
 
 
 HINTS = {
-    errno.EOPNOTSUPP: "this host has no WireGuard (any more): see Encryption in docs/networks.md",
+    errno.EOPNOTSUPP: "WireGuard is not available on this host: see Encryption in docs/networks.md",
     errno.EADDRINUSE: (
-        "another program has the UDP port: set another [wireguard] port, then systemctl restart meshd"
+        "another program is using the UDP port: set another [wireguard] port, then systemctl restart meshd"
     ),
     errno.EACCES: f"the tunnel needs IPv6; remove disable_ipv6 from /etc/sysctl.d, and run: {ENABLE_IPV6}",
-    errno.EAFNOSUPPORT: "boot without ipv6.disable=1: the tunnel has IPv6",
+    errno.EAFNOSUPPORT: "boot without ipv6.disable=1: the tunnel needs IPv6",
 }
 """Advice for the operator, by errno."""

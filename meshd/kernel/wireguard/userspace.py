@@ -41,14 +41,14 @@ def ask(name: str, lines: Iterable[str]) -> list[tuple[str, str]]:
             while not answer.endswith(b"\n\n"):
                 more = sock.recv(_READ_BYTES)
                 if not more:
-                    raise OSError(errno.ECONNRESET, "it broke off")
+                    raise OSError(errno.ECONNRESET, "the connection was closed early")
                 answer += more
     except OSError as error:
         raise KernelError(what, errno=error.errno or errno.EIO, words=error.strerror or str(error)) from None
     said = [(key, value) for key, _, value in (line.partition("=") for line in answer.decode().split())]
     refused = dict(said).get("errno", "0")
     if refused != "0":
-        raise KernelError(what, errno=abs(int(refused)), words=f"refused, number {refused}")
+        raise KernelError(what, errno=abs(int(refused)), words=f"refused with error number {refused}")
     return said
 
 

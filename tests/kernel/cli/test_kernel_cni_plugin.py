@@ -128,7 +128,7 @@ def container(runtime, make_netns):
         ("link set eth0 down", "eth0 is down"),
         ("link set eth0 address 02:00:00:00:00:08", "eth0 has MAC 02:00:00:00:00:08"),
         ("address del fd00::2/64 dev eth0", "eth0 does not have fd00::2/64"),
-        ("route del default", "the default route by 10.1.0.1 is missing"),
+        ("route del default", "the default route via 10.1.0.1 is missing"),
     ],
 )
 def test_without_a_ready_daemon_check_compares_the_namespace_with_the_result(
@@ -195,7 +195,7 @@ def test_only_an_interface_on_the_lan_announces_its_addresses(runtime, container
     ids=["errno", "sysctl", "words", "words and further attributes"],
 )  # fmt: skip
 def test_a_refusal_is_told_in_the_kernels_words_and_the_add_taken_back(runtime, steps, said):
-    error = {"cniVersion": "0.4.0", "code": 100, "msg": said, "details": "nothing is left of this attempt"}
+    error = {"cniVersion": "0.4.0", "code": 100, "msg": said, "details": "this attempt was rolled back"}
     assert runtime("ADD", records.done(b"{}", steps), DONE) == (1, error)
     assert (runtime.commands(), runtime.queued()) == (["ADD", "DEL"], [])
 

@@ -122,7 +122,7 @@ def test_each_family_ranks_its_default_routes_and_no_others(netns, attach):
 
 def test_a_link_is_not_taken_for_ours_by_its_name_or_while_ours_is_still_outside(attach):
     for other in ({"mac": "02:00:00:00:00:09"}, {"link": "far1"}):
-        with pytest.raises(Failed, match="has an interface net1 already"):
+        with pytest.raises(Failed, match="already has an interface net1"):
             attach(1, **other)
 
 

@@ -63,7 +63,7 @@ def test_a_namespace_that_cannot_be_made_is_said_at_once(nothing_left, monkeypat
 
     monkeypatch.setattr(namespaces, "unshare", refuse)
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    with pytest.raises(Failed, match="a network namespace cannot be made: ") as caught:
+    with pytest.raises(Failed, match="a network namespace cannot be created: ") as caught:
         Child(["true"])
     assert caught.value.hint == hint
 

@@ -239,7 +239,9 @@ def test_a_move_that_fails_anywhere_is_undone_whole(host, number):
     before = host.give().on("eth0", link_local=True)
     others = host.on("eth1")
     host.bridging._netlink = Refusing(host.bridging._netlink, number)
-    with pytest.raises(KernelError, match=r"could not become a port: .*; all is as it was") as caught:
+    with pytest.raises(
+        KernelError, match=r"could not become a port: .*; the change was rolled back"
+    ) as caught:
         host.bridging.join(host.move())
     assert caught.value.errno == errno.EOPNOTSUPP
     assert (host.master(), host.on("eth0", link_local=True), host.on("br0")) == ("", before, [])

@@ -108,7 +108,7 @@ def test_a_refused_move_is_undone_in_the_same_order_and_the_bridge_keeps_its_own
     here.link.refuse(NEWADDR, errno.ENOMEM, times=1)
     assert refusal(host.join, MOVE) == (
         errno.ENOMEM,
-        "eth0 could not become a port: address 10.1.0.1/32 on br0: no; all is as it was",
+        "eth0 could not become a port: address 10.1.0.1/32 on br0: no; the change was rolled back",
     )
     assert batches(here)[1:] == [[NEWADDR, NEWADDR], "look at 5", [DELADDR, NEWLINK]]
     assert here.addresses() == {"eth0": ["10.1.0.1/32", "fd01::1/128"], "br0": ["10.2.0.1/32", "10.2.0.2/32"]}
@@ -121,7 +121,7 @@ def test_a_card_that_keeps_an_address_is_no_port(here, host, number):
     here.link.refuse(DELADDR, number, times=2)
     assert (
         refusal(host.join, MOVE)[1]
-        == "eth0 could not become a port: eth0 keeps address 10.1.0.1/32; all is as it was"
+        == "eth0 could not become a port: eth0 still has address 10.1.0.1/32; the change was rolled back"
     )
 
 
@@ -133,13 +133,15 @@ def test_what_cannot_be_put_back_is_named(here, host, number):
     four = ", ".join(f"address 10.1.0.{n}/32" for n in range(1, 5))
     assert refusal(host.join, MOVE) == (
         errno.EPERM,
-        f"eth0 could not become a port (MAC of br0: no), and lacks {four} and 1 more now",
+        f"eth0 could not become a port (MAC of br0: no), and is now missing {four} and 1 more",
     )
 
 
 def test_a_card_that_cannot_be_taken_out_again_is_not_said_to_be_as_it_was(here, host):
     here.link.refuse(NEWLINK, errno.EPERM, after=2)
-    assert "(br0's queue: no), and lacks eth0 on its own" in refusal(host.join, MOVE)[1]
+    assert (
+        "(br0's queue: no), and is now missing eth0 as a standalone interface" in refusal(host.join, MOVE)[1]
+    )
 
 
 @pytest.mark.usefixtures("clock")

@@ -168,9 +168,7 @@ def test_each_address_gets_a_table_and_rules_in_place_of_an_earlier_interfaces(
     ways[0].prefixes.append(f"{two}{zero}/{bits}")
     seen = there(5, [(V4, 5, 0), (V6, 5, 0)], {ip(f"{two}2"): 6})
     refused = carry_out(inside.ways_out("eth0", ways, [], seen), here, box, 5)
-    assert refused == [(errno.EEXIST, "eth1 cannot have a routing table of its own")], (
-        "the rule that they share"
-    )
+    assert refused == [(errno.EEXIST, "eth1 cannot have its own routing table")], "the rule that they share"
     assert [line for line in box.run("ip", "-N", f"-{version}", "rule") if line.startswith("1")] == [
         f"10: from {one}2 lookup 100",
         f"10: from {two}2 lookup 70000",

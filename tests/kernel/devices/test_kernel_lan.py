@@ -436,7 +436,10 @@ def test_a_shim_goes_with_its_parent_and_is_made_again_when_that_is_back(host):
     assert held(host) == Kernel()
     refused = host.kernel.apply(diff(want, Kernel(), deletions=True))
     told = next(error for op, error in refused if isinstance(op, PutLink))
-    assert told.what == "its parent eth0 is not on this host; made again once it is back"
+    assert (
+        told.what
+        == "its parent eth0 is not on this host; the device will be recreated when the parent returns"
+    )
     host.ns.run("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth9")
     host.ns.run("ip", "link", "set", "eth0", "up")
     assert brought_to(host, want)[1] == []

@@ -141,7 +141,8 @@ def test_asking_forgets_earlier_answers_except_fixed_ones(here, lan):
 
 
 @pytest.mark.parametrize(
-    ("kind", "what"), [(NEWNEIGH, "asking the LAN for an address"), (GETNEIGH, "reading neighbours")]
+    ("kind", "what"),
+    [(NEWNEIGH, "probing the LAN for an address conflict"), (GETNEIGH, "reading neighbours")],
 )
 def test_an_address_that_cannot_be_asked_for_does_not_look_free(here, lan, kind, what):
     here.link.refuse(kind, errno.ENOBUFS, after=1)

@@ -186,7 +186,7 @@ def test_what_the_kernel_cannot_change_is_said_and_remade(host, field):
     old = desired.links[VXLAN]
     new = Link(VXLAN, "vxlan", ALIAS, MTU, mac=old.mac, master=BRIDGE, port=old.port, vxlan=vxlan)
     assert why_remake(new, old) == why
-    assert put(host, new) == [f"device {VXLAN} has to be made anew: {why}"]
+    assert put(host, new) == [f"device {VXLAN} must be recreated: {why}"]
     assert host.kernel.dump(MARK).ours.links[VXLAN] == old
     assert host.kernel.apply([RemakeLink(new, why)]) == []
     assert host.kernel.dump(MARK).ours.links[VXLAN] == new

@@ -186,17 +186,19 @@ def test_what_can_be_neither_made_nor_adjusted_is_said_and_nothing_is_sent(here,
     refused = {
         FAR: "device mox0: does not exist",
         replace(NEAR, peer=None): "device mh0: does not exist",
-        replace(NEAR, name="eth1"): "device eth1 was left alone: it exists without meshd's mark",
+        replace(NEAR, name="eth1"): "device eth1 was not changed: it exists without meshd's mark",
         replace(VXLAN, master="mo9"): "device mo9: does not exist",
-        replace(BRIDGE, name="mo1"): "device mo1 has to be made anew: kind is tun, should be bridge",
+        replace(BRIDGE, name="mo1"): "device mo1 must be recreated: kind is tun, should be bridge",
         replace(
             SHIM, parent="eth1"
-        ): "device ms0 has to be made anew: parent is another device, should be eth1",
-        replace(SHIM, parent="eth9"): "its parent eth9 is not on this host; made again once it is back",
+        ): "device ms0 must be recreated: parent is another device, should be eth1",
+        replace(
+            SHIM, parent="eth9"
+        ): "its parent eth9 is not on this host; the device will be recreated when the parent returns",
     }
     errors = links.ensure([*refused], {"eth1": PeerSpec("mp0", b"", 1400)})
     assert said(errors) == [*refused.values()]
-    assert {error.errno for error in errors if "made anew" in error.what} == {errno.EEXIST}
+    assert {error.errno for error in errors if "must be recreated" in error.what} == {errno.EEXIST}
     assert here.link.sent == []
 
 
@@ -232,7 +234,7 @@ def test_a_refused_deletion_names_its_device_and_one_that_went_meanwhile_is_none
     here.link.refuse(DELLINK, errno.EPERM, times=4)
     here.link.refuse(DELLINK, errno.ENODEV)
     assert said(links.delete(["lo", "mue0e0e0e0", "mo0", "mo1", "mo2"])) == [
-        "device lo was left alone: it exists without meshd's mark", "the kernel refused: no",
+        "device lo was not changed: it exists without meshd's mark", "the kernel refused: no",
         "device mo0: no", "device mo1: no", None,
     ]  # fmt: skip
 

@@ -138,7 +138,7 @@ def test_a_vlan_is_found_by_its_id_under_any_name(host):
     host.ip(
         "link add br0 type bridge", "link set eth0 master br0", "link add link br0 name dmz type vlan id 13"
     )
-    with pytest.raises(Conflict, match="would take the frames of dmz"):
+    with pytest.raises(Conflict, match="would capture the frames of dmz"):
         host.lan.make_vlan("eth0.13", host.index, 13, "meshd:1")
     host.lan.make_vlan("eth0.11", host.index, 11, "meshd:1")
 

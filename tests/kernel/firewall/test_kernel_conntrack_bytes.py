@@ -130,7 +130,7 @@ def test_a_connection_that_ended_meanwhile_is_no_error_and_any_other_refusal_is(
     assert forget(GIVEN_UP) == 1
     link.listed = [OUTWARD, connection(way(WEB, HOST), way(HOST, WEB))]
     link.transact = lambda _: [refusal(errno.ENOENT), refusal(errno.EPERM)]
-    with pytest.raises(KernelError, match="forgetting connections: EPERM"):
+    with pytest.raises(KernelError, match="deleting conntrack entries: EPERM"):
         forget(GIVEN_UP)
 
 

@@ -410,7 +410,7 @@ def test_a_failure_of_nft_says_whether_it_was_to_read_or_to_write(tmp_path, monk
         ('echo "$@" >&2; exit 1', "reading other tables' chains: -j -a -t list chain ip filter FORWARD"),
         (
             """echo '{"nftables": []}'; [ $1 = -j ]""",
-            "chain ip filter FORWARD was left as it was: nft exited 1",
+            "chain ip filter FORWARD was not changed: nft exited with status 1",
         ),
     ):
         (tmp_path / "nft").write_text(f"#!/bin/sh\n{script}")

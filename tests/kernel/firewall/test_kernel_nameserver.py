@@ -101,7 +101,7 @@ def test_a_firewall_that_drops_what_comes_in_is_told_to_take_queries(host, chain
         netns.run("nft", "flush", "chain", "inet", "mine", "in")
     if chain == POLICY:
         assert OURS in [*map(str.strip, netns.run("iptables-nft", "-S", "INPUT").stdout.splitlines())]
-    with pytest.raises(KernelError, match="drops what containers ask this host"):
+    with pytest.raises(KernelError, match="drops containers' DNS queries to this host"):
         netns.call(lambda: kernel.names.open(opens=False))
     assert accepts() == 0
 
@@ -146,7 +146,7 @@ def test_a_changed_setting_counts_at_once(host):
     netns.call(kernel.names.open)
     netns.run("nft", f"table ip filter {{ chain INPUT {{ {POLICY} }}; }}")
     netns.call(kernel.names.open)
-    with pytest.raises(KernelError, match="drops what containers ask"):
+    with pytest.raises(KernelError, match="drops containers' DNS queries"):
         netns.call(lambda: kernel.names.open(opens=False))
 
 

@@ -279,7 +279,7 @@ def test_an_unchanged_ruleset_is_not_read_again(host, monkeypatch):
 
 def test_a_text_that_nft_refuses_leaves_the_old_tables(host):
     host.call(host.firewall.set, TEXT, ELEMENTS)
-    with pytest.raises(KernelError, match=r"left as it was.*syntax error"):
+    with pytest.raises(KernelError, match=r"was not changed.*syntax error"):
         host.call(host.firewall.set, "table inet meshd { nonsense }")
     assert host.call(host.firewall.current) == (TEXT, ELEMENTS)
 

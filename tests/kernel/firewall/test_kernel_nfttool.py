@@ -35,8 +35,8 @@ def test_nft_is_found_where_the_path_lacks_sbin(program):
     [
         ("#!/bin/sh\nprintf '\\nfirst\\nsecond' >&2; exit 1", errno.EINVAL, "first"),
         ("#!/bin/sh\necho Operation not permitted >&2; exit 1", errno.EPERM, "Operation not permitted"),
-        ("#!/bin/sh\nexit 3", errno.EINVAL, "nft exited 3"),
-        ("#!/bin/sh\nkill -9 $$", errno.EINVAL, "nft exited -9"),
+        ("#!/bin/sh\nexit 3", errno.EINVAL, "nft exited with status 3"),
+        ("#!/bin/sh\nkill -9 $$", errno.EINVAL, "nft exited with status -9"),
         ("no program", errno.ENOEXEC, "nft cannot be run: Exec format error"),
     ],
 )

@@ -49,7 +49,9 @@ def test_each_of_two_chains_in_one_table_gets_and_loses_its_own_accept(netns):
     before = netns.run("nft", "list", "ruleset").stdout
     allow(netns)
     assert accepts(netns) == {"one": [V4], "two": [V4]}
-    with pytest.raises(KernelError, match=r"^chain ip t two drops what containers ask this host; run: nft "):
+    with pytest.raises(
+        KernelError, match=r"^chain ip t two drops containers' DNS queries to this host; run: nft "
+    ):
         allow(netns, write=False)
     assert netns.run("nft", "list", "ruleset").stdout == before
 

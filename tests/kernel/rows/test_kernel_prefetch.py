@@ -17,7 +17,7 @@ ROW = frames.request(28, 0, bytes(12))
 @pytest.mark.parametrize(
     ("rest", "words"),
     [
-        ([], "broke off"),
+        ([], "ended early"),
         ([frames.request(frames.NLMSG_DONE, frames.DUMP_INTR, bytes(4))], "interrupted"),
         ([frames.request(frames.NLMSG_DONE, 0, struct.pack("=i", -errno.ENOBUFS))], "No buffer space"),
     ],

@@ -162,7 +162,7 @@ def test_a_device_that_was_given_a_master_is_released(here, end):
 
 def test_a_strangers_device_with_the_sinks_name_is_neither_used_nor_deleted(here, end):
     here.ip(f"link add {SINK_NAME} up type bridge")
-    assert "was left alone" in refusal(end.bar, WANT)[1]
+    assert "was not changed" in refusal(end.bar, WANT)[1]
     assert end.look(WANT).routes == WITHOUT_DEVICE - {SINK}
     end.remove(NAME, SINK_NAME, WANT.prefix)
     assert list(here.devices()) == [SINK_NAME]
@@ -258,7 +258,7 @@ def test_wireguard_gos_device_stays_down_and_without_peers(here, end):
 @pytest.mark.parametrize(("kind", "alias"), [("wireguard", "theirs"), ("bridge", ALIAS)])
 def test_a_strangers_device_of_that_name_is_neither_changed_nor_deleted(here, end, kind, alias):
     make(here, kind, alias)
-    with pytest.raises(KernelError, match="was left alone") as caught:
+    with pytest.raises(KernelError, match="was not changed") as caught:
         end.apply(WANT, ALL)
     assert (caught.value.errno, caught.value.hint) == (
         errno.EEXIST,
@@ -274,8 +274,8 @@ def test_a_strangers_device_of_that_name_is_neither_changed_nor_deleted(here, en
         (errno.EACCES, True, "disable_ipv6=0", False),
         (errno.EACCES, False, "disable_ipv6=0", True),
         (errno.EAFNOSUPPORT, True, "ipv6.disable=1", True),
-        (errno.EADDRINUSE, True, "has the UDP port", True),
-        (errno.EOPNOTSUPP, True, "has no WireGuard", True),
+        (errno.EADDRINUSE, True, "is using the UDP port", True),
+        (errno.EOPNOTSUPP, True, "WireGuard is not available", True),
     ],
 )
 def test_a_refusal_has_a_hint_and_only_a_device_made_without_ipv6_goes(

@@ -76,8 +76,8 @@ def test_a_long_answer_is_read_whole_and_what_it_leaves_out_is_empty(answer):
 @pytest.mark.parametrize(
     ("text", "number", "words"),
     [
-        ("errno=-98\n\n", errno.EADDRINUSE, "refused, number -98"),
-        ("listen_port=7\n", errno.ECONNRESET, "it broke off"),
+        ("errno=-98\n\n", errno.EADDRINUSE, "refused with error number -98"),
+        ("listen_port=7\n", errno.ECONNRESET, "the connection was closed early"),
     ],
 )
 def test_a_refusal_and_half_an_answer_are_errors(answer, text, number, words):

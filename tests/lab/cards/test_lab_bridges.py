@@ -184,7 +184,7 @@ def test_an_unconfirmed_card_goes_back_by_itself_under_a_session(lab3: Lab, host
     with sessions(host, lab3.hosts[1]) as running:
         host.json("bridge", "port", "add", "br0", "eth0", "--confirm-within", "8s")
         again = host.meshctl("bridge", "port", "add", "br0", "eth0")  # which does not put it off
-        assert (again.returncode, again.stderr.splitlines()[0]) == (0, "note: eth0 is a port of br0 already")
+        assert (again.returncode, again.stderr.splitlines()[0]) == (0, "note: eth0 is already a port of br0")
         assert carried(host, "br0") == before
         wait_for("it goes back", SOON_S, lambda: master(host) == "")
         for session in running:

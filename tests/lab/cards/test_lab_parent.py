@@ -63,7 +63,9 @@ def test_endpoints_of_a_card_that_went_are_kept_told_of_and_attached_again_with_
     assert "eth0" not in wires.ip("-n", first.ns, "link")
     said = host.meshctl("diff").stdout
     assert f"its parent {CARD} disappeared; the container's interface was deleted with it" in said
-    assert f"its parent {CARD} is not on this host; made again once it is back" in said
+    assert (
+        f"its parent {CARD} is not on this host; the device will be recreated when the parent returns" in said
+    )
     wait_for(
         "status says so", 25, lambda: any(f"its parent {CARD}" in line for line in host.status()["health"])
     )

@@ -107,7 +107,7 @@ def test_a_dead_hosts_fixed_address_is_reused_once_every_remaining_host_was_hear
     assert isinstance(attach(lab4, dead, "green", *fixed)[0], dict)
     switch_off(lab4, off, dead)
     said = taker.meshctl("forget", "host4", "--fenced").stdout.splitlines()
-    assert said[-1].startswith("the takeover waits for host3, which has failed")
+    assert said[-1].startswith("the takeover is waiting for host3, which has failed")
     refused, path = attach(lab4, taker, "green", *fixed)
     assert "the takeover of its addresses waits for host3" in refused
     wait_for("the heir says so", 25, lambda: "until it has heard from host3" in str(heir.status()["health"]))

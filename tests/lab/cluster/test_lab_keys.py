@@ -109,7 +109,7 @@ def test_an_expelled_host_is_refused_by_all_and_its_endpoints_go(
     assert address in first.run("nft", "list", "ruleset").stdout
     (lab.dir / "operator-code").write_text(operator.new_code(bytes(15)))
     with pytest.raises(
-        Failed, match="this is not the code of the operator whom this host obeys; nothing was changed"
+        Failed, match="this code does not match the operator key that this host trusts; nothing was changed"
     ):
         thief.json("expel", "host1")
     (lab.dir / "operator-code").write_text(code)

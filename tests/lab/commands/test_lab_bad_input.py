@@ -61,7 +61,7 @@ REFUSED: dict[str, tuple[str, int, str]] = {
         "attach taken --netns {ns} --ip ::ffff:10.66.0.9", USAGE, r"--ip: .*: write 10\.66\.0\.9"
     ),
     "a number that is none": ("attach taken --pid one", USAGE, "--pid: 'one' is not a whole number"),
-    "one word too many": ("members please", USAGE, "not expected here: please"),
+    "one word too many": ("members please", USAGE, "unexpected argument: please"),
     "a socket that is a file": ("--socket /etc/passwd members", UNREACHABLE, ".* /etc/passwd: it is not a socket"),
     "forgetting a host that does not exist": ("forget nowhere --fenced", FAILED, "no host 'nowhere'"),
     "an address outside the subnet": (

@@ -50,15 +50,15 @@ def test_a_lab_comes_up_is_used_loses_a_daemon_gets_it_back_and_goes_down(lab_di
     assert (nowhere.returncode, nowhere.stderr) == (127, "error: command not found: no-such-command\n")
     nobody = meshctl("lab", "exec", *where, "host9", "--", "true")
     assert (nobody.returncode, nobody.stderr) == (
-        1, "error: no host host9 in this lab\nhint: there are host1\n",
+        1, "error: no host host9 in this lab\nhint: the hosts are host1\n",
     )  # fmt: skip
 
     again = meshctl("lab", "up", *where)
     assert (again.returncode, again.stderr.splitlines()) == (
         1,
         [
-            f"error: a lab is up in {lab_dir} already, with --hosts 1; nothing was made",
-            "hint: meshctl lab down, or another --dir",
+            f"error: a lab is already up in {lab_dir}, with --hosts 1; nothing was created",
+            "hint: run meshctl lab down, or choose another --dir",
         ],
     )
 
@@ -72,7 +72,7 @@ def test_a_lab_comes_up_is_used_loses_a_daemon_gets_it_back_and_goes_down(lab_di
     assert rows("status", *where) == [started]
     rows("kill", *where, "host1")
     again = meshctl("-o", "json", "lab", "up", "--hosts", "1", *where)
-    assert (again.returncode, again.stderr) == (0, f"note: a lab is up in {lab_dir} already\n")
+    assert (again.returncode, again.stderr) == (0, f"note: a lab is already up in {lab_dir}\n")
     assert json.loads(again.stdout)[0]["alive"]
 
     lab_id = json.loads((lab_dir / "lab.json").read_text())["id"]
@@ -123,7 +123,7 @@ def test_a_folder_with_something_else_in_it_is_refused_and_kept(tmp_path: Path) 
     done = meshctl("lab", "up", "--dir", str(tmp_path))
     assert (done.returncode, done.stderr) == (
         1,
-        f"error: {tmp_path} is not empty; nothing was made\nhint: --dir names a folder for the lab alone\n",
+        f"error: {tmp_path} is not empty; nothing was created\nhint: choose an empty or new directory with --dir\n",
     )
     assert (tmp_path / "precious").read_text() == "x"
 

@@ -111,8 +111,8 @@ def test_where_a_host_cannot_have_a_device_it_is_refused_and_the_limitation_is_t
         "--ip-range",
         "192.0.2.64/26",
     )
-    assert "do not reach each other" in done.stderr
-    assert "--host-access gives each host a device of its own there" in done.stderr
+    assert "cannot reach each other" in done.stderr
+    assert "--host-access gives each host its own interface on the network" in done.stderr
     ns = lab3.container("told")
     done = host.meshctl("attach", "plain", "--netns", f"/run/netns/{ns}")
     assert done.returncode == 0

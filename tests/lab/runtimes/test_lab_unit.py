@@ -44,7 +44,7 @@ def test_clients_wait_while_the_daemon_is_killed_and_started_and_all_are_answere
     manager = Manager(sockets={"other": api, "api": api})
     host.start(manager=manager)
     before = os.stat(host.socket)
-    assert "a socket that systemd passes is not served" in host.log.read_text()
+    assert "ignoring an unused socket passed by systemd" in host.log.read_text()
     host.json("network", "create", "blue")
     with ThreadPoolExecutor(8) as pool:
         for end in (host.kill, host.stop):
@@ -125,7 +125,7 @@ def test_ready_comes_last_and_the_watchdog_is_fed_until_a_kernel_call_hangs(
     path = f"{tools}:/usr/sbin:/usr/bin:/sbin:/bin"
     host.begin(manager=Manager(environment={**manager.environment, "PATH": path}))
     lines = manager.until("READY=1")
-    assert lines[:2] == ["STATUS=loading the state", "STATUS=reading and adopting what the kernel holds"]
+    assert lines[:2] == ["STATUS=loading the state", "STATUS=reading and adopting the kernel's state"]
     assert host.status()["ready"]
     (told,) = [line for line in lines[2:] if line.startswith("STATUS=")]
     assert told == "STATUS=host1: hosts: 1 alive; 0 endpoints here; kernel in sync"

@@ -106,7 +106,7 @@ async def test_a_full_disk_leaves_the_kernel_alone(site, autojump_clock):
 
 async def test_what_the_kernel_refuses_is_forgotten(site, autojump_clock):
     site.kernel.refuse = REFUSED
-    with pytest.raises(KernelError, match="all is as it was"):
+    with pytest.raises(KernelError, match="the change was rolled back"):
         await site.add()
     assert (site.ports, site.reverted()) == ([], [])
     await trio.sleep(100)

@@ -212,7 +212,7 @@ def test_a_crowded_socket_is_waited_for_and_then_a_busy_daemon(executable, run, 
         waiting.connect(str(path))
         status, told, _ = run("GC")
     assert (status, told["code"]) == (1, 11)
-    assert told["msg"] == f"meshd at {path} is busy: it took no request within 1 s"
+    assert told["msg"] == f"meshd at {path} is busy: it did not accept the request within 1 s"
 
 
 def queue_of(tmp_path):
@@ -317,7 +317,7 @@ def test_one_connection_too_many_is_a_busy_daemon(run, tmp_path):
         status, told, _ = run("STATUS")
         thread.join()
     assert (status, told["code"]) == (1, 51)
-    assert told["msg"].endswith(" is busy: too many ask at once")
+    assert told["msg"].endswith(" is busy: too many concurrent requests")
 
 
 def test_an_error_of_the_daemon_is_told_as_it_is(run, tmp_path):
@@ -348,10 +348,10 @@ def test_what_the_kernel_refuses_is_taken_back_unless_it_was_there_before(monkey
     monkeypatch.setattr(plugin, "ask", ask)
     monkeypatch.setattr(plugin, "netlink", lambda: None)
     monkeypatch.setattr(plugin, "look", lambda _: ())
-    monkeypatch.setattr(plugin, "plumb", lambda *_: "eth0 cannot be set up: Operation not supported")
+    monkeypatch.setattr(plugin, "plumb", lambda *_: "eth0 cannot be brought up: Operation not supported")
     with (tmp_path / "namespace").open("w") as namespace:
         monkeypatch.setattr(plugin, "enter", lambda: (namespace.fileno(), None, b"7"))
-        with pytest.raises(plugin.Fail, match="cannot be set up"):
+        with pytest.raises(plugin.Fail, match="cannot be brought up"):
             plugin.add({}, b"{}")
     assert asked == ([False, True] if created else [False])
 
@@ -512,8 +512,8 @@ def test_a_byte_order_mark_and_space_around_a_configuration_are_no_part_of_it(en
 
 @pytest.mark.parametrize(
     ("raw", "details"),
-    [(b"", "it is empty"), (b"[" * 200_000, "it is nested too deep"),
-     (b"{} " + b"x" * 40, f"line 1, column 4: Extra data; there is '{'x' * 30}'"), (b"1" * 40, f"it is {'1' * 30}"),
+    [(b"", "it is empty"), (b"[" * 200_000, "it is nested too deeply"),
+     (b"{} " + b"x" * 40, f"line 1, column 4: Extra data; found '{'x' * 30}'"), (b"1" * 40, f"it is {'1' * 30}"),
      (b"\xff", "line 1: byte 0xFF is not UTF-8 text")],
     ids=["empty", "deep", "more", "number", "no text"],
 )  # fmt: skip
@@ -556,7 +556,7 @@ def test_a_long_answer_is_read_whole_whatever_bytes_it_has(tmp_path):
 @pytest.mark.parametrize(
     ("call", "error", "said", "asked"),
     [
-        ("connect", BlockingIOError(), "is busy: it took no request within 60 s", False),
+        ("connect", BlockingIOError(), "is busy: it did not accept the request within 60 s", False),
         ("recv", ConnectionResetError(104, "reset"), ": reset", True),
     ],
 )

@@ -24,7 +24,7 @@ HTML = b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\n<html>"
     "there, remedy",
     [
         (True, "start it: systemctl start meshd;"),
-        (False, "this host is in no cluster yet: meshctl init makes one,"),
+        (False, "this host is not in a cluster yet: create one with meshctl init,"),
     ],
 )
 def test_a_daemon_that_is_not_there_is_status_3(meshctl, tmp_path, monkeypatch, there, remedy):
@@ -34,7 +34,7 @@ def test_a_daemon_that_is_not_there_is_status_3(meshctl, tmp_path, monkeypatch, 
     error, hint = result.stderr.splitlines()
     assert error == f"error: meshd is not reachable at {tmp_path / 'api.sock'}: no such file or directory"
     assert hint.startswith(f"hint: {remedy}")
-    assert hint.endswith("--socket or MESHD_SOCKET names another socket")
+    assert hint.endswith("to use another socket, set --socket or MESHD_SOCKET")
 
 
 def test_a_socket_that_nobody_listens_on_is_status_3(meshctl, tmp_path):
@@ -45,7 +45,7 @@ def test_a_socket_that_nobody_listens_on_is_status_3(meshctl, tmp_path):
     assert result.exit_code == 3
     assert result.stderr.splitlines() == [
         f"error: meshd is not reachable at {path}: connection refused",
-        "hint: the daemon has stopped: systemctl start meshd; one of a lab: meshctl lab start HOST",
+        "hint: the daemon has stopped: systemctl start meshd; in a lab: meshctl lab start HOST",
     ]
 
 
@@ -76,8 +76,8 @@ def test_a_crowded_socket_is_a_busy_daemon_and_no_dead_one(meshctl, tmp_path, mo
         result = meshctl("members")
     assert result.exit_code == 3
     assert result.stderr.splitlines() == [
-        f"error: meshd at {tmp_path / 'api.sock'} is busy: it took no connection within 1 s",
-        "hint: try again; if it stays so, look for an error in: journalctl -u meshd -n 20",
+        f"error: meshd at {tmp_path / 'api.sock'} is busy: it did not accept the connection within 1 s",
+        "hint: try again; if this persists, look for an error in: journalctl -u meshd -n 20",
     ]
 
 
@@ -99,7 +99,7 @@ def test_what_is_no_socket_is_told_from_a_daemon_that_stopped(meshctl, tmp_path,
     assert (result.exit_code, result.stdout) == (3, "")
     assert result.stderr.splitlines() == [
         f"error: meshd is not reachable at {tmp_path / 'x'}: it is not a socket",
-        "hint: --socket or MESHD_SOCKET names the daemon's api.sock",
+        "hint: set --socket or MESHD_SOCKET to the daemon's api.sock",
     ]
 
 
@@ -107,17 +107,17 @@ def test_a_path_too_long_for_a_socket_is_status_3_and_one_line(meshctl):
     result = meshctl("--socket", "/" + "x" * 200, "members")
     assert result.exit_code == 3
     error, hint = result.stderr.splitlines()
-    assert error.endswith(": a socket's path has at most 107 bytes")
-    assert hint == "hint: --socket or MESHD_SOCKET names the daemon's api.sock"
+    assert error.endswith(": a socket path can be at most 107 bytes long")
+    assert hint == "hint: set --socket or MESHD_SOCKET to the daemon's api.sock"
 
 
 @pytest.mark.parametrize(
     "answer, said",
     [
-        (NOT_HTTP, "what answers at {} does not speak HTTP"),
-        (CUT, "meshd at {} closed the connection before it had answered"),
-        (b"", "meshd at {} closed the connection before it had answered"),
-        (HTML, "what answers at {} is not meshd: its answer is not JSON"),
+        (NOT_HTTP, "the server at {} does not speak HTTP"),
+        (CUT, "meshd at {} closed the connection before it answered"),
+        (b"", "meshd at {} closed the connection before it answered"),
+        (HTML, "the server at {} is not meshd: its response is not JSON"),
     ],
 )
 @pytest.mark.parametrize("long_from", [0, client.LONG_BYTES])
@@ -148,7 +148,8 @@ def test_a_change_whose_answer_was_lost_may_have_been_done_and_says_so(daemon, m
     result = meshctl("leave")
     assert result.exit_code == 3
     assert (
-        result.stderr.splitlines()[1] == "hint: it may have been done all the same: look before you try again"
+        result.stderr.splitlines()[1]
+        == "hint: the request may still have taken effect: check before you try again"
     )
 
 
@@ -265,7 +266,7 @@ def test_a_configuration_that_the_caller_cannot_look_at_is_not_said_to_be_missin
 @pytest.mark.parametrize("command", ["network rm blue", "network update blue --label a=b"])
 def test_a_removal_or_an_update_whose_answer_was_lost_may_have_been_done_too(daemon, meshctl, command):
     daemon.answers |= {"DELETE /v1/networks/blue": b"", "PATCH /v1/networks/blue": b""}
-    assert "hint: it may have been done all the same" in meshctl(*command.split()).stderr
+    assert "hint: the request may still have taken effect" in meshctl(*command.split()).stderr
 
 
 def test_a_stream_that_is_no_http_is_status_3(daemon, meshctl):

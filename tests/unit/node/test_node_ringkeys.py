@@ -93,7 +93,7 @@ def test_a_host_s_own_key_never_changes():
     a.know(b"b" * 16, public_key(b"c" * 32))
     a.rotate(0.0, 1000)
     c._me = b"b" * 16
-    with pytest.raises(WireError, match="does not verify"):
+    with pytest.raises(WireError, match="failed authentication"):
         a.asked(c.ask(b"a" * 16, 0.0), 0.0)
 
 
@@ -115,11 +115,11 @@ def test_an_answer_counts_once_and_soon():
     a, b = host("a"), host("b")
     a.rotate(0.0, 1000)
     late = a.asked(b.ask(b"a" * 16, 0.0), 0.0)
-    with pytest.raises(WireError, match="answers no question"):
+    with pytest.raises(WireError, match="does not match any pending request"):
         b.answered(late, 5.1)
     answer = a.asked(b.ask(b"a" * 16, 10.0), 10.0)
     b.answered(answer, 15.0)
-    with pytest.raises(WireError, match="answers no question"):
+    with pytest.raises(WireError, match="does not match any pending request"):
         b.answered(answer, 15.0)
 
 
@@ -244,7 +244,7 @@ def test_the_same_key_given_twice_is_taken_once():
     a, b = host("a"), host("b")
     a.rotate(0.0, 1000)
     answers = [a.asked(b.ask(b"a" * 16, 0.0), 0.0) for _ in range(2)]
-    with pytest.raises(WireError, match="does not verify"):
+    with pytest.raises(WireError, match="failed authentication"):
         b.answered(answers[0][:-1], 0.0)
     assert [said(b.answered(answer, 0.0)) for answer in answers] == [Answer.GIVEN, None]
 
@@ -264,7 +264,7 @@ def test_the_last_256_questions_are_open():
     first, second = (
         a.answer(FIRST.secret, open_question(FIRST.secret, each), None, 0.0) for each in asked[:2]
     )
-    with pytest.raises(WireError, match="answers no question"):
+    with pytest.raises(WireError, match="does not match any pending request"):
         joining.answered(first, 0.0)
     assert said(joining.answered(second, 0.0)) is Answer.IN_USE
 

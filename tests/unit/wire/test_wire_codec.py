@@ -189,7 +189,7 @@ def test_items_of_unknown_kinds_are_kept_and_go_on_as_they_came():
 
 @pytest.mark.parametrize("kind", [0, 256, -1, 2**40])
 def test_a_number_that_no_kind_can_have_is_refused(kind):
-    with pytest.raises(WireError, match="wrong fields"):
+    with pytest.raises(WireError, match="invalid fields"):
         decode_item(msgpack.packb([kind, *raw_item(MEMBER)[1:]]), local=True)
 
 

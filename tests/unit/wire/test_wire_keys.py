@@ -70,13 +70,13 @@ BAD = {
     f"+123:{TEXT}": "line 1: the key id is not 4",
     "1234:": "line 1: the key has 0 bytes",
     f"1234:{LONG}": "line 1: the key has 33 bytes; it must have 32",
-    f"1234:{TEXT[:-1]}": "line 1: what follows the key id is not base64",
-    f"1234:{TEXT[:-3]}-_=": "line 1: what follows the key id is not base64",
-    f"1234: {TEXT} x": "line 1: what follows the key id is not base64",
-    f"1234:ä{TEXT[1:]}": "line 1: what follows the key id is not base64",
-    f"1234:{TEXT}\n1234:{OTHER}": "line 2: key id 1234 is on line 1 already",
-    f"1234::{TEXT}": "line 1: what follows the key id is not base64",
-    f"0001:{OTHER}\n1234:{TEXT}\n\n4321:{TEXT}": "line 4: the same key is on the ring under another id",
+    f"1234:{TEXT[:-1]}": "line 1: the text after the key id is not base64",
+    f"1234:{TEXT[:-3]}-_=": "line 1: the text after the key id is not base64",
+    f"1234: {TEXT} x": "line 1: the text after the key id is not base64",
+    f"1234:ä{TEXT[1:]}": "line 1: the text after the key id is not base64",
+    f"1234:{TEXT}\n1234:{OTHER}": "line 2: key id 1234 is already on line 1",
+    f"1234::{TEXT}": "line 1: the text after the key id is not base64",
+    f"0001:{OTHER}\n1234:{TEXT}\n\n4321:{TEXT}": "line 4: the same key is already on the ring under another id",
 }
 
 

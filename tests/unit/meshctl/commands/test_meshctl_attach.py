@@ -20,7 +20,7 @@ from tests.support.steps import steps_answer
 
 pytestmark = [
     pytest.mark.kernel,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it makes network namespaces"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it creates network namespaces"),
 ]
 
 MAC = "02:11:22:33:44:55"
@@ -288,8 +288,8 @@ def test_a_name_taken_in_the_namespace_is_refused_and_the_new_endpoint_removed(d
     result = meshctl("attach", "blue", "--netns", pair.netns, "--ifname", "eth0")
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr.splitlines() == [
-        f"error: /run/netns/{pair.netns} has an interface eth0 already",
-        "hint: --ifname names another",
+        f"error: /run/netns/{pair.netns} already has an interface eth0",
+        "hint: choose another name with --ifname",
     ]
     assert daemon.asked() == ["POST /v1/endpoints", f"DELETE /v1/endpoints/{ENDPOINT}"]
     assert daemon.requests[0].body["netns"]["pid"], "it may be what the daemon left there when it was killed"
@@ -339,7 +339,10 @@ def test_an_endpoint_that_cannot_be_removed_again_is_named_with_the_remedy(daemo
     daemon.answers["POST /v1/endpoints"] = (201, pair.endpoint(mtu=200000))
     daemon.answers[f"DELETE /v1/endpoints/{ENDPOINT}"] = (503, {"error": "the disk is full", "hint": ""})
     hint = meshctl("attach", "blue", "--netns", pair.netns).stderr.splitlines()[1]
-    assert hint == f"hint: the endpoint is left (the disk is full): meshctl detach blue --endpoint {ENDPOINT}"
+    assert (
+        hint
+        == f"hint: the endpoint could not be removed (the disk is full): meshctl detach blue --endpoint {ENDPOINT}"
+    )
 
 
 def test_a_link_that_is_nowhere_is_said_so(daemon, meshctl, site):
@@ -347,7 +350,7 @@ def test_a_link_that_is_nowhere_is_said_so(daemon, meshctl, site):
     result = meshctl("attach", "blue", "--netns", site.netns)
     assert result.exit_code == 1
     assert result.stderr.splitlines() == [
-        f"error: the link {site.link} of this endpoint is gone: neither on this host nor in /run/netns/{site.netns}",
+        f"error: this endpoint's interface {site.link} is gone: it is neither on this host nor in /run/netns/{site.netns}",
         "hint: detach the endpoint and attach again",
     ]
 
@@ -599,7 +602,7 @@ def test_the_start_of_several_ids_detaches_none(daemon, meshctl, network, count)
     there = [{"id": f"abab{n}", "network": name} for n, name in enumerate(["blue", "blue", "green"])]
     daemon.answers["GET /v1/endpoints"] = (200, there)
     assert meshctl("detach", network, "--endpoint", "abab").stderr.startswith(
-        f"error: abab means {count} endpoints"
+        f"error: abab matches {count} endpoints"
     )
 
 

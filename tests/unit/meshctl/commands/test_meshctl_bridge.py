@@ -14,9 +14,9 @@ CONFIRMED = {**BR0, "ports": [{"name": "eth0", "state": "up", "seconds_left": No
 def test_bridges_are_a_table(daemon, meshctl):
     daemon.answers["GET /v1/bridges"] = (200, [UNCONFIRMED, {**CONFIRMED, "name": "lan", "others": []}])
     assert meshctl("bridge", "ls", "-o", "wide").stdout.splitlines() == [
-        "NAME  STATE  MAC                MTU   PORTS                             OTHERS",
-        "br0   up     02:00:00:00:00:01  1500  eth0 (unconfirmed, back in 60 s)  tap0",
-        "lan   up     02:00:00:00:00:01  1500  eth0,eth1 (missing)               -",
+        "NAME  STATE  MAC                MTU   PORTS                                 OTHERS",
+        "br0   up     02:00:00:00:00:01  1500  eth0 (unconfirmed, rollback in 60 s)  tap0",
+        "lan   up     02:00:00:00:00:01  1500  eth0,eth1 (missing)                   -",
     ]
 
 
@@ -41,7 +41,7 @@ def test_port_add_sends_seconds_and_says_what_happens_without_confirmation(daemo
     assert result.stderr.splitlines() == [
         "warning: mind the gap",
         "warning: and the step",
-        f"warning: eth0 goes back in {seconds:g} s unless `meshctl bridge confirm` comes first",
+        f"warning: the change to eth0 is rolled back in {seconds:g} s unless you run `meshctl bridge confirm`",
     ]
 
 
@@ -49,7 +49,7 @@ def test_port_add_sends_seconds_and_says_what_happens_without_confirmation(daemo
 def test_what_is_no_time_is_wrong_usage(daemon, meshctl, time):
     result = meshctl("bridge", "port", "add", "br0", "eth0", f"--confirm-within={time}")
     assert (result.exit_code, daemon.requests) == (2, [])
-    assert "is not a time, e.g. 60s, 5m or 1h" in result.stderr
+    assert "is not a duration, e.g. 60s, 5m or 1h" in result.stderr
 
 
 def test_the_rest_asks_for_what_it_says(daemon, meshctl):
@@ -90,20 +90,20 @@ def test_what_is_as_asked_already_is_said_and_no_error(daemon, meshctl):
         "POST /v1/bridges/ports": (200, {**UNCONFIRMED, "warnings": []}),
         "DELETE /v1/bridges/ports/eth0?bridge=br0": gone,
     }
-    assert meshctl("bridge", "create", "br0").stderr == "note: bridge br0 exists already\n"
+    assert meshctl("bridge", "create", "br0").stderr == "note: bridge br0 already exists\n"
     assert meshctl("bridge", "port", "add", "br0", "eth0", "--confirm-within", "5m").stderr.splitlines() == [
-        "note: eth0 is a port of br0 already",
-        "warning: eth0 goes back in 60 s unless `meshctl bridge confirm` comes first",
+        "note: eth0 is already a port of br0",
+        "warning: the change to eth0 is rolled back in 60 s unless you run `meshctl bridge confirm`",
     ]
     daemon.answers["POST /v1/bridges/ports"] = (200, {**CONFIRMED, "warnings": []})
-    assert meshctl("bridge", "port", "add", "br0", "eth0").stderr == "note: eth0 is a port of br0 already\n"
+    assert meshctl("bridge", "port", "add", "br0", "eth0").stderr == "note: eth0 is already a port of br0\n"
     removed = meshctl("bridge", "port", "rm", "br0", "eth0")
     assert (removed.exit_code, removed.stderr) == (0, "note: eth0 is no port of br0: nothing was removed\n")
 
 
 @pytest.mark.parametrize(
     ("ports", "said"),
-    [(CONFIRMED, "note: no port waits for confirmation: those that are there stay\n"), (UNCONFIRMED, "")],
+    [(CONFIRMED, "note: no port is waiting for confirmation; existing ports are kept\n"), (UNCONFIRMED, "")],
 )
 def test_to_confirm_again_is_no_error(daemon, meshctl, ports, said):
     daemon.answers |= {
@@ -122,10 +122,10 @@ def test_the_port_that_waits_is_found_among_the_others_of_its_bridge(daemon, mes
         "POST /v1/bridges/ports": (200, bridge),
         "POST /v1/bridges/confirm": (200, bridge),
     }
-    assert "eth2 goes back in 7 s" in meshctl("bridge", "port", "add", "br0", "eth2").stderr
+    assert "eth2 is rolled back in 7 s" in meshctl("bridge", "port", "add", "br0", "eth2").stderr
     bridge["ports"][1]["seconds_left"] = 0
     result = meshctl("bridge", "confirm")
-    assert (result.stderr, "eth2 (unconfirmed, back in 0 s)" in result.stdout) == ("", True)
+    assert (result.stderr, "eth2 (unconfirmed, rollback in 0 s)" in result.stdout) == ("", True)
 
 
 def test_bridges_that_are_gone_already_are_no_error(daemon, meshctl):

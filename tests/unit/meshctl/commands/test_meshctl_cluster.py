@@ -101,11 +101,11 @@ def test_leave_says_what_was_handed_on_and_who_did_not_confirm(daemon, meshctl):
     ]
     daemon.answers["POST /v1/leave"] = (200, {"handed_on": handed, "unconfirmed": ["host1", "host2"]})
     assert meshctl("leave").stdout.splitlines() == [
-        "handed on: blue: 10.1.0.128 to 10.1.0.255 -> host1",
-        "handed on: red: 10.2.0.7 -> host2",
-        "not confirmed by host1,host2: they learn of it from the others",
-        "this host has left the cluster and its daemon stops",
-        "where systemd starts it at boot: systemctl disable meshd",
+        "transferred: blue: 10.1.0.128 to 10.1.0.255 -> host1",
+        "transferred: red: 10.2.0.7 -> host2",
+        "not confirmed by host1,host2: they will find out from the other hosts",
+        "this host has left the cluster and its daemon is stopping",
+        "if systemd starts it at boot: systemctl disable meshd",
     ]
 
 
@@ -114,7 +114,7 @@ def test_forget_says_where_the_blocks_go(daemon, meshctl):
     daemon.answers["POST /v1/forget"] = (200, {"id": "ab", "name": "host2", "blocks": blocks})
     assert meshctl("forget", "host2", "--fenced").stdout.splitlines() == [
         "host host2 is forgotten",
-        "handed on: blue: 10.1.0.7 -> host1",
+        "transferred: blue: 10.1.0.7 -> host1",
     ]
     assert meshctl("forget").exit_code == 2
     meshctl("forget", "host2")
@@ -198,9 +198,9 @@ def test_forget_says_which_successor_is_not_there_and_what_to_do_if_it_never_wil
     daemon.answers["POST /v1/forget"] = (200, answer)
     assert meshctl("forget", "host3", "--fenced").stdout.splitlines() == [
         "host host3 is forgotten",
-        "handed on: blue: 10.1.0.0 to 10.1.0.7 -> host2",
-        "handed on: blue: 10.1.0.0 to 10.1.0.7 -> host4",
-        "host4 has left: nobody uses what goes to it until it is back; if it never will be: meshctl forget host4 --fenced",
+        "transferred: blue: 10.1.0.0 to 10.1.0.7 -> host2",
+        "transferred: blue: 10.1.0.0 to 10.1.0.7 -> host4",
+        "host4 has left: the address blocks transferred to it stay unused until it returns; if it will never return: meshctl forget host4 --fenced",
     ]
 
 
@@ -210,7 +210,7 @@ def test_forget_says_which_successor_is_not_there_and_what_to_do_if_it_never_wil
         ("GET /v1/diff", "diff", {}, "in sync"),
         ("GET /v1/diff", "diff", {"stale": ["row", "rule"]}, "STATE  OBJECT  WHAT  WHY\nstale  -       row   -\nstale  -       rule  -"),
         ("POST /v1/reload", "reload", {}, "nothing has changed"),
-        ("POST /v1/leave", "leave", {}, "this host has left the cluster and its daemon stops"),
+        ("POST /v1/leave", "leave", {}, "this host has left the cluster and its daemon is stopping"),
         ("POST /v1/forget", "forget a", {"name": "a"}, "host a is forgotten"),
         ("GET /v1/bridges", "bridge ls", [{}], "NAME  STATE  PORTS\n-     -      -"),
         ("GET /v1/members", "members --format {{.Address}}", [{"address": "::1"}, {"port": 1}, {"address": "", "port": 1}], "::1\n-\n-"),

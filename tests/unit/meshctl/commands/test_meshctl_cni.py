@@ -11,7 +11,7 @@ from meshctl.errors import Failed
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (FileNotFoundError(), "there is no /usr/bin/python3, which runs the CNI executable"),
+        (FileNotFoundError(), "the CNI executable needs /usr/bin/python3, which does not exist"),
         ((1, "", "SyntaxError"), "/usr/bin/python3 cannot run the CNI executable: SyntaxError"),
         ((0, "", ""), "{}/meshd cannot be written: file exists; nothing was changed"),
     ],

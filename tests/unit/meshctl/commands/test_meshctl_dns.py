@@ -50,7 +50,7 @@ def test_where_it_refuses_a_part_all_is_taken_back(told, meshctl, setting):
     told.refuses = setting
     result = meshctl("dns", "host")
     assert (result.exit_code, told[-1]) == (1, "revert")
-    assert "this host finds all other names as before" in result.stderr
+    assert "this host resolves all other names as before" in result.stderr
 
 
 def test_where_it_does_not_run_nothing_is_changed(told, meshctl, monkeypatch):
@@ -91,7 +91,7 @@ def test_a_revert_that_fails_too_does_not_hide_the_first_error(programs, meshctl
     assert meshctl("dns", "host").stderr.startswith("error: resolvectl default-route moresolved no: denied")
 
 
-@pytest.mark.parametrize(("status", "said"), [(201, ""), (200, "note: db leads to 192.0.2.9 already\n")])
+@pytest.mark.parametrize(("status", "said"), [(201, ""), (200, "note: db already resolves to 192.0.2.9\n")])
 def test_a_name_is_given_and_listed(daemon, meshctl, status, said):
     name = {"name": "db", "addresses": ["192.0.2.9"]}
     daemon.answers |= {"POST /v1/dns": (status, name), "GET /v1/dns": (200, [name])}

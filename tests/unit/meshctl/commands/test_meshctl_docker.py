@@ -57,17 +57,17 @@ def test_the_command_says_all_that_docker_cannot_know(
 
 @pytest.mark.parametrize("network", ["none", "host"])
 def test_networks_that_are_only_names_are_dockers_own(network: str) -> None:
-    with pytest.raises(Failed, match="only a name"):
+    with pytest.raises(Failed, match="has a built-in network of that name"):
         command_line({**BLUE, "name": network}, None, "other")
 
 
 def test_a_name_that_docker_has_itself_needs_another() -> None:
-    with pytest.raises(Failed, match="Docker has a network bridge of its own") as caught:
+    with pytest.raises(Failed, match="Docker has a built-in network named bridge") as caught:
         command_line({**BLUE, "name": "bridge"}, None, None)
     assert "--name meshd-bridge" in caught.value.hint
     assert command_line({**BLUE, "name": "bridge"}, None, "meshd-bridge")[-1] == "meshd-bridge"
     for name in ("bridge", "none", "host"):
-        with pytest.raises(Failed, match=f"Docker has a network {name} of its own"):
+        with pytest.raises(Failed, match=f"Docker has a built-in network named {name}"):
             command_line(BLUE, None, name)
 
 
@@ -117,7 +117,7 @@ def test_a_network_that_docker_knows_already_is_told_as_at_the_first_time(path: 
     docker_that_has(path, THERE)
     done = run("blue", "-o", "json")
     assert (done.exit_code, json.loads(done.stdout)["id"]) == (0, "4e3c5315884a")
-    assert done.stderr == "note: Docker knows network blue already, as blue\n"
+    assert done.stderr == "note: Docker already has network blue, as blue\n"
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_a_network_that_docker_knows_already_is_told_as_at_the_first_time(path: 
         ),
         ({"Options": {"network": "red"}}, "network is red, not blue"),
         ({"Internal": True}, "internal is yes, not no"),
-        ({"IPAM": {"Config": [{"Subnet": "10.9.0.0/20"}]}}, "10.9.0.0/20 is no subnet of blue"),
+        ({"IPAM": {"Config": [{"Subnet": "10.9.0.0/20"}]}}, "10.9.0.0/20 is not a subnet of blue"),
         (
             {
                 "Internal": True,
@@ -137,7 +137,7 @@ def test_a_network_that_docker_knows_already_is_told_as_at_the_first_time(path: 
                     "Config": [{"Subnet": cidr} for cidr in ("10.2.0.0/24", "10.9.0.0/20", "fd00::/64")]
                 },
             },
-            "internal is yes, not no; 10.9.0.0/20 is no subnet of blue; fd00::/64 is no subnet of blue",
+            "internal is yes, not no; 10.9.0.0/20 is not a subnet of blue; fd00::/64 is not a subnet of blue",
         ),
     ],
 )
@@ -148,7 +148,8 @@ def test_another_network_of_that_name_is_named_with_the_difference(
     done = run("blue", "-o", "json")
     assert (done.exit_code, done.stdout) == (1, "")
     assert (
-        done.stderr.splitlines()[0] == f"error: Docker has another network blue: {what}; nothing was changed"
+        done.stderr.splitlines()[0]
+        == f"error: Docker has a different network named blue: {what}; nothing was changed"
     )
 
 
@@ -160,7 +161,7 @@ def test_another_network_of_that_name_is_named_with_the_difference(
         ("echo Cannot connect to the Docker daemon at unix:///x >&2; exit 1", "cannot connect", "start Docker"),
         ("echo plugin failed >&2; exit 1", "plugin failed", ""),
         ("echo file not found >&2; exit 1", "file not found", ""),
-        ("exit 125", "docker ended with status 125", ""),
+        ("exit 125", "docker exited with status 125", ""),
     ],
 )  # fmt: skip
 def test_a_refusal_is_told_in_dockers_words_without_its_prefixes(
@@ -188,7 +189,7 @@ def test_the_same_engine_is_asked_for_the_network_that_it_has(path: Path, progra
     programs.answers["docker --host unix:///x network create"] = (1, "", "it already exists")
     assert (
         run("blue", "--host", "unix:///x", "--name", "azure").stderr
-        == "error: docker network inspect gave no answer\n"
+        == "error: docker network inspect returned nothing\n"
     )
     assert programs.called[1:] == ["docker --host unix:///x network inspect azure"]
 
@@ -201,7 +202,7 @@ def test_a_network_that_is_named_by_its_id_is_known_again_under_dockers_name_for
         "docker network inspect azure": (0, json.dumps([THERE | {"Name": "azure", "Driver": "meshd"}]), ""),
     }
     done = run("b1b1", "--name", "azure", "-o", "json")
-    assert done.stderr == "note: Docker knows network blue already, as azure\n"
+    assert done.stderr == "note: Docker already has network blue, as azure\n"
     assert json.loads(done.stdout)["network"] == "blue"
 
 

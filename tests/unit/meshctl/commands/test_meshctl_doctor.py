@@ -74,7 +74,7 @@ def test_a_report_says_where_it_is_or_why_it_is_not(daemon, meshctl, programs, t
         "GET /v1/report?all=0": (200, {}),
         "GET /v1/status": (200, {"host": {"name": "host1"}}),
     }
-    assert meshctl("report", f"{tmp_path}/a").stdout == f"wrote {tmp_path}/a: 1 KiB, of host1\n"
+    assert meshctl("report", f"{tmp_path}/a").stdout == f"wrote {tmp_path}/a: 1 KiB, from host1\n"
     assert (
         meshctl("report", f"{tmp_path}/a/b").stderr
         == f"error: {tmp_path}/a/b cannot be written: not a directory\n"

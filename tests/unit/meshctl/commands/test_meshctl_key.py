@@ -48,7 +48,7 @@ def test_a_new_operator_signs_all_expulsions_anew(daemon, meshctl, former, flags
     steps = [
         "on each other host, as root:",
         f"  meshctl key trust {public_key(code)}",
-        "then, on one: meshctl key rotate",
+        "then, on any one host: meshctl key rotate",
     ]
     assert rest == (steps if former else [])
 
@@ -56,14 +56,14 @@ def test_a_new_operator_signs_all_expulsions_anew(daemon, meshctl, former, flags
 def test_an_operator_is_not_replaced_by_mistake(daemon, meshctl):
     daemon.answers["GET /v1/operator"] = (200, {"key": "ab", "expelled": []})
     assert meshctl("key", "operator").stderr.startswith(
-        "error: this cluster has an operator's key already, ab;"
+        "error: this cluster already has an operator key, ab;"
     )
     assert daemon.asked() == ["GET /v1/operator"]
 
 
 def test_trust_replaces_the_operator_of_this_host(daemon, meshctl):
     daemon.answers["POST /v1/operator"] = (200, {"key": "ab"})
-    assert meshctl("key", "trust", "AB").stdout == "this host obeys the operator with the key ab\n"
+    assert meshctl("key", "trust", "AB").stdout == "this host trusts the operator key ab\n"
     assert daemon.requests[0].body == {"key": "ab", "replace": True}
 
 
@@ -82,7 +82,7 @@ def test_expel_signs_the_daemons_draft_with_the_right_code_alone(daemon, meshctl
         ["GET /v1/expel/host3", "GET /v1/endpoints?host=c3"],
     )
     result = meshctl("expel", "host3", *flags, input=CODE)
-    assert result.stdout == "host host3 is expelled\nhanded on: blue: 10.1.0.7 -> host1\n"
+    assert result.stdout == "host host3 is expelled\ntransferred: blue: 10.1.0.7 -> host1\n"
     assert "warning: this daemon is not upgraded" in result.stderr
     body = daemon.requests[-1].body
     assert body == {"host": "c3", "number": 7, "signature": ANY, "leave_out": bool(flags)}
@@ -105,7 +105,7 @@ def test_expel_lists_the_hosts_before_it_asks_for_the_code_and_signs_the_roll(da
     }
     shown = meshctl("expel", "host3", "--without", "host4", input="A" * 24).stderr
     assert shown.splitlines()[2].split()[-3:] == ["host1", "1a2b3c4d", "not-upgraded"]
-    assert "need a new token to return: host4" in shown
+    assert "need a new token to rejoin: host4" in shown
     assert "warning: host2: not reachable" in shown
     assert (
         "warning: not upgraded: host2" in meshctl("expel", "host3", "--without", "host4", input=CODE).stderr

@@ -30,7 +30,7 @@ def test_a_host_that_has_left_may_be_told_again(meshctl, tmp_path, monkeypatch, 
     assert result.exit_code == ended
     if not ended:
         assert json.loads(result.stdout) == {"handed_on": [], "unconfirmed": []}
-        assert result.stderr == "note: this host has left the cluster before\n"
+        assert result.stderr == "note: this host has already left the cluster\n"
 
 
 def test_leave_waits_until_the_units_daemon_has_ended(tmp_path, monkeypatch):
@@ -51,7 +51,7 @@ def test_leave_waits_until_the_units_daemon_has_ended(tmp_path, monkeypatch):
     ("command", "before", "said"),
     [
         ("drain", False, ""),
-        ("drain", True, "note: this host is draining already\n"),
+        ("drain", True, "note: this host is already draining\n"),
         ("undrain", True, ""),
         ("undrain", False, "note: this host is not draining\n"),
     ],
@@ -85,10 +85,12 @@ def test_drain_says_how_many_endpoints_are_still_here(daemon, meshctl):
         "GET /v1/status": (200, {"host": {"draining": False}}),
         "POST /v1/drain": (200, {"endpoints": 2}),
     }
-    assert meshctl("drain").stdout == "this host takes no new endpoints; 2 still here (meshctl endpoint ls)\n"
+    assert (
+        meshctl("drain").stdout == "this host accepts no new endpoints; 2 still here (meshctl endpoint ls)\n"
+    )
 
 
 def test_each_successor_that_is_away_is_named_once_and_in_order():
     blocks = [{"to": "b", "away": "left"}, {"to": "a", "away": "failed"}, {"to": "b", "away": "left"}]
     lines = lifecycle.handed_lines({"blocks": blocks})
-    assert [line.partition(":")[0] for line in lines] == [*["handed on"] * 3, "a has failed", "b has left"]
+    assert [line.partition(":")[0] for line in lines] == [*["transferred"] * 3, "a has failed", "b has left"]

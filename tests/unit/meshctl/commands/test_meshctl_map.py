@@ -94,7 +94,7 @@ def test_what_cannot_be_written_or_served_is_said(cluster, meshctl, tmp_path):
     assert "not ADDRESS:PORT, e.g." in meshctl("map", "--serve", "localhost:80").stderr
     taken = meshctl("map", "--serve", "192.0.2.1:80")  # an address that this machine does not have
     assert taken.exit_code == 1
-    assert "nothing can be served at 192.0.2.1 port 80: " in taken.stderr
+    assert "cannot listen on 192.0.2.1 port 80: " in taken.stderr
 
 
 def test_it_is_served_to_whoever_has_the_url_until_ctrl_c(cluster):

@@ -78,9 +78,12 @@ def test_a_network_that_is_there_is_joined_and_another_is_made_with_what_podman_
         ({"ipam_options": {"driver": "dhcp"}}, "does not support --ipam-driver dhcp"),
         ({"network_interface": "br0"}, "does not support --interface-name"),
         ({"network_dns_servers": ["192.0.2.53"]}, "does not support --dns"),
-        ({"routes": [{"destination": "10.9.0.0/16", "gateway": "10.2.0.9"}]}, "is in no subnet"),
-        ({"routes": [{"destination": "fd09::/48", "gateway": "10.1.0.9"}]}, "is in no subnet"),
-        ({"routes": [{"destination": "10.9.0.0/16", "route_type": "blackhole"}]}, "only routes by a gateway"),
+        ({"routes": [{"destination": "10.9.0.0/16", "gateway": "10.2.0.9"}]}, "is not in any subnet"),
+        ({"routes": [{"destination": "fd09::/48", "gateway": "10.1.0.9"}]}, "is not in any subnet"),
+        (
+            {"routes": [{"destination": "10.9.0.0/16", "route_type": "blackhole"}]},
+            "only routes via a gateway",
+        ),
     ],
 )
 def test_a_flag_that_cannot_be_honoured_is_refused(daemon, said, error):
@@ -275,7 +278,7 @@ def test_an_error_is_one_line_of_json_with_its_hint(ask, monkeypatch, error, sai
 def test_a_request_of_another_form_is_an_error_in_json_too(ask, document):
     status, answer = ask(document, "setup")
     assert status == 1
-    assert answer["error"].startswith("the request is not as netavark's plugin API has it: ")
+    assert answer["error"].startswith("the request does not follow netavark's plugin API: ")
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_a_network_that_is_there_already_is_told_as_at_the_first_time(daemon, me
     daemon.answers["POST /v1/networks"] = (200, MADE)
     result = meshctl("-o", "json", "network", "create", "blue")
     assert (result.exit_code, json.loads(result.stdout)) == (0, MADE)
-    assert result.stderr == "note: network blue exists already, as asked\n"
+    assert result.stderr == "note: network blue already exists with these settings\n"
 
 
 def test_a_network_that_is_gone_already_is_no_error_and_a_typing_mistake_is_told(daemon, meshctl):
@@ -72,14 +72,13 @@ def test_a_network_that_is_gone_already_is_no_error_and_a_typing_mistake_is_told
 
 def test_whoever_makes_a_network_on_the_lan_is_told_what_the_kernel_keeps_apart(daemon, meshctl):
     daemon.answers["POST /v1/networks"] = (201, MADE)
-    line = (
-        "warning: a host and its own endpoints on blue do not reach each other: the kernel keeps them apart\n"
-    )
+    line = "warning: a host and its own endpoints on blue cannot reach each other: the kernel isolates them\n"
     assert meshctl("network", "create", "blue", "-d", "macvlan", "--mode", "private").stderr == line
     assert meshctl("network", "create", "blue").stderr == ""
     macvlan = ("network", "create", "blue", "-d", "macvlan")
     assert (
-        meshctl(*macvlan).stderr == f"{line[:-1]}; --host-access gives each host a device of its own there\n"
+        meshctl(*macvlan).stderr
+        == f"{line[:-1]}; --host-access gives each host its own interface on the network\n"
     )
     assert meshctl(*macvlan, "--host-access").stderr == ""
 
@@ -186,7 +185,7 @@ def test_endpoint_ls_filters_at_the_daemon(daemon, meshctl):
         (
             "ab",
             1,
-            "error: ab means 2 endpoints: abcdabcd on host1, abffabff on host2\nhint: give the id, or more of it\n",
+            "error: ab matches 2 endpoints: abcdabcd on host1, abffabff on host2\nhint: give the id, or a longer prefix of it\n",
         ),
         ("99", 1, "error: no such endpoint: 99\nhint: meshctl endpoint ls\n"),
     ],
@@ -204,7 +203,7 @@ def test_an_endpoint_is_found_by_its_id_the_start_of_it_its_name_or_an_alias(
 def test_a_name_that_several_endpoints_have_is_answered_with_their_ids(daemon, meshctl):
     daemon.answers["GET /v1/endpoints"] = (200, [{**each, "name": "ab"} for each in ENDPOINTS])
     result = meshctl("endpoint", "inspect", "ab")
-    assert result.stderr.startswith("error: ab means 2 endpoints: abcdabcd on host1, abffabff on host2\n")
+    assert result.stderr.startswith("error: ab matches 2 endpoints: abcdabcd on host1, abffabff on host2\n")
 
 
 def test_endpoint_ls_shows_addresses_as_ping_takes_them(daemon, meshctl):

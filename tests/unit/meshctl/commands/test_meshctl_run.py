@@ -22,7 +22,7 @@ from tests.support.steps import steps_answer
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.kernel,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it makes network namespaces"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it creates network namespaces"),
 ]
 
 CLI = Path(__file__).parents[4] / "cli"
@@ -248,15 +248,15 @@ def test_on_host_the_command_is_in_the_hosts_own_namespace(runner):
 @pytest.mark.parametrize(
     ("network", "flag", "why"),
     [
-        ("host", ("--ip", "10.1.0.9"), "has this host's own interfaces, addresses and ports"),
-        ("host", ("--name", "web"), "nothing stands between that could be published or named"),
-        ("none", ("--mac", MAC), "has its loopback alone"),
+        ("host", ("--ip", "10.1.0.9"), "uses this host's interfaces, addresses and ports"),
+        ("host", ("--name", "web"), "there is no endpoint to publish or name"),
+        ("none", ("--mac", MAC), "has only a loopback interface"),
     ],
 )
 def test_on_none_and_host_there_is_no_endpoint_to_say_anything_about(runner, tmp_path, network, flag, why):
     done = runner.run("run", network, *flag, "--", "touch", str(tmp_path / "ran"))
     assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr.startswith(f"error: {flag[0]} cannot be met: on network {network} a process ")
+    assert done.stderr.startswith(f"error: {flag[0]} cannot be used: on network {network} a process ")
     assert why in done.stderr
     assert not (tmp_path / "ran").exists()
 
@@ -338,7 +338,7 @@ def test_hosts_whose_endpoints_are_not_reached_yet_are_named_and_the_command_run
     done = runner.run("run", "blue", "--", "sh", "-c", "exit 7")
     assert done.returncode == 7
     assert done.stderr == (
-        "warning: meshd does not answer on host2,host3: endpoints there are not reached from this one until it does "
+        "warning: meshd does not answer on host2,host3: this endpoint cannot reach the endpoints there until it does "
         "(meshctl members)\n"
     )
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.answers import ILL, STATUS
 
-REMEDY = "start meshd there, or open UDP and TCP 7947 both ways; off for good: meshctl forget HOST --fenced"
+REMEDY = "start meshd there, or open UDP and TCP 7947 in both directions; if it is permanently off: meshctl forget HOST --fenced"
 
 
 def test_all_is_well_in_one_line(daemon, meshctl):
@@ -18,7 +18,9 @@ def test_all_is_well_in_one_line(daemon, meshctl):
 
 def test_a_host_that_drains_is_well_and_says_how_to_end_it(daemon, meshctl):
     daemon.answers["GET /v1/status"] = (200, {**STATUS, "host": {**STATUS["host"], "draining": True}})
-    assert "; draining: it takes no new endpoints until meshctl undrain\n" in meshctl("status").stdout
+    assert (
+        "; draining: it accepts no new endpoints until you run meshctl undrain\n" in meshctl("status").stdout
+    )
 
 
 def test_each_thing_that_is_wrong_is_named_with_its_remedy(daemon, meshctl):
@@ -29,11 +31,11 @@ def test_each_thing_that_is_wrong_is_named_with_its_remedy(daemon, meshctl):
     assert (result.exit_code, result.stdout.splitlines()) == (
         0,
         [
-            "host1 has 5 problems to see to; 2 hosts alive, 4 networks, 1 endpoint",
-            "starting: meshd is not ready; if it stays so: journalctl -u meshd -n 20",
+            "host1 has 5 problems; 2 hosts alive, 4 networks, 1 endpoint",
+            "starting: meshd is not ready; if this persists: journalctl -u meshd -n 20",
             "failed: host2, host3, host4, host5, host6 and 2 more (meshctl members): " + REMEDY,
-            "suspect: host9: no answer just now; look again in some seconds",
-            "kernel: 2 missing, 1 stale: meshd mends that within a minute; if it stays: meshctl diff",
+            "suspect: host9: not responding; check again in a few seconds",
+            "kernel: 2 missing, 1 stale: meshd repairs this within a minute; if it persists: meshctl diff",
             "health: the disk is full\\x1b[2J: delete something",
         ],
     )
@@ -64,7 +66,7 @@ def test_verbose_has_a_line_for_draining_and_encryption_where_there_is_any(daemo
     assert meshctl("status", "-v").stdout.splitlines() == [
         "ready:       yes",
         f"host:        host1 (192.0.2.1), id {'a1' * 16}",
-        "draining:    takes no new endpoints until meshctl undrain",
+        "draining:    accepts no new endpoints until you run meshctl undrain",
         "cluster:     2 alive, 0 suspect, 0 failed; id c3c3c3c3",
         f"digest:      {'d4' * 16}",
         "networks:    4",
@@ -78,9 +80,7 @@ def test_verbose_has_a_line_for_draining_and_encryption_where_there_is_any(daemo
     ]
     daemon.answers["GET /v1/status"] = (200, {})
     assert meshctl("status", "-v").stdout.count("\n") == 9
-    assert meshctl("status").stdout.startswith(
-        "- has 2 problems to see to; 0 hosts alive, 0 networks, 0 endpoints\n"
-    )
+    assert meshctl("status").stdout.startswith("- has 2 problems; 0 hosts alive, 0 networks, 0 endpoints\n")
 
 
 @pytest.mark.parametrize(("state", "colour"), [("failed", 31), ("suspect", 33)])

@@ -11,7 +11,7 @@ from meshctl.main import COMMANDS, cli
 
 SUBNET = "network create --help"
 
-COPIED = "type it anew: U+{} came with what was copied, and is no plain quote, hyphen or space"
+COPIED = "retype the command: the pasted text contains U+{}, which is not a plain quote, hyphen or space"
 
 WRONG = [
     (["-o", "json"], "missing command", "meshctl --help"),
@@ -19,8 +19,8 @@ WRONG = [
     (["xyzzy"], "no such command: meshctl xyzzy", "meshctl --help"),
     (["netwrk", "status"], "no such command: meshctl netwrk", "did you mean meshctl network?"),
     (["members", "--quite"], "no such option: --quite", "did you mean --quiet?"),
-    (["members", "a\nb"], "not expected here: a b", "meshctl members --help"),
-    (["key", "ls", "--sort", ""], "--sort: there is no column ''", "there are key, state, hosts"),
+    (["members", "a\nb"], "unexpected argument: a b", "meshctl members --help"),
+    (["key", "ls", "--sort", ""], "--sort: there is no column ''", "the columns are key, state, hosts"),
     (["key", "ls", "--filter", "key"], "--filter: 'key' is not COLUMN=VALUE", "e.g. --filter name=web"),
     (["network", "lss"], "no such command: meshctl network lss", "did you mean meshctl network ls?"),
     (["-o", "xml", "members"], "--output: 'xml' is not one of 'table', 'wide', 'json'", "meshctl --help"),
@@ -36,7 +36,7 @@ WRONG = [
     (["network", "create", "blue", "--parent="], "--parent: must not be empty", f"meshctl {SUBNET}"),
     (["network", "create", "blue", "--mode="], "--mode: must not be empty", f"meshctl {SUBNET}"),
     (["forget", ""], "HOST: must not be empty", "meshctl forget --help"),
-    (["members", "surplus"], "not expected here: surplus", "meshctl members --help"),
+    (["members", "surplus"], "unexpected argument: surplus", "meshctl members --help"),
     (["events", "--folow"], "no such option: --folow", "did you mean --follow?"),
     (["events", "--zzz"], "no such option: --zzz", "meshctl events --help"),
     (["network", "create"], "missing argument: NAME", f"meshctl {SUBNET}"),
@@ -53,7 +53,7 @@ WRONG = [
     ),
     (
         ["network", "create", "blue", "--subnet", "10.1.0.0"],
-        "--subnet: '10.1.0.0' has no length, e.g. 10.1.0.0/20",
+        "--subnet: '10.1.0.0' has no prefix length, e.g. 10.1.0.0/20",
         f"meshctl {SUBNET}",
     ),
     (
@@ -75,8 +75,8 @@ WRONG = [
     ),
     (["network", "create", "blue", "--mtu", "big"], "--mtu: 'big' is not a whole number", f"meshctl {SUBNET}"),
     (["network", "rm"], "missing argument: NAME", "meshctl network rm --help"),
-    (["network", "rm", "\u201cblue\u201d"], "NAME: '\u201cblue\u201d' can be no name", COPIED.format("201C")),
-    (["network", "create", "blue", "\u2014ipv6"], "not expected here: \u2014ipv6", COPIED.format("2014")),
+    (["network", "rm", "\u201cblue\u201d"], "NAME: '\u201cblue\u201d' is not a valid name", COPIED.format("201C")),
+    (["network", "create", "blue", "\u2014ipv6"], "unexpected argument: \u2014ipv6", COPIED.format("2014")),
     (
         ["network", "create", "blue", "--mtu", "\uff11400\u200b"],
         "--mtu: '\uff11400\\u200b' is not a whole number",
@@ -86,12 +86,12 @@ WRONG = [
     (["attach"], "missing option: --netns or --pid", "meshctl attach --help"),
     (
         ["attach", "blue", "--netns", "x", "--pid", "1"],
-        "--netns and --pid exclude each other: give one",
+        "--netns and --pid are mutually exclusive",
         "meshctl attach --help",
     ),
     (
         ["attach", "blue", "--pid", "1", "--mac", "01:00:5e:00:00:01"],
-        "--mac: '01:00:5e:00:00:01' is not an interface's address: it is multicast or all zero",
+        "--mac: '01:00:5e:00:00:01' is not a valid interface address: it is multicast or all zero",
         "meshctl attach --help",
     ),
     (
@@ -101,7 +101,7 @@ WRONG = [
     ),
     (
         ["attach", "blue", "--pid", "1", "--ifname", "a-name-too-long-"],
-        "--ifname: 'a-name-too-long-' cannot be an interface's name: 1 to 15 bytes, no /, : or space",
+        "--ifname: 'a-name-too-long-' is not a valid interface name: 1 to 15 bytes, no /, : or space",
         "meshctl attach --help",
     ),
     (
@@ -117,17 +117,17 @@ WRONG = [
     (["run", "blue", "--"], "missing command", "meshctl run NETWORK [OPTIONS] COMMAND..."),
     (["init", "--name", "a b"], "--name: 'a b' is not a host name: letters, digits, - and ., at most 63", "meshctl init --help"),
     (["init", "--bind", "192.0.2"], "--bind: '192.0.2' is not an IPv4 or IPv6 address", "meshctl init --help"),
-    (["init", "--bind", "eth0/24"], "--bind: 'eth0/24' cannot be an interface's name: 1 to 127 bytes, no /, : or space", "meshctl init --help"),
+    (["init", "--bind", "eth0/24"], "--bind: 'eth0/24' is not a valid interface name: 1 to 127 bytes, no /, : or space", "meshctl init --help"),
     (["init", "--port", "65536"], "--port: 65536 is not in the range 1<=x<=65535", "meshctl init --help"),
-    (["init", "--port", "4789"], "--port: 4789 is the port of the overlay's own traffic", "meshctl init --help"),
+    (["init", "--port", "4789"], "--port: 4789 is the VXLAN port, which carries overlay traffic", "meshctl init --help"),
     (["join"], "missing argument: TOKEN", "meshctl join --help"),
-    (["members", "a", "b"], "not expected here: a b", "meshctl members --help"),
+    (["members", "a", "b"], "unexpected argument: a b", "meshctl members --help"),
     (["--socket", "", "members"], "--socket: must not be empty", "meshctl --help"),
     (["network", "create", "\udcff"], r"NAME: '\udcff' is not UTF-8 text", f"meshctl {SUBNET}"),
     (["network", "create", "a", "--label", "k=\udcff"], r"--label: '\udcff' is not UTF-8 text", f"meshctl {SUBNET}"),
     (
         ["attach", "blue", "--pid", "1", "--ip", "::ffff:10.1.0.9"],
-        "--ip: '::ffff:10.1.0.9' is an IPv4 address in IPv6's form: write 10.1.0.9",
+        "--ip: '::ffff:10.1.0.9' is an IPv4 address in IPv6 notation: write 10.1.0.9",
         "meshctl attach --help",
     ),
 ]  # fmt: skip
@@ -276,4 +276,4 @@ def test_help_shows_where_a_command_line_goes_and_which_columns_a_list_has(meshc
 def test_run_on_none_takes_no_option_of_an_endpoint_not_even_with_its_default(meshctl, option):
     flag, value = option.split()
     result = meshctl("run", "none", flag, value, "true")
-    assert (result.exit_code, result.stderr.splitlines()[1:]) == (2, [f"hint: leave {flag} out"])
+    assert (result.exit_code, result.stderr.splitlines()[1:]) == (2, [f"hint: omit {flag}"])

@@ -47,7 +47,7 @@ def test_capture_becomes_tcpdump_on_the_device_that_has_the_packets(
     for device in devices:
         (net / device).mkdir()
     result = meshctl("capture", *words.split())
-    assert (result.stdout, result.stderr) == ("", f"note: {devices[0]}; Ctrl-C ends it\n")
+    assert (result.stdout, result.stderr) == ("", f"note: {devices[0]}; press Ctrl-C to stop\n")
     assert executed == [f"{net}/tcpdump", f"{net}/tcpdump", "-n", "-i", devices[0], *flags.split()]
 
 

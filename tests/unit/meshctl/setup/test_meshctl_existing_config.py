@@ -29,9 +29,9 @@ def written(etc: Path) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("command", "said"),
     [
-        (["init", "--bind", "127.0.0.1", "--port", "8000", "--name", "one"], "this host is the first of its cluster already"),
-        (["init", "--bind", "127.0.0.1", "--port", "7947", "--advertise", "203.0.113.7"], "this host is the first of its cluster already"),
-        (["join", TOKEN, "--bind", "127.0.0.1", "--name", "one"], "this host is in that cluster already"),
+        (["init", "--bind", "127.0.0.1", "--port", "8000", "--name", "one"], "this host has already created its cluster"),
+        (["init", "--bind", "127.0.0.1", "--port", "7947", "--advertise", "203.0.113.7"], "this host has already created its cluster"),
+        (["join", TOKEN, "--bind", "127.0.0.1", "--name", "one"], "this host is already in that cluster"),
     ],
 )  # fmt: skip
 def test_the_same_again_answers_the_same_and_writes_nothing(meshctl, etc, command, said):
@@ -50,7 +50,7 @@ def test_files_that_were_saved_on_windows_since_say_the_same(meshctl, etc):
     for path in etc.iterdir():
         path.write_bytes(path.read_text().replace("\n", "\r\n").encode("utf-16"))
     again = meshctl("join", TOKEN, "--config-dir", str(etc))
-    assert (again.exit_code, again.stderr) == (0, "note: this host is in that cluster already\n")
+    assert (again.exit_code, again.stderr) == (0, "note: this host is already in that cluster\n")
 
 
 def test_the_first_host_is_in_the_cluster_of_its_own_token(daemon, meshctl, etc):
@@ -94,7 +94,7 @@ def test_other_flags_are_refused_and_the_difference_is_named(meshctl, etc, comma
     result = meshctl(*command, *flags, "--config-dir", str(etc))
     assert (result.exit_code, result.stdout, written(etc)) == (1, "", before)
     assert result.stderr.splitlines() == [
-        f"error: this host is set up already, by {etc}/meshd.toml: {what}; nothing was changed",
+        f"error: this host is already set up by {etc}/meshd.toml: {what}; nothing was changed",
         "hint: set it in that file, then: systemctl restart meshd",
     ]
 
@@ -105,7 +105,7 @@ def test_a_host_of_another_cluster_joins_none_and_founds_none(meshctl, etc):
     for command in (["join", other], ["init", "--bind", "127.0.0.1"]):
         result = meshctl(*command, "--config-dir", str(etc))
         assert (result.exit_code, result.stdout) == (1, "")
-        assert "exists already; nothing was changed" in result.stderr
+        assert "already exists; nothing was changed" in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_after_a_rotation_init_tells_the_new_key_and_join_knows_the_old(meshctl,
     with (tmp_path / "meshd/cluster.toml").open("a") as told:
         told.write(f'secret = "{"b" * 64}"\n')
     assert decode(meshctl("init").stdout) == decode(first)._replace(key=KEY, secret="b" * 64)
-    assert meshctl("join", first).stderr == "note: this host is in that cluster already\n"
+    assert meshctl("join", first).stderr == "note: this host is already in that cluster\n"
 
 
 def test_a_file_by_hand_may_have_no_seeds_several_pools_and_its_keyring_beside_it(meshctl, tmp_path):

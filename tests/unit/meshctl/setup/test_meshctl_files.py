@@ -63,7 +63,7 @@ def test_root_gives_what_it_makes_to_the_daemons_user(tmp_path, monkeypatch, use
 
 
 def test_a_failure_leaves_the_empty_directory_that_was_there(tmp_path):
-    with pytest.raises(Failed, match="keyring exists already"):
+    with pytest.raises(Failed, match="keyring already exists"):
         write_new(tmp_path, [KEYRING, NewFile("cluster.toml", 0o600, ""), KEYRING])
     assert os.listdir(tmp_path) == []
 
@@ -74,7 +74,7 @@ def test_a_failure_is_told_and_undone_also_where_somebody_has_removed_a_file_mea
         (tmp_path / "keyring").unlink()
         yield NewFile("cluster.toml", 0o600, "")
 
-    with pytest.raises(Failed, match=r"cluster\.toml exists already"):
+    with pytest.raises(Failed, match=r"cluster\.toml already exists"):
         write_new(tmp_path, files())
     assert os.listdir(tmp_path) == []
 
@@ -86,7 +86,7 @@ def test_a_file_in_place_of_the_directory_is_no_configuration(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("code", "hint"), [(13, "run as root, or name a directory of yours with --config-dir"), (28, "")]
+    ("code", "hint"), [(13, "run as root, or choose a writable directory with --config-dir"), (28, "")]
 )
 def test_a_name_that_cannot_be_given_is_not_taken_for_one_that_exists(tmp_path, monkeypatch, code, hint):
     def refuse(draft, path):

@@ -42,7 +42,7 @@ def test_install_writes_the_repositorys_texts_for_this_installations_programs_an
     root.mkdir()
     for said in (
         "",
-        "note: all is installed already\n",
+        "note: everything is already installed\n",
         "",
     ):  # what was changed meanwhile is brought up to date
         done = meshctl("-o", "json", "install", "--root", str(root))
@@ -93,7 +93,10 @@ def test_a_purge_takes_a_link_to_the_state_and_leaves_where_it_leads(meshctl, tm
     (root / "run/meshd/cni-del").mkdir(parents=True)
     done = meshctl("uninstall", "--purge", "--root", str(root))
     assert done.stdout == "removed 2 files; nothing is left\n"
-    assert f"warning: {root}/var/lib/meshd was a link: what is in {elsewhere} is left" in done.stderr
+    assert (
+        f"warning: {root}/var/lib/meshd was a symbolic link: the contents of {elsewhere} were kept"
+        in done.stderr
+    )
     assert journal.exists()
     assert not (root / "var/lib/meshd").is_symlink()
 
@@ -152,7 +155,7 @@ def test_units_of_a_package_are_left_alone(meshctl, tmp_path, command, library):
         path.touch()
     done = meshctl(*command, "--root", str(tmp_path))
     assert done.exit_code == 1
-    assert f"error: {packaged} is there, from a package; nothing was changed" in done.stderr
+    assert f"error: {packaged} was installed by a package; nothing was changed" in done.stderr
     assert {path for path in tmp_path.rglob("*") if path.is_file()} == there
 
 
@@ -206,7 +209,7 @@ def test_a_runtimes_executable_that_is_installed_already_is_said_to_be(
     meshctl, tmp_path, monkeypatch, runtime
 ):
     monkeypatch.setattr("meshctl.commands.cni.build", Path.read_bytes)
-    for said in ("", f"note: {tmp_path}/meshd is installed already\n"):
+    for said in ("", f"note: {tmp_path}/meshd is already installed\n"):
         done = meshctl("-o", "json", runtime, "install", "--dir", str(tmp_path))
         assert (done.exit_code, done.stderr) == (0, said)
         assert json.loads(done.stdout) == {"installed": f"{tmp_path}/meshd"}

@@ -23,7 +23,7 @@ def test_a_code_gives_its_key_however_it_is_typed(typed):
 
 @pytest.mark.parametrize("typed", ["", CODE[:-1], CODE[:19], CODE + "-AAAA-AAAA"])
 def test_a_code_of_another_length_is_wrong_usage(typed):
-    with pytest.raises(WrongUsage, match="it has 24 letters and digits"):
+    with pytest.raises(WrongUsage, match="a code has 24 letters and digits"):
         public_key(typed)
 
 
@@ -49,7 +49,7 @@ def test_the_code_is_the_environments_or_typed_unseen_or_piped(
 
 def test_another_operators_code_is_refused(monkeypatch):
     monkeypatch.setenv("MESHD_OPERATOR_CODE", "2345-67AA" * 3)
-    with pytest.raises(Failed, match="not the code of the operator"):
+    with pytest.raises(Failed, match="does not match the operator key"):
         asked_for(PUBLIC)
 
 

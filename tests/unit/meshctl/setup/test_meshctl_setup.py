@@ -21,7 +21,9 @@ from meshctl.setup.operator import public_key
 from meshctl.setup.token import Token, decode, encode, new_key
 
 KEY = new_key(bytes(34))
-FOR_THIS_MACHINE = "warning: no other host reaches 127.0.0.1, so none joins by it or hears of this one\n"
+FOR_THIS_MACHINE = (
+    "warning: other hosts cannot reach 127.0.0.1, so they cannot join through this host or discover it\n"
+)
 CARRIED = Token(("192.0.2.1:7947", "[2001:db8::1]:7000"), KEY, ("fd00:1:2::/48",))
 ME = {"name": "host2", "state": "alive", "self": True}
 OTHER = {"name": "host1", "state": "alive", "self": False}
@@ -139,7 +141,7 @@ def test_people_see_the_next_steps(meshctl, tmp_path):
         f"wrote {tmp_path}/etc/meshd.toml and keyring",
         "start the daemon:",
         f"  meshd --config {tmp_path}/etc/meshd.toml",
-        "on each further host, as root:",
+        "on each additional host, as root:",
     ]
     assert decode(lines[4].removeprefix("  meshctl join ")).seeds == ("127.0.0.1:7947",)
     assert public_key(lines[6]) == decode(lines[4]).operator
@@ -159,7 +161,7 @@ def test_existing_files_are_never_replaced(meshctl, tmp_path, there, command):
     result = meshctl(*command, "--config-dir", str(tmp_path))
     assert (result.exit_code, result.stdout) == (1, "")
     error, hint = result.stderr.splitlines()
-    assert error == f"error: {tmp_path / there} exists already; nothing was changed"
+    assert error == f"error: {tmp_path / there} already exists; nothing was changed"
     assert hint == f"hint: {files.EXISTS_HINT}"
     assert names(tmp_path) == before
     assert (tmp_path / there).read_text() == "mine"
@@ -174,12 +176,12 @@ def test_another_clusters_state_is_told_of_before_anything_is_written(meshctl, t
         result = meshctl(*command, "--config-dir", str(etc))
         assert (result.exit_code, result.stdout) == (1, "")
         assert result.stderr.splitlines() == [
-            f"error: {state} is of the cluster that this host was in before; nothing was changed",
-            f"hint: to begin anew: systemctl stop meshd; rm -rf {state} /run/meshd/state",
+            f"error: {state} holds the state of this host's previous cluster; nothing was changed",
+            f"hint: to start over: systemctl stop meshd; rm -rf {state} /run/meshd/state",
         ]
     (state / "keyring").write_bytes(b"\xff")  # damaged
     assert (
-        "is of the cluster that this host was in before"
+        "holds the state of this host's previous cluster"
         in meshctl("join", encode(CARRIED), "--config-dir", str(etc)).stderr
     )
     assert not etc.exists()
@@ -192,11 +194,11 @@ def test_another_clusters_state_is_told_of_before_anything_is_written(meshctl, t
     [
         ("198.51.100.7", "is not an address of this host"),
         ("2001:db8::7", "is not an address of this host"),
-        ("0.0.0.0", "is no address that others can reach"),
-        ("::", "is no address that others can reach"),
-        ("224.0.0.1", "is no address that others can reach"),
-        ("fe80::1", "is no address that others can reach"),
-        ("fe80::1%lo", "is no address that others can reach"),
+        ("0.0.0.0", "is not an address that other hosts can reach"),
+        ("::", "is not an address that other hosts can reach"),
+        ("224.0.0.1", "is not an address that other hosts can reach"),
+        ("fe80::1", "is not an address that other hosts can reach"),
+        ("fe80::1%lo", "is not an address that other hosts can reach"),
     ],
 )
 def test_an_address_that_is_not_ours_is_refused_before_anything_is_written(meshctl, tmp_path, bind, what):
@@ -229,7 +231,7 @@ def test_a_directory_of_another_user_s_is_one_line_with_the_remedy(open_director
     assert done.returncode == 1
     assert done.stderr.splitlines() == [
         f"error: {etc} cannot be written: permission denied; nothing was changed",
-        "hint: run as root, or name a directory of yours with --config-dir",
+        "hint: run as root, or choose a writable directory with --config-dir",
     ]
     assert names(etc) == []
 
@@ -282,7 +284,7 @@ def test_join_refuses_an_address_of_the_family_that_no_host_of_the_token_has(
     result = meshctl("join", encode(Token((seed,), KEY)), "--bind", bind, "--config-dir", str(etc))
     assert (result.exit_code, etc.exists()) == (1, False)
     assert result.stderr.splitlines()[0] == (
-        f"error: --bind {bind}: the token's hosts are reached by IPv{family}; nothing was changed"
+        f"error: --bind {bind}: the token's hosts are reached over IPv{family}; nothing was changed"
     )
 
 
@@ -292,7 +294,7 @@ def test_join_refuses_where_no_route_leads_to_the_tokens_hosts(meshctl, tmp_path
     result = meshctl("join", encode(Token(("[2001:db8::1]:1",), KEY)), "--config-dir", str(etc))
     assert (result.exit_code, etc.exists()) == (1, False)
     assert result.stderr.splitlines() == [
-        "error: no route leads from this host to the token's: 2001:db8::1; nothing was changed",
+        "error: this host has no route to the token's hosts: 2001:db8::1; nothing was changed",
         "hint: see: ip route",
     ]
     assert meshctl("join", encode(Token(("192.0.2.1:1",), KEY)), "--config-dir", str(etc)).exit_code == 0
@@ -305,7 +307,7 @@ def test_join_tells_virtual_machines_of_one_address_from_each_other(meshctl, tmp
     assert (result.exit_code, etc.exists()) == (1, False)
     error, hint = result.stderr.splitlines()
     assert error.startswith(
-        "error: the token's host is at 10.0.2.15, and so is this one: it is that host, or"
+        "error: the token's host is at 10.0.2.15, and so is this host: either this is the same host, or"
     )
     assert "set [gossip] bind" in hint
 
@@ -316,12 +318,12 @@ def test_init_says_which_address_it_chose_of_several(meshctl, tmp_path, kernel):
     assert decode(json.loads(result.stdout)["token"]).seeds == ("192.0.2.7:7947",)
     (warning,) = result.stderr.splitlines()
     assert warning.startswith(
-        "warning: the other hosts are to reach this one at 192.0.2.7 (eth0); it has 10.0.0.2 (eth1) too: to be there instead"
+        "warning: other hosts will reach this host at 192.0.2.7 (eth0); it also has 10.0.0.2 (eth1): to use another address"
     )
     kernel.held, kernel.ways["192.0.0.8"] = ["8.8.4.4/24 eth0", "10.0.0.2/24 eth1"], "8.8.4.4"
     result = meshctl("init", "--config-dir", str(tmp_path / "public"))
     assert (
-        "8.8.4.4 (eth0), a public address, and only networks with --encrypted are encrypted; it has 10"
+        "8.8.4.4 (eth0), a public address, and only networks with --encrypted are encrypted; it also has 10"
         in result.stderr
     )
 
@@ -394,7 +396,7 @@ def test_where_systemd_runs_init_starts_the_unit(meshctl, tmp_path, systemctl):
 @pytest.mark.parametrize(
     "words, remedy",
     [
-        ("Job for meshd.service failed.", "look with: journalctl -u meshd -n 20"),
+        ("Job for meshd.service failed.", "check the log: journalctl -u meshd -n 20"),
         (
             "Failed to enable unit: Unit file meshd.service does not exist.",
             "now: meshctl install, then systemctl enable --now meshd",
@@ -408,7 +410,7 @@ def test_a_unit_that_does_not_start_is_systemctl_s_own_words(meshctl, tmp_path, 
     assert result.stderr.splitlines() == [
         f"error: systemctl enable --quiet --now meshd: {words}",
         f"hint: the files are written; {remedy}",
-        "hint: once meshd runs, get an operator's code: meshctl key operator --replace",
+        "hint: once meshd is running, get an operator code: meshctl key operator --replace",
     ]
 
 
@@ -446,8 +448,8 @@ def test_behind_nat_the_token_and_the_configuration_have_the_address_that_leads_
 
 
 @pytest.mark.parametrize(
-    ("advertise", "why"), [("0.0.0.0", "leads to no host"), ("fe80::1", "leads to no host"),
-                           ("224.0.0.1", "leads to no host"), ("2001:db8::9", "is IPv6, and")]
+    ("advertise", "why"), [("0.0.0.0", "is not a usable host address"), ("fe80::1", "is not a usable host address"),
+                           ("224.0.0.1", "is not a usable host address"), ("2001:db8::9", "is IPv6, and")]
 )  # fmt: skip
 def test_an_advertised_address_that_nobody_reaches_is_refused(meshctl, tmp_path, advertise, why):
     result = meshctl(

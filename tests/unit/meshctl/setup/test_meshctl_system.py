@@ -140,12 +140,19 @@ def test_install_does_without_systemd_and_without_a_setting_that_the_kernel_refu
     programs.answers |= {APPLIED[0]: (1, "", ""), APPLIED[3]: (1, "", "read-only\n")}
     done = meshctl("install")
     assert (done.exit_code, programs.called) == (0, APPLIED)
-    assert done.stderr == f"warning: {APPLIED[3]}: read-only; meshctl status says what this host lacks\n"
+    assert (
+        done.stderr
+        == f"warning: {APPLIED[3]}: read-only; meshctl status shows what is missing on this host\n"
+    )
 
 
 def test_cards_that_took_router_advertisements_at_an_earlier_install_keep_them(meshctl, programs, tmp_path):
     programs.answers[APPLIED[0]] = iter([(0, "d\nb\ne\n", ""), (0, "c\nb\na\n", ""), (0, "", "")])
-    assert [meshctl("install").stderr for _ in range(3)] == ["", "", "note: all is installed already\n"]
+    assert [meshctl("install").stderr for _ in range(3)] == [
+        "",
+        "",
+        "note: everything is already installed\n",
+    ]
     assert (tmp_path / ACCEPT_RA).read_text() == "a\nb\nc\nd\ne\n"
 
 
@@ -153,7 +160,7 @@ def test_install_says_that_the_distribution_has_another_name_now(meshctl, monkey
     modules = Path(install.__file__).parents[2]
     monkeypatch.setattr(distribution, "forget_former", {modules: [modules / "meshd/old.py"]}.get)
     assert meshctl("install").stdout.startswith(
-        "pip lists it as meshd-network now, and no more as meshd\nwrote "
+        "pip now lists the package as meshd-network instead of meshd\nwrote "
     )
 
 
@@ -164,7 +171,7 @@ def test_install_says_that_the_distribution_has_another_name_now(meshctl, monkey
 def test_a_program_that_the_unit_could_not_run_is_good_for_an_image_alone(meshctl, tmp_path, folder, closed):
     make(tmp_path / folder / "meshd")
     (tmp_path / "srv/bin/meshd").unlink()
-    assert meshctl("install").stderr.startswith("error: there is no /srv/bin/meshd; nothing was changed\n")
+    assert meshctl("install").stderr.startswith("error: /srv/bin/meshd does not exist; nothing was changed\n")
     (tmp_path / "srv/bin/meshd").symlink_to(f"/{folder}/meshd")
     if closed:
         (tmp_path / closed).chmod(0o750)
@@ -203,9 +210,9 @@ def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
 
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 21 files; /etc/meshd, /var/lib/meshd and the user meshd stay\n"
+    assert done.stdout == "removed 21 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
     assert done.stderr == (
-        "warning: 1 endpoint(s) on this host keep their traffic for now, but nothing repairs it any more\n"
+        "warning: 1 endpoint(s) on this host stay connected for now, but meshd no longer repairs their networking\n"
     )
     assert (tmp_path / "var/lib/meshd/journal").exists()
     (tmp_path / "sys/class/net/mh01").unlink()
@@ -241,7 +248,7 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
     done = meshctl("uninstall", "--purge")
     assert (done.exit_code, done.stdout) == (0, "removed 23 files; nothing is left\n")
     assert done.stderr.splitlines() == [
-        "warning: this disconnects 1 endpoint(s) on this host; meshd is not there to list them",
+        "warning: this disconnects 1 endpoint(s) on this host; they cannot be listed because meshd is not reachable",
         "warning: br0 stays",
         "warning: br1 too",
         "warning: host1 had not left its cluster; on another host: meshctl forget host1 --fenced",
@@ -285,7 +292,7 @@ def test_what_cannot_be_removed_is_named(installed, meshctl, within, tmp_path):
 
 def test_init_writes_where_the_unit_reads_and_starts_it_each_time(meshctl, programs):
     first, again = (meshctl("init", "--bind", "127.0.0.1").stdout for _ in range(2))
-    assert first.startswith("wrote /etc/meshd/meshd.toml and keyring\nstarted meshd\non each further host")
+    assert first.startswith("wrote /etc/meshd/meshd.toml and keyring\nstarted meshd\non each additional host")
     assert again.splitlines() == ["meshd runs", *first.splitlines()[2:4]]
     assert programs.called == ["systemctl enable --quiet --now meshd"] * 2
     assert meshctl("token").stderr.splitlines()[1].startswith("hint: start it: systemctl start meshd")
@@ -313,11 +320,11 @@ def test_join_waits_half_a_minute_for_the_daemon_that_it_started(meshctl, clock,
 def test_another_clusters_state_stops_only_the_daemon_that_would_read_it(meshctl, tmp_path):
     make(tmp_path / "var/lib/meshd/keyring", new_key(bytes(range(34))))
     assert meshctl("join", TOKEN).stderr.startswith(
-        "error: /var/lib/meshd is of the cluster that this host was in"
+        "error: /var/lib/meshd holds the state of this host's previous cluster"
     )
     assert meshctl("join", TOKEN, "--config-dir", "/srv/second").exit_code == 0
     make(tmp_path / "etc/meshd/meshd.toml")
-    assert meshctl("join", TOKEN).stderr.startswith("error: /etc/meshd/meshd.toml exists already")
+    assert meshctl("join", TOKEN).stderr.startswith("error: /etc/meshd/meshd.toml already exists")
 
 
 @pytest.mark.parametrize(("alive", "expected"), [(False, ["start", "stop"]), (True, ["stop"])])

@@ -13,7 +13,7 @@ from meshctl.setup import systemd
     [
         ((1, "", "one\ntwo\n\n"), "/bin/unit start: one; two"),
         ((-9, "", "\n"), "/bin/unit start: exit status -9"),
-        (subprocess.TimeoutExpired("unit", 120), "/bin/unit start did not end within 120 s"),
+        (subprocess.TimeoutExpired("unit", 120), "/bin/unit start did not finish within 120 s"),
         (PermissionError(13, "Permission denied"), "unit cannot be run: permission denied"),
     ],
 )

@@ -100,7 +100,7 @@ def test_a_file_from_windows_is_read(encoding):
 def test_flags_that_were_copied_with_a_token_are_not_lost_silently(between):
     command = f"meshctl join {TEXT}{between}--name web"
     for reader in (decode, lambda text: read(typed(text))):
-        with pytest.raises(WrongUsage, match="what follows the token is not read: --name web"):
+        with pytest.raises(WrongUsage, match="unexpected text after the token: --name web"):
             reader(command)
 
 
@@ -160,21 +160,21 @@ def test_a_right_checksum_around_anything_else_is_refused(document):
 MANGLED = [
     ("", "that is not a meshd token: it does not begin with meshd1."),
     ("SWMTKN-1-abc", "that is not a meshd token: it does not begin with meshd1."),
-    ("meshd2.abcd", "the token is of another version of meshd: meshd2"),
+    ("meshd2.abcd", "the token is from another version of meshd: meshd2"),
     (TEXT[:40] + "\u2014" + TEXT[40:], "the token is damaged: its checksum does not match"),
     (TEXT[:-1], "the token is damaged: its checksum does not match"),
     (TEXT.swapcase().replace("MESHD1", "meshd1"), "the token is damaged: its checksum does not match"),
     ("meshd1.A", "the token is damaged: its checksum does not match"),
     ("meshd1." + "A" * 5000, "the token is damaged: its checksum does not match"),
-    (sealed(b"\xff"), "the token does not hold what it should: seeds or key are not what they should be"),
-    (sealed({"seeds": [], "key": KEY}), "the token does not hold what it should: it must have 1 to 16 seeds"),
-    (sealed({"seeds": ["192.0.2.1"], "key": KEY}), "the token does not hold what it should: seed '192.0.2.1' is not ADDRESS:PORT"),
-    (sealed({"seeds": ["192.0.2.1:0"], "key": KEY}), "the token does not hold what it should: seed '192.0.2.1:0' is not ADDRESS:PORT"),
-    (sealed({"seeds": ["192.0.2.1:65536"], "key": KEY}), "the token does not hold what it should: seed '192.0.2.1:65536' is not ADDRESS:PORT"),
-    (sealed({"seeds": ["host:7947"], "key": KEY}), "the token does not hold what it should: seeds or key are not what they should be"),
-    (sealed({"seeds": ["2001:db8::1:7947"], "key": KEY}), "the token does not hold what it should: seeds or key are not what they should be"),
-    (sealed({"seeds": ["192.0.2.1:7947"], "key": "AAAA"}), "the token does not hold what it should: its key is not KEYID:BASE64"),
-    (sealed({"seeds": ["192.0.2.1:7947"], "key": "1f2e:AAAA"}), "the token does not hold what it should: its key is not 32 bytes long"),
+    (sealed(b"\xff"), "the token's content is invalid: its seeds or key are malformed"),
+    (sealed({"seeds": [], "key": KEY}), "the token's content is invalid: it must have 1 to 16 seeds"),
+    (sealed({"seeds": ["192.0.2.1"], "key": KEY}), "the token's content is invalid: seed '192.0.2.1' is not ADDRESS:PORT"),
+    (sealed({"seeds": ["192.0.2.1:0"], "key": KEY}), "the token's content is invalid: seed '192.0.2.1:0' is not ADDRESS:PORT"),
+    (sealed({"seeds": ["192.0.2.1:65536"], "key": KEY}), "the token's content is invalid: seed '192.0.2.1:65536' is not ADDRESS:PORT"),
+    (sealed({"seeds": ["host:7947"], "key": KEY}), "the token's content is invalid: its seeds or key are malformed"),
+    (sealed({"seeds": ["2001:db8::1:7947"], "key": KEY}), "the token's content is invalid: its seeds or key are malformed"),
+    (sealed({"seeds": ["192.0.2.1:7947"], "key": "AAAA"}), "the token's content is invalid: its key is not KEYID:BASE64"),
+    (sealed({"seeds": ["192.0.2.1:7947"], "key": "1f2e:AAAA"}), "the token's content is invalid: its key is not 32 bytes long"),
 ]  # fmt: skip
 
 
@@ -242,4 +242,4 @@ def test_input_without_end_is_not_read_to_its_end():
 
 @pytest.mark.parametrize("body", [b"{}", b"[]", b"[" * 3000], ids=["empty", "list", "deep"])
 def test_a_token_without_seeds_and_key_is_refused(body):
-    assert refusal(sealed(body)).endswith("seeds or key are not what they should be")
+    assert refusal(sealed(body)).endswith("its seeds or key are malformed")
