@@ -16,18 +16,18 @@ LISTED_MAX = 20
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask before disconnecting containers.")
 
 
-def confirm(invocation: Invocation, host: str | None, *, yes: bool) -> bool:
+def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive: bool = False) -> bool:
     """List the endpoints of ``host`` (None: this host) on standard error. On a terminal, ask to continue.
 
+    With ``unless_alive``, nothing is listed for a running host, which the daemon would refuse to forget.
     Returns False if the daemon refuses to list them. Raises Failed if the answer is no, or Unreachable.
     """
     client = Client(invocation.socket)
     try:
-        host = host or client.get("status")["host"]["id"]
-        endpoints = client.get("endpoints", host=host)
+        endpoints = client.get("endpoints", host=host or client.get("status")["host"]["id"])
     except Failed:  # such as an unknown host, which the command itself explains better
         return False
-    if not endpoints:
+    if not endpoints or (unless_alive and all(each.get("state") == "up" for each in endpoints)):
         return True
     warn(f"this disconnects {len(endpoints)} endpoint(s) on {printable(endpoints[0]['host'])}:")
     lines = table(

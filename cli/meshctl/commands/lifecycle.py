@@ -124,17 +124,10 @@ def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
     A forgotten host cannot return with its old identity. To join it as a new host, first remove
     /var/lib/meshd and /run/meshd/state on it.
     """
-    if fenced and not _is_running(invocation, host):  # otherwise the daemon refuses
-        cutoff.confirm(invocation, host, yes=yes)
+    if fenced:  # otherwise the daemon refuses
+        cutoff.confirm(invocation, host, yes=yes, unless_alive=True)
     _, found = Client(invocation.socket).post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(found, lambda: _forget_lines(found))
-
-
-def _is_running(invocation: Invocation, host: str) -> bool:
-    """Return whether ``host`` can only mean a member that is alive."""
-    members = Client(invocation.socket).get("members")
-    meant = [each for each in members if each["name"] == host or each["id"].startswith(host)]
-    return bool(meant) and all(each["state"] == "alive" for each in meant)
 
 
 def _forget_lines(found: dict[str, Any]) -> list[str]:

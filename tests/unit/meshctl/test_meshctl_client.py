@@ -49,7 +49,7 @@ def test_a_socket_that_nobody_listens_on_is_status_3(meshctl, tmp_path):
     ]
 
 
-@pytest.mark.parametrize("command, more", [("members", 0), ("drain", 1)])
+@pytest.mark.parametrize("command, more", [("members", 0), ("reload", 1)])
 def test_a_daemon_that_cannot_start_behind_systemds_socket_is_looked_for_in_the_journal(
     meshctl, tmp_path, monkeypatch, command, more
 ):
