@@ -19,6 +19,9 @@ segment without SYN is a reply if it goes to one of the container's client ports
 server ports. Ports from 32768 up count as client ports and lower ones as server ports, unless ``roles`` has
 seen the opposite (``serving``, ``calling``). UDP flows are remembered (``flows``).
 
+``unseen``: ``roles`` misses a connection that is older than the table, or than its endpoint's isolation. So
+if both ports look like client ports, the container's becomes a server port if a rule opens it to the peer.
+
 ``translated``: with br_netfilter, the bridge translates a packet for a published port of the same network,
 and restores the reply's address only after the last hook. So the translated flow is remembered too.
 Likewise, a backend that calls its own service gets the service's address as the source only after the last
@@ -174,6 +177,8 @@ update @m_flows_out6 { iifname . ip6 daddr . udp sport . udp dport }
 
 _DIRECTION = Template("""
 	chain m_$here {
+		tcp $own_port >= $client tcp $peer_port >= $client tcp flags & syn == 0 \
+$device . tcp $own_port != @m_serving jump m_unseen_$here
 		$not_syn $usual_reply goto m_reply_$here
 		meta l4proto udp jump m_datagram_$here
 		jump m_requests_$here
@@ -186,6 +191,17 @@ _DIRECTION = Template("""
 		meta l4proto != $ported update @m_denied_portless$v { $device . $cls . $peer . meta l4proto }
 		$device @m_enforced_$way drop
 		goto m_allow_$here
+	}
+
+	chain m_unseen_$here {
+		$cls set $peer map @m_who$v jump m_named_$here
+		$cls set 0:$all jump m_named_$here
+		$cls set $own . $peer map @m_ranges$v jump m_named_$here
+		$cls set 0:0
+	}
+
+	chain m_named_$here {
+		$device . $cls . meta l4proto . th $own_port @m_ports_in add @m_serving { $device . tcp $own_port }
 	}
 
 	chain m_datagram_$here {
@@ -313,6 +329,9 @@ def _direction(way: str, version: int) -> str:
         "device": device,
         "own": own,
         "peer": peer,
+        "own_port": own_port,
+        "peer_port": peer_port,
+        "client": str(FIRST_CLIENT_PORT),
         "cls": "meta priority",
         "all": f"{ALL_PEERS[version]:x}",
         "block": str(0x10000 - BLOCK_PORTS),

@@ -265,6 +265,26 @@ def test_a_server_that_may_send_anywhere_cannot_keep_a_flow_open_after_its_rule_
 
 
 @VERSIONS
+@pytest.mark.parametrize("egress", [False, True])
+def test_a_connection_to_a_high_port_that_is_older_than_the_table_follows_its_rule(site, version, egress):
+    asking, pushing = (site.call(flow(2, 3, "tcp", number, version)) for number in (61001, 61002))
+    assert asking.completes(True)
+    assert pushing.completes(True)
+    rule = site.allow("c2", "c3", "61001/tcp", "61002/tcp")
+    site.isolate("c3")
+    if egress:
+        site.isolate("c3", egress=True)
+    site.write()
+    assert asking.completes(True)
+    pushing.accepted.send(b"news")
+    assert waiting(pushing.client, LIMIT_S)
+    site.remove(rule)
+    site.write()
+    assert not asking.completes(False)
+    assert not pushing.completes(False)
+
+
+@VERSIONS
 def test_dns_queries_and_health_checks_need_no_rule(site, version):
     isolate_fully(site)
     site.tables.set_resolvers(map(text, ADDRESSES[OUTSIDE]))
