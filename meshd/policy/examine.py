@@ -1,7 +1,7 @@
 """Answers "may FROM reach TO?", where each end can stand for many endpoints or addresses. No I/O."""
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from meshd.errors import BadRequest
@@ -20,6 +20,7 @@ from meshd.policy.selectors import (
     matches,
     prefix_of,
 )
+from meshd.services.spec import port_maps
 
 APP_LABELS = ("app", "app.kubernetes.io/name")
 """The labels by which a suggested rule selects an endpoint's replicas too."""
@@ -53,24 +54,60 @@ class Scene(NamedTuple):
     policy: Policy
     endpoints: Sequence[Endpoint] = ()
     resolvers: Sequence[bytes] = ()  # the DNS servers of this host
+    published: Mapping[str, tuple[str, ...]] = {}  # the published ports of each service, by its name
 
-    def examine(self, source: Selector, destination: Selector, ports: Ports) -> list[Outcome]:
-        """Decide one flow of each kind that the two selectors and ``ports`` include. Raises BadRequest."""
+    def examine(
+        self, source: Selector, destination: Selector, ports: Ports, *, direct: bool = False
+    ) -> list[Outcome]:
+        """Decide one flow of each kind that the two selectors and ``ports`` include. Raises BadRequest.
+
+        With ``direct``, that includes the flows that bypass a service and go straight to its backends.
+        """
         callers, called = self.parties(source), self.parties(destination)
         outcomes = [
-            self.outcome(caller, each, port)
+            outcome
             for caller in callers
             for each in called
             if len({len(caller.peer.ip), len(each.peer.ip)} - {0}) < 2
             and Role.ENDPOINT in (caller.peer.role, each.peer.role)
-            for port in self._ports(caller, each, ports)
+            for port in self._ports(caller, each, self._entered(caller, each, ports))
+            for outcome in self.outcomes(caller, each, port, direct=direct)
         ]
         if not outcomes:
             what = f"no flow from {source} to {destination} involves an endpoint and a single address family"
             raise BadRequest(what, "the policy applies only to the traffic of endpoints")
         return outcomes
 
-    def outcome(self, source: Party, destination: Party, port: Ports) -> Outcome:
+    def outcomes(
+        self, source: Party, destination: Party, port: Ports, *, direct: bool = False
+    ) -> Iterator[Outcome]:
+        """Decide the flows from one party to a port of another. ``direct`` is as for ``examine``."""
+        yield (usual := self._outcome(source, destination, port))
+        if not usual.destination.service:
+            return
+        if source.peer == destination.peer and usual.verdict.allowed:
+            service = self.policy.services[destination.service]
+            ip = next((ip for ip in service.ips if len(ip) == len(source.peer.ip)), b"")
+            itself = Party(f"{source.name} (arriving from the service's address)", service.peer(ip))
+            yield self._outcome(itself, destination, port)
+        for each in dict.fromkeys((port, usual.ports)) if direct else ():
+            yield self._outcome(source, destination._replace(service=""), each)
+
+    def _entered(self, source: Party, destination: Party, asked: Ports) -> Ports:
+        """Return the service's port if ``asked`` can only mean a host port that the service publishes."""
+        service = self.policy.services.get(destination.service)
+        if service is None or source.peer.role not in (Role.OUTSIDE, Role.HOST) or asked.first != asked.last:
+            return asked
+        if any(
+            key[0] == asked.protocol and asked.first in (key[1], to) for key, to in service.targets.items()
+        ):
+            return asked
+        for each in port_maps(self.published.get(destination.service, ())):
+            if (each.protocol, each.port) == (asked.protocol, asked.first):
+                return Ports(each.protocol, each.target, each.target)
+        return asked
+
+    def _outcome(self, source: Party, destination: Party, port: Ports) -> Outcome:
         """Decide one flow. If it is for a port of the destination's service, it goes through the service."""
         service = self.policy.services.get(destination.service)
         target = None if service is None else service.targets.get((port.protocol, port.first))

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from meshd.http.route import Call, Made, Query, Route
-from meshd.model import Rule
+from meshd.model import Isolation, Rule
 from meshd.networks import networks
 from meshd.policy import denied, records, scenes
 from meshd.policy.decide import EGRESS
@@ -59,10 +59,14 @@ class PolicyEntry(msgspec.Struct, frozen=True, rename=FROM_TO):
 
 
 class PolicyChange(msgspec.Struct, frozen=True):
-    """The entries that a request added or found. ``warnings`` name hosts where they may not be in force."""
+    """The entries that a request added or found.
+
+    ``warnings`` name hosts where they may not be in force. ``notes`` say if an isolation selects no endpoint.
+    """
 
     entries: list[PolicyEntry]
     warnings: list[str]
+    notes: list[str] = []
 
 
 class PolicyRemoval(msgspec.Struct, frozen=True):
@@ -84,9 +88,10 @@ def _show(cluster: Cluster, entry: Entry) -> PolicyEntry:
 
 
 def _made(cluster: Cluster, edited: Edited) -> Made[PolicyChange]:
-    return Made(
-        PolicyChange([_show(cluster, each) for each in edited.entries], edited.warnings), edited.changed
-    )
+    isolations = [each for each in edited.entries if isinstance(each, Isolation)]
+    notes = scenes.unmatched(cluster, isolations) if isolations else []
+    shown = [_show(cluster, each) for each in edited.entries]
+    return Made(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
 
 def _network(call: Call) -> bytes | None:

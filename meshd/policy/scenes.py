@@ -7,7 +7,7 @@ import msgspec
 
 from meshd.dns.server import Resolver
 from meshd.errors import Conflict, NotFound
-from meshd.model import Endpoint, NetworkId
+from meshd.model import Endpoint, Isolation, NetworkId
 from meshd.networks import networks
 from meshd.plan.firewall import isolates_ports
 from meshd.policy import requests
@@ -27,6 +27,7 @@ from meshd.policy.selectors import (
     prefix_of,
 )
 from meshd.runtime.cluster import Cluster
+from meshd.services.table import ServiceTable
 
 BY_NAME = (Form.NAME, Form.NAME_OR_SERVICE)
 
@@ -51,9 +52,9 @@ def scene_of(cluster: Cluster, network: NetworkId, endpoints: Iterable[Endpoint]
     """Describe a live network as this host knows it, by default with all its endpoints."""
     if endpoints is None:
         endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
-    return Scene(
-        cluster.networks[network], cluster.part(Policies).of(network), [*endpoints], resolvers(cluster)
-    )
+    published = {each.name: each.published for each in cluster.part(ServiceTable).on(network).values()}
+    policy = cluster.part(Policies).of(network)
+    return Scene(cluster.networks[network], policy, [*endpoints], resolvers(cluster), published)
 
 
 def resolvers(cluster: Cluster) -> list[bytes]:
@@ -98,8 +99,20 @@ def judge_trace(
     own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
     caller = Party(source.name, endpoint_peer(source, own))
     ports = Ports(TCP, port, port) if port else Ports(ICMP)
-    outcomes = [scene.outcome(caller, each, ports) for each in called]
+    outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
     return _judgement(scene, cluster.networks.shown(source.network) or "", outcomes, (None, None), ports)
+
+
+def unmatched(cluster: Cluster, isolations: Sequence[Isolation]) -> list[str]:
+    """Return a note if the isolations of one command select no endpoint, as happens after a typing error."""
+    network, selectors = isolations[0].network, {each.selector for each in isolations}
+    if "*" in selectors or network not in cluster.networks:
+        return []
+    peers = [endpoint_peer(cluster.endpoints[id_]) for id_ in cluster.endpoints.on(network)]
+    if any(matches(selector, peer) for selector in map(parse_selector, selectors) for peer in peers):
+        return []
+    shown, texts = cluster.networks.shown(network), " or ".join(sorted(selectors))
+    return [f"no endpoint on {shown} matches {texts}, so this isolates only endpoints that start later"]
 
 
 def _is_on(selector: Selector, scene: Scene) -> bool:

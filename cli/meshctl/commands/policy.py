@@ -128,6 +128,8 @@ def _once(option: str, values: tuple[str, ...]) -> str:
 def _changed(invocation: Invocation, status: int, change: Record) -> None:
     if status == HTTPStatus.OK:
         note("the policy already has this entry")
+    for text in change.get("notes", ()):
+        note(text)
     _warn(change)
     invocation.emit(change, lambda: ENTRIES.lines(invocation, change["entries"]))
 

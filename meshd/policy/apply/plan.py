@@ -225,12 +225,13 @@ def run_tests(document: Document, targets: Mapping[str, Target], resolvers: Sequ
     for name, section in document.networks.items():
         if not section.tests:
             continue
-        present = targets[name].present
-        scene = Scene(present.network, targets[name].policy.policy(), present.endpoints, resolvers)
+        present, services, policy = targets[name][:3]
+        published = {service: settings.published for service, settings in services.items()}
+        scene = Scene(present.network, policy.policy(), present.endpoints, resolvers, published)
         for test in section.tests:
             count += 1
             with document.source.at(*test.place):
-                outcomes = scene.examine(test.source, test.destination, test.ports)
+                outcomes = scene.examine(test.source, test.destination, test.ports, direct=not test.allow)
             wrong = next((each for each in outcomes if each.verdict.allowed != test.allow), None)
             if wrong is not None:
                 note = imagined_note([wrong])
