@@ -9,6 +9,7 @@ from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
 from meshd.networks.grant_requests import Ask, news
 from meshd.networks.update import add_for
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.grants import grant_item
 
 NAMINGS_ALONG = 2
@@ -35,7 +36,7 @@ async def answer(cluster: Cluster, peer: HostId, ask: Ask) -> None:
     cluster.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
 
 
-def _last_at(cluster: Cluster, grants: Sequence[Item]) -> Iterator[Item]:
+def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
     """Yield the tombstone of the last endpoint that used each individually granted address.
 
     The next endpoint with that address reuses its id and needs a higher version, but the requesting host
@@ -43,17 +44,17 @@ def _last_at(cluster: Cluster, grants: Sequence[Item]) -> Iterator[Item]:
     """
     for grant in (item.body for item in grants):
         if isinstance(grant, Grant) and grant.size == 1:
-            former = cluster.usage.of(grant.network).former.get(grant.start, ())
-            found = [cluster.store.get(Kind.ENDPOINT, endpoint) for endpoint in former]
+            former = tables.usage.of(grant.network).former.get(grant.start, ())
+            found = [tables.store.get(Kind.ENDPOINT, endpoint) for endpoint in former]
             yield from sorted(filter(None, found), key=lambda item: item.version)[-1:]
 
 
-def _namings(cluster: Cluster, grants: Iterable[bytes]) -> Iterator[News]:
+def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
     """Yield the latest grants that appoint successors in the networks of ``grants``.
 
     The recipient of a block must have it confirmed by the successors, and may not know them yet.
     """
-    book = cluster.grants
+    book = tables.grants
     for network in {grant.network for grant in map(book.grant, grants) if grant is not None}:
         for grant in map(book.grant, book.namings(network)[-NAMINGS_ALONG:]):
             if grant is not None and grant.parent != NO_PARENT:

@@ -14,6 +14,7 @@ from meshd.errors import MeshdError
 from meshd.messages import Held, Hold, News
 from meshd.model import Confirmed, Grant, HostId, Item, Kind, Version
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.confirm import Confirming, excused
 from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
@@ -90,10 +91,10 @@ class Confirmations:
                 await self._changed.wait()
         return self._missing(cluster, keys)
 
-    def _missing(self, cluster: Cluster, keys: Collection[GrantId]) -> set[HostId]:
-        unconfirmed, unasked = [key for key in keys if not self._book.valid(key)], _excused(cluster)
+    def _missing(self, tables: Tables, keys: Collection[GrantId]) -> set[HostId]:
+        unconfirmed, unasked = [key for key in keys if not self._book.valid(key)], _excused(tables)
         return {host for key in unconfirmed for host in self._waiting.missing(key, unasked)}
 
 
-def _excused(cluster: Cluster) -> set[HostId]:
-    return excused(cluster.members.values(), cluster.gone())
+def _excused(tables: Tables) -> set[HostId]:
+    return excused(tables.members.values(), tables.gone())

@@ -14,7 +14,7 @@ from meshd.addresses.split import take
 from meshd.errors import BadRequest, Conflict, InUse, Unavailable
 from meshd.model import EndpointId, Item, text_ip
 from meshd.networks.networks import is_local
-from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.singles import Allotted, number, place_of, singles_of, split_grant
 
@@ -128,10 +128,10 @@ async def allot_within(to: Recipient, within: Prefix) -> Allotted:
     raise full
 
 
-def who_has(cluster: Cluster, network: Item, ip: bytes) -> list[EndpointId]:
+def who_has(tables: Tables, network: Item, ip: bytes) -> list[EndpointId]:
     """Return the endpoints that have the address ``ip``."""
-    holders = cluster.usage.of(network.id).holders.get(number(Layout.of(network), ip), ())
-    return [id_ for id_ in holders if (found := cluster.endpoints.get(id_)) is not None and ip in found.ips]
+    holders = tables.usage.of(network.id).holders.get(number(Layout.of(network), ip), ())
+    return [id_ for id_ in holders if (found := tables.endpoints.get(id_)) is not None and ip in found.ips]
 
 
 def _check(to: Recipient, ip: bytes) -> None:

@@ -13,6 +13,7 @@ from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.networks import by_id, is_local
 from meshd.networks.peer_waits import not_taken_over
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
@@ -170,9 +171,9 @@ async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | 
     return None if grant is None else grant_item(grant)
 
 
-def creator(cluster: Cluster, network: NetworkId) -> HostId | None:
+def creator(tables: Tables, network: NetworkId) -> HostId | None:
     """Return the host that created a network, or None if that is not known yet."""
-    first = cluster.grants.genesis(network)
+    first = tables.grants.genesis(network)
     return None if first is None else first.owner
 
 

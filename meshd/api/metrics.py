@@ -16,6 +16,7 @@ from meshd.hosts.health import health
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import EventLog
+from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
 if TYPE_CHECKING:
@@ -144,11 +145,11 @@ def failed_since(cluster: Cluster) -> dict[str, float]:
     }
 
 
-def endpoints_here(cluster: Cluster) -> dict[str, int]:
+def endpoints_here(tables: Tables) -> dict[str, int]:
     """Count this host's endpoints by network."""
-    here = (cluster.endpoints[id_].network for id_ in cluster.attachments if id_ in cluster.endpoints)
+    here = (tables.endpoints[id_].network for id_ in tables.attachments if id_ in tables.endpoints)
     return {
-        str(cluster.networks.shown(id_)): count
+        str(tables.networks.shown(id_)): count
         for id_, count in Counter(here).items()
-        if id_ in cluster.networks
+        if id_ in tables.networks
     }

@@ -25,6 +25,7 @@ from meshd.plan.host import bridges as rules
 from meshd.plan.host import managers as advice
 from meshd.plan.host.bridges import Move, Nic
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 CONFIRM_S = 60.0
 CONFIRM_MIN_S = 1.0
@@ -71,9 +72,9 @@ class PendingPort(msgspec.Struct, frozen=True):
         return (self.port.deadline_ms - boottime_ms()) / 1000
 
 
-def pending(cluster: Cluster) -> PendingPort | None:
+def pending(tables: Tables) -> PendingPort | None:
     """Return the port that awaits confirmation, if any. There is at most one."""
-    for bridge_id, bridge in cluster.bridges.items():
+    for bridge_id, bridge in tables.bridges.items():
         for port in bridge.ports:
             if port.deadline_ms:
                 return PendingPort(bridge_id, bridge, port)

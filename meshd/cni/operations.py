@@ -44,6 +44,7 @@ from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_
 from meshd.networks import networks
 from meshd.plan.source_routing import Way
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import pods
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.lan import LAN_DRIVERS, shares_parents_mac
@@ -170,15 +171,15 @@ class Owner(NamedTuple):
         return "/".join(("cni", *self))
 
 
-def owned(cluster: Cluster) -> dict[Owner, EndpointId]:
+def owned(tables: Tables) -> dict[Owner, EndpointId]:
     """Return this host's endpoints that CNI runtimes asked for."""
-    named = ((id_, attachment.owner.split("/")) for id_, attachment in cluster.attachments.items())
+    named = ((id_, attachment.owner.split("/")) for id_, attachment in tables.attachments.items())
     return {Owner(*words[1:]): id_ for id_, words in named if words[0] == "cni" and len(words) == 4}
 
 
-def find(cluster: Cluster, owner: Owner) -> EndpointId | None:
+def find(tables: Tables, owner: Owner) -> EndpointId | None:
     """Return the endpoint with this key, or None."""
-    return next(iter(cluster.attachments.owned(str(owner))), None)
+    return next(iter(tables.attachments.owned(str(owner))), None)
 
 
 def _siblings(cluster: Cluster, owner: Owner, cookie: int) -> list[EndpointId]:
@@ -371,9 +372,9 @@ async def _delete(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
-def _of_config(cluster: Cluster, config: Config) -> dict[tuple[str, str], EndpointId]:
+def _of_config(tables: Tables, config: Config) -> dict[tuple[str, str], EndpointId]:
     """Return the endpoints that a configuration attached, by container and ifname."""
-    return {(of.container, of.ifname): id_ for of, id_ in owned(cluster).items() if of.network == config.name}
+    return {(of.container, of.ifname): id_ for of, id_ in owned(tables).items() if of.network == config.name}
 
 
 async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:

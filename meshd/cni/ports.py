@@ -15,15 +15,16 @@ from meshd.model import EndpointId, text_id
 from meshd.networks import networks
 from meshd.plan.publish import Publication, readable
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 log = structlog.get_logger("meshd.cni")
 
 
 def not_published_by(
-    cluster: Cluster, siblings: Sequence[EndpointId], asked: Sequence[Publication]
+    tables: Tables, siblings: Sequence[EndpointId], asked: Sequence[Publication]
 ) -> tuple[Publication, ...]:
     """Return the requested ports that none of the container's other endpoints publishes."""
-    taken = {one for id_ in siblings for one in _published(cluster, id_)}
+    taken = {one for id_ in siblings for one in _published(tables, id_)}
     return tuple(one for one in asked if one not in taken)
 
 
@@ -70,15 +71,15 @@ async def _move(
         )
 
 
-def _live(cluster: Cluster, ids: Sequence[EndpointId]) -> list[EndpointId]:
-    return [id_ for id_ in ids if id_ in cluster.endpoints]
+def _live(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:
+    return [id_ for id_ in ids if id_ in tables.endpoints]
 
 
-def _order(cluster: Cluster, id_: EndpointId) -> tuple[float, str]:
-    endpoint = cluster.endpoints.get(id_)  # it may have been detached during an earlier move
+def _order(tables: Tables, id_: EndpointId) -> tuple[float, str]:
+    endpoint = tables.endpoints.get(id_)  # it may have been detached during an earlier move
     return (rank(endpoint.ifname), endpoint.ifname) if endpoint else (float("inf"), "")
 
 
-def _published(cluster: Cluster, id_: EndpointId) -> tuple[Publication, ...]:
-    endpoint = cluster.endpoints.get(id_)
+def _published(tables: Tables, id_: EndpointId) -> tuple[Publication, ...]:
+    endpoint = tables.endpoints.get(id_)
     return tuple(readable(endpoint.published)) if endpoint else ()

@@ -21,6 +21,7 @@ from meshd.model import HostId, text_first
 from meshd.networks import encryption
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.hooks import ABSENT, FAIL, OK, WARN, Finding
+from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
 NAMED_MAX = 5
@@ -70,15 +71,15 @@ def agreement(cluster: Cluster) -> Finding:
     return Finding("agreement", WARN, detail, "meshctl events")
 
 
-def versions(cluster: Cluster) -> Finding:
+def versions(tables: Tables) -> Finding:
     """Check that all live hosts run the same version."""
-    others = {m.facts.software for m in cluster.members.values() if m.state == State.ALIVE} - {
+    others = {m.facts.software for m in tables.members.values() if m.state == State.ALIVE} - {
         __version__,
         "",
     }
-    keyless = [m.id for m in cluster.members.values() if m.state == State.ALIVE and not m.facts.key]
+    keyless = [m.id for m in tables.members.values() if m.state == State.ALIVE and not m.facts.key]
     if keyless:
-        names = text_first(sorted(map(cluster.host_name, keyless)), NAMED_MAX)
+        names = text_first(sorted(map(tables.host_name, keyless)), NAMED_MAX)
         return Finding(
             "versions", WARN, f"{names}: this version cannot receive a new key; upgrade meshd there"
         )

@@ -29,6 +29,7 @@ from meshd.plan import names
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.host import forwarding
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.networks.encrypted import is_encrypted
 
 log = structlog.get_logger("meshd.trace")
@@ -213,17 +214,17 @@ def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question
     return msgspec.structs.replace(asked, marks=marks)
 
 
-def _devices(cluster: Cluster, asked: Question) -> dict[str, str]:
+def _devices(tables: Tables, asked: Question) -> dict[str, str]:
     """Return the names of this host's devices on the path, by their roles in Survey.devices."""
     network_id = bytes.fromhex(asked.network)
-    network, mine = cluster.networks.get(network_id), cluster.hosts.get(cluster.me)
+    network, mine = tables.networks.get(network_id), tables.hosts.get(tables.me)
     found = {"underlay": mine.card if mine is not None else ""}
     if network is not None and network.driver in BRIDGED_DRIVERS:
         found |= {"bridge": names.bridge(network_id), "vxlan": names.vxlan(network_id)}
     if network is not None and is_encrypted(network):
-        found["tunnel"] = names.tunnel(cluster.me)
+        found["tunnel"] = names.tunnel(tables.me)
     for each in asked.ends:
-        at = cluster.attachments.get(bytes.fromhex(each.id))
+        at = tables.attachments.get(bytes.fromhex(each.id))
         if at is not None and at.host_if.startswith(names.VETH):
             found[f"port {each.id}"] = at.host_if
     return found
@@ -249,19 +250,19 @@ def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
     return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
 
 
-def _is_here(cluster: Cluster, end: End) -> bool:
+def _is_here(tables: Tables, end: End) -> bool:
     """Return whether an end is a container on one of this host's bridges."""
     id_ = bytes.fromhex(end.id)
-    endpoint, at = cluster.endpoints.get(id_), cluster.attachments.get(id_)
+    endpoint, at = tables.endpoints.get(id_), tables.attachments.get(id_)
     if endpoint is None or at is None or not end.ip or not at.host_if.startswith(names.VETH):
         return False
     return ip_address(end.ip).packed in endpoint.ips
 
 
-def _versions(cluster: Cluster, asked: Question) -> Iterator[tuple[str, tuple[int, int]]]:
+def _versions(tables: Tables, asked: Question) -> Iterator[tuple[str, tuple[int, int]]]:
     for each in asked.ends:
         for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
-            item = cluster.store.get(kind, bytes.fromhex(each.id)) if each.id else None
+            item = tables.store.get(kind, bytes.fromhex(each.id)) if each.id else None
             if item is not None and not item.dead:
                 yield each.id, (item.version.incarnation, item.version.counter)
 
@@ -320,14 +321,14 @@ async def _carried(cluster: Cluster, host: HostId) -> int:
     return node.carries(host)
 
 
-async def _send_probes(cluster: Cluster, asked: Question) -> None:
+async def _send_probes(tables: Tables, asked: Question) -> None:
     """Send UDP probes through the tunnel, with the local end's address as their source.
 
     They take the same path as the container's own packets, and the watch records their fate. They never reach
     the remote container, because the remote bridge does not know this bridge's MAC.
     """
-    source, target = asked.ends if _is_here(cluster, asked.ends[0]) else reversed(asked.ends)
-    crosses = _is_here(cluster, source) and target.host not in ("", source.host)
+    source, target = asked.ends if _is_here(tables, asked.ends[0]) else reversed(asked.ends)
+    crosses = _is_here(tables, source) and target.host not in ("", source.host)
     for _ in range(PROBES):
         if crosses:
             with suppress(OSError), _as(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock:

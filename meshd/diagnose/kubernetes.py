@@ -7,6 +7,7 @@ from typing import NamedTuple
 from meshd.model import NetworkId, text_first
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import pods
 from meshd.state.networks.kubernetes import is_kubernetes
 
@@ -43,11 +44,11 @@ def checks(cluster: Cluster) -> Iterator[Check]:
         yield _loopback(PLUGIN_DIRS)
 
 
-def _ordinary_networks_with_pods(cluster: Cluster) -> list[str]:
+def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
     """Name the networks without the option that are the primary network of a pod on this host."""
-    local = (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me))
+    local = (tables.endpoints[id_] for id_ in tables.endpoints.of(tables.me))
     used = {endpoint.network for endpoint in local if pods.is_primary(endpoint)}
-    networks = (cluster.networks[id_] for id_ in used & cluster.networks.keys())
+    networks = (tables.networks[id_] for id_ in used & tables.networks.keys())
     return sorted(network.name for network in networks if not is_kubernetes(network))
 
 

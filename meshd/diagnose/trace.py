@@ -20,6 +20,7 @@ from meshd.plan import names
 from meshd.plan.desired import BRIDGED_DRIVERS
 from meshd.plan.firewall import isolates_ports
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.lookup import ID_PREFIX_MIN_CHARS, hosts_meant
 from meshd.state.networks.encrypted import is_encrypted, overlay_needs
 
@@ -123,21 +124,21 @@ async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
     return judge_hosts(path, None if rtt is None else round(rtt * 1000, 3), endpoint=endpoint is not None)
 
 
-def _between(cluster: Cluster, host: HostId, endpoint: EndpointId | None) -> tuple[End, End, Item | None]:
+def _between(tables: Tables, host: HostId, endpoint: EndpointId | None) -> tuple[End, End, Item | None]:
     """Choose an endpoint on each host, both on the same overlay, so that the tunnel can be tested."""
-    on = cluster.endpoints
-    shared = on.networks_of(cluster.me) & on.networks_of(host) if host != cluster.me else set()
+    on = tables.endpoints
+    shared = on.networks_of(tables.me) & on.networks_of(host) if host != tables.me else set()
     if endpoint is not None:
         shared &= {on[endpoint].network}
     for network in sorted(shared):
-        facts = cluster.networks.get(network)
+        facts = tables.networks.get(network)
         if facts is not None and facts.driver == "overlay":
-            mine, theirs = (min(on.at(network, each)) for each in (cluster.me, host))
-            return *_pair(cluster, mine, endpoint or theirs), networks.by_id(cluster, network)
-    here = _host_end(cluster, cluster.me)
+            mine, theirs = (min(on.at(network, each)) for each in (tables.me, host))
+            return *_pair(tables, mine, endpoint or theirs), networks.by_id(tables, network)
+    here = _host_end(tables, tables.me)
     if endpoint is None:
-        return here, _host_end(cluster, host), None
-    return here, end_of(cluster, endpoint), networks.by_id(cluster, on[endpoint].network)
+        return here, _host_end(tables, host), None
+    return here, end_of(tables, endpoint), networks.by_id(tables, on[endpoint].network)
 
 
 def _path(cluster: Cluster, source: End, target: End, item: Item | None) -> Path:
@@ -204,13 +205,13 @@ async def source_on(cluster: Cluster, text: str, among: Collection[NetworkId]) -
     return _only(cluster, text, _local_first(cluster, found)) if found else None
 
 
-async def _meant(cluster: Cluster, text: str) -> list[EndpointId]:
+async def _meant(tables: Tables, text: str) -> list[EndpointId]:
     """Find endpoints by full id, or else by name, alias or address, or else by id prefix."""
     ip, start = _ip(text), text.lower()
     whole: list[EndpointId] = []
     named: list[EndpointId] = []
     begun: list[EndpointId] = []
-    for number, (id_, endpoint) in enumerate(list(cluster.endpoints.items()), 1):
+    for number, (id_, endpoint) in enumerate(list(tables.endpoints.items()), 1):
         if text == endpoint.name or text in endpoint.aliases or ip in endpoint.ips:
             named.append(id_)
         if id_.hex().startswith(start):
@@ -218,12 +219,12 @@ async def _meant(cluster: Cluster, text: str) -> list[EndpointId]:
         if not number % LOOKED_AT_ONCE:
             await trio.lowlevel.checkpoint()
     found = whole or named or (begun if len(start) >= ID_PREFIX_MIN_CHARS else [])
-    return [id_ for id_ in found if id_ in cluster.endpoints]  # some may have gone meanwhile
+    return [id_ for id_ in found if id_ in tables.endpoints]  # some may have gone meanwhile
 
 
-def _local_first(cluster: Cluster, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:
+def _local_first(tables: Tables, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:
     """Return the replicas on this host, or all if there are none here."""
-    return [id_ for id_ in replicas if cluster.endpoints[id_].host == cluster.me] or replicas
+    return [id_ for id_ in replicas if tables.endpoints[id_].host == tables.me] or replicas
 
 
 def _only(cluster: Cluster, text: str, found: Sequence[EndpointId]) -> EndpointId:
@@ -255,58 +256,56 @@ def _ip(text: str) -> bytes | None:
         return None
 
 
-def _pair(
-    cluster: Cluster, source: EndpointId, target: EndpointId, ip: bytes | None = None
-) -> tuple[End, End]:
+def _pair(tables: Tables, source: EndpointId, target: EndpointId, ip: bytes | None = None) -> tuple[End, End]:
     """Describe two endpoints using a common address family, or the family of ``ip`` if given."""
-    common = {len(each) for each in cluster.endpoints[source].ips} & {
-        len(each) for each in cluster.endpoints[target].ips
+    common = {len(each) for each in tables.endpoints[source].ips} & {
+        len(each) for each in tables.endpoints[target].ips
     }
     family = len(ip) if ip is not None else min(common, default=4)
-    return end_of(cluster, source, family), end_of(cluster, target, family)
+    return end_of(tables, source, family), end_of(tables, target, family)
 
 
-def end_of(cluster: Cluster, id_: EndpointId, family: int = 0) -> End:
+def end_of(tables: Tables, id_: EndpointId, family: int = 0) -> End:
     """Describe an endpoint. ``family`` selects the address by its length in bytes; 0 takes the first."""
-    endpoint = cluster.endpoints[id_]
+    endpoint = tables.endpoints[id_]
     ip = next(
         (each for each in endpoint.ips if len(each) == family), endpoint.ips[0] if endpoint.ips else b""
     )
-    at = _host_end(cluster, endpoint.host)
+    at = _host_end(tables, endpoint.host)
     return msgspec.structs.replace(
         at, name=endpoint.name or text_id(id_)[:8], ip=text_ip(ip) if ip else "", id=text_id(id_),
         mac=text_mac(endpoint.mac),
     )  # fmt: skip
 
 
-def _host_end(cluster: Cluster, host: HostId) -> End:
+def _host_end(tables: Tables, host: HostId) -> End:
     """Describe an end that is a host, not an endpoint."""
-    member, name = cluster.members.get(host), cluster.host_name(host)
-    state = "forgotten" if host in cluster.forgotten else "unknown" if member is None else str(member.state)
+    member, name = tables.members.get(host), tables.host_name(host)
+    state = "forgotten" if host in tables.forgotten else "unknown" if member is None else str(member.state)
     return End(name, "", host=text_id(host), host_name=name, host_state=state)
 
 
 # --- network isolation ----------------------------------------------------------------------------------
 
 
-def _barred(cluster: Cluster, source: EndpointId, target: EndpointId) -> tuple[str, str] | None:
+def _barred(tables: Tables, source: EndpointId, target: EndpointId) -> tuple[str, str] | None:
     """Return the reason and remedy if two endpoints are isolated from each other, or else None."""
-    one, other = cluster.endpoints[source], cluster.endpoints[target]
-    mine, theirs = (cluster.networks.shown(each.network) or text_id(each.network) for each in (one, other))
+    one, other = tables.endpoints[source], tables.endpoints[target]
+    mine, theirs = (tables.networks.shown(each.network) or text_id(each.network) for each in (one, other))
     if one.network != other.network:
         what = f"{one.name} is on network {mine}, {other.name} on {theirs}: networks do not reach each other"
         return what, f"attach {one.name} to {theirs} too, or publish a port of {other.name}"
-    network = cluster.networks.get(one.network)
+    network = tables.networks.get(one.network)
     if network is not None and isolates_ports(network):
         return f"network {mine} keeps its endpoints from each other (isolate-ports)", "use another network"
     return None
 
 
-def _barred_outside(cluster: Cluster, source: EndpointId, ip: bytes) -> tuple[str, str] | None:
+def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> tuple[str, str] | None:
     """Return the reason and remedy if ``source`` cannot reach ``ip``, which is not an endpoint's."""
-    endpoint = cluster.endpoints[source]
-    network = cluster.networks.get(endpoint.network)
-    name, address = cluster.networks.shown(endpoint.network), ip_address(ip)
+    endpoint = tables.endpoints[source]
+    network = tables.networks.get(endpoint.network)
+    name, address = tables.networks.shown(endpoint.network), ip_address(ip)
     for subnet in network.subnets if network is not None else ():
         if address in ip_network(subnet.cidr) and str(address) != subnet.gateway and _is_ours(network):
             return f"no endpoint on {name} has the address {address}", f"meshctl endpoint ls --network {name}"

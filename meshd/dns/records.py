@@ -11,6 +11,7 @@ from meshd.dns.zone import DOMAIN
 from meshd.errors import BadRequest, NotFound
 from meshd.model import ID_BYTES, DnsRecord, Item, Kind, Version
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.store import Change
 
 LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
@@ -77,9 +78,9 @@ def _id(name: str, ip: bytes) -> bytes:
     return hashlib.blake2b(ip + name.encode(), digest_size=ID_BYTES, person=b"meshd record").digest()
 
 
-def _next(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
+def _next(tables: Tables, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
     counter = 0 if before is None else before.version.counter + 1
-    return Item(Kind.RECORD, _id(record.name, record.ip), Version(0, counter, cluster.me), record, dead)
+    return Item(Kind.RECORD, _id(record.name, record.ip), Version(0, counter, tables.me), record, dead)
 
 
 class StaticNames(dict[str, tuple[bytes, ...]]):

@@ -23,6 +23,7 @@ from meshd.model import DockerNetwork, EndpointId, Item, Key, Kind, Subnet, Vers
 from meshd.networks import networks
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout, parse_address
 from meshd.state.addresses.singles import number, place_of, singles_of
 from meshd.state.networks.docker import (
@@ -45,28 +46,28 @@ def owner(docker_network: str, docker_endpoint: str = "") -> str:
     return f"{OWNER}/{docker_network}/{docker_endpoint}"
 
 
-def endpoint_of(cluster: Cluster, docker_network: str, docker_endpoint: str) -> EndpointId | None:
+def endpoint_of(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId | None:
     """Find an endpoint by Docker's ids."""
-    return next(iter(cluster.attachments.owned(owner(docker_network, docker_endpoint))), None)
+    return next(iter(tables.attachments.owned(owner(docker_network, docker_endpoint))), None)
 
 
 def _key(docker_id: str) -> Key:
     return Key(Kind.DOCKER_NETWORK, filed_under(docker_id))
 
 
-def bound(cluster: Cluster, docker_id: str) -> DockerNetwork | None:
+def bound(tables: Tables, docker_id: str) -> DockerNetwork | None:
     """Return this host's record of a Docker network, or None."""
-    item = cluster.store.get(*_key(docker_id))
+    item = tables.store.get(*_key(docker_id))
     return item.body if item is not None and isinstance(item.body, DockerNetwork) else None
 
 
-def network_of(cluster: Cluster, docker_id: str) -> Item | None:
+def network_of(tables: Tables, docker_id: str) -> Item | None:
     """Return the network that a Docker network maps to, or None if it must be recreated.
 
     Only networks that were created for Docker are recreated. Raises NotFound if this host has no record of
     the Docker network, or if a network chosen by name was removed.
     """
-    binding = bound(cluster, docker_id)
+    binding = bound(tables, docker_id)
     if binding is None:
         what = (
             f"meshd has no record of Docker network {docker_id[:SHORT_ID]}: "
@@ -74,11 +75,11 @@ def network_of(cluster: Cluster, docker_id: str) -> Item | None:
         )
         raise NotFound(what, f"docker network rm {docker_id[:SHORT_ID]}, then recreate it")
     if binding.request:
-        return _made_for(cluster, binding)
-    for item in networks.live(cluster):
+        return _made_for(tables, binding)
+    for item in networks.live(tables):
         if item.id == binding.network:
             return item
-    for item in networks.live(cluster):
+    for item in networks.live(tables):
         if networks.facts(item).name == binding.name and _fits(item, binding.subnets):
             return item
     hint = "recreate it with meshctl network create and meshctl docker create"
@@ -133,12 +134,12 @@ async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
     return with_subnets(cluster, [cidr])
 
 
-def with_subnets(cluster: Cluster, cidrs: Sequence[str]) -> Item | None:
+def with_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
     """Find the network that has these subnets, possibly among others.
 
     Raises Conflict if networks on different parents match, because Docker does not say which LAN it means.
     """
-    found = _all_with(cluster, cidrs)
+    found = _all_with(tables, cidrs)
     if len({parent_of(networks.facts(item)) for item in found}) > 1:
         names = sorted(networks.facts(item).name for item in found)
         option = f"network={names[0]}"
@@ -150,24 +151,24 @@ def with_subnets(cluster: Cluster, cidrs: Sequence[str]) -> Item | None:
     return found[0] if found else None
 
 
-def _made_for(cluster: Cluster, binding: DockerNetwork) -> Item | None:
+def _made_for(tables: Tables, binding: DockerNetwork) -> Item | None:
     """Find the network that matches a Docker network's subnets and parent."""
     parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
-    found = _all_with(cluster, [subnet.cidr for subnet in binding.subnets])
+    found = _all_with(tables, [subnet.cidr for subnet in binding.subnets])
     return next((item for item in found if parent_of(networks.facts(item)) == parent), None)
 
 
-def _all_with(cluster: Cluster, cidrs: Sequence[str]) -> list[Item]:
+def _all_with(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
     """List the networks that have these subnets: those with local endpoints first, then by id.
 
     There can be several if hosts created them during a partition.
     """
     found = [
         item
-        for item in networks.live(cluster)
+        for item in networks.live(tables)
         if cidrs and {*cidrs} <= {subnet.cidr for subnet in networks.facts(item).subnets}
     ]
-    return sorted(found, key=lambda item: (not cluster.endpoints.users(item.id)[cluster.me], item.id))
+    return sorted(found, key=lambda item: (not tables.endpoints.users(item.id)[tables.me], item.id))
 
 
 async def bind(cluster: Cluster, wanted: CreateArguments) -> Item:
@@ -221,11 +222,11 @@ async def bind_again(cluster: Cluster, docker_id: str, ip: str) -> None:
         await cluster.commit([Item(*_key(docker_id), Version(0, 0, cluster.me), found[0])])
 
 
-def _already(cluster: Cluster, docker_id: str) -> Item | None:
-    if bound(cluster, docker_id) is None:
+def _already(tables: Tables, docker_id: str) -> Item | None:
+    if bound(tables, docker_id) is None:
         return None
     try:
-        return network_of(cluster, docker_id)
+        return network_of(tables, docker_id)
     except NotFound:
         return None
 

@@ -33,6 +33,7 @@ from meshd.networks import networks
 from meshd.plan.recovered import is_recovered
 from meshd.plan.source_routing import has_default_route
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import labels
 from meshd.state.addresses.layout import Layout
 from meshd.state.networks.docker import SHORT_ID, CreateArguments
@@ -192,9 +193,9 @@ async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: c
             await detach(cluster, id_, force=True)
 
 
-def _explained(cluster: Cluster, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
+def _explained(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
     """Add an explanation to an address conflict if Docker's own IPAM assigned the address."""
-    binding = docker.bound(cluster, ask.NetworkID)
+    binding = docker.bound(tables, ask.NetworkID)
     if binding is None or binding.ours or "in use" not in error.what:
         return error
     return InUse(
@@ -236,13 +237,13 @@ async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
     return bool(back)
 
 
-async def oper_info(cluster: Cluster, ask: cnm.OfEndpoint) -> dict[str, object]:
+async def oper_info(tables: Tables, ask: cnm.OfEndpoint) -> dict[str, object]:
     """Return meshd's id for the endpoint, and the name of its network."""
-    id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
-    endpoint = cluster.endpoints.get(id_) if id_ is not None else None
+    id_ = docker.endpoint_of(tables, ask.NetworkID, ask.EndpointID)
+    endpoint = tables.endpoints.get(id_) if id_ is not None else None
     if id_ is None or endpoint is None:
         return {"Value": {}}
-    network = cluster.networks.shown(endpoint.network) or text_id(endpoint.network)
+    network = tables.networks.shown(endpoint.network) or text_id(endpoint.network)
     return {"Value": {"meshd.endpoint": text_id(id_), "meshd.network": network}}
 
 
@@ -302,24 +303,24 @@ def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
     return next((subnet.gateway for subnet in around), "")
 
 
-def _routes_there(cluster: Cluster, id_: EndpointId) -> set[str]:
+def _routes_there(tables: Tables, id_: EndpointId) -> set[str]:
     """Return the destinations that the container's other endpoints already route.
 
     Docker refuses to start a container that is given the same route twice.
     """
-    others = cluster.attachments.beside(cluster.attachments[id_]) - {id_}
+    others = tables.attachments.beside(tables.attachments[id_]) - {id_}
     return {
         route.dst
-        for other in others & cluster.endpoints.keys()
-        if (network := cluster.networks.get(cluster.endpoints[other].network)) is not None
-        for route in routes_inside(network, cluster.endpoints[other])
+        for other in others & tables.endpoints.keys()
+        if (network := tables.networks.get(tables.endpoints[other].network)) is not None
+        for route in routes_inside(network, tables.endpoints[other])
     }
 
 
-def live_endpoint(cluster: Cluster, docker_network: str, docker_endpoint: str) -> EndpointId:
+def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId:
     """Find a live endpoint by Docker's ids. Raises NotFound."""
-    id_ = docker.endpoint_of(cluster, docker_network, docker_endpoint)
-    if id_ is None or id_ not in cluster.endpoints:
+    id_ = docker.endpoint_of(tables, docker_network, docker_endpoint)
+    if id_ is None or id_ not in tables.endpoints:
         what = (
             f"meshd has no endpoint {docker_endpoint[:SHORT_ID]}: "
             "it was released because its link had disappeared"

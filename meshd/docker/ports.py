@@ -18,6 +18,7 @@ from meshd.http.body import convert
 from meshd.model import EndpointId
 from meshd.plan.publish import Publication, check_count, readable
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
 
@@ -55,18 +56,18 @@ async def revoke(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     return cnm.Empty()
 
 
-def _other_gateway(cluster: Cluster, id_: EndpointId) -> EndpointId | None:
+def _other_gateway(tables: Tables, id_: EndpointId) -> EndpointId | None:
     """Return the container's endpoint on another network that publishes ports, if there is one."""
-    network = cluster.endpoints[id_].network
-    for sibling in cluster.attachments.beside(cluster.attachments[id_]):
-        endpoint = cluster.endpoints.get(sibling)
+    network = tables.endpoints[id_].network
+    for sibling in tables.attachments.beside(tables.attachments[id_]):
+        endpoint = tables.endpoints.get(sibling)
         if endpoint is not None and endpoint.network != network and endpoint.published:
             return sibling
     return None
 
 
-def _published(cluster: Cluster, id_: EndpointId) -> list[Publication]:
-    return [*readable(cluster.endpoints[id_].published)]
+def _published(tables: Tables, id_: EndpointId) -> list[Publication]:
+    return [*readable(tables.endpoints[id_].published)]
 
 
 def _in_family(ports: Iterable[Publication], family: int) -> list[Publication]:

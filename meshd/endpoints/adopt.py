@@ -37,15 +37,16 @@ from meshd.plan import names, recovered
 from meshd.plan.objects import Link
 from meshd.plan.recovered import RunningEndpoint
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 log = structlog.get_logger()
 
 ID_START = names.NAME_HEX // 2  # bytes of an id that appear in a device's name
 
 
-def lost(cluster: Cluster) -> list[EndpointId]:
+def lost(tables: Tables) -> list[EndpointId]:
     """List this host's endpoints that have a record but no attachment."""
-    return [e for e in cluster.endpoints.of(cluster.me) if e not in cluster.attachments]
+    return [e for e in tables.endpoints.of(tables.me) if e not in tables.attachments]
 
 
 def undecided(cluster: Cluster) -> bool:

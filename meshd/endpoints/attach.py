@@ -41,6 +41,7 @@ from meshd.networks import encryption, networks
 from meshd.networks.removal import keep_if_in_use
 from meshd.plan import lanroutes, names
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allotted, filed, known_by
 from meshd.state.attachments import place_of
@@ -169,7 +170,7 @@ def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
         raise InUse(f"{what} used by an endpoint that is being attached", OTHER_MAC, [attaching])
 
 
-def _former_id(cluster: Cluster, network: Item, allotted: Allotted) -> EndpointId | None:
+def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId | None:
     """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
 
     An endpoint with a fixed address reuses that id, so that it keeps its MAC when it moves. Its peers cache
@@ -177,13 +178,13 @@ def _former_id(cluster: Cluster, network: Item, allotted: Allotted) -> EndpointI
     """
     kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
     where, index = filed(network.id, known_by(allotted))
-    ids = cluster.usage.of(where).former.get(index, ())
-    found = [item for id_ in ids if (item := cluster.store.get(kind, id_)) is not None]
+    ids = tables.usage.of(where).former.get(index, ())
+    found = [item for id_ in ids if (item := tables.store.get(kind, id_)) is not None]
     last = max(found, key=lambda item: item.version, default=None)
-    if last is None or has_device(cluster, last.id):
+    if last is None or has_device(tables, last.id):
         return None
     adopted = names.mac_in(last.id)  # may be a MAC that a container requested and still uses
-    if adopted and any(cluster.endpoints[id_].mac == adopted for id_ in cluster.endpoints.on(network.id)):
+    if adopted and any(tables.endpoints[id_].mac == adopted for id_ in tables.endpoints.on(network.id)):
         return None
     return last.id
 

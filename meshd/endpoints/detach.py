@@ -19,6 +19,7 @@ from meshd.errors import Conflict, MeshdError, NotFound
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Key, Kind, Released, text_id
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.singles import known_by
 from meshd.state.attachments import place_of
 
@@ -69,12 +70,12 @@ async def detach_all_ahead(cluster: Cluster, endpoint_ids: Iterable[EndpointId])
         await _ahead(cluster, partial(_unplug, cluster, some))
 
 
-def _turns(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
+def _turns(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
     """Yield attachments in batches of DETACHED_TOGETHER, looking up each batch only when it is needed."""
     ids = list(endpoint_ids)
     for start in range(0, len(ids), DETACHED_TOGETHER):
         some = ids[start : start + DETACHED_TOGETHER]
-        yield {id_: cluster.attachments[id_] for id_ in some if id_ in cluster.attachments}
+        yield {id_: tables.attachments[id_] for id_ in some if id_ in tables.attachments}
 
 
 async def _unplug(
@@ -160,13 +161,13 @@ def _tombstone(cluster: Cluster, item: Item) -> Item:
     return following(cluster, item, Released(item.body.network, known_by(item.body)), dead=True)
 
 
-def _old_local_tombstones(cluster: Cluster) -> list[Key]:
+def _old_local_tombstones(tables: Tables) -> list[Key]:
     """Return the keys of host-local endpoint tombstones to drop, once more than TOMBSTONES_MIN exist.
 
     They are not needed on disk, because the reuse delay of an address is tracked in memory. The threshold
     avoids doing this at every detach.
     """
-    ended = cluster.store.ended_locals()
+    ended = tables.store.ended_locals()
     return [Key(Kind.LOCAL_ENDPOINT, id_) for id_ in ended] if len(ended) > TOMBSTONES_MIN else []
 
 
@@ -190,12 +191,12 @@ async def release_other_boots(cluster: Cluster) -> int:
     return len(left)
 
 
-def find(cluster: Cluster, text: str) -> EndpointId:
+def find(tables: Tables, text: str) -> EndpointId:
     """Find a live endpoint by its id in hex. Raises NotFound."""
     try:
         endpoint_id = bytes.fromhex(text)
     except ValueError:
         endpoint_id = b""
-    if endpoint_id not in cluster.endpoints:
+    if endpoint_id not in tables.endpoints:
         raise NotFound(f"no endpoint {text[:80]!r}", "meshctl endpoint ls lists them")
     return endpoint_id

@@ -27,6 +27,7 @@ from meshd.networks import encryption, networks
 from meshd.plan import names
 from meshd.plan.host.parents import Parent
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import Allotted
 from meshd.state.networks.kubernetes import is_kubernetes
@@ -86,15 +87,15 @@ async def keep_all(cluster: Cluster) -> None:
         raise refused[0]
 
 
-def left_to_drain(cluster: Cluster) -> int:
+def left_to_drain(tables: Tables) -> int:
     """Count this host's endpoints, except its own on Kubernetes networks, which are permanent."""
-    own = (cluster.endpoints[id_] for id_ in cluster.attachments.hosts_own() if id_ in cluster.endpoints)
-    return len(cluster.attachments) - sum(_is_permanent(cluster, each.network) for each in own)
+    own = (tables.endpoints[id_] for id_ in tables.attachments.hosts_own() if id_ in tables.endpoints)
+    return len(tables.attachments) - sum(_is_permanent(tables, each.network) for each in own)
 
 
-def _is_permanent(cluster: Cluster, network_id: NetworkId) -> bool:
+def _is_permanent(tables: Tables, network_id: NetworkId) -> bool:
     """Return whether this host needs its own endpoint on a network even without other endpoints there."""
-    network = cluster.networks.get(network_id)
+    network = tables.networks.get(network_id)
     return network is not None and is_kubernetes(network) and not network.removing
 
 
@@ -129,9 +130,9 @@ def _here(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]
     return mine, others or cluster.locks.is_attaching(network_id)
 
 
-def own_name(cluster: Cluster) -> str:
+def own_name(tables: Tables) -> str:
     """Return the name of the host's own endpoints."""
-    return _UNFIT.sub("-", cluster.bare_name(cluster.me))
+    return _UNFIT.sub("-", tables.bare_name(tables.me))
 
 
 def _device(network: Item) -> str:

@@ -14,6 +14,7 @@ from meshd.errors import Unavailable
 from meshd.kernel.host.neighlimits import NeighLimit
 from meshd.model import NetworkId
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.networks.lan import LAN_DRIVERS
 
 BRIDGE_PORTS_MAX = 1023  # BR_MAX_PORTS is 1 << BR_PORT_BITS (10), and port 0 is not used
@@ -26,26 +27,26 @@ _SYSCTL: dict[int, str] = {
 }
 
 
-def check_ports(cluster: Cluster, network: NetworkId, name: str, driver: str) -> None:
+def check_ports(tables: Tables, network: NetworkId, name: str, driver: str) -> None:
     """Raise Unavailable if the network's bridge has no free port for another endpoint."""
     if driver in LAN_DRIVERS:
         return  # no bridge, no ports
     room = BRIDGE_PORTS_MAX - (1 if driver == "overlay" else 0)  # the VXLAN device is a port too
-    here = cluster.endpoints.at(network, cluster.me)
+    here = tables.endpoints.at(network, tables.me)
     if len(here) < room:
         return
-    used = sum(endpoint in cluster.attachments for endpoint in here)
+    used = sum(endpoint in tables.attachments for endpoint in here)
     if used >= room:
         what = f"network {name} has {used} endpoints on this host, and its bridge has no free port"
         hint = "attach it on another host, or to another network"
         raise Unavailable(f"{what}: Linux allows {BRIDGE_PORTS_MAX}; nothing was changed", hint)
 
 
-def neighbours_needed(cluster: Cluster) -> dict[int, int]:
+def neighbours_needed(tables: Tables) -> dict[int, int]:
     """Count the neighbour entries this host may have to learn, by family: peers and local endpoints."""
-    needed = Counter(len(facts.vtep) for host, facts in cluster.hosts.items() if host != cluster.me)
-    for endpoint in cluster.attachments:
-        found = cluster.endpoints.get(endpoint)
+    needed = Counter(len(facts.vtep) for host, facts in tables.hosts.items() if host != tables.me)
+    for endpoint in tables.attachments:
+        found = tables.endpoints.get(endpoint)
         needed.update({len(ip) for ip in found.ips} if found is not None else ())
     return {socket.AF_INET: needed[4], socket.AF_INET6: needed[16]}
 

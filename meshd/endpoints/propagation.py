@@ -14,6 +14,7 @@ from meshd.messages import News, RowsAsk, RowsTold
 from meshd.model import EndpointId, HostId, Item, Kind, text_id
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.swim.members import State
 
 WAIT_S = 0.5
@@ -21,17 +22,17 @@ RETRY_S = 0.1  # interval between requests to a host, since a datagram may be lo
 LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each time
 
 
-def away(cluster: Cluster, endpoint: EndpointId) -> list[HostId]:
+def away(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     """Return the hosts that a new overlay endpoint cannot reach, because no daemon runs there to program it.
 
     A host whose address now belongs to a live host was reinstalled and has no endpoints left to reach, so it
     is omitted.
     """
-    network = cluster.endpoints[endpoint].network
-    if cluster.networks[network].driver != "overlay":
+    network = tables.endpoints[endpoint].network
+    if tables.networks[network].driver != "overlay":
         return []
-    living = {member.facts.address for member in cluster.members.values() if member.state == State.ALIVE}
-    there = (cluster.members.get(host) for host in sorted(cluster.endpoints.users(network)))
+    living = {member.facts.address for member in tables.members.values() if member.state == State.ALIVE}
+    there = (tables.members.get(host) for host in sorted(tables.endpoints.users(network)))
     return [
         member.id
         for member in there

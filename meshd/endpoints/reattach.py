@@ -15,18 +15,19 @@ from meshd.model import Body, EndpointId, Item, Kind, text_id, text_ip, text_mac
 from meshd.networks import networks
 from meshd.runtime.cluster import Cluster
 from meshd.runtime.eventlog import endpoint_fields
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.layout import Layout
 
 
-def same(cluster: Cluster, there: EndpointId, network: Item, wanted: CheckedRequest) -> Attached:
+def same(tables: Tables, there: EndpointId, network: Item, wanted: CheckedRequest) -> Attached:
     """Return the existing endpoint ``there`` if it matches the request. Raises Conflict otherwise."""
-    endpoint, attachment, request = cluster.endpoints[there], cluster.attachments[there], wanted.request
+    endpoint, attachment, request = tables.endpoints[there], tables.attachments[there], wanted.request
     here = f"{request.ifname} of this namespace is"
     if wanted.owner and attachment.owner != wanted.owner:
         whose = attachment.owner or f"endpoint {endpoint.name}, created by meshctl attach"
         raise InUse(f"{here} already attached: {whose}", "detach it first", [there])
     if endpoint.network != network.id:
-        other = cluster.networks.shown(endpoint.network) or text_id(endpoint.network)
+        other = tables.networks.shown(endpoint.network) or text_id(endpoint.network)
         what = f"{here} endpoint {endpoint.name} of network {other}"
         raise InUse(what, "use another --ifname, or detach it", [there])
     ips = Layout.of(network).wanted(request.ips)

@@ -15,6 +15,7 @@ from meshd.endpoints.detach import release_vanished
 from meshd.errors import InUse
 from meshd.model import HOST_NETNS, EndpointId
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.allocation import Full
 from meshd.swim.members import State
 
@@ -43,10 +44,10 @@ async def reclaim_and_retry(cluster: Cluster, attempt: Callable[[], Awaitable[T]
                 raise
 
 
-def _forget_hint(cluster: Cluster, holders: Iterable[EndpointId]) -> str:
+def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     """Return the remedy to add to a hint if a conflicting endpoint is on a failed host, else ""."""
-    for host in sorted({cluster.endpoints[id_].host for id_ in holders if id_ in cluster.endpoints}):
-        member = cluster.members.get(host)
+    for host in sorted({tables.endpoints[id_].host for id_ in holders if id_ in tables.endpoints}):
+        member = tables.members.get(host)
         if member is not None and member.state == State.FAILED:
             name = shlex.quote(member.facts.name)
             return f"; its host {name} has failed; if that host is permanently off: {shell.forget(name)}"

@@ -5,18 +5,19 @@ import msgspec
 from meshd.model import ID_BYTES, MOVED, Body, Endpoint, EndpointId, Item, Kind, Version
 from meshd.plan.names import container_device, veth
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 
-def item_of(cluster: Cluster, endpoint_id: EndpointId) -> Item | None:
+def item_of(tables: Tables, endpoint_id: EndpointId) -> Item | None:
     """Return an endpoint's item or tombstone, whether cluster-wide or host-local."""
-    found = cluster.store.get(Kind.ENDPOINT, endpoint_id)
-    return found if found is not None else cluster.store.get(Kind.LOCAL_ENDPOINT, endpoint_id)
+    found = tables.store.get(Kind.ENDPOINT, endpoint_id)
+    return found if found is not None else tables.store.get(Kind.LOCAL_ENDPOINT, endpoint_id)
 
 
-def own_item(cluster: Cluster, endpoint_id: EndpointId) -> Item | None:
+def own_item(tables: Tables, endpoint_id: EndpointId) -> Item | None:
     """Return the item of a live endpoint of this host."""
-    item = item_of(cluster, endpoint_id)
-    is_own = item is not None and isinstance(item.body, Endpoint) and item.body.host == cluster.me
+    item = item_of(tables, endpoint_id)
+    is_own = item is not None and isinstance(item.body, Endpoint) and item.body.host == tables.me
     return item if is_own else None
 
 
@@ -54,6 +55,6 @@ def fresh_endpoint_id(cluster: Cluster) -> EndpointId:
             return endpoint_id
 
 
-def has_device(cluster: Cluster, endpoint_id: EndpointId) -> bool:
+def has_device(tables: Tables, endpoint_id: EndpointId) -> bool:
     """Return whether a local endpoint already uses a device name derived from this id."""
-    return any(map(cluster.attachments.has_device, (veth(endpoint_id), container_device(endpoint_id))))
+    return any(map(tables.attachments.has_device, (veth(endpoint_id), container_device(endpoint_id))))

@@ -13,6 +13,7 @@ from meshd.kernel.host.sockets import Listener
 from meshd.model import text_first, text_ip
 from meshd.plan.publish import Publication
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 SHADOWED = AlarmKind("shadowed-sockets", check="other programs")
 _LOOPBACK_V6 = ipaddress.ip_address("::1").packed
@@ -34,15 +35,15 @@ async def shadowed(cluster: Cluster) -> Alarm | None:
     )
 
 
-def _before(cluster: Cluster, socket: Listener) -> Iterator[str]:
+def _before(tables: Tables, socket: Listener) -> Iterator[str]:
     """Yield a description of each publication that takes a socket's traffic."""
     if socket.address == _LOOPBACK_V6:
         return  # the one address that cannot be published
     family = socket.families[0] if len(socket.families) == 1 else 0
     wanted = Publication(family, socket.address, socket.port, 1, 1, socket.protocol)
-    for id_, one in cluster.published.clashing(wanted):
-        endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments.get(id_)
-        network = cluster.networks.get(endpoint.network) if endpoint is not None else None
+    for id_, one in tables.published.clashing(wanted):
+        endpoint, attachment = tables.endpoints.get(id_), tables.attachments.get(id_)
+        network = tables.networks.get(endpoint.network) if endpoint is not None else None
         if endpoint is None or attachment is None or network is None:
             continue
         if attachment.owner and not attachment.owner.startswith("docker/"):

@@ -26,6 +26,7 @@ from meshd.model import HostId, NetworkId, text_first, text_ip
 from meshd.plan import names
 from meshd.runtime import wakeups
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 OFFLOAD_PORT = 9  # discard (RFC 863): rarely open, and silent if it is
 
@@ -113,10 +114,10 @@ def _ways(cluster: Cluster) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
                 yield (host, family), (mine[family], theirs[family])
 
 
-def _own_addresses(cluster: Cluster, network: NetworkId, host: HostId) -> dict[int, bytes]:
+def _own_addresses(tables: Tables, network: NetworkId, host: HostId) -> dict[int, bytes]:
     """Return a host's own addresses on a network, by family."""
-    for id_ in cluster.endpoints.at(network, host):
-        endpoint = cluster.endpoints[id_]
+    for id_ in tables.endpoints.at(network, host):
+        endpoint = tables.endpoints[id_]
         if endpoint.ifname == names.host(network):
             return {len(ip): ip for ip in endpoint.ips}
     return {}

@@ -27,6 +27,7 @@ from meshd.networks.networks import relied_on
 from meshd.node import takeover
 from meshd.node.dismissal import FORGOTTEN
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.grants import grant_item
 from meshd.state.addresses.layout import Layout
 from meshd.state.addresses.singles import singles_of
@@ -166,19 +167,19 @@ async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
             await write_root(cluster, item.id)
 
 
-def _given_before(cluster: Cluster) -> list[Item]:
+def _given_before(tables: Tables) -> list[Item]:
     """Return the grants that this host gave in networks where it no longer owns anything.
 
     They are from an interrupted leave, and this host may be the only one that knows of them.
     """
     given = [
         block.grant
-        for network in _networks(cluster)
-        if not cluster.grants.owned(network, cluster.me)
-        for _, block in cluster.grants.blocks(network)
+        for network in _networks(tables)
+        if not tables.grants.owned(network, tables.me)
+        for _, block in tables.grants.blocks(network)
     ]
-    known = [cluster.grants.grant(key) for key in dict.fromkeys(given)]
-    return [grant_item(grant) for grant in known if grant is not None and grant.donor == cluster.me]
+    known = [tables.grants.grant(key) for key in dict.fromkeys(given)]
+    return [grant_item(grant) for grant in known if grant is not None and grant.donor == tables.me]
 
 
 class ForgetRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -228,10 +229,10 @@ async def give_up(cluster: Cluster, member: Member, records: Sequence[Item]) -> 
     return [handed for giver in (member.id, *earlier) for handed in transferred(cluster, giver)]
 
 
-def transferred(cluster: Cluster, giver: HostId) -> list[Handed]:
+def transferred(tables: Tables, giver: HostId) -> list[Handed]:
     """Return the pending transfers of a forgotten host's blocks, and those that this host has taken over."""
-    due = transfers(cluster.grants, _networks(cluster), giver, lambda key: _successor(cluster, key))
-    return _show(cluster, map(_grant, due)) + _taken_over(cluster, giver)
+    due = transfers(tables.grants, _networks(tables), giver, lambda key: _successor(tables, key))
+    return _show(tables, map(_grant, due)) + _taken_over(tables, giver)
 
 
 def awaited(cluster: Cluster) -> list[str]:
@@ -318,33 +319,33 @@ async def _lacking(cluster: Cluster, hosts: Iterable[HostId], grants: Sequence[b
     return set()
 
 
-def _successor(cluster: Cluster, key: bytes) -> HostId | None:
-    return successor_of_forgotten(cluster.grants, key, cluster.forgotten)
+def _successor(tables: Tables, key: bytes) -> HostId | None:
+    return successor_of_forgotten(tables.grants, key, tables.forgotten)
 
 
-def _taken_over(cluster: Cluster, host: HostId) -> list[Handed]:
+def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
     """Return the blocks that this host has taken over from a forgotten host."""
     mine = [
-        cluster.grants.grant(block.grant)
-        for network in _networks(cluster)
-        for block in cluster.grants.owned(network, cluster.me)
+        tables.grants.grant(block.grant)
+        for network in _networks(tables)
+        for block in tables.grants.owned(network, tables.me)
     ]
-    return _show(cluster, [grant for grant in mine if grant is not None and grant.donor == host])
+    return _show(tables, [grant for grant in mine if grant is not None and grant.donor == host])
 
 
-def _networks(cluster: Cluster) -> list[bytes]:
+def _networks(tables: Tables) -> list[bytes]:
     """Return the ids under which grants are filed: each network's, and that of its single addresses."""
-    return [id_ for item in cluster.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
+    return [id_ for item in tables.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
 
 
-def named(cluster: Cluster, host: str) -> Member:
+def named(tables: Tables, host: str) -> Member:
     """Find a member by name, id or id prefix. Raises NotFound, Conflict.
 
     A reinstalled host has the same name as its predecessor. So if several match, prefer those that are not
     yet forgotten, and a failed host to one that left.
     """
-    meant = hosts_meant(host, {member.id: member.facts.name for member in cluster.members.values()})
-    named = [cluster.members[each] for each in sorted(meant - cluster.forgotten.keys() or meant)]
+    meant = hosts_meant(host, {member.id: member.facts.name for member in tables.members.values()})
+    named = [tables.members[each] for each in sorted(meant - tables.forgotten.keys() or meant)]
     if not named:
         raise NotFound(f"no host {host[:64]!r}", "meshctl members lists them")
     if any(member.state == State.FAILED for member in named):
@@ -357,10 +358,10 @@ def named(cluster: Cluster, host: str) -> Member:
     return named[0]
 
 
-def _show(cluster: Cluster, grants: Iterable[Grant]) -> list[Handed]:
+def _show(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
     """Describe grants for the operator, merging adjacent ones to one host and omitting single addresses."""
     found: list[Grant] = []
-    singles = {singles_of(item.id) for item in cluster.store.live(Kind.NETWORK)}
+    singles = {singles_of(item.id) for item in tables.store.live(Kind.NETWORK)}
     for grant in grants:
         if grant.network in singles:
             continue
@@ -369,21 +370,21 @@ def _show(cluster: Cluster, grants: Iterable[Grant]) -> list[Handed]:
             found[-1] = msgspec.structs.replace(last, size=last.size + grant.size)
         else:
             found.append(grant)
-    return [_handed(cluster, grant) for grant in found]
+    return [_handed(tables, grant) for grant in found]
 
 
-def _handed(cluster: Cluster, grant: Grant) -> Handed:
-    network = cluster.store.get(Kind.NETWORK, grant.network)
+def _handed(tables: Tables, grant: Grant) -> Handed:
+    network = tables.store.get(Kind.NETWORK, grant.network)
     name, block = text_id(grant.network), f"{grant.size} addresses"
-    if network is not None and (facts := cluster.networks.get(grant.network)) is not None:
+    if network is not None and (facts := tables.networks.get(grant.network)) is not None:
         name = facts.name
         space = Layout.of(msgspec.structs.replace(network, body=facts)).space_at(grant.start)
         if space is not None:
             last = grant.start + grant.size - 1
             block = f"{space.text(grant.start)} to {space.text(last)}" if grant.size > 1 else space.text(last)
-    successor = cluster.members.get(grant.owner)
+    successor = tables.members.get(grant.owner)
     away = successor.state if successor is not None and successor.state in (State.FAILED, State.LEFT) else ""
-    return Handed(name, block, cluster.host_name(grant.owner), away)
+    return Handed(name, block, tables.host_name(grant.owner), away)
 
 
 def _grant(item: Item) -> Grant:

@@ -21,6 +21,7 @@ from meshd.model import text_first, text_id
 from meshd.plan import names
 from meshd.plan.changes.kinds import LINK
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.swim.members import PARTICIPATES, Member, State
 
 REPLACED = AlarmKind("replaced-hosts", check="identity")
@@ -41,9 +42,9 @@ def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
             yield member, successor
 
 
-def same_machine(cluster: Cluster, before: Member, now: Member) -> bool:
+def same_machine(tables: Tables, before: Member, now: Member) -> bool:
     """Return whether two hosts with the same address are certainly the same machine."""
-    was, am = cluster.hosts.get(before.id), cluster.hosts.get(now.id)
+    was, am = tables.hosts.get(before.id), tables.hosts.get(now.id)
     if was is None or am is None or not am.hardware:
         return False
     return (was.name, was.hardware) == (am.name, am.hardware)

@@ -13,6 +13,7 @@ from meshd.networks import networks
 from meshd.networks.adopted import give_name
 from meshd.networks.removal import remove_network
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.networks.matching import differences
 from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
@@ -69,10 +70,10 @@ async def _gave_way(cluster: Cluster, made: Item) -> bool:
     return True
 
 
-def _named(cluster: Cluster, name: str) -> Item | None:
+def _named(tables: Tables, name: str) -> Item | None:
     """Return the network with this name, unless it is built in or being removed."""
-    id_ = None if name in BUILTIN_NAMES else cluster.networks.named(name)
-    item = None if id_ is None else networks.by_id(cluster, id_)
+    id_ = None if name in BUILTIN_NAMES else tables.networks.named(name)
+    item = None if id_ is None else networks.by_id(tables, id_)
     return None if item is None or networks.facts(item).removing else item
 
 

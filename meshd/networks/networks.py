@@ -21,6 +21,7 @@ from meshd.plan import desired, recovered
 from meshd.plan.host.parents import missing_feature
 from meshd.plan.names import NAME_HEX
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import lookup
 from meshd.state.addresses.allocation import BlockView, blocks_view
 from meshd.state.addresses.blocks import deal, genesis
@@ -62,43 +63,43 @@ NAME_AGAIN = (
 NAMELESS_MAX = 4  # networks listed in one error message
 
 
-def live(cluster: Cluster) -> list[Item]:
+def live(tables: Tables) -> list[Item]:
     """Return all live networks, cluster-wide and local, including their added subnets.
 
     Networks that this version cannot read are left out (``unreadable`` in state/networks/request.py).
     """
-    items = (item for kind in KINDS for item in cluster.store.live(kind))
-    return [known(cluster, item) for item in items if item.id in cluster.networks]
+    items = (item for kind in KINDS for item in tables.store.live(kind))
+    return [known(tables, item) for item in items if item.id in tables.networks]
 
 
-def count(cluster: Cluster) -> int:
+def count(tables: Tables) -> int:
     """Count the networks that users see: the live ones, ``none`` and ``host``."""
-    return len(UNMANAGED) + len(cluster.networks)
+    return len(UNMANAGED) + len(tables.networks)
 
 
-def known(cluster: Cluster, item: Item) -> Item:
+def known(tables: Tables, item: Item) -> Item:
     """Return a live network's item including its added subnets. Do not commit the result."""
-    body = cluster.networks.get(item.id)
+    body = tables.networks.get(item.id)
     return item if body is None or body == item.body else msgspec.structs.replace(item, body=body)
 
 
-def resolve(cluster: Cluster, name_or_id: str) -> Item:
+def resolve(tables: Tables, name_or_id: str) -> Item:
     """Find a network by displayed name or id.
 
     Raises NotFound, Conflict, or BadRequest for ``none`` and ``host``.
     """
     if name_or_id in UNMANAGED:
         raise BadRequest(*UNMANAGED[name_or_id])
-    named = cluster.networks.named(name_or_id)
+    named = tables.networks.named(name_or_id)
     if named is None and ID.fullmatch(name_or_id):  # no network's name can look like an id
         named = bytes.fromhex(name_or_id)
-    if named is not None and named in cluster.networks:
-        return by_id(cluster, named)
+    if named is not None and named in tables.networks:
+        return by_id(tables, named)
     try:
-        return lookup.resolve(name_or_id, live(cluster))
+        return lookup.resolve(name_or_id, live(tables))
     except NotFound as error:
-        item = _unreadable(cluster, name_or_id)
-        if item is None and (adopted := [cluster.networks[id_] for id_ in nameless(cluster)]):
+        item = _unreadable(tables, name_or_id)
+        if item is None and (adopted := [tables.networks[id_] for id_ in nameless(tables)]):
             told = text_first(adopted, NAMELESS_MAX, lambda one: f"{one.name} ({one.subnets[0].cidr})")
             raise NotFound(error.what, f"it may be {told}, whose name was lost: {NAME_AGAIN}") from None
         if item is None:
@@ -107,19 +108,19 @@ def resolve(cluster: Cluster, name_or_id: str) -> Item:
         raise Conflict(f"network {facts(item).name} cannot be used here: {why}", LATER) from None
 
 
-def nameless(cluster: Cluster) -> list[NetworkId]:
+def nameless(tables: Tables) -> list[NetworkId]:
     """List the networks that were adopted from the kernel and still lack their names (adopted.py)."""
-    return sorted(id_ for id_, network in cluster.networks.items() if network.name == recovered.name(id_))
+    return sorted(id_ for id_, network in tables.networks.items() if network.name == recovered.name(id_))
 
 
-def _unreadable(cluster: Cluster, name_or_id: str) -> Item | None:
+def _unreadable(tables: Tables, name_or_id: str) -> Item | None:
     """Find a live network that this version cannot read."""
-    ids = cluster.claims.keys() - cluster.networks.keys()
-    items = (item for kind in KINDS for id_ in ids if (item := cluster.store.get(kind, id_)) is not None)
+    ids = tables.claims.keys() - tables.networks.keys()
+    items = (item for kind in KINDS for id_ in ids if (item := tables.store.get(kind, id_)) is not None)
     return next((item for item in items if name_or_id in (facts(item).name, text_id(item.id))), None)
 
 
-def of_endpoints(cluster: Cluster, name_or_id: str) -> NetworkId:
+def of_endpoints(tables: Tables, name_or_id: str) -> NetworkId:
     """Return the id by which to select a network's endpoints, or NO_NETWORK for ``none`` and ``host``.
 
     Networks that this version cannot read are accepted, since a later version may have attached endpoints to
@@ -128,20 +129,20 @@ def of_endpoints(cluster: Cluster, name_or_id: str) -> NetworkId:
     if name_or_id in UNMANAGED:
         return NO_NETWORK
     try:
-        return resolve(cluster, name_or_id).id
+        return resolve(tables, name_or_id).id
     except Conflict:
-        item = _unreadable(cluster, name_or_id)
+        item = _unreadable(tables, name_or_id)
         if item is None:
             raise
         return item.id
 
 
-def by_id(cluster: Cluster, network_id: NetworkId) -> Item:
+def by_id(tables: Tables, network_id: NetworkId) -> Item:
     """Return a live network. Raises NotFound."""
     for kind in KINDS:
-        item = cluster.store.get(kind, network_id)
-        if item is not None and not item.dead and network_id in cluster.networks:
-            return known(cluster, item)
+        item = tables.store.get(kind, network_id)
+        if item is not None and not item.dead and network_id in tables.networks:
+            return known(tables, item)
     raise NotFound("the network has been removed", "list the networks with: meshctl network ls")
 
 
@@ -181,9 +182,9 @@ def is_local(item: Item) -> bool:
     return item.kind == Kind.LOCAL_NETWORK
 
 
-def book_for(cluster: Cluster, item: Item, layout: Layout) -> GrantBook:
+def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
     """Return the grant book for a network. A local network has no grants: this host owns all of it."""
-    return _all_mine(item.id, layout.end, cluster.me) if is_local(item) else cluster.grants
+    return _all_mine(item.id, layout.end, tables.me) if is_local(item) else tables.grants
 
 
 @functools.lru_cache(NETWORKS_KEPT)
@@ -194,11 +195,11 @@ def _all_mine(network: NetworkId, end: int, me: HostId) -> GrantBook:
     return book
 
 
-def blocks(cluster: Cluster, item: Item) -> list[BlockView]:
+def blocks(tables: Tables, item: Item) -> list[BlockView]:
     """List a network's address blocks with their owners and free addresses."""
     layout = Layout.of(item)
-    book = book_for(cluster, item, layout)
-    return [view for space in layout.spaces for view in blocks_view(space, book, cluster.usage)]
+    book = book_for(tables, item, layout)
+    return [view for space in layout.spaces for view in blocks_view(space, book, tables.usage)]
 
 
 async def create_network(

@@ -12,6 +12,7 @@ from meshd import shell
 from meshd.errors import Unavailable
 from meshd.model import text_first
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.swim.members import Member, State
 
 WAIT_S = 1.0  # for hosts that are running; less than BLOCK_ASK_TIMEOUT_S, so that a refusal arrives in time
@@ -70,6 +71,6 @@ def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
     )
 
 
-def names(cluster: Cluster, members: Iterable[Member]) -> list[str]:
+def names(tables: Tables, members: Iterable[Member]) -> list[str]:
     """Return the sorted names of members."""
-    return sorted(cluster.host_name(member.id) for member in members)
+    return sorted(tables.host_name(member.id) for member in members)

@@ -20,6 +20,7 @@ from meshd.model import EndpointId, HostId, Item, Network, NetworkId, Removed, V
 from meshd.networks import networks
 from meshd.plan import names
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.request import BUILTIN_NAMES
 
@@ -54,17 +55,17 @@ async def remove_network(cluster: Cluster, name_or_id: str) -> Item:
     return item
 
 
-def users_of(cluster: Cluster, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
+def users_of(tables: Tables, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
     """Return those of a network's endpoints that keep it from being removed."""
     if not is_kubernetes(networks.facts(network)):
         return list(endpoints)
     host_device = names.host(network.id)
-    return [id_ for id_ in endpoints if cluster.endpoints[id_].ifname != host_device]
+    return [id_ for id_ in endpoints if tables.endpoints[id_].ifname != host_device]
 
 
-def _told(cluster: Cluster, using: Counter[HostId]) -> list[str]:
+def _told(tables: Tables, using: Counter[HostId]) -> list[str]:
     """Describe the hosts that use a network, those with the most endpoints first."""
-    most = sorted((-count, cluster.host_name(host)) for host, count in using.items())
+    most = sorted((-count, tables.host_name(host)) for host, count in using.items())
     told = [f"{name} ({-count})" for count, name in most[:HOSTS_NAMED]]
     return told + ([f"{len(most) - HOSTS_NAMED} more hosts"] if len(most) > HOSTS_NAMED else [])
 

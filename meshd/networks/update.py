@@ -15,6 +15,7 @@ from meshd.networks import networks, peer_waits
 from meshd.networks.grant_requests import GrantRequests
 from meshd.networks.removal import ROUND
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state.addresses.blocks import deal
 from meshd.state.addresses.grants import GrantId, grant_item
 from meshd.state.addresses.layout import Layout, Prefix
@@ -108,8 +109,8 @@ def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
     return Item(now.kind, now.id, version, msgspec.structs.replace(networks.facts(now), **fields))
 
 
-def _stored(cluster: Cluster, item: Item) -> Item:
-    now = cluster.store.get(item.kind, item.id)
+def _stored(tables: Tables, item: Item) -> Item:
+    now = tables.store.get(item.kind, item.id)
     if now is None or now.dead or networks.facts(now).removing:
         raise Conflict(f"network {networks.facts(item).name} was removed meanwhile; nothing was changed")
     return now
@@ -163,19 +164,19 @@ def reachable_opener(cluster: Cluster, item: Item) -> HostId:
     return opener
 
 
-def _opener(cluster: Cluster, last: tuple[GrantId, Grant]) -> HostId | None:
+def _opener(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
     """Return the host that may add subnets to a network. ``last`` comes from GrantBook.last_root."""
     key, grant = last
-    if grant.owner not in cluster.forgotten:
+    if grant.owner not in tables.forgotten:
         return grant.owner
-    return successor_of_forgotten(cluster.grants, key, cluster.forgotten)
+    return successor_of_forgotten(tables.grants, key, tables.forgotten)
 
 
 def _planned(
-    cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]
+    tables: Tables, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]
 ) -> tuple[Subnet, ...]:
     network = networks.facts(item)
-    check_addable(network, prefixes, cluster.claims, cluster.hosts, cluster.me)
+    check_addable(network, prefixes, tables.claims, tables.hosts, tables.me)
     return plan_opening(item.id, network, prefixes, gateways)
 
 

@@ -16,6 +16,7 @@ from meshd.policy.peers import Role, address_peer, endpoint_peer
 from meshd.policy.records import Policies
 from meshd.policy.selectors import ICMP, OUTSIDE, TCP, UDP, Ports
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 
 QUERY = "policy-denied"
 FLOWS_MAX = 2000  # that one host reports; a port scan has far more
@@ -130,17 +131,17 @@ def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Itera
         yield flow, each.packets
 
 
-def _parties(cluster: Cluster, network: NetworkId, policy: Policy, ips: set[bytes]) -> dict[bytes, Party]:
+def _parties(tables: Tables, network: NetworkId, policy: Policy, ips: set[bytes]) -> dict[bytes, Party]:
     """Find out who has these addresses."""
     found: dict[bytes, Party] = {}
     for name, service in policy.services.items():
         found |= {ip: Party(name, service.peer(ip), name) for ip in ips.intersection(service.ips)}
-    for id_ in cluster.endpoints.on(network):
-        endpoint = cluster.endpoints[id_]
+    for id_ in tables.endpoints.on(network):
+        endpoint = tables.endpoints[id_]
         found |= {
             ip: Party(endpoint.name, endpoint_peer(endpoint, ip)) for ip in ips.intersection(endpoint.ips)
         }
     for ip in ips - found.keys():
-        peer = address_peer(cluster.networks[network], ip)
+        peer = address_peer(tables.networks[network], ip)
         found[ip] = Party(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
     return found

@@ -12,6 +12,7 @@ from meshd.policy.propagation import CAPABILITY
 from meshd.policy.records import Policies
 from meshd.policy.requests import POSES
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import capabilities
 from meshd.state.networks.allowed import FORWARDING
 
@@ -42,14 +43,14 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
         )
 
 
-async def answer(cluster: Cluster, body: bytes) -> list[str]:
+async def answer(tables: Tables, body: bytes) -> list[str]:
     """Name this host's forwarding endpoints on a network."""
-    return _forwarders(cluster, msgspec.json.decode(body, type=bytes))
+    return _forwarders(tables, msgspec.json.decode(body, type=bytes))
 
 
-def _forwarders(cluster: Cluster, network: NetworkId) -> list[str]:
-    here = (id_ for id_ in cluster.endpoints.at(network, cluster.me) if id_ in cluster.attachments)
-    return sorted(cluster.endpoints[id_].name for id_ in here if FORWARDING in cluster.attachments[id_].allow)
+def _forwarders(tables: Tables, network: NetworkId) -> list[str]:
+    here = (id_ for id_ in tables.endpoints.at(network, tables.me) if id_ in tables.attachments)
+    return sorted(tables.endpoints[id_].name for id_ in here if FORWARDING in tables.attachments[id_].allow)
 
 
 def update_alarms(cluster: Cluster, policies: Policies) -> None:

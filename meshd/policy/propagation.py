@@ -10,6 +10,7 @@ from meshd.errors import Unavailable
 from meshd.hosts import queries
 from meshd.model import FIRST_LOCAL_KIND, HostId, Item, Key, text_first
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.state import capabilities
 from meshd.swim.members import State
 
@@ -46,21 +47,21 @@ async def ask_each(hosts: Iterable[HostId], ask: Callable[[HostId], Awaitable[T]
     return answers
 
 
-def policy_hosts(cluster: Cluster) -> set[HostId]:
+def policy_hosts(tables: Tables) -> set[HostId]:
     """Return the members whose version has network policy, whether or not they are reachable."""
-    gone = cluster.gone()
-    old = capabilities.lacking(CAPABILITY, cluster.members.values(), gone)
-    return (cluster.members.keys() - gone - {member.id for member in old}) | {cluster.me}
+    gone = tables.gone()
+    old = capabilities.lacking(CAPABILITY, tables.members.values(), gone)
+    return (tables.members.keys() - gone - {member.id for member in old}) | {tables.me}
 
 
-def reachable(cluster: Cluster, hosts: Iterable[HostId]) -> list[HostId]:
+def reachable(tables: Tables, hosts: Iterable[HostId]) -> list[HostId]:
     """Return those of ``hosts`` that are worth a query."""
-    return [host for host in hosts if host == cluster.me or cluster.members[host].state is State.ALIVE]
+    return [host for host in hosts if host == tables.me or tables.members[host].state is State.ALIVE]
 
 
-def named(cluster: Cluster, hosts: Iterable[HostId]) -> str:
+def named(tables: Tables, hosts: Iterable[HostId]) -> str:
     """List hosts by name, for a message."""
-    return text_first(sorted(map(cluster.host_name, hosts)), HOSTS_NAMED)
+    return text_first(sorted(map(tables.host_name, hosts)), HOSTS_NAMED)
 
 
 class Rollout:
@@ -104,11 +105,11 @@ class Rollout:
         return found
 
 
-async def answer(cluster: Cluster, programmed: Callable[[], Awaitable[str]], body: bytes) -> str:
+async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], body: bytes) -> str:
     """Wait until this host has the records and has programmed them. Return the kernel's error, or ""."""
     missing, pause = msgspec.json.decode(body, type=_Stamps), POLL_FIRST_S
     deadline = trio.current_time() + ARRIVES_S
-    while missing := [stamp for stamp in missing if not _has(cluster, *stamp)]:
+    while missing := [stamp for stamp in missing if not _has(tables, *stamp)]:
         if trio.current_time() > deadline:
             raise Unavailable("the change has not arrived")
         await trio.sleep(pause)
@@ -116,6 +117,6 @@ async def answer(cluster: Cluster, programmed: Callable[[], Awaitable[str]], bod
     return await programmed()
 
 
-def _has(cluster: Cluster, kind: int, id_: bytes, incarnation: int, counter: int) -> bool:
-    item = cluster.store.lookup(Key(kind, id_))
+def _has(tables: Tables, kind: int, id_: bytes, incarnation: int, counter: int) -> bool:
+    item = tables.store.lookup(Key(kind, id_))
     return item is not None and item.version[:2] >= (incarnation, counter)

@@ -17,6 +17,7 @@ from meshd.hosts import queries
 from meshd.kernel.firewall.conntrack import Conntrack
 from meshd.model import Endpoint, EndpointId, HostId, Kind, text_id
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services.dataplane import DataPlane
 from meshd.services.table import ServiceTable
 from meshd.state import capabilities
@@ -124,7 +125,7 @@ def _count(ips: frozenset[bytes]) -> int:
         return table.open_connections(ips)
 
 
-def _endpoint(cluster: Cluster, id_: EndpointId) -> Endpoint:
-    if id_ not in cluster.endpoints:
+def _endpoint(tables: Tables, id_: EndpointId) -> Endpoint:
+    if id_ not in tables.endpoints:
         raise NotFound(f"no such endpoint: {text_id(id_)}", "meshctl endpoint ls")
-    return cluster.endpoints[id_]
+    return tables.endpoints[id_]

@@ -10,6 +10,7 @@ from meshd.hosts import queries
 from meshd.model import HostId, Network, Service, text_first
 from meshd.plan.publish import Publication
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services.spec import PROTOCOLS, port_maps
 
 QUERY = "service-ports"
@@ -104,5 +105,5 @@ async def check(cluster: Cluster, hosts: Collection[HostId], question: Question)
     return [f"{unchecked}; meshctl doctor --all reports any conflict later"] if silent else []
 
 
-def _names(cluster: Cluster, hosts: Iterable[HostId]) -> str:
-    return text_first(sorted(map(cluster.host_name, hosts)), NAMED_MAX)
+def _names(tables: Tables, hosts: Iterable[HostId]) -> str:
+    return text_first(sorted(map(tables.host_name, hosts)), NAMED_MAX)

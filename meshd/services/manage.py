@@ -10,6 +10,7 @@ from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.model import ID_BYTES, Item, Kind, Service
 from meshd.networks import encryption, networks, peer_waits
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services import hostports, records, spec
 from meshd.services.dataplane import DataPlane
 from meshd.services.spec import ServiceRequest, ServiceUpdate, Settings
@@ -141,8 +142,8 @@ async def tidy_local(cluster: Cluster) -> None:
                 await _write_new(cluster, network, service.name, spec.settings_of(service), replace=True)
 
 
-def _record(cluster: Cluster, id_: ServiceId) -> Item:
-    item = cluster.store.get(Kind.SERVICE, id_) or cluster.store.get(Kind.LOCAL_SERVICE, id_)
+def _record(tables: Tables, id_: ServiceId) -> Item:
+    item = tables.store.get(Kind.SERVICE, id_) or tables.store.get(Kind.LOCAL_SERVICE, id_)
     if item is None or item.dead:
         raise NotFound("the service has been removed", LIST_THEM)
     return item
@@ -211,9 +212,9 @@ async def _write_new(
     return True
 
 
-def _lost(cluster: Cluster, item: Item) -> bool:
+def _lost(tables: Tables, item: Item) -> bool:
     """Return whether another host's creation arrived during the commit, and superseded this one."""
-    return records.ended(item, cluster.store.get(item.kind, item.id)) is not None
+    return records.ended(item, tables.store.get(item.kind, item.id)) is not None
 
 
 def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:

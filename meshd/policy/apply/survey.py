@@ -17,6 +17,7 @@ from meshd.policy.apply.order import State, missing
 from meshd.policy.apply.plan import Difference, Present, Target
 from meshd.policy.records import Policies
 from meshd.runtime.cluster import Cluster
+from meshd.runtime.tables import Tables
 from meshd.services import manage, spec
 from meshd.services.table import ServiceTable
 from meshd.state import capabilities
@@ -85,14 +86,14 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
     )
 
 
-def _unmentioned(cluster: Cluster, network: Present, *, prune: bool) -> Target:
+def _unmentioned(tables: Tables, network: Present, *, prune: bool) -> Target:
     """Return the target of a network that is not in the file."""
     if not prune or network.network.removing:
         return Target(network, network.services, network.policy)
     if network.network.name in BUILTIN_NAMES:
         return Target(network, {}, State())
-    users = removal.users_of(cluster, networks.by_id(cluster, network.id), cluster.endpoints.on(network.id))
-    plan.check_unused(network, sorted(cluster.endpoints[id_].name for id_ in users))
+    users = removal.users_of(tables, networks.by_id(tables, network.id), tables.endpoints.on(network.id))
+    plan.check_unused(network, sorted(tables.endpoints[id_].name for id_ in users))
     return Target(network, {}, State(), remove=True)
 
 
