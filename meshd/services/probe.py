@@ -4,6 +4,8 @@ import ipaddress
 import os
 import re
 import socket
+import struct
+from contextlib import suppress
 from typing import NamedTuple
 
 import trio
@@ -13,6 +15,7 @@ from meshd.plan import names
 from meshd.services.checkspec import Check
 
 TIMEOUT_S = 1.0
+CLOSE_S = 0.2  # how long a server has to close its side before the connection is reset
 BODY_MAX_BYTES = 64 * 1024  # read and discarded, so that the server sees an orderly close
 _STATUS = re.compile(rb"HTTP/1\.[01] ([2-5][0-9]{2})[ \r\n]")
 _STATUS_BYTES = len("HTTP/1.1 200 ")
@@ -49,8 +52,15 @@ def route_to(network: Network, endpoint: Endpoint, own: Endpoint | None = None) 
 
 async def probe(route: Route, check: Check) -> str:
     """Return why the endpoint fails the check, or "" if it passes. Raises NotRun."""
+    with await _socket(route) as sock:
+        failure = await _run(sock, route, check)
+        await _finish(sock)
+    return failure
+
+
+async def _run(sock: trio.socket.SocketType, route: Route, check: Check) -> str:
     failure = f"port {check.port} does not answer within {TIMEOUT_S:g} s"
-    with await _socket(route) as sock, trio.move_on_after(TIMEOUT_S):
+    with trio.move_on_after(TIMEOUT_S):
         try:
             await sock.connect((route.address, check.port))
             if not check.path:
@@ -63,6 +73,19 @@ async def probe(route: Route, check: Check) -> str:
             return f"port {check.port}: the connection was reset"
         await _discard_rest(stream)
     return failure
+
+
+async def _finish(sock: trio.socket.SocketType) -> None:
+    """End the connection while the socket exists.
+
+    Packets that the kernel sends for a closed socket lack its priority, so a policy would deny them.
+    """
+    with suppress(OSError), trio.move_on_after(CLOSE_S):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.shutdown(socket.SHUT_WR)
+        left = BODY_MAX_BYTES
+        while left > 0 and (some := await sock.recv(left)):
+            left -= len(some)
 
 
 async def _socket(route: Route) -> trio.socket.SocketType:

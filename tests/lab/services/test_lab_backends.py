@@ -4,7 +4,8 @@ import json
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+import time
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
@@ -13,6 +14,7 @@ from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab.labtools import lose_state
 from tests.support.lab_services import site_in
 from tests.support.published import server_in
+from tests.support.sockets import socket_in
 
 SERVER = """
 import http.server, socket, time
@@ -126,6 +128,22 @@ def test_a_check_reaches_a_backend_that_a_policy_isolates(lab3, new_network, sit
     web = backend(host, network)
     host.json("policy", "isolate", network, "--ingress", "--egress")
     wait_states(host, site.create(network, check="http:/ready"), **{web.name: "ready"})
+
+
+def test_checks_of_a_server_that_greets_or_closes_late_are_not_denied(lab3, overlay, attach, site):
+    host = lab3.hosts[0]
+    db = attach(host, overlay, "--label", "app=web")
+    host.json("policy", "isolate", overlay)
+    with socket_in(db.ns, db.v4) as listener:
+        listener.bind(("", 8000))
+        listener.listen()
+        listener.settimeout(SETTLE_S)
+        site.create(overlay, check="tcp")
+        for greeting in (b"hello", b""):
+            with listener.accept()[0] as connection, suppress(ConnectionError):
+                time.sleep(0.1)
+                connection.sendall(greeting)
+        assert host.get("policy", "denied")["flows"] == []
 
 
 def test_a_sick_backend_gets_no_connections_and_trace_says_why(lab3, overlay, attach, site, backend):
