@@ -29,7 +29,7 @@ class Place(NamedTuple):
 
     @classmethod
     def of(cls, end: End) -> "Place":
-        """Return the namespace of an end's container."""
+        """Return the namespace of the container at one end of the path."""
         return cls(end.host_name, end.name)
 
     def __str__(self) -> str:
@@ -50,8 +50,8 @@ class Traffic(NamedTuple):
     """Packets that a firewall must accept."""
 
     label: str
-    nft: str = ""  # an nft match for them; "" if no command can be given
-    iptables: str = ""  # the same as arguments of iptables
+    nft: str = ""  # an nft expression that matches the packets; "" if no command can be suggested
+    iptables: str = ""  # the same match, as iptables arguments
 
     @classmethod
     def udp(cls, port: int) -> "Traffic":
@@ -127,7 +127,8 @@ def legacy(place: Place, survey: Survey, what: str, traffic: Traffic, *skipped: 
 
 def _accept(rule: Rule | None, traffic: Traffic) -> str:
     """Return the command that accepts the traffic at the head of a rule's chain, or ""."""
-    if rule is None or not traffic.nft or rule.table == "firewalld":  # firewalld may own its table
+    # firewalld may lock its table against other programs.
+    if rule is None or not traffic.nft or rule.table == "firewalld":
         return ""
     program = rule.family if rule.family.endswith("-legacy") else ""
     if (
@@ -135,7 +136,7 @@ def _accept(rule: Rule | None, traffic: Traffic) -> str:
         and rule.table in IPTABLES_TABLES
         and IPTABLES_CHAIN.fullmatch(rule.chain)
     ):
-        program = f"{rule.family}tables"  # a rule from nft could make iptables refuse the whole table
+        program = f"{rule.family}tables"  # a rule added with nft could make the table unreadable for iptables
     if program:
         head = shell.command(program, "-t", rule.table, "-I", rule.chain)
         return f"{head} {traffic.iptables} -j ACCEPT"

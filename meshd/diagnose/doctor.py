@@ -26,8 +26,8 @@ from meshd.swim.members import State
 
 NAMED_MAX = 5
 CLOCKS_ASKED = 8
-CLOCK_OFF_S = 2.0  # a larger offset is harmless, but makes two hosts' events hard to order
-AGREED_S = 60.0  # digests are compared every second or two
+CLOCK_OFF_S = 2.0  # clock offset that causes a warning; it is harmless, but makes hosts' events hard to order
+AGREED_S = 60.0  # warn if no peer's digest has matched for this long; they are compared every second or two
 ROOM_MIN_BYTES = 64 * 1024 * 1024
 LAG_S = 1.0
 
@@ -162,7 +162,7 @@ async def clocks(cluster: Cluster) -> Finding:
 
 async def examine(cluster: Cluster) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
-    with suppress(KernelError):  # a sysctl sends no event, so the last reading may be out of date
+    with suppress(KernelError):  # reread the forwarding sysctls, because changing them sends no event
         cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
     found = [look(cluster) for look in LOOKED_AT]
     found += [await clocks(cluster), *watched(cluster)]

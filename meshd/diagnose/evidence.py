@@ -35,10 +35,12 @@ from meshd.state.networks.encrypted import is_encrypted
 log = structlog.get_logger("meshd.trace")
 
 WATCHED_S = 20.0  # a watch expires after this long if its caller never ends it
-PROBES, PROBE_EVERY_S = 32, 0.025  # enough to show loss; FROM also keeps sending its own probes
+# The daemon sends enough probes to show partial loss; the source container also sends its own.
+PROBES, PROBE_EVERY_S = 32, 0.025
 MEASURED_TRIES = 140
-MEASURED_EVERY_S = 0.05  # a full-size path is measured in one round trip; a narrower one takes seconds
-ANSWER_S = 3.5  # the kernel gives up resolving a neighbour after 3 s
+# Polling interval of the path MTU test, which takes one round trip, or seconds if the MTU is reduced.
+MEASURED_EVERY_S = 0.05
+ANSWER_S = 3.5  # timeout of a TCP probe; the kernel gives up resolving a neighbour after 3 s
 IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75  # linux/in.h, linux/in6.h
 SO_BINDTODEVICE = 25  # asm-generic/socket.h
 
@@ -55,7 +57,7 @@ class Question(msgspec.Struct, frozen=True):
     internal: bool = False  # the network has no gateway, so the host cannot reach TO
     marks: dict[
         str, Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
-    ] = {}  # of the watched packets, by Survey.routes' keys
+    ] = {}  # firewall marks of the watched packets, keyed like Survey.routes
 
     def other(self, me: HostId) -> End:
         """Return the end that is not on this host, or FROM if both are."""
@@ -87,7 +89,8 @@ async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
     """End the watch and return its observations, by flow."""
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
     seen = {flow: from_sight(sight) for flow, sight in found.items()}
-    for flow in ("out", "back"):  # only the daemon's probes are counted, since both watches span all of them
+    # Take packet counts from the daemon's probes only, because both hosts watch all of those.
+    for flow in ("out", "back"):
         real, counted = seen.get(flow, Seen()), seen.pop(f"{flow}_counted", Seen())
         if real.stages or real.dropped or counted.stages or counted.dropped:
             told = real if real.dropped or (real.stages and not counted.dropped) else counted
@@ -185,7 +188,7 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
         )
     except MeshdError:
         raise
-    except Exception as error:  # whatever pyroute2 makes of a new kernel's messages must not stop the daemon
+    except Exception as error:  # pyroute2 failing on a newer kernel's messages must not stop the daemon
         log.exception("survey failed")
         raise KernelError("surveying the host", words=repr(error)) from None
     cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
@@ -363,7 +366,8 @@ async def answered(ip: str, port: int) -> Answer:
         except ConnectionRefusedError:
             return "refused" if port else "answered"
         except trio.TooSlowError:
-            return "silent" if port else ""  # it may have a firewall
+            # Without a port, silence proves nothing: the container may have a firewall.
+            return "silent" if port else ""
         except OSError:
             return "unreachable"
     return "answered"
@@ -375,7 +379,7 @@ def decode(body: bytes) -> Question:
         asked = msgspec.json.decode(body, type=Question)
         for end in asked.ends:
             ip_address(end.ip or "::")
-    except ValueError:  # also msgspec's
+    except ValueError:  # includes msgspec's decoding errors
         raise BadRequest("the question is not understood", "upgrade meshd there") from None
     return asked
 

@@ -86,7 +86,7 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """The fate of one flow of probes in one namespace. See FlowTrace in kernel/firewall/packetwatch.py."""
+    """What happened to one flow of probes in a namespace. See FlowTrace in kernel/firewall/packetwatch.py."""
 
     stages: frozenset[str] = frozenset()
     dropped: str = ""
@@ -137,7 +137,7 @@ class Route(msgspec.Struct, frozen=True):
     kind: str
     device: str = ""
     gateway: str = ""
-    prefix: str = ""  # of the matching route; "" if a rule rejects the packet
+    prefix: str = ""  # the matching route's prefix; "" if a routing rule rejects the packet
     table: int = 254
     rule: int | None = None  # priority of the rule that rejects the packet or selects a table other than main
     subnet: str = ""  # the directly connected subnet that contains the destination, if any
@@ -149,29 +149,29 @@ class Route(msgspec.Struct, frozen=True):
 class Survey(msgspec.Struct, frozen=True):
     """What one network namespace, a host's or a container's, does with the path's packets."""
 
-    # By role. A host has "underlay", "tunnel", "vxlan", "bridge" and "uplink", and for each local end
+    # Devices by role. A host has "underlay", "tunnel", "vxlan", "bridge" and "uplink", and per local end
     # "port ID" (the veth's host end) and "interface ID". A container has "interface".
     devices: dict[str, Device] = {}
-    # By traffic. A host has "tunnel" and "control" towards the other host, and "out" and "back" for
+    # Routes by kind of traffic. A host has "tunnel" and "control" to the other host, and "out" and "back" for
     # forwarded packets. A container has "out".
     routes: dict[str, Route] = {}
     counters: dict[str, int] = {}  # the kernel's error counters that rose during the probes, by nstat's names
     legacy: tuple[Rule, ...] = ()  # iptables-legacy rules that dropped packets meanwhile, busiest first
     settings: dict[str, int] = {}  # sysctls, by name
     enable_forwarding: str = ""  # the command that turns IP forwarding on, if it is off
-    listeners: tuple[str, ...] | None = None  # containers: the addresses that listen on the TCP port
-    seen: dict[str, Seen] = {}  # containers: the flows "out", "in" and "arp"
+    listeners: tuple[str, ...] | None = None  # in a container only: the addresses that listen on the TCP port
+    seen: dict[str, Seen] = {}  # in a container only: what happened to the flows "out", "in" and "arp"
 
 
 class Facts(msgspec.Struct, frozen=True):
     """One host's evidence about a path."""
 
     versions: dict[str, tuple[int, int]] = {}  # this host's version of each end's record, by endpoint id
-    interfaces: dict[str, Interface] = {}  # of the ends on this host
+    interfaces: dict[str, Interface] = {}  # the interfaces of the path's local endpoints, by id
     rows: tuple[str, ...] = ()  # missing kernel objects that the path needs
     carried: int = 0  # path MTU to the other host in bytes; 0 if not measured
-    answer: Answer = ""  # TO's response to this host, if TO is local
-    seen: dict[str, Seen] = {}  # by flow name (``evidence.flows``)
+    answer: Answer = ""  # the target's response to a probe from this host, if the target is local
+    seen: dict[str, Seen] = {}  # what happened to the watched packets, by flow name (``evidence.flows``)
     checksums: str = ""  # the checksum offload problem of this host's NICs, if any
     tunnel: tuple[str, str] | None = None  # why this host's end of the encrypted tunnel is down, and a hint
     survey: Survey | None = None
@@ -222,22 +222,22 @@ class Path(msgspec.Struct, frozen=True):
 
     source: End
     target: End
-    network: str  # its name
-    mtu: int  # of the containers
+    network: str  # the network's name
+    mtu: int  # the MTU of the containers' interfaces
     overhead: int  # bytes that the tunnel adds; 0 without a tunnel
     port: int = 0  # TCP port, or 0 for a ping
     barred: tuple[str, str] | None = None  # reason and remedy, if network isolation forbids the path
     facts: Mapping[str, Facts | Silence] = {}  # by host id
-    reply: Reply | None = None  # None if FROM's namespace could not be entered
+    reply: Reply | None = None  # None if the source's namespace could not be entered
     gossip_port: int = 7947
     vxlan_port: int = 4789
     wireguard_port: int = 0  # 0 unless the network is encrypted
-    subnet: str = ""  # FROM's subnet
-    gateway: str = ""  # of that subnet; "" on an internal network
-    routed: bool = False  # FROM's host is the gateway, as on overlay and bridge networks
+    subnet: str = ""  # the source's subnet
+    gateway: str = ""  # the gateway of the source's subnet; "" on an internal network
+    routed: bool = False  # the source's host is the gateway, as on overlay and bridge networks
     underlays: Mapping[str, Underlay] = {}  # by host id
     relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
-    inside: Mapping[str, Survey] = {}  # the containers that meshctl could enter, by endpoint id
+    inside: Mapping[str, Survey] = {}  # surveys of the containers that meshctl could enter, by endpoint id
 
     def of(self, end: End) -> Facts:
         """Return the facts from an end's host, or empty facts if it did not answer."""
@@ -249,7 +249,7 @@ class Path(msgspec.Struct, frozen=True):
         return self.of(end).survey or Survey()
 
     def seen(self, end: End, flow: str) -> Seen:
-        """Return the fate of a flow on an end's host."""
+        """Return what happened to a flow's packets on an end's host."""
         return self.of(end).seen.get(flow, Seen())
 
     def address_of(self, end: End) -> str:

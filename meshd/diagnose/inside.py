@@ -22,17 +22,18 @@ from meshd.kernel.netlink import iproute
 from meshd.kernel.netlink.own_events import OwnEvents
 from meshd.model import text_ip
 
-WATCH_S = 0.9  # meshctl sends a probe every 0.1 s meanwhile
-TABLE = "meshctl"  # not the daemon's prefix, because an endpoint can be in the host's own namespace
+WATCH_S = 0.9  # how long packets are watched; meshctl sends a probe every 0.1 s meanwhile
+# The nftables table's name differs from the daemon's, because an endpoint can be in the host's namespace.
+TABLE = "meshctl"
 
 
 class Inquiry(msgspec.Struct, frozen=True):
     """The probes that a container sends or receives."""
 
-    address: str  # the container's
+    address: str  # the container's own address
     peer: str
     port: int  # TCP port, or 0 for pings
-    serves: bool  # the container is TO, not FROM
+    serves: bool  # the container is the target of the trace, not its source
 
 
 def examine(asked: Inquiry) -> Survey:

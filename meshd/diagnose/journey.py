@@ -68,7 +68,7 @@ def cut_off(path: Path, end: End, other: End) -> Iterator[Step]:
 
 
 class _Journey:
-    """The way of the packets from ``sender`` to ``receiver``."""
+    """Follows the packets of one direction, from ``sender`` to ``receiver``."""
 
     def __init__(self, path: Path, sender: End, receiver: End, direction: str) -> None:
         self.path, self.sender, self.receiver, self.direction = path, sender, receiver, direction
@@ -85,7 +85,7 @@ class _Journey:
         path = self.path
         yield from self._out_of_container()
         yield from causes.dropped(self.near, self.left, self.what, self.traffic)
-        sent = "port_in" in self.left.stages  # the container's own probes, not only its daemon's
+        sent = "port_in" in self.left.stages  # the container itself sent probes, not only the daemon
         if sent:
             yield from self._through_bridge(self.sender, self.left)
         if path.tunnelled:
@@ -281,7 +281,7 @@ class _Journey:
         seen = inside.seen.get("in", Seen())
         traffic = self.traffic
         yield from causes.dropped(place, seen, what, traffic)
-        # If FROM is on another host, only the survey has seen probes and their answers.
+        # If the source is on another host, only the survey inside the container has seen the answers.
         if answered or (path.reply is None and "leaves" in inside.seen.get("out", Seen()).stages):
             return
         yield from causes.changed(place, seen, what, traffic)
@@ -390,7 +390,7 @@ class _Journey:
         yield from causes.no_route(near, route)
         if route is None or control is None:
             return
-        # A route is innocent if the daemons' own connection uses it with success.
+        # The route is not at fault if the daemons' own TCP connection works over it.
         connected = path.told(self.receiver) and not path.relayed
         if connected and (route.device, route.gateway) == (control.device, control.gateway):
             yield from causes.traffic_control(near, [device], what)

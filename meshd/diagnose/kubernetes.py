@@ -45,7 +45,7 @@ def checks(cluster: Cluster) -> Iterator[Check]:
 
 
 def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
-    """Name the networks without the option that are the primary network of a pod on this host."""
+    """Name the networks that lack --kubernetes but are the primary network of a pod on this host."""
     local = (tables.endpoints[id_] for id_ in tables.endpoints.of(tables.me))
     used = {endpoint.network for endpoint in local if pods.is_primary(endpoint)}
     networks = (tables.networks[id_] for id_ in used & tables.networks.keys())
@@ -80,7 +80,7 @@ def _bridge_netfilter(cluster: Cluster) -> Check:
 
 
 def _loopback(plugin_dirs: Sequence[str]) -> Check:
-    """Look for the loopback plugin beside meshd's own."""
+    """Check that the CNI loopback plugin is in the same directory as meshd's plugin."""
     name = "Kubernetes plugins"
     used = [folder for folder in plugin_dirs if os.path.exists(f"{folder}/meshd")] or plugin_dirs[:1]
     for folder in used:

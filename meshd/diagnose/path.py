@@ -25,7 +25,7 @@ RULED_OUT = {
     "kernel": "meshd's devices and entries",
     "mtu": "the path MTU",
 }
-"""What a step rules out if it is ok."""
+"""The cause that each step rules out when it passes, worded for the verdict."""
 
 
 def judge(path: Path) -> Verdict:
@@ -130,7 +130,7 @@ def _interface(path: Path, end: End) -> Iterator[Step]:
         yield Step("interface", "wrong", what, at, "start the container again, or repeat meshctl attach")
     elif port is not None and not port.up:
         yield from causes.link_down(Place(at), port, f"the host's end of {end.name}'s veth pair")
-    elif not found.up:  # the kernel has deleted its routes and IPv6 addresses
+    elif not found.up:  # going down also deleted the interface's routes and IPv6 addresses
         up = shell.command("ip", "link", "set", found.name, "up")
         yield place.fault_line(
             "interface", f"{called} is down", " && ".join([up, *_restore(path, end, found.name)])
@@ -273,7 +273,7 @@ def _tunnel_probes(path: Path) -> Iterator[Step]:
 
 
 def _loss(path: Path) -> Iterator[Step]:
-    """Locate the loss of some, but not all, packets."""
+    """Find where packets are dropped on a path with partial loss."""
     if path.reply is not None and not path.reply.lossy:
         return
     ends = (path.source, path.target)
@@ -304,7 +304,7 @@ def _lost(lost: int, sent: int) -> str:
 
 
 def _sizes(path: Path) -> Iterator[Step]:
-    """Look for the link that large packets do not pass, unless small ones fail too."""
+    """Look for an MTU problem, if small probes were answered and full-size ones were not."""
     if path.reply is not None and path.reply.full is False:
         for end in (path.source, path.target):
             host, devices = Place(end.host_name), path.survey(end).devices
@@ -342,7 +342,7 @@ def _checksums(path: Path) -> Iterator[Step]:
 
 
 def _service(path: Path) -> Iterator[Step]:
-    """Judge TO's response to FROM or, if FROM could not send probes, to its own host."""
+    """Judge the target's response to the source's probes or, if there were none, to its own host's."""
     end, reply = path.target, path.reply
     answer = path.of(end).answer if reply is None else reply.answer
     listeners = path.inside.get(end.id, Survey()).listeners

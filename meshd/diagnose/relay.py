@@ -22,7 +22,7 @@ from meshd.runtime.cluster import Cluster
 T = TypeVar("T")
 
 RELAY = "path-relay"
-CONNECT_S = 1.2  # long enough for TCP to repeat a lost SYN once
+CONNECT_S = 1.2  # connection timeout, long enough for TCP to retransmit a lost SYN once
 RELAYS_TRIED = 3
 
 

@@ -24,7 +24,7 @@ RTMSG = struct.Struct(
     "=8BI"
 )  # family, destination and source lengths, tos, table, protocol, scope, type, flags
 RTM_F_FIB_MATCH = 0x2000  # return the matching route instead of the resolved one
-RTM_F_LOOKUP_TABLE = 0x1000  # name its table; IPv6 always does, and refuses the flag
+RTM_F_LOOKUP_TABLE = 0x1000  # report the route's table; IPv6 always does, and rejects this flag
 MAIN, LOCAL = 254, 255
 RTN_LOCAL = 2
 REJECTS = {6: "blackhole", 7: "unreachable", 8: "prohibit"}  # the same numbers for routes and rule actions

@@ -1,4 +1,4 @@
-"""Traces the path to a service: lists its backends and why each is out, and examines the paths to them."""
+"""Traces the path to a service: lists its backends with their states, and examines the paths to them."""
 
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -14,7 +14,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.services import health, spec
 from meshd.services.table import Backend, ServiceId, ServiceTable
 
-LISTED_MAX = 20  # backends; the rest are counted
+LISTED_MAX = 20  # backends listed by name; the rest are only counted
 TRACED_MAX = 3  # backends whose path is examined unless the probe succeeded
 
 
@@ -80,7 +80,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
 
 def _with_mapping(step: Step, service: Service, port: int, target: int, name: str) -> Step:
     """Extend the report of a backend's closed port, since the service may name the wrong port."""
-    ports = []  # all of them, because --port replaces the whole setting
+    ports = []  # the suggested command repeats every port, because --port replaces the whole list
     for each in spec.port_maps(service.ports):
         to = "PORT" if (each.port, each.protocol) == (port, "tcp") else each.target
         ports.append(f"{each.port}:{to}/{each.protocol}")
@@ -116,7 +116,7 @@ async def _find(cluster: Cluster, source: str, target: str) -> _Found | None:
 
 
 async def _backend_steps(cluster: Cluster, service: Service, backends: list[Backend]) -> list[Step]:
-    """Describe the backends, beginning with those that are out."""
+    """Describe the backends, beginning with those that get no new connections."""
     ordered = sorted(backends, key=lambda each: (each.active, each.endpoint.name, each.endpoint.host))
     listed = ordered[:LISTED_MAX]
     failures = await health.failures(cluster, service, listed)

@@ -23,7 +23,7 @@ TC_H_ROOT, TC_H_INGRESS = 0xFFFFFFFF, 0xFFFFFFF1
 STATISTICS = Path("/proc/thread-self/net")
 
 UPLINK = "the uplink"
-"""As the input interface of a packet, stands for the output interface of the packet "out"."""
+"""A placeholder for Packet.arrives_on: the reply arrives on the interface that the "out" packet leaves by."""
 
 ERRORS = re.compile(
     r"Xfrm\w+|Ip6?InHdrErrors|TcpExt(IPReversePathFilter|ListenOverflows)|Udp6?(NoPorts|InCsumErrors)"
@@ -46,7 +46,7 @@ class Counters(NamedTuple):
     """The namespace's counts of dropped packets."""
 
     errors: dict[str, int]
-    legacy: dict[tuple[str, str, str, int], int]  # by the fields of Rule
+    legacy: dict[tuple[str, str, str, int], int]  # iptables-legacy drops, by (family, table, chain, handle)
     qdiscs: dict[tuple[int, str, str], int]  # by ifindex, kind and parent
 
 

@@ -316,7 +316,7 @@ def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> tuple[str,
 
 
 def _is_ours(network: Network | None) -> bool:
-    """Return whether all addresses on a network belong to endpoints. A LAN also has other machines."""
+    """Return whether meshd assigns all of a network's addresses, unlike on a LAN with other machines."""
     return network is not None and network.driver in BRIDGED_DRIVERS
 
 

@@ -16,12 +16,12 @@ from meshd.state.names import Names
 from meshd.state.networks.lan import LAN_DRIVERS
 from meshd.swim.members import State
 
-HOST_SOURCES = ("127.0.0.1", "::1", *NAME_SERVERS)  # of this host's own queries
+HOST_SOURCES = ("127.0.0.1", "::1", *NAME_SERVERS)  # source addresses of this host's queries
 
 INDEX_BATCH = 1000  # endpoints indexed in one step, which takes a few milliseconds
 CACHE_MAX_BYTES = 8 << 20
 ENTRY_BYTES = 700  # Python's overhead for one cache entry
-RECORD_BYTES = 120  # and for each record of an answer
+RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
 
 
 class Directory:
@@ -30,7 +30,8 @@ class Directory:
     def __init__(self, cluster: Cluster, resolvers: HostResolvers) -> None:
         self._cluster, self._resolvers = cluster, resolvers
         self._names = Names()
-        self._due: dict[EndpointId, Endpoint | None] = {}  # changed endpoints, as the index still has them
+        # Endpoints to reindex, each with the old version that the name index still holds.
+        self._due: dict[EndpointId, Endpoint | None] = {}
         self._wake = trio.Event()
         self._zone: Zone | None = None
         self._clients: dict[str, Client | None] = {}
@@ -39,7 +40,7 @@ class Directory:
         self._cached_bytes = 0
         self._services: ServiceNames | None = None
         self.replies: dict[tuple[str, bytes], Reply] = {}
-        """UDP replies by source address and query without its id. A repeated query is not even parsed."""
+        """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
 
     def changed(self, id_: EndpointId, before: Endpoint | None) -> None:
         """Note that an endpoint was added, changed or removed."""
@@ -57,7 +58,7 @@ class Directory:
         self._zone, self._cached_bytes = None, 0
 
     async def load(self) -> None:
-        """Index all endpoints. They are reachable already, because the kernel has kept their entries."""
+        """Index all endpoints at start-up. The kernel has kept their entries, so they are reachable."""
         self._due = dict.fromkeys(self._cluster.endpoints)
         ids = [*self._due]
         for start in range(0, len(ids), INDEX_BATCH):
@@ -136,7 +137,7 @@ class Directory:
         ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
         ids = [other for id_ in ids for other in cluster.attachments.beside(cluster.attachments[id_])]
         endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
-        # Without an endpoint it is a virtual address, or a container so new that it is not indexed yet.
+        # A source that matches no endpoint is a virtual IP or a container that is not indexed yet.
         found = {each.network for each in endpoints} or {
             n for n in local if contains(cluster.networks[n], ip)
         }

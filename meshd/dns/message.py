@@ -15,11 +15,11 @@ NOERROR, SERVFAIL, NXDOMAIN, REFUSED, BADVERS = 0, 2, 3, 5, 16
 
 RESPONSE, OPCODE, AUTHORITATIVE, TRUNCATED = 0x8000, 0x7800, 0x0400, 0x0200
 RECURSION_DESIRED, RECURSION_AVAILABLE, CHECKING_DISABLED, RCODE = 0x0100, 0x0080, 0x0010, 0x000F
-DNSSEC_OK = 0x8000  # among the flags of the OPT record
+DNSSEC_OK = 0x8000  # the DO bit in the flags of the OPT record
 
 LABEL_MAX, NAME_MAX = 63, 255
-PLAIN_MAX_BYTES = 512  # of a UDP reply to a client without EDNS
-EDNS_MAX_BYTES = 1232  # of any UDP reply of ours: this size is not fragmented (DNS flag day 2020)
+PLAIN_MAX_BYTES = 512  # size limit of a UDP reply to a client without EDNS
+EDNS_MAX_BYTES = 1232  # size limit of meshd's UDP replies; avoids fragmentation (DNS flag day 2020)
 MESSAGE_MAX_BYTES = 65535
 
 QUESTION_NAME = b"\xc0\x0c"
@@ -38,7 +38,7 @@ class Question(NamedTuple):
     name: str  # in lower case, without the final dot
     type: int
     section: bytes  # the question section as received, which the reply repeats
-    size: int = PLAIN_MAX_BYTES  # of the largest UDP reply that the client accepts
+    size: int = PLAIN_MAX_BYTES  # the largest UDP reply that the client accepts, in bytes
     edns: int | None = None  # the EDNS version, if the query has an OPT record
     edns_flags: int = 0
 
@@ -102,7 +102,7 @@ class Answer:
     def __init__(self, code: int, records: Sequence[bytes] = (), authority: bytes = b"") -> None:
         self.code, self.count, self.authority = code, len(records), authority
         self.longest = max(map(len, records), default=1)
-        self.data = b"".join(records) * 2  # so that every rotation is one slice
+        self.data = b"".join(records) * 2  # doubled, so that any rotation of the records is one slice
         self._offsets = [0, *itertools.accumulate(map(len, [*records] * 2))]
         self._firsts: list[int] = []
 

@@ -2,7 +2,7 @@
 
 Docker may give the default route to another network, and a driver cannot add routing rules to a container.
 The container is recognised by its port on the other bridge: that veth leads into the same namespace as its
-meshd veth. Its address there would not do, because Docker reuses addresses at once and lets containers forge
+meshd veth. Its address there is unreliable: Docker reuses addresses at once and lets containers forge
 them. The redirect gives these queries the container's meshd address as their source (redirect.py).
 """
 
@@ -69,7 +69,7 @@ class OtherBridges:
             await self._changed.wait()
             nursery.cancel_scope.cancel()
         self._changed = trio.Event()
-        with contextlib.suppress(OSError):  # the queue is empty, or it has overflowed
+        with contextlib.suppress(OSError):  # recv fails once the event queue is empty or has overflowed
             while True:
                 events.recv(1, socket.MSG_DONTWAIT)
 

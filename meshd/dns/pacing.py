@@ -19,9 +19,10 @@ class Pacer:
 
     def __init__(self, epoll: select.epoll) -> None:
         self._epoll = epoll
-        self._drops: dict[socket.socket, int] = {}  # the kernel's count when the queue was last empty
-        self._paused: dict[socket.socket, int] = {}  # how many replies each still waits for
-        self._busy = trio.Event()  # an idle pacer does not wake the daemon
+        # Each socket's drop counter when its backlog began; a rise means that the client is flooding.
+        self._drops: dict[socket.socket, int] = {}
+        self._paused: dict[socket.socket, int] = {}  # replies that each paused socket still awaits
+        self._busy = trio.Event()  # set by a pause, so that no timer runs while nothing is paused
 
     def relayed(self, sock: socket.socket, count: int, drops: int) -> None:
         """Note that ``count`` queries were relayed from a queue that still holds more."""
@@ -43,7 +44,7 @@ class Pacer:
             self._resume(sock)
 
     async def run(self) -> None:
-        """End the pauses that no replies have ended, until cancelled."""
+        """Resume the sockets that are still paused after PAUSE_S. Runs until cancelled."""
         while True:
             await self._busy.wait()
             await trio.sleep(PAUSE_S)

@@ -16,7 +16,7 @@ from meshd.state.store import Change
 
 LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 NAME_MAX = 200
-"""In characters. With the cluster's domain appended, a name must not exceed 253."""
+"""The longest name, in characters. It leaves room for the cluster's domain within DNS's limit of 253."""
 
 
 class RecordRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -23,15 +23,16 @@ from meshd.plan.names import BRIDGE, FORWARDED_QUERY, NAME_PORT, NAME_SERVERS
 from meshd.plan.rulesets import Ruleset
 
 ALIVE_S = 6
-"""Longer than a restart, and shorter than the total timeout of a container's resolver (glibc: 10 s)."""
+"""How long the redirect outlives a heartbeat: longer than a restart, shorter than glibc's 10 s timeout."""
 
 ZONE = 7953
-LABELS = 0x5300_0000  # a port's label is its ifindex XOR this
+LABELS = 0x5300_0000  # a bridge port's label, carried in the packet priority, is its ifindex XOR this
 
 _V4, _V6 = NAME_SERVERS
 _UNREACHABLE = "{:x}:{:x}".format(*divmod(UNREACHABLE_PRIORITY, 1 << 16))
 
-_OTHER = f'iifname != "{BRIDGE}*"'  # on meshd's bridges, network policy uses the priority
+# Excludes meshd's bridges, where the packet priority belongs to network policy.
+_OTHER = f'iifname != "{BRIDGE}*"'
 
 _SETS = {
     "alive": SetSpec("inet", ("inet_service",), learned=True, size=4, timeout_s=ALIVE_S, initial=("53",)),
@@ -96,7 +97,7 @@ _PORT_CHAINS = """\
 
 
 class Redirect(Ruleset):
-    """The table ``inet meshd_names``. ``labels`` is ``bridge meshd_dnsports``, which most hosts lack."""
+    """The table ``inet meshd_names``. ``labels`` is a second table, for ports on other bridges only."""
 
     def __init__(self) -> None:
         super().__init__("names", _SETS, {"inet": _CHAINS}, from_records=False)
@@ -118,7 +119,7 @@ class Redirect(Ruleset):
         self._put_ports(self._ports)
 
     def stop(self) -> None:
-        """Remove the table, so that the resolvers answer for themselves."""
+        """Remove the table, so that containers' queries go directly to their resolvers."""
         self.put("resolvers", {})
         self._started = False
         self._put_ports({})

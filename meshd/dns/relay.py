@@ -20,8 +20,8 @@ from meshd.dns.shares import Shares
 from meshd.kernel.firewall.redirected import Flow, send_unreachable
 
 PORT = 53
-FAILOVER_S = 2.5  # until the next of several upstream servers is asked too; glibc waits 5 s in all
-EXPIRY_S = 25.0  # less than conntrack's 30 s, after which the client's port may mean another flow
+FAILOVER_S = 2.5  # wait before also asking the next upstream server; glibc waits 5 s in all
+EXPIRY_S = 25.0  # how long a query stays open; after conntrack's 30 s, its port may belong to another flow
 SWEEP_S = 0.25
 SHARING_MAX = 32  # open queries on one socket, whose buffer must hold their replies
 BATCH = 64  # replies handled before other tasks get their turn
@@ -47,8 +47,8 @@ class _Query:
 
     def __init__(self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
         self.peer, self.packet, self.respond, self.flow = peer, packet, respond, route.flow
-        self.ids = [packet[:2]]  # of this query and of those that joined it, until each has its reply
-        self.servers = route.servers[::-1]  # not asked yet; the next one is last
+        self.ids = [packet[:2]]  # DNS ids of the unanswered queries that share this query's socket
+        self.servers = route.servers[::-1]  # servers not asked yet, in reverse order
         self.sockets: list[_socket.socket] = []
         self.failure = b""  # an error reply, held back while another server may still answer
         self.due = 0.0
@@ -63,12 +63,12 @@ class Relay:
         self._epoll = select.epoll()
         self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}  # by file descriptor
         self._joinable: dict[Any, _Query] = {}  # by the client's socket address
-        self._busy = trio.Event()  # an idle relay does not wake the daemon
-        self._unsent: list[tuple[_socket.socket, bytes]] = []  # until ``flush``
-        self._replies: list[tuple[_Query, bytes]] = []  # likewise
+        self._busy = trio.Event()  # set by a query, so that no timer runs while none is open
+        self._unsent: list[tuple[_socket.socket, bytes]] = []  # queries that ``flush`` will send
+        self._replies: list[tuple[_Query, bytes]] = []  # replies that ``flush`` will send
 
     def is_open(self, peer: Any) -> bool:
-        """Return whether a query from this socket address is open, so that another could join it."""
+        """Return whether this client address and port has an open query, whose socket can be shared."""
         return peer in self._joinable
 
     def join(self, peer: Any, packet: bytes) -> bool:
@@ -94,11 +94,11 @@ class Relay:
 
     def flush(self) -> None:
         """Send the queries and replies of a batch. Call this after ``join`` and ``start``."""
-        for sock, packet in self._unsent:  # a failure may append to the list
+        for sock, packet in self._unsent:  # ``_fail`` may append a retry during this loop
             try:
                 sock.send(packet)
             except OSError:
-                if sock.fileno() in self._waiting:  # or else the query was evicted
+                if sock.fileno() in self._waiting:  # false if the query has been evicted
                     self._fail(*self._waiting[sock.fileno()])
         for query, reply in self._replies:
             query.respond(reply)

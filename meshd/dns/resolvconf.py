@@ -1,7 +1,7 @@
 """Reads the host's resolvers and search domains, and remembers earlier ones.
 
 A container keeps the resolv.conf that it started with. So a resolver or search domain stays in effect after
-the host has dropped it. The list is kept in the run directory, which ends at a reboot, as containers do.
+the host has dropped it. The list is kept in the run directory, which a reboot clears along with containers.
 """
 
 import contextlib
@@ -20,10 +20,10 @@ log = structlog.get_logger("meshd.dns")
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 BEHIND = (Path("/run/systemd/resolve/resolv.conf"), Path("/run/NetworkManager/no-stub-resolv.conf"))
-"""Where local stub resolvers list their servers. Runtimes give these to containers in place of the stub."""
+"""Files that list a local stub resolver's upstream servers, which runtimes give to containers instead."""
 
 HISTORY = "resolv.history"  # in the run directory, in the format of resolv.conf
-REMEMBERED_MAX = 32  # resolvers, and as many search domains
+REMEMBERED_MAX = 32  # limit on remembered resolvers, and on remembered search domains
 
 
 class HostResolvers:
@@ -31,7 +31,7 @@ class HostResolvers:
 
     def __init__(self) -> None:
         self.own: list[str] = []  # the resolvers that the host itself uses now, in order
-        self.redirected: list[str] = []  # all that a container may use, newest first
+        self.redirected: list[str] = []  # all resolvers that a container may use, newest first
         self.search: list[str] = []
         self.sets_ndots = False
         self._texts: list[str] = []
@@ -63,7 +63,7 @@ class HostResolvers:
 def servers(words: Iterable[str]) -> list[str]:
     """Return the addresses among ``words`` in canonical form, without duplicates and meshd's own.
 
-    The C library parses them, so that every form counts here that counts in a container.
+    The C library parses them, so meshd accepts the same notations as a container's resolver.
     """
     found = []
     for word in words:
@@ -78,7 +78,7 @@ def servers(words: Iterable[str]) -> list[str]:
 def _is_routable(server: str) -> bool:
     """Return whether a container's query to this address passes through the host."""
     ip = ipaddress.ip_address(server.partition("%")[0])
-    on_link = ip.version == 6 and ip.is_link_local  # IPv4 link-local resolvers are routed, in clouds
+    on_link = ip.version == 6 and ip.is_link_local  # IPv6 only: clouds route their IPv4 link-local resolvers
     return not (ip.is_loopback or ip.is_unspecified or ip.is_multicast or on_link)
 
 

@@ -35,11 +35,11 @@ log = structlog.get_logger("meshd.dns")
 
 ALARM = AlarmKind("names", check="names")
 
-BEAT_S = 2.0  # between heartbeats, and between looks at resolv.conf; the redirect survives two missed beats
-CHECK_S = 10.0  # between checks that other firewalls still accept the queries
+BEAT_S = 2.0  # interval of heartbeats and resolv.conf checks; the redirect survives two missed heartbeats
+CHECK_S = 10.0  # interval of the check that other firewalls still accept DNS queries
 
 OPEN_QUERIES_MAX = 4096  # sockets for queries relayed over UDP; each holds at most 6 KiB of meshd's memory
-CONNECTIONS_MAX = 512  # each holds two sockets and at most one message in each direction
+CONNECTIONS_MAX = 512  # TCP connections; each holds two sockets and at most one message per direction
 
 REFUSALS = ("connections", "isolated", "open-queries", "queue-full", "too-large", "unknown-client")
 
@@ -57,7 +57,7 @@ class Resolver:
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = Redirect()
         self.other_bridges = OtherBridges(cluster, self.redirect)
-        self.listeners: list[Callable[[Sequence[str]], None]] = []  # told when ``redirected`` changes
+        self.listeners: list[Callable[[Sequence[str]], None]] = []  # called when ``redirected`` changes
         self.queries = Counter(answered=0, relayed=0)
         self._stopping = False
         self.waits = False  # whether queries wait in systemd's sockets while the daemon restarts
@@ -95,7 +95,8 @@ class Resolver:
         tcp = [sock for sock in sockets if sock.type == socket.SOCK_STREAM]
         self._refresh()
         await self._directory.load()
-        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]  # half of them stay free for other work
+        # The limits below leave half of the file descriptors for other work.
+        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         open_queries = min(OPEN_QUERIES_MAX, descriptors // 4)
         connections = min(CONNECTIONS_MAX, descriptors // 8)
         router = functools.partial(self._route, flows)
@@ -114,7 +115,7 @@ class Resolver:
     def _route(self, flows: Flows, protocol: int, local: Any, peer: Any) -> Route:
         """Choose the servers for a query that is not for a cluster name."""
         flow = flows.find(protocol, local, peer)
-        if flow is None or flow.server not in self.redirected:  # it was sent to meshd itself
+        if flow is None or flow.server not in self.redirected:  # the query was addressed to meshd
             return Route(self._upstream or self._resolvers.own)
         if self._upstream:
             return Route(sorted(self._upstream, key=lambda server: server != flow.server))

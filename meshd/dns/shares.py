@@ -6,11 +6,11 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 PATIENCE_S = 2.5
-"""A client cannot displace its own item before it is this old. This also ends a forwarding loop."""
+"""The age at which a client may evict its own item for a new one. The wait also breaks forwarding loops."""
 
 
 class Shares(Generic[T]):
-    """A client may take every slot while no other needs one. Then the largest holder gives way."""
+    """A pool of slots. When it is full, the client with the most slots loses its least recently used."""
 
     def __init__(self, slots: int, evict: Callable[[T], None]) -> None:
         self._free, self._evict = slots, evict

@@ -18,7 +18,8 @@ from meshd.dns.relay import FAILOVER_S, Router, socket_address
 from meshd.dns.shares import Shares
 
 IDLE_S = 30.0
-BUFFER_BYTES = 16384  # of each socket in each direction; the kernel would let them grow to megabytes
+# Size of each socket's send and receive buffers, which could otherwise grow to megabytes.
+BUFFER_BYTES = 16384
 
 
 class TcpServer:
@@ -64,7 +65,8 @@ class TcpServer:
 
         async def receive(stream: trio.SocketStream) -> bytes | None:
             packet = await _receive(stream)
-            async with turn:  # one message for each client in one turn of the loop, whatever its connections
+            # For fairness: one message per client and event loop turn, however many connections it has.
+            async with turn:
                 self._shares.touch(source, scope, trio.current_time())
                 scope.deadline = trio.current_time() + IDLE_S
             return packet
@@ -90,7 +92,7 @@ class TcpServer:
                     if server is not None:
                         nursery.start_soon(copy_replies, await stack.enter_async_context(server))
                     elif route.flow is not None:
-                        return  # closing is the nearest thing to the refusal that the client would have seen
+                        return  # the server is unreachable; closing imitates a refused connection
                 if reply is None and server is not None:
                     await server.send_all(_framed(request))
                 else:

@@ -25,13 +25,13 @@ from meshd.dns.pacing import Pacer
 from meshd.dns.relay import Relay, Router
 
 QUERY_MAX_BYTES = 4096
-QUEUES_MAX = 64  # the client that was quiet for longest loses its socket first
-QUEUE_BYTES = 1 << 20  # of kernel memory, about 1,200 queries
+QUEUES_MAX = 64  # per-client sockets; beyond this, the least recently used one is closed
+QUEUE_BYTES = 1 << 20  # receive buffer of a client's socket: about 1,200 queries
 BATCH = 128  # queries handled before other tasks get their turn; at least BATCH_MIN from each socket
 BATCH_MIN = 4
 
 _SO_RCVBUFFORCE, _SO_MEMINFO = 33, 55  # asm-generic/socket.h
-_MEMINFO = struct.Struct("=32xI")  # up to SK_MEMINFO_DROPS
+_MEMINFO = struct.Struct("=32xI")  # extracts SK_MEMINFO_DROPS from the result of SO_MEMINFO
 
 
 class UdpServer:
@@ -44,7 +44,8 @@ class UdpServer:
         self._relay = Relay(slots, refused)
         self._epoll = select.epoll()
         self._pacer = Pacer(self._epoll)
-        self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}  # with local address and client, or ""
+        # By file descriptor: the socket, its local address, and its client ("" for a listening socket).
+        self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}
         self._queues: dict[str, socket.socket] = {}  # by client, least recently used first
         self._stopping = False
 
@@ -95,7 +96,7 @@ class UdpServer:
             if reply is not None:
                 answers.append((reply.pack(packet), peer))
             else:
-                most -= 3  # parsing and relaying take longer
+                most -= 3  # an uncached query is slower, so it uses more of the batch's budget
                 unknown.append((packet, peer))
         self._queries["answered"] += len(answers)
         relayed = [each for each in unknown if not self._answer(*each, answers)]
@@ -160,7 +161,7 @@ class UdpServer:
                 each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 sock.bind(local)
-            finally:  # or any local process could bind the port too
+            finally:  # with SO_REUSEADDR left on, any local process could bind the port too
                 listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
             sock.connect((client, 0))
             self._watch(sock, client)
@@ -170,7 +171,8 @@ class UdpServer:
     def _close_queue(self, client: str) -> None:
         fd = self._queues[client].fileno()
         with contextlib.suppress(OSError):
-            self._queues[client].connect((client, 1))  # no longer matches, so no query arrives after the read
+            # Stop matching the client's ports, so that no query arrives after the final read.
+            self._queues[client].connect((client, 1))
         self._read(*self._sockets[fd], BATCH)
         del self._sockets[fd]
         with self._queues.pop(client) as sock:

@@ -1,7 +1,7 @@
 """Decides which names belong to the cluster, and what their records are. No I/O.
 
 meshd is authoritative below mesh.internal and for the reverse names of its subnets. Outside of those, a
-short name (NAME or NAME.NETWORK) overrides only the address records: the rest of that name is the site's.
+short name (NAME or NAME.NETWORK) overrides only the address records: other record types are relayed.
 """
 
 import functools
@@ -24,7 +24,7 @@ DOMAIN = "mesh.internal"
 TTL_S = 5
 NEGATIVE_TTL_S = 1  # short, because clients often ask for a container just before it starts
 
-BACKENDS_PREFIX = "all."  # before a service's name, asks for its backends instead of its own address
+BACKENDS_PREFIX = "all."  # all.SERVICE resolves to the service's backends instead of its own address
 
 _SUFFIX = f".{DOMAIN}"
 _ADDRESS_BYTES = {message.A: 4, message.AAAA: 16}
@@ -36,8 +36,9 @@ class Client(NamedTuple):
     """Everything about the sender of a query that the answer depends on."""
 
     networks: tuple[NetworkId, ...]  # the client sees the names of these networks
-    internal: bool = False  # on internal networks only: a relayed query could carry data out
-    namespace: str = ""  # of a Kubernetes pod
+    # The client has only internal networks, so its queries are not relayed: they could leak data.
+    internal: bool = False
+    namespace: str = ""  # the Kubernetes namespace, if the client is a pod
     search: tuple[str, ...] = ()  # suffixes that its resolver tries before the bare name, each with a dot
 
 
@@ -65,7 +66,8 @@ class Zone:
     endpoints: Mapping[EndpointId, Endpoint]
     networks: Mapping[NetworkId, Network]
     records: Mapping[str, Collection[bytes]]  # from `meshctl dns add`
-    failed: Collection[HostId]  # their endpoints are answered only if no other endpoint has the name
+    # Failed hosts; their endpoints appear in answers only if no other endpoint has the name.
+    failed: Collection[HostId]
     services: ServiceNames | None = None
 
     def answer(self, name: str, kind: int, client: Client) -> Answer | None:
@@ -73,7 +75,8 @@ class Zone:
         if name == DOMAIN and kind == message.SOA:
             return Answer(NOERROR, [message.pack_record(kind, TTL_S, _SOA)])
         if name == DOMAIN or name.endswith(_SUFFIX):
-            short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)  # a search list may append it to a full name
+            # A resolver's search list may have appended the domain a second time.
+            short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
             code = NOERROR if self._exists(short, client) else NXDOMAIN
             return _answer(code, self._addresses(short, kind, client) or [], _APEX)
         if kind == message.PTR and (pointers := self._pointers(name, client)) is not None:
@@ -105,7 +108,7 @@ class Zone:
     def _cluster_addresses(self, name: str, client: Client) -> Collection[bytes] | None:
         """Return the addresses of the services or endpoints called ``name``, or None if there are none.
 
-        A name that nothing has is read as NAME.NETWORK.
+        If the whole name matches nothing, it is tried as NAME.NETWORK.
         """
         found = self._lookup(name, client.networks, client.namespace)
         if found is not None:
@@ -168,13 +171,13 @@ class Zone:
                 found.append(service)
             for short in found:
                 full = f"{short}.{self.networks[network].name}{_SUFFIX}"
-                with suppress(ValueError):  # "a..b" is a valid endpoint name
+                with suppress(ValueError):  # skip endpoint names that are invalid in DNS, such as "a..b"
                     records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
         return records
 
 
 def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
-    """Add the SOA that a negative answer needs (RFC 2308). Short names have only the root above them."""
+    """Build an answer. An empty one gets an SOA (RFC 2308) for ``apex``, the root zone for short names."""
     authority = b"" if records else message.pack_record(message.SOA, NEGATIVE_TTL_S, _SOA, apex)
     return Answer(code, records, authority)
 

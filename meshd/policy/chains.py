@@ -39,19 +39,19 @@ IN, OUT = "in", "out"
 ALL_PEERS = {4: 4, 6: 6}
 """The number of the class of all peers, by IP version."""
 OUTCOMES = {(IN, False): 1, (IN, True): 2, (OUT, False): 3, (OUT, True): 5}
-"""The numbers under which denied packets are recorded, by direction and by whether they were only audited."""
+"""The class numbers under which the kernel counts denied packets, by (direction, audit mode)."""
 OVERFLOW = 7
-"""The number under which packets are counted whose flow or port role did not fit into its set."""
+"""The class number that counts packets whose flow or TCP port could not be remembered: the set was full."""
 FIRST_CLASS = 0x10000
-"""Lower numbers have fixed meanings."""
+"""The lowest number for a class of peers. Lower ones are reserved, as for ALL_PEERS and OUTCOMES."""
 
 BLOCK_PORTS = 256  # a long range of ports is stored as aligned blocks of this size
 FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range
 FLOW_S = 180
-FLOWS_MAX = 262_144  # for each direction and IP version
+FLOWS_MAX = 262_144  # remembered UDP flows, per direction and IP version
 ROLES_MAX = 262_144
 DENIED_S = 3600
-DENIED_MAX = 16_384  # for each IP version
+DENIED_MAX = 16_384  # entries in each set of denied flows
 
 _PORT, _CLASS, _PROTOCOL, _NUMBER = "ifname", "classid", "inet_proto", "inet_service"
 _ADDRESSES = {4: "ipv4_addr", 6: "ipv6_addr"}
@@ -73,7 +73,7 @@ def _sets() -> dict[str, SetSpec]:
     }
     for way in (IN, OUT):
         sets |= {
-            f"isolated_{way}": _set(_PORT),  # enforced or audited
+            f"isolated_{way}": _set(_PORT),  # ports isolated in this direction, enforced or audited
             f"enforced_{way}": _set(_PORT),
             f"ports_{way}": _set(_PORT, _CLASS, _PROTOCOL, _NUMBER),
             f"blocks_{way}": _set(_PORT, _CLASS, _PROTOCOL, _NUMBER),
@@ -86,7 +86,7 @@ def _sets() -> dict[str, SetSpec]:
             learned=True, timeout_s=FLOW_S, size=FLOWS_MAX
         )
         sets |= {
-            f"addresses{version}": _set(address),  # of the endpoints in macs
+            f"addresses{version}": _set(address),  # the IP addresses of the endpoints in ``macs``
             f"resolvers{version}": _set(address),
             f"checkers{version}": _set(address),  # the sources of health checks
             f"services{version}": _set(address),
@@ -285,7 +285,7 @@ _ACCESSORY = Template("""
 		$cls set $own . $peer map @m_ranges$v iifname . $cls @m_related $cls set 0:0 accept
 	}
 """)
-"""ICMP errors and later fragments have no ports. They may go to any peer that has a permit."""
+"""ICMP errors and later fragments have no ports. They may go to any peer that has a permit either way."""
 
 _DISCOVERY = (
     "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, "

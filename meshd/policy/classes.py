@@ -25,10 +25,10 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.PREFIX)
-"""These selectors match unknown addresses too, so they have classes of their own."""
+"""Selector forms that also match addresses without a record, and so get classes by address range."""
 
 _NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")))
-"""These addresses reach a network's own endpoints (see also peers.address_peer)."""
+"""Ranges that ``outside`` does not match, because they reach the network's endpoints (peers.address_peer)."""
 
 _NUMBER = struct.Struct("!H2x")
 """A port number as the last field of a key. Only this field is repacked for each port of a range."""
@@ -54,7 +54,7 @@ class Side(NamedTuple):
 
 
 class Opening(NamedTuple):
-    """What one permit opens between a local endpoint and a class. It is the owner of its elements."""
+    """One permit, applied to a local endpoint and a class of peers. The ruleset groups set elements by it."""
 
     side: Side
     peers: Class
@@ -71,7 +71,7 @@ class Index(Generic[K, V]):
         return self._sets.get(key, frozenset())
 
     def add(self, keys: Iterable[K], value: V) -> None:
-        """File a value under each key."""
+        """Add a value to the set of each key."""
         for key in keys:
             self._sets.setdefault(key, set()).add(value)
 
@@ -127,7 +127,8 @@ class NetworkElements:
         self._classes_with: Index[Selector, Class] = Index()
         self._sides: dict[Side, frozenset[Selector]] = {}
         self._sides_with: Index[tuple[str, Selector], Side] = Index()
-        self._openings: Index[Side | Class | Permit, Opening] = Index()  # by each of their three fields
+        # Finds openings by their side, class or permit.
+        self._openings: Index[Side | Class | Permit, Opening] = Index()
         self._stale_peers: set[Hashable] = set()
         self._stale_permits: set[Permit] = set()
         self._stale_ranges = True
@@ -146,7 +147,7 @@ class NetworkElements:
         return True
 
     def put_peer(self, key: Hashable, peers: Iterable[Peer], targets: Targets | None = None) -> None:
-        """Note the addresses of an endpoint, or those of a service with its ``targets``. None remove it."""
+        """Set the addresses of an endpoint, or of a service with ``targets``. Empty ``peers`` remove it."""
         if key in self._peers:
             self._by_term.remove(_terms(self._peers.pop(key)[0]), key)
             self._services.discard(key)
@@ -162,7 +163,7 @@ class NetworkElements:
         self._stale_permits.update(permits)
 
     def put_sides(self, before: Set[Side], after: Set[Side]) -> None:
-        """Replace the sides of a local endpoint."""
+        """Replace a local endpoint's sides, which are its isolated (address, direction) pairs."""
         for side in before - after:
             self._close(side)
             self._new_sides.discard(side)
@@ -173,7 +174,7 @@ class NetworkElements:
             self._new_sides.add(side)
 
     def flush(self) -> None:
-        """Put the elements that follow from the changes since the last call."""
+        """Update the ruleset's set elements for all changes since the last call."""
         permits, self._stale_permits = self._stale_permits, set()
         for permit in permits - {each for each in permits if each in self._policy.permits}:
             self._close(permit)
@@ -227,7 +228,7 @@ class NetworkElements:
             selectors, version = self._policy.selectors.matching(peer), version_of(peer.ip)
             if targets is None:
                 selectors = frozenset(each for each in selectors if each.form not in _BY_ADDRESS)
-            else:  # only its own class applies, because the others know nothing of its targets
+            else:  # a service matches only its own class, because no other class maps its ports
                 wanted[self._ruleset.key(f"services{version}", peer.ip)] = b""
             if key == HOST:
                 wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
@@ -242,7 +243,7 @@ class NetworkElements:
         self._ruleset.put((self._id, key), wanted)
 
     def _put_ranges(self) -> None:
-        """Put the classes of the address ranges that CIDRs and ``outside`` match."""
+        """Update the set elements that map the address ranges of CIDRs and ``outside`` to classes."""
         self._stale_ranges = False
         subnets = [ipaddress.ip_network(each.cidr) for each in self._subnets]
         selectors = [each for each in self._selectors if each.form in (Form.PREFIX, Form.OUTSIDE)]
@@ -331,7 +332,7 @@ def _ends(permit: Permit, way: str) -> tuple[Selector, Selector]:
 
 
 def _terms(peers: tuple[Peer, ...]) -> set[str]:
-    """Return the words of the selectors, other than those for addresses, that can match a peer."""
+    """Return the names and labels (or "host") by which a selector can match a peer."""
     first = peers[0]
     return {HOST.value} if first.role is Role.HOST else {*first.names, *first.labels}
 

@@ -32,7 +32,7 @@ class Mode(enum.IntEnum):
     """What happens to an endpoint's traffic in one direction if no rule allows it. The highest wins."""
 
     OPEN = 0
-    AUDIT = 1  # counted, but delivered
+    AUDIT = 1  # the packets are counted as denied, but still delivered
     ENFORCE = 2
 
 
@@ -44,17 +44,17 @@ class Delta(NamedTuple):
 
 
 class Policy:
-    """The isolations, rules and services of one network. A change costs the same among 10,000 as among ten.
+    """The isolations, rules and services of one network. A change's cost is independent of their number.
 
     Callers must not modify the attributes, nor the sets that the methods return.
     """
 
     def __init__(self) -> None:
-        self.isolations: dict[bytes, Isolation] = {}  # those in force, by record id
+        self.isolations: dict[bytes, Isolation] = {}  # the isolations in force, by record id
         self.rules: dict[bytes, Rule] = {}  # by record id
         self.services: dict[str, Served] = {}
-        self.permits: dict[Permit, set[bytes]] = {}  # each with the ids of the rules that give it
-        self.selectors = SelectorIndex()  # both ends of all permits
+        self.permits: dict[Permit, set[bytes]] = {}  # permit -> ids of the rules that expand to it
+        self.selectors = SelectorIndex()  # the source and destination selectors of all permits
         self._isolated: dict[bytes, Selector] = {}
         self._expanded: dict[bytes, frozenset[Permit]] = {}
         self._mentions: dict[str, set[bytes]] = {}  # the text of a selector -> the rules that have it
@@ -132,7 +132,7 @@ class Policy:
 
     # --- look-ups -------------------------------------------------------------------------------------------
     def mode(self, peer: Peer, direction: str) -> Mode:
-        """Return how a peer is isolated. An endpoint whose labels are pending matches every isolation."""
+        """Return a peer's isolation mode. An endpoint still waiting for labels matches every isolation."""
         if peer.role is not Role.ENDPOINT:
             return Mode.OPEN
         modes = (
@@ -157,7 +157,7 @@ class Policy:
 
 
 def _isolated(isolation: Isolation) -> Selector:
-    """Return an isolation's selector. One that only a later version can read isolates all endpoints."""
+    """Return an isolation's selector. If this version cannot parse it, all endpoints are isolated."""
     try:
         selector = parse_selector(isolation.selector)
     except BadRequest:

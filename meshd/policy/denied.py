@@ -19,7 +19,7 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 
 QUERY = "policy-denied"
-FLOWS_MAX = 2000  # that one host reports; a port scan has far more
+FLOWS_MAX = 2000  # limit on the flows that one host reports; a port scan produces far more
 CALLERS_MAX = 3  # with more outside addresses than this at one port, the suggested rule says `outside`
 
 
@@ -52,7 +52,7 @@ class Denials(msgspec.Struct, frozen=True):
 
 
 async def collect(cluster: Cluster, network: NetworkId | None) -> Denials:
-    """Ask the hosts that have endpoints on isolated networks, or on one of them."""
+    """Collect the denied flows of ``network``, or of all isolated networks, from their hosts."""
     policies = cluster.part(Policies).networks
     isolated = [id_ for id_, policy in policies.items() if policy.isolations and network in (None, id_)]
     hosts = {host for id_ in isolated for host in cluster.endpoints.hosts_on(id_)}
@@ -132,7 +132,7 @@ def _named(cluster: Cluster, network: NetworkId, entries: list[Denied]) -> Itera
 
 
 def _parties(tables: Tables, network: NetworkId, policy: Policy, ips: set[bytes]) -> dict[bytes, Party]:
-    """Find out who has these addresses."""
+    """Identify the service, endpoint, host or other peer behind each address."""
     found: dict[bytes, Party] = {}
     for name, service in policy.services.items():
         found |= {ip: Party(name, service.peer(ip), name) for ip in ips.intersection(service.ips)}

@@ -23,7 +23,7 @@ class Edited(NamedTuple):
     """The result of a command."""
 
     entries: Sequence[Entry]
-    changed: bool  # False if they existed already
+    changed: bool  # False if the entries already existed
     warnings: list[str]
 
 

@@ -24,8 +24,8 @@ REFUSED = AlarmKind("policy-refused", check="policy", fatal=True)
 LOST = AlarmKind("policy-lost", check="policy")
 FULL = AlarmKind("policy-flows-full", check="policy")
 
-PRUNE_S = 600.0  # between removals of the TCP port roles of endpoints that are no longer isolated
-FULL_SHOWN_S = 300.0  # how long the alarm stays after the last flow that could not be remembered
+PRUNE_S = 600.0  # interval at which ``Enforcer.prune`` deletes the kernel's stale TCP port entries
+FULL_SHOWN_S = 300.0  # how long the FULL alarm stays after a flow set last overflowed
 
 
 class Enforcer:
@@ -67,7 +67,7 @@ class Enforcer:
         await self._read_counters()
 
     async def start_counting(self) -> None:
-        """Note the counts that an earlier daemon left, so that all packets from now on are counted."""
+        """Read the kernel's counters at start-up, as the baseline for this daemon's totals."""
         with contextlib.suppress(KernelError):  # ``maintain`` tries again
             await self._read_counters()
 
@@ -85,7 +85,7 @@ class Enforcer:
         self._last_read = counters
 
     async def prune(self) -> None:
-        """Delete the TCP port roles of ports that are no longer isolated. Raises KernelError."""
+        """Forget the TCP client and server ports of endpoints no longer isolated. Raises KernelError."""
         reconciler, tables = self._cluster.reconciler, self.tables
         for name in ("serving", "calling") if tables.ports else ():
             found = await reconciler.learned(tables, name)
@@ -135,7 +135,7 @@ def _hooks(cluster: Cluster) -> Hooks:
         tables.network_changed(change.key.id)
 
     def grant_changed(change: Change) -> None:
-        if isinstance(grant := change.body or change.former, Grant):  # it may add a subnet
+        if isinstance(grant := change.body or change.former, Grant):  # a grant may add a subnet
             tables.network_changed(grant.network)
 
     def isolation_changed(change: Change) -> None:

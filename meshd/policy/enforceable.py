@@ -54,7 +54,7 @@ def _forwarders(tables: Tables, network: NetworkId) -> list[str]:
 
 
 def update_alarms(cluster: Cluster, policies: Policies) -> None:
-    """Report what a refusal cannot prevent: a rollback, a join, or changes on both sides of a partition."""
+    """Raise alarms for isolations that a rollback, a join or a partition has made unenforceable."""
     isolated = [
         id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks
     ]

@@ -23,7 +23,7 @@ from meshd.policy.selectors import (
 from meshd.services.spec import port_maps
 
 APP_LABELS = ("app", "app.kubernetes.io/name")
-"""The labels by which a suggested rule selects an endpoint's replicas too."""
+"""Label keys that a suggested rule prefers to an endpoint's name, so that it covers replicas too."""
 
 _Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 _EVERYWHERE = {4: ipaddress.ip_network("0.0.0.0/0"), 6: ipaddress.ip_network("::/0")}
@@ -35,7 +35,8 @@ class Party(NamedTuple):
     name: str
     peer: Peer
     service: str = ""  # the service through which it is called, if any
-    imagined: bool = False  # no endpoint matched, so this one has only the selector's name or labels
+    # No endpoint matched, so this party is a stand-in with only the selector's name or labels.
+    imagined: bool = False
 
 
 class Outcome(NamedTuple):
@@ -59,7 +60,7 @@ class Scene(NamedTuple):
     def examine(
         self, source: Selector, destination: Selector, ports: Ports, *, direct: bool = False
     ) -> list[Outcome]:
-        """Decide one flow of each kind that the two selectors and ``ports`` include. Raises BadRequest.
+        """Decide a sample flow for each distinct case of the selectors and ``ports``. Raises BadRequest.
 
         With ``direct``, that includes the flows that bypass a service and go straight to its backends.
         """
@@ -165,7 +166,7 @@ class Scene(NamedTuple):
                     yield Party(endpoint.name, peer)
 
     def _addresses(self, selector: Selector) -> Iterator[Party]:
-        """Yield addresses that are no endpoint's: at least one from each range between the policy's CIDRs."""
+        """Yield sample non-endpoint addresses: at least one per range that the policy's CIDRs delimit."""
         subnets = [ipaddress.ip_network(subnet.cidr) for subnet in self.network.subnets]
         prefixes: list[_Prefix] = [*subnets, *(_EVERYWHERE[each.version] for each in subnets)]
         prefixes += (
@@ -221,7 +222,7 @@ def selector_for(peer: Peer, policy: Policy) -> str:
     if peer.role in (Role.OUTSIDE, Role.DAEMON):
         return text_ip(peer.ip)
     if peer.role is Role.UNKNOWN:
-        return ""  # its address will soon be another endpoint's
+        return ""  # the address is unassigned, so a rule for it would apply to its next holder
     selected = (each.backends for each in policy.services.values() if matches(each.backends, peer))
     if (backends := max(selected, key=lambda each: (len(each.value), each), default=None)) is not None:
         return _unambiguous(backends, policy)
@@ -232,7 +233,7 @@ def selector_for(peer: Peer, policy: Policy) -> str:
 
 
 def _unambiguous(selector: Selector, policy: Policy) -> str:
-    """Return a selector's text. A name keeps its prefix only if it would mean more without."""
+    """Return a selector's text, with the prefix "name:" only if the bare name would be ambiguous."""
     name = selector.value
     service = policy.services.get(name)
     differs = service is not None and (

@@ -19,7 +19,8 @@ class Role(enum.Enum):
     HOST = "host"  # a gateway of the network, or a host's own endpoint on it
     DAEMON = "daemon"  # the name server's address, from which health checks are also sent
     OUTSIDE = "outside"  # not in the network's subnets
-    UNKNOWN = "unknown"  # in the subnets but without a record here; also IPv6 link-local, and multicast
+    # An address in the network's subnets that has no record here, or a link-local or multicast one.
+    UNKNOWN = "unknown"
 
 
 class Peer(NamedTuple):
@@ -29,7 +30,7 @@ class Peer(NamedTuple):
     ip: bytes = b""  # packed; b"" stands for an address that no CIDR contains
     names: tuple[str, ...] = ()  # name and aliases, in lower case
     labels: tuple[str, ...] = ()  # sorted "key=value"
-    pending: bool = False  # its runtime may still deliver names and labels
+    pending: bool = False  # the container runtime may still add names and labels
     resolver: bool = False  # a DNS server of the host, whose queries are redirected to meshd
 
 

@@ -18,11 +18,12 @@ T = TypeVar("T")
 
 CAPABILITY = "policy"
 QUERY = "policy-has"
-ARRIVES_S = 4.0  # long enough for anti-entropy to repair a lost datagram
+ARRIVES_S = 4.0  # how long a host waits for a change; enough for anti-entropy to repair a lost datagram
 ANSWERS_S = ARRIVES_S + 1
 POLL_FIRST_S, POLL_LAST_S = 0.002, 0.1
 HOSTS_AT_ONCE = 64
-RECORDS_AT_ONCE = 250  # signing them blocks the event loop for 30 ms, and their versions fit in one query
+# Records per commit: signing this many takes 30 ms, and their versions fit in one query.
+RECORDS_AT_ONCE = 250
 HOSTS_NAMED = 5
 
 _Stamps = list[tuple[int, bytes, int, int]]  # kind, id, and the version's incarnation and counter
@@ -55,7 +56,7 @@ def policy_hosts(tables: Tables) -> set[HostId]:
 
 
 def reachable(tables: Tables, hosts: Iterable[HostId]) -> list[HostId]:
-    """Return those of ``hosts`` that are worth a query."""
+    """Return those of ``hosts`` that are alive, including this host."""
     return [host for host in hosts if host == tables.me or tables.members[host].state is State.ALIVE]
 
 
@@ -65,7 +66,7 @@ def named(tables: Tables, hosts: Iterable[HostId]) -> str:
 
 
 class Rollout:
-    """The changes of one command. A host that fails to confirm one is not waited for again."""
+    """Commits one command's changes and awaits each host's confirmation. A silent host is awaited once."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

@@ -125,7 +125,7 @@ class Policies:
 
 
 def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
-    """Return the live isolations, and the ended ones whose tombstones have overtaken another record."""
+    """Return the live isolations, plus removed ones whose tombstone lists a record not yet received."""
 
     def has(id_: bytes, counter: int) -> bool:
         return id_ in items and items[id_].version.counter >= counter

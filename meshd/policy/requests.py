@@ -16,7 +16,7 @@ from meshd.state.networks import allowed
 from meshd.state.networks.lan import LAN_DRIVERS
 
 RULES_MAX = 20_000  # per network
-ISOLATIONS_MAX = 256  # per network; a tombstone lists them all
+ISOLATIONS_MAX = 256  # per network; bounded because an isolation's tombstone lists all the others
 POSES = "can send from other endpoints' addresses"
 
 _NO_ENDPOINT = (Form.HOST, Form.OUTSIDE)
@@ -57,7 +57,7 @@ def isolations_of(
 
 
 def _isolated_text(selector: Selector) -> str:
-    """In an isolation, a name never means a service. It keeps its prefix only if it is ambiguous."""
+    """Return an isolation's selector text. Only a name like a keyword or address keeps "name:"."""
     plain = selector.form is Form.NAME and selector.value not in KEYWORDS and not selector.value[0].isdigit()
     return selector.value if plain else str(selector)
 

@@ -10,7 +10,7 @@ from meshd.policy.selectors import ALL_PORTS, Form, Ports, Selector, parse_ports
 
 
 class Permit(NamedTuple):
-    """Lets the peers of one selector open connections to those of another. Neither is NAME_OR_SERVICE."""
+    """Lets ``source`` connect to ``ports`` of ``destination``. Neither selector names a service."""
 
     source: Selector
     destination: Selector
@@ -25,7 +25,7 @@ class Served(NamedTuple):
     ips: tuple[bytes, ...] = ()  # the service's addresses
 
     def peer(self, ip: bytes = b"") -> Peer:
-        """Describe the service's address. It matches the selectors that every backend must match."""
+        """Describe the service's address as a peer that has the name or labels common to all backends."""
         if self.backends.form is Form.LABELS:
             return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
         return Peer(Role.SERVICE, ip, names=(self.backends.value,))

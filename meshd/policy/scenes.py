@@ -116,7 +116,7 @@ def unmatched(cluster: Cluster, isolations: Sequence[Isolation]) -> list[str]:
 
 
 def _is_on(selector: Selector, scene: Scene) -> bool:
-    """Return whether a selector points to a network: by its endpoints, services, rules or subnets."""
+    """Return whether a selector refers to any of a network's endpoints, services, rules or subnets."""
     if selector.form is Form.PREFIX:
         prefix, subnets = (
             prefix_of(selector),

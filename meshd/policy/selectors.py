@@ -33,7 +33,7 @@ class Form(enum.IntEnum):
     PREFIX = enum.auto()  # the addresses of a CIDR
     LABELS = enum.auto()  # endpoints that have all the labels
     NAME = enum.auto()  # endpoints with this name or alias, written name:NAME
-    NAME_OR_SERVICE = enum.auto()  # the same, and the backends of the service with this name
+    NAME_OR_SERVICE = enum.auto()  # like NAME, plus the backends of the service with this name
 
 
 class Selector(NamedTuple):
@@ -104,11 +104,12 @@ def matches(selector: Selector, peer: Peer) -> bool:
 
 
 class SelectorIndex:
-    """A multiset of selectors. Finding those that match a peer costs the same among 10,000 as among ten."""
+    """A multiset of selectors that finds those matching a peer without scanning them all."""
 
     def __init__(self) -> None:
         self._uses: Counter[Selector] = Counter()
-        self._label_paths: Counter[str] = Counter()  # every leading part of each LABELS selector
+        # How many selectors start with each run of labels: "a=1,b=2" counts under "a=1" and "a=1,b=2".
+        self._label_paths: Counter[str] = Counter()
         self._lengths: Counter[tuple[int, int]] = Counter()  # (IP version, prefix length) of PREFIX selectors
 
     def __iter__(self) -> Iterator[Selector]:
@@ -162,7 +163,7 @@ class Ports(NamedTuple):
     """A protocol and a range of destination ports. ``str()`` gives the canonical text."""
 
     protocol: str  # TCP, UDP, ICMP (echo requests, in both families), or "" for all three
-    first: int = 0  # 0 for ICMP and for ""
+    first: int = 0  # the first port; 0 unless the protocol is TCP or UDP
     last: int = 0
 
     def __str__(self) -> str:

@@ -59,7 +59,7 @@ class PolicyTables(Ruleset):
         self._attachments = attachments
         self._coming: dict[EndpointId, tuple[Endpoint, Attachment]] = {}
         self._numbers = ClassNumbers()
-        self._elements: dict[NetworkId, NetworkElements] = {}  # of the networks that have isolated ports
+        self._elements: dict[NetworkId, NetworkElements] = {}  # only for networks with isolated ports
         self._ports_on: Index[NetworkId, EndpointId] = Index()
         self._stale_ports: set[EndpointId] = set()
         self._stale_isolations: set[NetworkId] = set()
@@ -111,7 +111,7 @@ class PolicyTables(Ruleset):
             self.put(("lost", network), kept)
 
     def release_lost(self) -> None:
-        """Drop the kept rules of the networks that have records again, or none of those ports any more."""
+        """Drop a network's rules in ``lost`` once it has isolation records again or its ports are gone."""
         ports = {each.host_if for each in self._attachments.values()} if self.lost else set()
         for network in [*self.lost]:
             if network in self.recorded or ports.isdisjoint(self.lost[network]):
@@ -119,7 +119,7 @@ class PolicyTables(Ruleset):
                 self.put(("lost", network), {})
 
     def _belongs(self, element: Element, network: NetworkId) -> bool:
-        """Return whether the lost ports of a network need an inherited element."""
+        """Return whether a network's ports in ``lost`` need a set element that was found at start-up."""
         if port := port_of(element):
             return port in self.lost[network]
         if element.set == "macs" or element.set.startswith(("resolvers", "checkers")):
@@ -208,7 +208,7 @@ class PolicyTables(Ruleset):
             self._stale_networks.add(port.network)
 
     def _isolate(self, endpoint: Endpoint, name: str) -> Port | None:
-        """Put the elements that say how a port is isolated. Return None if it is open in both directions."""
+        """Set the elements that mark a port as isolated. Return None if it is open in both directions."""
         policy = self._policies.of(endpoint.network)
         modes = {way: policy.mode(endpoint_peer(endpoint), each) for way, each in DIRECTIONS.items()}
         isolated = [way for way, mode in modes.items() if mode is not Mode.OPEN]
@@ -257,8 +257,8 @@ class Denied(NamedTuple):
     protocol: str  # "tcp", "udp", "icmp", "sctp", or the number of another IP protocol
     port: int  # the destination port, or 0
     packets: int
-    audit: bool  # they were delivered, because the isolation is in audit mode
-    age_s: float  # the time since the last of them
+    audit: bool  # the packets were delivered, because the isolation is in audit mode
+    age_s: float  # seconds since the last of these packets
 
 
 DENIED_SETS = ("denied4", "denied6", "denied_portless4", "denied_portless6")

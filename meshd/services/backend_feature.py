@@ -17,7 +17,7 @@ from meshd.services.monitor import Monitor
 from meshd.services.table import ServiceTable
 from meshd.state.store import Change
 
-DECLARED_AGAIN_S = 5.0  # between attempts to create a service that a container declares
+DECLARED_AGAIN_S = 5.0  # retry interval for creating a service that a container's label declares
 
 
 def _hooks(cluster: Cluster) -> Hooks:

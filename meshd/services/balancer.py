@@ -38,7 +38,7 @@ class Balancer:
         self.publishers: dict[HostPort, set[ServiceId]] = {}
         """The services that publish each port. There are several only if hosts acted concurrently."""
         self.closed: set[HostPort] = set()
-        """The published ports that this host leaves to their present user. Call ``refresh_port`` after."""
+        """Published ports that are, or may be, taken on this host. Call ``refresh_port`` after a change."""
         self.stale_flows = flows.StaleFlows()
         self.gone: set[bytes] = set()
         """The addresses of other hosts' backends that were detached since conntrack was last swept."""
@@ -50,7 +50,7 @@ class Balancer:
         # The local backends whose replies may have to return through another host, with their services.
         self._returning: set[tuple[ServiceId, EndpointId]] = set()
         self._hosts: Collection[HostId] = ()
-        self._entry_hosts: Set[HostId] = frozenset()  # the hosts that have elements
+        self._entry_hosts: Set[HostId] = frozenset()  # the other hosts whose entry MACs are in the sets
 
     def refresh(self, id_: ServiceId) -> None:
         """Recompute the elements of a service that has changed, or whose backends have."""
@@ -99,7 +99,7 @@ class Balancer:
         if id_ in self._routed_for and before is not None and _place(before) != _place(after):
             for service in list(self._routed_for[id_]):
                 self._unroute(service, id_)
-            if before.host != self._me:  # the reconciler does this for local endpoints
+            if before.host != self._me:  # the reconciler already clears conntrack for local endpoints
                 self.gone.update(before.ips)
         if after is not None and self.gone:
             self.gone.difference_update(after.ips)

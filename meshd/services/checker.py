@@ -22,9 +22,9 @@ from meshd.services.trust import state_is_current
 log = structlog.get_logger("meshd.services")
 
 PERIOD_S = 1.0
-RETRY_S = 0.25  # from the start of a failed check to the one that confirms it
+RETRY_S = 0.25  # delay from the start of a failed check to its retry
 FAILURES_TO_FAIL = 2  # consecutive failures make a backend unhealthy; one success makes it healthy
-CHECKS_PER_S = 200  # with more checks the period grows, which bounds CPU time and conntrack entries
+CHECKS_PER_S = 200  # rate limit, kept by lengthening the period; bounds CPU time and conntrack entries
 
 Checks = Mapping[str, Check]
 """An endpoint's checks by service name."""
@@ -39,7 +39,7 @@ class Checker:
         self._due: set[EndpointId] = set()  # endpoints whose checks may have changed
         self._wake = trio.Event()
         self._running: dict[EndpointId, tuple[Checks, trio.CancelScope]] = {}
-        self._count = 0  # of the distinct checks that are running
+        self._count = 0  # the number of distinct checks that are running
         self.failures: dict[tuple[EndpointId, Check], str] = {}
         """Why each failing check failed the last time."""
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from meshd.errors import BadRequest
 
-CHECK_MAX_CHARS = 255  # model.Short
+CHECK_MAX_CHARS = 255  # the length limit of the record's field (model.Short)
 _FORM = re.compile(r"(tcp|http)(?::([0-9]{1,5}))?(?::(/[!-~]*))?")
 
 

@@ -39,11 +39,11 @@ class DataPlane:
         self._ports_due = False
         self._alarmed: set[HostPort] = set()
         self._ruled: set[str] = set()  # the bridges that have routing rules
-        self._rules_due = True  # the kernel may have other rules than those
+        self._rules_due = True  # the kernel's routing rules may differ from ``_ruled``
         table.listeners.append(self._note)
 
     def _note(self, id_: ServiceId) -> None:
-        if self._running:  # a burst of endpoint records then recomputes each service once
+        if self._running:  # defer, so that a burst of endpoint records recomputes each service only once
             self._dirty[id_] = None
             self._changed.set()
         else:  # at start-up, the elements must be complete before the kernel is compared
@@ -62,7 +62,7 @@ class DataPlane:
             return
         added = {*hostports.published_ports(service)} - balancer.publishers.keys() if service else set()
         if self._running:
-            balancer.closed |= added  # until they are known to be free
+            balancer.closed |= added  # new published ports stay closed until they are known to be free
             self._free -= added
         self._ports_due |= any(each is not None and each.published for each in (before, service))
         state = served.networks.get(known.network)

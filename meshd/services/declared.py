@@ -71,7 +71,7 @@ class Declared:
     async def apply(self) -> None:
         """Create the missing services, and report the first declaration that cannot take effect.
 
-        It waits until this host is in sync, because a peer may know the service already.
+        Does nothing until this host is in sync, because a peer may already have the service.
         """
         cluster = self._cluster
         if self._open and not state_is_current(cluster):

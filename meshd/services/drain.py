@@ -24,8 +24,8 @@ from meshd.state import capabilities
 from meshd.state.readiness import Health
 
 DRAIN, CONNECTIONS = "drain", "connections"  # the names of the queries
-ASKED_AT_ONCE = 16  # hosts
-COUNTED_WITHIN_S = 3.0  # for all hosts together
+ASKED_AT_ONCE = 16  # hosts queried concurrently
+COUNTED_WITHIN_S = 3.0  # deadline for all hosts to report their connection counts
 
 
 class Drained(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ class Connections(msgspec.Struct, frozen=True):
 
 class _Question(msgspec.Struct, frozen=True):
     endpoint: bytes
-    draining: bool  # the state to set, or the state that the asking host knows
+    draining: bool  # for DRAIN, the state to set; for CONNECTIONS, the state that the asking host knows
 
 
 async def set_draining(cluster: Cluster, id_: EndpointId, *, draining: bool) -> Drained:
@@ -83,7 +83,7 @@ async def _set_here(cluster: Cluster, id_: EndpointId, draining: bool) -> Draine
 
 
 def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
-    """Set ``draining``. Undraining also revives a container that has survived its stop signal."""
+    """Set ``draining``. Undraining also clears STOPPING, for a container that survived its stop signal."""
     survived = not draining and endpoint.health == Health.STOPPING
     return msgspec.structs.replace(endpoint, draining=draining, health="" if survived else endpoint.health)
 
@@ -92,7 +92,8 @@ async def connections(cluster: Cluster, id_: EndpointId) -> Connections:
     """Count an endpoint's connections on all live hosts that can have some. Raises NotFound."""
     endpoint, table, hosts = _endpoint(cluster, id_), cluster.part(ServiceTable), {*cluster.alive()}
     published = any(table[each].published for each in table.selecting(id_))
-    if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:  # the latter on a bridge network
+    # A bridge network's endpoint has no cluster-wide record.
+    if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:
         hosts &= cluster.endpoints.hosts_on(endpoint.network)
     question = _Question(id_, endpoint.draining)
     counts: dict[HostId, int] = {}

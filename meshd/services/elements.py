@@ -14,7 +14,7 @@ from meshd.services.spec import PROTOCOLS, PortMap, port_maps
 from meshd.services.table import Backend
 
 ZONES = range(0x1000, 0x4000)
-"""The conntrack zones that stand for hosts. They double as packet marks, and avoid kube-proxy's bits."""
+"""Conntrack zones, one per host. They also serve as packet marks, so they avoid kube-proxy's mark bits."""
 
 _SCORES = struct.Struct(f"!{AFFINITY_SLOTS}I")
 

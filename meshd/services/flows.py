@@ -1,6 +1,6 @@
 """Decides which UDP flows must leave their backend. No I/O.
 
-UDP has no end of a connection: a client that keeps sending from one port keeps its conntrack entry, and with
+A UDP flow is never closed: a client that keeps sending from one port keeps its conntrack entry, and with
 it its backend. Deleting the entry makes the next datagram choose again.
 """
 
@@ -38,7 +38,7 @@ Targets = dict[Frontend, frozenset[Target]]
 def targets(
     service: Service, ports: Iterable[PortMap], backends: Sequence[Backend], *, host: bool
 ) -> Targets:
-    """Return the backends on which flows to these ports may stay. ``host``: they are published ports."""
+    """Return the backends that may keep their UDP flows. ``host`` is true if ``ports`` are published."""
     udp = [port for port in ports if port.protocol == "udp"]
     found: Targets = {}
     for ip in service.ips if udp else ():

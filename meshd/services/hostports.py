@@ -16,7 +16,7 @@ from meshd.services.spec import PROTOCOLS, port_maps
 QUERY = "service-ports"
 ANSWERED_WITHIN_S = 3.0  # a host that takes longer checks its ports when the service's record arrives
 ASKED_AT_ONCE = 32
-NAMED_MAX = 5  # hosts in one message
+NAMED_MAX = 5  # limit on the hosts named in one error or warning
 
 HostPort = tuple[int, str]
 """A port of a host, and "tcp" or "udp"."""
@@ -33,7 +33,7 @@ class Taken(msgspec.Struct, frozen=True):
     """A port that a host cannot publish."""
 
     port: HostPort
-    holder: str  # completes "taken by ..."
+    holder: str  # the port's user, as shown in the message "taken by ..."
 
 
 def published_ports(service: Service) -> list[HostPort]:

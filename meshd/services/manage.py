@@ -22,7 +22,7 @@ from meshd.state.store import Change
 
 CAPABILITY = "services"
 LIST_THEM = "meshctl service ls lists the services"
-HIGHEST_TRIES = 1 << 16  # how many addresses of a bridge network are examined, from the top
+HIGHEST_TRIES = 1 << 16  # limit on the addresses examined when searching a bridge network's highest free one
 
 
 class Outcome(NamedTuple):
@@ -93,7 +93,7 @@ def find(cluster: Cluster, text: str) -> ServiceId:
     network, slash, name = text.rpartition("/")
     try:
         among = [networks.resolve(cluster, network).id] if slash else list(cluster.networks)
-    except BadRequest:  # "host" or "none"
+    except BadRequest:  # the networks "host" and "none" have no services
         among = []
     found = (
         [id_ for each in among if (id_ := service_id(each, name.lower())) in table] if name.isascii() else []
@@ -109,7 +109,7 @@ def find(cluster: Cluster, text: str) -> ServiceId:
 
 
 def index_address(cluster: Cluster, change: Change) -> None:
-    """Mark a service's address as used, and let it cool down like an endpoint's when the service ends."""
+    """Mark a service's address as used. When the service is removed, delay the address's reuse."""
     before, after = change.former, change.body
     if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
         cluster.usage.unreserve(change.key.id)
@@ -190,7 +190,8 @@ async def _write_new(
     layout, local, id_ = Layout.of(network), networks.is_local(network), service_id(network.id, name)
     to = obtain.Recipient(cluster, network, layout, cluster.entropy(ID_BYTES))
     if not local:
-        await peer_waits.check_fresh(cluster)  # the address is granted, like a block for another host
+        # Reserving the address writes a grant, which needs up-to-date records.
+        await peer_waits.check_fresh(cluster)
     try:
         index = await obtain.reserve(to, _highest_free(cluster, layout, network) if local else None)
         networks.by_id(cluster, network.id)
@@ -218,7 +219,7 @@ def _lost(tables: Tables, item: Item) -> bool:
 
 
 def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
-    """Return a bridge network's highest free index, which an earlier version would assign last."""
+    """Return a bridge network's highest free index. After a rollback, meshd would assign that one last."""
     use, now = cluster.usage.of(network.id), cluster.now()
     for part in layout.spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:

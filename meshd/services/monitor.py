@@ -15,9 +15,9 @@ from meshd.state.store import Change
 
 NO_BACKENDS = AlarmKind("no-backends", check="services")
 
-BATCH_S = 0.2  # changes within this time are counted together
-COUNTED_AT_ONCE = 200  # services, before yielding to the event loop
-NAMED_MAX = 5  # services in the alarm
+BATCH_S = 0.2  # delay before a recount, so that one recount covers a burst of changes
+COUNTED_AT_ONCE = 200  # services recounted before yielding to the event loop
+NAMED_MAX = 5  # limit on the services named in the alarm
 
 
 class Monitor:

@@ -16,7 +16,8 @@ from meshd.services.checkspec import Check
 
 TIMEOUT_S = 1.0
 CLOSE_S = 0.2  # how long a server has to close its side before the connection is reset
-BODY_MAX_BYTES = 64 * 1024  # read and discarded, so that the server sees an orderly close
+# How much of a response is read and discarded, so that the server sees an orderly close.
+BODY_MAX_BYTES = 64 * 1024
 _STATUS = re.compile(rb"HTTP/1\.[01] ([2-5][0-9]{2})[ \r\n]")
 _STATUS_BYTES = len("HTTP/1.1 200 ")
 
@@ -24,8 +25,8 @@ _STATUS_BYTES = len("HTTP/1.1 200 ")
 class Route(NamedTuple):
     """How a check reaches an endpoint."""
 
-    address: str  # the endpoint's
-    source: str  # this host's
+    address: str  # the endpoint's address
+    source: str  # the source address on this host
     device: str
 
 

@@ -17,7 +17,8 @@ from meshd.services.table import service_id
 from meshd.state.addresses.grants import GrantBook, grant_item
 from meshd.state.addresses.singles import SERVICES
 
-TIE_BITS = 32  # the random part of a creation's number; the bits above count creations of the same name
+# Random low bits of ``Version.incarnation``, to break ties; the higher bits count recreations of the name.
+TIE_BITS = 32
 REMOVAL = 1 << 62  # the ``Version.counter`` of a tombstone
 
 

@@ -35,7 +35,7 @@ from meshd.plan.rulesets import OnAttach, Ruleset
 from meshd.plan.served import SERVICES_MAC, entry_mac
 
 EXACT_MAX = 64  # up to this many backends, each has one slot
-WIDE_SLOTS = 1024  # more backends share this many slots in turn
+WIDE_SLOTS = 1024  # with more than EXACT_MAX backends, this many slots are assigned round-robin
 AFFINITY_SLOTS = 256
 AFFINITY = 0xFFFE  # the value in ``sizes`` that selects AFFINITY_SLOTS and hashes only the client's address
 
@@ -174,11 +174,11 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
     for version, (_, ip) in _FAMILIES.items():
         backend = (ip, "inet_service")
         per_family = {
-            "targets": SetSpec("bridge", (mac, ip)),  # services and backends
+            "targets": SetSpec("bridge", (mac, ip)),  # the MAC and address of each service and backend
             "locals": SetSpec("bridge", (mac, ip), (mac,)),  # local endpoint -> gateway
-            "macs": SetSpec("bridge", (ip,), (mac,)),  # of local endpoints
+            "macs": SetSpec("bridge", (ip,), (mac,)),  # local endpoint's address -> its MAC
             "remote": SetSpec("bridge", (ip,)),  # other hosts' backends of published services
-            "addresses": SetSpec("inet", (ip,)),  # of services
+            "addresses": SetSpec("inet", (ip,)),  # the addresses of services
             "reachable": SetSpec("inet", ("ifname", ip)),  # services, with their network's bridge
             "from_host": SetSpec("inet", (ip,)),  # services that the host's own processes can call
             "sizes": SetSpec("inet", (ip, *port), ("classid",)),
@@ -186,9 +186,11 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
             "ports": SetSpec("inet", port),  # published ports
             "port_sizes": SetSpec("inet", port, ("classid",)),
             "port_slots": SetSpec("inet", (*port, "classid"), backend),
-            "backends": SetSpec("inet", (ip,)),  # of published services
-            "selves": SetSpec("inet", (ip, ip)),  # a local backend's address, twice
-            "self_sources": SetSpec("inet", (ip, ip), (ip,)),  # the same -> its published service
+            "backends": SetSpec("inet", (ip,)),  # the addresses of published services' backends
+            # (source, destination) of a local backend that is balanced to itself.
+            "selves": SetSpec("inet", (ip, ip)),
+            # A key of ``selves`` -> the published service's address.
+            "self_sources": SetSpec("inet", (ip, ip), (ip,)),
         }
         sets |= {name + version: spec for name, spec in per_family.items()}
     bridge = _render(_BRIDGE).replace("ENTRY_MAC", text_mac(entry_mac(me)))

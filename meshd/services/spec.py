@@ -16,8 +16,8 @@ from meshd.state import labels
 from meshd.state.networks import vips
 from meshd.state.networks.lan import LAN_DRIVERS
 
-SERVICES_MAX = 16_384  # that one host knows
-PORTS_MAX = 32  # per service; the same number can be published
+SERVICES_MAX = 16_384  # limit on the services that one host knows, across all networks
+PORTS_MAX = 32  # limit on a service's ports, and separately on its published ports
 PORT_HIGHEST = 65_535
 PROTOCOLS = {"tcp": 6, "udp": 17}
 
@@ -33,7 +33,8 @@ class ServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     name: Text
     ports: tuple[Text, ...]  # PORT[:BACKEND_PORT][/udp]
-    selector: tuple[Text, ...] = ()  # KEY=VALUE; without any, the endpoints with the service's name or alias
+    # KEY=VALUE labels; if empty, the service selects endpoints by their name or alias.
+    selector: tuple[Text, ...] = ()
     published: tuple[Text, ...] = ()  # HOST_PORT[:PORT][/udp]
     check: Text = ""  # "tcp[:PORT]", "http[:PORT]:/PATH", or "" for none
     affinity: bool = False
@@ -137,7 +138,7 @@ def port_maps(texts: tuple[str, ...]) -> tuple[PortMap, ...]:
 
 
 def check_port(service: Service) -> int | None:
-    """Return the backends' port for a health check that names none: that of the first TCP port."""
+    """Return the default port of a health check: the backend port of the service's first TCP port."""
     return next((each.target for each in port_maps(service.ports) if each.protocol == "tcp"), None)
 
 

@@ -20,7 +20,7 @@ ServiceId = bytes
 State = Literal["ready", "unhealthy", "draining", "failed"]
 
 _Index = dict[NetworkId, dict[str, set[bytes]]]
-"""Ids by network and term. A term is a label or a name; only labels contain "="."""
+"""Service or endpoint ids, by network and term. A term is a label or a name; only labels contain "="."""
 
 
 class Backend(NamedTuple):
@@ -29,8 +29,8 @@ class Backend(NamedTuple):
     id: EndpointId
     endpoint: Endpoint
     state: State
-    reason: str  # why it is not ready
-    active: bool  # it gets new connections
+    reason: str  # why the backend is not ready
+    active: bool  # whether the backend gets new connections
 
 
 def service_id(network: NetworkId, name: str) -> ServiceId:
@@ -57,13 +57,15 @@ class ServiceTable(Mapping[ServiceId, Service]):
     def __init__(self, networks: Mapping[NetworkId, Network], endpoints: EndpointIndex) -> None:
         self._networks = networks
         self._endpoints = endpoints
-        self._records: dict[NetworkId, dict[ServiceId, Service]] = {}  # including unknown networks'
+        # All service records, even those whose network is unknown here.
+        self._records: dict[NetworkId, dict[ServiceId, Service]] = {}
         self._services: dict[ServiceId, Service] = {}
-        self._by_term: _Index = {}  # each service, under the least shared term that all its backends have
+        # Each service, indexed under one term of its selector: the term that the fewest other services use.
+        self._by_term: _Index = {}
         self._term: dict[ServiceId, str] = {}
         self._endpoints_by_term: _Index = {}  # only for networks that have services
         self._backends: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
-        self._on_host: dict[HostId, set[EndpointId]] = {}  # the endpoints in ``_selected_by``
+        self._on_host: dict[HostId, set[EndpointId]] = {}  # the backends on each host
         self._selected_by: dict[EndpointId, set[ServiceId]] = {}
         self._failed: Set[HostId] = frozenset()
         self.listeners: list[Callable[[ServiceId], None]] = []

@@ -4,7 +4,7 @@ from meshd.runtime.cluster import Cluster
 
 
 def state_is_current(cluster: Cluster) -> bool:
-    """Return whether no peer can have newer records that this host has missed while it was down.
+    """Return whether this host has caught up with any records that it missed while it was down.
 
     The only member of a cluster need not wait to be in sync, which would take a minute after each start.
     """

@@ -15,7 +15,8 @@ from meshd.services import spec
 from meshd.state.networks.request import NetworkRequest
 
 FORMAT = 1
-SWITCHES = ("encrypted", "kubernetes")  # network options that have a key of their own, as they have a flag
+# Network options that have their own key in the file, like their command-line flag.
+SWITCHES = ("encrypted", "kubernetes")
 NETWORK_KEYS = (
     "driver", "subnets", "gateways", "ip_range", "exclude", "ipv6", "internal", "host_access", "broadcast",
     *SWITCHES, "mtu", "vni", "parent", "mode", "options", "labels",
@@ -39,7 +40,7 @@ class Expectation(NamedTuple):
     source: Selector
     destination: Selector
     ports: Ports
-    allow: bool  # every such flow must be allowed; otherwise every one must be dropped
+    allow: bool  # True if every matching flow must be allowed, False if every one must be dropped
 
 
 class Section(NamedTuple):
@@ -49,7 +50,7 @@ class Section(NamedTuple):
     request: NetworkRequest
     services: dict[str, spec.Settings]
     isolate: list[Isolate]
-    rules: list[Rule]  # without the network's id
+    rules: list[Rule]  # their ``network`` field is still empty
     tests: list[Expectation]
 
 
@@ -59,7 +60,7 @@ class Document(NamedTuple):
     source: Source
     networks: dict[str, Section]
     dns: set[tuple[str, bytes]]  # names and addresses
-    empty: bool  # it has only comments and blank lines
+    empty: bool  # the file has only comments and blank lines
 
 
 def parse(name: str, content: bytes) -> Document:

@@ -1,4 +1,4 @@
-"""Carries out a plan, in an order that never opens what both states forbid, nor closes what both allow.
+"""Carries out a plan in a safe order: a flow that the old and new states treat alike is never affected.
 
 order.py orders each network's policy around the change of its services. In addition:
 
@@ -51,13 +51,14 @@ class _Run:
 
     def __init__(self, cluster: Cluster, targets: Sequence[Target]) -> None:
         self._cluster, self._targets = cluster, targets
-        self._services: dict[NetworkId, Mapping[str, Settings]] = {}  # as last set
+        # Each network's services as this run last set them.
+        self._services: dict[NetworkId, Mapping[str, Settings]] = {}
         self.rollout = Rollout(cluster)
         self.warnings: list[str] = []
 
     async def all(self) -> None:
         for target in self._targets:
-            if target.remove:  # its services and policy end with it
+            if target.remove:  # removing a network also removes its services and policy
                 await remove_network(self._cluster, target.present.id.hex())
         self._targets = [target for target in self._targets if not target.remove]
         orders = [order(target.present.policy, target.policy) for target in self._targets]
@@ -82,7 +83,8 @@ class _Run:
 
     async def _change_network(self, target: Target) -> None:
         if target.create is not None:
-            subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)  # as tested
+            # The subnets that the file's tests ran against.
+            subnets = tuple(subnet.cidr for subnet in target.present.network.subnets)
             request = msgspec.structs.replace(target.create, subnets=target.create.subnets or subnets)
             await networks.create_network(self._cluster, request, network_id=target.present.id)
         for update in target.updates:
@@ -96,7 +98,7 @@ class _Run:
             before = self._services.get(network, target.present.services)
             for name in sorted(
                 before.keys() | after.keys(), key=after.__contains__
-            ):  # removals free addresses
+            ):  # removals come first, because they free addresses
                 if before.get(name) != after.get(name):
                     await self._set_service(network, name, before.get(name), after.get(name))
                     changed.append(service_id(network, name))

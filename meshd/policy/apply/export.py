@@ -28,7 +28,7 @@ def _section(present: Present) -> Iterator[str]:
     network, services, policy = present.network, present.services, present.policy
     header = f"network.{key(network.name)}"
     yield from ("", f"[{header}]")
-    if network.name not in BUILTIN_NAMES:  # each host has chosen its own settings for those
+    if network.name not in BUILTIN_NAMES:  # the settings of built-in networks differ between hosts
         yield from _assignments(_settings(network))
     isolations = sorted(policy.isolations.values(), key=lambda each: (each.selector, each.egress, each.audit))
     yield from _array("isolate", [_isolation(each, policy) for each in isolations])
@@ -44,7 +44,8 @@ def _section(present: Present) -> Iterator[str]:
 
 def _settings(network: Network) -> dict[str, object]:
     options, on_lan = asked_options(network), network.driver in LAN_DRIVERS
-    subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)  # as a new network orders them
+    # IPv4 first, as in a newly created network.
+    subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)
     return {
         "driver": network.driver,
         "subnets": [subnet.cidr for subnet in subnets],
@@ -68,7 +69,8 @@ def _isolation(isolation: Isolation, policy: State) -> dict[str, object]:
     select = isolation.selector
     service = policy.services.get(select)
     if service is not None and service.backends != Selector(Form.NAME, select):
-        select = NAME_PREFIX + select  # or `apply` would isolate the service's backends too
+        # Without the prefix, `apply` would also isolate the backends of the service with this name.
+        select = NAME_PREFIX + select
     return {"select": select, "egress": isolation.egress, "audit": isolation.audit}
 
 

@@ -41,8 +41,8 @@ class _Scanner:
 
     def __init__(self, text: str) -> None:
         self.lines: dict[Place, int] = {}
-        self._tokens: list[tuple[str, int]] = []  # with their lines; the next token is the last
-        self._lengths: Counter[Place] = Counter()  # of the arrays of tables
+        self._tokens: list[tuple[str, int]] = []  # (token, line number), in reverse order
+        self._lengths: Counter[Place] = Counter()  # entries seen so far in each array of tables
         line = 1
         for token in _TOKEN.findall(text + "\n"):
             if not token.startswith("#"):

@@ -48,7 +48,8 @@ def order(old: State, new: State) -> Order:
     """Return the steps from ``old`` to ``new``. The numbers of steps are fixed, and a step may be empty."""
     names = old.services.keys() | new.services.keys()
     changing = {name for name in names if old.services.get(name) != new.services.get(name)}
-    interim: dict[bytes, Rule] = {}  # allows what either state allows, whatever the services are
+    # Temporary rules that allow the flows of both states and name no changing service.
+    interim: dict[bytes, Rule] = {}
     for state in (old, new):
         for id_, rule in state.rules.items():
             if changing & {rule.source, rule.destination}:

@@ -160,7 +160,7 @@ def target_of(source: Source, section: Section, present: Present, *, new: bool, 
 
 
 def _sorted(settings: spec.Settings) -> spec.Settings:
-    """Ignore the order of published ports. That of ``ports`` decides which port is checked."""
+    """Sort published ports for comparison, but not ``ports``, whose order selects the checked port."""
     return settings._replace(published=tuple(sorted(settings.published)))
 
 
@@ -177,7 +177,7 @@ def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[
     gateways = {text: parse_address(text, "gateway ") for text in request.gateways}
     of_added = [text for text, ip in gateways.items() if any(ip in prefix for prefix in added)]
     chosen = choose_gateways(added, of_added)
-    # ``differences`` knows only the subnets of a new network, so present all of them as such.
+    # ``differences`` compares only the subnets given at creation, so make added subnets look like those.
     subnets = [*network.subnets, *(Subnet(str(prefix), str(chosen[prefix])) for prefix in added)]
     initial = tuple(Subnet(subnet.cidr, subnet.gateway) for subnet in subnets)
     if differing := differences(

@@ -33,7 +33,7 @@ class Plan(NamedTuple):
     targets: list[Target]  # networks are created in this order
     dns_add: list[tuple[str, bytes]]
     dns_remove: list[tuple[str, bytes]]
-    tests: int  # all have passed
+    tests: int  # the number of tests in the file, all of which have passed
 
     def differences(self) -> list[Difference]:
         """List the changes, network by network."""
@@ -43,7 +43,7 @@ class Plan(NamedTuple):
 
 
 def present(cluster: Cluster) -> Iterator[Present]:
-    """Yield a snapshot of each network. Of several with one name, only the one that keeps the name counts."""
+    """Yield a snapshot of each network, skipping any that has lost its name to another network."""
     for id_, network in cluster.networks.items():
         if cluster.networks.named(network.name) == id_:
             policy = cluster.part(Policies).of(id_)
@@ -71,7 +71,7 @@ async def make_plan(cluster: Cluster, document: Document, *, prune: bool) -> Pla
         }
     leaving = {target.present.id for target in targets.values() if target.remove}
     claims = Claims((id_, network) for id_, network in cluster.claims.items() if id_ not in leaving)
-    # Subnets that the file names go first, or one that is drawn from a pool could take them.
+    # Plan networks with explicit subnets first, so that automatic allocation cannot take those subnets.
     for name, section in sorted(document.networks.items(), key=lambda each: not each[1].request.subnets):
         with source.at(*section.place):
             start = there.get(name) or await _future(cluster, section, claims)
