@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     Record = tuple[bytes, bytes]
 
 SOCKET = "/run/meshd/cni.sock"
-__version__ = "0.1.0"  # the same as meshctl's, which cannot be imported here
+__version__ = "0.1.0"  # must equal meshctl.__version__, which this script cannot import
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 PROTOCOL = b"1"  # version of the record format in meshd/cni/records.py
-INPUT_MAX_BYTES = 4 << 20  # a GC that lists 10,000 containers twice is 2 MB
+INPUT_MAX_BYTES = 4 << 20  # room for the largest request, a GC, which takes 2 MB for 10,000 containers
 ANSWER_S = 60.0
 LONG_BYTES = (sys.maxsize.bit_length() + 1) // 8  # size of a C long; a struct timeval is two of them
 START, LOOK = "start it: systemctl start meshd", "look for an error in: journalctl -u meshd -n 20"
 SHOWN_CHARS = 30  # how much of an invalid value an error message shows
-QUEUE = "cni-del"  # a folder beside the socket, for requests that did not reach the daemon
+QUEUE = "cni-del"  # the directory, next to the socket, for DEL requests that the daemon did not answer
 
 UNKNOWN_CONTAINER, ENVIRONMENT, IO, DECODING = 3, 4, 5, 6  # error codes of the specification
 AGAIN, LIMITED, KERNEL, DIFFERENT = 11, 51, 100, 103
@@ -55,7 +55,7 @@ class Silent(Exception):
 
 
 class Reading:
-    """The attributes of a decoder that _json.make_scanner reads."""
+    """A stand-in for json.JSONDecoder, with only the attributes that _json.make_scanner reads."""
 
     strict, object_hook, object_pairs_hook = True, None, None
     memo: dict[str, str] = {}  # noqa: RUF012
@@ -65,7 +65,7 @@ class Reading:
 def main() -> int:
     """Run the operation in CNI_COMMAND and return the exit status."""
     if not any(name in posix.environ for name in (b"CNI_COMMAND", b"CNI_CONTAINERID")):
-        # Like the reference plugins. Nomad takes the first version number in this text.
+        # Print a banner, as the reference plugins do. Nomad reads the first version number in it.
         tell(
             f"CNI meshd plugin v{__version__}\n"
             f"CNI protocol versions supported: {', '.join(VERSIONS)}".encode()
@@ -95,7 +95,7 @@ def main() -> int:
 
 def tell(line: bytes) -> None:
     """Write a line to standard error, ignoring failures."""
-    try:  # noqa: SIM105 - contextlib is written in Python
+    try:  # noqa: SIM105 - importing contextlib would slow the start
         posix.write(2, line + b"\n")
     except OSError:
         pass
@@ -201,11 +201,11 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
 
 def own_sockets(asked: bytes) -> bytes:
-    """Return which of these sockets (comma-separated inodes) podman holds to reserve the container's ports.
+    """Return those sockets in ``asked`` (comma-separated inodes) that reserve this container's ports.
 
-    The holder is conmon, which has the container's id among its arguments. From podman 5.3 on it is at first
-    the podman process that runs this plugin. No other ancestor counts: sshd and systemd hold ports of their
-    own.
+    podman keeps such sockets open in conmon, which has the container's id among its arguments. Since podman
+    5.3, they start out in the podman process that runs this plugin. Other ancestors of the plugin are
+    ignored, because sshd and systemd hold ports of their own.
     """
     container, callers = posix.environ.get(b"CNI_CONTAINERID", b""), podman_ancestors()
     found: set[bytes] = set()
@@ -218,7 +218,8 @@ def own_sockets(asked: bytes) -> bytes:
 def podman_ancestors() -> set[bytes]:
     """Return the ids of this process's ancestors that are podman."""
     found, process = set(), b"self"
-    while stat := read_proc(process, b"stat"):  # PID (NAME) STATE PARENT ...; the first process has parent 0
+    # The format is "PID (NAME) STATE PARENT ...". The loop ends at pid 0, the parent of init.
+    while stat := read_proc(process, b"stat"):
         name, _, fields = stat.rpartition(b")")
         if b"podman" in name:
             found.add(process)
@@ -248,7 +249,7 @@ def open_sockets(process: bytes) -> "Iterator[bytes]":
     for each in descriptors:
         try:
             target = posix.readlink(folder + each)
-        except OSError:  # closed meanwhile
+        except OSError:  # the process has just closed this descriptor
             continue
         if target.startswith(b"socket:["):
             yield target[8:-1]
@@ -263,8 +264,8 @@ def plumb(
     """
     index = 0
     for tag, value in wanted:
-        # h: send on the host. i: send in the container. t: like i, but may fail. d: enable IPv6. g: announce
-        # addresses.
+        # The tag selects the action: send the message on the host (h), in the container (i), or in the
+        # container while ignoring errors (t); enable IPv6 (d); make the kernel announce addresses (g).
         if tag not in b"hitdg":
             continue
         words, message = step(value, namespace, index)
@@ -283,9 +284,10 @@ def plumb(
 
 
 def check(config: "dict[str, Any]", raw: bytes) -> bytes:
-    """Let the daemon compare the namespace with its records, or else compare it with prevResult.
+    """Handle CHECK: ask the daemon to compare the namespace with its records.
 
-    Traffic flows while the daemon is down or starting, and Nomad destroys a namespace whose CHECK fails.
+    If the daemon is down or starting, compare the namespace with the runtime's prevResult instead of
+    failing: the container's traffic still flows, and Nomad destroys a namespace whose CHECK fails.
     """
     path = socket_of(config)
     _, inside, cookie = enter()
@@ -432,7 +434,7 @@ def socket_of(config: "dict[str, Any]") -> str:
 
 
 def request(raw: bytes, command: bytes = b"") -> "list[Record]":
-    """Return the records that every request has."""
+    """Return the parts of every request: the protocol version, CNI variables and configuration."""
     variables = {k: v for k, v in posix.environ.items() if k[:4] == b"CNI_" and k != b"CNI_PATH"}
     if command:
         variables[b"CNI_COMMAND"] = command
@@ -440,7 +442,7 @@ def request(raw: bytes, command: bytes = b"") -> "list[Record]":
 
 
 def pack(records: "list[Record]") -> bytes:
-    """Frame records: one byte for the kind, four for the length (big-endian), and the value."""
+    """Serialise records, each as a one-byte tag, a four-byte big-endian length and the value."""
     return b"".join(tag + len(value).to_bytes(4, "big") + value for tag, value in records)
 
 
@@ -458,7 +460,7 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
         sock.settimeout(ANSWER_S)
         sent = True
         head = f"POST /cni HTTP/1.1\r\nHost: meshd\r\nConnection: close\r\nContent-Length: {len(body)}"
-        try:  # noqa: SIM105 - contextlib is written in Python
+        try:  # noqa: SIM105 - importing contextlib would slow the start
             sock.sendall(f"{head}\r\n\r\n".encode() + body)
         except BrokenPipeError:
             pass  # the daemon closed the connection, but may have sent an error response first
@@ -468,7 +470,7 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
                 answer += piece
         except ConnectionResetError:
             if not answer:
-                raise  # otherwise the daemon responded without reading the whole request
+                raise  # a reset after a response only means that the daemon left input unread
     except (BlockingIOError, TimeoutError):
         what = "did not answer" if sent else "is busy: it did not accept the request"
         raise Silent(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
@@ -476,7 +478,7 @@ def ask(path: str, records: "list[Record]") -> "list[Record]":
         raise Silent(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
     header, _, body = answer.partition(b"\r\n\r\n")
     found, status = unpack(body), header[9:12].decode(errors="replace")
-    if status == "503":  # too many connections: meshd/http/server.py
+    if status == "503":  # the daemon has reached its connection limit (meshd/http/server.py)
         raise Silent(f"meshd at {path} is busy: too many concurrent requests", "try again in a moment", False)
     if status != "200" or not found or found[-1][0] != b".":
         raise Silent(f"meshd at {path} sent an incomplete response, status {status}", LOOK, True)
@@ -604,7 +606,8 @@ def entries(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, dict[int, b
     at = 0
     while len(reply) - at >= 16:
         length = max(int.from_bytes(reply[at : at + 4], sys.byteorder), 16)
-        if int.from_bytes(reply[at + 4 : at + 6], sys.byteorder) >= 16:  # lower types are control messages
+        # Skip netlink's control messages, whose types are below 16.
+        if int.from_bytes(reply[at + 4 : at + 6], sys.byteorder) >= 16:
             rest, attributes = reply[at + 16 + head_bytes : at + length], {}
             while len(rest) >= 4:
                 size = max(int.from_bytes(rest[:2], sys.byteorder), 4)
@@ -626,7 +629,7 @@ def step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
 
 
 def set_sysctl(ifname: bytes, family: bytes, setting: bytes, value: bytes) -> None:
-    """Change a setting of an interface. /proc/sys/net shows the namespace that this thread is in."""
+    """Set a sysctl of an interface in the calling thread's network namespace."""
     path = b"/".join((b"/proc/sys/net", family, b"conf", ifname, setting))
     file = posix.open(path, posix.O_WRONLY | posix.O_CLOEXEC)
     posix.write(file, value)

@@ -18,15 +18,17 @@ from urllib.parse import quote, urlencode
 from meshctl.errors import Failed, Unreachable, reason
 from meshctl.progress import progress
 
-ANSWER_S = 30.0  # the daemon's own timeouts for peers and disk are much shorter
-EVENT_MAX_BYTES = 1024 * 1024  # the daemon never sends a longer line
-# Larger responses are parsed by msgspec, which halves the time and so makes up for its import.
+ANSWER_S = 30.0  # response timeout; much longer than the daemon's own timeouts for peers and disk
+EVENT_MAX_BYTES = 1024 * 1024  # limit for one line of a stream; the daemon never exceeds it
+# Responses above this size are parsed with msgspec. It is twice as fast as json, which repays its import.
 LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 SAFE_METHODS = ("GET", "HEAD")
 
-CONFIG = "/etc/meshd/meshd.toml"  # without it `systemctl start meshd` starts nothing, and reports success
+# If this file is missing, errors suggest init or join, because `systemctl start meshd` would report success
+# without starting the daemon.
+CONFIG = "/etc/meshd/meshd.toml"
 OTHER_SOCKET = "to use another socket, set --socket or MESHD_SOCKET"
 NO_CONFIG = (
     "this host is not in a cluster yet: create one with meshctl init, or join one with meshctl join TOKEN; "

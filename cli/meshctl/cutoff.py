@@ -25,7 +25,7 @@ def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive
     client = Client(invocation.socket)
     try:
         endpoints = client.get("endpoints", host=host or client.get("status")["host"]["id"])
-    except Failed:  # such as an unknown host, which the command itself explains better
+    except Failed:  # for example, the host is unknown; the calling command reports that more clearly
         return False
     if not endpoints or (unless_alive and all(each.get("state") == "up" for each in endpoints)):
         return True

@@ -6,7 +6,7 @@ from typing import Any
 from meshctl.client import Client
 from meshctl.errors import Failed
 
-FIRST_PAUSE_S = 0.1  # lets connections that were being opened during the drain appear
+FIRST_PAUSE_S = 0.1  # delay before the first count, so that it includes connections still being opened
 LONGEST_PAUSE_S = 1.0
 
 
@@ -20,7 +20,7 @@ def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str
         except Failed as error:
             if error.code != "not-found":
                 raise
-            found = {"open": 0, "unanswered": []}  # it was removed meanwhile
+            found = {"open": 0, "unanswered": []}  # the endpoint has been removed
         left = deadline - time.monotonic()
         if left <= 0 or not (found["open"] or found["unanswered"]):
             return found

@@ -22,7 +22,8 @@ class Group(click.Group):
     """
 
     def __init__(self, *args: Any, roots: Mapping[str, str] | None = None, **kwargs: Any) -> None:
-        kwargs["no_args_is_help"] = False  # click's exit status for it differs between its versions
+        # parse_args shows the help instead, because click's exit status for it varies between versions.
+        kwargs["no_args_is_help"] = False
         super().__init__(*args, **kwargs)
         self.roots = roots or {}
 

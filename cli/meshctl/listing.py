@@ -35,7 +35,7 @@ class Column(NamedTuple):
         return record.get(self.value) if isinstance(self.value, str) else self.value(record)
 
     def of_all(self, records: Iterable[Record]) -> list[object]:
-        """Return this column's value for every record. Avoids calling ``of`` for each of up to 100,000."""
+        """Return this column's value for every record. On long lists, this is faster than calling ``of``."""
         value = self.value
         return [record.get(value) for record in records] if isinstance(value, str) else [*map(value, records)]
 

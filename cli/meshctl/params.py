@@ -17,12 +17,12 @@ PUBLISH = re.compile(
     r"((\[[0-9a-fA-F:.]+\]|[0-9.]+):)?[0-9]{1,5}(-[0-9]{1,5})?:[0-9]{1,5}(-[0-9]{1,5})?(/(?i:tcp|udp|sctp))?"
 )
 LENGTH_OF_TIME = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)")
-NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # the shell does not quote the completions that it inserts
+NEEDS_NO_QUOTES = re.compile(r"[\w.@-]+")  # only such names are completed, since shells insert them unquoted
 UNITS_S = {"s": 1, "m": 60, "h": 3600}
 ON_THE_LAN = ("macvlan", "ipvlan")
 DRIVERS = ("overlay", "bridge", *ON_THE_LAN)
 
-if TYPE_CHECKING:  # a generic class only since click 8.4
+if TYPE_CHECKING:  # ParamType takes a type parameter only since click 8.4
     _ParamType = click.ParamType[Any]
 else:
     _ParamType = click.ParamType
@@ -199,7 +199,8 @@ IP = Value("ip", _ip)
 CIDR = Value("cidr", _cidr)
 MAC = Value("mac", _mac)
 IFNAME = Value("ifname", _ifname)
-INTERFACE = Value("interface", lambda value: _ifname(value, ALTNAME_BYTES))  # may be an alternative name
+# An existing interface, which may be given by its longer altname.
+INTERFACE = Value("interface", lambda value: _ifname(value, ALTNAME_BYTES))
 DURATION = Value("duration", _duration)
 KEY_VALUE = Value("key=value", _key_value)
 LISTENER = Value("address:port", _listener)

@@ -37,7 +37,7 @@ def report(error: BaseException) -> int:
         case click.ClickException():
             say(error.format_message())
             return EXIT_FAILED
-        case OSError():  # not handled by the command itself
+        case OSError():  # an I/O error that the command did not handle
             say(f"{error.filename}: {reason(error)}" if error.filename else reason(error))
             return EXIT_FAILED
     raise error

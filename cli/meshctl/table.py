@@ -110,9 +110,9 @@ def _first(cell: object) -> object:
 
 
 def _share(widths: Sequence[int], room: int) -> int:
-    """Return the maximum column width at which all columns fit in ``room``.
+    """Return the largest width limit under which the columns together fit in ``room``.
 
-    Narrower columns are unaffected.
+    Columns that are narrower than the limit keep their width.
     """
     left = len(widths)
     for each in sorted(widths):

@@ -30,12 +30,12 @@ REFUSED = "refused "
 
 
 def load() -> None:
-    """Import the modules that ``render`` needs. Blocks."""
+    """Import the modules that ``render`` needs. This blocks, so call it in a thread."""
     importlib.import_module("prometheus_client")
 
 
 def render(cluster: Cluster) -> bytes:
-    """Return the whole page."""
+    """Return all metrics in Prometheus' text format."""
     from prometheus_client import CollectorRegistry, generate_latest
 
     registry = CollectorRegistry(auto_describe=False)

@@ -21,7 +21,7 @@ SOMEBODY = Peer(uid=65534, gid=65534, pid=0)  # a remote peer has no local ids, 
 
 
 async def serve(cluster: Cluster) -> None:
-    """Serve until cancelled. A failure to bind only raises an alarm, since containers need the daemon."""
+    """Serve metrics until cancelled. If the port cannot be bound, raise an alarm but let the daemon run."""
     at = seed.parse(cluster.settings.metrics.listen, METRICS_PORT)
     try:
         listener = sockets.bind(Address(at.host, at.port), socket.SOCK_STREAM)

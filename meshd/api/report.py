@@ -22,7 +22,7 @@ TEXT_MAX_CHARS = 1024 * 1024
 
 
 async def texts(cluster: Cluster) -> dict[str, str]:
-    """Return this host's files by name. Only local endpoints are listed, since each host reports its own."""
+    """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
         "status": status(cluster),
@@ -63,5 +63,5 @@ async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[s
 
 
 def hooks(cluster: Cluster) -> Hooks:
-    """Answer other hosts' requests for this host's files."""
+    """Answer other hosts' requests for this host's diagnostic files."""
     return Hooks(queries={"report": lambda _: texts(cluster)})

@@ -19,7 +19,8 @@ from meshd.runtime.watchdog import Loop
 
 log = structlog.get_logger("meshd.api")
 
-BODY_MAX_BYTES = 1 << 20  # fits an attach with PUBLISHED_PORTS_MAX separate ports, each with an IPv6 address
+# The request size limit. It fits an attach that publishes PUBLISHED_PORTS_MAX ports, each on an IPv6 address.
+BODY_MAX_BYTES = 1 << 20
 
 SOCKET_NAME = "api.sock"
 SOCKET_MODE = 0o660

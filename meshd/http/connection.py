@@ -24,7 +24,8 @@ from meshd.http.exchange import Handler, Request, Response, audit
 REQUEST_S = 10.0
 WRITE_S = 5.0
 HEADER_MAX_BYTES = 16 * 1024
-WRITE_BYTES = 64 * 1024  # must be read within WRITE_S, so clients slower than 13 kB/s are dropped
+# Size of one write; each must finish in WRITE_S, so clients below 13 kB/s are dropped.
+WRITE_BYTES = 64 * 1024
 LINGER_S = 1.0
 QUERY_FIELDS = 16
 
@@ -40,13 +41,13 @@ class Owner(Protocol):
     stopping: bool
 
     def sending(self, response: Response) -> AbstractContextManager[Response]:
-        """Account for a response while it is being sent."""
+        """Count a response against the server's memory limit while it is being sent."""
 
     def silent(self, peer: Peer) -> AbstractContextManager[trio.CancelScope]:
-        """Limit the wait for the next request."""
+        """Return a cancel scope that limits how long an idle connection waits for its next request."""
 
     def waiting(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
-        """Limit a wait, which also ends if the server stops."""
+        """Return a scope that is cancelled after ``seconds``, or when the server stops."""
 
 
 class Connection:
@@ -58,7 +59,7 @@ class Connection:
         self.sock = sock
         self.peer = peer
         self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_MAX_BYTES)
-        self.bodiless = False  # the response to HEAD has no body (RFC 9110, 9.3.2)
+        self.bodiless = False  # true for a HEAD request, whose response has no body (RFC 9110, 9.3.2)
 
     async def run(self) -> None:
         """Serve until either side is done."""
@@ -81,7 +82,10 @@ class Connection:
             self.http.start_next_cycle()
 
     async def _serve(self, request: Request) -> None:
-        """Handle a request. Only GETs can be refused as busy, so the result of a change is always sent."""
+        """Handle a request and respond. Only a GET's response may be replaced by a "busy" error.
+
+        A client that has changed something must always learn the result.
+        """
         response = await self._handled(request)
         with self.server.sending(response) if request.method == "GET" else nullcontext(response) as answer:
             await self._answer(answer)
@@ -248,7 +252,8 @@ class Connection:
     async def _send(self, *events: h11.Event) -> None:
         """Write h11 events, allowing WRITE_S for each chunk. Raises trio.TooSlowError.
 
-        A short response is sent in one write. A long one is not copied, since many clients may share it.
+        A short response is joined into one write. A long one is not, to avoid copying a body that many
+        clients may share.
         """
         parts = [part for event in events for part in self.http.send_with_data_passthrough(event) or ()]
         for data in [b"".join(parts)] if sum(map(len, parts)) <= WRITE_BYTES else parts:

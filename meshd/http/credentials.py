@@ -10,10 +10,10 @@ import socket
 import struct
 from typing import NamedTuple
 
-GROUPS_BYTES = 1024  # 256 groups: Python's getsockopt takes no larger buffer
+GROUPS_BYTES = 1024  # room for 256 group ids, the largest buffer that Python's getsockopt accepts
 
 _SO_PEERGROUPS = 59
-"""The peer's supplementary groups at connect() (Linux 4.13, include/uapi/asm-generic/socket.h).
+"""The socket option for the peer's supplementary groups (Linux 4.13, include/uapi/asm-generic/socket.h).
 
 Python's socket module lacks this constant.
 """

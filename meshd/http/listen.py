@@ -27,7 +27,7 @@ class Listeners(NamedTuple):
 
     path: str
     sockets: list[socket.socket]
-    kept: bool  # they belong to systemd, and keep listening after this process exits
+    kept: bool  # whether systemd owns the sockets, which then keep listening after this process exits
 
     def close(self) -> None:
         """Close the sockets, and remove the path if it was created here."""
@@ -68,7 +68,7 @@ def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
             os.umask(old)
         try:
             if group is not None and Path(temporary).stat().st_gid != group:
-                os.chown(temporary, -1, group)  # only if needed: the unit's seccomp filter blocks it
+                os.chown(temporary, -1, group)  # skipped if possible: the unit's seccomp filter blocks chown
             Path(temporary).chmod(mode)
             sock.listen(BACKLOG)
             Path(temporary).rename(path)

@@ -81,7 +81,7 @@ class Query(NamedTuple):
 
     name: str
     description: str
-    values: tuple[str, ...] = ()  # empty: any text
+    values: tuple[str, ...] = ()  # the allowed values; if empty, any text is allowed
     required: bool = False
 
 

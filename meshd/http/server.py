@@ -26,9 +26,10 @@ API_STOP_S = 5.0  # how long a stopping server waits for requests in progress
 
 CONNECTIONS = 64
 CONNECTIONS_PER_UID = 16
-CONNECTIONS_FOR_ROOT = 16  # of CONNECTIONS, reserved for uid 0
-LONG_BYTES = 1 << 20  # shorter responses are always sent
-# No new long response starts while those in progress exceed this. 100,000 endpoints take 32 MiB.
+CONNECTIONS_FOR_ROOT = 16  # this many of the CONNECTIONS slots are reserved for root
+LONG_BYTES = 1 << 20  # responses of this size or more count as long, and are limited by SENDING_BYTES
+# New long responses are refused while those being sent exceed this total. Listing 100,000 endpoints takes
+# 32 MiB.
 SENDING_BYTES = 48 << 20
 ACCEPT_PAUSE_S = 0.1  # pause after running out of descriptors or memory
 IDLE_S = 30.0  # idle connections are closed after this
@@ -90,7 +91,7 @@ class Server:
         self._taken: Counter[int] = Counter()  # connections by uid
         self._sending: dict[object, bytes] = {}  # long responses in progress, one entry per client
         self._waiting: set[trio.CancelScope] = set()
-        # Idle connections, oldest first: (uid, idle since).
+        # Idle connections, oldest first: cancel scope -> (client's uid, time at which it became idle).
         self._silent: dict[trio.CancelScope, tuple[int, float]] = {}
 
     async def serve(
@@ -145,7 +146,7 @@ class Server:
 
     @contextmanager
     def silent(self, peer: Peer) -> Iterator[trio.CancelScope]:
-        """Limit the wait for a peer's next request. It also ends if another client needs the slot."""
+        """Limit an idle connection's wait to IDLE_S, or less if another client needs its connection slot."""
         with self.waiting(IDLE_S) as scope:
             self._silent[scope] = (peer.uid, trio.current_time())
             try:

@@ -1,4 +1,4 @@
-"""The data plane monitor: its task, rules, messages and metrics."""
+"""The data plane monitor: its task, nftables rules, messages and metrics."""
 
 from functools import partial
 

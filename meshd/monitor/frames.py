@@ -12,11 +12,11 @@ from meshd.plan import names
 from meshd.plan.elements import SetSpec
 from meshd.plan.rulesets import Ruleset
 
-DESTINATION = bytes.fromhex("0180c200000f")  # reserved by IEEE 802.1Q
-ETHER_TYPE = bytes.fromhex("88b5")  # for local experiments
-NONCE_BYTES = 5  # the source MAC's last bytes
+DESTINATION = bytes.fromhex("0180c200000f")  # a MAC that IEEE 802.1Q reserves, so bridges do not forward it
+ETHER_TYPE = bytes.fromhex("88b5")  # the EtherType that IEEE reserves for local experiments
+NONCE_BYTES = 5  # size of a test's random id, which its probes carry at the end of their source MAC
 VNI_VALID = 0x08  # VXLAN's I flag (RFC 7348)
-REMEMBERED_S = 10  # longer than all attempts of one test
+REMEMBERED_S = 10  # how long the receiver's kernel remembers a probe; longer than all attempts of one test
 
 CHAINS = f"""\
 	chain m_probes {{
@@ -26,9 +26,10 @@ CHAINS = f"""\
 
 
 def ruleset() -> Ruleset:
-    """Return the rules that note the source MAC of each probe in the set ``arrived``."""
+    """Return the nftables rules that add each received probe's source MAC to the set ``arrived``."""
     sets = {
-        "probed": SetSpec("bridge", key=("ether_addr",)),  # DESTINATION, while probes are expected
+        # This set holds DESTINATION while this host expects probes, and is empty otherwise.
+        "probed": SetSpec("bridge", key=("ether_addr",)),
         "arrived": SetSpec("bridge", key=("ether_addr",), learned=True, size=8192, timeout_s=REMEMBERED_S),
     }
     return Ruleset("probes", sets, {"bridge": CHAINS}, from_records=False)

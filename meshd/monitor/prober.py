@@ -26,11 +26,11 @@ from meshd.runtime.cluster import Cluster
 from meshd.state.networks.encrypted import is_encrypted
 
 CAPABILITY = "probes"
-ROUND_S = 3.0  # 15 peers are tested within 45 s
-NEW_AFTER_S = 1.0  # lets both hosts program a new path before it is tested
+ROUND_S = 3.0  # each round tests the next peer, so 15 peers take 45 s
+NEW_AFTER_S = 1.0  # delay before a new path's first test, so that both hosts can program their kernels
 ATTEMPTS, ATTEMPT_S = 4, 1.0
 RETRY_FRAMES = 3  # probes in each attempt after the first, so that partial loss does not count as an outage
-ARRIVAL_S = 0.05  # how long the receiver lets a probe lag behind the question
+ARRIVAL_S = 0.05  # how long the receiver waits for a probe after the sender has asked whether it arrived
 
 BROKEN_PATH = AlarmKind("broken-path", check="data plane", fatal=True)
 
@@ -80,7 +80,7 @@ class Prober:
                         nursery.start_soon(self._test, path)
 
     def _refresh(self) -> None:
-        """Work out which paths are in use, and forget the outages of all others."""
+        """Recompute which paths are in use, and drop the outages of unused paths."""
         if not self._stale:
             return
         cluster, self._stale = self._cluster, False
@@ -107,7 +107,8 @@ class Prober:
         network = networks[next(self._turns) % len(networks)] if networks else b""
         self._answers[path.host, nonce], answers = trio.open_memory_channel[bool](1)
         try:
-            for attempt in range(2 * ATTEMPTS):  # a peer that is still setting up does not answer
+            # Allow extra attempts, because a peer that is still setting up the path does not answer.
+            for attempt in range(2 * ATTEMPTS):
                 if network not in cluster.networks or not cluster.hosts.keys() >= {cluster.me, path.host}:
                     return
                 refusal = self._send(path, network, nonce, RETRY_FRAMES if attempt else 1)
@@ -146,7 +147,7 @@ class Prober:
     def _arrived(self, path: Path) -> None:
         self.results["arrived"] += 1
         if self._outgoing.pop(path, None) is not None:
-            self._schedule.retest(self._outgoing)  # they probably had the same cause
+            self._schedule.retest(self._outgoing)  # the other outages probably had the same cause
             self._report()
 
     def answered(self, peer: HostId, answer: PathAnswer) -> None:

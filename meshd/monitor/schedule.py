@@ -1,7 +1,7 @@
 """Decides which paths are tested next. No I/O.
 
-A new path is tested at once. After that, each round tests one host in turn and one whose path is broken,
-however large the cluster is.
+A new path is tested at once. After that, each round tests the paths to the least recently tested host and
+one broken path, so the cost does not grow with the cluster.
 """
 
 from collections.abc import Collection, Set
@@ -9,14 +9,16 @@ from typing import NamedTuple
 
 from meshd.model import HostId
 
-NEW_PER_ROUND = 32  # limits the burst when a host attaches its first endpoint in a large cluster
+# The most new paths tested per round. This limits the burst of probes when a host attaches its first endpoint
+# in a large cluster.
+NEW_PER_ROUND = 32
 
 
 class Path(NamedTuple):
     """The data path between this host and another."""
 
     host: HostId
-    encrypted: bool  # through WireGuard, rather than plain VXLAN
+    encrypted: bool  # whether the path uses WireGuard rather than plain VXLAN
 
 
 class Schedule:
@@ -37,7 +39,7 @@ class Schedule:
         self._new = dict.fromkeys(sorted(paths - self._known.keys()))
 
     def retest(self, paths: Collection[Path]) -> None:
-        """Treat these paths as new."""
+        """Schedule these paths for an immediate test, like new paths."""
         for path in self._known.keys() & set(paths):
             del self._known[path]
             self._new[path] = None
@@ -47,7 +49,7 @@ class Schedule:
         return self._take([*self._new][:NEW_PER_ROUND])
 
     def take_round(self, broken: Collection[Path]) -> list[Path]:
-        """Return the paths to the next host, and the next broken path."""
+        """Return one round's paths: all paths to the least recently tested host, and one broken path."""
         first = next(iter(self._known), None)
         due = [path for path in self._known if first is not None and path.host == first.host]
         due += [path for path in self._known if path in broken and path not in due][:1]

@@ -1,4 +1,4 @@
-"""``meshctl apply`` and ``export``: the cluster as a file. The daemon parses and validates the file."""
+"""``meshctl apply`` and ``export``: the cluster's configuration as a TOML file, which the daemon parses."""
 
 import base64
 import io
@@ -14,8 +14,8 @@ from meshctl.output import Invocation, write
 from meshctl.report import warn
 from meshctl.table import escaped
 
-FILE_MAX_BYTES = 750_000  # in base64, it must fit in a request of 1 MiB
-APPLY_S = 600.0  # a large file takes many steps, and each waits for all hosts
+FILE_MAX_BYTES = 750_000  # the base64-encoded file must fit in a 1 MiB request
+APPLY_S = 600.0  # request timeout: a large file is applied in many steps, and each waits for all hosts
 MARKS = {"add": "+", "change": "~", "remove": "-"}
 
 
@@ -90,5 +90,5 @@ def export(invocation: Invocation) -> None:
         invocation.emit(found, list)
     else:
         if isinstance(sys.stdout, io.TextIOWrapper):
-            sys.stdout.reconfigure(encoding="utf-8")  # TOML's encoding, whatever the locale
+            sys.stdout.reconfigure(encoding="utf-8")  # TOML must be UTF-8, regardless of the locale
         write(found["toml"])

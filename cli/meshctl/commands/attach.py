@@ -35,7 +35,7 @@ def _unless_default(ctx: click.Context, param: click.Parameter, value: str) -> s
 
 
 def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
-    """Return the labels by key, or None if there are none, because older daemons have no such field."""
+    """Return the labels as a dict. If empty, return None to omit the field, which older daemons lack."""
     labels: dict[str, str] = {}
     for key, value in given:
         if labels.setdefault(key, value) != value:
@@ -51,7 +51,8 @@ def endpoint_options(command: F) -> F:
             type=WORD,
             multiple=True,
             metavar="WHAT",
-            callback=lambda _context, _option, given: given or None,  # older daemons have no such field
+            # None omits the field from the request, because older daemons do not know it.
+            callback=lambda _context, _option, given: given or None,
             help="Allow traffic that is blocked by default: forwarding, "
             "router-advertisements or dhcp-server. Repeatable.",
         ),
@@ -166,8 +167,8 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
     On failure or on a terminating signal, a newly created endpoint is removed again.
     """
     body = {"network": network, **{key: value for key, value in wanted.items() if value is not None}}
-    # Concurrent attaches would choose the same name and route metric, and see each other's unfinished
-    # interfaces. The CNI plugin takes the same lock. Closing the namespace releases it.
+    # Lock the namespace, or concurrent attaches would choose the same interface name and route metric, and
+    # see each other's unfinished interfaces. The CNI plugin takes the same lock. Closing the fd releases it.
     fcntl.flock(namespace.fd, fcntl.LOCK_EX)
     if "ifname" not in body:
         body["ifname"] = _default_ifname(client, namespace, network)

@@ -64,7 +64,8 @@ def install(invocation: Invocation, directory: Path, network: str | None, conf_d
             raise click.UsageError("--conf-dir needs --network")
         install_plugin(invocation, build(source()), directory)
         return
-    from meshctl.setup import cniconfig  # slow to import, and netavark's plugin loads this module
+    # Imported late, so that the netavark plugin, which loads this module for each container, starts faster.
+    from meshctl.setup import cniconfig
 
     for_pods = cniconfig.is_pod_network(invocation.socket, network)
     plugin, _ = put(build(source()), directory)
@@ -95,7 +96,7 @@ def source() -> Path:
 
 def build(text: Path) -> bytes:
     """Compile the executable for this machine's Python. Raises Failed."""
-    import subprocess  # netavark's plugin imports this module for each container, and does not need it
+    import subprocess  # imported late to speed up the netavark plugin, which loads this module
 
     command = [PYTHON, "-IS", "-c", f"FILE = {FILE!r}\n{BUILD}"]
     try:

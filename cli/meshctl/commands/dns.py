@@ -91,10 +91,10 @@ def host(invocation: Invocation) -> None:
 
 
 def _make_device() -> None:
-    """Create or repair the device on which resolved uses the daemon as its name server. Raises Failed.
+    """Create or repair the device to which systemd-resolved's settings for meshd apply. Raises Failed.
 
-    resolved ignores the loopback device and devices without carrier. A veth pair always has carrier. The
-    empty bridge that earlier versions created loses it permanently when udev changes its MAC address.
+    It is a veth pair, because systemd-resolved ignores the loopback device and devices without carrier.
+    Earlier versions created an empty bridge, which loses its carrier for good when udev changes its MAC.
     """
     if not _has_carrier():
         if (DEVICES / DEVICE).exists():

@@ -18,9 +18,12 @@ from meshctl.report import note, report
 from meshctl.table import printable
 
 BUILT_IN = ("bridge", "none", "host")
-"""Docker's built-in networks. meshd also has a ``bridge``, but its ``none`` and ``host`` are only names."""
+"""Docker's built-in networks. In meshd, ``bridge`` is a network too; ``none`` and ``host`` are reserved."""
 CREATED_BY_DOCKER = "com.docker.network.id"
-"""The label of a network that `docker network create` created. It is removed with its last Docker network."""
+"""The label that marks a cluster network as created by `docker network create`.
+
+Such a network is removed together with the last Docker network that uses it.
+"""
 
 host_option = click.option(
     "--host", type=WORD, metavar="URL", help="Docker engine to connect to, as in docker --host."
@@ -144,7 +147,7 @@ def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[s
 def _remove(network: dict[str, Any], host: str | None) -> None:
     """Remove a Docker network. Raises Failed if any container uses it."""
     name = network["Name"]
-    # A container that never ran knows its network only by name.
+    # Filter by name as well as by id, because a container that never ran has only its network's name.
     filters = [f"--filter=network={each}" for each in (name, network["Id"])]
     if users := _docker(host, "ps", "--all", "--format={{.Names}}", *filters).split():
         raise Failed(
@@ -155,7 +158,7 @@ def _remove(network: dict[str, Any], host: str | None) -> None:
 
 
 def _docker_networks(host: str | None) -> list[dict[str, Any]]:
-    """Return the Docker networks that name a cluster's network, as `docker network inspect` shows them."""
+    """Return the `docker network inspect` output for the Docker networks that refer to a meshd network."""
     ids = _docker(host, "network", "ls", "--quiet", "--filter=driver=meshd").split()
     found = json.loads(_docker(host, "network", "inspect", *ids)) if ids else []
     return [each for each in found if "network" in (each.get("Options") or {})]

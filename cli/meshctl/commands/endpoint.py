@@ -16,8 +16,8 @@ from meshctl.progress import progress
 from meshctl.report import warn
 from meshctl.table import pairs, printable
 
-RUNTIME_ID = 12  # characters of a container's id, as runtimes show it
-SHORT_ID = 8  # hex digits; `endpoint inspect` accepts such a prefix
+RUNTIME_ID = 12  # container ids are shortened to this length, as runtimes do
+SHORT_ID = 8  # errors shorten endpoint ids to this length; `endpoint inspect` accepts such a prefix
 SHOWN = 5  # maximum number of endpoints listed in an error
 WAIT_S = 60.0
 
@@ -49,7 +49,7 @@ ENDPOINTS = Listing(
     LABELS,
     quiet="ID",
 )
-# the keys that the default table and --quiet need
+# The fields that the default table and --quiet use. Decoding only these speeds up long lists.
 PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state", "readiness")
 
 

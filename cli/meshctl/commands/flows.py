@@ -7,9 +7,9 @@ from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.listing import Record
 
-FLOWS_MAX = 30  # drawn for one network
-PORTS_MAX = 4  # named for one flow
-VERDICTS = ("dropped", "audit", "allowed")  # flows are kept in this order
+FLOWS_MAX = 30  # maximum number of flows drawn for one network
+PORTS_MAX = 4  # maximum number of ports listed for one flow
+VERDICTS = ("dropped", "audit", "allowed")  # sort order of flows, so allowed ones are cut first
 
 
 def fetch(client: Client) -> dict[str, Any]:
@@ -28,7 +28,7 @@ def fetch(client: Client) -> dict[str, Any]:
 
 
 def grouped(entries: list[Record], denied: list[Record], services: Iterable[Record]) -> list[Record]:
-    """Merge rules and denied flows into one flow per pair of ends and verdict, for each isolated network."""
+    """Group each isolated network's rules and denied flows by source, destination and verdict."""
     names = {
         (each["network"], ",".join(each["selector"])): each["name"] for each in services if each["selector"]
     }

@@ -126,7 +126,8 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     draft = client.get("expel", host, without=" ".join(without) or None)
     if "staying" in draft:  # older daemons do not send this list
         _show_roll(draft)
-    cutoff.confirm(invocation, draft["id"], yes=True)  # asking for the code is the confirmation
+    # The prompt for the operator code serves as confirmation.
+    cutoff.confirm(invocation, draft["id"], yes=True)
     code = operators.asked_for(draft["operator"])
     body = {
         "host": draft["id"], "number": draft["number"], "signature": operators.sign(code, draft["text"]),

@@ -124,7 +124,7 @@ def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
     A forgotten host cannot return with its old identity. To join it as a new host, first remove
     /var/lib/meshd and /run/meshd/state on it.
     """
-    if fenced:  # otherwise the daemon refuses
+    if fenced:  # without --fenced the daemon refuses, so there is nothing to confirm
         cutoff.confirm(invocation, host, yes=yes, unless_alive=True)
     _, found = Client(invocation.socket).post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(found, lambda: _forget_lines(found))

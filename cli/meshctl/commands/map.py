@@ -92,7 +92,7 @@ def _services(client: Client) -> Any:
     try:
         return client.get("services")
     except Failed as error:
-        if error.status != 404:  # a daemon that has no services yet
+        if error.status != 404:  # 404 comes from an older daemon that does not support services
             raise
         return []
 
@@ -120,7 +120,8 @@ PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
 def page(parts: dict[str, Any]) -> str:
     """Render the page with ``parts`` embedded. If ``parts`` is empty, the page polls its server for them."""
     template = resources.files("meshctl.commands").joinpath("map.html").read_text("utf-8")
-    data = json.dumps(parts, separators=(",", ":")).replace("<", "\\u003c")  # a name must not close <script>
+    # Escape "<", so that a user-supplied name cannot close the page's <script> element.
+    data = json.dumps(parts, separators=(",", ":")).replace("<", "\\u003c")
     before, after = template.replace("@policy@", policy(template)).split("@data@")
     return before + data + after
 
@@ -155,7 +156,7 @@ def _serve(invocation: Invocation, client: Client, listener: tuple[str, int]) ->
 
 
 class _Server(socketserver.ThreadingTCPServer):
-    """Used instead of http.server's server class, which starts with a DNS lookup of its own name."""
+    """The map's server. Unlike http.server.HTTPServer, it does not look up its own name in DNS at start."""
 
     allow_reuse_address = True
     daemon_threads = True

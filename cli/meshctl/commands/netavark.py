@@ -27,8 +27,8 @@ from meshctl.output import Invocation
 
 API_VERSION = "1.0.0"
 CNI_VERSION = "1.0.0"
-SETTINGS = "meshd/netavark"  # the configuration key that meshd/cni/config.py reads as Netavark
-CONTAINER_OPTIONS = ("allow", "metric")  # of `podman run --network NAME:KEY=VALUE`
+SETTINGS = "meshd/netavark"  # the CNI configuration key for netavark's settings (see meshd/cni/config.py)
+CONTAINER_OPTIONS = ("allow", "metric")  # meshd's KEYs in `podman run --network NAME:KEY=VALUE`
 LABEL = "label."  # the prefix of the options that set a label
 
 
@@ -103,7 +103,7 @@ def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
             "mac": options.get("static_mac") or "",
             "aliases": options.get("aliases") or [],
         },
-        # A teardown must succeed whatever the options are.
+        # Only ADD reads the options, so that an invalid option cannot make a teardown fail.
         **(_settings(network, options.get("options") or {}) if command == "ADD" else {SETTINGS: {}}),
     }
     return cni.COMMANDS[command](config, json.dumps(config).encode()).decode()
@@ -120,7 +120,8 @@ def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any
         )
     metric = options.get("metric", (network.get("options") or {}).get("metric"))
     return {
-        "allow": re.split(r"[+,]", options["allow"]) if "allow" in options else [],  # podman splits at commas
+        # "+" also separates values, because podman splits its options at commas.
+        "allow": re.split(r"[+,]", options["allow"]) if "allow" in options else [],
         SETTINGS: {
             "metric": None if metric is None else podman.metric(metric),
             "routes": network.get("routes") or [],

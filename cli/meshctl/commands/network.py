@@ -178,7 +178,8 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
 
 
 def _inspect_lines(found: dict[str, Any]) -> list[str]:
-    shown = {**found, "created": moment(found.get("created") or None)}  # 0 for a built-in network
+    # Built-in networks have the creation time 0, which is shown as "-".
+    shown = {**found, "created": moment(found.get("created") or None)}
     if "heirs" in shown:
         shown["successors"] = shown.pop("heirs")
     blocks = shown.pop("blocks", None) or []

@@ -1,6 +1,6 @@
 """`podman network create -d meshd`: creates the cluster's network, or checks that an existing one fits.
 
-Every flag and option is either honoured or refused. One that is not given matches any existing network.
+Every flag and option is either honoured or refused. Omitted settings are not compared with the network's.
 """
 
 import ipaddress
@@ -15,11 +15,11 @@ from meshctl.errors import Failed
 TEXT_OPTIONS = ("driver", "parent", "mode")
 NUMBER_OPTIONS = ("mtu", "vni")
 SWITCH_OPTIONS = ("host-access", "broadcast")
-DOCKER_MTU = "com.docker.network.driver.mtu"  # as Compose files have it
-LOCAL_OPTIONS = ("network", "metric")  # stored in podman's record, not in the cluster's network
+DOCKER_MTU = "com.docker.network.driver.mtu"  # the name of the MTU option in Compose files
+LOCAL_OPTIONS = ("network", "metric")  # options that only podman stores; the cluster does not see them
 
 SWITCHES = {"": True, "yes": True, "true": True, "no": False, "false": False}
-OPTION_DEFAULTS = {"default-route": "yes", "check-subnet": "yes"}  # any other switch is off unless it is set
+OPTION_DEFAULTS = {"default-route": "yes", "check-subnet": "yes"}  # all other yes/no options default to no
 METRIC_MAX = 2**31
 
 
@@ -125,7 +125,8 @@ def _create(client: Client, request: dict[str, Any]) -> Any:
     try:
         return client.post("networks", body=request)[1]
     except Failed as error:
-        if error.what.startswith("unknown option"):  # the daemon's hint ends with flags of meshctl
+        # In the daemon's hint, replace meshctl's flags with the options that podman users can give.
+        if error.what.startswith("unknown option"):
             more = (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS, *LOCAL_OPTIONS)
             error.hint = ", ".join((error.hint.partition(";")[0], *more))
         raise
@@ -152,7 +153,7 @@ def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str
 
 
 def _normalized(value: str) -> bool | set[str]:
-    """Make the spellings of a switch, and the orders of a list, compare equal."""
+    """Normalise an option's value for comparison: a yes/no word becomes a bool, and a list a set."""
     return SWITCHES[value] if value in SWITCHES else {word.strip() for word in value.split(",")}
 
 

@@ -20,7 +20,7 @@ END = Name("endpoints", "services")
 
 
 def _end(entry: Record, key: str, direction: str) -> object:
-    """Return a rule's selector at one end. An isolation is shown at the end that it restricts."""
+    """Return an entry's FROM or TO cell. An egress isolation goes under FROM, an ingress one under TO."""
     return entry["select"] if entry["direction"] == direction else entry[key]
 
 
@@ -118,7 +118,7 @@ def allow(
 
 
 def _once(option: str, values: tuple[str, ...]) -> str:
-    """Refuse a repeated option, of which click would silently keep the last."""
+    """Return an option's only value. Refuse repeats, where click would silently keep the last value."""
     if values[1:]:
         hint = "run the command once for each selector; join labels that must all match with commas"
         raise WrongUsage(f"{option}: given {len(values)} times", hint)

@@ -24,7 +24,8 @@ from meshctl.params import NETWORK
 from meshctl.report import say
 
 COMMAND_LINE = "meshctl.commands.run:argv"
-DRAIN_S = 3.0  # for a backend's connections to end; well below the 10 s after which supervisors kill
+# How long a stopping backend waits for its connections to end. Supervisors send SIGKILL after 10 s.
+DRAIN_S = 3.0
 DRAIN_LIMIT_S = DRAIN_S + 1.0  # the longest delay of a stop signal, even if the daemon hangs
 WITHOUT_ENDPOINT = {
     "none": "on network none a process has only a loopback interface and cannot be reached",
@@ -56,7 +57,8 @@ class RunCommand(click.Command):
         parser = self.make_parser(ctx)
         parser.allow_interspersed_args = False  # stop parsing at the first positional argument, NETWORK
         _, rest, _ = parser.parse_args([*own])
-        _, after, _ = parser.parse_args([*rest, "end"])  # "end" ensures that there is a second one
+        # The dummy argument "end" stops the parser even if COMMAND is missing.
+        _, after, _ = parser.parse_args([*rest, "end"])
         return len(own) - len(after)
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
@@ -132,7 +134,7 @@ def _drain(client: Client, endpoint: str) -> None:
     """Drain the endpoint if it is a backend, and wait briefly for its connections to end."""
 
     def drain() -> None:
-        with contextlib.suppress(CommandError):  # the command must get its signal anyway
+        with contextlib.suppress(CommandError):  # a failed drain must not keep the signal from the command
             if client.get("endpoints", "services", endpoint):
                 client.post("endpoints", "drain", endpoint)
                 wait_until_idle(client, endpoint, DRAIN_S)

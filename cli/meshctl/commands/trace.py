@@ -1,6 +1,6 @@
 """``meshctl trace`` and ``ping``: diagnose a network path.
 
-The daemon does the analysis. meshctl sends the test packets and has the containers surveyed, because only
+The daemon does the analysis. meshctl sends the test packets and inspects the containers, because only
 root can enter an endpoint's namespace.
 """
 

@@ -17,8 +17,8 @@ from meshctl.lab.files import ROOT
 from meshctl.lab.host import OPERATOR_CODE, Host
 
 DEFAULT_DIR = ROOT / "default"
-HOST_VARIABLE = "MESHD_LAB_HOST"  # set to the host's directory for commands that run on it
-HOSTS_MAX = 200  # addresses 1..200 of 192.0.2.0/24; a machine runs out of memory before that
+HOST_VARIABLE = "MESHD_LAB_HOST"  # `meshctl lab exec` sets this variable to the lab host's directory
+HOSTS_MAX = 200  # hosts get 192.0.2.1 to 192.0.2.200; in practice, memory limits a lab to fewer
 
 
 class Lab:
@@ -30,7 +30,8 @@ class Lab:
         self.id = lab
         self.underlay = underlay
         self.lan = wires.lan_namespace(lab)
-        self.mounts: dict[Path, Path] = {}  # source -> mount point, for daemons started from now on
+        # Extra bind mounts (source -> mount point). A daemon gets them when it starts.
+        self.mounts: dict[Path, Path] = {}
         self.hosts = [Host(self, number) for number in range(1, hosts + 1)]
 
     @classmethod
@@ -92,7 +93,7 @@ class Lab:
     def _build(self, mtu: int) -> None:
         ROOT.mkdir(mode=0o755, exist_ok=True)
         self.dir.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self._save()  # first, so that `lab down` can clean up after any later step
+        self._save()  # write lab.json first, so that `lab down` can clean up if a later step fails
         for host in self.hosts:
             for tree in ("etc", "state", "run/plugins"):
                 (host.dir / tree).mkdir(parents=True)

@@ -103,7 +103,8 @@ def execute(directory: Path, host: str, command: tuple[str, ...]) -> None:
     MESHD_SOCKET is set to the socket of HOST's daemon. The exit status is that of COMMAND.
     """
     chosen = Lab.load(directory).host(host)
-    words = command[1:] if command[0] == "--" else command  # click leaves the "--" where it ignores options
+    # With ignore_unknown_options, click passes the "--" separator through.
+    words = command[1:] if command[0] == "--" else command
     if not words:
         raise WrongUsage("missing command: nothing follows --", "meshctl lab exec HOST -- COMMAND...")
     argv = chosen.typed(*words)

@@ -30,7 +30,10 @@ shift
 for tree in /etc /etc/meshd /proc/sys /proc/sys/net; do mount -o remount,bind,ro "$tree"; done
 exec "$@"
 """
-"""Arguments: pairs of source and mount point, ``--``, ``closed.words``, ``--``, and the command to exec."""
+"""A shell script that sets up the daemon's mounts and then executes the daemon.
+
+Its arguments are pairs of source and mount point, ``--``, ``private_paths.words``, ``--``, and the command.
+"""
 
 PASSING = """
 import os, sys
@@ -41,9 +44,13 @@ if fds:
     os.environ["LISTEN_PID"], os.environ["LISTEN_FDS"] = str(os.getpid()), str(len(fds))
 os.execvp(sys.argv[2], sys.argv[2:])
 """
-"""Arguments: descriptors to pass as systemd does (sd_listen_fds(3)), command."""
+"""A Python script that passes sockets to a command as systemd does (sd_listen_fds(3)).
 
-FIRST_PASSED_FD = 100  # keeps the descriptors clear of 3 and up, to which PASSING copies them
+Its arguments are the comma-separated descriptors and the command.
+"""
+
+# sockets are first duplicated up here, so that PASSING can safely move them to 3, 4, ...
+FIRST_PASSED_FD = 100
 
 
 @dataclass(frozen=True)
@@ -51,7 +58,8 @@ class Manager:
     """The environment and sockets that a service manager passes to the daemon."""
 
     environment: Mapping[str, str] = field(default_factory=dict)
-    sockets: Mapping[str, socket.socket] = field(default_factory=dict)  # listening, by FileDescriptorName
+    # Listening sockets, keyed by systemd's FileDescriptorName.
+    sockets: Mapping[str, socket.socket] = field(default_factory=dict)
 
 
 def start(
@@ -95,7 +103,7 @@ def start(
         with log.open("ab") as output:
             return subprocess.Popen(
                 command, env=environment, cwd="/", stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                start_new_session=True,  # it outlives the command that started it
+                start_new_session=True,  # the daemon must outlive meshctl
                 pass_fds=passed,
             )  # fmt: skip
     finally:

@@ -24,10 +24,10 @@ from meshctl.output import ReaderGone, write
 
 PINGS = 3
 PING_EVERY_MS = 10
-CALLS = 24  # to a service; enough that each of two backends gets some
-DROPPED_S = 0.3  # how long a call that the policy drops waits for an answer
+CALLS = 24  # connections made to a service; enough for both backends to receive some
+DROPPED_S = 0.3  # timeout for a connection that the policy is expected to drop
 REPAIR_S = 10.0
-VERDICT_S = 20.0  # a silent daemon is suspected, then failed: 2 to 6 s
+VERDICT_S = 20.0  # timeout for detecting a failure; a dead daemon is normally detected in 2 to 6 s
 BOLD, GREEN, RED, DIM, PLAIN = "\033[1m", "\033[32m", "\033[31m", "\033[2m", "\033[0m"
 
 
@@ -331,7 +331,7 @@ class Demo:
     def down(self) -> None:
         """Take the lab down, and check that nothing is left."""
         self.story.typed("meshctl lab down")
-        namespaces = len(self.lab.hosts) + len(self.containers) + 1  # and the LAN's
+        namespaces = len(self.lab.hosts) + len(self.containers) + 1  # the extra one is the LAN's namespace
         self.lab.down()
         expect(self.lab.id not in wires.ip("netns", "list"), "no namespace is left")
         expect(not self.lab.dir.exists(), f"nothing is left in {self.lab.dir}")

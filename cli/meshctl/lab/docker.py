@@ -36,7 +36,7 @@ export DOCKER_RAMDISK=1  # pivot_root fails if this machine runs from a ramdisk
 exec dockerd --config-file /run/docker.json --data-root /run/docker-data --storage-driver vfs \
   --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$2" --dns 169.254.53.53
 """
-"""Arguments: meshd's Python, and the name of the host's control group.
+"""A shell script that starts dockerd. Its arguments are meshd's Python and the name of the host's cgroup.
 
 As on the rest of the host, only network sysctls are writable. systemd-socket-activate stands in for
 meshd-docker-names.socket.
@@ -48,7 +48,8 @@ def check() -> None:
     if missing := [program for program in PACKAGES if _find(program) is None]:
         packages = " ".join(PACKAGES[program] for program in missing)
         raise Failed(f"--docker needs {', '.join(missing)}; nothing was created", f"apt install {packages}")
-    if b"ld-linux" in Path(_find("busybox") or "").read_bytes()[:4096]:  # where an ELF file names its loader
+    # A dynamically linked ELF file names its loader near the start.
+    if b"ld-linux" in Path(_find("busybox") or "").read_bytes()[:4096]:
         raise Failed(
             "--docker needs a statically linked busybox; nothing was created", "apt install busybox-static"
         )

@@ -1,6 +1,6 @@
 """Gives each lab host its own file system view and hostname.
 
-These are a mount and a UTS namespace, which a "keeper" process holds open. The host sees this machine's /etc,
+A "keeper" process holds the host's mount and UTS namespaces open. The host sees this machine's /etc,
 /opt, /usr and /var through overlays, so its changes are private. Its /run starts empty, as after a boot, so
 it cannot reach this machine's systemd or Docker. Everything else, including home directories and /tmp, is
 shared with this machine.
@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 from meshctl.errors import Failed
 
-LAB_UID = 64747  # uid of a lab host's user meshd; from a Debian range that is rarely used
+LAB_UID = 64747  # uid of the user meshd on lab hosts, from a range that Debian rarely assigns
 ROOT = Path("/run/meshd-lab")  # readable by all users, and removed at the next boot
 RESOLVER = Path("/etc/resolv.conf")  # often a link into /run
 OF_RUNTIMES = re.compile(r"/var/lib/(containerd|containers|docker|kubelet)/")
-"""Mounts under these paths belong to containers, which could not be removed while a lab held them."""
+"""Paths of container runtimes' mounts. A lab skips them, because using one would block its removal."""
 
 KEEP = """
 name=$1 folder=$2 user=$3
@@ -87,7 +87,7 @@ mount -t sysfs sysfs /sys
 echo ready
 exec sleep infinity >/dev/null 2>&1
 """
-"""The keeper's script.
+"""The script of the keeper, the process that sets up a lab host's mounts and holds its namespaces open.
 
 Its arguments are the host's name, its directory, the uid of its user meshd, the shared mounts to turn into
 slave mounts, ``--``, and paths within the overlaid trees. ``own:PATH`` is a mount of which the host gets a
@@ -104,7 +104,7 @@ shift
 command -v -- "$1" >/dev/null || { echo "error: command not found: $1" >&2; exit 127; }
 exec "$@"
 """
-"""Arguments: the working directory, if the host has it, and a command."""
+"""A shell script that changes to the directory $1 (or to / if that fails) and runs the other arguments."""
 
 
 class Mount(NamedTuple):
@@ -142,7 +142,7 @@ def keep(namespace: str, name: str, folder: Path) -> subprocess.Popen[str]:
          *(m.place for m in there if m.shared), "--",
          *(f"own:{place}" for place in own), *(f"bind:{place}" for place in both)],
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, umask=0o022,
-        start_new_session=True,  # it outlives the command that started it
+        start_new_session=True,  # the keeper must outlive meshctl
     )  # fmt: skip
 
 
@@ -177,6 +177,6 @@ def end(keeper: int) -> None:
     with Path(f"/proc/{keeper}/ns/mnt").open("rb") as held:
         files = os.fstat(held.fileno())
         for process in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):  # it has ended meanwhile
+            with suppress(OSError):  # the process has already exited
                 if os.path.samestat((process / "ns" / "mnt").stat(), files):
                     os.kill(int(process.name), signal.SIGKILL)

@@ -19,14 +19,14 @@ from meshctl.setup import operator
 from meshctl.setup.files import toml
 
 # Timeouts for a busy machine. On an idle one, each of these steps takes a second or less.
-START_S = 60.0  # until a daemon is ready; an early exit is reported at once
-MEET_S = 60.0  # until all hosts see each other
-# Until an update has arrived and is in the kernel. Less than RECONCILE_S, so that the periodic repair cannot
-# hide a fault.
+START_S = 60.0  # for a daemon to become ready; an early exit is reported at once
+MEET_S = 60.0  # for all hosts to see each other
+# Timeout for an update to reach a host's kernel. It is shorter than the daemon's RECONCILE_S, so that the
+# periodic repair cannot hide a lost update.
 SETTLE_S = 25.0
 STOP_S = 30.0
 POLL_S, POLL_MAX_S = 0.02, 0.5  # Bounds of the polling interval, which is a tenth of the time waited so far.
-OPERATOR_CODE = "operator-code"  # in the lab's folder
+OPERATOR_CODE = "operator-code"  # the file in the lab's directory that stores the operator code
 
 
 class Surroundings(Protocol):
@@ -181,7 +181,7 @@ class Host:
             raise Failed(f"meshd is already running on {self.name}, pid {self.pid}")
         if self._process is not None:
             self._process.wait()  # returns at once, since the process is not alive
-        daemon.give(self.dir / "etc")  # like the unit, make files that root wrote readable
+        daemon.give(self.dir / "etc")  # as the systemd unit does, let the daemon read files that root wrote
         config = self.dir / "etc" / "meshd.toml"
         self._log_start = self.log.stat().st_size if self.log.exists() else 0
         self._process = daemon.start(

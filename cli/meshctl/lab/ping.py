@@ -56,7 +56,8 @@ class Ping:
             stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT,
         )  # fmt: skip
         self._count, self._within_s = count, within_s
-        self._abandon = weakref.finalize(self, _end, self._process, self._output)  # if ``result`` is skipped
+        # Kill ping if the caller never calls ``result``.
+        self._abandon = weakref.finalize(self, _end, self._process, self._output)
 
     def result(self) -> Pings:
         """Wait for ping to finish, or stop it, and count the packets. Raises Failed if ping could not run."""
@@ -105,12 +106,13 @@ def answered(numbers: Iterable[int]) -> set[int]:
     found: set[int] = set()
     highest = 0
     for number in numbers:
-        full = highest + (number - highest + HALF) % (2 * HALF) - HALF  # the nearest to the highest so far
+        # Undo the wrap-around: choose the candidate that is closest to the highest number so far.
+        full = highest + (number - highest + HALF) % (2 * HALF) - HALF
         found.add(full)
         highest = max(highest, full)
     return found
 
 
 def ping(namespace: str, to: str, *, count: int = 3, every_ms: int = 10) -> Pings:
-    """Ping and count."""
+    """Ping ``to`` from a namespace, and return the packet counts."""
     return Ping(namespace, to, count=count, every_ms=every_ms).result()

@@ -18,7 +18,8 @@ UNDERLAY_MTU = 1500
 IPV6_MTU_MIN = 1280  # RFC 8200; the kernel disables IPv6 on a device with a smaller MTU
 IPV6_SETTINGS = Path("/proc/sys/net/ipv6")  # missing after a boot with ipv6.disable=1
 LAN_BRIDGE = "br0"
-GATEWAY_NUMBER = 254  # the LAN bridge's address: the hosts' default route, and an "outside" to reach
+# The last part of the LAN bridge's address, which is the hosts' gateway and stands in for the outside world.
+GATEWAY_NUMBER = 254
 
 
 def new_id() -> str:

@@ -1,7 +1,7 @@
-"""Collects the evidence for `meshctl trace` that only root can get: probes from a container, and its survey.
+"""Runs the parts of `meshctl trace` that need root: sending probes from a container, and inspecting it.
 
-The survey is a module of the daemon's package. It runs as a separate program in the container's network
-namespace, and meshctl passes its output on to the daemon unread.
+The inspection, called a survey, is a module of the daemon's package. It runs as a separate program in the
+container's network namespace, and meshctl passes its output on to the daemon without interpreting it.
 """
 
 import json
@@ -23,13 +23,13 @@ SURVEY_S = 30.0
 
 @contextmanager
 def collected(ends: Mapping[str, Any], port: int) -> Iterator[dict[str, Any]]:
-    """Yield the fields that the trace request gains from the ends on this host.
+    """Probe and inspect the path's local endpoints, and yield the results as fields for the trace request.
 
     ``ends`` is the daemon's description of the path. Probes keep flowing until the block ends, so that the
     daemons can trace them.
     """
     source, target = ends["source"], ends["target"]
-    takes_surveys = "local" in ends  # a daemon from before the upgrade refuses fields that it does not know
+    takes_surveys = "local" in ends  # older daemons omit "local", and would refuse the newer fields
     local = ends.get("local", [source["id"]] if ends["here"] else []) if os.geteuid() == 0 else []
     fields: dict[str, Any] = {}
     with ExitStack() as stack:
@@ -41,7 +41,8 @@ def collected(ends: Mapping[str, Any], port: int) -> Iterator[dict[str, Any]]:
         works = False
         if (within := entered.get(source["id"])) is not None:
             at = (source["ip"], target["ip"], port)
-            mtu = ends["mtu"] if target["id"] else 0  # outside the cluster, path MTU discovery applies
+            # Skip the MTU test (0) for a target outside the cluster, where path MTU discovery applies.
+            mtu = ends["mtu"] if target["id"] else 0
             with progress("testing the path"):
                 reply = within(lambda: probe.try_path(*at, mtu))
             fields["reply"] = reply if takes_surveys else {key: reply[key] for key in ("answer", "full")}
@@ -55,7 +56,7 @@ def collected(ends: Mapping[str, Any], port: int) -> Iterator[dict[str, Any]]:
 
 
 def _probes_for_remote_source(ends: Mapping[str, Any], port: int) -> AbstractContextManager[None]:
-    """If FROM is on another host, send probes with its address, so that TO's survey has packets to follow."""
+    """Send probes on behalf of a remote source, so that the target's inspection has packets to trace."""
     if not (bridge := ends.get("bridge")):
         return nullcontext()
     return probe.going_on(

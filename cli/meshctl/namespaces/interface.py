@@ -22,7 +22,7 @@ RTA_OIF, RTA_PRIORITY, RTN_UNICAST = 4, 6, 1
 
 
 def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespace) -> None:
-    """Move an endpoint's link into the namespace and configure it. ``endpoint``: the response to its attach.
+    """Move an endpoint's link into the namespace and configure it, using the attach response ``endpoint``.
 
     Raises Failed with the kernel's message. Earlier steps are not undone; the caller removes the endpoint.
     """
@@ -56,9 +56,10 @@ def loopback_up() -> None:
 
 
 def _holder(plumb: dict[str, Any], path: str, host: Any, inside: Any) -> Any:
-    """Return the socket of the namespace that has the link under its first name, or None if it is in place.
+    """Find the endpoint's link, and return the netlink socket of its namespace: ``host`` or ``inside``.
 
-    The kernel moves a link before it renames it, so an earlier attempt may have left it inside.
+    Returns None if the link is already inside and has its final name. The kernel moves a link before it
+    renames it, so a failed attempt may have left it inside under its initial name.
     """
     made, name = plumb["link"], plumb["ifname"]
     holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)
@@ -92,7 +93,8 @@ def _steps(client: Client, endpoint: dict[str, Any], state: dict[str, Any]) -> l
     except Failed as error:
         if error.status != 404 or not error.what.startswith("no such path"):
             raise
-        # An earlier daemon is still running. Its successor's code is installed, but slow to import.
+        # The running daemon is too old for this route. Compute the steps here with the upgraded package,
+        # which is imported only now because the import is slow.
         from meshd.endpoints.steps import steps_from_json
 
         steps = steps_from_json(endpoint["plumb"], state)

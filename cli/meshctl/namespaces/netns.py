@@ -48,7 +48,7 @@ def path_of(netns: str | None, pid: int | None) -> str:
     """
     if pid is not None:
         return f"/proc/{pid}/ns/net"
-    assert netns is not None  # noqa: S101  # the commands ask for exactly one of the two
+    assert netns is not None  # noqa: S101  # callers require either --netns or --pid
     if "/" not in netns:
         return f"{NAMED}/{netns}"
     try:
@@ -80,7 +80,7 @@ def inside(fd: int, path: str, work: Callable[[], T]) -> T:
     errors: list[Exception] = []
 
     def enter_and_work() -> None:
-        # The kernel may deliver a signal to any thread that does not block it, even one that is exiting.
+        # Block all signals, or the kernel might deliver one to this thread, even while it is exiting.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             check(libc.setns(fd, CLONE_NEWNET))

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 ANSWER_S = 0.4
 TRIES = 3
-SERIES, SERIES_FULL = 40, 8  # pings that measure loss, and that test the full size
+SERIES, SERIES_FULL = 40, 8  # numbers of pings: small ones to measure loss, MTU-sized ones to test the MTU
 SERIES_EVERY_S, SERIES_ANSWER_S = 0.004, 1.0
 DISCARD = 9  # a TCP port that is normally closed, so that the kernel answers with a reset
 AGAIN_S = 0.1  # interval between probes while the daemons trace them
@@ -38,7 +38,8 @@ ECHO_REQUEST, ECHO_REPLY, IP_HEADER, ICMP_HEADER = {4: 8, 6: 128}, {4: 0, 6: 129
 _ECHO = struct.Struct("!BBHHH")  # type, code, checksum, identifier, sequence
 NO_WAY = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
 PLACES = (f"{NAMED}/*", "/run/docker/netns/*", "/proc/[0-9]*/ns/net")
-LAN_ALIAS = re.compile(rb"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})\0")  # of an endpoint's macvlan or ipvlan
+# The alias that meshd gives to an endpoint's macvlan or ipvlan device.
+LAN_ALIAS = re.compile(rb"meshd:\w+:\w+:(?P<endpoint>[0-9a-f]{32})\0")
 IFLA_IFALIAS, IFINFOMSG_BYTES, IFADDRMSG_BYTES = 20, 16, 8  # both headers have the ifindex in bytes 4 to 7
 
 
@@ -52,9 +53,9 @@ class Within(Protocol):
 
 @contextmanager
 def namespace_of(end: Mapping[str, str]) -> Iterator[Within | None]:
-    """Open the namespace of an endpoint, given its ``id``, ``mac`` and ``ip``. That may be the current one.
+    """Find an endpoint's namespace by ``id``, ``mac`` and ``ip``, and yield a function that runs code there.
 
-    Yields None if the endpoint is in no namespace that can be entered."""
+    The current namespace is tried first. Yields None if no accessible namespace has the endpoint."""
     if _has_interface(end):
         yield lambda work: work()
         return
@@ -97,7 +98,7 @@ def _has_interface(end: Mapping[str, str]) -> bool:
 def try_path(source: str, target: str, port: int, mtu: int) -> dict[str, Any]:
     """Test a path from the current namespace, and return the ``reply`` field for the daemon's trace request.
 
-    ``port`` is a TCP port, or 0 to use pings. Unless ``mtu`` is 0, loss and full size are tested too.
+    ``port`` is a TCP port, or 0 to use pings. Unless ``mtu`` is 0, also test packet loss and the MTU.
     """
     if mtu and source != target and _is_local(target):
         return {"answer": "unreachable", "full": None}  # the namespace would answer its own probes
@@ -148,7 +149,7 @@ def _several(attempt: Callable[[], str]) -> str:
 def going_on(
     within: Within, source: str, target: str, port: int, size: int = 0, *, bridge: str = ""
 ) -> Iterator[None]:
-    """Send probes while the block runs, so that they can be traced. ``size`` is that of a ping.
+    """Send probes while the block runs, so that they can be traced. ``size`` is the pings' packet size.
 
     With ``bridge``, the host sends them through that device on behalf of ``source``, a remote endpoint.
     """

@@ -20,12 +20,13 @@ FORWARDED = (
     signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
 STOPPING = (signal.SIGINT, signal.SIGTERM)
-IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)  # an ignored signal stays ignored over exec(3)
+# The child resets these, or the command would ignore them.
+IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 SI_KERNEL = 0x80  # si_code of terminal signals, which the command receives directly
 EXIT_NOT_FOUND = 127  # as in shells
 EXIT_NOT_EXECUTABLE = 126
 EXIT_SIGNAL = 128  # plus the signal's number
-GO = "!"  # the parent's signal to execute the command; an optional resolv.conf follows it
+GO = "!"  # the parent writes this, plus an optional resolv.conf, to make the child execute the command
 ERRNO = struct.Struct("=i")
 
 
@@ -172,7 +173,7 @@ def signals_held() -> Iterator[None]:
 
 
 def _be_child(argv: list[str], result: int, go: int, *, fresh: bool) -> NoReturn:
-    """Run in the child. Never returns into the parent's code."""
+    """In the forked child, set up the namespace, wait for the parent, and execute the command."""
     try:
         for number in heeded():
             signal.signal(number, signal.SIG_DFL)

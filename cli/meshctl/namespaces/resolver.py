@@ -37,13 +37,14 @@ def inside(first: str = "") -> str | None:
     text = chosen(own, map(_read, BEHIND)) or own
     if first:
         text = f"nameserver {first}\n{text}"
-    if domains := search_domains():  # otherwise a wildcard record in one of them would hide the containers
+    # Search meshd's domain first, or a wildcard record in one of the host's domains would hide containers.
+    if domains := search_domains():
         text = text.rstrip("\n") + f"\nsearch {DOMAIN} {' '.join(domains)}\n"
     return None if text == own else text
 
 
 def search_domains() -> list[str]:
-    """Return the host's search list as the C library sees it: the last line counts, or else the host name."""
+    """Return the host's DNS search list as libc does: from resolv.conf, or else the host name's domain."""
     found = socket.gethostname().split(".", 1)[1:]
     for words in map(str.split, _read(RESOLV_CONF).splitlines()):
         if words[1:] and words[0] in ("search", "domain"):
@@ -52,9 +53,9 @@ def search_domains() -> list[str]:
 
 
 def chosen(own: str, behind: Iterable[str]) -> str | None:
-    """Return the first file that names a reachable server, without its unreachable ones.
+    """Return the first resolv.conf text that has a non-local name server, with the local servers removed.
 
-    If there is no such file, name meshd's own server. Return None if ``own`` needs no change.
+    If none has such a server, use meshd's name server. Return None if ``own`` needs no change.
     """
     if {_is_local(line) for line in own.splitlines()} - {None} == {False}:
         return None

@@ -21,7 +21,7 @@ CAPABILITIES = ("portMappings", "ips", "mac", "aliases", "dns", "bandwidth")
 NETWORK_NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,62}")
 
 BRIDGE_SYSCTL = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")  # exists once br_netfilter is active
-LOADED_MODULE = Path("/sys/module/br_netfilter/initstate")  # missing if it is built into the kernel
+LOADED_MODULE = Path("/sys/module/br_netfilter/initstate")  # missing if br_netfilter is built in
 MODULES_FILE = Path("/etc/modules-load.d/meshd-kubernetes.conf")
 
 

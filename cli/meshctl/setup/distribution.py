@@ -1,4 +1,4 @@
-"""Removes pip's record of the former distribution name, meshd.
+"""Removes pip's metadata for the package's former name, meshd.
 
 pip treats meshd and meshd-network as unrelated, so `pip uninstall meshd` would delete the files that they
 share.

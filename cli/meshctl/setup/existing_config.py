@@ -21,9 +21,9 @@ class ExistingConfig(NamedTuple):
     host: dict[str, Any]
     gossip: dict[str, Any]
     v6: tuple[str, ...]
-    keys: tuple[str, ...]  # KEYID:BASE64 each; those in the state directory before the configured ones
-    operator: str = ""  # as in Token
-    secret: str = ""  # as in Token
+    keys: tuple[str, ...]  # ring keys as KEYID:BASE64; the state directory's keyring comes first
+    operator: str = ""  # the operator's public key in hex, or ""
+    secret: str = ""  # the cluster's secret in hex, or "" if it is derived from the ring key
 
     @property
     def first(self) -> bool:
@@ -36,7 +36,7 @@ class ExistingConfig(NamedTuple):
         return Path(self.gossip.get("keyring", self.path.with_name("keyring")))
 
     def same_cluster(self, token: Token) -> bool:
-        """Return whether a token is for this host's cluster, whatever key it has."""
+        """Return whether a token is for this host's cluster, even if it has a different ring key."""
         secrets = {Token((), key, secret=self.secret).cluster_secret for key in self.keys}
         return token.cluster_secret in secrets
 

@@ -62,7 +62,8 @@ def configuration(directory: Path, token: "Token", port: int | None, /, **own: s
     told = _cluster_toml(token)
     return [
         NewFile("keyring", 0o600, token.key + "\n"),
-        *([NewFile("cluster.toml", 0o600, told)] if told else []),  # empty for older versions' tokens
+        # Tokens from older versions have no fields for cluster.toml.
+        *([NewFile("cluster.toml", 0o600, told)] if told else []),
         NewFile("meshd.toml", 0o640, toml(tables)),
     ]
 
@@ -77,7 +78,8 @@ def write_token(keyring: Path, token: "Token") -> None:
 
     The seeds in cluster.toml make the daemon present the new token even though it has its own keyring.
     """
-    # An explicit secret is valid with both the old and the new keyring, in case only one file gets written.
+    # Store the cluster's secret instead of deriving it from the key. cluster.toml is then valid with both
+    # the old and the new keyring, in case writing the keyring fails.
     token = token._replace(secret=token.cluster_secret)
     texts = {
         keyring.with_name("cluster.toml"): _cluster_toml(token, list(token.seeds)),

@@ -39,18 +39,20 @@ PLACES = {
     # NetworkManager does not read /usr/local.
     "meshd.NetworkManager.conf": "etc/NetworkManager/conf.d/meshd.conf",
     "meshd.sysusers.conf": f"{LIBRARY}/sysusers.d/meshd.conf",
-    "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (lasts)
+    "meshd.tmpfiles.conf": f"{LIBRARY}/tmpfiles.d/meshd.conf",  # noqa: S108 (not a temporary file)
     "meshd.modules.conf": f"{LIBRARY}/modules-load.d/meshd.conf",
     "90-meshd.conf": f"{LIBRARY}/sysctl.d/90-meshd.conf",
 }
 """File name in systemd/ -> installation path, relative to the root."""
 ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of systemd/accept-ra
-DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"  # answers while meshd is down
+# The symlink that makes Docker start DOCKER_DOWN, which answers Docker's requests while meshd is down.
+DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
-MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # we install drop-ins for these
-SOURCES = "WHEEL, a checkout directory or git+URL"  # pip's possible sources; no package index has meshd
+MANAGERS = ("systemd-networkd.service", "NetworkManager.service")  # reloaded to read meshd's drop-in files
+# What hints suggest passing to pip; meshd is on no package index.
+SOURCES = "WHEEL, a checkout directory or git+URL"
 PROGRAM = re.compile(r"(?m)^(Exec[A-Za-z]*=[+-]*)/opt/meshd/bin/(\S+)")
-PLAIN_WORD = re.compile(r"[\w@%+=:,./-]+")  # needs no quotes in a unit's command line
+PLAIN_WORD = re.compile(r"[\w@%+=:,./-]+")  # matches words that need no quotes in a unit's command line
 
 root_option = click.option(
     "--root",

@@ -10,16 +10,17 @@ from typing import Any, NamedTuple
 
 from meshctl.errors import Failed
 
-DUMP_TRIES = 10  # a container that starts or stops during a dump interrupts it
+DUMP_TRIES = 10  # netlink dumps are retried, because a container that starts or stops interrupts them
 SCOPE_LINK, RTN_UNICAST = 253, 1  # linux/rtnetlink.h
-IFA_F_UNSTABLE = 0x61  # temporary, deprecated, tentative; the first means "secondary" for IPv4
+# IPv6 flags temporary, deprecated and tentative; for IPv4, the first bit means "secondary".
+IFA_F_UNSTABLE = 0x61
 
 
 class Interface(NamedTuple):
     """A network interface."""
 
     name: str
-    kind: str  # "" for hardware
+    kind: str  # the link kind, such as "bridge", or "" for a physical NIC
     master: int  # the ifindex of its bridge or bond, or 0
     altnames: tuple[str, ...] = ()
 
@@ -36,8 +37,9 @@ class Address(NamedTuple):
 def host_network() -> Iterator["HostNetwork"]:
     """Open the current network namespace for reading. The kernel's errors are raised as Failed."""
     if sys.modules.get("ssl") is None:
-        sys.modules.pop("ssl", None)  # __main__.py blocks it to save time, but pyroute2 imports it
-    import pyroute2  # takes longer than most commands, and only init and join need it
+        sys.modules.pop("ssl", None)  # __main__.py blocks ssl to save time, but pyroute2 needs it
+    # Imported late: the import takes longer than most commands, and only init and join need it.
+    import pyroute2
 
     try:
         with pyroute2.IPRoute(groups=0) as ip:

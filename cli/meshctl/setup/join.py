@@ -27,7 +27,7 @@ from meshctl.setup.token import Token, address_and_port, decode, encode, from_da
 
 CONFIG_DIR = "/etc/meshd"
 STATE_DIR = "/var/lib/meshd"  # the daemon's default, which init and join keep
-BOOT_COPY = "/run/meshd/state"  # an empty STATE_DIR is restored from it while containers are attached
+BOOT_COPY = "/run/meshd/state"  # a copy that restores an emptied STATE_DIR while containers are attached
 VXLAN_PORT = 4789  # the daemon's default, which init keeps
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
@@ -185,7 +185,7 @@ def _token_again(client: Client, existing: ExistingConfig) -> Token:
     """Get a token from the running daemon, or else rebuild it from the configuration. Raises Failed."""
     with contextlib.suppress(Unreachable):
         answer = from_daemon(client.get("token"))
-        if answer.key in existing.keys:  # otherwise another daemon has that socket
+        if answer.key in existing.keys:  # an unknown key means that the socket belongs to another daemon
             return answer
     bind = existing.gossip.get("bind")
     address = existing.gossip.get("advertise") or of_first_host(None if bind is None else str(bind)).address
@@ -248,7 +248,7 @@ def _warn_of_others(own: ChosenAddress, directory: Path) -> None:
 def start(directory: Path) -> bool:
     """Start the daemon through systemd or the lab, and return whether that was possible.
 
-    Both read only the default configuration directory.
+    Neither can start a daemon whose configuration is outside the default directory.
     """
     if directory.absolute() != Path(CONFIG_DIR):
         return False
@@ -279,7 +279,7 @@ def _described(directory: Path, started: bool) -> dict[str, Any]:
 
 
 def _lines(directory: Path, started: bool, *, new: bool) -> list[str]:
-    """Return the text form of ``_described``. ``new`` is true if this run wrote the files."""
+    """Return the text output about the files and the daemon. ``new`` is true if this run wrote the files."""
     lines = [f"wrote {directory.absolute() / 'meshd.toml'} and keyring"] if new else []
     if started:
         return [*lines, "started meshd" if new else "meshd runs"]
@@ -301,7 +301,7 @@ def _check_invited(client: Client, given: Token) -> None:
 
 
 def _present_token(client: Client) -> None:
-    """Make a running daemon read the new token. One that is off or starting reads it by itself."""
+    """Make a running daemon reload the token. A stopped or starting daemon reads it during start-up."""
     try:
         client.post("reload")
     except Unreachable:

@@ -11,10 +11,10 @@ import click
 
 from meshctl.errors import Failed, WrongUsage
 
-CODE_BYTES = 15  # 24 letters
+CODE_BYTES = 15  # 24 characters in base32
 VARIABLE = "MESHD_OPERATOR_CODE"
 GROUP = 4
-MISREAD = str.maketrans("018", "OIB")  # base32 has none of these digits
+MISREAD = str.maketrans("018", "OIB")  # corrects digits typed for similar letters; base32 has no 0, 1 or 8
 
 
 def new_code(entropy: bytes) -> str:

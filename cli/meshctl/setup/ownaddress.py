@@ -33,7 +33,7 @@ class ChosenAddress(NamedTuple):
 
 
 def is_interface(text: str) -> bool:
-    """Return whether ``text`` is an interface name. An address with letters (IPv6) always has colons too."""
+    """Return whether ``text`` is an interface name rather than an address: it has letters but no colons."""
     return ":" not in text and any(c.isalpha() for c in text)
 
 

@@ -23,7 +23,7 @@ def interpreter_files() -> list[Path]:
 def obstacle(*files: Path, sandboxed: bool = True) -> str:
     """Say why the unit cannot use one of ``files``; return "" if it can use all of them.
 
-    ``sandboxed``: systemd runs the daemon, so temporary directories are hidden too."""
+    Set ``sandboxed`` if systemd runs the daemon, in which case temporary directories are hidden too."""
     hidden = [Path(folder) for folder in (*HOMES, *(TEMPORARY if sandboxed else ()))]
     for file in filter(Path.exists, files):
         for path in _symlink_chain(file):

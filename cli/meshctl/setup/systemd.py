@@ -11,8 +11,9 @@ UNIT = "meshd"
 UNITS = ("meshd.service", "meshd.socket", "meshd-cni.socket", "meshd-docker.socket", "meshd-dns.socket")
 BOOTED = Path("/run/systemd/system")  # exists only if systemd is the init system: sd_booted(3)
 EXIT_LEFT = 10  # the daemon's exit status after leaving; also in meshd.service
-LEAVING_S = 15.0  # a leaving daemon answers its peers for another second, then flushes to disk
-CALL_S = 120.0  # a unit's default start timeout is 90 s
+# Time for the daemon to exit after a leave: it answers peers for a second, then flushes to disk.
+LEAVING_S = 15.0
+CALL_S = 120.0  # timeout for a command; longer than systemd's default start timeout of 90 s
 
 
 def runs() -> bool:

@@ -23,7 +23,8 @@ from meshctl.errors import WrongUsage
 PREFIX = "meshd1."
 CHECK_BYTES = 4
 KEY_BYTES = 32
-FURTHER = ("v6", "operator", "secret", "former")  # optional fields; older versions ignore unknown ones
+# A token's optional fields; older versions ignore unknown ones.
+FURTHER = ("v6", "operator", "secret", "former")
 HEX = re.compile(r"([0-9a-f]{64})?")
 KEY_ID = re.compile(r"[0-9a-f]{4}")
 SEEDS_MAX = 16
@@ -81,12 +82,12 @@ def read(stream: TextIO) -> Token:
     raw = b""
     while len(raw) <= TEXT_MAX_BYTES and (line := stream.buffer.readline(TEXT_MAX_BYTES)):
         raw += line
-        if raw.startswith(UTF_16):  # a file saved on Windows, so it is safe to read to the end
+        if raw.startswith(UTF_16):  # UTF-16 comes from a file, not a terminal, so reading on cannot block
             return decode((raw + stream.buffer.read(TEXT_MAX_BYTES)).decode("utf-16", "replace"))
         if raw.strip() and not line.strip():
             break
         if line.rstrip().endswith(b"\\") or b"meshd" not in raw.lower():
-            continue  # no token yet, or a continued command that may have more flags
+            continue  # read on: the token has not begun, or a backslash continues the line
         with contextlib.suppress(WrongUsage):
             _find(raw.decode(errors="replace"))
             break
@@ -113,7 +114,7 @@ def _find(text: str) -> tuple[bytes, str]:
     """Return the JSON of the token in ``text``, and the words that follow it. Raises WrongUsage."""
     words = _words(text)
     joined = "".join(words)
-    # eyJ is {" in base64. Phones capitalise the first letter.
+    # Find the token's start. Its JSON begins with "eyJ" in base64, and phones may capitalise "meshd".
     begins = (r"[Mm]eshd1\.(?=eyJ)", r"[Mm]eshd[0-9]+\.")
     start = next(filter(None, (re.search(pattern, joined) for pattern in begins)), None)
     if start is None:
