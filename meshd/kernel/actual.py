@@ -56,7 +56,7 @@ def dump(
     devices = {
         index: seen
         for index, seen in _links(link, mark, found).items()
-        if not names.is_lan_bridge(seen.alias)  # its addresses and routes belong to the host
+        if not names.is_lan_bridge(seen.alias)  # skip an operator's LAN bridge: its addresses are the host's
     }
     _in_containers(container_devices, mark, found)
     _addresses(link, devices, found)
@@ -105,11 +105,13 @@ def _links(link: netlink.Netlink, mark: str, found: Dump) -> dict[int, linkdump.
         value = linkdump.to_container_device(seen, mark) or linkdump.to_link(
             seen, by_index.get(seen.master), by_index.get(seen.peer)
         )
-        # Not in its container yet, so it must be found and deleted by its name on the host.
+        # This macvlan or ipvlan device is not in its container yet, so it must be found and deleted by its
+        # name on the host.
         if value is not None and value.name != seen.name:
             value = msgspec.structs.replace(value, name=seen.name)
         if seen.kind == "vlan":
-            # Attach creates it; it is deleted with its last user (endpoints/lan.py).
+            # VLAN devices are not reconciled: attach creates one, and it is deleted with its last user
+            # (endpoints/lan.py).
             ours[seen.ifindex] = seen
         elif value is not None:
             ours[seen.ifindex] = seen
@@ -193,7 +195,9 @@ def _fdb(
     on = {index: (device.name, device.kind) for index, device in devices.items()}
     for key, target, row in fdbdump.read(chunks, on):
         if target is not None and key not in fdb:
-            expected = None if key.to else expected_on.get(key.dev)  # only flood entries can repeat a key
+            # Flood entries (those with ``key.to``) can repeat a key, so they are not checked against the
+            # expected entries here.
+            expected = None if key.to else expected_on.get(key.dev)
             if expected is None or not _cross_off(expected.fdb, key, target):
                 fdb[key] = target
         elif target is not None:

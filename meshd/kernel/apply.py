@@ -44,14 +44,15 @@ from meshd.plan.changes.stale_flows import doubt, recreated
 from meshd.plan.objects import Addr, FdbKey, FdbTarget
 
 RUN_ROWS = 200
-"""The number of similar entries in one send.
+"""The number of FDB or neighbour entries that a bulk write puts in one netlink datagram.
 
 Each FDB entry of a VXLAN device needs per-CPU memory. The kernel keeps enough ready for a few hundred entries
 and refills it between sends. With 1,000 in one send, each entry takes four times as long.
 """
-PACKED_ROWS = 10 * RUN_ROWS  # entries per system call; their errors, 1 KiB each, fit the socket's buffer
-# When this many entries are written to one device at once, their events are filtered out. Reading one costs
-# the event loop 5 us.
+# Entries per system call in a bulk write. Even if all fail, their errors (1 KiB each) fit the receive buffer.
+PACKED_ROWS = 10 * RUN_ROWS
+# From this many FDB entries in one write to a device, the socket filter drops their change events,
+# because reading each event would cost the event loop 5 us.
 FILLED_ROWS = 10_000
 
 Failures = list[tuple[Op, KernelError]]
@@ -134,7 +135,7 @@ class Applier:
     def _alone(
         self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None
     ) -> list[KernelError | None]:
-        """Apply ops of a type that has no entry in MESSAGES."""
+        """Apply ops on devices or the firewall, which are not batched through MESSAGES."""
         if kind is PutLink:
             return self._links.ensure([op.link for op in ops], peers)
         if kind is DelLink:
@@ -178,7 +179,7 @@ class Applier:
         return {seen.ip for seen in addresses.read(self._netlink)}
 
     def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
-        """Apply groups of ops whose types are in MESSAGES. ``there`` names devices known to exist."""
+        """Apply ops on entries, addresses and routes in batches. ``there`` names devices known to exist."""
         if not groups:
             return
         devices = [[] if kind is DelNexthop else [op.key.dev for op in group] for kind, group in groups]
@@ -213,7 +214,7 @@ class Applier:
 
     def _delete_unmarked(self, addrs: Sequence[Addr], index: Index) -> None:
         """Delete other programs' copies of addresses that are about to be added with our protocol."""
-        with contextlib.suppress(KernelError):  # the next comparison finds the address still missing
+        with contextlib.suppress(KernelError):  # on failure, the next reconciliation retries
             ops = [DelAddr(addr) for addr in addresses.unmarked(self._netlink, addrs, index)]
             self._netlink.transact(self._noted(DelAddr, ops, index))
 
@@ -271,7 +272,7 @@ class Applier:
             self._echoes.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
 
     def _replace(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
-        """Overwrite existing ``self`` FDB entries.
+        """Overwrite existing entries in VXLAN devices' own (``self``) FDBs.
 
         An entry that uses a nexthop or lacks our mark is deleted first; rows.put_fdb explains why.
         """

@@ -186,7 +186,10 @@ class Namespace:
         return {seen.ip for seen in addresses.read(self._netlink)}
 
     def route_within(self, bridges: Set[str], ours: Set[str]) -> None:
-        """Let the host route within these internal networks' bridges, and not within the rest of ``ours``."""
+        """Let the host route packets from each of ``bridges`` (internal networks) back into that bridge.
+
+        The routing rules that allow this are removed for the other bridges in ``ours``.
+        """
         bridgerules.ensure(self._netlink, bridges, ours)
 
     def forget_connections(self, changed: FlowChanges) -> None:

@@ -52,7 +52,9 @@ __all__ = [
 
 MAX_GRANTS_PER_MESSAGE = 16
 _VERSION_END = 1 << 63
-_ROOMY_BYTES = ITEM_MAX_BYTES * 3 // 4  # below this size, no record is too large even with its defaults added
+# Input up to this size skips the check of record sizes: no record in it can exceed ITEM_MAX_BYTES, even when
+# it is re-encoded with default fields added.
+_ROOMY_BYTES = ITEM_MAX_BYTES * 3 // 4
 
 
 class _Answer(msgspec.Struct, frozen=True, array_like=True):
@@ -104,7 +106,7 @@ def encode_probe(nonce: int, size: int) -> bytes:
 
 
 PROBE_PADDING_MIN_BYTES = 256
-"""From this size up to 65,535 bytes, msgpack's header for the padding is always 3 bytes."""
+"""The least padding in a probe. From here to 65,535 bytes msgpack's header is 3 bytes, so sizes are exact."""
 
 
 def is_probe(messages: Sequence[Message]) -> bool:

@@ -4,7 +4,7 @@ from meshd.errors import MeshdError, PeerError
 from meshd.model import HostId, text_id
 
 REASONS: dict[str, str] = {
-    # framing: the sender may not have a key
+    # Framing errors, which even a sender without a key can cause.
     "short": "it is shorter than an empty sealed datagram",
     "long": "it exceeds the size limit for datagrams other than padded probes",
     "version": "its first byte is not this wire version",
@@ -17,7 +17,7 @@ REASONS: dict[str, str] = {
     "replayed": "it was received before, or is older than the replay window",
     "bad-tag": "it failed authentication",
     "rate-limited": "greetings are arriving faster than this host's rate limit",
-    # greetings: the sender holds a key
+    # Errors in authenticated session handshakes (greetings), whose sender holds a key.
     "own-session": "it is this host's own greeting",
     "own-id": "another process greets with this host's id: a cloned disk, or a greeting of an earlier start",
     "malformed": "its sealed body has the wrong size",
@@ -26,7 +26,7 @@ REASONS: dict[str, str] = {
     "former-key": "its sender is unknown and uses a ring key that has been replaced",
     "no-host-key": "its sender's own key is not known",
     "stale": "it predates an incarnation that this host already knows",
-    # streams
+    # Errors in TCP streams.
     "early-data": "data follows the greeting before it was answered",
     "wrong-host": "the other end is not the host that was asked for, or asks for another one",
     "record-length": "a record's length is out of bounds",
@@ -36,7 +36,7 @@ REASONS: dict[str, str] = {
     "cut-short": "the stream ended without an end record",
     "out-of-turn": "a message is unexpected on this stream",
     "bucket-count": "the bucket count is not a power of two",
-    # contents
+    # Errors in the decrypted contents.
     "not-msgpack": "it is not valid msgpack, or exceeds the size limits",
     "too-deep": "it nests deeper than any message",
     "not-messages": "it is not an array of tagged messages",
@@ -63,7 +63,7 @@ class WireError(PeerError):
 
 
 class UnknownSession(PeerError):
-    """Nothing can be encrypted for a host until a greeting has established its session."""
+    """Nothing can be encrypted for a host until a HELLO exchange has established its session."""
 
     code = "unknown-session"
 

@@ -20,7 +20,7 @@ _LD_BYTE = 0x30  # BPF_LD | BPF_B | BPF_ABS
 _JUMP_GE = 0x35  # BPF_JMP | BPF_JGE | BPF_K
 _JUMP_EQ = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
 _RETURN = 0x06  # BPF_RET | BPF_K
-_WHOLE = 0xFFFFFFFF  # keep every byte
+_WHOLE = 0xFFFFFFFF  # the filter's return value that accepts the whole datagram
 _NOTHING = 0
 
 
@@ -37,7 +37,7 @@ def program(tag: bytes) -> list[Instruction]:
     """Build the filter for this session's ``tag`` (``Sealer.tag``).
 
     It accepts datagrams of this wire version that have the minimum length and whose destination is ``tag``,
-    or 0 as in greetings.
+    or 0 as in a HELLO.
     """
     if len(tag) != TAG_SIZE:
         raise ValueError("a destination tag is 4 bytes")

@@ -1,7 +1,7 @@
 """The handshake of a stream: a 104-byte greeting each way, after which both ends have the same two keys.
 
     header 24 | sealed (id 16 | session 16 | challenge 16 | 16 more) | tag 16
-    the 16 more: from the initiator, the id it wants, or zeros; from the responder, the initiator's challenge
+    "16 more": the initiator sends the host id that it expects, or zeros; the responder echoes the challenge
 
 The keys depend on both challenges, so replaying a greeting gains nothing. stream.py handles the records that
 follow.
@@ -21,7 +21,7 @@ ANYBODY = bytes(ID_BYTES)
 GREETING_BYTES = HEADER_BYTES + 2 * ID_BYTES + 2 * CHALLENGE_BYTES + TAG_BYTES
 
 Refuses = Callable[[HostId, int], str]
-"""Given a host and the id of the ring key that it greets with, returns why it is refused, or ""."""
+"""A callback that takes a connecting host and its ring key's id, and returns why it is refused, or ""."""
 
 
 class HandshakeResult(NamedTuple):

@@ -17,13 +17,13 @@ VERSION = 0x51
 TAG_SIZE = 4
 DST_TAG_OFFSET = 4
 NOBODY = bytes(TAG_SIZE)
-"""Destination tag of greetings, whose receiver's session is not known yet."""
+"""The destination tag of a datagram, such as a HELLO, whose receiver's session is not known yet."""
 
 PREFIX = struct.Struct(">BBH")
-"""Version, type, key id."""
+"""The header's first three fields: wire version, type and ring key id."""
 
 SOURCE = slice(8, 16)
-"""Source tag and session tag, by which a sender's session is found."""
+"""The header bytes (source tag and session tag) by which the receiver looks up the sender's session."""
 
 NONCE = slice(12, HEADER_BYTES)
 NONCE_BYTES = 12

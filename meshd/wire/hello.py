@@ -52,7 +52,7 @@ def pack_hello(hello: Hello) -> bytes:
 
 
 def unpack_hello(body: bytes) -> Hello:
-    """Read a HELLO's body. Raises WireError when it is shorter than a HELLO_ACK's."""
+    """Read a HELLO's body. Raises WireError if it is shorter than the answer, which would amplify traffic."""
     if len(body) < HELLO_BODY_BYTES:
         raise WireError("malformed", "HELLO")
     return Hello(*_HELLO.unpack_from(body))

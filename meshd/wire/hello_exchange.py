@@ -31,10 +31,10 @@ from meshd.wire.rate import TokenBucket
 from meshd.wire.replay import Window
 from meshd.wire.sessions import Sessions
 
-WHO_PER_S = 20.0  # WHO answers to unreadable packets, across all sources
-HELLO_PER_S = 500.0  # HELLOs processed, across all sources
-CHALLENGES_OPEN = 1024  # unanswered HELLOs; the oldest are forgotten
-CHALLENGE_S = 5.0  # a later HELLO_ACK is rejected, so a delayed answer cannot override newer state
+WHO_PER_S = 20.0  # rate limit, across all sources, on WHO replies to datagrams from unknown sessions
+HELLO_PER_S = 500.0  # rate limit, across all sources, on the HELLOs that this host processes
+CHALLENGES_OPEN = 1024  # the most unanswered HELLOs to remember; the oldest are forgotten first
+CHALLENGE_S = 5.0  # time limit for answering a HELLO, so that a delayed answer cannot override newer state
 
 
 class HelloExchange:
@@ -59,11 +59,12 @@ class HelloExchange:
         self._tag = source[:TAG_SIZE]
         self._session_tag = source[TAG_SIZE:]
         self._binding = host + session
-        self._questions: OrderedDict[bytes, float] = OrderedDict()  # open challenge -> when it was sent
-        self._unread = Window()  # this session's counters that a WHO has already echoed
+        self._questions: OrderedDict[bytes, float] = OrderedDict()  # unanswered challenge -> time sent
+        self._unread = Window()  # counters of our datagrams that a WHO has named; detects replayed WHOs
         self._whos = TokenBucket(WHO_PER_S)
         self._hellos = TokenBucket(HELLO_PER_S)
-        self._answers = TokenBucket(HELLO_PER_S)  # separate, so a flood of HELLOs does not block answers
+        # HELLO_ACKs and WHOs have their own rate limit, so that a flood of HELLOs does not block them.
+        self._answers = TokenBucket(HELLO_PER_S)
 
     # --- sending ----------------------------------------------------------------------------------------
     def hello(self, key: RingKey, now: float) -> bytes:
@@ -109,7 +110,8 @@ class HelloExchange:
         if hello.session == self._session:
             raise WireError("own-session")
         source = source_tags(hello.session)
-        # A daemon on a copy of this disk is checking at start whether the original is running.
+        # A HELLO with our own id comes from a daemon on a clone of this disk, which checks at start whether
+        # the original is running. Answer, so that it finds out.
         if hello.host == self._host:
             raise WireError("own-id", answer=self._ack(key, hello, 0))
         if hello.host in self._sessions.expelled:
@@ -117,8 +119,9 @@ class HelloExchange:
         if self._sessions.is_retired(source):
             raise WireError("retired-session")
         known = self._known_incarnation(hello.host)
-        # Answer an older incarnation, so that a host whose clock went back can raise it and greet again. But
-        # do not make it a candidate: a replayed HELLO plus a delayed datagram would retire the live session.
+        # Answer a HELLO with an old incarnation, so that a host whose clock went back can raise it and try
+        # again. But do not accept that session's datagrams: a replayed HELLO plus a delayed datagram would
+        # replace the live session.
         if hello.incarnation >= known:
             self._sessions.consider(hello.host, hello.session)
         return Greeting(hello.host, hello.session, hello.incarnation, self._ack(key, hello, known))

@@ -42,8 +42,8 @@ from meshd.wire.pack import convert, pack, plain, unpack
 T = TypeVar("T")
 
 WRITER_MAX_BYTES = ID_BYTES
-SAME_KEPT = 16_384  # interned ids, interface names and sets of labels
-KIND_MAX = 255  # the journal has one byte for it
+SAME_KEPT = 16_384  # size of the cache that interns repeated ids, interface names and sets of labels
+KIND_MAX = 255  # the journal stores a record's kind in one byte
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
@@ -60,7 +60,7 @@ class _Record(msgspec.Struct, frozen=True, array_like=True):
 
 
 _FIELDS: dict[type, int] = {
-    shape: len(msgspec.structs.fields(shape)) - 1  # without ``rest``
+    shape: len(msgspec.structs.fields(shape)) - 1  # the number of known fields, not counting ``rest``
     for shape in (*LIVE_BODY.values(), *DEAD_BODY.values())
 }
 _RECORD_FIELDS: Final = len(_Record.__struct_fields__)
@@ -84,12 +84,12 @@ _RULES: dict[type, Callable[[Any], bool]] = {
 def body_fields(body: Extensible) -> list[Any]:
     """Return a body as plain values, with a newer host's further fields at the end."""
     fields: list[Any] = plain(body)
-    fields += fields.pop()  # ``rest`` is the last
+    fields += fields.pop()  # flatten ``rest``, the last field, which holds a newer version's extra fields
     return fields
 
 
 def with_rest(raw: Any, shape: type) -> Any:
-    """Put those fields of an unpacked body that this version does not know into its ``rest``."""
+    """Collect an unpacked body's extra fields, which a newer version added, into its ``rest`` field."""
     known = _FIELDS[shape]
     return (*raw[:known], raw[known:]) if type(raw) is tuple and len(raw) > known else raw
 

@@ -34,23 +34,24 @@ _NO_TAG = bytes(4)
 class Answer(enum.IntEnum):
     """The outcome of a key request."""
 
-    GIVEN = 0  # the cluster will start sending with the key shortly
-    IN_USE = 1  # the cluster already sends with the key
+    GIVEN = 0  # the key is enclosed, and the cluster will start sending with it shortly
+    IN_USE = 1  # the key is enclosed, and the cluster already sends with it
     USED_UP = 2  # the token was for one host, and another host has used it
     EXPIRED = 3
-    REVOKED = 4  # earlier versions ignore this answer and the following ones
+    REVOKED = 4  # the token was revoked. Earlier versions ignore this value and all higher ones
     OUTDATED = 5  # the token was made under an earlier ring key
     NOT_ADMITTED = 6
     FORGOTTEN = 7
     EXPELLED = 8
-    FORGOTTEN_UNCONFIRMED = 9  # the answering host may have missed an expulsion (node/dismissal.py)
+    # Like FORGOTTEN, but the answering host may have missed an expulsion (node/dismissal.py).
+    FORGOTTEN_UNCONFIRMED = 9
 
 
 class Question(NamedTuple):
     """A request for the ring key."""
 
     question: bytes  # random bytes that the answer echoes
-    version: Version  # of the requester's ring key
+    version: Version  # the version of the ring key that the requester holds
     public: bytes
 
 
@@ -73,7 +74,7 @@ def seal_question(
 
 
 def asker_of(datagram: bytes) -> HostId:
-    """Return the unverified id of the requester. Raises WireError if it is shorter than its answer."""
+    """Return the unverified id of the requester. Raises WireError if the request is too short."""
     if len(datagram) < HEADER_BYTES + ID_BYTES + _ANSWER.size + 16:
         raise WireError("short")
     return datagram[_CLEAR]

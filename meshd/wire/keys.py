@@ -23,7 +23,7 @@ from meshd.errors import ConfigError
 from meshd.model import HostId, SessionId
 from meshd.text import plain
 
-RING_KEYS_MAX = 16  # a rotation needs 3; the scan for a key id stays short
+RING_KEYS_MAX = 16  # the most keys in a keyring, to keep lookups short; a key rotation needs 3
 
 SECRET_BYTES = 32
 KEY_ID_DIGITS = 4
@@ -148,7 +148,7 @@ def stream_keys(
 
 
 def cluster_secret(key: RingKey) -> bytes:
-    """Derive the 32-byte key of the digests from the cluster's first ring key.
+    """Derive the 32-byte key of the anti-entropy digests from the cluster's first ring key.
 
     It is stored on disk, because the digests must not change when that key is rotated.
     """
@@ -158,8 +158,8 @@ def cluster_secret(key: RingKey) -> bytes:
 def derive(secret: bytes, salt: bytes | None, purpose: bytes, names: Iterable[bytes]) -> bytes:
     """Derive a key for one ``purpose``.
 
-    Each purpose has names of a fixed size, and no purpose is a prefix of another, so the inputs never
-    collide.
+    Different arguments never yield the same HKDF input, because ``names`` have a fixed size for each
+    purpose, and no purpose is a prefix of another.
     """
     info = b"".join((purpose, *names))
     return HKDF(algorithm=SHA256(), length=SECRET_BYTES, salt=salt, info=info).derive(secret)

@@ -6,7 +6,7 @@ from meshd.model import Address, HostId, SessionId
 
 
 class Data(msgspec.Struct, frozen=True, gc=False):
-    """A payload from ``host``'s current session. ``first`` is set if it has just proved that session."""
+    """A payload from ``host``'s current session. ``first``: this datagram made that session current."""
 
     host: HostId
     plaintext: bytes
@@ -25,19 +25,19 @@ class Greeting(msgspec.Struct, frozen=True):
 class Greeted(msgspec.Struct, frozen=True):
     """``host`` answered this host's challenge, which proves its session.
 
-    The caller must check both incarnations against the maximum.
+    The caller must check that neither incarnation field exceeds the highest allowed value.
     """
 
     host: HostId
     session: SessionId
     incarnation: int
-    # The incarnation that the peer has on record for this host, or 0. If it is above the present one, it is
-    # from an earlier run.
+    # The incarnation that the peer has on record for this host, or 0. A value above this host's current
+    # incarnation comes from an earlier run of this host.
     my_incarnation_there: int
 
 
 class Who(msgspec.Struct, frozen=True):
-    """The host at ``source`` could not read a datagram and must be greeted. Reported once per datagram."""
+    """The host at ``source`` does not know our session and needs a HELLO. Reported once per datagram."""
 
     source: Address
 

@@ -12,8 +12,8 @@ import msgspec
 from meshd.config import ARRAY_MAX, STREAM_BLOB_MAX_BYTES
 from meshd.wire.errors import WireError
 
-MESSAGE_DEPTH = 8  # the deepest message today has 7 levels: messages, News, items, item, body, subnets
-MAP_MAX = 64  # entries per map; the only maps are options and labels
+MESSAGE_DEPTH = 8  # nesting limit for decoded msgpack; the deepest message (a News with subnets) has 7 levels
+MAP_MAX = 64  # the most entries in a msgpack map; the only maps are options and labels
 
 
 def pack(value: Any) -> bytes:
@@ -23,7 +23,7 @@ def pack(value: Any) -> bytes:
 
 
 def plain(value: Any) -> Any:
-    """Turn structs into arrays, which ``pack`` takes, and leave bytes as they are."""
+    """Convert msgspec structs to plain values that ``pack`` can encode. Bytes are left unchanged."""
     return msgspec.to_builtins(value, builtin_types=(bytes,))
 
 

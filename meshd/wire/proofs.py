@@ -27,7 +27,7 @@ class Author(NamedTuple):
     """The signer and stamp of a valid proof."""
 
     signer: bytes
-    stamp: bytes  # b"" for first-hand
+    stamp: bytes  # which rolls the signer knew, if it signed on another host's word; otherwise b""
 
 
 class Signer:
@@ -45,7 +45,7 @@ class Signer:
 def author(item: Item) -> Author | None:
     """Verify a record's proof. Return None if it has none, or was changed after it was signed.
 
-    The latter happens because an earlier version of meshd keeps the proof of a record that it updates.
+    Such changes are normal: an earlier version of meshd keeps the old proof when it updates a record.
     """
     proof: bytes = getattr(item.body, "proof", b"")
     signer, stamp = proof[:KEY_BYTES], proof[KEY_BYTES:-SIGNATURE_BYTES]

@@ -3,7 +3,7 @@
 Call ``mark`` only for authenticated datagrams, or a forger could move the window past the real counters.
 """
 
-REPLAY_WINDOW = 1024  # packets by which a session's datagrams may be reordered
+REPLAY_WINDOW = 1024  # a datagram whose counter is this far behind the highest one seen is rejected
 
 _MASK = (1 << REPLAY_WINDOW) - 1
 

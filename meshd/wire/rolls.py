@@ -15,7 +15,7 @@ from meshd.wire.proofs import content
 
 MARK_BYTES = 12
 HOST_BYTES = ID_BYTES + 2 * MARK_BYTES
-ROOM_BYTES = ITEM_MAX_BYTES - 512  # for ``after``, ``hosts`` and ``records`` together
+ROOM_BYTES = ITEM_MAX_BYTES - 512  # space for a Roll's ``after``, ``hosts`` and ``records`` together
 
 
 class Keys(NamedTuple):
@@ -56,8 +56,8 @@ def make(
 ) -> Roll | None:
     """Build an unsigned roll, or return None if it would not fit in a record.
 
-    Tombstones are dropped first, because losing one only brings back an unused network or name. Those
-    of rules and isolations are the last to be dropped, because losing one can bring back a rule.
+    If space is short, tombstones are left out, because losing one only brings back an unused network or
+    name. Tombstones of policy rules and isolations are kept longest, because losing one can revive a rule.
     """
     replaced = b"".join(sorted(after))
     entries = b"".join(

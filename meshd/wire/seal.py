@@ -33,7 +33,7 @@ from meshd.wire.sessions import Peer, Sessions
 
 MTU_PROBE_MAX_BYTES = 65535  # a datagram with a MtuProbe alone may be as large as the underlay's MTU
 SESSION_PACKETS_MAX = 2**48  # datagrams that a session may seal: 1,300 years at 6,500 a second
-KEYS_CACHED = 1024  # AES-GCM objects of 2.5 kB each; enough for one probe period's peers
+KEYS_CACHED = 1024  # cached AES-GCM ciphers (2.5 kB each); enough for all peers heard in one probe period
 
 _DATA = int(Type.DATA)
 _SMALLEST = HEADER_BYTES + TAG_BYTES
@@ -115,11 +115,11 @@ class Sealer:
 
     @property
     def expelled(self) -> Set[HostId]:
-        """The hosts that were expelled, for the streams."""
+        """The expelled hosts, whose datagrams are rejected."""
         return self._sessions.expelled
 
     def session_of(self, host: HostId) -> SessionId | None:
-        """Return the proved session of ``host``."""
+        """Return the current session of ``host``, or None if none has been verified."""
         peer = self._sessions.current(host)
         return None if peer is None else peer.session
 
@@ -148,7 +148,7 @@ class Sealer:
         return header + self._own.encrypt(header[NONCE], plaintext, header + peer.binding)
 
     def hello(self, now: float) -> bytes:
-        """Build a HELLO. It names no receiver; Greeted identifies the host that answers.
+        """Build a HELLO. It names no receiver; the answer (a Greeted) identifies the host.
 
         Each challenge can be answered once, within CHALLENGE_S, so build a new HELLO for each address.
         """
@@ -165,7 +165,8 @@ class Sealer:
         if datagram[0] != VERSION:
             raise WireError("version")
         if len(datagram) > (MTU_PROBE_MAX_BYTES if datagram[1] == _DATA else DATAGRAM_MAX_BYTES):
-            raise WireError("long")  # DATA may be a probe; the caller checks the size of all else
+            # A large DATA datagram gets through, since it may be an MTU probe. The caller checks that.
+            raise WireError("long")
         if datagram[1] != _DATA:
             return self._greeter.open(self._keyring, datagram, source, now, self._counter)
         if datagram[4:8] != self._tag:
@@ -186,7 +187,8 @@ class Sealer:
             raise WireError("bad-tag") from None
         peer.window.mark(counter)
         peer.ring_key = int.from_bytes(datagram[2:4], "big")
-        # The datagram is bound to this host's current session, so it proves that a candidate is no replay.
+        # The datagram is bound to this host's current session, so it cannot be an old replay. If the sender's
+        # session was known only from a HELLO, it now becomes current.
         first = not self._sessions.is_current(peer) and self._sessions.learn(peer.host, peer.session)
         return Data(peer.host, plaintext, first)
 

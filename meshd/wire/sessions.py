@@ -13,8 +13,10 @@ from meshd.model import HostId, SessionId
 from meshd.wire.header import TAG_SIZE, source_tags
 from meshd.wire.replay import Window
 
-CANDIDATE_SESSIONS = 1024  # sessions learnt from HELLO and not yet proved; the oldest go first
-RETIRED_SESSIONS = 65536  # replaced sessions remembered: 1,000 hosts restarting 65 times each
+CANDIDATE_SESSIONS = 1024  # the most unverified sessions (from HELLOs) to keep; the oldest are dropped first
+# The most replaced sessions to remember, so that their datagrams are rejected: enough for 1,000 hosts
+# restarting 65 times each.
+RETIRED_SESSIONS = 65536
 
 
 class Peer:
@@ -25,11 +27,11 @@ class Peer:
     def __init__(self, host: HostId, session: SessionId) -> None:
         self.host = host
         self.session = session
-        self.source = source_tags(session)  # its source tag and session tag
+        self.source = source_tags(session)  # the header bytes that identify this session's datagrams
         self.destination = self.source[:TAG_SIZE]
-        self.binding = host + session  # authenticated with each datagram to it
+        self.binding = host + session  # associated data for each datagram that is sent to this peer
         self.window = Window()
-        self.ring_key = -1  # id of the ring key of its last datagram
+        self.ring_key = -1  # the id of the ring key that encrypted this peer's last datagram
 
 
 class Sessions:
@@ -37,7 +39,7 @@ class Sessions:
 
     def __init__(self, me: HostId) -> None:
         self._me = me
-        self._by_source: dict[bytes, Peer] = {}  # current and candidate sessions
+        self._by_source: dict[bytes, Peer] = {}  # the sessions whose datagrams are accepted, by header tags
         self._current: dict[HostId, Peer] = {}
         self._candidates: OrderedDict[bytes, Peer] = OrderedDict()
         self._retired: OrderedDict[bytes, None] = OrderedDict()
@@ -45,15 +47,15 @@ class Sessions:
         """Hosts whose sessions are never accepted."""
 
     def find(self, source: bytes) -> Peer | None:
-        """Return the session with these tags, if its datagrams are to be read."""
+        """Return the session with these header tags, or None if its datagrams are not accepted."""
         return self._by_source.get(source)
 
     def current(self, host: HostId) -> Peer | None:
-        """Return the proved session of ``host``."""
+        """Return the current session of ``host``, or None if none has been verified."""
         return self._current.get(host)
 
     def is_current(self, peer: Peer) -> bool:
-        """Return whether ``peer`` is proved."""
+        """Return whether ``peer`` is its host's current, verified session."""
         return self._current.get(peer.host) is peer
 
     def is_retired(self, source: bytes) -> bool:
@@ -75,7 +77,7 @@ class Sessions:
             return False
         if known is not None and known.host != host and self.is_current(known):
             return False
-        # a candidate keeps its window, so that no datagram is accepted twice
+        # A session that is known from a HELLO keeps its replay window, so no datagram is accepted twice.
         peer = known if known is not None and known.host == host else Peer(host, session)
         self._candidates.pop(source, None)
         self.forget(host)
@@ -83,7 +85,7 @@ class Sessions:
         return True
 
     def consider(self, host: HostId, session: SessionId) -> None:
-        """Add a session from a HELLO as a candidate, unless it is already known or retired."""
+        """Accept datagrams from a HELLO's unverified session, unless it is already known or retired."""
         source = source_tags(session)
         if source in self._candidates:
             self._candidates.move_to_end(source)
@@ -94,7 +96,7 @@ class Sessions:
                 del self._by_source[oldest]
 
     def forget(self, host: HostId) -> None:
-        """Retire every session of ``host``, including candidates, whose datagrams may have been delayed."""
+        """Reject all known sessions of ``host``, even unverified ones, whose datagrams may arrive late."""
         gone = [source for source, peer in self._candidates.items() if peer.host == host]
         for source in gone:
             del self._candidates[source]

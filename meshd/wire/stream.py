@@ -35,7 +35,7 @@ _END: Final = 2  # nothing follows from this side
 
 
 class _Direction:
-    """One direction's key and record count."""
+    """The cipher for one direction of a stream, and the record counter that serves as its nonce."""
 
     __slots__ = ("_aead", "_count")
 
@@ -78,9 +78,9 @@ class Channel:
         self._finished = False
         self._broken = False
         self.established = False
-        """The other end has proved that it holds a ring key, and is not a replay."""
+        """Whether the other end has proved that it holds a ring key and is not replaying a handshake."""
         self.closed_cleanly = False
-        """The other end has sent its end record. A connection that closes earlier was truncated."""
+        """Whether the other end has sent its end record. A connection that closes earlier was truncated."""
 
     @classmethod
     def initiator(
@@ -165,7 +165,8 @@ class Channel:
             raise
 
     def _read_greeting(self) -> None:
-        # neither end may send records before the other's greeting, so nothing may follow this one
+        # The other end may send records only after it has our answer to its greeting (or our first record),
+        # so any further bytes are an error.
         if len(self._in) > GREETING_BYTES:
             raise WireError("early-data")
         if len(self._in) < GREETING_BYTES:
@@ -174,7 +175,7 @@ class Channel:
         self._in.clear()
         self._sends, self._receives = _Direction(agreed.send), _Direction(agreed.receive)
         self._out += agreed.reply
-        if not agreed.reply:  # an initiator: the responder has echoed its challenge
+        if not agreed.reply:  # we are the initiator, and the responder has echoed our challenge
             self._establish(self._sends)
 
     def _establish(self, sends: _Direction) -> None:

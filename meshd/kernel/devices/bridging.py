@@ -63,7 +63,7 @@ class Bridging:
         return accept_ra == 2 or (accept_ra == 1 and not forwards)
 
     def brief(self, name: str) -> Nic:
-        """Like ``card``, but without a dump of all devices, so some fields stay empty. Raises KernelError."""
+        """Read one device cheaply, leaving ``ports`` and ``accept_ra`` unset. Raises KernelError."""
         seen = linkdump.get(self._netlink, name)
         if seen is None:
             return Nic(name, missing=True)

@@ -44,8 +44,8 @@ RTN_LOCAL, RTPROT_RA = 2, 9
 CLOCK_TICKS_A_S = 100  # USER_HZ, the unit of rta_expires
 
 NDA_DST, NDA_LLADDR, NDA_IFINDEX, NDA_PROTOCOL, NUD_PERMANENT = 1, 2, 8, 12, 0x80
-NUD_STALE, NUD_LEARNT = 0x04, 0x02 | 0x04 | 0x08 | 0x10  # learnt: REACHABLE, STALE, DELAY, PROBE
-NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # kept: EXT_LEARNED, ROUTER
+NUD_STALE, NUD_LEARNT = 0x04, 0x02 | 0x04 | 0x08 | 0x10  # NUD_LEARNT: REACHABLE|STALE|DELAY|PROBE
+NTF_ROUTER, NTF_KEPT = 0x80, 0x10 | 0x80  # NTF_KEPT, the flags that are copied: EXT_LEARNED, ROUTER
 NHA_ID, NHA_OIF, NHA_GATEWAY, NHA_ENCAP_TYPE, NHA_ENCAP, NHA_FDB = 1, 5, 6, 7, 8, 11
 
 _ADDR = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
@@ -80,9 +80,9 @@ class Device(NamedTuple):
 class ConfigItem(NamedTuple):
     """One configuration item: an address, route, nexthop object or neighbour."""
 
-    # The type of the netlink message that creates it.
+    # The type of the netlink message that creates the item, such as NEWADDR.
     kind: int
-    # The fields of that message's fixed header.
+    # The fields of the netlink message's fixed header, such as struct ifaddrmsg.
     head: tuple[int, ...]
     # The attributes that define the item.
     attrs: tuple[tuple[int, bytes], ...]
@@ -261,7 +261,8 @@ def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
 def neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read the neighbours that the kernel has learned on a device. Raises KernelError.
 
-    They are returned as stale entries, which another device uses at once and then confirms.
+    They are returned in the state STALE, so that a device that gets a copy uses it at once and then
+    verifies it.
     """
     found = []
     request = frames.request(
@@ -407,7 +408,7 @@ def _is_autoconf(address: ConfigItem) -> bool:
 
 
 def of(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
-    """Return an item of ``source`` as it would be read on ``target``. Only multipath hops differ."""
+    """Return an item with the ifindex of ``source`` replaced by that of ``target`` in its multipath hops."""
     if not thing.get(RTA_MULTIPATH) or thing.kind != NEWROUTE or source.number == target.number:
         return thing
     attrs = dict(thing.attrs) | {RTA_MULTIPATH: _moved_hops(thing.get(RTA_MULTIPATH), source, target)}

@@ -20,7 +20,7 @@ from meshd.kernel.netlink import netlink
 
 
 def container_device_name(seen: LinkInfo) -> str | None:
-    """Return the name that plans use for a container device of any cluster, or None for other devices."""
+    """Return meshd's name for an endpoint's macvlan or ipvlan device (of any cluster), else None."""
     link = linkdump.to_container_device(seen, seen.alias.split(":")[1]) if linkdump.marked(seen) else None
     return None if link is None else link.name
 
@@ -31,7 +31,8 @@ class ContainerDevices:
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
         self._any = True
-        # The result of the last ``look``: each device's name in plans -> (nsid, ifindex).
+        # Where the last ``look`` found each container device: its name in the desired state -> (nsid,
+        # ifindex).
         self.found: dict[str, tuple[int, int]] = {}
 
     def expected(self) -> None:
@@ -52,7 +53,7 @@ class ContainerDevices:
             try:
                 there = linkdump.read(self._netlink, lanlinks.get_there(0, nsid))
             except KernelError:
-                continue  # the namespace has just ended, or we may not read it
+                continue  # the namespace was just destroyed, or we may not read it
             named = [(name, seen) for seen in there if (name := container_device_name(seen)) is not None]
             own = nsids.own(self._netlink) if named else None
             for name, seen in named:
@@ -65,7 +66,7 @@ class ContainerDevices:
     def delete(self, name: str) -> KernelError | None:
         """Delete a container device in whichever namespace it is. A missing device counts as success.
 
-        Its location is verified first: once a namespace has ended, the same nsid and ifindex may refer to
+        Its location is verified first: once a namespace is gone, the same nsid and ifindex may refer to
         another container's device.
         """
         self._any = True
@@ -120,7 +121,7 @@ class ContainerDevices:
         return gone | {name for name in missing if name not in self.found and ends[name] in indices}
 
     def where(self, name: str) -> tuple[int, int] | None:
-        """Return a container device's (nsid, ifindex) from the last ``look``, or None if it has left."""
+        """Return a container device's (nsid, ifindex) from the last ``look``, or None if it moved."""
         return self.found[name] if self._is_still(name) else None
 
     def _is_still(self, name: str) -> bool:

@@ -29,19 +29,19 @@ FR_ACT_TO_TBL = 1
 RTPROT_STATIC = 4
 KERNEL_METRICS = {socket.AF_INET: 0, socket.AF_INET6: 1024}  # default for a route added without a metric
 
-_STEP = struct.Struct(">HHH")  # offsets for the ifindex and the namespace, and length of the description
+_STEP = struct.Struct(">HHH")  # an encoded Step's header: index_at, namespace_at, length of ``what``
 _INDEX_OF_LINK = frames.HEADER_BYTES + 4  # offset of the ifindex in ifinfomsg and ifaddrmsg
 
 
 class Step(NamedTuple):
-    """One message for the caller to send."""
+    """One netlink message that the caller (the CNI executable or `meshctl attach`) must send."""
 
-    # True to send it in the container's namespace, False to send it in the host's.
+    # True to send the message in the container's namespace, False to send it in the host's.
     inside: bool
     # The error text to report if the step fails.
     what: str
-    # If this is empty, the caller enables IPv6 on the interface, because runtimes disable it. An empty step
-    # that is optional enables address announcements instead.
+    # The netlink request. An empty message tells the caller to enable IPv6 on the interface (runtimes disable
+    # it) or, if ``optional`` is set, to enable address announcements.
     message: bytes
     # The offset at which the caller inserts the ifindex from its latest link lookup; 0 for none.
     index_at: int = 0
@@ -64,9 +64,9 @@ class Route(NamedTuple):
     dst: ipaddress.IPv4Network | ipaddress.IPv6Network
     # The packed gateway, or None for a directly connected destination.
     via: bytes | None
-    # None for the kernel's default.
+    # The route's metric, or None for the kernel's default.
     metric: int | None = None
-    # 0 for the main table.
+    # The routing table's number, or 0 for the main table.
     table: int = 0
 
 
@@ -86,7 +86,7 @@ class ContainerState(NamedTuple):
     ifindex: int
     mac: bytes
     up: bool
-    # That interface's addresses, as (packed address, prefix length).
+    # The requested interface's addresses, as (packed address, prefix length).
     addresses: frozenset[tuple[bytes, int]]
     # All default routes in the main table.
     defaults: tuple[Default, ...]
@@ -143,7 +143,8 @@ def plumb(
         what = f"{made} cannot be moved into the namespace as {ifname}"
         steps += [Step(False, what, linkdump.get_request(made)), _move(what, ifname, mtu)]
     steps.append(Step(True, f"{ifname} cannot be found in the namespace", linkdump.get_request(ifname)))
-    # Announce the addresses, or the LAN's caches keep their previous MAC.
+    # Have a macvlan or ipvlan device announce its addresses, or other machines on the LAN keep the MAC that
+    # they cached for those addresses earlier.
     if made.startswith(names.CONTAINER_DEVICE):
         steps.append(Step(True, "", b"", optional=True))
     if any(len(ip) == 16 for ip, _ in addrs):
@@ -205,8 +206,8 @@ def ways_out(
 ) -> list[Step]:
     """Return the steps that set up source routing for the endpoint's addresses (plan/source_routing.py).
 
-    That is done only if the container has several ways out, unless ``always`` is set. ``routes`` are the
-    routes that ``plumb`` adds.
+    Unless ``always`` is set, that is done only if the container can send through several interfaces.
+    ``routes`` are the routes that the function ``plumb`` adds.
     """
     steps: list[Step] = []
     for version in (4, 6):
@@ -232,7 +233,7 @@ def _is_way_out(version: int, routes: Sequence[Route], there: ContainerState) ->
 
 
 def _way(way: Way, ifname: str, there: ContainerState) -> Iterator[Step]:
-    """Yield the steps that fill a way's routing table and add its rules, replacing any stale rules."""
+    """Yield the steps that fill one interface's source-routing table and replace its routing rules."""
     index = 0
     if way.ifname != ifname:
         address = ipaddress.ip_address(way.rules[0].source).packed

@@ -15,7 +15,7 @@ from meshd.plan import names
 from meshd.plan.host.parents import Parent, Upper, missing_feature
 from meshd.plan.objects import Addr
 
-LINK_LOCAL_S = 60  # lifetime of a borrowed link-local address, in case the daemon dies before removing it
+LINK_LOCAL_S = 60  # a temporary link-local address expires after this, in case the daemon dies first
 VLAN_HINTS = {
     errno.EEXIST: "this VLAN is in use in another network namespace: move it back, or use another VLAN",
     errno.EOPNOTSUPP: (
@@ -33,9 +33,9 @@ class ContainerDevice(msgspec.Struct, frozen=True):
     alias: str
     # The parent's ifindex.
     parent: int
-    # In bytes.
+    # The MTU in bytes.
     mtu: int
-    # None to use the parent's MAC.
+    # The device's MAC, or None to use the parent's.
     mac: bytes | None
 
 
@@ -93,7 +93,7 @@ class Lan:
         return KernelError(what, hint, errno=error.errno)
 
     def ipvlan_on(self, parent: int) -> Upper | None:
-        """Return an ipvlan whose mode would change with a new one on this ifindex. Raises KernelError."""
+        """Return an existing ipvlan on ``parent``; a new ipvlan would set its mode. Raises KernelError."""
         return uppers.ipvlan_on(self._netlink, parent)
 
     def dependent(self, index: int) -> Upper | None:
@@ -130,7 +130,10 @@ class Lan:
         }
 
     def ask(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Probe once for packed addresses; return those with permanent entries. Raises KernelError."""
+        """Send one ARP or NDP probe for each packed address, to detect conflicts. Raises KernelError.
+
+        Addresses with a permanent neighbour entry are not probed, but returned with their MACs.
+        """
         return conflict.ask(self._netlink, index, ips)
 
     def answers(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:

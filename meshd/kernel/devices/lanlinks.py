@@ -40,7 +40,7 @@ def settle(name: str, alias: str, *, inet6: bool) -> bytes:
 
 
 def trial(kind: str) -> bytes:
-    """Pack a request that always fails: with EINVAL if the kernel supports the kind, else EOPNOTSUPP."""
+    """Pack a request that tests support for a device kind: it fails with EINVAL if so, else EOPNOTSUPP."""
     return new_device("mu00000000", kind)
 
 

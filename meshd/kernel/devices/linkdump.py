@@ -1,6 +1,6 @@
 """Reads and parses the kernel's descriptions of network devices. Attribute numbers: linux/if_link.h.
 
-Every comparison reads all devices, so they are parsed by hand: 15 us per device, against 380 us with
+Every reconciliation reads all devices, so they are parsed by hand: 15 us per device, against 380 us with
 pyroute2.
 """
 
@@ -24,18 +24,18 @@ IFLA_TXQLEN, IFLA_PROP_LIST, IFLA_ALT_IFNAME = 13, 52, 53
 IFLA_INFO_KIND, IFLA_INFO_DATA, IFLA_INFO_SLAVE_KIND, IFLA_INFO_SLAVE_DATA = 1, 2, 4, 5
 IFLA_VXLAN_ID, IFLA_VXLAN_LOCAL, IFLA_VXLAN_PORT, IFLA_VXLAN_LOCAL6 = 1, 4, 15, 17
 AF_INET, AF_INET6, IFLA_INET_CONF = 2, 10, 1
-IPV4_DEVCONF_ROUTE_LOCALNET = 26  # linux/ip.h; the dump's array starts with number 1
+IPV4_DEVCONF_ROUTE_LOCALNET = 26  # linux/ip.h; settings count from 1, so this is array element 25
 NARROW = {8: 2, 18: 2, 19: 1}
-"""The settings behind Link.narrow, as IPV4_DEVCONF_* -> value.
+"""The IPv4 sysctls that a device gets if Link.narrow is set, as IPV4_DEVCONF_* -> value.
 
 rp_filter is loose because replies use the other of two devices. arp_announce and arp_ignore stop Linux from
 answering ARP on every device for all of the host's addresses.
 """
 
 ACCEPT_LOCAL = {8: 2, 23: 1}
-"""The settings behind Link.accept_local: accept_local, and the loose rp_filter that it needs to work."""
+"""The sysctls for a device with Link.accept_local: accept_local, and the loose rp_filter that it needs."""
 
-QUIET = {6: 0}  # the setting behind Link.quiet: send_redirects
+QUIET = {6: 0}  # the sysctl for a device with Link.quiet: send_redirects off
 
 NETFILTER_FLAGS = (36, 37)  # Link.netfilter: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES
 
@@ -43,7 +43,8 @@ OUR_KINDS = ("bridge", "vxlan", "veth", "macvlan", "ipvlan")
 
 _U16 = struct.Struct("=H")
 _S32 = struct.Struct("=i")
-NOT_ELSEWHERE = -2  # the kernel itself uses -1 for a namespace without an nsid
+# LinkInfo.nsid of a device whose peer is in this namespace. -1 is taken: the kernel uses it for "no nsid".
+NOT_ELSEWHERE = -2
 IFINFOMSG = struct.Struct("=BxHiII")  # family, device type, ifindex, flags, change
 _BODY = frames.HEADER_BYTES + IFINFOMSG.size
 _NO_STATS = frames.attribute(IFLA_EXT_MASK, struct.pack("=I", 1 << 3))  # RTEXT_FILTER_SKIP_STATS
@@ -52,7 +53,7 @@ PORT_FLAGS = {
     "hairpin": 4, "learning": 8, "flood": 9, "mcast_flood": 27, "bcast_flood": 30,
     "neigh_suppress": 32, "isolated": 33, "locked": 39,
 }  # fmt: skip
-"""Field of plan.objects.Port -> IFLA_BRPORT_*."""
+"""Maps each field of plan.objects.Port to its bridge port attribute (IFLA_BRPORT_*)."""
 MACVLAN_MODES = {"private": 1, "vepa": 2, "bridge": 4, "passthru": 8}
 IPVLAN_MODES = {"l2": 0, "l3": 1, "l3s": 2}
 _MODES = {"macvlan": MACVLAN_MODES, "macvtap": MACVLAN_MODES, "ipvlan": IPVLAN_MODES, "ipvtap": IPVLAN_MODES}
@@ -71,19 +72,19 @@ class LinkInfo(NamedTuple):
     up: bool
     mtu: int
     mac: bytes
-    # The ifindex of its bridge or bond, or 0.
+    # The ifindex of the device's bridge or bond, or 0.
     master: int
-    # The ifindex of its veth peer or its parent (IFLA_LINK), or 0.
+    # The ifindex of the device's veth peer or its parent (IFLA_LINK), or 0.
     peer: int
     # The id of the namespace that ``peer`` is in, or NOT_ELSEWHERE for this namespace.
     nsid: int
     # Whether the device has IPv6.
     inet6: bool
-    # Its IPv4 settings, as an array of int32.
+    # The device's IPv4 sysctls (IPV4_DEVCONF_*), as an array of int32.
     inet: bytes
-    # The attributes specific to its kind (IFLA_INFO_DATA).
+    # The attributes specific to the device's kind (IFLA_INFO_DATA).
     data: dict[int, bytes]
-    # Its IFLA_BRPORT_* attributes, or None if it is not a bridge port.
+    # The device's IFLA_BRPORT_* attributes, or None if it is not a bridge port.
     port: dict[int, bytes] | None
     # IFF_* flags.
     flags: int = 0
@@ -261,7 +262,7 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
     if seen.port is not None:
         flags = {field: number(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
         if PORT_FLAGS["locked"] not in seen.port:  # before Linux 5.18
-            # Report the desired value, or the reconciler would try to repair it for ever.
+            # This kernel lacks the flag. Report the desired value, or the reconciler would retry for ever.
             flags["locked"] = seen.kind == "vxlan"
         port = Port(**flags)
     vxlan = None

@@ -21,8 +21,8 @@ from meshd.plan.changes.devices import differing, why_remake
 from meshd.plan.host.parents import mode_conflict
 from meshd.plan.objects import Link
 
-# Devices deleted by one request. Each takes 1.2 ms in a group and 17 ms alone, and all other device changes
-# wait meanwhile.
+# The most devices that one request deletes. Deleting them as a group is faster (1.2 ms each instead of 17
+# ms), but blocks all other device changes meanwhile.
 LINKS_DELETED_TOGETHER = 64
 
 _UNKNOWN_ATTRIBUTE = (errno.EINVAL, errno.EOPNOTSUPP, errno.ERANGE)
@@ -31,13 +31,13 @@ _UNKNOWN_ATTRIBUTE = (errno.EINVAL, errno.EOPNOTSUPP, errno.ERANGE)
 class PeerSpec(NamedTuple):
     """The container end of a veth pair to create."""
 
-    # Its name.
+    # The name of the container end.
     peer: str
-    # b"" lets the kernel choose.
+    # The container end's MAC; b"" lets the kernel choose.
     mac: bytes
-    # In bytes.
+    # The MTU in bytes.
     mtu: int
-    # A process in whose namespace to create it, or 0 for this namespace.
+    # The pid in whose namespace to create the container end, or 0 for this namespace.
     pid: int = 0
 
 
@@ -72,7 +72,7 @@ class Links:
         if as_port is None:
             return True
         if not found[port].flags & linkdump.IFF_LOWER_UP:
-            return False  # until that work has run, a new port claims to forward even without a carrier
+            return False  # no carrier yet; a new port reports "forwarding" until link_watch has run
         state = linkdump.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
 
@@ -122,7 +122,7 @@ class Links:
         for start in range(0, len(indices), LINKS_DELETED_TOGETHER):
             some = indices[start : start + LINKS_DELETED_TOGETHER]
             if len(some) > 1:
-                # Random, because any other device in the group would be deleted too.
+                # Pick a random group number: any other device in that group would be deleted too.
                 group = secrets.randbits(31) | 1 << 30
                 member = linkwrite.in_group(group)
                 together = [linkwrite.change(member, index) for index in some]
@@ -202,7 +202,8 @@ class Links:
                 continue
             error = self._made(link.name, answers[first:end])
             if error is not None and link.vxlan is not None and error.errno in _UNKNOWN_ATTRIBUTE:
-                # Linux before 5.1 may refuse the DF setting. The routes' path MTU then does the job.
+                # Linux before 5.1 may refuse the don't-fragment setting, so retry without it. The routes'
+                # path MTU then limits the packet size.
                 index = masters.get(link.master or "") or 0
                 again = linkwrite.create(link, index, inet6=self._inet6, df=False)
                 error = self._made(link.name, self._netlink.transact(again))
@@ -221,7 +222,7 @@ class Links:
         return linkwrite.create(link, master, inet6=self._inet6, parent=parent)
 
     def _made(self, name: str, answers: Sequence[KernelError | None]) -> KernelError | None:
-        """If one of a new device's three steps failed, delete the device and return the error."""
+        """If any request that sets up a new device failed, delete the device and return the error."""
         refused = next((answer for answer in answers if answer is not None), None)
         if refused is None:
             return None

@@ -19,7 +19,7 @@ from meshd.kernel.netlink import frames
 from meshd.plan import names
 from meshd.plan.objects import Link, Port, Vxlan
 
-VXLAN_TTL = 64  # of the outer packet, regardless of ip_default_ttl
+VXLAN_TTL = 64  # the TTL of the outer IP packet, regardless of the sysctl ip_default_ttl
 
 ADDR_GEN_MODE_NONE, IFLA_INET6_ADDR_GEN_MODE = 1, 8
 IFLA_NET_NS_PID, IFLA_GROUP, VETH_INFO_PEER = 19, 27, 1
@@ -37,7 +37,7 @@ NO_LINK_LOCAL = frames.attribute(
 
 
 def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int = 0) -> list[bytes]:
-    """Pack the three steps that create a device.
+    """Pack the requests that create a device, configure it and set it up.
 
     ``master`` is its bridge's ifindex or 0, and ``parent`` is the ifindex of a macvlan's parent. ``inet6``
     says whether the kernel has IPv6. ``df`` sets the don't-fragment bit on VXLAN packets.
@@ -57,7 +57,7 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
 def create_pair(
     link: Link, master: int, peer: str, peer_mac: bytes, peer_mtu: int, pid: int = 0, *, inet6: bool
 ) -> list[bytes]:
-    """Pack the three steps for one end of a veth pair. The first also creates the peer, which stays down.
+    """Pack the requests that create a veth pair and configure one end. The peer stays down.
 
     With ``pid``, the peer is created in that process's namespace, which is ten times as fast as moving it.
     """
@@ -144,7 +144,7 @@ def change(
 
 
 def in_group(group: int) -> bytes:
-    """Encode a device group.
+    """Encode a device group number, by which several devices can be deleted together.
 
     Deleting a device is slow because the kernel waits until it is no longer in use. When one request deletes
     a whole group, the kernel waits only once.
@@ -175,7 +175,7 @@ def in_mode(kind: str, mode: str) -> bytes:
 
 
 def _settle(link: Link, index: int, inet6: bool) -> list[bytes]:
-    """Pack the steps *settle* and *up*. The device is identified by ``index`` or, if that is 0, by name."""
+    """Pack the requests that configure a device and set it up, by ``index`` or, if that is 0, by name."""
     name = b"" if index else named(link.name)
     inet6 = inet6 and (not link.mtu or link.mtu >= MTU_MIN_V6)
     more = (sized(link.mtu) if link.mtu else b"") + marked(link.alias) + (NO_LINK_LOCAL if inet6 else b"")
@@ -203,7 +203,7 @@ def _bridge(*, netfilter: bool) -> bytes:
 
 
 def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
-    """Pack IPv4 settings of a device, IPV4_DEVCONF_* -> value. /proc/sys is read-only to the daemon."""
+    """Pack a request that sets a device's IPv4 sysctls, because the daemon cannot write to /proc/sys."""
     values = b"".join(frames.u32(at, value) for at, value in knobs.items())
     inet = frames.attribute(linkdump.AF_INET, frames.attribute(linkdump.IFLA_INET_CONF, values))
     return change(named(name) + frames.attribute(linkdump.IFLA_AF_SPEC, inet))
@@ -212,7 +212,8 @@ def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
 def _data(link: Link, df: bool) -> bytes:
     """Pack the attributes that are specific to a device's kind."""
     if link.kind == "bridge":
-        # With a default VLAN the kernel stores every FDB entry twice. An operator's own bridge may need one.
+        # Turn off the default VLAN, with which the kernel stores every FDB entry twice. An operator's own
+        # bridge keeps it, because it may be needed there.
         no_vlan = frames.attribute(IFLA_BR_VLAN_DEFAULT_PVID, bytes(2))
         return _NO_STP_OR_SNOOPING + (b"" if names.is_lan_bridge(link.alias) else no_vlan)
     if link.mode is not None:

@@ -41,7 +41,7 @@ def assign_to_named(link: netlink.Netlink) -> None:
     for path in NAMED.glob("*"):
         with contextlib.suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             which = frames.attribute(NETNSA_FD, _S32.pack(file.fileno()))
-            # Fails harmlessly if it already has an id.
+            # This fails harmlessly if the namespace already has an id.
             link.transact([_request(RTM_NEWNSID, which + any_id)])
 
 

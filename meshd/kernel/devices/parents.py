@@ -55,7 +55,8 @@ def _text(address: addresses.AddressInfo) -> str:
 
 def _is_stable(address: addresses.AddressInfo) -> bool:
     passing = addresses.IFA_F_TEMPORARY | addresses.IFA_F_DEPRECATED | addresses.IFA_F_TENTATIVE
-    lasts = len(address.ip) == 4 or not address.flags & passing  # in IPv4 the first flag means "secondary"
+    # Ignore the flags for IPv4, where the bit of IFA_F_TEMPORARY means "secondary".
+    lasts = len(address.ip) == 4 or not address.flags & passing
     return bool(address.ip) and address.scope == addresses.SCOPE_GLOBAL and lasts
 
 

@@ -33,7 +33,7 @@ BRIDGE_V6_SETTLE_STEP_S = 0.001
 _THERE = (errno.EEXIST,)
 _AWAY = (errno.ENOENT, errno.ESRCH, errno.EADDRNOTAVAIL, errno.ENODEV)
 _ANY = (*range(1, 134),)  # every Linux errno, for steps whose failure is harmless
-_NAMED_MAX = 4  # the most configuration items listed in one error
+_NAMED_MAX = 4  # an error message lists at most this many addresses and routes
 
 _Step = tuple[bytes, tuple[int, ...], str]
 """A request, the errnos that mean that there was nothing to do, and a description for error messages."""

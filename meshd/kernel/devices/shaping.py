@@ -16,7 +16,8 @@ TCA_TBF_PARMS, TCA_TBF_RATE64, TCA_TBF_BURST = 1, 4, 6
 LINKLAYER_ETHERNET = 1
 INDEX_AT = frames.HEADER_BYTES + 4
 """The offset at which the caller inserts the ifindex."""
-MTU_BYTES = 65535  # the minimum burst: GSO packets are this large, and one above the burst is never sent
+# The minimum burst. GSO packets can be this large, and a packet that exceeds the burst is never sent.
+MTU_BYTES = 65535
 U32_MAX = 2**32 - 1
 
 _TCMSG = struct.Struct("=BxxxiIII")  # family, ifindex, handle, parent, info

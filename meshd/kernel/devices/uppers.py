@@ -23,7 +23,8 @@ MACVLANS = ("macvlan", "macvtap")
 STACKED = (*IPVLANS, *MACVLANS, "vlan", "macsec")  # kinds whose IFLA_LINK is their lower device
 IFLA_VXLAN_LINK = 3
 
-# The kernel checks a new device's name last, so a request with this one never creates anything.
+# A device name for trial requests. The kernel checks the name last, so it runs all other checks but never
+# creates the device.
 INVALID_NAME = "m/trial"
 
 
@@ -39,17 +40,19 @@ def visible(link: netlink.Netlink, index: int) -> Iterator[Upper]:
 
 
 def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
-    """Return an ipvlan whose mode would change with a new one on this parent, if any. Raises KernelError."""
+    """Return an existing ipvlan on this parent, whose mode a new ipvlan would set. Raises KernelError."""
     parent = linkdump.get(link, "", index)
     if parent is None:
         return None
-    if parent.kind in IPVLANS:  # the kernel would put the new device beside this one
+    if parent.kind in IPVLANS:  # a new ipvlan would be created on this ipvlan's own parent
         return Upper(parent.kind, parent.name, parent.mode)
     (error,) = link.transact(
         [lanlinks.new_container_device(INVALID_NAME, "macvlan", "bridge", index, 0, None)]
     )
     refusal = error.errno if error else 0
-    if refusal == errno.EINVAL and parent.kind not in MACVLANS:  # on a macvlan the trial tests its parent
+    # EINVAL means that the parent has no ipvlan, unless it is a macvlan: then the trial request tested that
+    # macvlan's own parent.
+    if refusal == errno.EINVAL and parent.kind not in MACVLANS:
         return None
     hidden = Upper("ipvlan") if refusal == errno.EBUSY else None
     return next((upper for upper in visible(link, index) if upper.kind in IPVLANS), hidden)
@@ -58,11 +61,13 @@ def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
 def dependent(link: netlink.Netlink, index: int) -> Upper | None:
     """Return a device that would be deleted with this interface, if any. Raises KernelError.
 
-    Call only when about to delete the interface: the trial makes it drop frames for a moment."""
+    Call this only just before deleting the interface: the check briefly creates a passthru macvlan on it,
+    which makes it drop frames."""
     if found := next(visible(link, index), None):
         return found
     name = f"mt{secrets.token_hex(4)}"
-    # Passthru fails if the parent carries any other macvlan or ipvlan.
+    # Detect devices in namespaces that we cannot see: creating a passthru macvlan fails if the parent carries
+    # any other macvlan or ipvlan.
     create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)
     error, _ = link.transact([create, linkwrite.change(linkwrite.named(name), kind=linkdump.RTM_DELLINK)])
     kind = {errno.EINVAL: "macvlan", errno.EBUSY: "ipvlan"}.get(error.errno if error else 0)
@@ -74,7 +79,7 @@ def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> 
         try:
             there = linkdump.read(link, lanlinks.get_there(0, nsid))
         except KernelError:
-            continue  # the namespace has ended, or belongs to another user namespace
+            continue  # the namespace is gone, or belongs to another user namespace
         for seen in there:
             if _lower(seen) == index and seen.elsewhere and seen.nsid == nsids.own(link):
                 yield Upper(seen.kind, seen.name, seen.mode, elsewhere=True)

@@ -21,7 +21,7 @@ class ForeignVxlan(NamedTuple):
     name: str
     vni: int
     port: int
-    # 4 or 6, or 0 for both.
+    # The IP version of the device's socket: 4, 6, or 0 for both.
     family: int
     # True if the device receives every VNI on its port.
     external: bool
@@ -39,7 +39,7 @@ def foreign(link: netlink.Netlink, mark: str) -> list[ForeignVxlan]:
     found, ours = [], linkdump.alias_bytes(names.alias_head(mark))
     for chunk, start, end in linkdump.messages(link.dump(linkdump.dump_kind("vxlan"), settled=False)):
         if chunk.find(ours, start, end) >= 0:
-            continue  # most devices are ours, and parsing one takes 15 us
+            continue  # skip our own devices unparsed: they are the majority, and each parse takes 15 us
         seen = linkdump.parse(chunk, start, end)
         if seen.kind != "vxlan" or names.alias_network(seen.alias, mark) is not None:
             continue

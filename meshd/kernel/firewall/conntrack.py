@@ -19,8 +19,11 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.netlink.frames import attribute, attributes, nested
 from meshd.plan.changes.stale_flows import ConntrackEntry, FlowChanges, Published, is_stale
 
-CONNTRACK_FILTERS_MAX = 8  # the most filtered dumps; each walks the whole table, 9 ms at 262,144 buckets
-CONNTRACK_ALL_MAX = 10_000  # up to this many connections, one unfiltered dump is cheaper: 2 us each
+# If more filtered dumps than this are needed, one unfiltered dump is used instead: each filtered dump walks
+# the whole table (9 ms at 262,144 buckets).
+CONNTRACK_FILTERS_MAX = 8
+# Up to this many connections, one unfiltered dump (2 us per connection) is cheaper than filtered dumps.
+CONNTRACK_ALL_MAX = 10_000
 
 SUBSYSTEM = 1  # NFNL_SUBSYS_CTNETLINK
 IPCTNL_MSG_CT_NEW, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET_STATS = 0, 1, 2, 5
@@ -32,9 +35,10 @@ CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTO_DST_PORT = 1, 2, 3
 CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS = 1, 2
 FILTER_SRC, FILTER_DST, FILTER_PROTOCOL, FILTER_DST_PORT = 1 << 0, 1 << 1, 1 << 3, 1 << 5
 NEAR_BYTES = {4: 3, 16: 8}
-"""Maps an address's length to the number of leading bytes that one search for nearby addresses uses."""
+"""The prefix length in bytes, by address length. Searching a dump for one prefix covers many addresses."""
 MARKS_MAX, ANYTHING = 64, (b"",)
-"""The most byte strings to search each buffer for. With more, parsing the whole buffer is faster."""
+"""A dump's buffer is parsed only if it contains a relevant address or port. With more than MARKS_MAX of those
+to search for, parsing every buffer is faster, so the search is for ANYTHING."""
 AF_INET, AF_INET6 = 2, 10
 UDP = 17
 CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE = 4, 1, 1
@@ -51,7 +55,7 @@ class _Entry(NamedTuple):
 
     tracked: ConntrackEntry
     family: int
-    # The attributes that identify it in a delete request.
+    # The attributes that identify the entry in a delete request.
     name: bytes
     protocol_info: bytes  # the attributes in CTA_PROTOINFO, unparsed
 
@@ -170,7 +174,8 @@ def _requests(changed: FlowChanges, count: int | None) -> list[tuple[bytes, Coll
     filters = len(changed.published) + 2 * len(v4) + bool(v6)
     few = count is not None and count <= CONNTRACK_ALL_MAX
     if changed.bare or few or filters > CONNTRACK_FILTERS_MAX:
-        near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.bare}  # thousands of addresses share few prefixes
+        # Search for prefixes instead of addresses: thousands of addresses share only a few prefixes.
+        near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.bare}
         marks = {*changed.given_up, *near, *map(_dport, changed.published)}
         return [(_request(IPCTNL_MSG_CT_GET, 0, b""), marks if len(marks) <= MARKS_MAX else ANYTHING)]
     asked: list[tuple[bytes, Collection[bytes]]] = [(_to(one), (_dport(one),)) for one in changed.published]

@@ -18,7 +18,7 @@ from meshd.plan.host.verdicts import Packet
 FAMILIES = ("ip", "ip6", "inet")
 NFTA_TABLE_OWNER = 7
 ANY_BRIDGE = names.BRIDGE + "?" * names.NAME_HEX
-"""A name that only a wildcard matches."""
+"""Stands for any future bridge of ours when rules are evaluated. Only a wildcard rule matches this name."""
 
 _ABOUT = "reading other tables' chains"
 
@@ -41,7 +41,8 @@ class Table:
         self.chains: dict[str, list[dict[str, Any]]] = {}
         """The rules that have been read, by chain."""
         self._complete = False
-        with contextlib.suppress(KernelError):  # nft 1.0.6 can list an owned table only chain by chain
+        # nft 1.0.6 fails to list a table that has the flag ``owner``; ``rules`` then reads each chain.
+        with contextlib.suppress(KernelError):
             for rule in listing(echoes, "rule", "table", family, name):
                 self.chains.setdefault(rule["chain"], []).append(rule)
             self._complete = True
@@ -74,7 +75,7 @@ class Sender(NamedTuple):
     bridge: str
     family: str  # ip or ip6
     address: str = ""  # the gateway's address, representing the subnet; "" if unknown
-    outbound: bool = True  # whether they have a route out of their network
+    outbound: bool = True  # whether the bridge's containers have a route out of their network
 
     def packet(self, **more: str) -> Packet:
         """Describe the first packet of a connection from these containers. ``more``: further meta fields."""
@@ -84,9 +85,10 @@ class Sender(NamedTuple):
 
 
 def topology() -> tuple[list[Sender], list[str]]:
-    """Return the senders on this host, and the names of the devices by which their packets may leave.
+    """Return a Sender for each address of our bridges, and the names of the host's uplink interfaces.
 
-    A host without bridges has one sender per family, for any future bridge. Raises KernelError."""
+    A host without bridges gets one Sender per family, which stands for any future bridge.
+    Raises KernelError."""
     with _socket(netlink.NETLINK_ROUTE) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
         devices = dict(socket.if_nameindex())

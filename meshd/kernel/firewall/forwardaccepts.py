@@ -32,7 +32,7 @@ _SOMEBODYS = re.compile(rf"{names.MARK}(-\d+)?: {PURPOSE}")
 PLACES = tuple((way, f"{names.BRIDGE}*") for way in ("iifname", "oifname"))
 """The matches of our two accept rules: packets from and to our bridges and host devices on overlays."""
 _FORMER = tuple((way, "mx*") for way in ("iifname", "oifname"))
-"""The matches that earlier versions used for host devices, which had another prefix. They are removed."""
+"""The matches of earlier versions' accept rules for host devices (then named mx*). Such rules are removed."""
 OWNED = "the chain drops containers' outbound traffic, and only the program that owns its table can edit it"
 
 
@@ -53,7 +53,7 @@ class ForwardAccepts:
         self._outranked = False  # whether firewalld drops containers' packets because of their source address
 
     def read(self) -> dict[ForwardChain, ForwardState]:
-        """Return the chains that are shut or that contain our accept rules. Raises KernelError."""
+        """Return the forward chains that drop by default or contain our accept rules. Raises KernelError."""
         generation = self._generation()
         if generation is None:
             return {}
@@ -176,7 +176,7 @@ class ForwardAccepts:
         return next((place for place in known if place == (way, match.get("right"))), None)
 
     def _accepts(self, rules: list[dict[str, Any]]) -> int:
-        """Count our accept rules. If the count is right but the set is wrong, add one to force a repair."""
+        """Count our accept rules. If the count is right but the matches are not, add 1 to force a repair."""
         found = sorted(place for rule in rules if (place := self._place(rule)) is not None)
         return (
             FORWARD_ACCEPTS + 1 if len(found) == FORWARD_ACCEPTS and found != sorted(PLACES) else len(found)

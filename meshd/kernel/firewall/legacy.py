@@ -48,11 +48,11 @@ class Family(NamedTuple):
     module: str
     # The total size in bytes of the source, the destination and their masks.
     addresses: int
-    # The offset of the flags in an entry.
+    # The offset of the flags in a rule (struct ipt_entry or ip6t_entry).
     flags: int
-    # The offset of the _OFFSETS fields in an entry.
+    # The offset of the fields target_offset and next_offset in a rule.
     offsets: int
-    # The size of an entry without its matches and target.
+    # The size of a rule without its matches and target.
     size: int
 
 
@@ -72,7 +72,7 @@ INTERFACE_BYTES = 16
 class Rule(NamedTuple):
     """One iptables rule, reduced to the conditions that we can evaluate."""
 
-    # True if its only conditions are the interfaces and the destination.
+    # True if we can evaluate the rule: it matches only on the interfaces and the destination.
     certain: bool
     # The prefixes that the input and output interfaces' names must have; b"" matches any.
     into: bytes

@@ -19,10 +19,10 @@ from meshd.plan.objects import Addr
 from meshd.plan.source_routing import Rule
 
 LOOPBACK = {"lo": 1}
-"""The device that has the server's addresses. A network manager would remove them from a NIC."""
+"""The name server's addresses are on lo, because a network manager would remove them from a NIC."""
 
 BEFORE_OTHERS = 53
-"""The priority of the routing rule for replies. A VPN's rules would send them into its tunnel."""
+"""The priority of the routing rule for DNS replies: ahead of a VPN's rules, which would divert them."""
 
 
 class OtherPort(NamedTuple):
@@ -33,17 +33,18 @@ class OtherPort(NamedTuple):
 
 
 class NameServerAccess:
-    """The path to the name server in one namespace. ``generation`` is NftSocket.generation."""
+    """Keeps the name server reachable in one namespace. ``generation`` is NftSocket.generation."""
 
     def __init__(self, generation: Callable[[], int | None], echoes: OwnEvents, link: Netlink) -> None:
         self._generation = generation
         self._echoes = echoes
         self._link = link
-        self._checked: tuple[bool, int | None] | None = None  # ``opens`` and the generation at the last check
-        self._inputs: queryaccepts.InputChains | None = None  # as of that check
+        # The ``opens`` argument and the nftables generation when other firewalls were last checked.
+        self._checked: tuple[bool, int | None] | None = None
+        self._inputs: queryaccepts.InputChains | None = None  # other firewalls' input chains, as last read
 
     def open(self, *, opens: bool = True, reply_rule: bool = True) -> None:
-        """Make the server reachable, and repair what somebody has removed.
+        """Make the server reachable, and restore any address or rule that was removed.
 
         ``opens``: whether accept rules may be added to other firewalls. Raises KernelError, also if another
         firewall would drop the queries.
@@ -59,7 +60,7 @@ class NameServerAccess:
                 raise
             self._link.transact(addresses.put(_own_addresses(), LOOPBACK))
             self._checked = (opens, self._generation())
-        if reply_rule:  # each time, because systemd-networkd deletes other programs' rules
+        if reply_rule:  # add the rule on every call, because systemd-networkd deletes other programs' rules
             self._link.transact(_rules(inside.RTM_NEWRULE))
 
     def other_ports(self, veths: Set[str]) -> dict[OtherPort, list[str]]:

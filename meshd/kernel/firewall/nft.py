@@ -57,7 +57,7 @@ replaced.
 class ForeignPort(NamedTuple):
     """A port on this host that another cluster's daemon publishes or uses for VXLAN."""
 
-    # The name of that cluster's tables.
+    # The name of the other cluster's nftables tables.
     table: str
     # The IP protocol number.
     protocol: int
@@ -92,13 +92,14 @@ class Firewall:
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
         self._elements: Elements = {}
-        self._epoch: int | None = None  # when _text and _elements were known to match the kernel
+        # The value of NftSocket.epoch at which _text and _elements were known to match the kernel.
+        self._epoch: int | None = None
 
     def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
         """Return the manager of a feature's tables. It shares this object's socket.
 
-        Those tables keep their learned elements when they are replaced, and even the largest change is one
-        transaction.
+        When a feature's tables are replaced, they keep the set elements that their rules have added. Even the
+        largest change to them is one transaction.
         """
         return Firewall(self._echoes, f"{self.table}_{name}", sets, self._socket)
 
@@ -129,7 +130,7 @@ class Firewall:
                 self._epoch = None
                 return UNKNOWN, {}
             self._text, self._elements = texts[seal[0]], self.held()
-        self._epoch = epoch  # a change that was committed during the reading starts a new epoch
+        self._epoch = epoch  # taken before reading, so that a concurrent change forces another read
         return self._text, dict(self._elements)
 
     def held(self) -> Elements:
@@ -181,7 +182,8 @@ class Firewall:
         for key in gone:
             del have[key]
         have.update(new)
-        # The tables are known to be gone; the comparison that this error triggers recreates them.
+        # Without a ruleset text the tables cannot be recreated here. This error triggers a full
+        # reconciliation, which recreates them.
         if refused and not self._text:
             raise KernelError("the firewall's tables are gone", errno=errno.ENOENT, words=refused[0].words)
         if refused:
@@ -209,7 +211,7 @@ class Firewall:
         messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
         if not self._of_feature or fits_one_batch(messages):
             return self._socket.commit(messages)
-        try:  # nft enlarges its socket's buffer to fit the transaction
+        try:  # too large for our socket, so use nft(8), which enlarges its buffer to fit the transaction
             self._socket.run(commands(gone, table, sets, "delete") + commands(new, table, sets))
         except KernelError as error:
             return [error]
@@ -233,7 +235,7 @@ class Firewall:
         self._text, self._elements, self._epoch = text, elements, epoch
 
     def _learned_to_keep(self) -> Elements:
-        """Return the learned elements that fit into the sets of the new tables."""
+        """Return the set elements that rules have added and that fit into the new tables' sets."""
         kept: Elements = {}
         for name, spec in self._sets.items():
             if self._of_feature and spec.learned and not spec.initial:
@@ -261,7 +263,10 @@ class Firewall:
         return sorted(found, key=lambda family: (family != "inet", family))
 
     def _listing(self, families: list[str]) -> tuple[str, tuple[str, str] | None]:
-        """Return the hash of the tables' listing without elements, and the seal's two hashes or None."""
+        """Return the hash of the tables' listing without elements, and the two hashes in the seal.
+
+        The seal is the empty chain that ``_replace`` adds. Its hashes are None if it is missing.
+        """
         seal: tuple[str, str] | None = None
         kept: list[Any] = []
         for family in families:

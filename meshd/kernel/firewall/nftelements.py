@@ -12,7 +12,7 @@ from meshd.kernel.netlink import frames
 from meshd.plan.elements import PREFIX, SETS, Element, SetSpec, Usage
 
 NFT_ELEMENTS_A_MESSAGE = 500
-_LIST_BYTES = 65_000  # a message's elements are one attribute, whose length has 16 bits
+_LIST_BYTES = 65_000  # limit for one message's elements: they form one attribute, whose length has 16 bits
 _ELEMENT_BYTES = 96  # the most that an element needs besides its key: attribute headers, and 64 bytes of data
 
 SUBSYSTEM = 10  # NFNL_SUBSYS_NFTABLES

@@ -32,7 +32,8 @@ class NftSocket:
     def __init__(self, echoes: OwnEvents) -> None:
         self._echoes = echoes
         self._netlink: netlink.Netlink | None = None
-        self._expected: int | None = None  # the generation, unless another program has committed a change
+        # The ruleset generation that we predict. Any other value means that another program made a change.
+        self._expected: int | None = None
         self._epoch = 0
 
     def close(self) -> None:
@@ -62,7 +63,7 @@ class NftSocket:
     def commit(self, messages: Sequence[bytes]) -> list[KernelError]:
         """Commit a transaction, and return its errors. See also ``fits_one_batch``.
 
-        The transaction states the generation that it expects, so the next one is known without a query.
+        The transaction states the expected generation, so the next generation is known without a query.
         """
         link = self.link()
         if link is None or not messages:

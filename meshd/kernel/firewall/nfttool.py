@@ -10,7 +10,9 @@ from typing import Any
 from meshd.errors import KernelError
 from meshd.kernel.netlink.own_events import OwnEvents
 
-NFT_TIMEOUT_S = 60.0  # for one run; 90,000 elements (10,000 local endpoints) take 2 s on an idle core
+# The time limit for one run of nft. Loading 90,000 elements (10,000 local endpoints) takes 2 s on an idle
+# core.
+NFT_TIMEOUT_S = 60.0
 
 _SBIN = "/usr/sbin:/sbin"
 

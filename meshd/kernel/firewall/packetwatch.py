@@ -27,7 +27,7 @@ from meshd.plan.elements import PREFIX
 from meshd.plan.names import MARK
 
 SUFFIX = "_watch_"
-"""Part of the table's name. Earlier versions would mistake a table called meshd for their own."""
+"""Added to trace tables' names, so that earlier versions do not mistake them for their own table."""
 
 PROBE_PORT = 9  # discard (RFC 863): UDP packets to it are probes
 
@@ -41,8 +41,8 @@ NFTA_TRACE_VERDICT, NFTA_TRACE_ID, NFTA_TRACE_POLICY = 5, 6, 16
 NFTA_VERDICT_CODE = 1
 RECEIVE_BYTES = 8 << 20  # a probe causes dozens of events of about 1 KiB each
 EVENT_BYTES_MAX = 1 << 16
-READS_MAX = 100_000  # far more events than the buffer holds; ends the reading if new ones keep arriving
-RULES_READ_MAX = 16  # per flow, of the rules that might have changed its packets
+READS_MAX = 100_000  # bounds the read loop if events keep arriving; far more than the buffer holds
+RULES_READ_MAX = 16  # the most rules to look up per flow when searching for one that changed its packets
 _FAMILIES = {number: name for name, number in nftelements.FAMILIES.items()}
 _ARP_REQUEST = bytes((0, 1, 8, 0, 6, 4, 0, 1))  # the header up to the addresses, for IPv4 over Ethernet
 _ARP_REPLY = _ARP_REQUEST[:-1] + b"\2"
@@ -68,9 +68,10 @@ Chains that run first on their hook mark packets. Chains that run last see only 
 has dropped.
 """
 _BRIDGE_STAGES = {"port_in": ("prerouting", _FIRST), "port_out": ("postrouting", _LAST)}
-_INPUT_CHAIN = {"input": ("input", _FIRST)}  # a packet from a bridge has a new trace id there
+# Marks packets again at the input hook, where a packet from a bridge gets a new trace id.
+_INPUT_CHAIN = {"input": ("input", _FIRST)}
 _ARP_CHAINS = {"arp_in": ("input", _FIRST), "arp_out": ("output", _FIRST)}
-_INGRESS = "ingress"  # like the ARP chains, it only marks packets for other programs' chains
+_INGRESS = "ingress"  # this chain, like the ARP chains, only enables tracing in other programs' chains
 _BASE_CHAINS = {*_STAGES, *_INPUT_CHAIN, *_BRIDGE_STAGES, *_ARP_CHAINS, _INGRESS}
 _FAMILIES_WATCHED = ("inet", "bridge", "arp", "netdev")
 
@@ -87,15 +88,16 @@ class Rule(NamedTuple):
 class FlowTrace(NamedTuple):
     """The result of tracing one flow."""
 
-    # The keys of _STAGES and _BRIDGE_STAGES that its packets reached.
+    # The keys of _STAGES and _BRIDGE_STAGES that the flow's packets reached.
     stages: frozenset[str] = frozenset()
     # The rule that dropped a packet, in nft syntax with its chain and table, or "".
     dropped: str = ""
     dropped_by: Rule | None = None
-    # The same for another program's rule that translated or diverted a packet.
+    # Another program's rule that translated or diverted a packet, in nft syntax with its chain and table, or
+    # "".
     changed: str = ""
     changed_by: Rule | None = None
-    # That rule's statement, such as "dnat".
+    # The statement that translated or diverted the packet, such as "dnat".
     change: str = ""
     # The number of packets, by stage. Empty if the kernel lost trace events.
     counts: Mapping[str, int] = {}
@@ -260,7 +262,7 @@ class _Event(NamedTuple):
     rule: Rule
     # The kernel's trace id for the packet.
     packet: int
-    # Negative if the packet merely continues to another rule.
+    # The netfilter verdict; negative if the packet merely continues to another rule.
     verdict: int
     # All attributes of the message.
     said: Mapping[int, bytes]
@@ -312,7 +314,7 @@ class _Trail:
     devices: dict[str, set[int]] = field(default_factory=dict)
     marks: dict[str, int] = field(default_factory=dict)
     drop: Rule | None = None
-    matched: dict[Rule, None] = field(default_factory=dict)  # other programs' rules, in order
+    matched: dict[Rule, None] = field(default_factory=dict)  # other programs' rules that matched, in order
     to_mac: str = ""
     asked: set[bytes] = field(default_factory=set)
     answered: set[bytes] = field(default_factory=set)

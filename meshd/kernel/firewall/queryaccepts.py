@@ -71,7 +71,8 @@ def _open(
     for rules in table.chains.values():
         rules[:] = [rule for rule in rules if rule.get("comment") != COMMENT]
 
-    # An operator's rule that names the server counts even if its other conditions cannot be decided.
+    # Skip a family if a rule already names the server's address: assume that the rule accepts the queries,
+    # even if its other conditions cannot be evaluated.
     families = [
         family
         for family, server in SERVERS.items()
@@ -83,7 +84,8 @@ def _open(
     if owned:
         what += ", and only the program that owns its table can change it"
     elif write:
-        # The prediction skips rules that it cannot decide, so a default-deny chain gets the rules anyway.
+        # Our evaluation of the chain skips rules that it does not understand, so a default-deny chain gets
+        # the accept rules even if the queries seem to pass.
         denies = chain.get("policy") == "drop" or any(map(verdicts.ends_all, own[-1:]))
         try:
             _change(echoes, place, [_accept(place, each) for each in (families if denies else dropped)])

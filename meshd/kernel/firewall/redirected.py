@@ -1,6 +1,6 @@
 """Finds the server that a redirected DNS query was addressed to, and reports that server as unreachable.
 
-Neither call waits, so the event loop makes them itself. Layouts: linux/netfilter/nfnetlink_conntrack.h.
+Neither operation blocks, so both run on the event loop. Layouts: linux/netfilter/nfnetlink_conntrack.h.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ _TRANSPARENT = {socket.AF_INET: (socket.IPPROTO_IP, 19), socket.AF_INET6: (socke
 
 _TUPLE_AT = frames.HEADER_BYTES + 4  # after struct nfgenmsg
 _TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 12}x{size}s4x{size}s16xH") for size in (4, 16)}
-"""The addresses and the source port of the original tuple, with which the kernel's answer always begins."""
+"""Unpacks the original tuple's addresses and source port from a conntrack answer, where they come first."""
 
 
 class Flow(NamedTuple):
@@ -72,7 +72,7 @@ class Flows:
 
 
 def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
-    """Pack a lookup by reply tuple, and cut it where the peer's address and port go."""
+    """Pack a conntrack lookup by reply tuple, as three pieces to join with the peer's address and port."""
     ip = socket.inet_pton(family, local[0])
     size = len(ip)
     ips = attribute(ct.CTA_IP_SRC[size], ip) + attribute(ct.CTA_IP_DST[size], bytes(size))

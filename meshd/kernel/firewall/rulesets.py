@@ -13,7 +13,7 @@ from meshd.plan.rulesets import Changes, Ruleset
 
 
 class RulesetTables:
-    """The kernel's side of a ruleset. Methods block; use one thread at a time."""
+    """Writes and repairs one feature's nftables tables. Methods block; use one thread at a time."""
 
     def __init__(self, ruleset: Ruleset, core: Firewall) -> None:
         self._sets = ruleset.sets
@@ -21,14 +21,17 @@ class RulesetTables:
         self._text = ruleset.text(self._firewall.table)
         self._named = (NFT, " and ".join(f"table {each} {self._firewall.table}" for each in ruleset.chains))
         self._wanted: Elements = {}
-        # Elements found at start-up that the feature has not asked for yet. None until they have been read.
+        # Set elements that were in the kernel at start-up and that the feature has not asked for yet. None
+        # until they have been read.
         self._inherited: Elements | None = None if ruleset.from_records else {}
-        self._written = False  # the kernel had the wanted state after the last write
-        self._doubted = False  # ``findings`` has read the tables after another program's transaction
+        self._written = False  # whether the last write succeeded, so that the kernel had the wanted state
+        # Set if ``findings`` saw that another program changed the ruleset; the next write then compares the
+        # tables in full.
+        self._doubted = False
 
     @property
     def inherited(self) -> Mapping[Element, bytes]:
-        """The elements that are kept only because this host is not in sync yet."""
+        """Set elements left by the previous run, which are kept until this host is in sync."""
         return self._inherited or {}
 
     def change(self, changes: Changes) -> None:
@@ -52,7 +55,7 @@ class RulesetTables:
     def repair(self, *, deletions: bool) -> list[Named]:
         """Undo other programs' changes, and return the repaired objects. Raises KernelError.
 
-        With ``deletions``, the inherited elements are deleted too.
+        With ``deletions``, unwanted set elements left by the previous run are deleted too.
         """
         repaired: list[Named] = []
         if self._doubted or not (self._written and self._firewall.is_untouched()):
@@ -90,7 +93,7 @@ class RulesetTables:
         return missing, [Finding(*self._name(element, have[element]), WHY_STALE) for element in stale]
 
     def counters(self, name: str) -> dict[Element, elements.Usage]:
-        """Return the elements that the rules have added to a set, with their use. Raises KernelError."""
+        """Return the elements that the rules have added to a set, with counters. Raises KernelError."""
         return self._firewall.usage(name)
 
     def unlearn(self, learned: Iterable[Element]) -> None:

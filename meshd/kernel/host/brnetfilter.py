@@ -6,5 +6,8 @@ SYSCTL = "/proc/sys/net/bridge/bridge-nf-call-iptables"
 
 
 def is_loaded() -> bool:
-    """Return whether the module is loaded or built in. The sysctl's value is ignored: a bridge can opt in."""
+    """Return whether the module is loaded or built in.
+
+    The sysctl's value is ignored, because each bridge can enable filtering for itself.
+    """
     return os.path.exists(SYSCTL)

@@ -18,7 +18,7 @@ from meshd.kernel.netlink import frames, netlink
 from meshd.kernel.rows import rows
 
 NTF_USE = 0x01
-NUD_ANSWERED = 0x02 | 0x04 | 0x08 | 0x10  # reachable, and the states that it ages into: stale, delay, probe
+NUD_ANSWERED = 0x02 | 0x04 | 0x08 | 0x10  # states of a neighbour that replied: REACHABLE, STALE, DELAY, PROBE
 NUD_FIXED = rows.NUD_NOARP | rows.NUD_PERMANENT
 
 _NDMSG = struct.Struct("=BxxxiHBB")

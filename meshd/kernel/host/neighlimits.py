@@ -15,7 +15,7 @@ RTM_NEWNEIGHTBL, RTM_GETNEIGHTBL = 64, 66
 _NDTMSG = struct.Struct("=Bxxx")
 _NDTA_THRESH3, _NDTA_STATS = 4, 7
 _U32 = struct.Struct("=I")
-_STATS = struct.Struct("=11Q")  # the last is table_fulls (since 4.2)
+_STATS = struct.Struct("=11Q")  # struct ndt_stats; its last field is table_fulls (since Linux 4.2)
 
 
 class NeighLimit(NamedTuple):

@@ -34,7 +34,7 @@ class Device(msgspec.Struct, frozen=True):
     """The offload settings of one device."""
 
     name: str
-    # "" if the kernel does not report a driver.
+    # The driver's name, or "" if the kernel does not report one.
     driver: str
     # The features in CHECKSUMS and TUNNELS that are turned on.
     active: tuple[str, ...]
@@ -116,8 +116,8 @@ def _text(value: bytes) -> str:
 def address(devices: Sequence[str]) -> bytes:
     """Return a MAC address that identifies this machine even after a reinstall, or b"" if there is none.
 
-    ``devices`` is Underlay.cards. The first permanent address among them is preferred, because the address of
-    a bridge or bond changes with its ports. The fallback is the first device's current address.
+    ``devices`` are the underlay's interfaces. The first permanent MAC among them is preferred, because the
+    MAC of a bridge or bond changes with its ports. The fallback is the first device's current MAC.
     """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

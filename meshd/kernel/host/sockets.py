@@ -19,7 +19,7 @@ TCP_CLOSE, TCP_LISTEN = 7, 10
 _STATES = {6: TCP_LISTEN, 17: TCP_CLOSE, 132: TCP_LISTEN}
 _REQUEST = struct.Struct("=BBBxI48x")  # family, protocol, extensions, states, socket id
 _ANSWER = struct.Struct(">4x HH 16s 16s 4x 8x")  # source and destination: port, address
-_UID_AT = 4 + 48 + 12  # the inode follows the uid
+_UID_AT = 4 + 48 + 12  # offset of the uid in struct inet_diag_msg; the inode follows it
 _ANSWER_BYTES = 72
 _MAPPED = bytes(10) + b"\xff\xff"
 _UNKNOWN = (errno.ENOENT, errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT)

@@ -36,7 +36,7 @@ class Underlay(msgspec.Struct, frozen=True):
     mtu: int
     # The prefixes that the host routes, as sorted strings.
     routes: tuple[str, ...]
-    # The devices through which packets leave, and the devices below those (offload.stack).
+    # The devices through which packets leave, and their lower devices, such as a bond's ports.
     cards: tuple[str, ...] = ()
     # Whether ``device`` is up and has a carrier.
     up: bool = True
@@ -47,7 +47,7 @@ class Underlay(msgspec.Struct, frozen=True):
 def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> Underlay:
     """Find the underlay. Raises KernelError, or ConfigError if this host has no usable address.
 
-    ``mark`` is names.cluster_mark. Another cluster's networks count as the host's own.
+    ``mark`` is names.cluster_mark. Another cluster's devices and routes are treated as the host's own.
     """
     devices = {seen.ifindex: seen for seen in linkdump.read(link)}
     held = addresses.read(link)
@@ -69,7 +69,8 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     loopback = {index for index, seen in devices.items() if seen.name == "lo"}
     prefixes = _own_prefixes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], ours | loopback)
     mtu, leave_by = holder.mtu, [holder.ifindex]
-    if holder.ifindex in loopback:  # a routing daemon announces the address; packets leave by other devices
+    # An address on lo is announced by a routing daemon, and packets leave by the default routes' devices.
+    if holder.ifindex in loopback:
         out = [r for r in routes[socket.AF_INET if len(ip) == 4 else socket.AF_INET6] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)
@@ -144,7 +145,7 @@ def _own_prefixes(routes: Iterable[hostroutes.RouteInfo], excluded: set[int]) ->
         ipaddress.ip_network((route.ip, route.prefix), strict=False)
         for route in routes
         if route.prefix and not (route.devices and set(route.devices) <= excluded)
-        if not (route.via and route.protocol == ROUTE_PROTOCOL)  # to another host's ipvlan endpoint
+        if not (route.via and route.protocol == ROUTE_PROTOCOL)  # skip our routes to remote ipvlans
     }
     kept = [n for n in networks if not (n.is_link_local or n.is_multicast or n.is_loopback)]
     return tuple(

@@ -40,7 +40,7 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
         Instruction(_JUMP_EQ, 11, 14, _as_read("=H", RTM_DELROUTE)),
         Instruction(_LD_BYTE, 0, 0, _FAMILY_AT),
         Instruction(_JUMP_EQ, 7, 0, AF_BRIDGE),
-        # a neighbour
+        # The event is a new neighbour entry: check its sender, state and flags.
         Instruction(_LD_WORD, 0, 0, _PORT_AT),
         Instruction(_JUMP_EQ, 9, 0, _as_read("=I", port_id)),
         Instruction(_JUMP_EQ, 0, 9, _KERNEL),
@@ -48,10 +48,10 @@ def program(port_id: int, filled: int = 0) -> list[Instruction]:
         Instruction(_JUMP_ANY, 7, 0, _as_read("=H", NUD_NOARP | NUD_PERMANENT)),
         Instruction(_LD_BYTE, 0, 0, _FLAGS_AT),
         Instruction(_JUMP_ANY, 5, 4, NTF_EXT_LEARNED),
-        # an FDB entry
+        # The event is a new FDB entry: drop it if its device is ``filled``.
         Instruction(_LD_WORD, 0, 0, _IFINDEX_AT),
         Instruction(_JUMP_EQ, 2, 3, _as_read("=I", filled)),
-        # a route
+        # The event is a route change: keep it only if it has our protocol number.
         Instruction(_LD_BYTE, 0, 0, _PROTOCOL_AT),
         Instruction(_JUMP_EQ, 1, 0, ROUTE_PROTOCOL),
         Instruction(_RETURN, 0, 0, _NOTHING),

@@ -76,7 +76,7 @@ def send(fd: int, data: bytearray, size: int) -> None:
         piece = _Iovec(ctypes.addressof(buffer) + start, min(size, len(data) - start))
         message.hdr.iov, message.hdr.iovlen = ctypes.pointer(piece), 1
     sent = 0
-    while sent < len(starts):  # an error after the first datagram is reported by the next call
+    while sent < len(starts):  # sendmmsg may stop early; the next call then reports the error
         count = _libc.sendmmsg(fd, ctypes.byref(messages[sent]), len(starts) - sent, 0)
         if count < 0:
             raise OSError(code := ctypes.get_errno(), os.strerror(code))

@@ -21,14 +21,14 @@ from meshd.kernel.netlink import frames, mmsg
 
 # Receive buffer of a request socket. A batch of errors, 1 KiB each, overflows the default 208 KiB.
 NETLINK_COMMAND_RCVBUF_BYTES = 4 * 1024 * 1024
-NETLINK_DUMP_TRIES = 4  # one attempt, and up to 3 retries if changes interrupt the dump
-NETLINK_REPLY_S = 10.0  # the kernel answers during the send, so after this long the answer is lost
+NETLINK_DUMP_TRIES = 4  # attempts at a dump that concurrent changes keep interrupting
+NETLINK_REPLY_S = 10.0  # receive timeout; the kernel answers during the send, so a late answer is a lost one
 
 NETLINK_ROUTE, NETLINK_NETFILTER = 0, 12
 SOL_NETLINK = 270
 NETLINK_ADD_MEMBERSHIP, NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_GET_STRICT_CHK = 1, 10, 11, 12
 SO_RCVBUFFORCE, SO_RCVTIMEO = 33, 20
-SIOCGIFINDEX, SIOCGSKNS = 0x8933, 0x894C  # linux/sockios.h; the latter needs CAP_NET_ADMIN
+SIOCGIFINDEX, SIOCGSKNS = 0x8933, 0x894C  # linux/sockios.h; SIOCGSKNS needs CAP_NET_ADMIN
 
 _IFREQ = struct.Struct("=16si20x")  # struct ifreq (linux/if.h): name, ifindex, the rest of the union
 _SEQUENCE, _SEQUENCE_AT = struct.Struct("=I"), 8
@@ -65,7 +65,7 @@ class Netlink:
     def __init__(self, protocol: int = NETLINK_ROUTE) -> None:
         self._sock = open_socket(protocol, NETLINK_COMMAND_RCVBUF_BYTES)
         self._sock.setsockopt(SOL_NETLINK, NETLINK_EXT_ACK, 1)
-        self._sock.setsockopt(SOL_NETLINK, NETLINK_CAP_ACK, 1)  # errors without a copy of the request
+        self._sock.setsockopt(SOL_NETLINK, NETLINK_CAP_ACK, 1)  # omit the request from error replies
         seconds, micros = divmod(int(NETLINK_REPLY_S * 1_000_000), 1_000_000)
         self._sock.setsockopt(socket.SOL_SOCKET, SO_RCVTIMEO, struct.pack("@ll", seconds, micros))
         # Whether the kernel applies the filters in dump requests (Linux 4.20). Older ones return everything.
@@ -234,7 +234,7 @@ class Netlink:
     def _ask(
         self, data: bytearray, sizes: Sequence[int], cut: int = 0
     ) -> tuple[dict[int, KernelError], dict[int, bytes]]:
-        """Like ``_exchange``, for concatenated requests of the given ``sizes``.
+        """Send concatenated requests of the given ``sizes``, and return errors and replies by index.
 
         ``cut`` is the number of bytes per send, or 0 to send everything at once.
         """
@@ -253,7 +253,7 @@ class Netlink:
                 pass
         except OSError as error:
             # Acknowledgements were lost (ENOBUFS) or nothing was sent. Requests without an answer count as
-            # failed until the next comparison.
+            # failed; the next reconciliation finds out whether they took effect.
             lost = _failed(error)
             self._drain(first, number, errors, replies)
             errors = {index: errors.get(index, lost) for index in range(len(sizes)) if index not in replies}

@@ -20,39 +20,43 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from meshd.plan.changes.devices import differing
 from meshd.plan.objects import Link
 
-# Limit on pending notes for entries. Beyond it they are discarded, and their events count as foreign.
+# The most FDB, neighbour and address changes of ours whose events may be awaited. Beyond this, all are
+# forgotten, and their events count as other programs' changes.
 ECHOES_MAX = 200_000
-ECHO_DEVICE_S = 2.0  # a changed device reaches its final state within this time; creating 500 takes 0.2 s
+# For this long after we change a device, its events count as ours. Creating 500 devices takes 0.2 s.
+ECHO_DEVICE_S = 2.0
 
 _CHILDREN = 8
 
-# Empty groups of notes are dropped at this many groups, or at twice the number left last time.
+# Empty sets in OwnEvents._rows are pruned when it has this many, or twice as many as the last pruning left.
 _SORTS_MAX = 4096
 
-# Expired device notes are dropped at this many notes, or at twice the number left last time.
+# Expired entries in OwnEvents._devices are pruned when it has this many, or twice as many as the last pruning
+# left.
 _DEVICES_MAX = 1024
 
 Lead = int | bytes | None
 RowNote = tuple[str, bool, int, bytes, Lead]
-"""(kind of entry, True if added or False if deleted, ifindex, MAC or IP address, the entry's value)."""
+"""An expected event: (kind of entry, True if added or False if deleted, ifindex, MAC or IP, value)."""
 
 
 class OwnEvents:
-    """Notes of our own changes whose events have not been read yet."""
+    """Remembers ("notes") our own changes until their kernel events have been read."""
 
     def __init__(self) -> None:
-        # Whether a Watch is open. Without one, no notes are stored.
+        # Whether a Watch is reading kernel events. Without one, our changes are not remembered.
         self.listens = False
         # Whether ops are being applied right now.
         self.at_work = False
         self.fill: Callable[[int], None] | None = None
-        """Filters out, in the kernel, events for new FDB entries on an ifindex. 0 turns that off."""
+        """Set by Watch: makes its socket filter drop new FDB entries' events for an ifindex (0: none)."""
         self._rows: dict[tuple[str, bool, int, Lead], set[bytes]] = {}
-        self._noted = self._taken = 0  # entries noted and matched; each thread updates one counter
+        # How many events were expected and how many have arrived. Each thread updates only one counter.
+        self._noted = self._taken = 0
         self._sorts_max = _SORTS_MAX
         self._devices: dict[str, tuple[Link | None, float]] = {}
         self._devices_max = _DEVICES_MAX
-        self._until = 0.0  # when the last device note expires
+        self._until = 0.0  # the time until which events of our latest device change are expected
         self._ports: set[int] = set()
         self._children: collections.deque[int] = collections.deque(maxlen=_CHILDREN)
 
@@ -76,8 +80,8 @@ class OwnEvents:
     def filling(self, ifindex: int) -> Iterator[None]:
         """Filter out a device's events for new FDB entries during a bulk write.
 
-        Reading the events takes longer than writing the entries. The next comparison finds any changes that
-        other programs made in the meantime.
+        Reading the events takes longer than writing the entries. The next reconciliation finds any changes
+        that other programs made in the meantime.
         """
         fill = self.fill if ifindex else None
         if fill is not None:
@@ -89,18 +93,18 @@ class OwnEvents:
                 fill(0)
 
     def row(self, note: RowNote) -> None:
-        """Note an entry that is about to be written or deleted."""
+        """Expect the event for an entry that we are about to write or delete."""
         sort, put, index, address, lead = note
         self.run(sort, put, index, (address,), lead)
 
     def rows(self, notes: Iterable[RowNote]) -> None:
-        """Note several entries."""
+        """Expect the events for several entries that we are about to write or delete."""
         if self.listens:
             for note in notes:
                 self.row(note)
 
     def run(self, sort: str, put: bool, index: int, addresses: Collection[bytes], lead: Lead) -> None:
-        """Note entries of one kind on one device that all have the same value, ``lead``."""
+        """Expect the events for entries of one kind on one device that all have the value ``lead``."""
         if not self.listens:
             return
         if self._noted - self._taken >= ECHOES_MAX:
@@ -119,7 +123,7 @@ class OwnEvents:
     def runs(
         self, sort: str, put: bool, index: int, addresses: Sequence[bytes], leads: Sequence[Lead]
     ) -> None:
-        """Like ``run``, but with a separate value for each entry."""
+        """Expect the events for entries of one kind on one device, each with its own value in ``leads``."""
         if self.listens:
             by_lead: dict[Lead, list[bytes]] = {lead: [] for lead in leads}
             for address, lead in zip(addresses, leads, strict=True):
@@ -128,7 +132,7 @@ class OwnEvents:
                 self.run(sort, put, index, some, lead)
 
     def take_row(self, note: RowNote) -> bool:
-        """Remove the note for an entry, and return whether there was one."""
+        """Return whether an entry's event was expected, and so is ours. It is then no longer expected."""
         sort, put, index, address, lead = note
         noted = self._rows.get((sort, put, index, lead))
         if not noted or address not in noted:
@@ -175,6 +179,6 @@ class OwnEvents:
         return final is None and time.monotonic() <= until
 
     def forget(self) -> None:
-        """Discard all notes. Call this after events were lost, since theirs may never arrive."""
+        """Stop expecting any events. Call this after an overflow, which may have lost them."""
         self._rows, self._noted, self._taken = {}, 0, 0
         self._devices.clear()

@@ -32,7 +32,7 @@ from meshd.plan import names
 from meshd.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.plan.objects import FdbTarget, Link, NeighKey
 
-NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # event socket: holds 100,000 events
+NETLINK_RCVBUF_BYTES = 64 * 1024 * 1024  # the event socket's receive buffer; holds 100,000 events
 EVENT_GATHER_S = 0.005  # while we make changes, wait this long so that their events are read in batches
 EVENTS_PER_READ = 256  # events read before yielding to the event loop; each takes 6 us
 
@@ -106,8 +106,8 @@ class Watch:
         self._queue: collections.deque[KernelEvent | Overrun] = collections.deque()
         self._sockets: list[socket.socket] = []
         self._buffer = bytearray(_RECEIVE_BYTES)
-        self._more = False  # the last read left events in the sockets
-        self._missed = False  # events were lost, so the list of devices may be stale
+        self._more = False  # whether the last read left events in the sockets
+        self._missed = False  # whether events were lost, so that the list of devices may be stale
         self._epoll = select.epoll()
         try:
             self._join(netlink.NETLINK_ROUTE, _GROUPS, receive_bytes, None if own else port_id)
@@ -247,8 +247,8 @@ class Watch:
         # Our VXLAN devices do not learn, so any entry with a remote address was written by a program.
         lasting = lasting or (fdb and row.dst is not None)
         port_id = frames.HEADER.unpack_from(message)[4]
-        # The event for a deleted neighbour has lost its flags, whereas that for a deleted FDB entry keeps
-        # them. New neighbours without a sender are those that the kernel learns or ages.
+        # Ignore dynamic entries, which the flags identify. Two neighbour events are kept regardless: a
+        # deletion, whose event has lost its flags, and a change that a process made (it has a port id).
         if self._is_the_kernels(row) or not (lasting or (not fdb and (port_id or not put))):
             return None
         if fdb:
@@ -319,7 +319,7 @@ class Watch:
         if kind >> 8 != nft.SUBSYSTEM or kind & 0xFF == nft.NFT_MSG_NEWGEN:
             return None
         said = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
-        # The features' tables have our name and a suffix.
+        # A feature's table is named like our main table, plus "_" and a suffix.
         ours = said.get(_TABLE_NAME, b"").rstrip(b"\0").partition(b"_")[0] == self._table
         if not ours and not self._is_forward_chain(kind & 0xFF, said, chunk[start:end]):
             return None

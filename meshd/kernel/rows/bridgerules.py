@@ -1,7 +1,7 @@
 """Routing rules that let the host route packets from an internal network's bridge back into that bridge.
 
-The route into an internal network is only in names.NAME_TABLE. Its services need ``iif BRIDGE lookup
-NAME_TABLE``. Layouts: linux/fib_rules.h.
+The route into an internal network is only in the table names.NAME_TABLE, so the network's services need the
+rule ``iif BRIDGE lookup NAME_TABLE``. Layouts: linux/fib_rules.h.
 """
 
 import errno
@@ -18,14 +18,14 @@ RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 FRA_IIFNAME, FRA_PRIORITY, FRA_TABLE, FRA_PROTOCOL = 3, 6, 15, 21
 FR_ACT_TO_TBL = 1
 FIB_RULE_IIF_DETACHED = 0x8
-PRIORITY = 53  # ahead of the rules of VPNs
+PRIORITY = 53  # the priority of our routing rules: ahead of those that VPNs add
 RTPROT_KERNEL = 2  # systemd-networkd deletes other programs' rules unless they have this protocol
 
 _IGNORED = (errno.EEXIST, errno.ENOENT, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
 
 
 def ensure(link: netlink.Netlink, wanted: Set[str], ours: Set[str]) -> None:
-    """Give the bridges in ``wanted`` their rules. Raises KernelError.
+    """Add the routing rules for the bridges in ``wanted``. Raises KernelError.
 
     The rules of other bridges are deleted if the bridge is in ``ours`` or does not exist. The rest belong to
     another cluster on this host.
@@ -46,7 +46,7 @@ def ensure(link: netlink.Netlink, wanted: Set[str], ours: Set[str]) -> None:
 
 
 def _read(link: netlink.Netlink) -> dict[tuple[int, str], bool]:
-    """Map the family and bridge of each such rule to whether the bridge is missing."""
+    """Map the family and bridge of each meshd bridge's rule to whether the bridge is missing."""
     found = {}
     chunks = link.dump(frames.request(RTM_GETRULE, 0, bytes(RTMSG.size)))
     for (family, *_, flags), rule in frames.parse(chunks, RTM_NEWRULE, RTMSG):

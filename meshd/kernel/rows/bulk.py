@@ -18,7 +18,7 @@ class Run(NamedTuple):
     data: bytearray
     # Each entry's MAC.
     macs: Sequence[bytes]
-    # Each entry's remote host address. Empty if all entries have the same target.
+    # Each FDB entry's remote VTEP. Empty if all entries have the same target.
     leads: Sequence[bytes] = ()
 
 

@@ -17,8 +17,8 @@ from contextlib import closing
 from meshd.kernel.netlink import frames, mmsg, netlink
 from meshd.kernel.rows import rows
 
-ASKED_AT_ONCE = 1000  # each answer takes 1 KiB of the socket's buffer
-ANSWER_BYTES = 256  # an entry with an IPv6 destination takes 100
+ASKED_AT_ONCE = 1000  # FDB lookups per send; each answer takes 1 KiB of the socket's receive buffer
+ANSWER_BYTES = 256  # buffer size for one answer; an entry with an IPv6 destination takes 100 bytes
 
 
 def read(large: Set[str]) -> Iterator[bytes]:

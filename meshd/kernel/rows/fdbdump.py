@@ -17,7 +17,10 @@ _AGES = frames.ATTRIBUTE.pack(frames.ATTRIBUTE.size + _AGES_BYTES, 3)  # NDA_CAC
 _LENGTH = struct.Struct("=I")
 
 Found = tuple[FdbKey, FdbTarget | None, rows.Row]
-"""An entry's key, its target (None if it is not ours), and a parsed entry that may differ in MAC and age."""
+"""An FDB entry's key, its target (None if the entry is not ours), and its parsed form.
+
+The parsed form may be that of a similar entry, so its MAC is not reliable.
+"""
 
 
 def read(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Iterator[Found]:

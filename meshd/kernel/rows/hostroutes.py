@@ -16,7 +16,7 @@ from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 from meshd.plan.objects import Route
 
-ROUTE_METRIC = 7947  # the default metric of our routes; unique, so that ours replace only ours
+ROUTE_METRIC = 7947  # the default metric of our routes; unusual, so we never replace a foreign route
 
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_MULTIPATH, RTA_TABLE = 1, 4, 5, 6, 7, 9, 15

@@ -16,11 +16,12 @@ RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], bulk.Run | None]
 class Messages(NamedTuple):
     """How to send a batch of ops of one type."""
 
-    # Packs one message for each key or, if ``run`` is set, for each (key, value) pair.
+    # Packs one message for each op's key or, if ``run`` is set, for each (key, value) pair.
     pack: Callable[[Iterable[Any], Index], list[bytes]]
-    # Packs many keys and values into one buffer. It returns None if they are not similar enough.
+    # Packs many entries into one buffer for a bulk write, or returns None if they differ too much.
     run: RunPacker | None = None
-    # Lists the events that OwnEvents must expect. None if netlink identifies the originator of these events.
+    # Lists the kernel events that the ops will cause, so that they are recognised as ours. None if netlink
+    # itself identifies the originator of these events.
     events: Callable[[Sequence[Any], Index], Iterable[RowNote]] | None = None
 
 
@@ -54,4 +55,4 @@ MESSAGES: dict[type, Messages] = {
     ops.DelRoute: Messages(hostroutes.delete),
     ops.DelNexthop: Messages(nexthops.delete),
 }
-"""Ops of other types are applied individually, or in firewall transactions."""
+"""How each type of op is batched. Ops of other types are applied singly, or in firewall transactions."""

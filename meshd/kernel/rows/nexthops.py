@@ -12,9 +12,9 @@ from meshd.config import ROUTE_PROTOCOL, VXLAN_PORT
 from meshd.errors import KernelError
 from meshd.kernel.netlink import frames, netlink
 
-# Earlier versions used the id base + 23 bits of hash(host id), and added 0x800000 for a group.
+# Earlier versions' nexthop ids were this base plus 23 bits of hash(host id), plus 0x800000 for a group.
 NEXTHOP_BASE = 0x6D000000
-# Clusters on other VXLAN ports used this base, the port's 16 bits, and 14 bits of the hash.
+# With a non-default VXLAN port, the ids combined this base, the port's 16 bits and 14 bits of hash(host id).
 NEXTHOP_BASE_OTHERS = 0x80000000
 
 RTM_NEWNEXTHOP, RTM_DELNEXTHOP, RTM_GETNEXTHOP = 104, 105, 106
@@ -24,12 +24,12 @@ _NHMSG = struct.Struct("=BBBBI")  # family, scope, protocol, reserved, flags
 _U32 = struct.Struct("=I")
 _UNSUPPORTED = {errno.EOPNOTSUPP, errno.EINVAL, errno.EPROTONOSUPPORT}
 _GROUP = 1 << 23  # the bit in which a group's id differs from its member's
-# The position of the VXLAN port in an id. The _GROUP bit lies between its high and low parts.
+# Where a nexthop id holds the VXLAN port: in a high and a low part, on either side of the _GROUP bit.
 _PORT_HIGH_SHIFT, _PORT_LOW_BITS, _PORT_LOW_SHIFT = 24, 9, 14
 
 
 def is_ours(number: int, vxlan_port: int) -> bool:
-    """Return whether a nexthop id belongs to the cluster on ``vxlan_port``. Each had its own range."""
+    """Return whether a nexthop id belongs to the cluster on ``vxlan_port``. Ranges differ by port."""
     single = number & ~_GROUP
     if vxlan_port == VXLAN_PORT:
         return single & ~(_GROUP - 1) == NEXTHOP_BASE

@@ -1,7 +1,7 @@
 """Prefetches the FDB entries of all devices on a separate thread.
 
 The time that the kernel takes to dump the FDB is quadratic in the number of entries: 3 s at 100,000
-endpoints. The rest of a comparison runs in the meantime, so this thread does little more than receive. Open a
+endpoints. The rest of the reconciliation runs meanwhile, so this thread does little more than receive. Open a
 Watch first, so that changes during the dump are reported as events.
 """
 

@@ -46,7 +46,7 @@ _PUT = frames.REQUEST | frames.CREATE | frames.REPLACE
 _CREATE = frames.REQUEST | frames.CREATE | frames.EXCL
 _APPEND = frames.REQUEST | frames.CREATE | frames.APPEND
 _NDMSG = struct.Struct("=BxHiHBB")  # family, ifindex, state, flags, type
-_ROW = struct.Struct("=IHHIIBxxxiHBB")  # a message header, followed by the same fields
+_ROW = struct.Struct("=IHHIIBxxxiHBB")  # struct nlmsghdr, followed by the fields of _NDMSG
 _ROW_BYTES = _ROW.size
 FLAGS_AT = _ROW_BYTES - 2
 ATTRIBUTE_BYTES = frames.ATTRIBUTE.size
@@ -179,7 +179,7 @@ class Row(NamedTuple):
     ifindex: int
     state: int
     flags: int
-    # b"" if the entry has no MAC.
+    # The entry's MAC, or b"" if it has none.
     mac: bytes
     # A neighbour's IP address or an FDB entry's remote address; None if there is none.
     dst: bytes | None

@@ -47,20 +47,27 @@ RTN_UNREACHABLE = 7
 RTPROT_KERNEL = 2
 
 FALLBACK_METRIC = 4_000_000_000  # any other route to the same prefix takes precedence
-RULE_PRIORITY = 53  # ahead of VPNs; later rules without a priority count down from it, so leave them room
-SINK_MTU = 65535  # with a smaller MTU, VXLAN would make containers lower their path MTU
+# Our rule's priority: ahead of VPNs' rules, but not 0 or 1, because rules that are added later without a
+# priority get the numbers below it.
+RULE_PRIORITY = 53
+# The MTU of the sink, the veth pair that discards tunnel packets while WireGuard is down. With a smaller MTU,
+# VXLAN would make containers lower their path MTU.
+SINK_MTU = 65535
 
 _PUT = frames.CREATE | frames.REPLACE
 
 
 class Barrier:
-    """Reads and writes the barrier. All methods block and raise KernelError."""
+    """Manages the routes that keep tunnel packets from leaving unencrypted.
+
+    All methods block and raise KernelError.
+    """
 
     def __init__(self, link: netlink.Netlink) -> None:
         self._netlink = link
 
     def present(self, want: Tunnel, device: int) -> set[str]:
-        """Return the parts that are in place. ``device``: the WireGuard device's ifindex, 0 if missing."""
+        """Return the barrier's routes and rules that exist. ``device``: WireGuard's ifindex, or 0."""
         sink = linkdump.get(self._netlink, want.sink)
         parts = {
             (RT_TABLE_MAIN, RTN_UNREACHABLE, 0): UNREACHABLE,
@@ -74,7 +81,7 @@ class Barrier:
         return found | {RULE} if ours == {priority} else found
 
     def put(self, want: Tunnel, parts: Collection[str], device: int = 0) -> None:
-        """Put these parts in place. The route into the tunnel precedes the sink, so no packet is lost."""
+        """Add these parts of the barrier. The tunnel's route goes before the sink, so no packet is lost."""
         if UNREACHABLE in parts:
             send(self._netlink, [_fallback(hostroutes.RTM_NEWROUTE, _PUT, want.prefix)])
         for part, table in ((MAIN_ROUTE, 0), (LOCAL_ROUTE, LOCAL_TABLE)):
@@ -119,7 +126,7 @@ class Barrier:
         return ""
 
     def _put_sink(self, want: Tunnel) -> None:
-        """Recreate the sink, whatever state it is in, and add its route."""
+        """Recreate the sink (the veth pair that discards packets), and add its route."""
         for name in (want.sink, want.sink_peer):
             self._delete_sink(name)
             if linkdump.get(self._netlink, name) is not None:
@@ -129,7 +136,7 @@ class Barrier:
         settings = linkwrite.marked(want.device.alias) + linkwrite.sized(SINK_MTU) + linkwrite.NO_LINK_LOCAL
         for end in map(linkwrite.named, (want.sink, want.sink_peer)):
             requests += [linkwrite.change(end + settings), linkwrite.change(end, up=True)]
-        send(self._netlink, requests)  # the kernel completes one send even if we are killed
+        send(self._netlink, requests)  # all in one send, which the kernel completes even if we are killed
         index = self._netlink.index_of(want.sink)
         if index is None:
             raise KernelError(f"device {want.sink}", errno=errno.ENODEV, words="does not exist")
@@ -153,8 +160,8 @@ class Barrier:
     def _rules(self, prefix: bytes) -> tuple[set[int], int]:
         """Return the priorities that our rule currently has, and the priority that it should have.
 
-        It should have priority 0 if the host has vacated it: the first rule does not affect default
-        priorities.
+        Our rule should have priority 0 if the host has no other rule there. As the first rule, it does not
+        affect the priorities that the kernel gives to later rules.
         """
         ours, wanted = set[int](), 0
         head = RTMSG.pack(socket.AF_INET6, 0, 0, 0, 0, 0, 0, 0, 0)

@@ -74,7 +74,8 @@ class Wireguard:
         try:
             self._apply(want, steps)
         except KernelError as error:
-            # IPv6 is disabled on the device. Delete it, so that changing only the default suffices too.
+            # EACCES means that IPv6 is disabled on the device. Delete the device, so that the next attempt
+            # works even if the operator enables IPv6 only for new devices (conf.default).
             if steps.device and error.errno == errno.EACCES:
                 self._delete(linkdump.get(self._netlink, want.name))
             hint = error.hint or HINTS.get(error.errno, "")
@@ -133,7 +134,7 @@ class Wireguard:
         send(self._netlink, [linkwrite.change(named, up=device.up)])
 
     def _wireguard(self, seen: linkdump.LinkInfo | None) -> InKernel | InUserspace:
-        """Return the implementation behind a device. A missing device will be the kernel's."""
+        """Return the implementation behind a device. For a missing device, return the kernel's."""
         return self._in_userspace if seen is not None and seen.kind == "tun" else self._in_kernel
 
 

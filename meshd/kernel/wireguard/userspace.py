@@ -105,7 +105,7 @@ def _by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]:
         if key == "public_key":
             yield said
             said = {}
-        # A peer should have only one allowed IP.
+        # A peer should have only one allowed IP. Report several as "", so that the peer gets rewritten.
         said[key] = "" if key == "allowed_ip" and key in said else value
     yield said
 
