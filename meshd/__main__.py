@@ -42,10 +42,13 @@ def main(argv: list[str] | None = None) -> int:
         help="check the configuration, the keyring and cluster.toml, then exit",
     )
     parser.add_argument("--version", action="version", version=f"meshd {__version__}")
-    parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)  # docker/namesender.py
-    parser.add_argument("--docker-sync", action="store_true", help=argparse.SUPPRESS)  # docker/synccommand.py
+    # Internal option: runs the helper process in docker/namesender.py.
+    parser.add_argument("--docker-names", action="store_true", help=argparse.SUPPRESS)
+    # Internal option: runs the command in docker/synccommand.py.
+    parser.add_argument("--docker-sync", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
-    if not options.config:  # usually an unset variable in a script; it would mean the current directory
+    # An empty path usually comes from an unset shell variable, and would mean the current directory.
+    if not options.config:
         parser.error("argument --config: must not be empty")
     try:
         settings = config.parse(files.read_operators(Path(options.config)), options.config)
@@ -62,8 +65,9 @@ def main(argv: list[str] | None = None) -> int:
             from meshd.docker import synccommand
 
             synccommand.main(settings)
-        gc.disable()  # imports create little garbage, yet collecting took a sixth of start-up
-        fips.check()  # before the import, which already computes hashes
+        # Imports create little garbage, yet garbage collection during them took a sixth of the start-up time.
+        gc.disable()
+        fips.check()  # check first, because importing the daemon already computes hashes
         from meshd import daemon  # imported late, because --check does not need it
 
         gc.enable()
@@ -90,7 +94,8 @@ def _check_keys(keyring: Path) -> None:
 
 def _say(error: MeshdError, code: int) -> int:
     lines = [f"error: {error.what}", *([f"hint: {error.hint}"] if error.hint else [])]
-    text = "".join(f"{escaped(line)}\n" for line in lines)  # the operator's file may hold anything
+    # Escape control characters, because the error may quote any text from the operator's file.
+    text = "".join(f"{escaped(line)}\n" for line in lines)
     _write(text, sys.stderr)
     return code
 
@@ -107,7 +112,8 @@ def _write(text: str, stream: TextIO | None) -> None:
         stream.write(text.encode(stream.encoding, "backslashreplace").decode(stream.encoding))
         stream.flush()
     except OSError as error:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # or Python flushes again at exit
+        # Redirect the stream to /dev/null. Otherwise Python flushes it again at exit, and fails again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
         if stream is sys.stdout:
             gone = isinstance(error, BrokenPipeError)
             what = f"standard output cannot be written: {error.strerror}"

@@ -17,11 +17,14 @@ class AlarmKind(msgspec.Struct, frozen=True):
 
     code: str  # stable identifier in events and metric labels
     check: str = "health"  # the check of `meshctl doctor` that lists it
-    fatal: bool = False  # the host cannot do its work: the check fails instead of warning
+    # The problem keeps the host from working, so `meshctl doctor` reports a failure instead of a warning.
+    fatal: bool = False
     stops_allocation: bool = False  # the host gives out no addresses while the alarm is active
     doubts_state: bool = False  # the host's state may be wrong, so peers must not rely on its disk
-    conflict: bool = False  # something that must be unique is not: publish a `conflict` event
-    ends: "AlarmKind | None" = None  # makes this kind an all-clear, which only clears the named kind
+    # The problem is a duplicate of something that must be unique, so it is published as a `conflict` event.
+    conflict: bool = False
+    # If set, reporting this kind raises no alarm, but clears the active alarm of the kind given here.
+    ends: "AlarmKind | None" = None
 
     def __call__(self, summary: str, hint: str = "", *, remedy: str = "", subject: str = "") -> "Alarm":
         """Describe one occurrence of this problem."""

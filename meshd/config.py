@@ -18,14 +18,17 @@ from meshd.seed import parse as parse_seed
 # --- membership (swim/) ---------------------------------------------------------------------------------
 PROBE_PERIOD_S = 1.0  # SWIM's protocol period; memberlist's LAN value, so figures are comparable
 RESTART_MAX_S = 60.0  # the longest announced restart that a receiver accepts
-INCARNATION_MAX = 2**53  # higher claims are ignored; unix milliseconds reach it in the year 287396
+# Membership records with a higher incarnation are ignored. Incarnations start at the Unix time in
+# milliseconds, which reaches this limit in the year 287396.
+INCARNATION_MAX = 2**53
 
 # --- updates (spread/) ----------------------------------------------------------------------------------
 ITEM_MAX_BYTES = 64 * 1024
 SYNC_TIMEOUT_S = 30.0  # a stream without progress for this long is dropped
 
 # --- path MTU (node/pathmtu.py) -------------------------------------------------------------------------
-MTU_HOSTS_NAMED = 5  # most hosts named in one alarm line, and most such lines in `status`
+# The maximum number of hosts that one MTU alarm names, and of MTU alarms that `meshctl status` lists.
+MTU_HOSTS_NAMED = 5
 
 # --- wire (wire/) ---------------------------------------------------------------------------------------
 DATAGRAM_MAX_BYTES = 1232  # UDP payload: IPv6's minimum MTU 1280 - 40 - 8
@@ -33,18 +36,25 @@ HEADER_BYTES = 24
 TAG_BYTES = 16
 PLAINTEXT_MAX_BYTES = DATAGRAM_MAX_BYTES - HEADER_BYTES - TAG_BYTES
 STREAM_RECORD_BYTES = 16 * 1024
-# one batch of messages in a stream: the largest record in a News message, or 1,024 stamps
+# The size limit for one batch of messages on a TCP stream. It must fit the largest record, or 1,024 stamps (a
+# stamp is a record's key and version).
 STREAM_BLOB_MAX_BYTES = ITEM_MAX_BYTES + 4096
-ARRAY_MAX = 1024  # elements of any array: stamps, keys, published ports
+ARRAY_MAX = 1024  # maximum length of any array in a message, such as keys or published ports
 
 # --- state and addresses (state/) -------------------------------------------------------------------------
 BLOCK_SHARE = 8
-HOLD_RETRY_S = 0.5  # between requests to one confirmer: a few round trips and two fdatasyncs
-HOLD_IDS_MAX = 16  # grants per confirmation request; each is sent along and takes 150 bytes
+# The retry interval for asking a confirmer to store a grant. It allows for a few round trips and two
+# fdatasyncs.
+HOLD_RETRY_S = 0.5
+# The maximum number of grants in one request to a confirmer. Each grant's record adds 150 bytes.
+HOLD_IDS_MAX = 16
 COOLDOWN_S = 120.0  # a released address is not reused for this long, unless no other is free
 BLOCK_ASK_TIMEOUT_S = 2.0
-GRANT_DEPTH_MAX = 2  # the first grant has depth 0, and each transfer adds 1
-GRANT_DEPTH_MAX_ONE = 64  # for a single address whose block's owner has left and cannot take it back
+# The limit on how often a block can be passed on: a network's first grant has depth 0, and each transfer adds
+# 1.
+GRANT_DEPTH_MAX = 2
+# A higher depth limit, for passing on one address whose block's owner has left and cannot take it back.
+GRANT_DEPTH_MAX_ONE = 64
 # A host raises its floor once it has this many endpoint tombstones and they outnumber its live endpoints.
 TOMBSTONES_MIN = 64
 VNI_MAX = 2**24 - 1
@@ -70,17 +80,24 @@ MTU_MIN_V6 = 1280  # RFC 8200, section 5
 SUBNETS_MAX = 16  # per network; each has a root grant, and a route in every container
 
 # --- kernel (kernel/, runtime/reconcile.py) ---------------------------------------------------------------
-NETLINK_BATCH = 500  # entries per sendmsg; 5,000 was 5 times slower at 100,000 entries
-NETLINK_BATCH_BYTES = 128 * 1024  # per sendmsg; with overhead, still below the default send buffer (208 KiB)
-RECONCILE_S = 30.0  # interval between full comparisons when there are no events
-EVENT_SETTLE_S = 0.02  # lets a burst of kernel events end before a comparison; most of a repair's time
+# Kernel entries written per sendmsg call. Batches of 5,000 were 5 times slower with 100,000 entries.
+NETLINK_BATCH = 500
+# The size limit of one sendmsg call. With overhead, it stays below the default send buffer (208 KiB).
+NETLINK_BATCH_BYTES = 128 * 1024
+RECONCILE_S = 30.0  # how often the kernel is compared with the desired state if no event occurs
+# The delay between a kernel event and the comparison that it triggers, so that a burst of events can end
+# first. This delay is most of the time that a repair takes.
+EVENT_SETTLE_S = 0.02
 # After a full comparison or an underlay check, wait this many times its duration before the next one, unless
 # an event triggers it. That limits each to 0.1 % of a core. Dumping a bridge's FDB takes quadratic time (0.1
 # s for 66,000 entries, 2 s for 200,000), because the kernel skips over all earlier entries for each buffer.
 RECONCILE_REST = 1000.0
-COMPARE_REST = 4.0  # minimum pause after a full comparison, as a multiple of it: at most 20 % of a core
-VANISHED_GRACE_S = 30.0  # an endpoint whose link is gone is released after this
-# RFC 7348. A cluster on another port has that port in the names of its kernel objects (plan/names.py).
+# After a full comparison with the kernel, pause for at least this many times its duration. That limits
+# comparisons to 20 % of a core.
+COMPARE_REST = 4.0
+VANISHED_GRACE_S = 30.0  # an endpoint is released once its device has been missing for this long
+# The standard port (RFC 7348). If a cluster uses another port, the names of its kernel objects include the
+# port number (plan/names.py).
 VXLAN_PORT = 4789
 GOSSIP_PORT = 7947  # 7946 is Swarm's and serf's
 METRICS_PORT = 9947
@@ -88,11 +105,12 @@ WIREGUARD_PORT = 17947  # for encrypted networks; a host's own WireGuard often u
 PUBLISHED_PORTS_MAX = 16_384  # per endpoint, enough for a media server; each is an nftables map element
 VXLAN_OVERHEAD_V4 = 50
 VXLAN_OVERHEAD_V6 = 70
-ROUTE_PROTOCOL = 109  # marks our addresses and routes
+ROUTE_PROTOCOL = 109  # the protocol number that identifies meshd's addresses and routes in the kernel
 
 
-PEERS_NAMED_MAX = 4  # most hosts, or duplicate names, in one line of `status`
-SOLITUDE_TOLD_S = 300.0  # warn after hearing no other host for this long; a server's reboot takes minutes
+PEERS_NAMED_MAX = 4  # maximum number of hosts or duplicate names listed in one line of `status`
+# Warn if no other host has been heard for this long. It is long because rebooting a server takes minutes.
+SOLITUDE_TOLD_S = 300.0
 
 UNDERLAY_CHECK_S = 30.0  # how often the underlay's address, MTU and routes are read without any event
 LEAVE_ASK_S = 0.5  # between requests to the hosts that inherit a leaving host's addresses
@@ -101,11 +119,14 @@ LEAVE_ASK_S = 0.5  # between requests to the hosts that inherit a leaving host's
 # --- this process (daemon.py) ----------------------------------------------------------------------------
 
 # --- the local socket (api/) ----------------------------------------------------------------------------
-API_BODY_MAX_BYTES = 64 * 1024  # default for sockets without a limit of their own
+API_BODY_MAX_BYTES = 64 * 1024  # default limit on a request body; a socket may set its own
 API_HEADER_S = 2.0
-SUN_PATH_BYTES = 98  # unix(7) allows 107; the temporary name used until chmod needs 9 more
+# The longest allowed socket path. unix(7) allows 107 bytes, but a socket is first created under a temporary
+# name that is 9 bytes longer.
+SUN_PATH_BYTES = 98
 API_READ_BYTES = 16 * 1024
-CNI_BODY_MAX_BYTES = 6 << 20  # the executable's input (4 MiB) plus its report on the namespace
+# A CNI request holds the plugin's input (up to 4 MiB) and the plugin's description of the namespace.
+CNI_BODY_MAX_BYTES = 6 << 20
 
 
 NAME_MAX_CHARS = 63  # for host, network and endpoint names: the length of a DNS label
@@ -382,7 +403,7 @@ def own_name(settings: Settings, hostname: str, source: str) -> str:
 
 def is_interface(text: str) -> bool:
     """Return whether ``text`` must be an interface name: it has a letter (unlike IPv4) and no colon."""
-    fits = re.fullmatch(r"[^\s/:]{1,127}", text)  # an alternative name may be this long
+    fits = re.fullmatch(r"[^\s/:]{1,127}", text)  # an interface's altname can have 127 characters
     return fits is not None and re.search("[A-Za-z]", text) is not None
 
 
@@ -404,7 +425,7 @@ def _host_address(
         raise ConfigError(f"{source}: {key}: {ip} is not a usable host address", hint)
     if ip.version == 6 and ip.is_link_local:
         raise ConfigError(f"{source}: {key}: {ip} is link-local: it is ambiguous without an interface", hint)
-    if ip.version == 6 and ip.ipv4_mapped:  # it would count as IPv6
+    if ip.version == 6 and ip.ipv4_mapped:  # an IPv4-mapped address would be mistaken for IPv6
         raise ConfigError(
             f"{source}: {key}: {text!r} is an IPv4 address in IPv6 notation: write {ip.ipv4_mapped}"
         )

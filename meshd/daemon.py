@@ -52,11 +52,13 @@ log = structlog.get_logger()
 
 # The downtime that a stopping daemon announces to its peers. It covers systemd's RestartSec plus start-up.
 RESTART_ANNOUNCED_S = 30.0
-# Allocations per young collection (1-2 ms), young collections per middle one (5 ms), and middle collections
-# per full one. A full one takes only 50 ms at 100,000 endpoints, because records are not tracked (model.py).
+# Garbage collector thresholds: allocations per young collection (which takes 1-2 ms), young collections per
+# middle collection (5 ms), and middle collections per full collection. A full collection takes only 50 ms
+# with 100,000 endpoints, because the collector does not track records (model.py).
 GC_THRESHOLDS = (10_000, 2, 500)
 
-# Just over the probe period. On a host that doubts its own health, that period is up to nine times as long.
+# The longest that the gossip timer may sleep, so that lag and clock checks run regularly. It is just over the
+# normal probe period. Probes alone are not enough: an unhealthy host probes up to nine times less often.
 WOKEN_S = 1.1 * PROBE_PERIOD_S
 
 LEAVE_LINGER_S = 1.0  # after leaving, the daemon runs this long so that the update spreads
@@ -77,7 +79,7 @@ def main(settings: Settings, source: Path) -> bool:
     Raises MeshdError for problems that the operator must fix.
     """
     logging.configure(settings.log)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # ignore SIGHUP until the daemon is ready to reload
     gc.set_threshold(*GC_THRESHOLDS)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none, and returns large blocks anyway
     if mallopt:
@@ -95,7 +97,8 @@ async def _run(settings: Settings, source: Path) -> bool:
         namespace = Namespace(settings.vxlan.port)
         stack.callback(namespace.close)
         watch = stack.enter_context(namespace.watch())
-        namespace.read_ahead()  # takes the kernel 2 s at 100,000 endpoints, so overlap it with loading
+        # Start reading the FDB while the state loads, because the kernel needs 2 s for 100,000 endpoints.
+        namespace.read_ahead()
         host = startup.load(settings, stack)
         place = await startup.find_place(settings, host, namespace, stack)
         host = await startup.replace_cloned_identity(settings, host, place, stack)
@@ -161,13 +164,14 @@ async def _serve(
         )
         await notify_surely("READY=1", status_line(cluster))
         resolver = cluster.part(Resolver)
-        nursery.start_soon(resolver.run, dns)  # last: indexing 100,000 names takes 0.25 s; queries queue
+        # Start DNS last, because indexing 100,000 names takes 0.25 s. Queries wait in the socket meanwhile.
+        nursery.start_soon(resolver.run, dns)
         nursery.start_soon(watchdog.run, notify, "WATCHDOG=1")
         nursery.start_soon(update_status_line, cluster)
         await _until_stopped(cluster)
         notify("STOPPING=1")
         await api.stop()
-        await ports.stop(cluster)  # only after the API has stopped, which can still add a NIC to a bridge
+        await ports.stop(cluster)  # stop the API first, since a request could still add a NIC to a bridge
         if plugin is not None:
             await plugin.stop()
         await cni_server.stop()
@@ -228,7 +232,7 @@ async def _until_stopped(cluster: Cluster) -> None:
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
             async for number in signals:
                 if number == signal.SIGHUP:
-                    nursery.start_soon(_hup, cluster)  # a stop does not wait for it
+                    nursery.start_soon(_hup, cluster)  # in its own task, so a reload cannot delay a stop
                     continue
                 log.info("stopping", signal=signal.Signals(number).name)
                 cluster.node.restarting(cluster.now(), RESTART_ANNOUNCED_S)

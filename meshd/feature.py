@@ -13,7 +13,8 @@ class Metric(NamedTuple):
 
     name: str  # without the prefix `meshd_` and a counter's suffix `_total`
     description: str
-    # Returns the value. With ``labels``, returns the values by label (by a tuple, if there are several).
+    # Returns the metric's value or, if it has ``labels``, a mapping from label value to metric value. With
+    # several labels, the keys are tuples.
     read: Callable[[Cluster], float | Mapping[Any, float]]
     labels: tuple[str, ...] = ()
     counter: bool = False  # otherwise it is a gauge

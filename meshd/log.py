@@ -13,7 +13,7 @@ from meshd import journald
 from meshd.config import LogSettings
 from meshd.text import escaped
 
-SELDOM_S = 3600.0  # between two equal lines marked ``seldom=True``
+SELDOM_S = 3600.0  # a log line marked ``seldom=True`` is repeated at most once in this interval
 _LEVELS = logging.getLevelNamesMapping()
 
 

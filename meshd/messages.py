@@ -58,7 +58,10 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The target did not answer the helper. Shows that the prober's own network works (Lifeguard IV-A)."""
+    """Reports that the target of a PingReq did not answer.
+
+    Receiving it shows the prober that its own network works (Lifeguard IV-A).
+    """
 
     nonce: U64
 
@@ -70,7 +73,10 @@ class IndirectAck(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """``accuser`` suspects ``accused`` at ``incarnation``. Flooded; not in the digest, as it expires."""
+    """Reports that host ``accuser`` suspects host ``accused`` of having failed at ``incarnation``.
+
+    It is forwarded to all hosts. A suspicion expires by itself, so it is not a record and not in the digest.
+    """
 
     accused: Id16
     incarnation: U64
@@ -79,8 +85,11 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class Restarting(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """``host`` says that it will be back within ``duration_ms`` (each receiver counts on its own clock, at
-    most 60 s) and is not to be suspected meanwhile. Flooded; not in the digest."""
+    """Announces that ``host`` is restarting, and must not be suspected for ``duration_ms``.
+
+    Each receiver times this on its own clock, for at most 60 s. The message is forwarded to all hosts, but is
+    not a record and not in the digest.
+    """
 
     host: Id16
     incarnation: U64
@@ -108,8 +117,11 @@ class Announce(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 
 class Buckets(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Repair, step 1: 8-byte hashes of the sender's ``count`` (a power of two) buckets, from bucket ``first``
-    on. In a datagram all of them fit in one message; a stream pages them."""
+    """Anti-entropy, step 1: the 8-byte hashes of the sender's buckets, starting at bucket ``first``.
+
+    The records are divided by id into ``count`` buckets, a power of two. Over UDP, all hashes fit in one
+    message. Over a stream, they may take several.
+    """
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_BUCKETS)]
     first: U32
@@ -117,7 +129,10 @@ class Buckets(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class Stamps(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Repair, step 2: the sender's complete stamps for ``buckets``, out of ``count`` buckets in all."""
+    """Anti-entropy, step 2: the key and version of each record that the sender has in ``buckets``.
+
+    ``count`` is the total number of buckets.
+    """
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MAX_BUCKETS)]
     buckets: Annotated[tuple[U32, ...], msgspec.Meta(max_length=MAX_KEYS_PER_MESSAGE)]
@@ -125,7 +140,7 @@ class Stamps(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """Repair, step 3: requests these records. The answer is News, followed in a stream by Done."""
+    """Anti-entropy, step 3: requests these records. The answer is News, followed on a stream by Done."""
 
     keys: Annotated[
         tuple[tuple[Annotated[int, msgspec.Meta(ge=0, le=31)], Id16], ...],
@@ -202,7 +217,7 @@ class RowsTold(msgspec.Struct, frozen=True, array_like=True, tag=25):
 
 
 class SyncOpen(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """First message of a stream: repair all differences. ``buckets`` is the count the opener will use."""
+    """Opens a full anti-entropy sync on a stream. ``buckets`` is the sender's number of hash buckets."""
 
     buckets: Annotated[int, msgspec.Meta(ge=1, le=MAX_BUCKETS)]
     digest: Digest
@@ -215,7 +230,7 @@ class StreamPing(msgspec.Struct, frozen=True, array_like=True, tag=16):
 
 
 class StreamPong(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """Answers StreamPing. ``seen``: the packed address that the stream came from; b"" from older hosts."""
+    """Answers StreamPing. ``seen`` is the ping's packed source address; older versions send b""."""
 
     nonce: U64
     seen: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
@@ -262,7 +277,7 @@ class MtuAck(msgspec.Struct, frozen=True, array_like=True, tag=20):
 class PathAsk(msgspec.Struct, frozen=True, array_like=True, tag=28):
     """Asks whether the probe with this nonce has arrived over the data path of ``network`` (meshd/monitor).
 
-    If ``last`` is set, all earlier attempts have failed, so the path is broken if this one has too.
+    ``last`` means that all earlier probes were lost, so the path is broken if this probe was lost too.
     """
 
     nonce: Annotated[bytes, msgspec.Meta(min_length=5, max_length=5)]

@@ -35,7 +35,7 @@ Short = Annotated[str, msgspec.Meta(max_length=255)]
 U64 = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]  # msgspec checks bounds as signed 64 bit
 U32 = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
 PublicKey = Annotated[bytes, msgspec.Meta(max_length=32)]
-Proof = Annotated[bytes, msgspec.Meta(max_length=128)]  # who signed a record (wire/proofs.py)
+Proof = Annotated[bytes, msgspec.Meta(max_length=128)]  # a record's signer and signature (wire/proofs.py)
 
 
 class Rng(Protocol):
@@ -66,7 +66,9 @@ class Rng(Protocol):
         ...
 
 
-ADDRESSES_KEPT = 4096  # cache size for host addresses, which every datagram and housekeeping round converts
+# Size of the caches for packing and unpacking host addresses, which happens for every datagram and in every
+# housekeeping round.
+ADDRESSES_KEPT = 4096
 
 
 @functools.lru_cache(ADDRESSES_KEPT)
@@ -107,29 +109,32 @@ class Kind(enum.IntEnum):
     HOST = 2  # id: host id; facts that persist across restarts; version (floor, counter, host id)
     NETWORK = 3  # id: network id; tombstones are permanent
     ENDPOINT = 4  # id: endpoint id; version (endpoint incarnation, counter, writer)
-    GRANT = 5  # id: hash of the grant; immutable, never dead
-    FORGOTTEN = 6  # id: host id, which can never rejoin; never dead
+    GRANT = 5  # id: hash of the grant; never changed or deleted
+    FORGOTTEN = 6  # id: host id; the host was removed and can never rejoin; has no tombstone
     RECORD = 7  # id: hash of name and address; a name that an operator gave to an address
-    # id: 16 zero bytes; identifies the current ring key; version (expulsions, unix ms, creator); never dead
+    # Identifies the current ring key, and is never deleted. The id is 16 zero bytes, and the version is
+    # (number of expulsions, unix ms, creator).
     RING_KEY = 8
-    ROLL = 9  # id: hash of its content; the hosts and records that stay after an expulsion; never dead
-    ADMISSION = 10  # id: host id; a member let this host in; never dead
+    ROLL = 9  # id: hash of its content; the hosts and records that stay after an expulsion; never deleted
+    ADMISSION = 10  # id: host id; states that a member admitted that host; never deleted
     SERVICE = 11  # id: hash of network and name; version (creation, update, writer)
     RULE = 12  # id: hash of its content; traffic that isolated endpoints may send and receive
     ISOLATION = 13  # id: hash of its content; endpoints whose traffic needs a rule
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
-    LOCAL_ENDPOINT = 33  # an endpoint on one
+    LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # id: endpoint id; which namespace and link a local endpoint has
     LOCAL_BRIDGE = 35  # a bridge that an operator made for the LAN, and its ports
     DOCKER_NETWORK = 36  # id: hash of Docker's network id; maps a Docker network to a meshd network
-    CONFIRMED = 37  # id: grant id; every confirmer has stored this grant of this host
+    CONFIRMED = 37  # id: grant id; marks a grant to this host that every confirmer has stored
     INVITATION = 38  # id: hash of its secret; a join token that this host issued
     TAKEOVER = 39  # id: grant id; this host wrote that grant in a forgotten host's name
     NOTICED = 40  # id: host id; written only by earlier versions
-    UNCHECKED = 45  # id: this host's id; its state may be a backup, and these hosts could tell
+    # Lists the peers that this host must compare its state with, in case that state was restored from a
+    # backup. The id is this host's id.
+    UNCHECKED = 45
     LOCAL_SERVICE = 41  # a SERVICE of a `bridge` network
     LOCAL_RULE = 43  # a RULE of a `bridge` network
-    LOCAL_ISOLATION = 44  # an ISOLATION of one
+    LOCAL_ISOLATION = 44  # an ISOLATION of a `bridge` network
 
 
 FIRST_LOCAL_KIND = Kind.LOCAL_NETWORK
@@ -145,8 +150,9 @@ SIGNED = (
     Kind.RECORD,
     Kind.SERVICE,
 )
-"""The kinds that carry authority. Their bodies have a ``proof``, and node/authority.py decides whether they
-count."""
+"""The record kinds that must be signed. Their bodies have a ``proof`` field, from which node/authority.py
+decides whether a record is valid.
+"""
 
 
 class Key(NamedTuple):
@@ -165,8 +171,9 @@ class Version(NamedTuple):
 
 
 MOVED = 1 << 32
-"""The initial ``Version.counter`` of an ENDPOINT record that another host owned before. Its tombstone is kept
-permanently, because the writer's floor does not void other hosts' records (state/store.py).
+"""The initial ``Version.counter`` of an ENDPOINT record that another host owned before. Such a record's
+tombstone is kept permanently, because the new owner's floor does not void the former owner's record
+(state/store.py).
 """
 
 
@@ -199,9 +206,11 @@ class MemberFacts(Extensible, frozen=True, array_like=True, gc=False):
     port: Port
     session: Id16
     software: Short = ""
-    # The public host key, used to send it new ring keys (node/ringkeys.py). b"" from versions without one.
+    # The host's public key, with which peers encrypt new ring keys for it (node/ringkeys.py). Older versions
+    # send b"".
     key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    signer: PublicKey = b""  # verifies its proofs; b"" from versions that sign nothing
+    # The public key that verifies the host's signatures on records. Older versions send b"".
+    signer: PublicKey = b""
     # The optional features that this run's version supports (state/capabilities.py).
     features: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
 
@@ -216,22 +225,22 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     name: Name
     vtep: PackedIp  # source address of its VXLAN traffic
     vxlan_port: Port
-    # In bytes, of the interface that has the VTEP address.
+    # The MTU, in bytes, of the interface that has the VTEP address.
     underlay_mtu: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     # ENDPOINT records from this host with a sequence number at or below the floor are void (state/store.py).
     floor: U64 = 0
     # Prefixes that the host already routes. Subnets taken from a pool avoid them.
     routes: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     draining: bool = False  # the host accepts no new endpoints
-    card: Short = ""  # the interface that has its address
-    # The MAC of that interface or its underlying NIC, or b"". It identifies a machine after a reinstall.
+    card: Short = ""  # name of the interface that has the host's address
+    # The MAC of the host's interface or of the NIC beneath it, or b"". It identifies a reinstalled machine.
     hardware: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     # The operator's public key. The host accepts expulsions signed with it.
     operator: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    # Its public WireGuard key, and the UDP port at which other hosts reach the tunnel.
+    # The host's public WireGuard key, and the UDP port at which other hosts reach its tunnel.
     tunnel: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     tunnel_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
-    # operator keys that it trusted before, and whose expulsions it still accepts
+    # Earlier operator keys. The host still accepts expulsions that were signed with them.
     former_operators: Annotated[tuple[PublicKey, ...], msgspec.Meta(max_length=16)] = ()
 
 
@@ -250,7 +259,7 @@ class Network(Extensible, frozen=True, array_like=True):
 
     name: Name
     driver: Annotated[str, msgspec.Meta(max_length=16)]
-    # The initial subnets. Later ones are added by a grant with ``opens``.
+    # The subnets that the network was created with. Subnets added later are recorded in ``Grant.opens``.
     subnets: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=16)]
     vni: U32 = 0  # 0 for networks without VXLAN
     mtu: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0  # of the containers' interfaces, in bytes
@@ -264,7 +273,8 @@ class Network(Extensible, frozen=True, array_like=True):
         dict[Short, Annotated[str, msgspec.Meta(max_length=1024)]], msgspec.Meta(max_length=64)
     ] = {}
     removing: bool = False
-    host_access: bool = False  # each host with an endpoint on the network also gets one for itself
+    # If set, each host with an endpoint on the network gets its own endpoint there, to reach the containers.
+    host_access: bool = False
     broadcast: bool = False  # broadcast and multicast frames reach all endpoints
     proof: Proof = b""
 
@@ -283,9 +293,10 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     aliases: Annotated[tuple[Name, ...], msgspec.Meta(max_length=64)] = ()
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=1024)] = ()
     created_ms: U64 = 0
-    # One index per address, if they do not all derive from ``index`` (state/addresses/singles.py).
+    # The index of each address in ``ips``, if they do not all share ``index`` (state/addresses/singles.py).
     apart: Annotated[tuple[U64, ...], msgspec.Meta(max_length=8)] = ()
-    # ipvlan l3 and l3s: the parent's addresses with prefix length, which other hosts use as gateways
+    # Only for ipvlan modes l3 and l3s: the parent interface's addresses, with prefix length. Other hosts use
+    # them as gateways to this endpoint.
     next_hops: Annotated[tuple[Short, ...], msgspec.Meta(max_length=8)] = ()
     # Sorted "key=value" strings (state/labels.py).
     labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
@@ -293,10 +304,10 @@ class Endpoint(Extensible, frozen=True, array_like=True, gc=False):
     labels_pending: bool = False
     # The container's condition according to its runtime (state/readiness.py).
     health: Annotated[str, msgspec.Meta(max_length=16)] = ""
-    # The names of the services whose health check it passes, and of those whose check it fails.
+    # The names of the services whose health check this endpoint passes (``passing``) or fails (``failing``).
     passing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
     failing: Annotated[tuple[Name, ...], msgspec.Meta(max_length=1024)] = ()
-    draining: bool = False  # it keeps its connections, but services send it no new ones
+    draining: bool = False  # the endpoint keeps its connections, but services send it no new ones
 
 
 class Released(Extensible, frozen=True, array_like=True, gc=False):
@@ -334,13 +345,13 @@ class Grant(Extensible, frozen=True, array_like=True, gc=False):
     donor: Id16
     # Hash of the grant by which ``donor`` owns the enclosing space. 16 zero bytes in the genesis grant.
     parent: Id16
-    # Named once, in the genesis grant.
+    # The network's successor hosts. Only the network's first grant names them.
     successors: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=2)] = ()
-    # Subnets, at most one per family, that this grant adds to the network along with their index space. Its
-    # parent is then the genesis grant or the grant that added the previous subnet
+    # New subnets, at most one per family, that this grant adds to the network together with their indices.
+    # The parent of such a grant is the network's first grant, or the grant that added the previous subnet
     # (state/networks/added_subnets.py).
     opens: Annotated[tuple[Subnet, ...], msgspec.Meta(max_length=2)] = ()
-    proof: Proof = b""  # only with ``opens``
+    proof: Proof = b""  # a signature, present only if the grant adds subnets
 
 
 class Forgotten(Extensible, frozen=True, array_like=True, gc=False):
@@ -361,7 +372,7 @@ class Roll(Extensible, frozen=True, array_like=True, gc=False):
     """The hosts and records that stay after an expulsion, as the operator signed them (wire/rolls.py)."""
 
     expelled: Id16
-    salt: Id16  # keys the hashes in ``hosts`` and ``records``
+    salt: Id16  # the key for the keyed hashes in ``hosts`` and ``records``
     after: bytes  # ids of the rolls that this one replaces, concatenated
     hosts: bytes  # for each host: its id, and hashes of its host key and signing key
     records: bytes  # hashes of the records that stay although none of these hosts signed them
@@ -372,10 +383,10 @@ class Admission(Extensible, frozen=True, array_like=True, gc=False):
     """A member's statement that a host had a valid token or the current ring key."""
 
     key: PublicKey  # as in MemberFacts
-    signer: PublicKey  # as in MemberFacts; b"" until the host has greeted
-    by: Id16  # the member that let it in
+    signer: PublicKey  # as in MemberFacts; b"" until the admitted host has made contact
+    by: Id16  # the member that admitted the host
     at_ms: U64  # unix milliseconds
-    token: Short = ""  # id of the token; "" for the shared one
+    token: Short = ""  # id of the join token that the host used; "" for the shared token
     proof: Proof = b""
 
 
@@ -384,12 +395,14 @@ class RingKeyFacts(Extensible, frozen=True, array_like=True, gc=False):
 
     key_id: Annotated[int, msgspec.Meta(ge=0, le=65535)]
     check: Annotated[bytes, msgspec.Meta(max_length=16)]  # hash of the key
-    # Hash of the expelled hosts that the key's creator knew. If another host knows more, a new key is due.
+    # Hash of the expelled hosts that the key's creator knew of. If more hosts turn out to be expelled, the
+    # key must be replaced.
     without: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    # The expulsion that ``Version.incarnation`` counts, and its signature, so the count cannot be forged.
+    # The most recently expelled host, and the operator's signature of that expulsion. They prove the number
+    # of expulsions in this record's version, so that it cannot be forged.
     expelled: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
-    # hash of the rolls that its maker knew; b"" from versions without rolls
+    # Hash of the rolls that the key's creator knew of. Versions without rolls write b"".
     rolls: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     proof: Proof = b""
 
@@ -409,15 +422,16 @@ class Service(Extensible, frozen=True, array_like=True, gc=False):
     name: Name  # lower case
     index: U64  # its allocation in the network's index space
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]  # derived from ``index``
-    creator: Id16  # the host that the index came from, and returns to
+    creator: Id16  # the host that allocated the index, and gets it back when the service is removed
     # The id of the grant that set the index aside; b"" on a `bridge` network.
     grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
     ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "80:8000/tcp"
-    # The labels that a backend must have. Without any, backends have the service's name or alias.
+    # The labels that an endpoint must have to be a backend. If empty, the backends are the endpoints whose
+    # name or alias is the service's name.
     selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
     published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()  # as in "8080:80/tcp"
-    check: Short = ""  # services/checkspec.py
+    check: Short = ""  # the health check, such as "tcp:80" (services/checkspec.py)
     affinity: bool = False  # a client's address alone decides its backend
     proof: Proof = b""
 
@@ -437,10 +451,10 @@ class Isolation(Extensible, frozen=True, array_like=True, gc=False):
 
     network: Id16
     selector: Short
-    egress: bool = False  # restricts the connections that they open, instead of those that they accept
-    audit: bool = False  # other traffic is counted, but not dropped
-    # Only in a tombstone: the ids and version counters of the isolations that must arrive before it takes
-    # effect (policy/records.py).
+    egress: bool = False  # restrict the endpoints' outgoing connections instead of their incoming ones
+    audit: bool = False  # traffic that no rule allows is only counted, not dropped
+    # Only in a tombstone: the ids and version counters of other isolations. The deletion takes effect on a
+    # host only once those isolations have arrived there (policy/records.py).
     after: Annotated[tuple[tuple[Id16, U64], ...], msgspec.Meta(max_length=1024)] = ()
     proof: Proof = b""
 
@@ -465,9 +479,10 @@ class Attachment(Extensible, frozen=True, array_like=True, gc=False):
     # Name and ifindex of a macvlan's or ipvlan's parent; "" and 0 for other drivers.
     parent: Annotated[str, msgspec.Meta(max_length=15)] = ""
     parent_index: U32 = 0
-    # Exceptions to the rule that it may send only from its own addresses (state/networks/allowed.py).
+    # Exceptions to the rule that an endpoint may send only from its own addresses
+    # (state/networks/allowed.py).
     allow: Annotated[tuple[Short, ...], msgspec.Meta(max_length=16)] = ()
-    cluster_search: bool = False  # its resolv.conf has the cluster's domain first in the search list
+    cluster_search: bool = False  # the cluster's domain is first in the container's DNS search list
 
 
 class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -475,13 +490,15 @@ class BridgePort(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=15)]
     mac: Annotated[bytes, msgspec.Meta(min_length=6, max_length=6)]
-    # The boot and the ifindexes to which ``configuration`` and ``before`` refer.
+    # The boot id, and the NIC's and the bridge's ifindex, for which the saved configurations below are valid.
     boot_id: Short
     index: U32
     bridge_index: U32 = 0
-    # Unless confirmed, the NIC leaves the bridge at this time (CLOCK_BOOTTIME). 0 once confirmed.
+    # When the NIC is taken out of the bridge again unless the change is confirmed (CLOCK_BOOTTIME). 0 once it
+    # is confirmed.
     deadline_ms: U64 = 0
-    moved_ms: U64 = 0  # CLOCK_BOOTTIME: lifetimes in ``configuration`` count from then
+    # When the NIC joined the bridge (CLOCK_BOOTTIME). The lifetimes in ``configuration`` count from then.
+    moved_ms: U64 = 0
     # The NIC's (``configuration``) and the bridge's (``before``) configuration before the NIC joined, as
     # netlink messages (kernel/devices/configuration.py).
     configuration: bytes = b""
@@ -510,7 +527,8 @@ class Invitation(Extensible, frozen=True, array_like=True, gc=False):
     expires_ms: U64 = 0  # unix milliseconds; 0 for no expiry
     # The hosts that joined with it.
     admitted: Annotated[tuple[Id16, ...], msgspec.Meta(max_length=1024)] = ()
-    # Hash of the ring key at its creation; rotating that key invalidates it. b"" from earlier versions.
+    # Hash of the ring key when the token was created, so that rotating the key invalidates the token. Earlier
+    # versions wrote b"".
     ring: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     created_ms: U64 = 0
     revoked: bool = False
@@ -671,7 +689,7 @@ NO_PARENT = bytes(ID_BYTES)
 
 
 def carries_authority(item: Item) -> bool:
-    """Return whether an item is signed: those of the SIGNED kinds, and grants that add a subnet."""
+    """Return whether a record needs a signature: it is of a SIGNED kind, or a grant that adds a subnet."""
     return item.kind in SIGNED or (isinstance(item.body, Grant) and bool(item.body.opens))
 
 
@@ -687,7 +705,7 @@ def text_mac(mac: bytes) -> str:
 
 def text_ip(packed: bytes) -> str:
     """Show 4 or 16 bytes as an address."""
-    if len(packed) == 4:  # 20 times faster, which matters because every endpoint event has an address
+    if len(packed) == 4:  # 20 times faster than ipaddress; every endpoint event formats an address
         return "{}.{}.{}.{}".format(*packed)
     return str(ipaddress.ip_address(packed))
 

@@ -28,7 +28,8 @@ def parse(text: str, port: int) -> Seed:
 
     Raises ValueError with a message that is worded to follow the quoted text.
     """
-    if text.count(":") > 1 and not text.startswith("["):  # its last group would be taken for the port
+    # Without brackets, the last group of an IPv6 address would be mistaken for the port.
+    if text.count(":") > 1 and not text.startswith("["):
         raise ValueError("has no brackets around its address, e.g. [2001:db8::2]:7947")
     found = _PARTS.fullmatch(text)
     if found is None:

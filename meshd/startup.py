@@ -216,7 +216,9 @@ def report_state(cluster: Cluster, host: Host) -> None:
             "this host has an identity but neither journal nor snapshot: its state was lost", now
         )
     cluster.part(Adoption).may_be_old = not journal.had_copy
-    if not journal.had_copy or journal.lost:  # a reboot, which looks the same as a restore
+    # After a reboot (no boot copy) or data loss, the state on disk may be outdated, as if restored from a
+    # backup.
+    if not journal.had_copy or journal.lost:
         cluster.node.freshness.doubt(now)
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)

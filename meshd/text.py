@@ -5,7 +5,7 @@ import re
 import unicodedata
 
 ALSO = {"\u2212": "-", "\u3001": ",", "\u3002": "."}
-"""Lookalikes that their Unicode category does not identify."""
+"""Characters that resemble ASCII but cannot be recognised by their Unicode category, with replacements."""
 
 
 def decode(raw: bytes) -> str:

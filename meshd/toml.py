@@ -12,7 +12,9 @@ SHOWN_CHARS = 20
 QUOTES = 'strings need straight quotes: name = "host1"; numbers, true and false need none'
 KEY_PARTS_MAX = 32  # tomllib takes quadratic time in the number of parts: 2 s for 30,000
 _PART = r"""[ \t]*(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*"""
-INLINE_PARTS_MAX = 128  # after a brace or comma, which may be in a comment; no DNS name has this many
+# The limit on key parts after a brace or comma, as in an inline table. It is higher because the match may be
+# a dotted name in a comment, and no DNS name has this many parts.
+INLINE_PARTS_MAX = 128
 _TOO_DEEP = re.compile(
     rf"^[ \t]*+\[{{0,2}}(?:{_PART}\.){{{KEY_PARTS_MAX}}}|[{{,](?:{_PART}\.){{{INLINE_PARTS_MAX}}}",
     re.MULTILINE,
@@ -37,7 +39,9 @@ def parse(text: str, source: str) -> dict[str, Any]:
         line = text.count("\n", 0, deep.start()) + 1
         raise ConfigError(f"{source}: line {line}: a key has more than {KEY_PARTS_MAX} parts")
     try:
-        return tomllib.loads(text + "\n")  # or an error in the last line is "at end of document"
+        # The added newline makes tomllib give a position for an error in the last line, not "at end of
+        # document".
+        return tomllib.loads(text + "\n")
     except (ValueError, RecursionError) as error:  # a number with thousands of digits also raises ValueError
         there = _there(text, str(error))
         hint = QUOTES if "Invalid value" in str(error) and "U+" not in there else ""

@@ -1,8 +1,8 @@
 """Decides which hosts are members and which records are valid (docs/keys.md).
 
-Before the first roll, all are. After it, a host or record counts only if it traces back to the roll. The
-verdict depends only on the records in the store, so all hosts reach the same one, in whatever order the
-records arrived.
+Until the operator signs a roll, all hosts and records are accepted. Afterwards, a host must be on the roll or
+admitted by a member, and a signed record must be on the roll or signed by a member. The result depends only
+on the records in the store, so all hosts reach the same one, in whatever order the records arrived.
 """
 
 import hashlib
@@ -27,9 +27,12 @@ from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.rolls import Keys, Listed
 
 NO_STAMP = bytes(proofs.STAMP_BYTES)
-"""Stamps a record that an expelled host may have sent. It matches no set of rolls."""
+"""A signature's stamp identifies the rolls that the signer knew. This stamp matches no set of rolls, and is
+used for a record that an expelled host may have sent.
+"""
 
-LATEST_MS = 2**62  # admissions count down from it, so that the earliest one wins
+# An admission's version counter is this value minus its time, so that the earliest admission wins.
+LATEST_MS = 2**62
 
 
 class Trust(NamedTuple):
@@ -45,7 +48,7 @@ class Trust(NamedTuple):
 
 
 class Authority:
-    """One host's verdicts. Call ``note`` for each item that enters the store."""
+    """Tracks which hosts and records are valid. Call ``note`` for each record that enters the store."""
 
     def __init__(self, me: HostId, trust: Trust, store: Store) -> None:
         self._me = me
@@ -53,8 +56,8 @@ class Authority:
         self._store = store
         self._signer = proofs.Signer(trust.secret)
         self._heads: list[Listed] = []  # the rolls that no other one replaces
-        self._admitted: dict[HostId, Keys] = {}  # since the latest roll
-        self._signers = {self._signer.public}  # of those hosts, and this one's
+        self._admitted: dict[HostId, Keys] = {}  # hosts admitted since the latest roll
+        self._signers = {self._signer.public}  # signing keys of the admitted hosts and of this host
         self.rolls: dict[bytes, Roll] = {}
         self.stamp = _hash(())
         """Hash of the known rolls."""
@@ -87,13 +90,13 @@ class Authority:
 
     @property
     def complete(self) -> bool:
-        """Whether this host has the roll of every expulsion that it knows, and the other way round."""
+        """Whether this host has the roll of every known expulsion, and the expulsion of every known roll."""
         named = {body.roll for body in self.expelled.values() if body.roll}
         expelled = {roll.expelled for roll in self.rolls.values()} - {self._me}
         return named <= self.rolls.keys() and expelled <= self.expelled.keys()
 
     def note(self, item: Item) -> None:
-        """Update the verdicts for a record that has entered the store."""
+        """Update the known expulsions, rolls and admissions from a record that has entered the store."""
         body = item.body
         if isinstance(body, Forgotten) and item.id != self._me and self.is_expulsion(item):
             self.expelled[item.id] = body
@@ -119,7 +122,7 @@ class Authority:
 
     # --- hosts ----------------------------------------------------------------------------------------------
     def member(self, host: HostId) -> bool:
-        """Return whether a host is ``on_record``, or is this one, which never shuts itself out."""
+        """Return whether a host is a member (see ``on_record``). This host always counts itself as one."""
         return host == self._me or self.on_record(host)
 
     def on_record(self, host: HostId) -> bool:
@@ -165,22 +168,23 @@ class Authority:
 
     # --- records --------------------------------------------------------------------------------------------
     def sign(self, item: Item) -> Item:
-        """Sign this host's own decision, unless the record carries no authority or has a valid proof."""
+        """Sign a record that this host wrote, unless it needs no signature or already has a valid one."""
         if not carries_authority(item) or proofs.author(item) is not None:
             return item
         return self._signer.sign(item)
 
     def vouch(self, item: Item, *, safe: bool = True) -> Item:
-        """Sign a record on another host's word. ``safe`` means that the other cannot be an expelled host."""
+        """Sign a record on behalf of another host. ``safe`` means that it cannot be an expelled host."""
         if not carries_authority(item):
             return item
         return self._signer.sign(item, self.stamp if safe else NO_STAMP)
 
     def stands(self, item: Item) -> bool:
-        """Return whether a record counts."""
+        """Return whether a record is valid under the current rolls."""
         if not self._heads or not carries_authority(item) or self.is_expulsion(item):
             return True
-        if isinstance(item.body, Admission):  # an older admission admits no host, but shows how it joined
+        # An admission from before the latest roll has no effect, but is kept to show how the host joined.
+        if isinstance(item.body, Admission):
             return not self._recent(item) or self._admits(item)
         author = proofs.author(item)
         if author is None or author.stamp not in (b"", self.stamp):
@@ -194,7 +198,7 @@ class Authority:
         return all(roll.has_record(item) for roll in self._heads)
 
     def signed_items(self) -> Iterator[Item]:
-        """Yield the records in the store that carry authority."""
+        """Yield the stored records that need a signature."""
         for kind in SIGNED:
             yield from self._store.all(kind)
         yield from filter(carries_authority, self._store.all(Kind.GRANT))
@@ -207,7 +211,7 @@ class Authority:
             if item.kind == Kind.ADMISSION or self.is_expulsion(item):
                 return False
             if item.kind == Kind.NETWORK and not item.dead and item.version.counter:
-                return True  # shows the other hosts which of its updates came later
+                return True  # list it, so that hosts can tell which network updates came after the roll
             author = proofs.author(item)
             return author is None or bool(author.stamp) or author.signer not in signers
 

@@ -107,26 +107,32 @@ from meshd.wire.seal import Sealer
 ROLLED_BACK = AlarmKind("rolled-back", check="state", fatal=True, stops_allocation=True, doubts_state=True)
 RELEARNT = AlarmKind("relearnt", ends=ROLLED_BACK)
 
-ALONE_S = 60.0  # without peers for this long, a host trusts its own state enough to delete
+# After this long without a live peer, a host trusts its own state enough to delete unknown kernel objects.
+ALONE_S = 60.0
 
-JOIN_SYNCS = 2  # streams that a joining host opens at once: one may be slow
-DATAGRAM_BUCKETS = 128  # their hashes of 8 bytes fit one datagram; larger tables are repaired by stream
-DATAGRAM_REPAIR_BUCKETS = 8  # more differing buckets than this are repaired by stream
-DIFFERING_CONTACTS = 2  # consecutive mismatches before repair starts; one may be an update in flight
-ANNOUNCE_ABOVE_BYTES = 1000  # larger items are announced and fetched by stream
-REPAIR_IDLE_S = 0.5  # at least this long between two repairs with one peer
-FLOOD_SYNC_MAX_ITEMS = 500  # records of one sync that are forwarded at once; anti-entropy spreads the rest
-STAMPS_PER_DATAGRAM = 20  # 50 bytes each
-FETCH_AGAIN_S = 3.0  # an announced record is requested again after this
-FETCHES_REMEMBERED = 1024  # requested records; forgetting one only causes a repeated request
-SYNCS_AT_ONCE = 8  # opened by this host; after a partition, every host differs from every other
-IP_UDP_BYTES_V4 = 28  # headers before a datagram in an IP packet
+JOIN_SYNCS = 2  # how many peers a joining host syncs with at once, in case one is slow
+# The most digest buckets whose 8-byte hashes fit in one datagram. With more, anti-entropy uses TCP.
+DATAGRAM_BUCKETS = 128
+DATAGRAM_REPAIR_BUCKETS = 8  # if more digest buckets differ, anti-entropy uses TCP instead of UDP
+# Anti-entropy starts after this many digest mismatches in a row. One may just be an update in flight.
+DIFFERING_CONTACTS = 2
+ANNOUNCE_ABOVE_BYTES = 1000  # larger records are not gossiped: peers are told to fetch them over TCP
+REPAIR_IDLE_S = 0.5  # minimum interval between two anti-entropy exchanges with the same peer
+# The most records received in one sync that are forwarded to neighbours. Anti-entropy spreads the rest.
+FLOOD_SYNC_MAX_ITEMS = 500
+STAMPS_PER_DATAGRAM = 20  # a stamp (a record's key and version) takes 50 bytes
+FETCH_AGAIN_S = 3.0  # an announced record that has not arrived is requested again after this delay
+FETCHES_REMEMBERED = 1024  # how many fetches are remembered; forgetting one only repeats the request
+# Limit on concurrent outgoing syncs. After a partition, a host would otherwise sync with all peers at once.
+SYNCS_AT_ONCE = 8
+IP_UDP_BYTES_V4 = 28  # size of the IP and UDP headers
 IP_UDP_BYTES_V6 = 48
 
 _GONE = ("failed", "left")
 _SWIM_MESSAGES = (Ping, Ack, PingReq, Nack, IndirectAck, Suspect, Restarting)
 _ANSWERS = (Ack, Nack, IndirectAck, MtuAck)
-DATAGRAMS_REMEMBERED = 64  # decoding cache: every neighbour sends the same update in the same bytes
+# Size of the cache of decoded messages. It pays off because all neighbours send an update as the same bytes.
+DATAGRAMS_REMEMBERED = 64
 
 
 class Node:
@@ -320,8 +326,9 @@ class Node:
     def stream_pong(self, peer: HostId, nonce: int, now: float, seen: bytes = b"") -> None:
         """Process the answer to a fallback probe over a stream.
 
-        Updates over UDP are not getting through, so also sync by stream. That is also how two daemons with
-        the same identity learn of each other. ``seen`` is this host's packed address as the peer saw it.
+        Since UDP is not getting through to this peer, a sync over TCP is started too. That sync is also how
+        two daemons with the same identity learn of each other. ``seen`` is this host's packed address as the
+        peer saw it.
         """
         if is_ip(seen):
             self.seen_at[peer] = seen
@@ -455,7 +462,10 @@ class Node:
         return [member for member in present if self.store.get(Kind.FORGOTTEN, member.id) is None]
 
     def unheard(self, now: float) -> list[Member]:
-        """Return the hosts that a takeover must still wait for, and sync with those that are running."""
+        """Return the members whose state is not yet compared with this host's, and sync with live ones.
+
+        Taking over a forgotten host's blocks has to wait until this list is empty.
+        """
         return self.survey.ask(self.others(), now)
 
     def use_seeds(self, seeds: Sequence[Address]) -> None:
@@ -489,7 +499,7 @@ class Node:
         self._datagrams.append((self.sealer.hello(now), address))
 
     def _greeted(self, greeted: Greeted, source: Address, now: float) -> None:
-        """Handle a peer's proved session. Sync with it if it is new, or this host is still joining."""
+        """Handle a completed handshake. Sync with the peer if it is new, or if this host is still joining."""
         self.greetings.answered(source)
         if greeted.host == self.me:
             return
@@ -515,7 +525,7 @@ class Node:
         return self.dismissal.record is None and self.ring_talk.due(self.me, self.swim.alive_ids(), now)
 
     def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
-        """Answer a host that has a token, once Gate.paperwork is on disk."""
+        """Answer a host that wants to join with a token. First commit the records from Gate.paperwork."""
         self.ring_talk.answer_applicant(applicant, source, now, wall_ms)
 
     def refuses(self, host: HostId, key_id: int) -> str:
@@ -546,7 +556,7 @@ class Node:
             self._events.append(reply)
         elif reply.answer in (Answer.GIVEN, Answer.IN_USE):
             self.dismissal.cancel()
-            self._settle(now)  # first, so that the greeting is sealed with the new key
+            self._settle(now)  # switch keys first, so that the HELLO is encrypted with the new key
             self._hello(source, now)
         else:
             self._events.append(Refused())
@@ -573,7 +583,7 @@ class Node:
 
     @property
     def established(self) -> bool:
-        """Whether this host has joined its cluster, or is the first of it."""
+        """Whether this host has joined its cluster, or is the cluster's first host."""
         if len(self.swim.members) > 1:
             return self._joined
         return {*self.greetings.seeds} <= {self.greetings.own}
@@ -677,8 +687,9 @@ class Node:
     def _take(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Validate and merge one record. If it is newer, forward it to the neighbours."""
         if item.kind == Kind.MEMBER and not obeyed(item):
-            self.counters["refused wild claim"] += 1  # never stored, so it uses up no incarnations
-            self.swim.observe(item, now)  # swim reports it
+            # The impossible record is not stored, so its host need not raise its incarnation to refute it.
+            self.counters["refused wild claim"] += 1
+            self.swim.observe(item, now)  # only so that swim emits a WildClaim event
             return
         if self._warden.watches(item) and self.store.newer(item):
             accepted = self._warden.judge(item, source, now)
@@ -703,7 +714,8 @@ class Node:
             self._events.append(Changed(change, source))
         self.survey.note(item)
         if item.kind == Kind.MEMBER:
-            self._warden.sponsor(item.id, now)  # first, so that the admission spreads ahead of this record
+            # Admit the host first, so that its admission spreads ahead of its membership record.
+            self._warden.sponsor(item.id, now)
         if flood and item.kind < FIRST_LOCAL_KIND:
             self._fresh[item.key] = item, {source} if source is not None else set()
         self._note_underlay(item, now)
@@ -714,14 +726,14 @@ class Node:
             self.place(item, now)
             if item.id in self.swim.members or item.id not in self.store.shut_out:
                 self.swim.observe(item, now)
-            else:  # without an event, since its admission may follow
+            else:  # add the unadmitted host silently, since its admission may still arrive
                 self.swim.load(item, now)
         elif source is not None and self._mine(item):
             what = "a peer holds newer records of this host than its own disk"
             self.distrust(f"{what}: the state was lost or rolled back", now)
 
     def _mine(self, item: Item) -> bool:
-        """Return whether only this host can have written a record, so that it was on this disk first.
+        """Return whether only this host can have written a record, which should then be on its disk already.
 
         Records of unknown kinds are excluded, because the meaning of their id is unknown.
         """
@@ -784,7 +796,7 @@ class Node:
             self.agreed_at = now
             self._differing = 0
             self._joined = True
-            self.in_sync(now)  # latch the result now; the peer may be gone at the next call
+            self.in_sync(now)  # in_sync remembers a true result; evaluate it while the peer is alive
             return
         self._equal.discard(peer)
         self._differing += 1
@@ -885,10 +897,10 @@ class Node:
                 self._events.append(event)
                 self._unread(event.id, now)
             case _:
-                self._events.append(event)  # type: ignore[arg-type]  # what is left of SwimEvent
+                self._events.append(event)  # type: ignore[arg-type]  # only SwimEvent types remain
 
     def _unread(self, peer: HostId, now: float) -> None:
-        """Note a peer that answers only by stream, and renew the session if that seems to be the cause.
+        """Note a peer that answers over TCP but not UDP, and renew the session if that may be the cause.
 
         If two peers in a row (or the only one) do so, they are probably rejecting this session. If a new
         session does not help, the network is at fault and the session is not renewed again.

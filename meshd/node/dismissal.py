@@ -25,11 +25,11 @@ REINSTATED = AlarmKind("reinstated", ends=FORGOTTEN)
 
 ASK_EVERY_S = 0.5
 ASKED_AT_ONCE = 128
-STALE_S = 15.0  # a report that no live member has repeated for this long was withdrawn
+STALE_S = 15.0  # a `forget` that no live member repeats for this long is considered withdrawn
 
 
 class Dismissal:
-    """A ``forget`` of this host that waits for confirmation. It stays out of the store meanwhile."""
+    """Holds a record that says this host was forgotten, outside the store, until the members confirm it."""
 
     def __init__(self, node: "Node", rng: Rng) -> None:
         self._node = node
@@ -37,7 +37,8 @@ class Dismissal:
         self.record: Item | None = None
         self.deadline = math.inf
         self._heard_at = -math.inf
-        self._answers: dict[HostId, bool] = {}  # whether each member that has refused has also confirmed
+        # For each member that refused this host the ring key: whether it also confirmed the `forget`.
+        self._answers: dict[HostId, bool] = {}
         self._asked = False
 
     def hear(self, record: Item, now: float) -> None:
@@ -51,7 +52,7 @@ class Dismissal:
     def refused(self, answer: Answer | None, by: HostId, now: float) -> None:
         """Process a member's refusal of the ring key.
 
-        After a rotation, that is the only message that a forgotten host can read.
+        After a key rotation, a refusal is the only message that a forgotten host can read.
         """
         members = self._node.swim.members
         forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
@@ -65,14 +66,17 @@ class Dismissal:
             self._heard_at = now
 
     def confirms(self, host: HostId, now: float) -> bool:
-        """Return whether this host confirms another one's ``forget``, and sync with the witnesses if not.
+        """Return whether this host can confirm that ``host`` was forgotten.
+
+        It can once it has compared its state with all hosts that may know of an expulsion. Until then, each
+        call syncs with those hosts.
 
         The forgotten host cannot ask hosts that joined while it was off, so this host answers for them.
         """
         return not self._node.survey.ask((member for member in self._witnesses() if member.id != host), now)
 
     def cancel(self) -> None:
-        """Discard the record. If it is still valid, it will arrive again."""
+        """Discard the unconfirmed `forget`. If it is still valid, peers will send it again."""
         if self.record is not None:
             self._clear()
             self._node.emit(REINSTATED("the report that this host was forgotten is not confirmed"))
@@ -93,12 +97,12 @@ class Dismissal:
         missing = [member for member in witnesses if not self._answers.get(member.id)]
         if (self._asked and not missing) or node.store.lookup(record.key) is not None:
             self._clear()
-            if record.version == FOUNDING:  # it was refused the key, so it cannot sync with any peer
+            if record.version == FOUNDING:  # this host was refused the ring key, so it can never sync
                 node.set_in_sync(True, now)
             node.merge(record, None, now, flood=False)
             return
         self._asked, self.deadline = True, now + ASK_EVERY_S
-        again = self._some(witnesses, 2)  # their answers keep the report from going stale
+        again = self._some(witnesses, 2)  # also ask any two members, so the `forget` does not go stale
         for member in dict.fromkeys([*self._some(missing, ASKED_AT_ONCE), *again]):
             node.ring_talk.ask(member.id, now, member.address)
         silent = [member for member in missing if member.id not in self._answers]

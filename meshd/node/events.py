@@ -72,13 +72,13 @@ class Refused(msgspec.Struct, frozen=True):
 
 
 class Withdrawn(msgspec.Struct, frozen=True):
-    """An item has left the store because of an expulsion, and must leave the disk too."""
+    """An expulsion has invalidated a record. It was removed from the store, and must be removed from disk."""
 
     item: Item
 
 
 class AdmissionChanged(msgspec.Struct, frozen=True):
-    """``host`` has entered or left Store.shut_out."""
+    """``host`` was shut out because it is not an admitted member, or was let back in (Store.shut_out)."""
 
     host: HostId
 

@@ -11,7 +11,7 @@ from meshd.wire import rolls
 from meshd.wire.hostkeys import expulsion, signed
 from meshd.wire.rolls import Keys
 
-FORMER_MAX = 16  # as many as HostFacts.former_operators holds
+FORMER_MAX = 16  # limit on former operator keys; the maximum length of HostFacts.former_operators
 
 
 def remaining(node: Node) -> list[Member]:
@@ -44,7 +44,7 @@ def draw_up(node: Node, expelled: HostId, salt: bytes, without: Collection[HostI
 
 
 def number(node: Node, host: HostId) -> int:
-    """Return the serial number of a host's expulsion: the one that it has, or else the next."""
+    """Return the serial number of a host's expulsion, or the next free number if it is not expelled yet."""
     expelled = node.authority.expelled
     if host in expelled:
         return expelled[host].number
@@ -88,7 +88,7 @@ def signed_again(item: Item, signature: bytes, now_ms: int) -> Item:
 def former_operators(
     node: Node, cluster: bytes, former: Sequence[bytes], operator: bytes
 ) -> tuple[bytes, ...]:
-    """Return the former keys to remember beside ``operator``. If there are too many, prefer those in use."""
+    """Return the former operator keys to keep. Beyond FORMER_MAX, prefer those that signed stored records."""
     keys = [key for key in dict.fromkeys(reversed(former)) if key not in (b"", operator)]
     if len(keys) > FORMER_MAX:
         keys.sort(key=lambda key: not _in_use(node, cluster, key))

@@ -13,11 +13,14 @@ from meshd.swim.members import Member, State
 if TYPE_CHECKING:
     from meshd.node.core import Node
 
-PEERS = 2  # how many live hosts to compare with, if there are that many: one may be behind too
+PEERS = 2  # compare with this many live hosts (if available), because one peer may be out of date too
 
 
 class Freshness:
-    """The check of one host's state. It is stored, so that restarting the daemon does not end it."""
+    """Tracks whether this host must still compare its state with peers before it grants addresses.
+
+    The pending check is stored on disk, so that it survives a restart of the daemon.
+    """
 
     def __init__(self, node: "Node") -> None:
         self._node = node
@@ -37,7 +40,7 @@ class Freshness:
                 self._store((), now)
 
     def waiting_for(self, now: float) -> list[Member]:
-        """Return the hosts that could end the check, and sync with some. Empty if this host may grant."""
+        """Return the peers still to compare with, and sync with some. Empty if this host may grant."""
         pending = self._pending()
         self._node.survey.ask([member for member in pending if member.state == State.ALIVE][:PEERS], now)
         return pending

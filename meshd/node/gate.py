@@ -15,7 +15,7 @@ from meshd.wire.key_exchange import Answer, Question, asker_of, open_question
 from meshd.wire.keys import RingKey
 from meshd.wire.rolls import Keys
 
-ADMITTED_MAX = 1024  # as many as model.Invitation holds; the latest are kept
+ADMITTED_MAX = 1024  # a token's record lists at most this many admitted hosts, the most recent ones
 TOKEN_ID_DIGITS = 8
 
 
@@ -28,11 +28,11 @@ class Applicant(NamedTuple):
 
     host: HostId
     question: Question
-    token: Item  # an INVITATION item; for the shared token, one that is not in the store
+    token: Item  # the token's INVITATION record; the shared token's is built on demand and not stored
 
 
 class Gate:
-    """Applies the rules to the store, the ring keys and the verdicts of ``authority``."""
+    """Decides on requests for the ring key, and manages join tokens."""
 
     def __init__(self, me: HostId, store: Store, keys: RingKeys, authority: Authority) -> None:
         self._me = me
@@ -101,8 +101,8 @@ class Gate:
     def ended(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
         """Return why a token is no longer valid, or None.
 
-        A ``host`` that it has admitted may ask again after the token has expired or is used up, since an
-        answer can be lost.
+        A ``host`` that the token has already admitted may ask again after the token has expired or is used
+        up, since an answer can be lost.
         """
         if token.revoked:
             return Answer.REVOKED
@@ -139,7 +139,7 @@ class Gate:
         return None
 
     def judge(self, applicant: Applicant, now_ms: int) -> Answer | None:
-        """Apply ``refusal`` to an applicant, with its token as it is now. Raises NotCurrent."""
+        """Return why an applicant is refused, after rereading its token, or None. Raises NotCurrent."""
         token = self._store.lookup(applicant.token.key) or applicant.token
         return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
 

@@ -1,7 +1,8 @@
 """Decides which addresses this host sends a HELLO to, and when.
 
-Until a peer is alive, it greets the seeds and all known members. After that it greets only the seeds that are
-not live members, since that is how two separate clusters merge. An unanswered HELLO is retried a few times.
+A HELLO starts the handshake with a peer. Until some peer is alive, this host greets the seeds and all known
+members. After that it greets only the seeds that are not live members, since that is how two separate
+clusters merge. An unanswered HELLO is retried a few times.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -9,10 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 from meshd.model import Address, HostId, Rng
 from meshd.swim.members import Member, State
 
-JOIN_RETRY_S = 1.0  # a host without a live peer greets its seeds this often
-JOIN_TARGETS = 64  # greeted at once
-SEED_CHECK_S = 10.0  # a seed that is not a live member is greeted this often
-HELLO_RETRY_S = 0.2  # an unanswered HELLO is sent again after this, doubling to JOIN_RETRY_S
+JOIN_RETRY_S = 1.0  # how often a host without a live peer sends a HELLO to its seeds
+JOIN_TARGETS = 64  # the most addresses that are sent a HELLO in one round
+SEED_CHECK_S = 10.0  # how often a HELLO is sent to each seed that is not a live member
+HELLO_RETRY_S = 0.2  # first retry delay for an unanswered HELLO; it doubles up to JOIN_RETRY_S
 
 
 class HelloSchedule:
@@ -36,7 +37,8 @@ class HelloSchedule:
         self._rng = rng
         self._hello = hello
         self._unanswered = unanswered
-        self._retries: dict[Address, tuple[float, float]] = {}  # when the next HELLO is due, then the wait
+        # For each unanswered address: when the next HELLO is due, and the delay after that retry.
+        self._retries: dict[Address, tuple[float, float]] = {}
         self._greeted_at: dict[Address, float] = {}
         self._join_at = now
         self._first = True
@@ -74,7 +76,7 @@ class HelloSchedule:
                 self._hello(address, now)
                 self._unanswered(address, now)
                 if wait >= JOIN_RETRY_S:
-                    del self._retries[address]  # joining, probes or traffic will greet again
+                    del self._retries[address]  # give up; a later join, probe or message sends a new HELLO
                 else:
                     self._retries[address] = (now + wait, 2 * wait)
 

@@ -19,19 +19,24 @@ from meshd.wire.keys import RingKey
 from meshd.wire.rate import TokenBucket
 
 TYPES = frozenset({Type.KEY_ASK, Type.JOIN_ASK, Type.KEY_GIVE})
-QUESTIONS_PER_S = 200.0  # requests processed, across all sources; each costs 0.2 ms
-UNREADABLE_PER_S = 20.0  # datagrams under an unknown ring key that trigger a request
+QUESTIONS_PER_S = 200.0  # rate limit for ring key requests from all sources; each costs 0.2 ms
+# A datagram encrypted with an unknown ring key triggers a request for that key, at most at this rate.
+UNREADABLE_PER_S = 20.0
 ASKED_AT_ONCE = 2
-WAITING_MAX = 64  # requests held until this host's key is current
-DUE_AFTER_S = 2.0  # a new ring key follows an expulsion at once; after this long, no host has made one
-LOST_AFTER_S = 20.0  # a key that has a record arrives within this time, unless its maker is gone
-NEXT_MAKER_S = 10.0  # between the turns of two hosts to make a key that is due
+WAITING_MAX = 64  # the most key requests that are queued until this host has the current ring key
+# A new ring key normally follows an expulsion at once. If none appears within this time, a host creates one.
+DUE_AFTER_S = 2.0
+# A ring key that was announced but has not arrived within this time is considered lost with its creator.
+LOST_AFTER_S = 20.0
+# Hosts take turns to create an overdue ring key. Each waits this much longer than the previous host.
+NEXT_MAKER_S = 10.0
 OFFER_EVERY_S = 1.0
-OFFER_SLOWLY_AFTER = 60  # tries; from then on, one in that many seconds
+# After this many attempts to join with a token, retry only once per this many seconds.
+OFFER_SLOWLY_AFTER = 60
 
 
 class Refusal(NamedTuple):
-    """The latest answer that brought no key."""
+    """The latest answer to a ring key request that did not provide the key."""
 
     reply: Reply
     at: float
@@ -79,14 +84,15 @@ class KeyExchange:
         self._unreadable = TokenBucket(UNREADABLE_PER_S)
         self._waiting: dict[HostId, _Waiting] = {}
         self._due_since = math.inf
-        self._basis: tuple[bytes, bytes] | None = None  # the expulsions and rolls of the last current key
-        self._safe: list[RingKey] = []  # the keys that were current with that basis, the newest last
+        # Hashes of the expulsions and of the rolls that were known when the ring key was last current.
+        self._basis: tuple[bytes, bytes] | None = None
+        self._safe: list[RingKey] = []  # ring keys that no expelled host can have, the newest last
         self._offer: tuple[RingKey, Sequence[Address]] | None = None
         self._offer_at = math.inf
         self._offers = 0
         self.refusal: Refusal | None = None
         self.last_unreadable = Address("", 0), -math.inf
-        """From where and when the latest datagram under an unknown ring key came."""
+        """The source address and time of the latest datagram that was encrypted with an unknown ring key."""
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` is due."""
@@ -105,7 +111,10 @@ class KeyExchange:
         return None
 
     def settle(self, now: float) -> None:
-        """Drop unsafe keys and answer held requests if the key is current. Call after every input."""
+        """If the ring key is current, drop keys that an expelled host may have and answer queued requests.
+
+        Call this after every input.
+        """
         basis = self._authority.without, self._authority.stamp
         known = basis == self._basis and self._safe[-1] == self._keys.key
         if (known and not self._waiting) or not self._gate.current:
@@ -130,7 +139,7 @@ class KeyExchange:
 
     # --- answering ------------------------------------------------------------------------------------------
     def _answer(self, host: HostId, asked: _Waiting, now: float) -> None:
-        """Give a member the key or a refusal, or ask it back if it has the newer key."""
+        """Send a member the ring key or a refusal. If the member has a newer key, request it instead."""
         theirs, mine = asked.question.version, self._keys.version
         try:
             refusal = self._gate.refusal(host, self._keys.public(host))
@@ -156,7 +165,7 @@ class KeyExchange:
         try:
             refusal = self._gate.judge(applicant, wall_ms)
         except NotCurrent:
-            return  # it asks again
+            return  # the applicant will retry
         if refusal is None:
             self._keys.know(applicant.host, applicant.question.public)
         secret = invitation(applicant.token).secret
@@ -169,7 +178,7 @@ class KeyExchange:
             return None
         given = reply.answer in (Answer.GIVEN, Answer.IN_USE)
         self.refusal = None if given else Refusal(reply, now)
-        if not reply.host and reply.answer is not None:  # the token has had its answer
+        if not reply.host and reply.answer is not None:  # the join request was answered: stop repeating it
             self._offer, self._offer_at = None, math.inf
         return reply
 

@@ -12,10 +12,10 @@ from meshd.messages import MAX_ITEMS_PER_MESSAGE
 from meshd.model import HostId
 from meshd.wire.codec import encode_news, join
 
-NEWS_BYTES_PER_S = 8_000_000  # own and relayed updates together: 64 Mbit/s on any underlay
+NEWS_BYTES_PER_S = 8_000_000  # rate limit for all record updates, own and relayed: 64 Mbit/s
 NEWS_BURST_BYTES = 1_000_000  # about 800 full datagrams before pacing starts
 
-_OVERHEAD = 16  # array headers of the datagram, of News and of its items, rounded up
+_OVERHEAD = 16  # bytes for the msgpack array headers of the datagram, News and its records, rounded up
 
 
 class _Queue:

@@ -14,12 +14,17 @@ import msgspec
 from meshd.model import Address, HostId, Rng
 from meshd.swim.outbox import drain
 
-MTU_PROBE_GAP_S = 0.1  # between the starts of two paths: 120 kbit/s at 1,500 bytes, 100 s for 1,000 hosts
-MTU_PROBE_TIMEOUT_S = 0.3  # as swim's for a direct ack
-MTU_PROBE_TRIES = 3  # per size before it counts as lost; the smallest lost size gets a second series
+# The minimum interval between starting to measure two paths. With 1,500-byte probes that is 120 kbit/s, and
+# 1,000 hosts take 100 s.
+MTU_PROBE_GAP_S = 0.1
+MTU_PROBE_TIMEOUT_S = 0.3  # the same timeout as for a direct ping (swim/probe.py)
+# A size counts as too large after this many unanswered probes. The smallest such size is tested twice.
+MTU_PROBE_TRIES = 3
 
-WIDE_AGAIN_S = 600.0  # recheck a full-size path; one full-size probe costs as much as fifteen pings
-NARROW_AGAIN_S = 10.0  # recheck a narrow or unmeasured path, so its alarm clears soon after a fix
+# How often a path with the full MTU is measured again. One full-size probe costs as much as fifteen pings.
+WIDE_AGAIN_S = 600.0
+# How often a path with a reduced or unknown MTU is measured again, so that its alarm clears soon after a fix.
+NARROW_AGAIN_S = 10.0
 
 
 class Probe(msgspec.Struct, frozen=True):
@@ -46,7 +51,7 @@ class _Round:
         self.floor = floor
         self.hint = hint  # the previous result, which is probably still right
         self.carried = 0  # largest size answered
-        self.lost = target + 1  # smallest size that was not
+        self.lost = target + 1  # smallest size that went unanswered
         self.size = target
         self.confirming = False
         self.left = MTU_PROBE_TRIES
@@ -101,11 +106,11 @@ class PathMtu:
         self._mine = 0
         self._theirs: dict[HostId, int] = {}  # the underlay MTU that each host publishes, alive or not
         self._peers: dict[HostId, Address] = {}
-        self._soon: dict[HostId, None] = {}  # to be measured before their turn, in this order
+        self._soon: dict[HostId, None] = {}  # peers to measure ahead of the regular rotation, in this order
         self._turns: deque[HostId] = deque()
         self._next_at = float("inf")
         self._rounds: dict[HostId, _Round] = {}
-        self._narrow: dict[HostId, float] = {}  # when a path that did not carry the full size is tried again
+        self._narrow: dict[HostId, float] = {}  # when to measure each path with a reduced MTU again
         self._paths: dict[HostId, Path] = {}
         self._probes: list[Probe] = []
         self._changed: list[HostId] = []

@@ -38,8 +38,9 @@ from meshd.wire.key_exchange import (
 )
 from meshd.wire.keys import RING_KEYS_MAX, SECRET_BYTES, Keyring, RingKey
 
-USE_AFTER_S = 2.0  # from the record until sending with the key; all hosts have it by then
-KEEP_S = 60.0  # the previous key is accepted for this long
+# The delay between publishing a new key's record and sending with that key, so that all hosts have it.
+USE_AFTER_S = 2.0
+KEEP_S = 60.0  # after a rotation, the previous ring key is still accepted for this long
 ASK_AGAIN_S = 0.25
 QUESTIONS_OPEN = 256
 QUESTION_S = 5.0
@@ -51,7 +52,7 @@ FOUNDING = Version(0, 0, bytes(ID_BYTES))
 class Reply(NamedTuple):
     """The outcome of a key request."""
 
-    answer: Answer | None  # None: it brought a key that no trusted operator has proved
+    answer: Answer | None  # None if the reply had a key whose version lacks a valid operator signature
     host: HostId  # the host that answered; b"" if the request used a token
 
 
@@ -73,7 +74,8 @@ class RingKeys:
         self._trust = trust
         self._entropy = entropy
         self._given = VersionedKey(FOUNDING, ring.primary, bytes(ID_BYTES), b"")
-        self._others = dict.fromkeys(ring.keys[1:], math.inf)  # other accepted keys -> until when
+        # The other accepted keys and their expiry times.
+        self._others = dict.fromkeys(ring.keys[1:], math.inf)
         self._use_at = now
         self._publics: dict[HostId, bytes] = {}
         self._questions: OrderedDict[bytes, _Asked] = OrderedDict()
@@ -110,14 +112,14 @@ class RingKeys:
         self._others = {key: until for key, until in self._others.items() if key in keys}
 
     def give_way(self) -> None:
-        """Let any key with as many expulsions replace this host's."""
+        """Lower the ring key's version, so that any key made after as many expulsions replaces it."""
         self._given = self._given._replace(version=FOUNDING._replace(incarnation=self.version.incarnation))
 
     def can_make(self, authority: Authority) -> bool:
         """Return whether this host knows enough about the expulsions to create a replacement key.
 
-        A host that is left off the roll creates none: other such hosts would get it, and it could later
-        become the cluster's key.
+        A host that is not on the roll must not create one: other hosts that are not on the roll would get
+        that key, and it could later become the cluster's key.
         """
         known = max((body.number for body in authority.expelled.values()), default=0)
         return authority.complete and authority.on_record(self._me) and known >= self._wanted.incarnation
@@ -162,7 +164,7 @@ class RingKeys:
         return version.counter <= INCARNATION_MAX and expelled_so_many
 
     def told(self, version: Version, facts: RingKeyFacts, now: float) -> bool:
-        """Process a ``proved`` ring key record. Return whether this host lacks that key."""
+        """Process a ring key record whose version was verified. Return whether this host lacks that key."""
         if version <= self._given.version:
             return False
         for key in (self._given.key, *self._others):
@@ -221,13 +223,14 @@ class RingKeys:
             raise WireError("not-asked")
         answer, given = open_answer(asked.key, datagram)
         del self._questions[question_of(datagram)]
-        if answer > max(Answer):  # a later version's
+        if answer > max(Answer):  # an answer code from a later version of meshd
             return None
         if answer not in (Answer.GIVEN, Answer.IN_USE):
             return Reply(Answer(answer), asked.host)
         joining = not asked.host and self._given.version == FOUNDING
         if not (joining or given.version > self._given.version):
-            return None if asked.host else Reply(Answer(answer), b"")  # a token is accepted all the same
+            # The key is not newer than this host's, but a join request still counts as accepted.
+            return None if asked.host else Reply(Answer(answer), b"")
         if not self.proved(given.version, given.expelled, given.signature):
             return Reply(None, asked.host)
         self._take(given, now, in_use=answer == Answer.IN_USE, joining=joining)

@@ -15,16 +15,19 @@ from meshd.swim.members import PARTICIPATES, Member
 
 
 class Survey:
-    """One host's comparisons. ``sync`` starts a sync with a member, or returns False if too many are open."""
+    """Tracks the peers that this host has compared its state with.
+
+    ``sync`` starts a sync with a member, or returns False if too many syncs are open.
+    """
 
     def __init__(self, sync: Callable[[Member, float], bool]) -> None:
         self._sync = sync
         self._compared: set[HostId] = set()
-        self._begun: set[HostId] = set()  # peers whose open sync began late enough to count
+        self._begun: set[HostId] = set()  # peers whose running sync began after the last host removal
         self._queue: list[Member] = []
 
     def note(self, item: Item) -> None:
-        """Start again if a new record removes a host.
+        """Discard all comparisons if a new record removes a host from the cluster.
 
         That host is no longer asked, and it may have passed records to hosts that were already compared.
         """

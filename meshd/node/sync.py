@@ -37,7 +37,8 @@ class SyncSession:
         self._opener = False
         self._phase = "open"
         self._differing: dict[int, None] = {}  # a dict, so that repeated buckets use no more memory
-        self._own_count = store.digests.count  # as announced: the store may grow while this runs
+        # Keep the bucket count that is sent to the peer, because the store may grow during the sync.
+        self._own_count = store.digests.count
         self._count = 1
         self._send: dict[Key, Item] = {}
         self._want: dict[Key, None] = {}

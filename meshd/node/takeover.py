@@ -27,7 +27,8 @@ def inherited(
 def due(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item]:
     """Return the records of this host's pending takeovers. Commit them only if ``Node.unheard`` is empty.
 
-    A takeover on another host's word is marked as provisional, because that host may turn out to be expelled.
+    If another host wrote the `forget`, the takeover is marked as provisional, because that host may turn out
+    to be expelled.
     """
     forgotten = {item.id: item for item in node.store.all(Kind.FORGOTTEN)}
     records: list[Item] = []
@@ -40,7 +41,7 @@ def due(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item
 
 
 def withdrawn(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> tuple[list[Item], list[Key]]:
-    """Return the grants that give blocks back after a `forget` was withdrawn, and the marks to delete."""
+    """Return the grants that undo takeovers whose `forget` was withdrawn, and the TAKEOVER keys to delete."""
     marks = {
         item.id: item.body.forgotten
         for item in node.store.live(Kind.TAKEOVER)

@@ -1,4 +1,4 @@
-"""Enforces the verdicts of authority.py on one host.
+"""Enforces authority.py's decisions about which hosts are members and which records are valid.
 
 It admits new hosts, keeps invalid records out of the store, withdraws them when a roll arrives, and shuts out
 hosts that are not members.
@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from meshd.node.core import Node
 
 NEWCOMERS_MAX = 1024
-ALWAYS_SIGNED = (Kind.ADMISSION, *POLICY_KINDS)  # by every version that writes them
+# Every version of meshd that writes these kinds signs them, so an unsigned one is rejected.
+ALWAYS_SIGNED = (Kind.ADMISSION, *POLICY_KINDS)
 
 
 class Warden:
@@ -44,14 +45,15 @@ class Warden:
         self._trust = trust
         self._store = node.store
         self._authority = node.authority
-        self._newcomers: dict[HostId, bytes] = {}  # sessions that used the current key and await admission
+        # The session of each host that has used the current ring key but is not admitted yet.
+        self._newcomers: dict[HostId, bytes] = {}
 
     def load(self, now: float) -> None:
         """Apply the expulsions and rolls that are on disk. Call before swim is loaded."""
         for item in [*self._store.all(Kind.ROLL)]:
             if self._authority.genuine(item):
                 self._authority.note(item)
-            else:  # an earlier version stores it unverified
+            else:  # the roll is not validly signed; earlier versions stored rolls without checking
                 self._withdraw(item, now)
         for item in self._store.all(Kind.FORGOTTEN):
             self._authority.note(item)
@@ -66,8 +68,8 @@ class Warden:
         if self._authority.rolls:
             new = member is None or not self._authority.knows(host, member.facts)
         else:
-            # No admission is needed yet, but `expel` will show it. A host that is still joining admits none,
-            # because all hosts are new to it.
+            # Without a roll, admissions are not required, but they are recorded so that `meshctl expel` can
+            # show them. A host that is still joining admits nobody, because all hosts are new to it.
             new = member is None and isinstance(opened, Greeting) and node.established
         if not new or host == node.me or not node.gate.current:
             return
@@ -142,7 +144,8 @@ class Warden:
         node, body = self._node, self._authority.expelled.get(item.id)
         if body is None or item.id in node.sealer.expelled:
             return
-        node.send_at_once(item.id, self._notice(item, body), now)  # an honest daemon then stops
+        # Notify the expelled host, so that its daemon stops unless it has been tampered with.
+        node.send_at_once(item.id, self._notice(item, body), now)
         node.sealer.expel(item.id)
         node.ring.forget_questions()
         self._mark_left(item.id, now)
@@ -150,8 +153,8 @@ class Warden:
     def _notice(self, item: Item, body: Forgotten) -> Item:
         """Return the record that notifies an expelled host.
 
-        It carries the roll's signature. With the expulsion's own signature, the host could create a ring key
-        that outranks the new one.
+        The record carries the roll's signature instead of the expulsion's. With the expulsion's signature,
+        the host could create a ring key that outranks the new one.
         """
         if not body.roll:
             return item
@@ -162,18 +165,18 @@ class Warden:
     # --- records --------------------------------------------------------------------------------------------
     @staticmethod
     def watches(item: Item) -> bool:
-        """Return whether an item has to pass ``judge`` and ``follow``."""
+        """Return whether a record must be checked by ``judge`` and, once stored, passed to ``follow``."""
         return item.kind in (Kind.MEMBER, Kind.ROLL) or carries_authority(item)
 
     def judge(self, item: Item, source: HostId | None, now: float) -> Item | None:
-        """Return a newer item as it may enter the store, or None if it may not."""
+        """Validate a newer record. Return it for storing, signed if necessary, or None to reject it."""
         node, body, authority = self._node, item.body, self._authority
         if isinstance(body, MemberFacts):
             return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
         if isinstance(body, RingKeyFacts) and not node.ring.proved(
             item.version, body.expelled, body.signature
         ):
-            return self._refuse("ring key")  # never stored: no later key could replace it
+            return self._refuse("ring key")  # if this record were stored, no later key could replace it
         if not authority.genuine(item):
             return self._refuse("expulsion")
         if carries_authority(item) and source is not None and proofs.author(item) is None:
@@ -233,7 +236,8 @@ class Warden:
         node = self._node
         change = self._store.withdraw(item, self._authority.stands)
         node.emit(Changed(change, None), Withdrawn(item))
-        if item.kind != Kind.ADMISSION:  # peers have the records that it hid, so sync before deleting
+        # The withdrawn record may have replaced valid ones that peers still have, so sync before deleting.
+        if item.kind != Kind.ADMISSION:
             node.set_in_sync(False, now)
         left = self._store.get(Kind.MEMBER, item.id) if item.kind == Kind.FORGOTTEN else None
         if change.item is None and left is not None and left.version.counter == Rank.LEFT:
@@ -242,7 +246,7 @@ class Warden:
             node.merge(msgspec.structs.replace(left, version=failed), None, now)
 
     def _revert_updates(self, item: Item, now: float) -> None:
-        """Revert invalid updates to a network's record that a member has updated since."""
+        """Undo invalid updates to a network that were carried over into a member's later, valid update."""
         versions = [*self._store.history(item.key), item]
         known = [at for at, each in enumerate(versions) if self._authority.listed(each)]
         since = versions[known[-1] :] if known else versions

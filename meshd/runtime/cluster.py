@@ -289,7 +289,7 @@ class Cluster(Tables):
         self._durable |= {(item.key, item.version) for item in items}
         self.node.put(items, self.now())
         self.gossip.pump()
-        self._durable.clear()  # items that were not newer produced no event
+        self._durable.clear()  # records that were not newer caused no event, so they are still in the set
 
     def next_seq(self) -> int:
         """Return the sequence number for this host's next ENDPOINT write. Numbers are never reused."""
@@ -300,7 +300,8 @@ class Cluster(Tables):
         """Take the next step towards dropping this host's tombstones, if worthwhile (Store.collect)."""
         items = self.store.collect(self.me)
         if items:
-            self._sequence = max(self._sequence, *(item.seq for item in items))  # never reuse these
+            # The records above took new sequence numbers, which ``next_seq`` must not return again.
+            self._sequence = max(self._sequence, *(item.seq for item in items))
             await self.commit(items)
 
     # --- other hosts ----------------------------------------------------------------------------------------
@@ -347,7 +348,7 @@ class Cluster(Tables):
         change = event.change
         item = change.item
         if item is None:
-            pass  # voided by a floor; a restart derives that from the floor, so nothing is written
+            pass  # nothing to write: a floor voided the record, and will void it again after a restart
         elif (item.key, item.version) in self._durable:
             self._durable.discard((item.key, item.version))
         else:

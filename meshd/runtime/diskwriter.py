@@ -15,7 +15,8 @@ from meshd.storage.journalfiles import Entry
 
 log = structlog.get_logger()
 
-NOTES_GATHER_S = 0.1  # delay that batches records from peers and lets them be forwarded first
+# Records from peers wait this long before they are written, so that they are batched and forwarded first.
+NOTES_GATHER_S = 0.1
 JOURNAL_MAX_BYTES = 8 * 1024 * 1024  # above this, a snapshot is written and the journal is restarted
 
 
@@ -176,7 +177,7 @@ class _Waiter:
     """One pending commit."""
 
     def __init__(self, entries: list[Entry], then: Callable[[], None]) -> None:
-        # True if the commit only releases things.
+        # True if the commit only deletes records, so that it may use the reserved space on a full disk.
         self.gives_up = bool(entries) and all(isinstance(each, Key) or each.dead for each in entries)
         self.entries = entries
         self.then = then

@@ -37,8 +37,10 @@ from meshd.swim.members import State
 
 log = structlog.get_logger()
 
-REPAIRS_NAMED_MAX = 8  # objects listed in a kernel-repaired or kernel-fight event; the rest are counted
-STALE_EVENTS_MAX = 32  # endpoints listed when their host fails or returns; the rest are counted
+# The most objects that a kernel-repaired or kernel-fight event names. The rest are only counted.
+REPAIRS_NAMED_MAX = 8
+# When a host fails or returns, at most this many of its endpoints get an event. The rest are only counted.
+STALE_EVENTS_MAX = 32
 
 FIGHT = AlarmKind("kernel-fight", check="other programs")
 QUARANTINE = AlarmKind("quarantine", conflict=True)

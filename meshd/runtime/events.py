@@ -11,7 +11,7 @@ from typing import Any
 
 import trio
 
-EVENTS_KEPT = 256  # length of the history; a subscriber twice as far behind gets `resync`
+EVENTS_KEPT = 256  # events kept as history; a subscriber that lags by twice as many gets `resync`
 
 Event = dict[str, Any]
 """``{"time": unix seconds, "kind": str, ...}``, serialisable as JSON."""

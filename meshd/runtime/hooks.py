@@ -58,15 +58,15 @@ class Hooks:
     on_message: Mapping[type, Callable[[HostId, Any], None]] = field(default_factory=dict)
     """By class: handles a message (messages.py) that a peer has sent with ``cluster.send``."""
     tasks: Sequence[Callable[[], Awaitable[None]]] = ()
-    """Run from the moment that the kernel's state is adopted until the daemon stops."""
+    """Background tasks. They start once the kernel's state is adopted, and run until the daemon stops."""
     on_leave: Sequence[Callable[[], Awaitable[None]]] = ()
     """Remove the feature's kernel objects, other than its rulesets, after this host has left."""
     jobs: Sequence[Job] = ()
-    """Run periodically, in this order."""
+    """Periodic jobs, which run in this order."""
     rulesets: Sequence[Ruleset] = ()
     """The feature's nftables tables, which the reconciler keeps in the kernel."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
-    """Run by `meshctl doctor`. Alarms need no check: they are listed anyway."""
+    """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
     queries: Mapping[str, Callable[[bytes], Awaitable[object]]] = field(default_factory=dict)
     """By name: answers another host's query (hosts/queries.py), given its JSON. It may raise MeshdError."""
 

@@ -13,7 +13,7 @@ class Lag:
 
     def __init__(self) -> None:
         self.last_s = 0.0
-        self._worst: deque[tuple[float, float]] = deque()  # (when, lag), with decreasing lags
+        self._worst: deque[tuple[float, float]] = deque()  # (time, lag) samples, in order of decreasing lag
 
     def note(self, now: float, lag: float) -> None:
         """Add a sample."""

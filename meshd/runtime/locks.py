@@ -96,13 +96,13 @@ class Locks:
 
     @asynccontextmanager
     async def asking(self, network: NetworkId) -> AsyncIterator[None]:
-        """Serialise requests for address blocks in a network, since one block also serves the waiters."""
+        """Serialise a network's requests for address blocks. The block obtained also serves waiting tasks."""
         async with _alone(self._asking, network):
             yield
 
     @asynccontextmanager
     async def splitting(self, network: NetworkId, index: int) -> AsyncIterator[None]:
-        """Serialise the splitting of one index of a network (addresses/split.py)."""
+        """Serialise splitting an index into separately owned IPv4 and IPv6 addresses (addresses/split.py)."""
         async with _alone(self._splitting, (network, index)):
             yield
 

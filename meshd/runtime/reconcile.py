@@ -43,10 +43,13 @@ from meshd.runtime.tunnels import Tunnels
 from meshd.runtime.watchdog import Loop
 from meshd.runtime.worker import Worker
 
-REFUSED_AGAIN_S = 0.5  # first retry delay for a rejected op; doubles up to RECONCILE_S
-ROWS_PUT_BACK_MAX = 256  # FDB and neighbour entries repaired from their events; more need a full comparison
+# First retry delay for an operation that the kernel rejected; doubles up to RECONCILE_S.
+REFUSED_AGAIN_S = 0.5
+# Up to this many changed FDB and neighbour entries are repaired individually. More trigger a full comparison.
+ROWS_PUT_BACK_MAX = 256
 DUMP_AGAIN_S = 1.0  # minimum interval between full comparisons after the event socket overflows
-DELETIONS_ASKED_S = 1.0  # while deletions are withheld, how often to check whether they are allowed
+# While kernel deletions wait for this host to be in sync, how often to check whether they are allowed.
+DELETIONS_ASKED_S = 1.0
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -90,7 +93,9 @@ class _Coming(NamedTuple):
     endpoint: Endpoint
     attachment: Attachment
     spec: PeerSpec
-    mark: int  # once this many changes are applied, the kernel has accepted or rejected the endpoint
+    # Once the reconciler's count of applied changes reaches this number, the kernel has accepted or rejected
+    # the endpoint.
+    mark: int
 
 
 class Reconciler:
@@ -226,7 +231,7 @@ class Reconciler:
     def _mark_endpoint(self, network_id: NetworkId, endpoint_id: EndpointId) -> None:
         self._marked += 1
         self._dirty_endpoints.setdefault(network_id, set()).add(endpoint_id)
-        self._vanished.pop(endpoint_id, None)  # it may have been reattached with a new link
+        self._vanished.pop(endpoint_id, None)  # the endpoint may have been reattached with a new device
         self._orphans.pop(endpoint_id, None)
         self._wake.set()
 
@@ -250,7 +255,7 @@ class Reconciler:
         return await self._diff.get()
 
     async def _look(self) -> dict[str, list[Finding]]:
-        """Repeat the comparison if the state changed during it, since the view may then be out of date.
+        """Compare the kernel with the desired state, and compare again if that state changed meanwhile.
 
         On a busy host the state may never be still, so the findings common to two consecutive comparisons are
         returned.
@@ -356,11 +361,11 @@ class Reconciler:
         return None if self._tunnels is None else self._tunnels.trouble
 
     def tunnel_barrier_fault(self) -> str:
-        """Return why the routing barrier of encrypted networks is not effective, or "" if it is."""
+        """Return why the routes that confine encrypted traffic to the tunnel are not effective, or ""."""
         return "" if self._tunnels is None else self._tunnels.barrier_fault
 
     def tunnel_by(self) -> str:
-        """Return the WireGuard in use: "kernel", "wireguard-go", or "" if there is no encrypted network."""
+        """Return the WireGuard implementation: "kernel", "wireguard-go", or "" without encrypted networks."""
         return "" if self._tunnels is None else self._tunnels.by
 
     def tunnel_unanswered(self) -> frozenset[bytes]:
@@ -505,7 +510,7 @@ class Reconciler:
         elements, rulesets = self._rulesets.take_changes(), self._rulesets.active()
 
         def work() -> tuple[list[Op], list[PutForwardAccepts | DelForwardAccepts]]:
-            self._rulesets.write(elements)  # first, because they may protect containers
+            self._rulesets.write(elements)  # write firewall rules first, since they may protect containers
             mended.extend(self._rulesets.repair(rulesets, deletions=deletions))
             rules = render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
             dump = self._namespace.dump(view.cluster, rules)

@@ -1,4 +1,4 @@
-"""The reconciler's part in the features' rulesets: it carries their changes to the kernel thread."""
+"""Passes changes to the features' nftables rulesets from the event loop to the kernel thread."""
 
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -32,7 +32,7 @@ class Rulesets:
             changed()
 
     def tables(self, ruleset: Ruleset) -> RulesetTables:
-        """Return the kernel's side of a ruleset, for use in the kernel thread."""
+        """Return the object that reads and writes a ruleset's tables. Use it in the kernel thread."""
         return self._tables[ruleset]
 
     def failed(self) -> int:
@@ -40,11 +40,14 @@ class Rulesets:
         return sum(ruleset.error is not None for ruleset in self._tables)
 
     def inherit(self) -> bool:
-        """Return whether any elements wait to be deleted once this host is in sync."""
+        """Return whether set elements left by an earlier daemon await deletion until this host is in sync."""
         return any(tables.inherited for tables in self._tables.values())
 
     def offer_inherited(self) -> None:
-        """Let the rulesets keep inherited elements. Call this on the event loop, between two writes."""
+        """Let each ruleset choose which set elements left by an earlier daemon it keeps.
+
+        Call this on the event loop, between two writes.
+        """
         for ruleset, tables in self._tables.items():
             if tables.inherited:
                 ruleset.keep_inherited(tables.inherited)

@@ -36,13 +36,13 @@ class SingleFlight(Generic[T]):
 
 
 class SingleFlightByKey(Generic[K, T]):
-    """Like Shared, with a separate computation for each key."""
+    """Like SingleFlight, with a separate computation for each key."""
 
     def __init__(self, work: Callable[[K], Awaitable[T]]) -> None:
         self._work = work
         self._asked: WeakValueDictionary[K, SingleFlight[T]] = (
             WeakValueDictionary()
-        )  # kept while a caller waits
+        )  # an entry exists only while a caller waits for its result
 
     async def get(self, question: K) -> T:
         """Return the result of a run that started after this call, or raise its exception."""

@@ -28,11 +28,12 @@ from meshd.wire.stream import Channel
 log = structlog.get_logger()
 
 STREAM_CONNECT_S = 3.0  # limit for connecting and for the handshake; also for a whole fallback probe
-REPLIES_MAX = 1000  # replies to one query, 60 MB in total
-ITEMS_AT_ONCE = 64  # synced items processed before yielding to the event loop; 3 ms, including their effects
-# Concurrent outgoing streams; beyond this a sync or fetch fails, and digests trigger a retry.
+REPLIES_MAX = 1000  # the most Reply messages accepted for one query, 60 MB in total
+# A sync yields to the event loop after this many records. Processing them, with all effects, takes 3 ms.
+ITEMS_AT_ONCE = 64
+# Limit on concurrent outgoing streams. Beyond it a sync or fetch fails, and anti-entropy retries later.
 STREAMS_OUTBOUND = 64
-# Concurrent incoming streams; beyond this the peer is refused, and digests trigger a retry.
+# Limit on concurrent incoming streams. Beyond it the peer is refused, and anti-entropy retries later.
 STREAMS_INBOUND = 64
 
 Answerer = Callable[[str, bytes], Awaitable[Sequence[Reply]]]
@@ -61,7 +62,7 @@ class Streams:
         self._inbound = trio.CapacityLimiter(STREAMS_INBOUND)
         self._outbound = trio.CapacityLimiter(STREAMS_OUTBOUND)
         self._opened: set[HostId] = set()  # peers of syncs that this host opened
-        self._answered: Counter[HostId] = Counter()  # syncs that each peer opened
+        self._answered: Counter[HostId] = Counter()  # the number of running syncs that each peer opened
         self._under_way: set[trio.CancelScope] = set()
 
     async def serve(self) -> None:
@@ -184,7 +185,8 @@ class Streams:
             if self._answered[peer] > 0:
                 return  # the peer's sync covers both hosts; if it fails, the next digest shows that
             async with self._open(peer, address) as conversation:
-                # Only once connected: if we cannot connect, the peer's sync must proceed.
+                # Register the sync only after connecting. If this host cannot connect, it must not reject the
+                # peer's own sync as a duplicate.
                 self._opened.add(peer)
                 session = self._session(conversation)
                 await conversation.send(session.open())
@@ -287,7 +289,7 @@ class Conversation:
         return ip_address(self._stream.socket.getpeername()[0]).packed
 
     async def send(self, messages: Sequence[Message]) -> None:
-        """Send each message in a blob of its own, after ``establish``."""
+        """Encrypt and send each message separately. Call ``establish`` first."""
         for message in messages:
             self._channel.send(join([encode_message(message)]))
             await self._flush()

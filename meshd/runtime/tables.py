@@ -51,13 +51,14 @@ class Tables(ABC):
         self.grants = GrantBook()  # which host owns which addresses
         self.usage = Usage()  # which addresses are in use
         self.endpoints = EndpointIndex()
-        self.attachments = AttachmentIndex()  # of this host's endpoints
+        self.attachments = AttachmentIndex()  # the namespaces and devices of this host's endpoints
         self.published = Published()  # the ports of this host's endpoints
         self.bridges: dict[bytes, Bridge] = {}  # this host's LAN bridges
-        self.hosts: dict[HostId, HostFacts] = {}  # without those that are forgotten or not admitted
+        self.hosts: dict[HostId, HostFacts] = {}  # all hosts, except forgotten and unadmitted ones
         self.forgotten: dict[HostId, Forgotten] = {}
         self._own_vtep = own_vtep
-        self._bearers: dict[str, HostId | None] | None = None  # None if it must be recomputed
+        # Cache of the host that each host name refers to, or None if it must be recomputed.
+        self._bearers: dict[str, HostId | None] | None = None
 
     @property
     @abstractmethod
@@ -198,7 +199,7 @@ class Tables(ABC):
         return None if why else known
 
     def _update_subnets(self, network_id: NetworkId) -> None:
-        """Update a network's subnets after a change to a grant that adds one, or that an addition needs."""
+        """Recompute a network's subnets after its first grant, or one that adds a subnet, has changed."""
         item = self.store.get(Kind.NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
             return  # the network's record will pick up the grant when it is processed

@@ -33,10 +33,10 @@ class Tunnels:
         self.wanted = wanted
         self.trouble: KernelError | None = None  # the last error from the kernel
         self.by: Kind = ""  # the WireGuard implementation in use
-        # Keys of peers that have not answered this host, which is behind NAT, for some minutes.
+        # If this host is behind NAT: the WireGuard keys of peers that have not answered it for some minutes.
         self.unanswered: frozenset[bytes] = frozenset()
         self.barrier_fault = ""
-        """Why the routing barrier is not effective, or "" if it is."""
+        """Why the routes that confine encrypted traffic to the tunnel do not work, or "" if they do."""
         self._told_at = 0.0
         self._kernel = kernel
         self._name, self._address = names.tunnel(me), tunnel.address(cluster, me)
@@ -73,7 +73,7 @@ class Tunnels:
         return [(each.object, each.what) for each in tunnel.findings(want, seen)]
 
     def _bar(self, want: Tunnel) -> None:
-        """Keep the routing barrier in place although the tunnel does not work."""
+        """Keep the routes that drop encrypted networks' traffic while the tunnel does not work."""
         try:
             self._kernel.bar(want)
             self.barrier_fault = self._kernel.detour(want)
@@ -81,7 +81,10 @@ class Tunnels:
             self.barrier_fault = error.what
 
     def drop(self, want: Tunnel | None, *, deletions: bool) -> None:
-        """Remove the tunnel if it is no longer needed. An earlier daemon's tunnel requires ``deletions``."""
+        """Remove the tunnel if it is no longer needed.
+
+        A tunnel that an earlier daemon left is removed only if ``deletions`` is true.
+        """
         if want is not None or not self._left or not (deletions or self._told):
             return
         try:

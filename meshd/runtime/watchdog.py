@@ -14,14 +14,17 @@ from meshd.errors import ConfigError
 
 log = structlog.get_logger()
 
-WATCHDOG_FEED_SHARE = 1 / 4  # of the watchdog period: twice as often as sd_watchdog_enabled(3) advises
-WATCHDOG_ROUND_SHARE = 1 / 8  # of the watchdog period: how often an idle loop reports
+# How often the watchdog is notified, as a fraction of its period: twice as often as sd_watchdog_enabled(3)
+# advises.
+WATCHDOG_FEED_SHARE = 1 / 4
+WATCHDOG_ROUND_SHARE = 1 / 8  # how often an idle loop reports progress, as a fraction of the watchdog period
 WATCHDOG_PATIENCE = {  # watchdog periods without a report after which a loop counts as stalled
     "gossip": 0.5,
     "api": 0.5,
     "cni": 0.5,
     "docker": 0.5,
-    # The unit's period is 30 s; nft may take NFT_TIMEOUT_S, and a netlink reply NETLINK_REPLY_S.
+    # The reconciler gets longer: the systemd unit's period is 30 s, but running nft may take NFT_TIMEOUT_S
+    # and a netlink reply NETLINK_REPLY_S.
     "netlink": 3.0,
 }
 

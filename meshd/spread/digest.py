@@ -15,8 +15,9 @@ from collections.abc import Iterable, Iterator
 from meshd.messages import BUCKET_HASH_BYTES, DIGEST_BYTES, MAX_BUCKETS
 from meshd.model import Key, Version
 
-BUCKET_ITEMS = 8  # records per bucket average 8 to 16, so that a bucket's stamps fit a datagram
-SPLITS_A_PUT = 2  # buckets split per ``put``, at 20 us each
+# Buckets hold 8 to 16 records on average, so that one bucket's keys and versions fit in a datagram.
+BUCKET_ITEMS = 8
+SPLITS_A_PUT = 2  # while the table grows, each ``put`` splits this many buckets, at 20 us each
 
 _MODULUS = 1 << (8 * DIGEST_BYTES)
 _BUCKET_MASK = (1 << (8 * BUCKET_HASH_BYTES)) - 1

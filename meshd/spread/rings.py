@@ -17,7 +17,7 @@ from meshd.model import HostId, Rng
 # This gives 2 * RINGS neighbours. In simulation, an update reaches the last of 1,000 hosts after 2.9 round
 # trips at 1 % loss.
 RINGS = 3
-RANDOM_NEIGHBOURS = 1  # covers differences between hosts' views
+RANDOM_NEIGHBOURS = 1  # extra random recipients, in case hosts disagree about the membership and the rings
 
 
 class Rings:

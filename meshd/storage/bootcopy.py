@@ -67,8 +67,8 @@ class BootCopy:
     def nearly_equals(self, state_dir: Path) -> bool:
         """Return whether the journal and the snapshot each differ from the copy by at most one byte.
 
-        If so, no later version of meshd has used ``state_dir``, whatever its format number says: that version
-        would have recorded its start.
+        If so, an unknown format number in ``state_dir`` is only damage. A later version of meshd would have
+        changed more than one byte, by recording its start.
         """
         with contextlib.suppress(StateError):
             return all(nearly_equal(files.read(state_dir / name) or b"", self.read(name)) for name in FILES)

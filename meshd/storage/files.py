@@ -12,7 +12,8 @@ from pathlib import Path
 from meshd.errors import ConfigError, StateError
 from meshd.text import decode
 
-# Enough for 10,000 seeds. A longer file is probably the wrong one, and would be slow to parse.
+# The size limit for files that the operator edits, enough for 10,000 seeds. A longer file is probably the
+# wrong one, and would be slow to parse.
 OPERATORS_MAX_BYTES = 256 * 1024
 REPLACED = ".replaced"  # suffix of a damaged or outdated file that is kept for inspection
 FULL = "free up space on its file system, then start meshd again"

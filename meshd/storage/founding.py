@@ -26,7 +26,8 @@ class Founding(msgspec.Struct, frozen=True):
     # other than the cluster's first. "" if this host was not given it.
     secret: Hex32 = ""
     former: tuple[Hex32, ...] = ()  # earlier operator keys that have signed expulsions
-    seeds: tuple[str, ...] = ()  # written by a repeated `join`: where to present the keyring's token
+    # Where to present the new token, if `meshctl join` was run on a host that had already joined.
+    seeds: tuple[str, ...] = ()
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:
         """Return the cluster secret: the stored one, or else the one derived from the ring key ``key``."""

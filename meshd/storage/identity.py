@@ -23,7 +23,7 @@ from meshd.storage.bootcopy import BootCopy, nearly_equal
 
 _FORMAT = 1
 _STATE = ("journal", "journal.prev", "snapshot", "snapshot.prev")
-_SECRET_BYTES = 32  # wire/keys.py, cluster_secret
+_SECRET_BYTES = 32  # length of the cluster secret (cluster_secret in wire/keys.py)
 KEY_BYTES = 32
 WITHOUT_STATE = (
     "Containers running on this host keep their network. Objects known only to this host lose their names. "
@@ -138,7 +138,8 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
         if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
             raise
         return True
-    return bool(machine) and copy.is_of(path.parent)  # an empty machine means that ``disown`` was called
+    # An empty machine hash is not damage: ``disown`` writes it on purpose.
+    return bool(machine) and copy.is_of(path.parent)
 
 
 def disown(state_dir: Path) -> None:
@@ -154,7 +155,7 @@ def disown(state_dir: Path) -> None:
 
 def _write(path: Path, who: Identity, machine: str) -> None:
     document = {"format": _FORMAT, "host": who.host.hex(), "secret": who.secret.hex(), "machine": machine}
-    document["key"] = who.key.hex()  # added last; earlier versions ignore unknown fields
+    document["key"] = who.key.hex()  # a newer field, which earlier versions ignore
     files.write(path, json.dumps(document, indent=1) + "\n")
 
 

@@ -30,7 +30,8 @@ from meshd.storage.journalfiles import (
 
 log = structlog.get_logger()
 
-RESERVE_BYTES = 1024 * 1024  # for use when the disk is full: 8,000 releases of 130 bytes each
+# Disk space set aside so that deletions can be recorded on a full disk: 8,000 of them, at 130 bytes each.
+RESERVE_BYTES = 1024 * 1024
 
 
 class Journal:
@@ -91,7 +92,8 @@ class Journal:
                     self._put(path, kept.read_bytes())
                 else:
                     path.unlink(missing_ok=True)
-                path.with_suffix(".prev").unlink(missing_ok=True)  # it predates the replaced file
+                # The .prev file is the fallback for the file that was just replaced, so it no longer applies.
+                path.with_suffix(".prev").unlink(missing_ok=True)
 
     def _put(self, path: Path, data: bytes) -> None:
         """Replace a file with ``data``, keeping the old file under the suffix REPLACED."""

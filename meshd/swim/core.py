@@ -113,7 +113,7 @@ class Swim:
             self._answer(self._own.heard(item, now), item, None)
 
     def readmit(self, item: Item, now: float) -> None:
-        """Process a MEMBER record even if it is older than a LEFT claim that only this host has made."""
+        """Process the MEMBER record of a readmitted host, even if it is marked locally as having left."""
         if (member := self.members.get(item.id)) is not None and member.state is State.LEFT:
             member.version = member.version._replace(incarnation=-1)
         self.observe(item, now)

@@ -3,11 +3,11 @@
 A score of 0 is healthy. Each point lengthens probe periods, timeouts and new suspicions by their base value.
 """
 
-HEALTH_MAX = 8  # Lifeguard's S: local health scores 0..8, periods and timeouts scale by score + 1
+HEALTH_MAX = 8  # the worst score (S in Lifeguard); probe periods and timeouts are multiplied by score + 1
 
 PROBE_OK = -1
-SELF_REFUTED = 1  # others could not reach this host in time
-NO_HELPERS = 1  # a probe failed, and there was no helper to verify it
+SELF_REFUTED = 1  # penalty for refuting a suspicion: other hosts could not reach this one in time
+NO_HELPERS = 1  # penalty for a failed probe when no other host could be asked to ping the target
 PAUSED = 1
 
 

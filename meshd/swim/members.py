@@ -53,13 +53,13 @@ class Member:
 
     def __init__(self, item_id: HostId, version: Version, facts: MemberFacts) -> None:
         self.id = item_id
-        self.version = version  # of the winning claim
+        self.version = version  # the version of the member's newest membership record
         self.facts = facts
         self.suspicion: Suspicion | None = None
-        # Since when it has answered only over a stream, in monotonic seconds; None while datagrams work.
+        # Since when the member has answered only over TCP, in monotonic seconds; None while UDP works.
         self.unanswered_since: float | None = None
         self.rtt_s: float | None = None  # the smoothed round-trip time of direct acks, if any
-        # When its last authenticated datagram arrived, in monotonic seconds; None before the first.
+        # When the member's last authenticated datagram arrived, in monotonic seconds; None before the first.
         self.last_seen: float | None = None
         self.restart_incarnation = -1
         self.restart_until = 0.0

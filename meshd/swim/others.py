@@ -75,7 +75,8 @@ class Others:
             self._out.events.append(events.WildClaim(claim.accused, claim.incarnation))
             return
         if held is None or claim.incarnation > held.incarnation:
-            self._out.items.append(premise)  # the alive claim that the accuser had and this host missed
+            # Store the "alive" record that the suspicion implies, because this host missed it.
+            self._out.items.append(premise)
             self.take(premise, now)
             held = self._roster.members[claim.accused]
         elif claim.incarnation < held.incarnation or held.state not in PARTICIPATES:

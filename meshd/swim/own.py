@@ -14,23 +14,26 @@ import msgspec
 from meshd.config import INCARNATION_MAX
 from meshd.model import HostId, Item, Kind, MemberFacts, Rank, SessionId, Version
 
-CLONE_REFUTE_S = 1.0  # two hosts with one identity would refute each other at line rate
-# Claims from an earlier run, after the clock and disk were rolled back, need outbidding only once or twice. A
-# clone keeps answering.
+# The minimum interval between refutations of a clone (another process with this host's identity). Without it,
+# the two would refute each other at line rate.
+CLONE_REFUTE_S = 1.0
+# After raising its incarnation this often above values that it never announced, a host suspects a clone and
+# slows down. Records from its own earlier run (after a rollback of clock and disk) cause only one or two
+# raises, whereas a clone keeps answering.
 CLONE_OUTBIDS = 3
 
 NEWCOMER_S = 60.0
-"""For how long after an address change a host yields to a clone.
+"""For this long after changing its address, a host that finds a clone of itself gives up the identity.
 
 A clone is normally noticed within seconds. If it is noticed later, the two were separated and each has its
 own state by then, so the operator has to choose.
 """
 
 LEAP, ANSWERS_WITHIN = 1_000_000, 16
-"""A host that has just moved outbids a claim by LEAP, to find out whether a clone is running.
+"""To test for a clone, a host that has just moved raises its incarnation LEAP above the rival record's.
 
-A running clone answers with an incarnation at most ANSWERS_WITHIN higher. Leftover claims from an earlier
-run, which the disk does not know about, are never that high.
+A running clone then answers with an incarnation at most ANSWERS_WITHIN higher. Leftover claims from an
+earlier run, which the disk does not know about, are never that high.
 """
 
 CLONE_QUIET_S = 60.0
@@ -40,12 +43,12 @@ CLONE_QUIET_S = 60.0
 class Answer(enum.Enum):
     """The outcome of evaluating a claim about this host."""
 
-    STALE = enum.auto()  # ignored: older than this host's own claim, or a clone's that came too soon
+    STALE = enum.auto()  # ignored: it is older than this host's record, or refutations are rate-limited
     WILD = enum.auto()  # ignored: its incarnation is too high to refute
     OUTBID = enum.auto()  # answered with a higher incarnation
     REFUTED = enum.auto()  # like OUTBID, but the claim was an accusation
     CLONED = enum.auto()  # the first claim from another process with this identity
-    YIELDED = enum.auto()  # made by a process that was there first and is still running
+    YIELDED = enum.auto()  # the claim is from a running clone that had this identity first
 
 
 class OwnClaim:
@@ -56,7 +59,7 @@ class OwnClaim:
         self._facts = facts
         self._past: set[SessionId] = set()
         self._cloned = False
-        self._outbids = 0  # how often it has outbid an incarnation that this run never claimed
+        self._outbids = 0  # how often the incarnation was raised above one that this run never announced
         self._may_outbid_at = 0.0
         self._newcomer_until = -math.inf
         self._leapt = False
@@ -76,7 +79,10 @@ class OwnClaim:
         return self.item.version.counter == Rank.LEFT
 
     def remember(self, item: Item, now: float) -> None:
-        """Outbid the claim that an earlier run left on disk, and do not mistake that run for a clone."""
+        """Raise the incarnation above the one that an earlier run left on disk.
+
+        That run's session is remembered, so that its records are not mistaken for a clone's.
+        """
         self._past.add(item.version.writer)
         if isinstance(item.body, MemberFacts):
             self._came_from(item.body, now)
@@ -100,7 +106,9 @@ class OwnClaim:
             return Answer.OUTBID
         if rank == Rank.ALIVE:
             if session in self._past:
-                self._past.discard(session)  # an earlier run is excused once; if it answers, it is a clone
+                # Accept one record from an earlier session as a leftover. A second one means that a clone is
+                # running.
+                self._past.discard(session)
             else:
                 first, self._cloned = now - self.clone_heard_at > CLONE_QUIET_S, True
                 self.clone_heard_at = now

@@ -19,16 +19,19 @@ from meshd.swim.members import PARTICIPATES, Member, Roster, State
 from meshd.swim.outbox import Outbox, drain
 from meshd.swim.ring import PeriodClock
 
-PROBE_TIMEOUT_S = 0.3  # for a direct ack: a LAN answers within 1 ms, unless a scheduler stalls
-INDIRECT_PROBES = 3  # k of SWIM 3.1; Lifeguard's value
-DEGRADED_PINGS = 5  # extra pings after a stream answer; at 10 % loss each way, all fail 1 time in 20,000
-DEGRADED_PING_S = 0.1  # the interval between them, so that one full buffer cannot drop them all
+PROBE_TIMEOUT_S = 0.3  # timeout for a direct ping; a LAN answers within 1 ms unless a scheduler stalls
+# How many hosts are asked to ping an unresponsive target (k in SWIM 3.1; Lifeguard's value).
+INDIRECT_PROBES = 3
+# Extra UDP pings to a target that answered only over TCP, to tell blocked UDP from packet loss. With 10 %
+# loss each way, all pings fail 1 time in 20,000.
+DEGRADED_PINGS = 5
+DEGRADED_PING_S = 0.1  # interval between the extra pings, so that one full buffer cannot drop them all
 RETRY_FAILED_PER_S = 1.0  # how often the cluster as a whole pings each failed member, indefinitely
 RTT_GAIN = 0.125  # smoothing of a member's round trip time: RFC 6298's alpha
 
 
 class Round:
-    """One probe of one member. ``scale`` and ``incarnation`` have their values from its start."""
+    """One probe of one member. ``scale`` (the timeout factor) and ``incarnation`` are fixed at its start."""
 
     __slots__ = (
         "acked", "again_at", "direct", "escalate_at", "excused", "helpers", "incarnation", "nacks",
@@ -75,7 +78,8 @@ class Prober:
         probe = self._round
         if probe is None or (probe.target, probe.nonce) != (sender, nonce):
             return False
-        if not probe.streamed:  # otherwise it is unknown which of several pings it answers
+        # After a TCP answer several pings share the nonce, so the round-trip time would be ambiguous.
+        if not probe.streamed:
             note_rtt(self._roster.members[sender], now - probe.sent)
         over(self._roster.members[sender], self._out)
         probe.direct, probe.again_at = True, math.inf
@@ -171,7 +175,7 @@ class Prober:
         probe.escalate_at = math.inf
         target = self._roster.members[probe.target]
         if target.restarting(now):
-            probe.excused = True  # it announced that it would not answer
+            probe.excused = True  # the target announced a restart, so no answer is expected
             return
         others = [
             host

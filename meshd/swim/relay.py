@@ -9,7 +9,7 @@ from meshd.messages import IndirectAck, Message, Nack
 from meshd.model import HostId
 
 NACK_AFTER_S = 0.2  # the NACK must arrive before the requester's period ends
-RELAYS_MAX = 1024  # concurrent PingReqs: 3 per period from each of 300 hosts
+RELAYS_MAX = 1024  # limit on concurrent indirect probes; enough for 3 per period from each of 300 hosts
 
 
 class Relay(msgspec.Struct):

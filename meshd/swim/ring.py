@@ -77,7 +77,8 @@ class PeriodClock:
         """Schedule the first period that begins after ``now``."""
         self.number = math.floor((now + self._wall_offset_s) / PROBE_PERIOD_S - self._phase) + 1
         self.starts = (self.number + self._phase) * PROBE_PERIOD_S - self._wall_offset_s
-        while self.starts <= now:  # adding a wall clock of 1e9 s rounds to a quarter of a microsecond
+        # Floating-point rounding (0.25 us at a wall clock of 1e9 s) can leave the start at or before ``now``.
+        while self.starts <= now:
             self.number += 1
             self.starts += PROBE_PERIOD_S
 

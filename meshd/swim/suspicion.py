@@ -8,8 +8,11 @@ import math
 
 from meshd.model import HostId
 
-SUSPICION_MIN_S = 2.0  # with k confirmations; allows a refutation 2 round trips and a scheduler stall
-# Without confirmations. Every host is probed once per period, so 3 independent probes have failed by then.
+# How long a suspicion lasts once enough other hosts confirm it. That leaves the suspect two round trips and a
+# scheduler stall in which to refute it.
+SUSPICION_MIN_S = 2.0
+# How long a suspicion lasts if no other host confirms it. Every host is probed once per period, so 3
+# independent probes have failed by then.
 SUSPICION_MAX_S = 4.5
 SUSPICION_CONFIRMATIONS = 2  # k in Lifeguard IV-B: this many confirmations give the minimum time
 
@@ -38,8 +41,8 @@ class Suspicion:
     def __init__(self, incarnation: int, since: float, scale: int) -> None:
         self.incarnation = incarnation
         self.since = since  # monotonic seconds; moved later when this host is paused
-        # The local health score + 1 at the start. It is not raised later, or failing probes of a dead host
-        # would delay its detection.
+        # The factor by which the timeout is stretched: the local health score + 1 when the suspicion began.
+        # It stays fixed, because failing probes of a dead host would otherwise delay its detection.
         self.scale = scale
         self.accusers: set[HostId] = set()
 
