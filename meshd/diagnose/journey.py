@@ -67,6 +67,14 @@ def cut_off(path: Path, end: End, other: End) -> Iterator[Step]:
     yield from journey.underlay_faults("control", what)
 
 
+def trace_there(path: Path, end: End) -> str:
+    """Say how to trace the same path on ``end``'s host, where meshctl can enter that container."""
+    # Only an address selects IPv6, and only an id is unique among replicas and networks.
+    to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
+    port = ("--port", path.port) if path.port else ()
+    return f"as root on {end.host_name}: {shell.meshctl('trace', path.source.id[:12], to, *port)}"
+
+
 class _Journey:
     """Follows the packets of one direction, from ``sender`` to ``receiver``."""
 
@@ -262,11 +270,7 @@ class _Journey:
         path = self.path
         remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
         if end.id not in path.inside:
-            # Only an address selects IPv6, and only an id is unique among replicas and networks.
-            to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
-            port = ("--port", path.port) if path.port else ()
-            command = shell.meshctl("trace", path.source.id[:12], to, *port)
-            remedy += f"; this command inspects them, as root on {end.host_name}: {command}"
+            remedy += f"; this command inspects them, {trace_there(path, end)}"
         return Step("container", "wrong", detail, end.host_name, remedy)
 
     def _into_container(self) -> Iterator[Step]:

@@ -329,10 +329,22 @@ def _widths(path: Path) -> Iterator[Step]:
             continue
         way = f"the path from {end.host_name} to {other.host_name} carries {carried} bytes"
         if carried < needed:
+            yield from _small_bursts(path)
             remedy = f"widen the path, or make the network anew with --mtu {carried - path.overhead}"
             yield Step("mtu", "wrong", f"{way}, and {path.network} needs {needed}", end.host_name, remedy)
         else:
             yield Step("mtu", "ok", way, end.host_name)
+
+
+def _small_bursts(path: Path) -> Iterator[Step]:
+    """Report a tbf qdisc that drops packets larger than its burst, which looks like a narrow path.
+
+    Other qdiscs are not blamed, because a busy uplink drops some packets of any size.
+    """
+    for end in (path.source, path.target):
+        underlay = path.survey(end).devices.get("underlay")
+        if underlay is not None and underlay.root_qdisc == "tbf":
+            yield from causes.traffic_control(Place(end.host_name), [underlay], "large packets")
 
 
 def _checksums(path: Path) -> Iterator[Step]:
@@ -346,18 +358,25 @@ def _service(path: Path) -> Iterator[Step]:
     end, reply = path.target, path.reply
     answer = path.of(end).answer if reply is None else reply.answer
     listeners = path.inside.get(end.id, Survey()).listeners
-    if path.port and answer == "refused":
+    if path.port and answer == "refused" and not end.id:
+        what = (
+            f"{end.ip} refuses connections to port {path.port}: no service listens there, "
+            "a firewall rejects them, or a NAT rule forwards them to a closed port"
+        )
+        remedy = f"on the machine with the address {end.ip}, check the listeners and rules: "
+        yield Step("port", "wrong", what, remedy=remedy + "ss -ltn; nft list ruleset")
+    elif path.port and answer == "refused":
         what = f"nothing listens on port {path.port} of {end.name}"
         remedy = f"start the service in {end.name}, on {end.ip} or on all addresses, and not on 127.0.0.1"
         if listeners:
             what += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
         elif listeners is None:
             what += (
-                f" at {end.ip}"
-                * bool(end.id)
-                + ": the service is not running, listens only on another address such as 127.0.0.1, "
-                "or is behind a firewall that resets connections"
+                f" at {end.ip}: the service is not running, listens only on another address such as "
+                "127.0.0.1, or is behind a firewall that resets connections"
             )
+            if reply is not None:
+                remedy += f"; if it runs, look inside {end.name} {journey.trace_there(path, end)}"
         yield Step("port", "wrong", what, end.host_name, remedy)
     elif reply is None and answer in ("silent", "unreachable"):
         remedy = (

@@ -9,6 +9,7 @@ from meshd.diagnose.facts import (
     Facts,
     Interface,
     Path,
+    Qdisc,
     Reply,
     Route,
     Rule,
@@ -115,6 +116,31 @@ def test_the_command_for_the_other_host_traces_the_same_path(ip, port, arguments
     there = {**delivered, "interfaces": {}, "survey": Survey({"port bb": Device("mhbb")})}
     found = judge(broken(there=there, target=replace(DB, ip=ip), port=port))
     assert found.remedy.endswith(f"as root on host2: meshctl trace {arguments}")
+
+
+@pytest.mark.parametrize(
+    ("kind", "drops", "blamed"), [("tbf", 3, True), ("tbf", 0, False), ("fq_codel", 3, False)]
+)
+def test_a_rate_limit_that_drops_large_packets_is_told_from_a_narrow_path(kind, drops, blamed):
+    uplink = Device(
+        "eth0", mtu=1500, root_qdisc=kind, dropping=(Qdisc(kind, "root", drops),) if drops else ()
+    )
+    here = {"carried": 986, "survey": Survey({"underlay": uplink})}
+    found = judge(broken(here, reply=Reply("answered", full=False)))
+    expected = "(tc) on host1's eth0 drops large packets" if blamed else "carries 986 bytes"
+    assert expected in found.verdict
+
+
+def test_a_refusal_from_outside_is_not_blamed_on_a_missing_service_alone():
+    found = judge(Path(WEB, OUTSIDE, "blue", 1450, 50, 8080, facts={"h1": HERE}, reply=Reply("refused")))
+    assert found.verdict.startswith("192.0.2.9 refuses connections to port 8080")
+    assert "NAT rule" in found.verdict
+    assert found.remedy.endswith("nft list ruleset")
+
+
+def test_a_refusal_by_a_container_on_another_host_names_the_command_that_looks_inside():
+    found = judge(broken(reply=Reply("refused"), port=80))
+    assert found.remedy.endswith("as root on host2: meshctl trace aa bb --port 80")
 
 
 @pytest.mark.parametrize(("subnet", "blamed"), [("10.1.0.0/24", True), ("10.1.0.0/20", False)])
