@@ -13,8 +13,8 @@ from meshd.runtime.tables import Tables
 from meshd.state.addresses.grants import grant_item
 
 NAMINGS_ALONG = 2
-"""How many of the latest grants that appoint successors accompany an answer. Older ones are known already."""
-REFUSAL_MAX_CHARS = 200  # the limit of messages.BlockAnswer
+"""An answer includes this many of the newest grants that appoint successors. The peer knows older ones."""
+REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
 
 
 async def answer_for(cluster: Cluster, asker: HostId, ask: Ask) -> BlockAnswer:
@@ -62,18 +62,19 @@ def _namings(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
 
 
 async def vouch(cluster: Cluster, peer: HostId, hold: Hold) -> None:
-    """Confirm the requested grants that are on this host's disk, unless this host doubts its own state.
+    """Confirm the requested grants that are on this host's disk, unless its state may be outdated.
 
     A disk error is not logged here: it already raises an alarm, and peers ask twice a second.
     """
     if cluster.alarms.state_in_doubt:
         return
     sound = cluster.grants.sound
-    here = [key for key in hold.grants if sound(key)]  # grants that arrive later may not be on disk yet
+    # Choose the grants before waiting for the disk: those that arrive meanwhile may not be written yet.
+    here = [key for key in hold.grants if sound(key)]
     try:
         await cluster.on_disk()
     except Unavailable:
         return
-    known = tuple(key for key in here if sound(key))  # a conflicting grant may have arrived
+    known = tuple(key for key in here if sound(key))  # check again: a conflicting grant may have arrived
     if known and not cluster.alarms.state_in_doubt:
         cluster.send(peer, [*_namings(cluster, known), Held(known)])

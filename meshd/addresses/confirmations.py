@@ -1,7 +1,7 @@
 """Gets this host's grants confirmed, so that it may use them, and records the confirmations.
 
 state/addresses/confirm.py decides which hosts must confirm a grant: none, unless a member runs an earlier
-version. The result is stored either way, so that a block stays usable if such a host joins later.
+version. A grant is stored as confirmed either way, so that its block stays usable if such a host joins later.
 """
 
 from collections.abc import Collection
@@ -20,7 +20,8 @@ from meshd.state.addresses.grants import GrantBook, GrantId, grant_item
 
 log = structlog.get_logger("meshd.holds")
 
-GATHER_S = 0.1  # delay while no attach is waiting, so that gossip can deliver the grant to its confirmers
+# Unless an attach is waiting, pause this long before asking confirmers, so that gossip brings them the grant.
+GATHER_S = 0.1
 
 
 class Confirmations:
@@ -61,7 +62,7 @@ class Confirmations:
                 self._changed = trio.Event()
                 try:
                     await cluster.commit([self._record(key) for key in done])
-                except MeshdError as error:  # the grants stay valid; a restart asks again
+                except MeshdError as error:  # the grants stay usable, but need confirming after a restart
                     log.warning("could not save the confirmed grants", error=error.what, seldom=True)
             with trio.move_on_after(HOLD_RETRY_S if self._waiting else float("inf")):
                 await self._wake.wait()

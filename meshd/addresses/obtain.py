@@ -23,10 +23,10 @@ from meshd.state.addresses.confirm import Unconfirmed
 from meshd.state.addresses.layout import IndexSpace, Layout, Prefix
 
 BLOCK_ASKS_MAX = 4
-"""How many blocks one attach may receive and lose to concurrent attaches before it skips their owner."""
+"""How many times an attach asks the same owner again after concurrent attaches have used up the new block."""
 RANGE_TRIES = 16
-"""How many random addresses of a range are requested, one at a time, if this host owns none of the range."""
-HOSTS_NAMED = 3  # hosts listed in one error message
+"""How many random addresses of an --ip-range to request from peers if this host has none free in it."""
+HOSTS_NAMED = 3  # the most hosts that one error message lists
 
 
 class Recipient(NamedTuple):
@@ -36,7 +36,7 @@ class Recipient(NamedTuple):
     network: Item
     layout: Layout
     endpoint: EndpointId = b""
-    mine: Set[EndpointId] = frozenset()  # endpoints whose addresses it may share
+    mine: Set[EndpointId] = frozenset()  # endpoints whose addresses count as free for this one
 
 
 async def reserve(to: Recipient, want: int | None = None) -> int:
@@ -63,7 +63,7 @@ async def reserve(to: Recipient, want: int | None = None) -> int:
 
 
 async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
-    """Reserve the index ``want``, asking its owner and then each earlier owner that it is returned to."""
+    """Reserve the index ``want``. If its owner hands it back to an earlier owner, ask that host next."""
     tried: set[HostId] = set()
     given: list[Item] = []
     for number in range(GRANT_DEPTH_MAX_ONE):
@@ -74,7 +74,8 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
             await wait(to.cluster, found)
         elif found.owners[0] in to.cluster.forgotten:
             raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
-        elif not number:  # skip unreachable owners only until a host has granted the index
+        # Skip unreachable owners in the first round only, before any host has granted the index.
+        elif not number:
             tried |= unreachable(to.cluster, space.network)
         if isinstance(found, NeedBlock) and found.owners[0] not in tried:
             # Only one host can grant the index, so its refusal is passed on as the error.
@@ -101,7 +102,7 @@ async def wait(cluster: Cluster, unconfirmed: Unconfirmed) -> None:
 
 
 async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
-    """Reserve any index in one space. Owners are asked in turn, by one attach at a time."""
+    """Reserve any free index in ``space``. Only one attach at a time asks other hosts for a block."""
     found = _take(to, space, set())
     if isinstance(found, int):
         return found
@@ -135,7 +136,7 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     tried.discard(cluster.me)  # the new block may be confirmed even if the old ones are not
                     tried.add(owner)
                 elif not given or number >= BLOCK_ASKS_MAX:
-                    tried.add(owner)  # otherwise ask it again if other attaches use up the block
+                    tried.add(owner)  # an owner not in ``tried`` is asked again if its block is used up
             return _index(_take(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
             raise unconfirmed or _explained(cluster, space, error, refusals) from None
@@ -144,7 +145,7 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
 def _explained(
     cluster: Cluster, space: IndexSpace, error: Unavailable, refusals: list[Unavailable]
 ) -> Unavailable:
-    """Improve the error that no free address is in reach, if an owner has refused or was forgotten."""
+    """Add the cause to a "no free address" error, if a block's owner has refused or was forgotten."""
     if isinstance(error, Full) or cluster.allocation_stopped:
         return error
     for holding in holdings(space, cluster.grants, cluster.usage):
@@ -184,8 +185,8 @@ def _take(
 ) -> int | NeedBlock | Unconfirmed:
     """Choose an index and reserve it, or return the block or confirmations that are needed first.
 
-    This is synchronous, so two attaches never get the same index, and a host that began to doubt its state
-    during an earlier wait allocates nothing.
+    This is synchronous, so two attaches never get the same index, and nothing is allocated if this host found
+    during an earlier wait that its state may be outdated.
     """
     cluster = to.cluster
     check_gives_addresses(cluster)

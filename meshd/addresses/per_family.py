@@ -19,11 +19,11 @@ from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.addresses.singles import Allotted, number, place_of, singles_of, split_grant
 
 WITHIN_TRIES = 16
-"""How many free addresses of a range are requested one at a time, lowest first."""
+"""How many free addresses ``allot_within`` tries to reserve, lowest first, before it gives up."""
 WITHIN_MAX = 1 << 16
-"""How many addresses of a range are examined."""
+"""How many addresses of a range ``allot_within`` scans for free ones."""
 LEFT_OVER_TRIES = 8
-"""How many split indices are tried when no whole index is free."""
+"""If no index has both of its addresses free, how many partly used (split) indices are tried instead."""
 
 
 async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False) -> Allotted:
@@ -67,7 +67,7 @@ async def allot(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = 
 
 
 def _note(to: Recipient, ip: bytes) -> None:
-    """Mark a single address as used, as state/addresses/singles.py does for an endpoint's record."""
+    """Mark an unpaired address and its index as used, as the endpoint's record will (singles.places)."""
     to.cluster.usage.reserve(singles_of(to.network.id), place_of(ip), to.endpoint)
     to.cluster.usage.reserve(to.network.id, number(to.layout, ip), to.endpoint)
 
@@ -75,8 +75,8 @@ def _note(to: Recipient, ip: bytes) -> None:
 async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[bytes, ...]]:
     """Reserve one free address of each family in ``lengths`` (address lengths in bytes).
 
-    Returns the index and the addresses. If no whole index is free, the addresses come from a split one, and
-    the returned index is None.
+    Returns the index and the addresses. If no whole index is free, the addresses come from an index that was
+    split into separately allocated addresses, and the returned index is None.
     """
     try:
         index = await obtain.reserve(to)
@@ -94,7 +94,7 @@ async def _any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[byte
 
 
 def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
-    """Yield free addresses of these families from split indices in the automatic range."""
+    """Yield the free addresses of these families that are left over in partly used (split) indices."""
     cluster, singles = to.cluster, singles_of(to.network.id)
     use = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(to.network.id)):
@@ -107,7 +107,7 @@ def _left_over(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
 
 
 async def allot_within(to: Recipient, within: Prefix) -> Allotted:
-    """Reserve an address in the range ``within``, and any that shares its index. Raises as ``allot``."""
+    """Reserve an address in ``within``, and its pair in the other family, if any. Raises like ``allot``."""
     first = within.network_address
     if to.layout.index_of(first.packed) is not None:
         index = await obtain.reserve_within(to, within)
@@ -153,7 +153,8 @@ def _check(to: Recipient, ip: bytes) -> None:
 async def _hold(to: Recipient, index: int) -> bool:
     """Reserve a whole index, or return False if its addresses are only available individually.
 
-    That is the case if the index is split, or if one of its addresses is reserved or in use.
+    They are only available individually if the index has been split (addresses/split.py), or if one of them
+    is reserved or in use.
     """
     grants, network = to.cluster.grants, to.network
 
@@ -168,7 +169,7 @@ async def _hold(to: Recipient, index: int) -> bool:
     try:
         await obtain.reserve(to, index)
     except Unavailable:
-        if is_split():  # this host has just learnt of the split
+        if is_split():  # the owner's answer revealed that the index was split
             return False
         raise
     return True

@@ -96,7 +96,8 @@ async def transfer(cluster: Cluster, asker: HostId, ask: BlockAsk) -> list[Item]
         cluster.grants.add(grant)
     await cluster.commit(grants)
     if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
-        return [grant_item(first), *grants]  # the other grants are useless without the root grant
+        # Include the root grant, without which the peer cannot validate the others.
+        return [grant_item(first), *grants]
     return grants
 
 
@@ -118,7 +119,7 @@ async def _asked(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
 
 
 def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> list[Item]:
-    if cluster.allocation_stopped:  # it may have stopped while this host waited for confirmers
+    if cluster.allocation_stopped:  # allocation may have stopped while this host waited for confirmers
         raise Unavailable(
             f"{cluster.host_name(cluster.me)} has stopped allocating addresses: {cluster.allocation_stopped}"
         )
@@ -128,7 +129,7 @@ def _cut(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> l
     if isinstance(space, SingleSpace):
         users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
-            busy.discard(ask.start)  # the requesting host already uses it
+            busy.discard(ask.start)  # only the requesting host uses the address, so it may be granted
     return blocks.transfer(
         cluster.grants, space, cluster.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, busy=busy, live=len(alive), alive=alive,

@@ -21,7 +21,7 @@ from meshd.state.addresses.singles import number, place_of, root, singles_of, sp
 
 
 async def take(to: Recipient, ip: bytes) -> None:
-    """Reserve a single address. Raises Conflict, Unavailable."""
+    """Reserve one address without its pair in the other IP family. Raises Conflict, Unavailable."""
     cluster, network, layout = to.cluster, to.network.id, to.layout
     singles, index = singles_of(network), layout.index_of(ip)
     if is_local(to.network):
@@ -40,7 +40,7 @@ async def take(to: Recipient, ip: bytes) -> None:
 
 
 async def _own(to: Recipient, ip: bytes) -> None:
-    """Reserve an address in the space of single addresses, requesting it from its owner if necessary."""
+    """Obtain ownership of one unpaired address, asking its owner if necessary, and reserve it."""
     cluster, place = to.cluster, place_of(ip)
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     try:
@@ -60,7 +60,7 @@ async def _own(to: Recipient, ip: bytes) -> None:
 
 
 async def _begin(cluster: Cluster, network: NetworkId, place: int) -> None:
-    """Get the first single address from the network's creator, with the root grant of all single addresses.
+    """Get the root grant of all unpaired addresses, and the address at ``place``, from the network's creator.
 
     Only the creator writes that grant, because a host that receives a grant in its name that it did not write
     concludes that it has lost state. Raises Unavailable.
@@ -88,7 +88,7 @@ async def _split(to: Recipient, index: int) -> None:
 
     An endpoint that holds the whole index but uses only one of its addresses keeps that address.
 
-    The host that split the index need not wait, because the index passes to another host only after this one
+    If this host made the split itself, it need not wait: another host inherits the index only after this host
     is permanently gone.
 
     Raises Conflict if an endpoint uses both addresses, and Unavailable naming a host that does not answer.
@@ -119,7 +119,7 @@ async def _split(to: Recipient, index: int) -> None:
 
 
 async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes]) -> None:
-    """Split an index on this host, first obtaining it if necessary.
+    """Split an index into separately allocated addresses, first obtaining it from its owner if necessary.
 
     ``using`` maps each endpoint that uses one of the index's addresses to that address.
     """
@@ -133,7 +133,7 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
         cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
         await cluster.commit([item])
     except Unavailable:
-        if split_grant(cluster.grants, network, index) is None:  # otherwise its owner has split it
+        if split_grant(cluster.grants, network, index) is None:  # ignore the error if the owner split it
             raise
     finally:
         cluster.usage.unreserve(keeper.endpoint)
@@ -151,7 +151,7 @@ def _only(to: Recipient, id_: EndpointId, index: int) -> bytes:
 
 
 async def split_for(cluster: Cluster, network: NetworkId, index: int) -> Item | None:
-    """Answer a request for an index of which a local endpoint uses one address, by splitting the index.
+    """Split an index that a peer requests, if a local endpoint uses only one of its two addresses.
 
     Returns the grant that records the split, or None if there is no such endpoint and the index is not split.
     Raises Conflict, Unavailable.
@@ -178,7 +178,7 @@ def creator(tables: Tables, network: NetworkId) -> HostId | None:
 
 
 async def write_root(cluster: Cluster, network: NetworkId) -> Item:
-    """Write the root grant of a network's single addresses.
+    """Write the root grant, from which all grants of a network's unpaired addresses derive.
 
     Only the creator may call this, or its successor if the creator was forgotten. Raises Unavailable.
     """

@@ -49,20 +49,20 @@ locked ports and accepts such frames.
 """
 
 VXLAN_PORT_FOR_ALL = objects.Port(learning=False, flood=False, neigh_suppress=True, locked=True)
-"""The port flags for a network with ``--broadcast``.
+"""The VXLAN port's flags on a network with ``--broadcast``.
 
 Broadcast and multicast frames are forwarded. Unknown unicast, and ARP that the bridge can answer, are not.
 """
 
 VXLAN_PORT_WITH_VIPS = objects.Port(learning=False, flood=False, neigh_suppress=False, locked=True)
-"""The port flags for a network whose endpoints hand over virtual addresses.
+"""The VXLAN port's flags on a network with virtual addresses, which move between endpoints.
 
 Every container must see gratuitous ARP, which the kernel does not forward to a port with neigh_suppress
 (br_do_proxy_suppress_arp).
 """
 
 SERVICES_PORT = objects.Port(mcast_flood=False, bcast_flood=False, neigh_suppress=True)
-"""The flags of the port that stands for a ``bridge`` network's services."""
+"""The flags of the dummy port that makes a ``bridge`` network answer ARP for its services (served.py)."""
 
 LINK_LOCAL_PREFIX = 64
 """The prefix length of a link-local address (RFC 4291).
@@ -109,8 +109,8 @@ def merged(view: View, parts: Mapping[NetworkId, Part]) -> objects.Kernel:
     if text:
         whole.elements.update(member_elements(view))
     by_size = sorted((part.kernel for part in parts.values()), key=lambda kernel: -len(kernel.fdb))
-    # Copy the largest part: for 200,000 entries a copy takes 5 ms and an update 40 ms, and either blocks all
-    # threads.
+    # Start from a copy of the largest network's dicts, to block other threads only briefly: copying 200,000
+    # entries takes 5 ms, and adding them with update() takes 40 ms.
     for kernel in by_size[:1]:
         whole.fdb, whole.neigh = kernel.fdb.copy(), kernel.neigh.copy()
         kernels.join(whole, msgspec.structs.replace(kernel, fdb={}, neigh={}))
@@ -205,7 +205,7 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
 
 
 def _services(part: Part, view: View, network: Network) -> None:
-    """Add the entries from which the bridge answers for the services' addresses (plan/served.py)."""
+    """Add the entries that let the bridge answer ARP for the services' addresses (plan/served.py)."""
     for id_, service in view.services.items():
         if service.network == part.id:
             add_service(part, id_, service)
@@ -254,8 +254,8 @@ def _shim(
 ) -> None:
     """Add the host's own macvlan or ipvlan device.
 
-    Through the parent, the host reaches the LAN but not the endpoints on that parent. So each of those
-    endpoints gets a route through this device.
+    Through the parent interface, the host reaches the LAN but not the endpoints on that parent. So the host
+    gets a route to each of those endpoints through this device.
     """
     name, kernel, mine = names.shim(part.id), part.kernel, view.endpoints[id_]
     kernel.links[name] = objects.Link(
@@ -269,7 +269,8 @@ def _shim(
         mode=mode_of(network),
     )
     source = {len(ip): ip for ip in mine.ips}
-    unique_mac = names.endpoint_mac(id_)  # for the link-local address: an ipvlan's own MAC is its parent's
+    # Derive the link-local address from a unique MAC, because an ipvlan device shares its parent's MAC.
+    unique_mac = names.endpoint_mac(id_)
     kernel.addrs |= _addresses(name, unique_mac, {ip: 8 * len(ip) for ip in mine.ips})
     kernel.routes |= {
         objects.Route(name, ip, source[len(ip)]): None
@@ -371,14 +372,16 @@ def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network
 def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
     """Return the host end of an endpoint's veth pair, its firewall elements and its static FDB entry.
 
-    Without the FDB entry, other containers would see the endpoint's frames.
+    Without the FDB entry, other containers would see the frames sent to this endpoint.
     """
     kernel, attachment = objects.Kernel(), view.attachments.get(id_)
     if attachment is None:
-        return kernel  # attached before the last reboot and about to be released, so it has no device
+        # The endpoint predates the last reboot, so its device is gone; it will be released soon.
+        return kernel
     alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
     is_host, far = attachment.netns_cookie == HOST_NETNS, names.host(endpoint.network)
-    # Any endpoint may become a backend, which br_netfilter sends its own calls of the service back to.
+    # Any endpoint may become a service's backend and then connect to that service. br_netfilter may send such
+    # a connection back out of the same port, which needs hairpin mode.
     hairpin = bool(endpoint.published) or (endpoint.network in view.served and not is_host)
     kernel.links[attachment.host_if] = objects.Link(
         attachment.host_if,
@@ -429,7 +432,7 @@ def _other_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[ob
 def _pinned(
     device: str, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network, source: bytes
 ) -> objects.Route:
-    """Return the local table's route to a subnet of an encrypted network.
+    """Return the route to a subnet of an encrypted network, in the routing table ``local``.
 
     If the route were only in the main table, a VPN's routing rule could divert the host's packets for
     containers to the LAN.
@@ -438,7 +441,7 @@ def _pinned(
 
 
 def _pinned_subnets(network: Network, mine: Endpoint, device: str) -> Iterator[objects.Route]:
-    """Yield the ``_pinned`` routes for the host's own device on the network."""
+    """Yield a route in the table ``local`` to each subnet, through the host's own device (``_pinned``)."""
     source = {len(ip): ip for ip in mine.ips}
     for prefix in (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets):
         if (ip := source.get(len(prefix.network_address.packed))) is not None:

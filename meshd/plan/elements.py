@@ -43,9 +43,9 @@ Value = bytes | int | str
 
 
 class Usage(NamedTuple):
-    """The state of an element that the rules have added."""
+    """The counter and timeout of a set element that was added by an nftables rule, not by the daemon."""
 
-    packets: int  # 0 unless the set has counters
+    packets: int  # how many packets have updated the element; 0 unless the set has counters
     expires_s: float  # the time until the element expires, or 0 if it has no timeout
 
 
@@ -90,11 +90,12 @@ class SetSpec(NamedTuple):
     family: str
     key: tuple[str, ...]  # names from FIELDS
     data: tuple[str, ...] = ()  # names from FIELDS; empty for a set
-    learned: bool = False  # filled by the rules, not by the daemon, and therefore never compared
-    # Each element is a range in every field, and its key holds the first and then the last value. Ranges
-    # must not overlap. Unlike in other sets, the cost of a change grows with the number of elements.
+    # A learned set is filled by nftables rules, so the daemon does not compare or repair its elements.
+    learned: bool = False
+    # In an interval set, each element is a range: its key holds the lower bounds of all fields, then the
+    # upper bounds. Ranges must not overlap. Unlike in other sets, a change gets slower as the set grows.
     interval: bool = False
-    size: int = 0  # the most elements; 0 means 65,535 in a learned set, and no limit in others
+    size: int = 0  # the maximum number of elements; 0 means 65,535 in a learned set, and no limit in others
     timeout_s: int = 0  # in a learned set, how long an element stays after its last update
     counted: bool = False  # in a learned set, each element counts the packets that update it
     initial: tuple[str, ...] = ()  # the elements that a learned set is created with, in nft's syntax
@@ -139,7 +140,7 @@ SETS: dict[str, SetSpec] = {
     "vips4": SetSpec("bridge", ("ipv4_addr",)),
     "vips6": SetSpec("bridge", ("ipv6_addr",)),
 }
-"""All of meshd's sets. ``vips4`` and ``vips6`` are in no rule: only stale_flows.py reads them."""
+"""All of meshd's sets. No rule uses ``vips4`` or ``vips6``: they only record the virtual addresses."""
 
 
 def _padded(size: int) -> int:

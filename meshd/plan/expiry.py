@@ -12,8 +12,8 @@ from meshd.model import HostId
 def failed_since(before: Mapping[HostId, float], failed: Iterable[HostId], now: float) -> dict[HostId, float]:
     """Return the time at which each host in ``failed`` was first seen failed, in monotonic seconds.
 
-    ``before`` is the previous result. The times start over after a restart, which errs on the side of keeping
-    entries.
+    ``before`` is the previous result. The times are lost when the daemon restarts, which only delays the
+    deletion of entries.
     """
     return {host: before.get(host, now) for host in failed}
 

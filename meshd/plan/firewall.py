@@ -102,17 +102,19 @@ from meshd.plan.tunnel import SITE
 from meshd.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.state.networks.encrypted import is_encrypted
 
-UPLINK_LABEL = 126  # a conntrack label, not a mark: operators copy whole marks into their routing rules
+# Labels connections whose replies must leave by the interface that the request came from (chain uplink). A
+# conntrack mark would interfere with operators' routing rules, which use the whole mark.
+UPLINK_LABEL = 126
 VNI_BYTES = 3
 LINK_LOCAL = bytes.fromhex("fe80000000000000")
 
 _PORT = struct.Struct("!H2x")
-"""A port as the last field of a key or of data. Only this field is repacked for each port of a range."""
+"""Packs the port number that ends an element's key or data, so a port range can reuse the other fields."""
 
 _USUAL_PORTS = (config.GOSSIP_PORT, config.VXLAN_PORT)
 _BRIDGES = f'"{names.BRIDGE}*"'
 _ANYBODYS = f"iifname {_BRIDGES}"
-"""Matches the containers of any cluster.
+"""An nft condition that matches packets from the containers of any meshd cluster on this host.
 
 With a non-default VXLAN port, there may be a second cluster on this host. Neither cluster's containers may
 reach the other's members with this host's address.
@@ -289,7 +291,7 @@ dnat ip6 to meta l4proto . th dport map @m_everywhere6
 		meta skuid >= 0 drop
 	}
 """
-"""Formatted as ``nft list`` 1.0.6 prints it, so that the two are easy to compare."""
+"""The inet table's chains, formatted as ``nft list`` 1.0.6 prints them so that a listing is easy to diff."""
 
 _IP6 = """\
 	chain m_encrypted {
@@ -399,7 +401,7 @@ listing: a saved ruleset would not load.
 """
 
 FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
-"""The EtherType, which follows a frame's source MAC, by the length of the IP address in bytes."""
+"""Maps an IP address's length in bytes to its EtherType, which the rules match along with the source MAC."""
 
 
 @functools.cache
@@ -543,8 +545,8 @@ def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
     """Return the elements that mark a bridge port as the host's own.
 
     Such a port may also send packets that the host forwards. Its packets were tracked when they left the
-    host's stack, and br_netfilter must not track them again. The address elements are only for
-    stale_flows.py.
+    host's stack, and br_netfilter must not track them again. The address elements only tell stale_flows.py
+    which addresses are in use.
     """
     name = host_if.encode()
     own = {element("targets4" if len(ip) == 4 else "targets6", name, ip): b"" for ip in endpoint.ips}

@@ -32,7 +32,7 @@ def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route
 
 
 def advice(parent: str, next_hops: Sequence[str], ips: Iterable[bytes]) -> Iterator[str]:
-    """Yield the routes that a new endpoint needs on machines that meshd does not manage, as advice."""
+    """Yield messages telling the operator which routes to a new endpoint other machines need."""
     for ip in map(ip_address, ips):
         hop = next((each.ip for each in _parsed(next_hops) if each.version == ip.version), None)
         if hop is None:
@@ -43,7 +43,7 @@ def advice(parent: str, next_hops: Sequence[str], ips: Iterable[bytes]) -> Itera
 
 @functools.lru_cache(1024)
 def _gateways(own_hops: tuple[str, ...], their_hops: tuple[str, ...]) -> dict[int, bytes]:
-    """Return another host's first on-link address of each family, packed, by its length in bytes."""
+    """Return a peer's first on-link address of each family, packed and keyed by address length."""
     own = _parsed(own_hops)
     on_link = [
         hop.ip.packed

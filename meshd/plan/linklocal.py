@@ -65,7 +65,7 @@ keeps one container from filling the sets."""
 
 
 def scope_elements(port: str, bridge: str) -> Elements:
-    """Return the element that lets addresses be claimed through a port of a bridge."""
+    """Return the map element that lets senders behind a bridge port claim link-local addresses."""
     return {element("scopes", port.encode()): data("scopes", _scope(bridge))}
 
 
@@ -76,7 +76,7 @@ def _scope(network_device: str) -> bytes:
 def ended(
     claimants: Iterable[Element], deleted: Collection[Element], macs: Iterable[bytes]
 ) -> Iterator[Element]:
-    """Yield the elements of the claims whose endpoint or network has left this host.
+    """Yield the set elements of link-local address claims whose endpoint or network has left this host.
 
     ``deleted``: the elements just deleted. ``macs``: the MACs whose FDB entries were just deleted."""
     gone = {*macs, *(key_fields(each)[1] for each in deleted if each.set == "macs")}

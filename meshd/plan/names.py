@@ -49,7 +49,7 @@ other local processes. Setting it takes CAP_NET_ADMIN, and a veth clears it."""
 
 BRIDGE = "mo"
 HOST = BRIDGE + "x"
-"""Bridges and the host's own devices share a prefix, so one pair of rules in a foreign chain covers both."""
+"""The host's own devices share the bridges' prefix, so one pair of rules in other firewalls accepts both."""
 VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL = "mv", "mh", "mp", "mu", "ms", "mw"
 SINK = "md"
 PREFIXES = (HOST, BRIDGE, VXLAN, VETH, PEER, CONTAINER_DEVICE, SHIM, TUNNEL, SINK)
@@ -102,7 +102,7 @@ sink = _by_id(SINK)
 
 
 def sink_peer(host_id: bytes) -> str:
-    """Name the other end of the sink's veth pair."""
+    """Name the veth peer of the ``sink`` device, which drops tunnel packets while WireGuard is down."""
     return sink(bytes(byte ^ 0xFF for byte in host_id))
 
 
@@ -129,7 +129,7 @@ MAC_FOLLOWS = b"itsmac"
 
 
 def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
-    """Build an id for an endpoint whose record was lost. It yields the same device names and MAC."""
+    """Build a new id for an endpoint whose record was lost, such that it keeps its device names and MAC."""
     return beginning + MAC_FOLLOWS + mac
 
 

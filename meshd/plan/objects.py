@@ -32,7 +32,7 @@ class Port(msgspec.Struct, frozen=True):
 
 
 class Vxlan(msgspec.Struct, frozen=True):
-    """The settings that identify a VXLAN device. changes/devices.py knows which need a new device."""
+    """A VXLAN device's settings. changes/devices.py decides which changes require recreating the device."""
 
     vni: int
     local: bytes  # this host's VTEP address, packed
@@ -61,21 +61,24 @@ class Link(msgspec.Struct, frozen=True):
     name: str
     kind: LinkKind
     alias: str  # carries meshd's ownership mark
-    mtu: int  # 0: not compared, because a LAN bridge takes its MTU from its ports
+    # 0 means any MTU is accepted, as for a LAN bridge, which takes its MTU from its ports.
+    mtu: int
     mac: bytes | None = None  # 6 bytes
     master: str | None = None
     port: Port | None = None
     vxlan: Vxlan | None = None
     up: bool = True
     peer: str | None = None  # the other end of a veth pair, if both ends are in the host's namespace
-    # Answers ARP only for its own addresses, and accepts replies that arrive on another interface (arp_ignore
-    # 1, arp_announce 2, rp_filter 2).
+    # If true, the device answers ARP only for its own addresses, and accepts replies that arrive on another
+    # interface (arp_ignore 1, arp_announce 2, rp_filter 2).
     narrow: bool = False
     localnet: bool = False  # route_localnet, which ports published on 127.0.0.0/8 need
-    accept_local: bool = False  # routes packets with one of the host's addresses as source (chain uplink)
-    quiet: bool = False  # sends no ICMP redirects, which would use up the rate limit of ICMP errors
+    # The device accepts packets whose source is one of the host's addresses. The firewall's chain ``uplink``
+    # gives such a source to the replies of published ports.
+    accept_local: bool = False
+    quiet: bool = False  # the device sends no ICMP redirects, which would use up the ICMP error rate limit
     netfilter: bool = False  # a bridge passes its packets to br_netfilter, whatever the sysctls say
-    parent: str | None = None  # the parent of the host's own macvlan or ipvlan
+    parent: str | None = None  # the parent interface, if this is the host's own macvlan or ipvlan device
     mode: str | None = None  # the macvlan or ipvlan mode, as ip-link(8) names it
 
 
@@ -115,8 +118,11 @@ class Route(msgspec.Struct, frozen=True, order=True, gc=False):
     source: bytes  # the preferred source address, packed
     prefix: int = 0  # the destination's prefix length; 0 for a single address
     table: int = 0  # 0 for the main table
-    via: bytes = b""  # a packed gateway; such a route is on an ipvlan's parent and has no ``source``
-    metric: int = 0  # with ``via``: the cluster's VXLAN port, to keep different clusters' routes apart
+    # The packed gateway of a route to a remote ipvlan endpoint. Such a route has no ``source``, and its
+    # ``dev`` is the ipvlan's parent interface.
+    via: bytes = b""
+    # A route with ``via`` uses the cluster's VXLAN port as its metric, to keep two clusters' routes apart.
+    metric: int = 0
 
 
 class FdbKey(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -137,8 +143,8 @@ class FdbTarget(msgspec.Struct, frozen=True, gc=False):
 
     nhid: int | None = None  # a nexthop id, only in entries written by earlier versions
     dst: bytes | None = None  # a packed VTEP address
-    # The entry is a local endpoint's. It is static (NUD_NOARP), because PERMANENT would make the MAC the
-    # bridge's own.
+    # True for a local endpoint's entry. Such an entry is static (NUD_NOARP), because the bridge would treat
+    # the MAC of a PERMANENT entry as its own.
     local: bool = False
 
 
@@ -150,7 +156,7 @@ class NeighKey(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 FORWARD_ACCEPTS = 2
-"""The number of accept rules in a foreign chain: one for packets from meshd's devices, one for those to them.
+"""How many accept rules meshd adds to another program's chain: one for each direction of its traffic.
 """
 
 
@@ -175,17 +181,17 @@ class ForwardState(msgspec.Struct, frozen=True):
 class Kernel(msgspec.Struct):
     """All of meshd's objects in one network namespace, by kind (changes/kinds.py).
 
-    The value is None for kinds whose key describes the object completely.
+    Dicts whose values are None serve as ordered sets: the key describes the object completely.
     """
 
     links: dict[str, Link] = {}
     addrs: dict[Addr, None] = {}
     routes: dict[Route, None] = {}
-    nexthops: dict[int, None] = {}  # left by earlier versions; never desired
+    nexthops: dict[int, None] = {}  # ids of nexthops that earlier versions created; meshd only deletes them
     fdb: dict[FdbKey, FdbTarget] = {}
     neigh: dict[NeighKey, bytes] = {}
     elements: dict[Element, bytes] = {}
-    # Other programs' chains. Their desired state depends on their actual state.
+    # Other programs' forward chains. A chain needs meshd's accept rules only if it drops meshd's packets.
     forward_chains: dict[ForwardChain, ForwardState] = {}
     firewall: str = ""  # the rendered text of meshd's tables, with empty sets; "" if they do not exist
 
@@ -201,6 +207,6 @@ class Finding(msgspec.Struct, frozen=True):
 class Dump(msgspec.Struct):
     """The result of reading the kernel's state."""
 
-    ours: Kernel  # compared with the desired state
-    foreign: list[Finding] = []  # objects on meshd's devices without its mark; reported, but never changed
+    ours: Kernel  # the objects that meshd owns, which are compared with the desired state
+    foreign: list[Finding] = []  # other programs' objects on meshd's devices; reported, but never changed
     devices: dict[int, str] = {}  # all devices in the namespace: ifindex -> name

@@ -37,21 +37,23 @@ class Part(msgspec.Struct):
 
     id: NetworkId
     kernel: Kernel = msgspec.field(default_factory=Kernel)
-    omitted: dict[bytes, Finding] = {}  # why an endpoint, or the whole network, has no entries; by its id
+    # Why an endpoint, or the whole network, has no FDB and neighbour entries; keyed by its id.
+    omitted: dict[bytes, Finding] = {}
     disputed: set[EndpointId] = set()  # omitted endpoints whose address or MAC another endpoint has
     unknown: bool = False  # too little is known about the network, so its existing kernel objects are kept
-    # The MACs and packed addresses of local endpoints. Remote endpoints claim theirs by having entries.
+    # Maps local endpoints' MACs and packed addresses to their ids, to detect conflicts. Those of remote
+    # endpoints are looked up in the FDB and neighbour entries instead.
     claims: dict[bytes, EndpointId] = {}
-    # The objects in ``kernel`` that belong to the network itself.
+    # The objects in ``kernel`` that belong to no endpoint, such as the bridge and the VXLAN device.
     devices: Kernel = msgspec.field(default_factory=Kernel)
     ends: dict[EndpointId, Kernel] = {}  # the objects in ``kernel`` that belong to each local endpoint
-    own: set[EndpointId] = set()  # local endpoints that are the host itself
+    own: set[EndpointId] = set()  # endpoints that connect the host itself to the network (--host-access)
     publishing: set[EndpointId] = set()  # local endpoints that publish ports
     local: dict[EndpointId, Endpoint] = {}
-    remote: dict[EndpointId, Endpoint] = {}  # remote endpoints that have entries
-    users: dict[HostId, int] = {}  # how many of ``remote`` each host has
+    remote: dict[EndpointId, Endpoint] = {}  # remote endpoints that have FDB and neighbour entries
+    users: dict[HostId, int] = {}  # how many of the endpoints in ``remote`` each host has
     broadcast: bool = False  # broadcast and multicast frames are copied to each host in ``users``
-    vteps: dict[HostId, bytes] = {}  # with ``broadcast``: the addresses of those hosts
+    vteps: dict[HostId, bytes] = {}  # the VTEP of each host in ``users``; filled only if ``broadcast`` is set
     served: bool = False  # the network has services
     services: dict[bytes, list[NeighKey]] = {}  # the neighbour entries in ``kernel`` of each service
     device: str = ""
@@ -157,7 +159,7 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
     if host in view.aged:
         return None
     if facts.vtep == own_vtep:
-        return None  # this machine, under any identity, or a clone of it: frames would loop back
+        return None  # the host is this machine (under any id) or a clone of it, so frames would loop back
     if is_encrypted(view.networks[part.id]):
         return FdbTarget(dst=tunnel.address(view.cluster, host))
     if len(facts.vtep) != len(own_vtep):
@@ -180,7 +182,7 @@ def remove_service(part: Part, id_: bytes) -> Kernel:
 
 
 def add_service_macs(part: Part, view: View) -> None:
-    """Add an overlay's FDB entries for the services' MAC and, if any is published, the hosts' entry MACs."""
+    """Add an overlay's FDB entries for SERVICES_MAC and, with a published service, each ``entry_mac``."""
     fdb = part.kernel.fdb
     fdb[FdbKey(part.device, SERVICES_MAC, "master")] = _ON_BRIDGE
     for host in view.hosts if view.served[part.id] else ():

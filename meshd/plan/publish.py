@@ -17,7 +17,7 @@ from meshd.errors import BadRequest
 from meshd.model import EndpointId
 from meshd.plan.elements import PROTOCOLS
 
-PUBLISHED_RANGE_MAX = 1024  # the longest range in a record; version 0.1.0 ignores longer ones
+PUBLISHED_RANGE_MAX = 1024  # the most ports per range in a record; version 0.1.0 ignores longer ranges
 
 Owner = TypeVar("Owner")
 
@@ -139,7 +139,9 @@ class PortIndex(Generic[Owner]):
         for protocol, stretch in _stretches(wanted):
             for owner, one in self._filed.get((protocol, stretch), ()):
                 port = one.clash(wanted)
-                if port is not None and port // _STRETCH == stretch:  # only once, even if they share buckets
+                # Report a conflict only in the bucket of its first port, because ranges may share several
+                # buckets.
+                if port is not None and port // _STRETCH == stretch:
                     yield owner, one
 
     def at(self, protocol: int, port: int) -> Iterator[Publication]:

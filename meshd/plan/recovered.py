@@ -39,9 +39,9 @@ RUNTIME = "unknown"
 """The owner of a recovered endpoint, since the runtime that created it is no longer known."""
 
 ALLOWS = {"forwarding": allowed.FORWARDING, "advertising": allowed.ADVERTISING, "dhcp": allowed.DHCP}
-"""Maps a firewall set to the permission that its ports have."""
+"""Maps the name of a firewall set to the permission (``--allow``) of the bridge ports listed in it."""
 
-OPTION_MAX_CHARS = 255  # model.Short
+OPTION_MAX_CHARS = 255  # the longest option value that a record can hold (model.Short)
 
 
 class RunningEndpoint(msgspec.Struct, frozen=True):
@@ -49,14 +49,14 @@ class RunningEndpoint(msgspec.Struct, frozen=True):
 
     id: bytes  # the endpoint's id, or its first bytes
     network: NetworkId
-    device: str  # the device's name in a dump
+    device: str  # the name under which Kernel.links lists the endpoint's device
     ifname: str
     mac: bytes
     ips: tuple[bytes, ...]  # packed; may include addresses that the container added itself
     published: tuple[str, ...] = ()
     allow: tuple[str, ...] = ()
-    own: bool = False  # the endpoint is the host itself
-    parent: str = ""  # of a macvlan or ipvlan
+    own: bool = False  # the endpoint connects the host itself to the network (--host-access)
+    parent: str = ""  # the parent interface of a macvlan or ipvlan device
     parent_index: int = 0
 
 
@@ -131,7 +131,7 @@ def _allowed(kernel: Kernel) -> dict[str, tuple[str, ...]]:
 def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
     """Return the individual published ports by the packed address of their endpoint.
 
-    Ports that are published on all host addresses have family 0 at this stage.
+    Ports that are published on all host addresses get family 0 (both IP families); ``_joined`` refines it.
     """
     found: defaultdict[bytes, set[publish.Publication]] = defaultdict(set)
     for one in doubt(kernel.elements, ()).published:
@@ -175,7 +175,8 @@ def endpoint(found: RunningEndpoint, layout: Layout, me: HostId, now_ms: int) ->
     index = number(layout, usable[0])
     ips, apart = layout.ips(index), tuple[int, ...]()
     if not ips or not {*ips} <= {*usable}:
-        ips = tuple({len(ip): ip for ip in reversed(usable)}.values())[::-1]  # the first of each family
+        # Keep the first usable address of each IP family.
+        ips = tuple({len(ip): ip for ip in reversed(usable)}.values())[::-1]
         apart = tuple(number(layout, ip) for ip in ips)
     return Endpoint(
         found.network, me, name(found.id), index, ips, found.mac, found.ifname,
@@ -298,6 +299,6 @@ def is_tunnelled(link: Link) -> bool:
 
 
 def knew_others(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
-    """Return whether the kernel has an FDB entry for another host, or a member that is not in ``vteps``."""
+    """Return whether the kernel has a remote FDB entry, or accepts VXLAN from a host not in ``vteps``."""
     strangers = {*_keys(kernel, ("members4", "members6"))} - {*vteps}
     return bool(strangers) or any(key.where == "self" for key in kernel.fdb)

@@ -59,7 +59,7 @@ class Ruleset:
         self.chains = chains
         self.on_attach = on_attach
         self.from_records = from_records
-        self.active = from_records  # whether the reconciler manages the tables yet
+        self.active = from_records  # until this is true, the reconciler leaves the tables alone
         self.error: KernelError | None = None  # why the last write failed, until a retry succeeds
         self.revision = 0  # counts the calls of ``defer``, and those of ``put`` that changed something
         self.on_change: Callable[[], None] = lambda: None  # set by the reconciler
@@ -106,12 +106,12 @@ class Ruleset:
         self._changed()
 
     def defer(self, compute: Callable[[], None]) -> None:
-        """Call ``compute``, which puts elements, once before the next write, however often it is deferred."""
+        """Schedule ``compute``, which calls ``put``, to run just once before the next kernel write."""
         self._deferred[compute] = None
         self._changed()
 
     def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
-        """Override this to ``put`` elements that were found at start-up and are about to be deleted."""
+        """Hook: a subclass can ``put`` elements found in the kernel at start-up to prevent their deletion."""
 
     def _changed(self) -> None:
         self.active = True

@@ -1,4 +1,4 @@
-"""The part of services that needs devices and entries. The rest is nftables rules (meshd/services).
+"""The devices and neighbour entries that services need. Their nftables rules are in meshd/services.
 
 A service's addresses have neighbour entries that lead to SERVICES_MAC. The bridge answers ARP and
 neighbour discovery from an entry only if the MAC is behind a port with ``neigh_suppress``. On an overlay that
@@ -15,12 +15,12 @@ SERVICES_MAC = b"\x06meshd"
 
 
 def entry_mac(host: HostId) -> bytes:
-    """Return the source MAC with which a host forwards clients of published services to other hosts."""
+    """Return the source MAC that a host uses when it forwards a published service's traffic to a peer."""
     return b"\x06" + hashlib.blake2b(b"entry" + host, digest_size=5).digest()
 
 
 class Served:
-    """The facts about services that the planner and the checks of endpoints' published ports need."""
+    """An index of services, for planning the kernel state and for detecting published port conflicts."""
 
     def __init__(self) -> None:
         self.services: dict[bytes, Service] = {}

@@ -63,7 +63,7 @@ class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
     protocol: int = 0
     ports: tuple[int, int] | None = None
     specific: bool = False
-    resolver: str = ""  # matches only port 53 of this destination
+    resolver: str = ""  # if set, the rule matches only packets to port 53 of this address
 
 
 class Way(msgspec.Struct, frozen=True):
@@ -79,7 +79,8 @@ class Way(msgspec.Struct, frozen=True):
     prefixes: list[str]
     gateway: str | None
     rules: list[Rule]
-    query_rules: list[Rule] = []  # separate from ``rules`` because an older meshctl ignores ``resolver``
+    # The rules for DNS queries. They are not in ``rules`` because an older meshctl ignores Rule.resolver.
+    query_rules: list[Rule] = []
 
 
 def has_default_route(network: Network) -> bool:
@@ -117,7 +118,7 @@ def ways(
         ]
         to_neighbours = [Rule(SERVERS, table, source, specific=True)] if shared else []
         if version not in outward:
-            if shared:  # the only rule ignores the table's default route
+            if shared:  # no gateway is needed, because this Way's only rule ignores default routes
                 yield Way(version, endpoint.ifname, table, prefixes, None, to_neighbours)
             continue
         rules = [
@@ -127,7 +128,8 @@ def ways(
             Rule(OWN, table, source),
             *(Rule(OWN, table, protocol=PROTOCOLS["udp"], ports=ports) for ports in udp),
         ]
-        # A socket without a source address yet matches 0.0.0.0; for IPv6 a flag of the rule does that.
+        # Also match queries from sockets that have no source address yet. IPv4 needs a second rule for source
+        # 0.0.0.0; for IPv6, a flag on the rule does the same.
         query_rules = [
             Rule(QUERIES, table, sender, resolver=resolver)
             for resolver in (() if network.driver in LAN_DRIVERS else (*NAME_SERVERS, *resolvers))

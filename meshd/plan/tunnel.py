@@ -17,7 +17,7 @@ from meshd.plan.objects import Finding
 from meshd.state.networks.encrypted import tunnel_room
 
 SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose random part is "meshd"
-PREFIX_BITS = 80  # SITE and the cluster's mark; the remaining bits are the start of a host's id
+PREFIX_BITS = 80  # a tunnel address is an 80-bit prefix (SITE, cluster mark) plus the start of a host id
 _ID_BYTES = 6
 LOCAL_TABLE = 255  # the routing table that the kernel consults first
 
@@ -71,7 +71,8 @@ class SeenPeer(msgspec.Struct, frozen=True, gc=False):
     """A peer as the kernel reports it."""
 
     address: bytes
-    endpoint: bytes  # may be newer than any record, because WireGuard follows a peer that changes address
+    # The peer's underlay address. It may be newer than the peer's record, because WireGuard tracks roaming.
+    endpoint: bytes
     port: int
     keepalive: int
     silent_s: float  # seconds since the last handshake
@@ -81,19 +82,20 @@ class TunnelState(msgspec.Struct, frozen=True):
     """The actual state of the tunnel."""
 
     device: Device | None = None  # None if the device does not exist
-    routes: frozenset[str] = frozenset()  # the members of ROUTES that exist
+    routes: frozenset[str] = frozenset()  # which of the objects named in ROUTES exist in the kernel
     peers: Mapping[bytes, SeenPeer] = {}
 
 
 ADDRESS = "address"  # this host's address on the WireGuard device
 MAIN_ROUTE = "main-route"  # the route into the tunnel, in the main table
 LOCAL_ROUTE = "local-route"  # the same route in the local table
-UNREACHABLE = "unreachable"  # the main table's fallback while the device is down
-SINK = "sink"  # the local table's fallback: a device that leads nowhere, and the route to it
-RULE = "rule"  # looks the tunnel's prefix up in the local table
+UNREACHABLE = "unreachable"  # a route in the main table that rejects packets while the device is down
+# A dead-end device and its route in the local table, which drop packets while WireGuard is down.
+SINK = "sink"
+RULE = "rule"  # the routing rule that looks up tunnel addresses in the local table
 ROUTES = (ADDRESS, UNREACHABLE, MAIN_ROUTE, LOCAL_ROUTE, SINK, RULE)
 WITHOUT_DEVICE = frozenset({UNREACHABLE, SINK, RULE})
-"""The parts that can exist without the WireGuard device."""
+"""The members of ROUTES that can exist without the WireGuard device."""
 
 
 class Steps(msgspec.Struct, frozen=True):
@@ -183,7 +185,7 @@ def _differs(peer: Peer, seen: SeenPeer | None) -> bool:
 def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
     """Return the keys of peers that do not answer the keepalives that this host sends from behind NAT.
 
-    That happens only if both ends block incoming packets.
+    A live peer stays silent only if both hosts block incoming packets.
     """
     found = seen.peers.items()
     return frozenset(

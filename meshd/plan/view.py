@@ -36,8 +36,8 @@ class View(msgspec.Struct, frozen=True):
     hosts: Mapping[HostId, HostFacts]
     attachments: Mapping[EndpointId, Attachment]  # of this host only
     vxlan_port: int  # UDP
-    gossip_port: int  # UDP and TCP
-    # Hosts that have been failed for so long that their entries are deleted.
+    gossip_port: int  # used for both UDP and TCP
+    # Hosts that have been failed for so long that their endpoints' FDB and neighbour entries are deleted.
     aged: frozenset[HostId] = frozenset()
     source: "View | None" = None  # for a view made by ``narrow``: the live view that it was taken from
     open_forward: bool = True  # meshd may add accept rules to other firewalls' forward chains
@@ -47,7 +47,7 @@ class View(msgspec.Struct, frozen=True):
     coming: Mapping[EndpointId, tuple[Endpoint, Attachment]] = {}
     kept: frozenset[NetworkId] = frozenset()  # networks that have running containers but no record
     bridge_netfilter: bool = False  # the kernel has br_netfilter
-    services: Mapping[bytes, Service] = {}  # by id; a narrow view selects among them as among endpoints
+    services: Mapping[bytes, Service] = {}  # keyed by id; ``narrow`` keeps only those whose id it is given
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
 
     def frozen(self) -> "View":

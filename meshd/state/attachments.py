@@ -8,7 +8,7 @@ from meshd.state.indexed import IndexedDict
 Place = tuple[int, str]
 """A network namespace's cookie and an interface name in it.
 
-If the namespace is not known: UNKNOWN_NETNS and the runtime's name for the endpoint.
+If the namespace is not known, the pair is UNKNOWN_NETNS and the container runtime's name for the endpoint.
 """
 
 
@@ -21,11 +21,11 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
     """This host's attachments. Callers must not modify the sets that the methods return."""
 
     def at(self, boot_id: str, place: Place) -> Set[EndpointId]:
-        """Return the endpoints at a place during that boot. Only an earlier version can have left several."""
+        """Return the endpoints with this namespace and interface. Only earlier versions created several."""
         return self._under((boot_id, place))
 
     def within(self, boot_id: str, cookie: int) -> Set[EndpointId]:
-        """Return the endpoints in a network namespace during that boot."""
+        """Return the endpoints attached to the network namespace ``cookie`` during the boot ``boot_id``."""
         return self._under((boot_id, cookie))
 
     def beside(self, attachment: Attachment) -> Set[EndpointId]:
@@ -41,7 +41,7 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         return self._under(("parent", parent))
 
     def hosts_own(self) -> Set[EndpointId]:
-        """Return the endpoints that are this host itself, of which a network has at most one."""
+        """Return the endpoints that connect this host itself to a network (at most one per network)."""
         return self._under(HOST_NETNS)
 
     def has_device(self, name: str) -> bool:
@@ -53,7 +53,7 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
         labels: list[Hashable] = [(value.boot_id, place), ("device", value.host_if)]
         if value.owner:
             labels.append(("owner", value.owner))
-        if value.host_if == value.peer_if:  # not a veth pair
+        if value.host_if == value.peer_if:  # a macvlan or ipvlan device, which has no separate peer
             labels.append(("parent", value.parent))
         if value.netns_cookie == HOST_NETNS:
             labels.append(HOST_NETNS)

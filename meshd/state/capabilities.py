@@ -1,8 +1,8 @@
 """Which optional features each member's version supports, so that a feature is used only when all do.
 
-The list is in MemberFacts, which every run of a daemon writes anew. So it disappears when a host is rolled
-back to an earlier version, which would preserve it in HostFacts. A member that is down keeps the list of its
-last run.
+The feature list is in MemberFacts, which a daemon rewrites at every start, so the list disappears when a host
+is rolled back to an earlier version. In HostFacts, the earlier version would preserve it. A member that is
+down keeps the list of its last run.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,15 +12,15 @@ from meshd.model import HostId, text_first
 from meshd.swim.members import Member, State
 
 SUPPORTED: tuple[str, ...] = (
-    # One name per line. Keep names short, because every suspicion of a host carries them in one datagram.
-    "grants",  # needs no confirmers for grants (state/addresses/confirm.py)
+    # One name per line. Keep names short: a message that suspects a host must fit them all in one datagram.
+    "grants",  # does not rely on other hosts confirming grants (state/addresses/confirm.py)
     "health",  # runs health checks, and drains endpoints on another host's request
-    "policy",  # enforces rules and isolations, and withdraws those of an expelled host
+    "policy",  # enforces network policy, and withdraws policy records that an expelled host wrote
     "services",  # balances connections to services, and publishes their ports
     "probes",  # answers tests of the data path
 )
 
-HOSTS_NAMED = 5  # in one error message
+HOSTS_NAMED = 5  # the most hosts that one error message lists
 
 
 def lacking(feature: str, members: Iterable[Member], gone: Collection[HostId]) -> list[Member]:

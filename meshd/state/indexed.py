@@ -11,8 +11,8 @@ V = TypeVar("V")
 class IndexedDict(dict[K, V], ABC):
     """A dict that also indexes its values by label.
 
-    Modify it only with ``filed[key] = value``, ``del`` and ``pop``; other methods bypass the index. Its
-    ``copy`` is a plain dict, made atomically (plan/view.py).
+    Modify it only with ``d[key] = value``, ``del`` and ``pop``; other methods bypass the index. ``copy``
+    returns a plain dict and is atomic, which plan/view.py relies on.
     """
 
     def __init__(self) -> None:

@@ -12,13 +12,14 @@ from meshd.errors import BadRequest
 Labels = tuple[str, ...]
 
 LABELS_MAX = 32  # per endpoint
-LABEL_MAX_CHARS = 255  # of "key=value"
-TOTAL_MAX_CHARS = 2048  # every host keeps every endpoint's labels in memory
+LABEL_MAX_CHARS = 255  # the longest "key=value" string
+TOTAL_MAX_CHARS = 2048  # for all of an endpoint's labels together, because every host keeps them in memory
 
-OPTION_PREFIX = "label."  # of the network options of Docker and podman that set a label
-CONTAINER_PREFIX = "meshd.label."  # of the container labels that become endpoint labels
+# Docker and podman network options with this prefix set an endpoint label.
+OPTION_PREFIX = "label."
+CONTAINER_PREFIX = "meshd.label."  # container labels with this prefix become endpoint labels
 
-# Neither has commas, spaces or "=", so a selector such as "app=web,tier=front" needs no quoting.
+# Keys and values have no commas, spaces or "=", so a selector such as "app=web,tier=front" needs no quoting.
 _KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_./-]*[A-Za-z0-9])?")
 _VALUE = re.compile(r"[A-Za-z0-9_.:/@+-]*")
 
@@ -50,8 +51,8 @@ def from_mapping(labels: Mapping[str, str]) -> Labels:
 def split_invalid(labels: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Return the valid labels, and an error message for each of the others.
 
-    This is for labels that must not make a container fail. Dropping an invalid label is safe, because no
-    selector can name it.
+    Use this where an invalid label must not stop a container from starting. Dropping an invalid label is
+    safe, because no selector can name it.
     """
     valid, problems = {}, []
     for key, value in labels.items():

@@ -21,7 +21,7 @@ class NetworkIndex(IndexedDict[NetworkId, Network]):
     """All networks, indexed by name."""
 
     def named(self, name: str) -> NetworkId | None:
-        """Return the network that keeps this name without a suffix, if any."""
+        """Return the network with this name, or None. If several share the name, the lowest id wins."""
         return min(self._under(name), default=None)
 
     def shown(self, id_: NetworkId) -> str | None:

@@ -17,7 +17,8 @@ class Names:
     def __init__(self) -> None:
         self._named: _Index = {}
         self._at: _Index = {}
-        self._parents: Counter[tuple[NetworkId, str]] = Counter()  # how many names are under each domain
+        # How many names are subdomains of each domain: "a.b.c" counts under "b.c" and "c".
+        self._parents: Counter[tuple[NetworkId, str]] = Counter()
 
     def put(self, id_: EndpointId, before: Endpoint | None, after: Endpoint | None) -> None:
         """Update the index for an endpoint that was added, changed or removed."""
@@ -39,7 +40,7 @@ class Names:
         return _ids(self._named.get(network, {}).get(name))
 
     def at(self, network: NetworkId, ip: bytes) -> tuple[EndpointId, ...]:
-        """Return the endpoints on a network that have this address. Only a partition can cause several."""
+        """Return a network's endpoints with this address. There are several only after a partition."""
         return _ids(self._at.get(network, {}).get(ip))
 
     def is_parent(self, network: NetworkId, name: str) -> bool:

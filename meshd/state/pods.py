@@ -1,8 +1,8 @@
-"""The endpoint names of Kubernetes pods, which keep namespaces apart.
+"""Names the endpoints of Kubernetes pods, so that pods in different namespaces cannot collide.
 
 A pod's endpoint is called POD.NAMESPACE.pod. The namespace is recorded nowhere else, so hosts that know
-nothing about namespaces answer the full name and never the bare one. The suffix is no top-level domain: a pod
-`wiki.example` in the namespace `org` cannot take over a public name.
+nothing about namespaces answer the full name and never the bare one. The suffix is not a real top-level
+domain, so a pod `wiki.example` in the namespace `org` cannot take over a public name.
 """
 
 import hashlib
@@ -10,12 +10,12 @@ import hashlib
 from meshd.model import Endpoint
 
 SUFFIX = ".pod"
-PRIMARY_IFNAME = "eth0"  # of every pod; Multus gives further interfaces other names
-NAME_MAX_CHARS = 63  # of any endpoint; Kubernetes allows 253 for a pod and 63 for a namespace
-NAMESPACE_MAX_CHARS = 40  # leaves at least 18 for the pod
+PRIMARY_IFNAME = "eth0"  # every pod's first interface; Multus gives further interfaces other names
+NAME_MAX_CHARS = 63  # the longest endpoint name; Kubernetes allows 253 for a pod and 63 for a namespace
+NAMESPACE_MAX_CHARS = 40  # leaves at least 18 characters of the endpoint name for the pod's name
 
 CLUSTER_DNS_NAMESPACE = "kube-system"
-"""Cluster DNS forwards the queries of every namespace from here, so bare names are not answered here."""
+"""The namespace of cluster DNS, which forwards all pods' queries, so its clients get no bare pod names."""
 
 
 def full_name(pod: str, namespace: str) -> str:
@@ -38,7 +38,7 @@ def candidates(name: str, namespace: str) -> tuple[str, ...]:
     """Return the endpoint names that a queried name can mean, best first.
 
     `name` is in lower case. `namespace` is that of the pod that asks, or "" for any other client. A name with
-    a dot is never taken for a bare pod name, because it may be a name of the site.
+    a dot is never taken for a bare pod name, because it may be a name in the site's own DNS.
     """
     pod, its_namespace = _split(name)
     if its_namespace:

@@ -9,11 +9,11 @@ from meshd.model import Endpoint
 class Health(enum.StrEnum):
     """The values of ``Endpoint.health``: the container's condition according to its runtime."""
 
-    UNKNOWN = ""  # the runtime has no health check for it
+    UNKNOWN = ""  # the runtime has no health check for the container
     STARTING = "starting"
     HEALTHY = "healthy"
     UNHEALTHY = "unhealthy"
-    STOPPING = "stopping"  # it was sent its stop signal
+    STOPPING = "stopping"  # the container was sent its stop signal
 
 
 class Readiness(NamedTuple):
@@ -49,7 +49,7 @@ def as_backend(endpoint: Endpoint, service: str, *, checked: bool) -> Readiness:
 
 
 def overall(endpoint: Endpoint) -> Readiness:
-    """Return the endpoint's readiness apart from any one service: one failing check makes it unhealthy."""
+    """Return the endpoint's readiness across all services: one failing health check makes it unhealthy."""
     found = as_backend(endpoint, "", checked=False)
     if found is READY and endpoint.failing:
         return Readiness("unhealthy", f"it fails the health check of service {', '.join(endpoint.failing)}")

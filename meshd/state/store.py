@@ -42,7 +42,9 @@ REVERSIBLE = (
     Kind.SERVICE,
     Kind.FORGOTTEN,
 )  # kinds whose replaced records are kept
-HISTORY_KEYS = 1024  # the most recently changed keys; for older ones, a withdrawal relies on peers
+# Replaced versions are kept for this many recently changed records. If any other record is withdrawn, its
+# earlier version must come from a peer.
+HISTORY_KEYS = 1024
 HISTORY_DEPTH = 8
 
 
@@ -71,7 +73,7 @@ class Store:
         """Create an empty store. ``secret`` is the cluster's digest key, which is never rotated."""
         self._kinds: defaultdict[int, dict[bytes, Item]] = defaultdict(dict, {kind: {} for kind in Kind})
         self._by_origin: dict[HostId, dict[bytes, None]] = {}
-        self._highest: dict[HostId, int] = {}  # the highest sequence number seen from each origin
+        self._highest: dict[HostId, int] = {}  # the highest endpoint sequence number seen from each host
         self._ended: dict[bytes, None] = {}  # ids of LOCAL_ENDPOINT tombstones
         self._history: dict[Key, list[Item]] = {}  # replaced records, oldest first
         self.digests = DigestTable(secret)
@@ -111,12 +113,12 @@ class Store:
         return self._kinds.get(key.kind, {}).get(key.id)
 
     def floor(self, origin: HostId) -> int:
-        """Return the sequence number at or below which this origin's endpoint records are void."""
+        """Return the sequence number at or below which the endpoint records of host ``origin`` are void."""
         item = self._kinds[Kind.HOST].get(origin)
         return item.body.floor if item is not None and isinstance(item.body, HostFacts) else 0
 
     def void(self, item: Item) -> bool:
-        """Return whether an endpoint record is void, because of its floor or a forgotten or shut-out host."""
+        """Return whether an endpoint record is at or below its floor, or from a forgotten or barred host."""
         return item.kind == Kind.ENDPOINT and (
             item.seq <= self.floor(item.origin)
             or item.origin in self._kinds[Kind.FORGOTTEN]
@@ -129,7 +131,7 @@ class Store:
         return (mine is None or item.version > mine.version) and not self.void(item)
 
     def merge(self, item: Item) -> list[Change]:
-        """Store a record if it is newer and not void. Returns the changes, starting with its own, or []."""
+        """Store a record if it is newer and not void. Returns its Change, then any it caused; else []."""
         if not self.newer(item):
             return []
         kind = self._kinds[item.kind]
@@ -153,7 +155,8 @@ class Store:
 
     def _remember(self, item: Item) -> None:
         replaced = [*self._history.pop(item.key, ()), item]
-        # Drop a record of the most frequent writer, so that one host cannot evict all the others'.
+        # Evict a version by the most frequent writer, so that one host cannot push out all other hosts'
+        # versions.
         if len(replaced) > HISTORY_DEPTH:
             writers = [each.version.writer for each in replaced]
             del replaced[writers.index(max(writers, key=writers.count))]
@@ -205,7 +208,7 @@ class Store:
             self._ended.pop(item.id, None)
 
     def _sink(self, origin: HostId) -> list[Change]:
-        """Drop this origin's endpoint records that have become void."""
+        """Drop the endpoint records written by the host ``origin`` that have become void."""
         endpoints = self._kinds[Kind.ENDPOINT]
         gone = [endpoints[i] for i in self._by_origin.get(origin, ()) if self.void(endpoints[i])]
         for item in gone:
@@ -215,7 +218,7 @@ class Store:
         return [Change(item.key, None, item) for item in gone]
 
     def own_sequence(self, me: HostId) -> int:
-        """Return this origin's highest known sequence number. Its next record needs a higher one."""
+        """Return the highest sequence number known from host ``me``. Its next record needs a higher one."""
         return max(self._highest.get(me, 0), self.floor(me))
 
     def collect(self, me: HostId) -> list[Item]:

@@ -21,7 +21,8 @@ def differing(want: Link, have: Link) -> list[str]:
         for field in FIELDS
         if (desired := getattr(want, field)) != getattr(have, field)
         and not (field in _OPTIONAL and not desired)
-        and (field, want.kind) != ("mode", "ipvlan")  # restoring it would also switch others' ipvlans
+        # Ignore an ipvlan's mode: restoring it would also switch other programs' ipvlans on the same parent.
+        and (field, want.kind) != ("mode", "ipvlan")
     ]
 
 

@@ -22,7 +22,7 @@ from meshd.plan.objects import BROADCAST, CONTAINER_DEVICE_KINDS, FdbKey, FdbTar
 LINK_ORDER = {"bridge": 0, "vxlan": 1, "veth": 2, "macvlan": 3, "ipvlan": 3}
 """The order of creation: a bridge comes before its ports."""
 
-MANY_ROWS = 10_000  # FDB entries; below this, one op per entry costs only milliseconds in total
+MANY_ROWS = 10_000  # the fewest FDB entries worth one bulk op; below this, single ops take only milliseconds
 
 
 def diff(
@@ -30,8 +30,8 @@ def diff(
 ) -> list[Op]:
     """Return the ops that turn ``actual`` into ``desired``. The list is empty if they are equal.
 
-    If ``deletions`` is false, only objects in ``gone`` are deleted. Those belonged to a record of this host
-    that has since been removed.
+    If ``deletions`` is false, only objects in ``gone`` are deleted. Those objects belonged to one of this
+    host's records that has since been removed.
 
     A missing veth is not created (see objects.Link), and its entries are postponed until it exists.
 
@@ -96,7 +96,8 @@ class _Loss:
     def __init__(self, desired: Kernel, actual: Kernel) -> None:
         self.remade: set[str] = set()
         self.moved: set[str] = set()  # devices that leave their bridge, and so lose their FDB entries in it
-        self.renumbered: set[str] = set()  # a new MAC flushes the device's neighbours (neigh_changeaddr)
+        # Devices whose MAC changes, which flushes their neighbour entries (neigh_changeaddr).
+        self.renumbered: set[str] = set()
         self.absent: set[str] = set()
         for name, want in desired.links.items():
             have = actual.links.get(name)
@@ -143,7 +144,7 @@ def _links(desired: Kernel, actual: Kernel) -> Iterator[Op]:
             continue
         why = why_remake(want, have)
         if (want.kind in CONTAINER_DEVICE_KINDS and not want.parent) or (why and want.kind == "veth"):
-            continue  # only its endpoint's attach can make one
+            continue  # only an attach can create or recreate an endpoint's device
         if why:
             remade.add(want.name)
             yield ops.RemakeLink(want, why)
@@ -246,5 +247,5 @@ def _nexthop_deletions(
         return
     left = (key for key, target in actual.fdb.items() if target.nhid is not None and key not in desired.fdb)
     if all(key in deleted or key.dev in going for key in left):
-        for id_ in sorted(doomed.nexthops, reverse=True):  # a group before its member
+        for id_ in sorted(doomed.nexthops, reverse=True):  # delete a nexthop group before its member
             yield ops.DelNexthop(id_)

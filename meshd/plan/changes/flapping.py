@@ -17,9 +17,11 @@ from meshd.plan.objects import Kernel
 
 FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
 FIGHT_OBJECTS_MAX = 1024  # the most objects counted per comparison, since a flush can hit 100,000 entries
-FIGHT_WINDOW_S = 60.0  # the window for counting repairs; a fight also ends after this long without one
+# Repairs are counted over this period. An object's back-off state is dropped after this long without a
+# repair.
+FIGHT_WINDOW_S = 60.0
 FIGHT_BACKOFF_S = 60.0  # the first pause in repairs; it doubles up to FIGHT_BACKOFF_MAX_S
-FIGHT_BACKOFF_MAX_S = 900.0  # a persistent program then costs one write every 15 minutes
+FIGHT_BACKOFF_MAX_S = 900.0  # the longest pause, so an endless conflict costs one repair every 15 minutes
 
 _DOUBLINGS_MAX = 32  # limits the exponent, because 2.0 ** 1024 overflows
 _GUARDS = (SetFirewall, PutElement, DelElement)
@@ -37,12 +39,13 @@ class Fights:
 
     def __init__(self) -> None:
         self._times: dict[Named, tuple[float, ...]] = {}
-        self.going: dict[Named, Fight] = {}  # the objects that are currently being fought over
+        self.going: dict[Named, Fight] = {}  # the objects that another program currently keeps changing
 
     def note(self, repairs: Sequence[Op], found: Kernel, now: float) -> None:
         """Count repairs that are about to be applied. ``found`` is the kernel's state before them."""
         self._forget(now)
-        objects = dict.fromkeys(op.named for op in _in_themselves(repairs, found))  # some take two ops
+        # An object counts once, even if its repair takes several ops.
+        objects = dict.fromkeys(op.named for op in _in_themselves(repairs, found))
         guards = {op.named for op in repairs if isinstance(op, _GUARDS)}
         for named in [*objects][:FIGHT_OBJECTS_MAX]:
             times = (*self._times.get(named, ()), now)[-FIGHT_REPAIRS_PER_MIN:]
@@ -82,7 +85,7 @@ class Fights:
         self.going[named] = Fight(now + wait, rounds)
 
     def _forget(self, now: float) -> None:
-        """Drop repairs older than the window, and end fights that have had no repair for a whole window."""
+        """Forget repairs older than FIGHT_WINDOW_S, and back-offs that ended at least that long ago."""
         self.going = {
             named: fight for named, fight in self.going.items() if now - fight.until < FIGHT_WINDOW_S
         }
@@ -115,6 +118,6 @@ def _in_themselves(repairs: Sequence[Op], found: Kernel) -> list[Op]:
 def _bearer(op: Op) -> str:
     """Return the device whose deletion would also delete the op's object, or "".
 
-    Firewall elements have none: they refer to a device only by name.
+    A firewall element outlives its device, because it refers to the device only by name.
     """
     return "" if isinstance(op, (PutElement, DelElement)) else op.device

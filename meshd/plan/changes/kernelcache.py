@@ -38,7 +38,7 @@ from meshd.plan.part import (
 from meshd.plan.view import View
 from meshd.state.networks.lan import is_routed
 
-LARGE_ENDPOINTS = 20_000  # below this, the kernel dumps the entries within 0.2 s
+LARGE_ENDPOINTS = 20_000  # a VXLAN device with fewer remote endpoints than this is dumped within 0.2 s
 
 
 class KernelCache:
@@ -49,13 +49,13 @@ class KernelCache:
         self.failed: dict[ops.Op, KernelError] = {}  # ops that were refused since the last comparison
         # Local endpoints whose device is missing, and since when (monotonic seconds).
         self.vanished: dict[EndpointId, float] = {}
-        # Vanished endpoints whose parent is gone, with an explanation.
+        # Endpoints in ``vanished`` whose macvlan or ipvlan parent interface is gone, with an explanation.
         self.orphans: dict[EndpointId, str] = {}
-        self.withheld = False  # some unwanted objects may not be deleted yet
+        self.withheld = False  # true if unwanted objects were kept because deletions were not allowed
         self.fights = Fights()  # objects that another program keeps changing
         self._unwanted = objects.Kernel()  # objects that are believed to exist but are not desired
         self._want: dict[NetworkId, Part] = {}
-        # Per network, how many endpoints have a finding instead of entries.
+        # Per network, how many endpoints could not be given FDB and neighbour entries (Part.omitted).
         self._omitting: dict[NetworkId, int] = {}
         self._gone = objects.Kernel()  # objects that may be deleted immediately
         self._of_port: dict[str, set[objects.FdbKey]] = {}  # the FDB entries in ``have``, by endpoint device
@@ -77,7 +77,7 @@ class KernelCache:
 
         ``found`` holds meshd's objects and ``devices`` all devices (see objects.Dump). Returns all ops, and
         the subset that repairs changes made by other programs. Ops that failed earlier are retried, except on
-        objects that are being fought over.
+        objects that another program keeps changing.
         """
         parts = desired.desired_parts(view)
         known = self._want.keys() | {id_ for id_, part in parts.items() if _is_here(part)}
@@ -122,7 +122,8 @@ class KernelCache:
         entry.
         """
         have, read = self.have, objects.Kernel()
-        if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):  # a missing port's entry has no op
+        # Compare the sizes too: a desired entry on a missing port is absent without causing an op.
+        if not self._unwanted.fdb and len(have.fdb) == len(whole.fdb):
             read.fdb, have.fdb = have.fdb, whole.fdb
         if not self._unwanted.neigh:
             read.neigh, have.neigh = have.neigh, whole.neigh
@@ -143,7 +144,8 @@ class KernelCache:
                 if have is not None:
                     self.done([rowevents.delete_of(key)], ())
             elif op is None:
-                clear = clear and told.says is None  # an entry without meshd's mark is foreign, and is kept
+                # An unwanted entry needs no action if another program created it (``says`` is None).
+                clear = clear and told.says is None
             elif told.says == op.value:
                 self.done([op], ())
             elif op == have:
@@ -155,7 +157,7 @@ class KernelCache:
         return [op for op in todo if op not in held], clear
 
     def repaired(self, repairs: Sequence[ops.Op], now: float) -> None:
-        """Count the repairs that ``touched`` returned."""
+        """Count the repairs that ``touched`` returned, to detect entries that keep being changed."""
         self.fights.note(repairs, self.have, now)
 
     def _as_ours(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
@@ -175,8 +177,8 @@ class KernelCache:
 
         Anything in ``networks`` may have changed. ``endpoints`` holds the changed endpoints, by network.
 
-        A change of remote endpoints touches only their own entries: ``view`` may be narrow, and the firewall
-        is not examined.
+        If only remote endpoints changed, only their FDB and neighbour entries are compared. ``view`` may then
+        hold just those endpoints (View.narrow), and the firewall is not examined.
         """
         wanted, touched, whole = objects.Kernel(), objects.Kernel(), set(networks)
         for network_id, some in endpoints.items():
@@ -241,7 +243,7 @@ class KernelCache:
         failures, gone = dict(refused), set[str]()
         for kind, alike in itertools.groupby(ops.singly(todo) if failures else todo, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
-                self._written(kind, alike)  # there may be 300,000
+                self._written(kind, alike)  # fast path, because there may be 300,000 such ops
                 continue
             for op in alike:
                 error = failures.get(op) if failures else None
@@ -252,7 +254,8 @@ class KernelCache:
                 else:
                     self.failed[op] = error
                     if isinstance(op, ops.PutLink) and objects.made_by_attach(op.link):
-                        self.have.links.pop(op.link.name, None)  # ``_presume`` was wrong
+                        # The device was assumed to exist, but may not.
+                        self.have.links.pop(op.link.name, None)
         self._deleted(gone)
 
     def _written(self, kind: type, written: Iterable[Any]) -> None:
@@ -306,7 +309,7 @@ class KernelCache:
             for name in gone
             if name in self.have.links and not objects.made_by_attach(self.have.links[name])
         }
-        # A container's device has no addresses or routes here.
+        # Only the host's own devices (``hosts``) have addresses and routes in this namespace to remove.
         for kernel in (self.have, self._unwanted) if hosts else ():
             kernel.addrs = {addr: None for addr in kernel.addrs if addr.dev not in hosts}
             kernel.routes = {route: None for route in kernel.routes if route.dev not in hosts}
@@ -324,7 +327,7 @@ class KernelCache:
     def large_vxlans(self) -> set[str]:
         """Return the large VXLAN devices on which meshd has written only remote endpoints' FDB entries.
 
-        Each of those entries has a matching entry in the bridge.
+        Each of those FDB entries has a matching entry in the bridge's FDB.
         """
         if self.failed or self._unwanted.fdb:
             return set()
@@ -366,7 +369,7 @@ class KernelCache:
         return {"missing": missing, "stale": kernels.size(self._unwanted)}
 
     def _note_omitted(self, networks: Iterable[NetworkId]) -> None:
-        """Recount the endpoints without entries in these networks."""
+        """Recount the endpoints in these networks that could not be given FDB and neighbour entries."""
         for network_id in networks:
             part = self._want.get(network_id)
             if part is not None and part.omitted:
@@ -394,8 +397,8 @@ class KernelCache:
         if network_id not in view.networks or view.me not in view.hosts:
             return False
         if is_routed(view.networks[network_id]):
-            return False  # each remote endpoint has routes
-        # Remote endpoints are on the LAN and need no entries.
+            return False  # in ipvlan l3 modes remote endpoints need routes, which are computed per network
+        # On macvlan and ipvlan networks, remote endpoints are reached over the LAN and need no FDB entries.
         if view.networks[network_id].driver in objects.CONTAINER_DEVICE_KINDS:
             return not any(id_ in part.local or _is_local(view, id_) for id_ in endpoints)
         local: dict[EndpointId, Endpoint | None] = {}
@@ -447,7 +450,7 @@ class KernelCache:
                 remove_local(part, id_)
             if endpoint is not None:
                 if has_conflict(part, id_, endpoint):
-                    return False  # it conflicts with another endpoint of the same change
+                    return False  # another endpoint in this batch has the same MAC or address
                 add_local(part, id_, endpoint)
                 kernels.join(after, desired.add_end(part, view, id_, endpoint, network))
         now, host = (bool(part.own), bool(part.publishing)), names.host(part.id)
@@ -471,14 +474,15 @@ class KernelCache:
     def _attached(self, network_id: NetworkId, id_: EndpointId, attachment: Attachment) -> bool:
         """Assume that a local endpoint's device exists, and allow its network's failed ops to be retried.
 
-        Returns whether there were any such ops.
+        Returns whether the network had any failed ops to retry.
         """
         self.vanished.pop(id_, None)
         self.orphans.pop(id_, None)
         link = attachment.host_if
         if self._plugged.get(id_) is not attachment and attachment.netns_cookie != HOST_NETNS:
             self._plugged[id_] = attachment
-            self._deleted({link} & self.have.links.keys())  # this device replaced one with the same name
+            # The attach created a new device, so forget any cached device of the same name.
+            self._deleted({link} & self.have.links.keys())
         concerned = {link, names.vxlan(network_id), names.bridge(network_id)}
         again = [op for op in self.failed if op.device in concerned or isinstance(op, ops.SetFirewall)]
         for op in again:
@@ -521,7 +525,8 @@ class KernelCache:
         before = self._want.pop(network_id, Part(network_id))
         if _is_here(part):
             self._want[network_id] = part
-        if not (before.unknown and network_id in view.networks):  # otherwise attachments may yet arrive
+        # If the network's record has only just arrived, its attachments may follow, so delete nothing yet.
+        if not (before.unknown and network_id in view.networks):
             kernels.join(self._gone, _locally_gone(before.kernel, part.kernel))
         kernels.subtract(self._gone, part.kernel)
         kernels.let_go(before.kernel)
@@ -538,7 +543,7 @@ class KernelCache:
 
 
 def _is_here(part: Part) -> bool:
-    """Return whether a network has devices on this host, or findings instead of them."""
+    """Return whether a network has devices on this host, or reports of why it could not be programmed."""
     return bool(part.kernel.links or part.omitted)
 
 

@@ -14,7 +14,7 @@ from meshd.plan.names import BRIDGE, MARK
 from meshd.plan.objects import FdbKey, FdbTarget, ForwardChain, Kernel, Route
 
 Named = tuple[str, str]
-"""The fields ``object`` and ``what`` of a Finding. An object and all ops on it have the same name."""
+"""A kernel object's display name, such as ("link", "dev mv01234567"). Ops on the object share this name."""
 
 NFT = "nft"
 FOUGHT_OVER = "another program keeps reverting it, so meshd is leaving it alone for now"
@@ -24,8 +24,8 @@ class Kind(NamedTuple):
     """One kind of kernel object."""
 
     table: str  # the field of Kernel that holds these objects
-    word: str  # the first half of an object's name
-    text: Callable[[Any], str]  # returns the second half, given the key
+    word: str  # starts an object's display name, such as "link" or "fdb"
+    text: Callable[[Any], str]  # formats an object's key as the rest of its display name
     device: Callable[[Any], str] = attrgetter("dev")  # returns the device that a key is on, or ""
     says: Callable[[Any, Any], str] = lambda _key, _value: ""  # describes an object's value
 

@@ -43,7 +43,7 @@ class Op(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def device(self) -> str:
-        """Return the device that the object is or is on, or ""."""
+        """Return the name of the device that the op concerns, or "" if there is none."""
         return self.kind.device(self.key)
 
 
@@ -236,7 +236,7 @@ class PutForwardAccepts(Put, frozen=True, gc=False):
 
     @property
     def value(self) -> ForwardState:
-        """Return the chain's resulting state. Accept rules are added only to chains that are ``shut``."""
+        """Return the chain's resulting state. Only chains that drop meshd's packets get accept rules."""
         return ForwardState(shut=True, accepts=FORWARD_ACCEPTS)
 
 

@@ -58,8 +58,9 @@ def put_right(op: PutFdb | PutNeigh, told: EntryEvent) -> list[PutFdb | DelFdb |
 def recreated(op: PutFdb) -> list[PutFdb | DelFdb | PutNeigh]:
     """Return the ops that recreate a bridge's FDB entry from scratch.
 
-    Writing it as a local entry first moves it to this port, where it can be deleted. If it were simply
-    written over a static entry, it would lack meshd's mark on kernels from before September 2024.
+    The first op writes a static entry, which moves the MAC to this port so that the second op can delete it.
+    Simply overwriting a static entry would leave it without meshd's mark (extern_learn) on kernels from
+    before September 2024.
     """
     return [PutFdb(op.key, FdbTarget(local=True)), DelFdb(op.key), op]
 

@@ -53,7 +53,7 @@ class FlowChanges(NamedTuple):
 def doubt(
     puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()
 ) -> FlowChanges:
-    """Return the Doubt caused by adding the elements ``puts`` and deleting the elements ``gone``.
+    """Return the FlowChanges caused by adding the elements ``puts`` and deleting the elements ``gone``.
 
     ``have`` holds all current elements. Virtual addresses never count as released, because any endpoint may
     have them.
@@ -71,7 +71,7 @@ def doubt(
 
 
 def recreated(whole: Mapping[Element, bytes]) -> FlowChanges:
-    """Return the Doubt after the tables were missing, when connections may have bypassed NAT."""
+    """Return the FlowChanges after meshd's tables were missing, when connections may have bypassed NAT."""
     routed = {key_fields(of)[0] for of in whole if of.set in ROUTED}
     return doubt(whole, ())._replace(bare=frozenset(_addresses(whole) - routed))
 

@@ -32,7 +32,7 @@ class Nic(msgspec.Struct, frozen=True):
     master_kind: str = ""
     mtu: int = 0
     mac: bytes = b""
-    ports: tuple[str, ...] = ()  # this interface's own ports
+    ports: tuple[str, ...] = ()  # the interfaces whose master is this one, if it is a bridge or bond
     accept_ra: bool = False  # accepts router advertisements, taking the forwarding setting into account
 
 
@@ -40,10 +40,10 @@ class DeviceConfiguration(msgspec.Struct, frozen=True):
     """The host's configuration of an interface, such as its addresses and routes."""
 
     packed: bytes = b""  # in the format of kernel/devices/configuration.py
-    count: int = 0  # the number of items, not counting those that every interface has
-    fits: bool = True  # it can be moved in one netlink batch
-    leased: tuple[str, ...] = ()  # IPv4 addresses that expire
-    advertised: bool = False  # it includes a route or address from a router advertisement
+    count: int = 0  # the number of items in ``packed``, except those that every interface has
+    fits: bool = True  # the configuration can be moved to another interface in one netlink batch
+    leased: tuple[str, ...] = ()  # the IPv4 addresses with a limited lifetime, such as DHCP leases
+    advertised: bool = False  # some route or address came from a router advertisement
 
 
 class Move(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ class Move(msgspec.Struct, frozen=True):
     before: bytes = b""  # the bridge's configuration before the NIC joined
     others: bytes = b""  # the configuration that other ports brought to the bridge
     elapsed_s: int = 0  # seconds since the NIC joined
-    restore: bool = False  # restore any of the configuration that has been lost
+    restore: bool = False  # also restore the items of ``configuration`` that have since been lost
 
 
 def lan_link(cluster: str, bridge_id: bytes, bridge: Bridge) -> Link:

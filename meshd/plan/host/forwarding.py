@@ -17,7 +17,7 @@ NOT_FORWARDING = AlarmKind("not-forwarding")
 IGNORES_ADVERTISEMENTS = AlarmKind("router-advertisements")
 
 ACCEPT_UNLESS_FORWARDING = 1
-"""accept_ra: 0 never, 1 unless forwarding, 2 always."""
+"""The value of accept_ra that accepts router advertisements only while forwarding is off (2: always)."""
 
 
 class Device(msgspec.Struct, frozen=True):
@@ -25,9 +25,9 @@ class Device(msgspec.Struct, frozen=True):
 
     name: str
     forwarding: bool
-    accept_ra: int  # see ACCEPT_UNLESS_FORWARDING
+    accept_ra: int  # accept router advertisements: 0 never, 1 unless forwarding, 2 always
     ra_route: bool  # has a default route from a router advertisement
-    autoconf: bool  # has an address that expires
+    autoconf: bool  # the interface has an address with a limited lifetime, as from SLAAC
 
 
 class Forwarding(msgspec.Struct, frozen=True):

@@ -32,8 +32,8 @@ class Owner(msgspec.Struct, frozen=True):
     file: str = ""  # the file or connection that configures the interface, if known
     dhcp: bool = False  # the interface's address is a DHCP lease
     metric: int = NM_METRIC  # NetworkManager's metric for the interface's routes
-    # The manager only observes a configuration made by others, but starts DHCP once the interface loses it or
-    # leaves a bridge.
+    # True if the manager only observes an interface that another program configured. It still starts DHCP
+    # once the interface loses that configuration or leaves a bridge.
     watches: bool = False
 
 

@@ -32,9 +32,9 @@ class Held(NamedTuple):
     ip: bytes
     prefix: int
     card: str  # the name of its interface
-    here: bool = False  # it is on the chosen interface
-    lasting: bool = True  # it is neither temporary nor deprecated
-    outward: bool = True  # its interface leads to other hosts
+    here: bool = False  # the address is on the interface that was configured or used before
+    lasting: bool = True  # the address is neither temporary nor deprecated
+    outward: bool = True  # the address's interface leads to other hosts
 
     @property
     def network(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
@@ -96,10 +96,10 @@ def choose(wanted: AddressCriteria, held: Sequence[Held], source: Source) -> byt
 
 
 def beside(address: bytes, held: Iterable[Held], peers: Iterable[bytes]) -> tuple[bytes, Held] | None:
-    """Find a peer that is on the subnet of another interface than the one that has ``address``.
+    """Find a peer that is not on the subnet of ``address``, but on that of another local interface.
 
-    Returns the peer and this host's address on that subnet, or None. Traffic with such a peer crosses both
-    networks.
+    Returns the peer and this host's address on that subnet, or None. Traffic with such a peer uses both
+    interfaces' networks.
     """
     own = [each.network for each in held if each.ip == address]
     card = next((each.card for each in held if each.ip == address), "")

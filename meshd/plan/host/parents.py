@@ -21,8 +21,8 @@ class Parent(Nic, frozen=True):
     up: bool = True
     promiscuous: bool = False
     addresses: tuple[str, ...] = ()  # as text, with prefix length
-    stable: tuple[str, ...] = ()  # those addresses that are neither link-local nor about to expire
-    # Whether the kernel can send neighbour solicitations on it; "soon" if it has just come up.
+    stable: tuple[str, ...] = ()  # the ``addresses`` that are neither link-local nor about to expire
+    # Whether the kernel can send neighbour solicitations on the interface; "soon" if it has just come up.
     solicits: Literal["yes", "soon", "no"] = "yes"
 
 
@@ -30,9 +30,9 @@ class Upper(NamedTuple):
     """A device that is stacked on an interface, possibly by another program."""
 
     kind: str
-    name: str = ""  # empty if its namespace is out of meshd's sight
-    mode: str = ""  # of a macvlan or ipvlan, if known
-    elsewhere: bool = False  # in another network namespace
+    name: str = ""  # empty if meshd cannot see the device's network namespace
+    mode: str = ""  # the macvlan or ipvlan mode, if known
+    elsewhere: bool = False  # the device is in another network namespace
 
     def __str__(self) -> str:
         if not self.name:

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from meshd.plan.names import BRIDGE, NAME_SERVERS
 from meshd.plan.objects import ForwardChain
 
-FIREWALLD = "firewalld"  # the name of its table
+FIREWALLD = "firewalld"  # the name of firewalld's nftables table
 SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 """The name server's address by nft family."""
 
@@ -13,7 +13,7 @@ SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 def trust_bridges(*, outranked: bool = False) -> str:
     """Return the commands that put meshd's bridges into firewalld's trusted zone, now and permanently.
 
-    ``outranked``: another zone matches the containers by source address, which beats an interface."""
+    ``outranked`` means that another zone matches the containers by source address, which takes precedence."""
     add = f"--zone=trusted --add-interface={BRIDGE}+"
     if not outranked:
         return f"firewall-cmd --permanent {add} && firewall-cmd {add}"
@@ -36,6 +36,6 @@ def accept_queries(chain: ForwardChain, family: str, neighbours: Collection[str]
 
 
 def iptables_accept_queries(program: str) -> str:
-    """Return the same command for iptables, ip6tables or their legacy variants."""
+    """Return the command that accepts containers' DNS queries in iptables, ip6tables or a legacy variant."""
     server = SERVERS["ip6" if program.startswith("ip6") else "ip"]
     return f"{program} -I INPUT -i {BRIDGE}+ -d {server} -j ACCEPT"

@@ -20,7 +20,7 @@ _NEUTRAL_EXTENSIONS = {"comment", "LOG", "NFLOG"}
 
 
 class Verdict(NamedTuple):
-    """The fate of a packet."""
+    """Whether a chain accepts a packet, and which rule decided that."""
 
     accepted: bool
     rule: Rule | None = None  # the rule that decided; None for the chain's policy

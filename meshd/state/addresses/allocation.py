@@ -26,7 +26,7 @@ from meshd.state.addresses.singles import SERVICES, singles_of
 from meshd.state.addresses.spans import aligned, count
 from meshd.state.addresses.usage import NetworkUse, Usage
 
-LOW_WATER = 0.25  # request a block early when less than this share of the host's space is free
+LOW_WATER = 0.25  # prefetch a block when less than this fraction of the host's own addresses is free
 
 OWNERS_NAMED = 3  # the most owners that an error message names
 
@@ -46,7 +46,7 @@ class NeedBlock(Unavailable):
     ) -> None:
         super().__init__(what, "retry")
         self.network = network
-        # The hosts to ask, those with the most free space first. Never empty, and none is in ``tried``.
+        # The hosts to ask for a block, most free addresses first. Never empty; excludes hosts already tried.
         self.owners = owners
         self.exact = exact  # the specific index that is needed, or None
         self.size = size  # the block size to request
@@ -64,18 +64,19 @@ class Full(Unavailable):
 
 
 class FreeSpace(msgspec.Struct, frozen=True):
-    """One host's free space in the automatic range."""
+    """One host's free indices in the range from which addresses are allocated automatically."""
 
     owner: HostId
     free: int  # the number of free indices
-    givable: int  # how many of them can be granted without exceeding GRANT_DEPTH_MAX
+    givable: int  # free indices whose block can be granted again (at most GRANT_DEPTH_MAX transfers in a row)
 
 
 class BlockView(msgspec.Struct, frozen=True):
     """One address block in the output of ``network inspect``."""
 
     block: str  # an aligned block in CIDR notation
-    owner: HostId | None  # None if the block is quarantined
+    # None if the block was granted twice and is therefore quarantined.
+    owner: HostId | None
     free: int
 
 
@@ -100,7 +101,7 @@ def choose(
     1. the lowest index that was never used;
     2. the index that has been free the longest, if that is at least COOLDOWN_S;
     3. if no owner is left to ask, the oldest index that is still cooling down;
-    4. an index in a provisional block, which the forgotten host may be using after all.
+    4. an index in a block provisionally taken over from a forgotten host, which may still be using it.
 
     ``tried`` holds the owners that cannot be asked or granted nothing. If it includes ``me``, the caller has
     already waited for confirmers without success.
@@ -254,7 +255,7 @@ def _exhausted(
 
 
 def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
-    """Count each owner's free indices in the automatic range. Sorted by most givable, then most free."""
+    """Count each owner's free indices for automatic allocation. Owners that can grant most come first."""
     used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
     free: dict[HostId, int] = {}
     givable: dict[HostId, int] = {}
@@ -269,15 +270,15 @@ def holdings(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace
 
 def _free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
     """Count usable indices of a range that no endpoint has."""
-    # An explicitly requested address may end in .0, which does not count as usable.
+    # The difference can be negative: a requested address that ends in .0 counts as used but not as usable.
     return max(0, space.usable(start, end) - count(used, start, end))
 
 
 def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now: float) -> bool:
     """Return whether to request a block before it is needed.
 
-    That is the case if this host has no space in the automatic range, or less than LOW_WATER of it is free.
-    Indices that are cooling down count as used, which matters on hosts that replace containers quickly.
+    A block is needed if this host owns no indices for automatic allocation, or if less than LOW_WATER of them
+    are free. Recently released indices count as used, which matters on hosts that replace containers quickly.
     """
     use = usage.of(space.network)
     parts = [space.auto_part(block.start, block.end) for block in book.owned(space.network, me)]
@@ -292,14 +293,14 @@ def low_water(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now:
 def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockView]:
     """List a space as aligned prefixes in ascending order, each with its owner and free addresses.
 
-    Split indices are omitted, because their addresses are owned individually (state/addresses/singles.py).
-    So are the indices of services.
+    The list omits the indices of services, and those whose IPv4 and IPv6 addresses are owned separately
+    (state/addresses/singles.py).
     """
     used, nobody = usage.of(space.network).used, (singles_of(space.network), SERVICES)
     runs: list[tuple[HostId | None, int, int]] = []
     for owner, block in book.blocks(space.network):
         start, end = space.part(block.start, block.end)
-        if runs and runs[-1][0] == owner and runs[-1][2] == start:  # adjacent, from another grant
+        if runs and runs[-1][0] == owner and runs[-1][2] == start:  # merge one owner's adjacent blocks
             runs[-1] = (owner, runs[-1][1], end)
         elif start < end and owner not in nobody:
             runs.append((owner, start, end))

@@ -25,7 +25,7 @@ BLOCK_MAX_FIRST = 64  # the first requested block has min(64, pool / (8 * live h
 
 
 class _Choice(msgspec.Struct, frozen=True):
-    """A candidate block to grant, cut from a free gap in the block ``leaf``."""
+    """A candidate block to grant, cut from a run of ``gap`` free indices in the owned block ``leaf``."""
 
     start: int
     size: int
@@ -55,7 +55,7 @@ def genesis(network_id: NetworkId, size: int, creator: HostId, live_hosts: Seque
 def deal(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list[Item]:
     """Grant DEAL_SHARE of a new network's automatic range to the other live hosts.
 
-    That way no first attach has to wait, and less space is unavailable if the creator fails.
+    Then no host's first attach has to wait for a block, and less space is unavailable if the creator fails.
 
     The blocks are aligned, equal in size, and taken from the top of the range. Each host gets at most one,
     and blocks without a usable index are skipped. The creator keeps the rest. Returns [] if there is less
@@ -108,10 +108,10 @@ def transfer(
     space. Indices in ``busy``, which are in use or cooling down, are never granted. ``live`` is the number of
     live hosts, and ``alive`` holds those known to be alive.
 
-    A block comes from provisional space, or makes a chain longer than GRANT_DEPTH_MAX, only if this host has
-    no other. A single address that would exceed that length is instead returned to a live earlier owner,
-    which ``to`` then asks. If ``to`` does not appear to use an earlier grant, the reply was presumably lost,
-    and the same grant is returned again.
+    Blocks that were provisionally taken over, or already transferred GRANT_DEPTH_MAX times, are used only if
+    this host has no others. A single address that would exceed that limit is instead returned to a live
+    earlier owner, which ``to`` then asks. If ``to`` does not appear to use an earlier grant, the reply was
+    presumably lost, and the same grant is returned again.
 
     Raises Unavailable, or Unconfirmed if the space still awaits its confirmers. Nothing is changed in either
     case.
@@ -153,7 +153,7 @@ def transfer(
 
 
 def _cut(space: IndexSpace, start: int, end: int, most: int) -> tuple[int, int] | None:
-    """Choose the best block of at most ``most`` indices in a gap, avoiding one with no usable address."""
+    """Choose a block of at most ``most`` indices in a free range, avoiding one with no usable address."""
     cut = highest_aligned(start, end, most)
     if cut is not None and not space.usable(cut[0], cut[0] + cut[1]):
         cut = highest_aligned(start, cut[0], most)
@@ -170,12 +170,13 @@ def _exactly(
     busy: Collection[int],
     alive: Collection[HostId],
 ) -> Item:
-    """Grant exactly ``[start, end)`` to ``to``, or to an earlier owner if the chain is too long."""
+    """Grant exactly ``[start, end)`` to ``to``, or to an earlier owner if it was transferred too often."""
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
     whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
     for key, grant in book.held_by(space.network, to):
         named = (grant.donor, grant.start, grant.start + grant.size) == (me, start, end)
-        if named and grant.parent != NO_PARENT and (key, grant.size) in whole:  # else it was returned since
+        # Repeat an earlier grant of this range only if ``to`` still owns all of it.
+        if named and grant.parent != NO_PARENT and (key, grant.size) in whole:
             return grant_item(grant)
     leaf = next((b for b in book.owned(space.network, me) if b.start <= start and end <= b.end), None)
     if leaf is None:
@@ -203,7 +204,7 @@ def _exactly(
 def _given_and_unused(
     book: GrantBook, space: IndexSpace, me: HostId, to: HostId, busy: Collection[int]
 ) -> Item | None:
-    """Find an earlier grant to ``to`` that is entirely unused, and so probably never reached it."""
+    """Find an earlier grant to the host ``to`` that is entirely unused, and so probably never arrived."""
     whole = {(block.grant, block.size) for block in book.owned(space.network, to)}
     for key, grant in book.held_by(space.network, to):
         if grant.donor == me and grant.parent != NO_PARENT and grant.size > 1 and (key, grant.size) in whole:

@@ -19,14 +19,14 @@ from meshd.swim.members import Member
 
 
 def excused(members: Collection[Member], gone: Collection[HostId]) -> set[HostId]:
-    """Return the hosts that need not confirm a grant: those that are ``gone``, or all if all are upgraded."""
+    """Return the hosts that need not confirm grants: all if no member is outdated, else those ``gone``."""
     if capabilities.lacking("grants", members, gone):
         return {*gone}
     return {*gone, *(member.id for member in members)}
 
 
 class Unconfirmed(Unavailable):
-    """This host owns the space through ``grants``, but they are not confirmed yet.
+    """This host owns the addresses, but may not use them until their ``grants`` are confirmed.
 
     ``why`` describes the grants in the error message.
     """
@@ -60,7 +60,7 @@ class Confirming:
             self._heard.setdefault(key, set())
 
     def follow(self, key: GrantId) -> None:
-        """Start tracking an ownerless grant that this host relies on (state/addresses/singles.py)."""
+        """Start tracking a grant that this host needs but does not own: an index's split (singles.py)."""
         if self._book.grant(key) is not None and not self._book.valid(key):
             self._heard.setdefault(key, set())
 
@@ -75,7 +75,7 @@ class Confirming:
         return {*self._book.confirmers(key)} - self._heard.get(key, set()) - {*excused, self._me}
 
     def take_confirmed(self, excused: Collection[HostId]) -> list[GrantId]:
-        """Mark the grants that all confirmers have answered as confirmed in the book, and return them."""
+        """Mark each grant as confirmed once all its confirmers have answered, and return those grants."""
         done = [key for key in self._heard if self._book.held(key) and not self.missing(key, excused)]
         for key in done:
             del self._heard[key]
@@ -89,12 +89,13 @@ class Confirming:
     ) -> dict[HostId, list[GrantId]]:
         """Return the grants to ask each confirmer about now.
 
-        Each is asked about at most HOLD_IDS_MAX grants at once. A request is repeated after HOLD_RETRY_S.
+        A confirmer is asked about at most HOLD_IDS_MAX grants at once. A request is repeated after
+        HOLD_RETRY_S.
         """
         found: dict[HostId, list[GrantId]] = {}
         for key in self._heard:
             if not self._book.held(key):
-                continue  # an ancestor is missing, so the confirmers are not known yet
+                continue  # an earlier grant of this block has not arrived, so the confirmers are unknown
             for confirmer in self.missing(key, excused):
                 asked = self._asked.get((key, confirmer))
                 again = asked is None or now - asked >= HOLD_RETRY_S

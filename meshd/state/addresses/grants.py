@@ -25,7 +25,7 @@ from meshd.state.networks import added_subnets
 
 GrantId = bytes
 QUARANTINE: GrantId = b""
-"""The value in a span map for indices whose grants conflict."""
+"""Stands in for the grant id of indices that were granted twice, and that no host may therefore allocate."""
 
 
 class Block(msgspec.Struct, frozen=True):
@@ -34,7 +34,7 @@ class Block(msgspec.Struct, frozen=True):
     start: int
     size: int
     grant: GrantId
-    depth: int  # the length of the chain of grants; 0 for the genesis grant
+    depth: int  # how many transfers separate the block from the network's creator; 0 for the first grant
 
     @property
     def end(self) -> int:
@@ -43,7 +43,7 @@ class Block(msgspec.Struct, frozen=True):
 
 
 class Quarantine(msgspec.Struct, frozen=True):
-    """Space that ``donor`` granted twice."""
+    """A range of indices that the host ``donor`` granted twice, so that no host may allocate it."""
 
     start: int
     size: int
@@ -53,7 +53,7 @@ class Quarantine(msgspec.Struct, frozen=True):
 
 
 class _Standing(enum.Enum):
-    WAITING = enum.auto()  # an ancestor has not been seen yet
+    WAITING = enum.auto()  # an earlier grant that this one derives from has not arrived yet
     HELD = enum.auto()
     INVALID = enum.auto()
 
@@ -102,11 +102,11 @@ class _AddressSpace:
         self.successors: tuple[HostId, ...] = ()  # the hosts that they appoint
         self.contradicted = False
         self.owned: dict[HostId, list[Block]] = {}
-        # The genesis grant and those that open subnets, with their position.
+        # The network's first grant and the grants that add subnets, each with its position in that sequence.
         self.roots: dict[GrantId, int] = {}
 
     def hold(self, key: GrantId, grant: Grant) -> None:
-        """Carve a grant out of its parent. Its children are always applied later, whenever they arrived."""
+        """Assign a grant's indices to it. Callers apply a grant only after its parent grant."""
 
         root = grant.parent == NO_PARENT or bool(grant.opens)
         of = NO_PARENT if root else grant.parent
@@ -132,7 +132,7 @@ class _AddressSpace:
 
 
 def _lengthened(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
-    """Append an owner to a chain. If space returns to an earlier owner, the chain is cut back to it."""
+    """Append a host to a block's list of owners. If it owned the block before, cut the list back to it."""
     return (*chain[: chain.index(owner)], owner) if owner in chain else (*chain, owner)
 
 
@@ -150,7 +150,7 @@ class GrantBook:
         self.confirmed: set[GrantId] = set()
         """This host's grants that all confirmers have stored (state/addresses/confirm.py)."""
         self.provisional: set[GrantId] = set()
-        """This host's takeovers whose `forget` an expulsion may yet withdraw. Their space is used last."""
+        """Grants taken over from a forgotten host. They are used last: an expulsion may undo the `forget`."""
 
     def __len__(self) -> int:
         return len(self._grants)
@@ -164,7 +164,8 @@ class GrantBook:
         if item.kind != Kind.GRANT or item.dead or not isinstance(grant, Grant) or not _well_formed(grant):
             return False
         if item.id in self._grants:
-            return self._grants[item.id] == grant or grant_id(grant) == item.id  # its proof may differ
+            # Copies of one grant may differ in their proof, which is not part of the hash.
+            return self._grants[item.id] == grant or grant_id(grant) == item.id
         if grant_id(grant) != item.id:
             return False
         self._grants[item.id] = grant
@@ -176,7 +177,7 @@ class GrantBook:
     def remove(self, key: GrantId) -> None:
         """Remove a grant that was withdrawn after an expulsion, and re-evaluate all the others.
 
-        Its descendants no longer have any effect.
+        Grants that passed on parts of the removed grant's block no longer have any effect.
         """
         grants, self._grants = self._grants, {}
         for decided in (self._children, self._standing, self._grounds, self.invalid):
@@ -186,7 +187,7 @@ class GrantBook:
                 self.add(grant_item(grant))
 
     def _settle(self, first: GrantId) -> None:
-        """Evaluate a grant, and then the descendants that were waiting for it, parents before children."""
+        """Validate and apply a grant, and then the grants derived from it that arrived before it."""
         undecided = [first]
         while undecided:
             key = undecided.pop()
@@ -245,15 +246,15 @@ class GrantBook:
         return next((why for wrong, why in faults if wrong), "")
 
     def grant(self, key: GrantId) -> Grant | None:
-        """Return a grant by its id, even if it is invalid or not yet in force."""
+        """Return a grant by its id, even if it is invalid or its parent grant has not arrived."""
         return self._grants.get(key)
 
     def held_by(self, network: NetworkId, host: HostId) -> list[tuple[GrantId, Grant]]:
-        """Return the grants in force that ``host`` received, even if it has granted their space onwards."""
+        """Return the effective grants that ``host`` received, even if it has passed their blocks on."""
         return [(key, self._grants[key]) for key in self._ground(network).by_owner.get(host, ())]
 
     def held(self, key: GrantId) -> bool:
-        """Return whether a grant is in force: it is valid, and all its ancestors are known."""
+        """Return whether a grant is in force: it is valid, and all grants that it derives from are known."""
         return self._standing.get(key) is _Standing.HELD
 
     def sound(self, key: GrantId) -> bool:
@@ -265,15 +266,15 @@ class GrantBook:
         return all(of != QUARANTINE for _, _, of in spans.within(grant.start, grant.start + grant.size))
 
     def chain(self, key: GrantId) -> tuple[HostId, ...]:
-        """Return a grant's owners from the creator down, each once. Empty if the grant is not in force."""
+        """Return the successive owners of a grant's block, creator first, or () if it is not in force."""
         grant = self._grants.get(key)
         return self._grounds[grant.network].chain[key] if grant is not None and self.held(key) else ()
 
     def confirmers(self, key: GrantId) -> frozenset[HostId]:
         """Return the hosts that must have a grant on disk before its owner may use it.
 
-        These are the hosts that could inherit the space, except the donor, which stored the grant first. A
-        genesis grant has no confirmers.
+        These are the hosts that could inherit the block, except the granting host, which has already stored
+        the grant. A network's first grant has no confirmers.
         """
         grant = self._grants.get(key)
         if grant is None or grant.parent == NO_PARENT or not self.held(key):
@@ -282,7 +283,7 @@ class GrantBook:
         return frozenset({*ground.successors, *ground.chain[grant.parent]} - {grant.donor, grant.owner})
 
     def successors(self, network: NetworkId) -> tuple[HostId, ...]:
-        """Return a network's successors in order: from the genesis grant, then from successors.naming."""
+        """Return a network's successors: those named in its first grant, then those appointed later."""
         return self._ground(network).successors
 
     def namings(self, network: NetworkId) -> list[GrantId]:
@@ -290,7 +291,7 @@ class GrantBook:
         return list(self._ground(network).namings)
 
     def sound_ones(self, network: NetworkId) -> list[GrantId]:
-        """Return all of a network's grants that are ``sound``."""
+        """Return a network's grants that are in force and have no quarantined indices."""
         return [key for key in self._ground(network).chain if self.sound(key)]
 
     def confirm(self, key: GrantId) -> None:
@@ -311,7 +312,7 @@ class GrantBook:
         return roots[0][1] if roots else None
 
     def last_root(self, network: NetworkId) -> tuple[GrantId, Grant] | None:
-        """Return the parent for the next grant that opens a subnet, or None without a genesis grant."""
+        """Return the parent for the next grant that adds a subnet, or None if no grant is known yet."""
         roots = self._roots(network)
         return roots[-1] if roots else None
 
@@ -319,7 +320,7 @@ class GrantBook:
         return self._grounds.get(network, self._nothing)
 
     def _roots(self, network: NetworkId) -> list[tuple[GrantId, Grant]]:
-        """Return the genesis grant and those that open subnets, in their order."""
+        """Return the network's first grant, followed by the grants that added subnets, oldest first."""
         roots = self._ground(network).roots
         return [(key, self._grants[key]) for key in sorted(roots, key=lambda key: (roots[key], key))]
 
@@ -336,7 +337,7 @@ class GrantBook:
                 yield self._grants[key].owner, Block(start, end - start, key, len(ground.chain[key]) - 1)
 
     def owned(self, network: NetworkId, host: HostId) -> list[Block]:
-        """Return a host's blocks in ascending order. It may use only those whose grant is ``valid``."""
+        """Return a host's blocks in ascending order, including those whose grant is not confirmed yet."""
         ground = self._grounds.get(network)
         if ground is None:
             return []

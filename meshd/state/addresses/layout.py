@@ -19,7 +19,7 @@ from meshd.errors import BadRequest
 from meshd.model import Item, Network, Subnet
 from meshd.state.networks.vips import vips_of
 
-V6_INDEX_BITS = 16  # a v6-only network allocates among this many indices of its /64
+V6_INDEX_BITS = 16  # an IPv6-only network allocates from only 2**16 addresses of its /64
 
 Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -34,7 +34,7 @@ NETWORKS_KEPT = 4096
 _built: dict[bytes, tuple[Network, "Layout"]] = {}
 
 BARE = {4: 1 << 8, 6: 1 << 16}
-"""By IP version: one address in this many ends in .0 or :0."""
+"""The distance between addresses that end in .0 (IPv4) or :0 (IPv6), which are allocated only on request."""
 
 RANGE_FIRST = "range-first"
 """An option that the daemon sets itself, to align the IPv4 and IPv6 ``--ip-range``.
@@ -50,7 +50,7 @@ EXCLUDED = "excluded"
 
 
 class NoRange(BadRequest):
-    """No index has an address in all ranges of automatic choice."""
+    """No index lies in both the IPv4 and the IPv6 ``--ip-range``, so nothing can be allocated."""
 
 
 class PlacedSubnet(msgspec.Struct, frozen=True):
@@ -58,7 +58,8 @@ class PlacedSubnet(msgspec.Struct, frozen=True):
 
     prefix: Prefix
     start: int  # the subnet's first index
-    # The offset of the first index's address within the subnet. If it is not 0, the numbering wraps around.
+    # Rotates the numbering (see RANGE_FIRST): index ``start`` maps to the address at this offset in the
+    # subnet, and later indices wrap around at the subnet's end.
     turn: int = 0
 
     @property
@@ -93,8 +94,8 @@ class IndexSpace(msgspec.Struct, frozen=True):
     size: int
     reserved: tuple[int, ...]  # the indices that are never allocated, sorted
     reasons: tuple[str, ...]  # why each is reserved, in the same order
-    # The range for automatic allocation (``--ip-range``). It is empty or, like ``size``, an aligned power of
-    # two.
+    # The indices [start, end) that are allocated automatically (``--ip-range``). The range is either empty
+    # or, like the whole space, an aligned block whose size is a power of two.
     auto: tuple[int, int]
 
     @property
@@ -119,7 +120,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
         return tuple(f"{subnet.address(index)}/{subnet.prefix.prefixlen}" for subnet in self.subnets)
 
     def text(self, index: int) -> str:
-        """Return the first address of an index, for display."""
+        """Return an index's address for display: the IPv4 one, if it has both."""
         return str(self._addresses(index)[0])
 
     def block_text(self, start: int, size: int) -> str:
@@ -146,7 +147,8 @@ class IndexSpace(msgspec.Struct, frozen=True):
         for number, subnet in enumerate(self.subnets):
             step = BARE[subnet.prefix.version]
             first = start + -subnet.offset(start) % step
-            if not number or self.subnets[0].offset(first) % BARE[4]:  # else already counted for IPv4
+            # Count indices that end in .0 or :0, but those that end in both only once.
+            if not number or self.subnets[0].offset(first) % BARE[4]:
                 alike += len(range(first, end, step))
         return end - start - len(kept) - alike + sum(map(self.looks_like_network, kept))
 
@@ -169,7 +171,7 @@ class Layout(msgspec.Struct, frozen=True):
     subnets: tuple[PlacedSubnet, ...]
     spaces: tuple[IndexSpace, ...]  # in the order in which addresses are allocated
     kept: dict[Ip, str]  # addresses that are never allocated, with the reason
-    # By address size in bytes: the prefix length, if all subnets of that family have the same one.
+    # Maps an address size (4 or 16 bytes) to the prefix length, if all subnets of that family share one.
     lengths: dict[int, int]
 
     @classmethod
@@ -309,7 +311,7 @@ def parse_address(ip: str | bytes, what: str = "") -> Ip:
 def room(prefix: Prefix, *, alone: bool) -> int:
     """Return the number of indices in a subnet's space.
 
-    An IPv6 subnet is limited to V6_INDEX_BITS if it is ``alone``, without an IPv4 subnet to limit it.
+    An IPv6 subnet that is ``alone``, not paired with an IPv4 subnet, has at most 2**V6_INDEX_BITS indices.
     """
     bits = prefix.max_prefixlen - prefix.prefixlen
     return 1 << (min(bits, V6_INDEX_BITS) if prefix.version == 6 and alone else bits)
@@ -330,13 +332,14 @@ def _prefix(subnet: Subnet) -> Prefix:
 
 
 def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[PlacedSubnet, ...]]:
-    """Return the subnets of each space. Raises BadRequest if spaces overlap.
+    """Group the subnets by the range of indices (space) they share. Raises BadRequest if spaces overlap.
 
     Each IPv4 subnet forms a space with the IPv6 subnet that covers its indices, preferably one with the same
     start. An IPv6 subnet forms its own space if no IPv4 subnet has the same start.
 
-    A creator that was cloned or rolled back may have added a subnet inside another, with the same indices.
-    That subnet is skipped instead of refused, since it is quarantined anyway (state/addresses/grants.py).
+    If the network's creator was cloned or rolled back, it may have added a subnet inside another, with the
+    same indices. That subnet is skipped instead of refused, since it is quarantined anyway
+    (state/addresses/grants.py).
     """
     four = [subnet for subnet in subnets if subnet.prefix.version == 4]
     six = [subnet for subnet in subnets if subnet.prefix.version == 6]
@@ -365,7 +368,7 @@ def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[Pla
 
 
 def _turned(network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]) -> dict[PlacedSubnet, PlacedSubnet]:
-    """Rotate each IPv6 subnet that has an ``--ip-range``, so that it starts where the IPv4 range does."""
+    """Renumber IPv6 subnets so that each ``--ip-range`` starts at the same index as the IPv4 range."""
     four = msgspec.structs.replace(
         network, ip_range=tuple(text for text in network.ip_range if ":" not in text)
     )

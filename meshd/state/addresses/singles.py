@@ -20,10 +20,10 @@ from meshd.state.addresses.layout import IndexSpace, Layout, parse_address
 
 PLACE_BITS = 62
 BEYOND = 1 << PLACE_BITS
-"""``number`` maps addresses without an index to values from here up. All indices are lower."""
+"""An upper bound on all indices. ``number`` gives addresses that have no index a value from BEYOND up."""
 
 SERVICES: HostId = b"meshd services".ljust(ID_BYTES, b"\0")
-"""Another placeholder that is not a host. It owns the indices of services (meshd/services/records.py)."""
+"""A pseudo host id that owns the indices of services, so no host allocates them (services/records.py)."""
 
 
 class Allotted(msgspec.Struct, frozen=True):
@@ -31,11 +31,11 @@ class Allotted(msgspec.Struct, frozen=True):
 
     index: int
     ips: tuple[bytes, ...]
-    apart: tuple[int, ...] = ()  # empty unless the addresses are single ones
+    apart: tuple[int, ...] = ()  # one number per address, if the addresses do not all derive from ``index``
 
 
 class SingleSpace(IndexSpace, frozen=True):
-    """The index space of one single address."""
+    """An IndexSpace of size 1, for an address that is allocated without its pair in the other IP family."""
 
     told: str  # the address as it is displayed
 
@@ -48,7 +48,7 @@ class SingleSpace(IndexSpace, frozen=True):
 def singles_of(network: NetworkId) -> NetworkId:
     """Return the pseudo network id of the grants for a network's single addresses.
 
-    The same id is the placeholder that owns split indices.
+    The same id serves as the pseudo host that owns split indices, whose addresses are allocated separately.
     """
     return hashlib.blake2b(network, digest_size=ID_BYTES, person=b"meshd singles").digest()
 
@@ -63,7 +63,7 @@ def place_of(ip: bytes) -> int:
 
 
 def space_of(network: NetworkId, name: str, place: int, told: str) -> SingleSpace:
-    """Return the space of one single address."""
+    """Return the IndexSpace through which one unpaired address is allocated."""
     return SingleSpace(singles_of(network), name, (), place, 1, (), (), (place, place + 1), told)
 
 
@@ -77,7 +77,7 @@ def number(layout: Layout, ip: str | bytes) -> int:
 
 
 def places(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
-    """Return the positions that an endpoint uses: its index, or its single addresses and their indices."""
+    """Return the (network, index) pairs that an endpoint occupies, including its unpaired addresses."""
     network = endpoint.network
     if not endpoint.apart:
         return ((network, endpoint.index),)
@@ -88,7 +88,8 @@ def places(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
 def known_by(endpoint: Endpoint | Allotted) -> int:
     """Return the number that identifies an endpoint when its addresses are requested again.
 
-    This is its index, or else the number of a single address that no other endpoint can have had.
+    This is the endpoint's index. If its addresses were allocated separately, it is instead a hash of one of
+    them, because other endpoints may share their indices.
     """
     if not endpoint.apart:
         return endpoint.index
@@ -102,9 +103,9 @@ def filed(network: NetworkId, known: int) -> tuple[NetworkId, int]:
 
 
 def root(book: GrantBook, network: NetworkId) -> Item | None:
-    """Create the first grant for a network's single addresses, or return None without a genesis grant.
+    """Create the root grant of a network's unpaired addresses; None if its first grant is unknown.
 
-    It is derived from the network's genesis grant, so all hosts create the same one.
+    The root grant is derived from the network's first grant, so all hosts compute the same one.
     """
     first = book.genesis(network)
     if first is None:
@@ -116,13 +117,13 @@ def root(book: GrantBook, network: NetworkId) -> Item | None:
 
 
 def split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:
-    """Return the grant that split an index, or None if no such grant is known."""
+    """Return the grant that split an index into separately allocated addresses, or None."""
     found = book.block_of(network, index)
     return found[1].grant if found is not None and found[0] == singles_of(network) else None
 
 
 def split(book: GrantBook, network: NetworkId, index: int, me: HostId) -> Item:
-    """Create the grant that splits an index. ``me`` must own the index, and it must be unused."""
+    """Create the grant that splits an unused index of ``me`` into separately allocated addresses."""
     owner, leaf = book.block_of(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("only the owner of an index can split it")

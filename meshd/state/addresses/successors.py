@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from meshd.model import NO_PARENT, Grant, HostId, Item, NetworkId
 from meshd.state.addresses.grants import GrantBook, grant_item
 
-SUCCESSORS = 2  # as many as Grant.successors may hold
+SUCCESSORS = 2  # how many successors a network should have; Grant.successors holds no more
 
 
 def chosen(network: NetworkId, hosts: Collection[HostId], at_most: int = SUCCESSORS) -> tuple[HostId, ...]:
@@ -42,7 +42,7 @@ def naming(
     left permanently.
 
     A new successor must have all of the network's grants on disk before this grant takes effect. Otherwise it
-    could later allocate space that it does not know to have an owner.
+    could later inherit and allocate addresses that already belong to another host.
     """
     there = {*book.successors(network)} - {*gone, me}
     if len(there) >= SUCCESSORS:
@@ -98,5 +98,5 @@ def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[Ho
 def successor_of_leaving(
     book: GrantBook, key: bytes, me: HostId, alive: Collection[HostId], others: Iterable[HostId]
 ) -> HostId | None:
-    """Return the heir of a leaving host's grant: the first live host in ``line``, or else in ``others``."""
+    """Return who inherits a leaving host's grant: the first live heir, or else a live one of ``others``."""
     return next((host for host in [*line(book, key), *others] if host != me and host in alive), None)

@@ -11,7 +11,8 @@ from meshd.config import COOLDOWN_S
 from meshd.model import Endpoint, EndpointId, Item, Kind, NetworkId, Released
 from meshd.state.addresses.singles import filed, places
 
-# Up to this many new indices are inserted one by one, at 10 us each among 100,000. A full sort takes 2 ms.
+# With more new indices than this, the list of used indices is re-sorted instead of inserting each one. Among
+# 100,000 indices, an insert takes 10 us and a sort 2 ms.
 INSERTS_SINGLE_MAX = 64
 
 _KINDS = (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
@@ -26,9 +27,9 @@ class NetworkUse:
         self.released: dict[int, float] = {}
         """Index -> when it was last released (it may be in use again). Absent if no release is known."""
         self.former: dict[int, tuple[EndpointId, ...]] = {}
-        """Index -> the endpoints whose tombstones name it."""
+        """Index -> the deleted endpoints that had it, according to their tombstones."""
         self._used: list[int] = []
-        # In use, but not in ``_used`` yet, because inserting 100,000 one by one would be quadratic.
+        # Newly used indices, merged into ``_used`` on demand: inserting 100,000 one by one is quadratic.
         self._new: list[int] = []
 
     @property
@@ -73,7 +74,7 @@ class NetworkUse:
         return at is not None and now - at < COOLDOWN_S
 
     def busy(self, now: float) -> set[int]:
-        """Return the indices that are in use or cooling down, and so must not be granted to others."""
+        """Return the indices that are in use or recently released, and so must not be granted to others."""
         return {*self.holders, *(index for index in self.released if self.cooling(index, now))}
 
 
@@ -100,7 +101,7 @@ class Usage:
             return
         body = item.body
         if isinstance(body, Released) and self._left.get(item.id) == body:
-            return  # the tombstone was only rewritten, which must not restart the cool-down
+            return  # the tombstone was only rewritten, which must not restart the address's reuse delay
         self._forget_former(item.id)
         if isinstance(body, Endpoint) and not item.dead:
             self._move(item.id, places(body), now)
@@ -152,7 +153,7 @@ class Usage:
         self._move(endpoint, places(body), 0.0)
 
     def unreserve(self, endpoint: EndpointId) -> None:
-        """Undo ``reserve``. The indices were never announced, so they need no cool-down."""
+        """Undo ``reserve``. The indices were never announced, so they can be reused at once."""
         for network, index in self._where.pop(endpoint, ()):
             self._networks[network].drop(index, endpoint)
 
@@ -173,7 +174,7 @@ class Usage:
         return any(place[0] == network for place in self._where.get(endpoint, ()))
 
     def rest(self, network: NetworkId, index: int, now: float) -> None:
-        """Treat an index as just released, because a device that is not an endpoint has its address."""
+        """Start the reuse delay of an index that no endpoint released, such as a deleted service's."""
         self._networks.setdefault(network, NetworkUse()).released[index] = now
 
     def _move(self, endpoint: EndpointId, to: tuple[Place, ...], now: float) -> None:

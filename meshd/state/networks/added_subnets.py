@@ -29,7 +29,7 @@ enough to reach that far, as a /64 is.
 
 V6_START = 1 << 60
 V6_CHUNK_BITS = 24
-"""An IPv6 subnet that is added without an IPv4 one gets one of 2**32 chunks, by hash of its address."""
+"""An IPv6 subnet added on its own gets one of 2**32 index ranges above V6_START, by hash of its address."""
 
 
 def with_opened(network: Network, opened: Iterable[Grant]) -> Network:
@@ -84,10 +84,10 @@ def _check_number(network: Network, prefixes: Sequence[Prefix]) -> None:
 
 
 def _start(first: Prefix) -> int:
-    """Return the first index of added subnets.
+    """Return the first index of the subnets that are added together.
 
-    It is derived from their address, so even a creator that has lost its state never gives different subnets
-    the same indices.
+    The index is derived from the first subnet's address, so even if the network's creator has lost its state,
+    it never gives different subnets the same indices.
     """
     if first.version == 4:
         return V4_START + int(first.network_address)
@@ -102,9 +102,9 @@ def space_size(opens: Sequence[Subnet]) -> int:
 
 
 def fault(grant: Grant, parent: Grant, *, of_root: bool) -> str:
-    """Return why a grant that opens subnets is invalid, or "" if it is valid.
+    """Return why a grant that adds subnets is invalid, or "" if it is valid.
 
-    ``of_root`` means that its parent is the genesis grant or itself opens a subnet.
+    ``of_root`` means that ``parent`` is the network's first grant, or also adds a subnet.
     """
     if not of_root or grant.donor != grant.owner or grant.owner != parent.owner:
         return "it adds a subnet but does not come from the network's creator"
@@ -123,6 +123,6 @@ def fault(grant: Grant, parent: Grant, *, of_root: bool) -> str:
 
 
 def overlap(one: Grant, other: Grant) -> bool:
-    """Whether two grants open subnets that share addresses."""
+    """Return whether two grants add subnets that overlap."""
     mine, theirs = ([ipaddress.ip_network(subnet.cidr) for subnet in grant.opens] for grant in (one, other))
     return any(a.version == b.version and a.overlaps(b) for a in mine for b in theirs)

@@ -13,7 +13,7 @@ from meshd.errors import BadRequest
 
 OPTION = "allow"
 DRIVERS = ("overlay", "bridge")
-"""meshd does not filter macvlan or ipvlan networks; only the LAN's own rules apply there."""
+"""The drivers that support the option. macvlan and ipvlan do not, because meshd does not filter them."""
 
 FORWARDING, ADVERTISING, DHCP = "forwarding", "router-advertisements", "dhcp-server"
 KNOWN = (FORWARDING, ADVERTISING, DHCP)

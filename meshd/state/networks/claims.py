@@ -1,6 +1,6 @@
 """Indexes the names, VNIs, parents and subnets that existing networks use.
 
-This keeps creating a network equally fast among thousands of them.
+With the index, creating a network stays fast even if thousands exist.
 """
 
 from collections.abc import Hashable, Iterable, Iterator
@@ -40,8 +40,8 @@ class Claims(IndexedDict[NetworkId, Network]):
     def prefixes(self, lan: str | None = None) -> list[Prefixes]:
         """Return the subnets that a new subnet must not overlap.
 
-        Normally that is all of them. With ``lan`` (state/networks/lan.py), subnets on other LANs are left
-        out.
+        Normally these are the subnets of all networks. If ``lan`` names a parent interface (lan.own_lan),
+        subnets behind other parents are left out.
         """
         return [self._routed, self._on_lans if lan is None else self._on_lan.get(lan, Prefixes())]
 

@@ -16,7 +16,7 @@ from meshd.state.networks.lan import MODES, mode_of, parent_of
 from meshd.state.networks.request import NAME, OPTIONS, NetworkRequest
 
 SHORT_ID = 12
-"""The length of Docker's short ids, which also name networks and endpoints that have no other name."""
+"""The length of Docker's short ids. An unnamed network or endpoint uses its short id as its name."""
 
 FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 MTU_KEYS = ("mtu", "com.docker.network.driver.mtu")
@@ -94,7 +94,7 @@ def _number(key: str, value: str) -> int:
 
 
 def check_fit(facts: Network, wanted: CreateArguments) -> None:
-    """Raise Conflict if a network differs from Docker's idea of it.
+    """Raise Conflict if a meshd network does not match the settings that Docker has for it.
 
     Containers would otherwise get wrong addresses or routes.
     """

@@ -10,7 +10,7 @@ from meshd.state.networks.claims import Claims
 from meshd.state.networks.encrypted import PADDED_TO, overlay_overhead
 
 VNI_MIN = 4096
-MTU_MAX = 65535  # the limit of a bridge and of a veth
+MTU_MAX = 65535  # the largest MTU that bridge and veth devices support
 
 
 def plan_vni(
@@ -18,8 +18,8 @@ def plan_vni(
 ) -> int:
     """Return the ``wanted`` VNI, or else the first free one, counting up from a hash of the network id.
 
-    ``taken`` describes the VNIs that something other than a network uses. Automatic VNIs start at VNI_MIN,
-    above those that people tend to choose.
+    ``taken`` maps each VNI that is used outside meshd's networks to a description of its user. Automatic VNIs
+    start at VNI_MIN, above those that people tend to choose.
 
     Raises BadRequest if ``wanted`` is not between 1 and VNI_MAX, Conflict if it is in use, and Unavailable if
     all VNIs are in use.

@@ -11,10 +11,10 @@ from meshd.model import Network
 OPTION = "encrypted"
 DRIVERS = ("overlay",)
 YES = {"": True, "yes": True, "true": True, "no": False, "false": False}
-"""The spellings that Docker users know: ``--opt encrypted``, ``-o encrypted=true``."""
+"""The option's accepted values, as Docker users write them: ``--opt encrypted``, ``-o encrypted=true``."""
 
 TUNNEL_OVERHEAD = {4: 60, 16: 80}
-"""The bytes that WireGuard adds, by the length of the hosts' addresses: IP, UDP and 32 of its own."""
+"""WireGuard's overhead per packet (IP and UDP headers plus 32 bytes), keyed by underlay address length."""
 PADDED_TO = 16
 """WireGuard pads packets to a multiple of this many bytes, up to the device's MTU."""
 
@@ -36,7 +36,8 @@ def is_encrypted(network: Network) -> bool:
 def tunnel_room(underlay_mtu: int, address: bytes) -> int:
     """Return the size of the largest packet that fits the tunnel. ``address`` is the host's, packed.
 
-    The size is a multiple of PADDED_TO. Otherwise a host with a wider underlay would pad packets beyond it.
+    The size is a multiple of PADDED_TO. Otherwise a host with a larger underlay MTU would pad packets beyond
+    this size.
     """
     return (underlay_mtu - TUNNEL_OVERHEAD[len(address)]) // PADDED_TO * PADDED_TO
 
@@ -51,6 +52,6 @@ def overlay_needs(mtu: int, address: bytes, *, encrypted: bool) -> int:
 
 def overlay_overhead(underlay_mtu: int, address: bytes, *, encrypted: bool) -> int:
     """Return how many bytes of the underlay's MTU the encapsulation takes."""
-    if encrypted:  # VXLAN between IPv6 addresses, in the tunnel
+    if encrypted:  # inside the WireGuard tunnel, VXLAN always runs over IPv6
         return underlay_mtu - tunnel_room(underlay_mtu, address) + config.VXLAN_OVERHEAD_V6
     return config.VXLAN_OVERHEAD_V4 if len(address) == 4 else config.VXLAN_OVERHEAD_V6

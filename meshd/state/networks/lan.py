@@ -19,7 +19,7 @@ OWN_MAC_MODES = ("bridge", "private", "vepa")
 """Modes in which an endpoint has its own MAC. In the others, it uses its parent's."""
 
 IPVLAN_HOST_ACCESS = "ipvlan-host-access"
-"""An option that the daemon sets itself, so that versions without ipvlan host access refuse the network."""
+"""The daemon adds this option to ipvlan networks with --host-access, so that older versions refuse them."""
 
 SHIM_MODES = ("bridge", "vepa", *MODES["ipvlan"])
 """Modes in which the host's own device can reach the endpoints on the same parent.
@@ -30,7 +30,7 @@ The frames are delivered either by the kernel or by a switch that reflects them.
 ROUTED_MODES = ("l3", "l3s")
 """Modes without ARP, in which the default route has a device but no gateway."""
 
-NAME_MAX_BYTES = 15  # an interface name's limit; alternative names may have 127
+NAME_MAX_BYTES = 15  # the longest interface name; an alternative name (altname) may have 127 bytes
 PARENT = re.compile(r"[^\s/:%]{1,127}")
 VLAN = re.compile(r"(?P<base>.+)\.(?P<number>[0-9]{1,4})")
 VLAN_MAX = 4094
@@ -64,7 +64,8 @@ def parent_of(network: Network) -> str | None:
 def own_lan(driver: str, parent: str | None, *, host_access: bool) -> str | None:
     """Return the parent that distinguishes a network's LAN from other LANs, which may use the same subnet.
 
-    Returns None if each host chooses the parent, or if hosts have routes to the network's addresses.
+    Returns None if the subnet must be unique among all networks: when each host chooses its own parent, or
+    when hosts have routes to the network's addresses.
     """
     return parent if driver in LAN_DRIVERS and not host_access else None
 

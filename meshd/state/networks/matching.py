@@ -23,7 +23,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
     subnets = [str(parse_prefix(text, "subnet")) for text in request.subnets]
     gateways = [str(parse_address(text, "gateway ")) for text in request.gateways]
     implied = request.driver == "overlay" and needs_broadcast(request.options)
-    # Subnets that were added later do not start at 0.
+    # Ignore IPv6 subnets that were added after the network was created: their first index is not 0.
     has_v6 = any(":" in subnet.cidr and subnet.start == 0 for subnet in network.subnets)
     pairs: dict[str, tuple[object, object]] = {
         "subnet": _with([subnet.cidr for subnet in network.subnets], subnets),

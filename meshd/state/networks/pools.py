@@ -18,7 +18,7 @@ OVERLAY_PREFIX_V4 = 20
 PREFIX_V4 = {"overlay": OVERLAY_PREFIX_V4, "bridge": BRIDGE_PREFIX_V4}
 """The prefix length of a default IPv4 subnet, by driver."""
 UPPER_HALF = ("bridge",)
-"""Drivers that take default subnets from the upper half of the pools first. The others start in the lower.
+"""Drivers whose default subnets come from the pools' upper half first. Others start in the lower half.
 
 This keeps overlays from overlapping other hosts' bridge networks, which the creating host does not know
 about.

@@ -18,7 +18,7 @@ class UsedPrefix(NamedTuple):
     """A prefix that is in use."""
 
     prefix: Prefix
-    what: str  # its user, such as ``network blue`` or ``route 10.0.0.0/8 of host2``
+    what: str  # what uses the prefix, such as ``network blue`` or ``route 10.0.0.0/8 of host2``
 
 
 class Prefixes:
@@ -26,10 +26,11 @@ class Prefixes:
 
     def __init__(self, taken: Iterable[UsedPrefix] = ()) -> None:
         self._users: dict[Prefix, list[UsedPrefix]] = {}
-        self._at: dict[tuple[int, int, int], Prefix] = {}  # by version, first address and length
-        self._first: dict[int, list[tuple[int, int]]] = {4: [], 6: []}  # first addresses and lengths, sorted
+        self._at: dict[tuple[int, int, int], Prefix] = {}  # keyed by IP version, first address and length
+        # Per IP version, each prefix's first address and length, sorted.
+        self._first: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
         self._lengths: dict[int, Counter[int]] = {4: Counter(), 6: Counter()}
-        # Contiguous ranges of used addresses, sorted.
+        # Per IP version, the contiguous ranges of used addresses, sorted.
         self._stretches: dict[int, list[tuple[int, int]]] = {4: [], 6: []}
         self._removed: set[int] = set()  # IP versions whose ``_stretches`` must be recomputed
         for each in taken:
@@ -102,7 +103,7 @@ def _cover(stretches: list[tuple[int, int]], start: int, end: int) -> None:
 def free_from(prefix: Prefix, taken: Iterable[Prefixes]) -> int | None:
     """Return the next address to try if ``prefix`` is taken, or None if it is free.
 
-    That is the end of the contiguous used range that ``prefix`` overlaps.
+    The next address is the end of the contiguous used range that ``prefix`` overlaps.
     """
     met = [(some, found) for some in taken if (found := some.meeting(prefix)) is not None]
     return max((some.free_from(found) for some, found in met), default=None)
@@ -128,7 +129,7 @@ def routes_taken(routes: Sequence[str], whose: str) -> list[UsedPrefix]:
     return [taken for taken in found if taken is not None]
 
 
-@functools.lru_cache(maxsize=1 << 14)  # all hosts' routes are parsed for each new network
+@functools.lru_cache(maxsize=1 << 14)  # cached because each new network needs all hosts' routes parsed
 def _prefix(text: str) -> Prefix | None:
     try:
         return ipaddress.ip_network(text, strict=False)

@@ -28,7 +28,7 @@ from meshd.state.networks.pools import default_v4, default_v6
 from meshd.state.networks.prefixes import Prefixes, routes_taken
 from meshd.state.networks.subnets import AddressSettings, check_free, lay_out, parse_subnets
 
-LABELS_MAX = 64  # per network; the same limit applies to options
+LABELS_MAX = 64  # the most labels per network; the same limit applies to options
 LABEL_KEY_MAX_CHARS = 255
 LABEL_VALUE_MAX_CHARS = 1024
 LABELS_MAX_BYTES = 16 * 1024  # per network, so that its record stays far below ITEM_MAX_BYTES
@@ -84,7 +84,7 @@ WHY_NOT_ASKED = {
         "the LAN determines which broadcasts are delivered",
     ),
 }
-"""For each overlay flag: why a bridge network does not need it, and why a LAN network cannot have it."""
+"""Error texts for each overlay-only flag: why a bridge network refuses it, and why macvlan and ipvlan do."""
 
 ONE_LAN = (
     "choose another subnet; if two LANs use the same subnet, each network needs its own --parent and "
@@ -239,7 +239,7 @@ def _concerned(
     """Return the hosts whose routes new subnets must not overlap, each with the relevant routes.
 
     A macvlan or ipvlan network is exempt, because hosts normally have routes to its LAN. A network with
-    routed addresses may use a part of a host's route.
+    ``--opt routed`` may use a subnet that lies inside a host's route.
     """
     if driver == "overlay":
         concerned = list(hosts.values())
@@ -337,7 +337,7 @@ def _check_name(name: str, networks: Claims, *, builtin: bool) -> None:
         )
     if name in BUILTIN_NAMES and not builtin:
         raise BadRequest(f"network name {name} is reserved: it always exists", "choose another name")
-    if ID.fullmatch(name):  # it could shadow another network's id
+    if ID.fullmatch(name):  # such a name could shadow another network's id
         raise BadRequest(f"network name {name} looks like a network id", "choose another name")
     for id_, network in networks.named(name):
         if network.removing:

@@ -15,7 +15,7 @@ from meshd.state.addresses.layout import Prefix
 
 OPTION = "routed"
 DRIVERS = ("overlay", "bridge")
-"""On a macvlan or ipvlan network nothing is masqueraded anyway."""
+"""The drivers that support the option. macvlan and ipvlan networks are never masqueraded anyway."""
 
 BYTES = {"ipv4": 4, "ipv6": 16}
 """The address length of each family, by its name."""
@@ -58,8 +58,8 @@ def check(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool)
 def part_of_a_lan(facts: HostFacts, subnets: Sequence[Prefix], asked: frozenset[int]) -> HostFacts:
     """Return a host's facts without the routes that contain a routed subnet.
 
-    Public addresses are often a part of the LAN's prefix. That is no conflict, because the longer prefix
-    wins.
+    A routed subnet is often carved out of the LAN's prefix. It does not conflict with the route to the LAN,
+    because the longer prefix wins.
     """
     led = [subnet for subnet in subnets if len(subnet.network_address.packed) in asked]
     return msgspec.structs.replace(

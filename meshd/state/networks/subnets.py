@@ -23,8 +23,8 @@ from meshd.state.addresses.layout import (
 from meshd.state.networks import vips
 from meshd.state.networks.prefixes import Prefixes, meeting
 
-POOL_MAX_BITS = 24  # largest index space: a /8
-EXCLUDE_MAX = 256  # --exclude addresses of one network
+POOL_MAX_BITS = 24  # the most host bits in an IPv4 subnet, so the largest subnet is a /8
+EXCLUDE_MAX = 256  # the most --exclude addresses per network
 
 OTHER_GATEWAY = "choose an address between the subnet's first and last addresses, or omit --gateway"
 
@@ -153,8 +153,9 @@ def _check_vips(network: Network, gateways: Mapping[Prefix, Ip]) -> None:
 def _place(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
     """Choose the first index of each subnet of a new network. Raises BadRequest.
 
-    Spaces are consecutive, each aligned to its size. The n-th IPv6 subnet is paired with the n-th IPv4
-    subnet. The last IPv6 subnet is paired with all remaining IPv4 subnets, and must be large enough for them.
+    The subnets get consecutive index ranges, each aligned to its size. The n-th IPv6 subnet is paired with
+    the n-th IPv4 subnet. The last IPv6 subnet is paired with all remaining IPv4 subnets, and must be large
+    enough for them.
     """
     four, six = ([prefix for prefix in prefixes if prefix.version == version] for version in (4, 6))
     if four and len(six) > len(four):

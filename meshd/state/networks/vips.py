@@ -17,10 +17,10 @@ from meshd.model import Network
 
 OPTION = "vip"
 DRIVERS = ("overlay", "bridge")
-"""meshd does not filter macvlan or ipvlan networks; only the LAN's own rules apply there."""
+"""The drivers that support the option. macvlan and ipvlan do not, because meshd does not filter them."""
 
 VIPS_MAX = 64
-"""The limit per network. Each virtual address adds firewall elements for every local endpoint."""
+"""The most virtual addresses per network. Each one adds firewall elements for every local endpoint."""
 
 Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
 
