@@ -47,7 +47,7 @@ async def find(cluster: Cluster, name: str) -> tuple[bytes, Bridge]:
         if bridge.name == name:
             return bridge_id, bridge
     card = await look(cluster, name)
-    if card.name != name:  # an alternative name
+    if card.name != name:  # ``name`` is an alternative name of the device
         return await find(cluster, card.name)
     if names.is_lan_bridge(card.alias):
         raise taken(cluster, card, None)
@@ -226,7 +226,8 @@ def port_state(cluster: Cluster, found_: BridgeState, port: BridgePort) -> tuple
 
 def publish(kind: str, cluster: Cluster, **fields: object) -> None:
     """Log and publish an event about a bridge port."""
-    settled = kind in ("bridge-port-confirmed", "bridge-port-removed")  # requested by the operator
+    # the operator asked for these two events, so they are not logged as warnings
+    settled = kind in ("bridge-port-confirmed", "bridge-port-removed")
     (log.info if settled else log.warning)(kind.replace("-", " "), **fields)
     cluster.events.publish(kind, **fields)
 

@@ -1,4 +1,4 @@
-"""Keeps the recorded ports of LAN bridges in their bridges.
+"""Puts NICs back into their LAN bridges if they are no longer ports of them.
 
 A NIC that was removed from its bridge, or plugged in late, is added again. Addresses that a DHCP client or
 the boot configuration puts on it are moved to the bridge. A NIC that another program added to a different
@@ -31,7 +31,8 @@ class PortKeeper:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._wake = trio.Event()
-        self._waits: dict[str, tuple[float, float]] = {}  # NIC -> earliest next repair, current backoff
+        # For each NIC, the earliest time of its next repair and its current backoff.
+        self._waits: dict[str, tuple[float, float]] = {}
 
     def changed(self) -> None:
         """Schedule a check, because a device or address has changed."""

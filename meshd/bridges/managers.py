@@ -47,10 +47,10 @@ def maker(bridge: str, root: Path | None = None) -> Owner | None:
 
 
 def _network_manager(card: Nic, root: Path) -> Owner | None:
-    """Return NetworkManager's claim on a device, if any.
+    """Return whether and how NetworkManager manages a device, as an Owner or None.
 
-    For a device that it only watches, it generates a profile named after the device. Only root can read that
-    file, but its name is enough.
+    If NetworkManager only watches a device that another program configured, it generates a profile named
+    after the device. Only root can read that file, so this function only checks that it exists.
     """
     found = managers.network_manager(_read(root / f"run/NetworkManager/devices/{card.index}"))
     if found is None:

@@ -1,8 +1,8 @@
 """Adds a NIC to a LAN bridge, and moves the NIC's addresses and routes to the bridge.
 
-The change is rolled back unless it is confirmed in time, so an operator who loses the connection gets it
-back. The port's record is written before the kernel is changed, and holds the deadline (as time since boot)
-and the NIC's original configuration. A daemon that crashed can therefore roll back at its next start. A
+The change is rolled back unless it is confirmed in time, so an operator whom it cuts off regains access to
+the host. The port's record is written before the kernel is changed, and holds the deadline (as time since
+boot) and the NIC's original configuration. A daemon that crashed can therefore roll back at its next start. A
 reboot undoes the change by itself.
 
 bridges/keeper.py maintains confirmed ports. kernel/devices/portmove.py makes the kernel changes.
@@ -32,12 +32,12 @@ CONFIRM_MIN_S = 1.0
 CONFIRM_MAX_S = 3600.0  # longer than anyone would wait at an unresponsive console
 DEADLINE_STEP_S = 10.0  # how often the deadline is checked, in case the host was suspended
 REVERT_RETRY_S = 1.0
-STOP_S = 5.0  # out of the 10 s that systemd gives a stopping daemon
+STOP_S = 5.0  # time limit for a rollback at shutdown; systemd gives a stopping daemon 10 s
 
 ALARM = AlarmKind("bridge-revert", check="bridges")
 WAITS = AlarmKind("bridge-unconfirmed", check="bridges")
 REFUSED_NAMED = 3  # kernel errors listed in one alarm
-PORTS_MAX = 64  # the limit of model.Bridge
+PORTS_MAX = 64  # the most ports that a bridge's record (model.Bridge) can hold
 
 
 class PortRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -237,7 +237,7 @@ def warnings(
 ) -> list[str]:
     """Return one-line warnings for the operator about a new port.
 
-    ``follows`` is true if the NIC's DHCP client is known to follow it to the bridge.
+    ``follows`` is true if the NIC's DHCP client is known to move to the bridge by itself.
     """
     told = [
         f"a DHCP client manages {ip} on {card}: move the client to {bridge.name} before the lease expires"
@@ -261,8 +261,8 @@ def warnings(
 def move(bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes = b"") -> Move:
     """Describe the kernel change that adds or removes a port.
 
-    ``restore`` also restores recorded configuration that has been lost. ``mac`` is the bridge's MAC
-    afterwards, if it differs from the recorded one.
+    With ``restore``, addresses and routes that the kernel has lost are restored from the port's record.
+    ``mac`` is the bridge's MAC afterwards, if it differs from the recorded one.
     """
     return Move(
         card=port.name,
@@ -344,7 +344,8 @@ async def remove(cluster: Cluster, name: str, interface: str) -> None:
     """
     async with cluster.locks.bridging:
         bridge_id, bridge = await _named(cluster, name, interface, adding=False)
-        if all(port.name != interface for port in bridge.ports):  # perhaps an alternative name
+        # ``interface`` may be an alternative name of a port
+        if all(port.name != interface for port in bridge.ports):
             interface = (await look(cluster, interface)).name
         port = next((port for port in bridge.ports if port.name == interface), None)
         if port is None:
@@ -366,8 +367,9 @@ async def _take_out(
 ) -> Sequence[KernelError]:
     """Take a NIC out of its bridge, delete the port's record, and return any errors from the kernel.
 
-    With ``strict``, such errors leave the NIC in the bridge. An unconfirmed port from an earlier boot needs
-    no kernel change. Raises Unavailable or KernelError, after which the call can be retried.
+    With ``strict``, the NIC is put back into the bridge if the kernel reports errors. An unconfirmed port
+    from an earlier boot needs no kernel change. Raises Unavailable or KernelError, after which the call can
+    be retried.
     """
     bridge = cluster.bridges[bridge_id]
     left = tuple(other for other in bridge.ports if other.name != port.name)

@@ -1,4 +1,4 @@
-"""Returns an adopted endpoint (endpoints/adopt.py) to the CNI runtime whose container has it.
+"""Reassigns an endpoint that was adopted after state loss (endpoints/adopt.py) to its CNI runtime.
 
 The runtime's key for the endpoint was lost, so it is identified by the interface that the executable sees in
 the namespace. prevResult is not enough, because a later container may have the same address and MAC.
@@ -19,7 +19,7 @@ from meshd.runtime.cluster import Cluster
 
 
 def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
-    """List the unclaimed adopted endpoints that may be on a configuration's network."""
+    """List the adopted endpoints that no runtime owns yet, and that may be on a configuration's network."""
     endpoints, attachments = cluster.endpoints, cluster.attachments
     adopted = [
         id_
@@ -38,8 +38,8 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
 async def in_use_since_start(cluster: Cluster) -> set[EndpointId]:
     """Return the endpoints whose records were loaded at start and whose containers are still running.
 
-    A record from a backup may name an earlier container, because a later one that requested the same address
-    has the same device. Raises KernelError.
+    If the state is a backup, a record may name an earlier container although a later one is running: both
+    have the same device name if they requested the same address. Raises KernelError.
     """
     inherited = cluster.part(Adoption).inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}

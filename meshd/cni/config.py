@@ -20,9 +20,9 @@ from meshd.errors import MeshdError
 from meshd.http.body import convert, depth
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
-"""The supported versions. A configuration without cniVersion is treated as the first."""
+"""The supported CNI versions. A configuration without cniVersion is treated as 0.1.0."""
 SINCE = {"CHECK": "0.4.0", "GC": "1.1.0", "STATUS": "1.1.0"}
-"""Operation -> the first version that has it."""
+"""The first CNI version that has each of these operations."""
 
 
 class Code(enum.IntEnum):
@@ -46,7 +46,7 @@ class Code(enum.IntEnum):
 
 JSON_DEPTH = 32  # enough for a delegated configuration with its prevResult
 NAME_MAX_CHARS = 255  # for a container id or configuration name; both go into one journal record
-SHOWN_CHARS = 80  # of the input quoted in an error
+SHOWN_CHARS = 80  # how many characters of the input an error message quotes
 CONTAINER_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 IFNAME = re.compile(r"[A-Za-z0-9_.-]{1,15}")
 KEYS = (*keys.WRITTEN_BY_OPERATORS, *keys.WRITTEN_BY_RUNTIMES)
@@ -82,7 +82,7 @@ class PortMapping(msgspec.Struct, frozen=True):
 
 
 class Dns(msgspec.Struct, frozen=True):
-    """A result's ``dns``; read from keys in lower case."""
+    """The ``dns`` object of a CNI result. Input keys are lower-cased before they are read into it."""
 
     nameservers: Texts = ()
     domain: Annotated[str, msgspec.Meta(max_length=255)] = ""
@@ -108,7 +108,7 @@ class Bandwidth(msgspec.Struct, frozen=True):
 
 
 class ValidAttachment(msgspec.Struct, frozen=True):
-    """One of GC's attachments."""
+    """An attachment that the runtime lists in a GC request as still in use."""
 
     containerid: str
     ifname: str
@@ -128,7 +128,7 @@ class StaticRoute(msgspec.Struct, frozen=True):
 class Netavark(msgspec.Struct, frozen=True):
     """The podman settings that CNI has no keys for. `meshctl netavark` passes them under NETAVARK."""
 
-    metric: Metric | None = None  # of the default routes
+    metric: Metric | None = None  # the metric of the default routes
     routes: tuple[StaticRoute, ...] = ()
     labels: dict[str, str] = {}
 
@@ -142,11 +142,11 @@ class AddRequest(msgspec.Struct, frozen=True):
     netavark: Netavark | None = None  # None for other runtimes
     is_podman_4: bool = False
     needs_ipv6: bool = False
-    warnings: tuple[str, ...] = ()  # about the parts of the request that have no effect
+    warnings: tuple[str, ...] = ()  # a warning for each part of the request that has no effect
 
 
 class Config(msgspec.Struct, frozen=True):
-    """A validated network configuration. ``name`` is the list's name, and ``raw`` the whole JSON."""
+    """A validated network configuration. ``name`` is its "name" key, and ``raw`` the whole JSON."""
 
     version: str
     name: str
@@ -284,7 +284,8 @@ def wish(
         "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
         "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
         "published": tuple(dict.fromkeys(ports)),
-        "allow": config.raw.get("allow") or (),  # only from the configuration, because a pod may control args
+        # Read "allow" only from the operator's configuration, because a pod may control the arguments.
+        "allow": config.raw.get("allow") or (),
         "labels": labels | (podman.labels if podman else {}),
     }
     return AddRequest(
@@ -312,8 +313,8 @@ def _without_effect(config: Config, runtime: Mapping[str, Any], aliases: Iterabl
 def valid(config: Config) -> set[tuple[str, str]]:
     """Return the attachments that GC must keep, as (container id, ifname).
 
-    Raises CniRefusal if the list is missing, since everything would be deleted. null is Go's empty list,
-    which CRI-O sends for a network without pods.
+    Raises CniRefusal if the list is missing, since GC would otherwise delete every endpoint. A null list
+    counts as empty: CRI-O sends it for a network without pods.
     """
     if VALID not in config.raw:
         raise CniRefusal(Code.INVALID, f"{VALID}: missing; nothing was freed")

@@ -24,7 +24,7 @@ NETWORK_SETTINGS = frozenset((
 ))  # fmt: skip
 """Settings, in lower case, that an operator would expect to take effect here."""
 
-SIMILARITY = 0.8  # one wrong letter in five
+SIMILARITY = 0.8  # a key counts as a misspelling if up to about one letter in five is wrong
 
 
 def resembled(key: str, known: Iterable[str]) -> str | None:

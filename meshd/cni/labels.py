@@ -10,7 +10,7 @@ ARG_PREFIX = "MESHD_LABEL_"  # in CNI_ARGS, which Nomad fills from a job's `cni 
 
 POD_NAMESPACE = "io.kubernetes.pod.namespace"
 NOMAD = {"nomad.job": "NOMAD_JOB_ID", "nomad.group": "NOMAD_GROUP_NAME", "nomad.namespace": "NOMAD_NAMESPACE"}
-"""Labels by the key in CNI_ARGS that has their value."""
+"""Maps each Nomad label to the CNI_ARGS key that holds its value."""
 
 
 def labels_of(
@@ -30,7 +30,8 @@ def labels_of(
     # Only the runtime sets these, so that a workload cannot claim another namespace or job.
     found = {key: value for key, value in chosen.items() if key != POD_NAMESPACE and key not in NOMAD}
     found |= {key: args[name] for key, name in NOMAD.items() if args.get(name)}
-    if args.get("K8S_POD_UID") and args.get("K8S_POD_NAMESPACE"):  # podman 4 sends a namespace, but no UID
+    # Require the UID to recognise Kubernetes: podman 4 also sends a namespace, but no UID.
+    if args.get("K8S_POD_UID") and args.get("K8S_POD_NAMESPACE"):
         found[POD_NAMESPACE] = args["K8S_POD_NAMESPACE"]
     valid, problems = split_invalid(found)
     return valid, [f"{problem}; the label is ignored" for problem in problems]

@@ -52,7 +52,7 @@ from meshd.state.networks.lan import LAN_DRIVERS, shares_parents_mac
 _log = structlog.get_logger("meshd.cni")
 
 BINARY = "application/octet-stream"
-START_S = 30.0  # half of the time that the executable waits for an answer
+START_S = 30.0  # how long ADD waits for the daemon to start: half of the executable's own timeout
 CODES: tuple[tuple[type[MeshdError], Code], ...] = (
     (BadRequest, Code.INVALID),
     (NotFound, Code.INVALID),
@@ -63,7 +63,7 @@ CODES: tuple[tuple[type[MeshdError], Code], ...] = (
 
 
 class Cni:
-    """Answers the CNI executable. ``run_dir`` holds the requests that it queued while the daemon was down."""
+    """Answers the CNI executable. ``run_dir`` holds the DELs that were queued while the daemon was down."""
 
     def __init__(self, cluster: Cluster, run_dir: Path, *, log: Any = None) -> None:
         self.cluster = cluster
@@ -236,7 +236,7 @@ async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     wanted, warnings = await check(asked.request), [*asked.warnings]
     requested, siblings = wanted.published, _siblings(cluster, owner, call.cookie)
     if requested and (why := publish.unfit(network)) is not None:
-        # No error: podman asks for the ports on each of a container's networks.
+        # Only warn, because podman asks for the ports on each of a container's networks.
         warnings.append(f"ports are not published on this network: {why.what.removeprefix('published: ')}")
         requested = ()
     wanted = wanted._replace(
@@ -295,8 +295,10 @@ def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, boo
     """Return the metric of an endpoint's default routes, and whether they are the primary ones."""
     podman, ifname = asked.netavark, found.attachment.ifname
     if podman is not None and podman.metric is not None:
-        return max(podman.metric, 1), False  # IPv6 would turn 0 into 1024
-    # Ports that this network cannot publish arrive through another one, and replies must leave there too.
+        # at least 1, because the kernel turns an IPv6 metric of 0 into 1024
+        return max(podman.metric, 1), False
+    # If this network cannot publish the ports, another network does. That one must have the preferred default
+    # route, so that replies leave where the requests arrived.
     ports_elsewhere = asked.request.published and publish.unfit(networks.facts(found.network))
     if ifname != routes.PRIMARY or ports_elsewhere:
         return routes.secondary_metric(ifname), False
@@ -337,9 +339,11 @@ def _plumbing(
         moved=bool(seen.ifindex or created_there),
     )  # fmt: skip
     steps += routes.delete_stale_rules(former, plumb.ways)
-    # Unless this is the primary interface, another network may later add a preferred default route.
+    # A secondary interface always gets source routing, because another network may later add a preferred
+    # default route.
     ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
-    if not ways and asked.is_podman_4:  # its bridge plugin's route takes priority over any metric
+    # podman 4's bridge plugin adds a default route that wins over any metric
+    if not ways and asked.is_podman_4:
         ways = inside.ways_out(plumb.ifname, routes.below_own_routes(own_ways), ranked, seen, always=True)
     steps += ways
     limits = asked.bandwidth
@@ -379,7 +383,8 @@ def _of_config(tables: Tables, config: Config) -> dict[tuple[str, str], Endpoint
 
 async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     kept = await trio.to_thread.run_sync(valid, config)  # in a thread: it may list 10,000 containers
-    unknown = kept - _of_config(cluster, config).keys()  # their records were lost
+    # containers that the runtime still has, but whose records were lost
+    unknown = kept - _of_config(cluster, config).keys()
     spared = await adopted.in_use_since_start(cluster) if unknown else set()
     # List again, because endpoints may have changed during the kernel query.
     stale = [id_ for of, id_ in _of_config(cluster, config).items() if of not in kept and id_ not in spared]
@@ -428,7 +433,8 @@ def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointI
     ifname = call.environment["CNI_IFNAME"]
     mac, ips, defaults = says(previous(config), call.environment.get("CNI_NETNS", ""), ifname)
     network = cluster.networks.get(endpoint.network)
-    own_mac = network is None or not shares_parents_mac(network)  # the parent's may change at any time
+    # A MAC shared with the parent interface is not checked, because it may change at any time.
+    own_mac = network is None or not shares_parents_mac(network)
     wrong: list[str] = []
     if cluster.attachments[id_].netns_cookie != call.cookie:
         wrong.append("it is attached in another namespace")
@@ -452,7 +458,7 @@ def _differences(cluster: Cluster, call: CniCall, config: Config, id_: EndpointI
 
 
 ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
-"""A placeholder for a future endpoint. It needs only the kernel objects shared by its whole network."""
+"""A stand-in attachment with no devices, with which STATUS checks a network's shared kernel objects."""
 
 
 async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:

@@ -31,14 +31,14 @@ def not_published_by(
 async def take_over(
     cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId], asked: Sequence[Publication]
 ) -> None:
-    """Move the requested ports to an endpoint from the siblings that rank behind it."""
+    """Take over the requested ports from the container's endpoints with higher interface numbers."""
     for sibling in _live(cluster, siblings):
         if _order(cluster, id_) < _order(cluster, sibling):
             await _move(cluster, sibling, id_, asked)
 
 
 async def transfer(cluster: Cluster, id_: EndpointId, siblings: Sequence[EndpointId]) -> None:
-    """Move the ports of an endpoint that is about to be detached to the best sibling that can have them.
+    """Move the ports of an endpoint that is about to be detached to the container's next suitable one.
 
     A failure is only logged, because a DEL must succeed even on a full disk.
     """

@@ -34,16 +34,17 @@ class CniCall(msgspec.Struct, frozen=True):
     environment: Mapping[str, str]  # CNI_*, except CNI_PATH
     config: bytes  # the executable's stdin
     # The remaining fields are set only if the executable inspected the namespace, as for ADD and CHECK.
-    turn: int = 1  # 2 if the daemon asked it to inspect the namespace again
-    cookie: int = 0  # of the namespace
+    turn: int = 1  # 1, or 2 if the daemon asked the executable to inspect the namespace again
+    cookie: int = 0  # the namespace's SO_NETNS_COOKIE
     # Netlink replies from inside the namespace. ``link`` is empty if the interface does not exist.
     link: bytes = b""
     addresses: bytes = b""
     routes: bytes = b""
-    # The executable, which waits inside the namespace. 0 if it is in another PID namespace than the daemon.
+    # The pid of the executable, which waits inside the network namespace. It is 0 if the executable is in
+    # another PID namespace than the daemon.
     pid: int = 0
-    looks: bool = False  # it can check whether sockets are held for this container
-    sockets: Set[int] = frozenset()  # inodes of the sockets that are
+    looks: bool = False  # whether the executable can find out which sockets hold ports for this container
+    sockets: Set[int] = frozenset()  # inodes of the sockets that hold ports for this container
 
 
 def _records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -106,14 +107,14 @@ def refused(code: int, what: str, hint: str) -> bytes:
 def recheck() -> bytes:
     """Ask the executable to inspect the namespace and repeat its request.
 
-    For ADD, the interface that it saw is being deleted. For DEL, which does not inspect the namespace at
-    first, the interface may be an adopted endpoint.
+    ADD needs this if the interface that the executable saw is being deleted. DEL, which does not inspect the
+    namespace at first, needs it if the interface may be an adopted endpoint.
     """
     return _write([(b"a", b"")])
 
 
 def whose(inodes: Iterable[int]) -> bytes:
-    """Ask which of these sockets, which occupy ports to be published, are held for this container."""
+    """Ask the executable which of these conflicting sockets the runtime holds for this container."""
     return _write([(b"s", b",".join(b"%d" % inode for inode in inodes))])
 
 

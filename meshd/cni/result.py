@@ -31,7 +31,7 @@ class Configured(msgspec.Struct, frozen=True):
     """The configuration that meshd gave a container."""
 
     interfaces: Sequence[Interface]
-    # Of the last interface: (address with prefix length, gateway or "").
+    # The addresses of the last interface, each as (address with prefix length, gateway or "").
     ips: Sequence[tuple[str, str]]
     routes: Sequence[Route]
     dns: Dns

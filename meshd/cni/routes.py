@@ -15,8 +15,8 @@ from meshd.kernel.devices.inside import KERNEL_METRICS, RTM_DELRULE, ContainerSt
 from meshd.plan.source_routing import SERVERS, Way
 
 PRIMARY = "eth0"
-PODMAN_PRIMARY_METRIC = 1  # ahead of podman's own networks, which use 100 in both families
-SECONDARY_METRIC = 1025  # behind podman's networks, DHCP clients and the kernel's defaults
+PODMAN_PRIMARY_METRIC = 1  # preferred to podman's own networks, which use metric 100 in both families
+SECONDARY_METRIC = 1025  # less preferred than podman's networks, DHCP clients and the kernel's defaults
 UNNUMBERED_RANKS = range(10_000, 20_000)
 
 
@@ -32,7 +32,10 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
 
 
 def below_own_routes(ways: Sequence[Way]) -> list[Way]:
-    """Return source routing that overrides only default routes, as a second network may never come."""
+    """Return the source routing without the rules that take precedence over the main table's routes.
+
+    It then overrides only default routes, which is safe even if the container never gets a second network.
+    """
     return [
         msgspec.structs.replace(way, rules=[rule for rule in way.rules if rule.priority != SERVERS])
         for way in ways
@@ -54,7 +57,7 @@ def secondary_metric(ifname: str) -> int:
 def with_metric(routes: Sequence[Route], metric: int | None, seen: ContainerState) -> list[Route]:
     """Give the default routes a metric (None: the kernel's), or the next free one if that is taken.
 
-    A default route that the interface has already keeps its metric, so a repeated ADD changes nothing.
+    If the interface already has a default route, its metric is kept, so a repeated ADD changes nothing.
     """
     return [
         route if route.dst.prefixlen else route._replace(metric=_free_metric(route, metric, seen))

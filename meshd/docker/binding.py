@@ -305,7 +305,7 @@ def _is_used(cluster: Cluster, item: Item) -> bool:
 
 
 async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
-    """Remove the network if it was created for Docker, by this host or another.
+    """Remove the meshd network behind a Docker network, if any host created it for Docker.
 
     If another host's engine still has the Docker network, its next container recreates the network.
     """
@@ -315,4 +315,4 @@ async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
     try:
         await remove_network(cluster, item.id.hex())
     except MeshdError:
-        return  # it has endpoints on other hosts; the last engine to delete it removes it
+        return  # the network has endpoints on other hosts; the last Docker engine to delete it removes it

@@ -14,9 +14,9 @@ from meshd.state import labels
 class LabelEffects(NamedTuple):
     """The effect of one container's labels."""
 
-    labels: dict[str, str]  # for all of its endpoints
+    labels: dict[str, str]  # the labels to set on all of the container's endpoints
     services: dict[EndpointId, Declaration]
-    problems: list[str]  # one for each label that has no effect
+    problems: list[str]  # a message for each label that has no effect
 
 
 def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> LabelEffects:
@@ -31,7 +31,7 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
         and not key.startswith(labels.CONTAINER_PREFIX)
     ]
     services = {}
-    # `docker compose run` copies a service's labels to a container that runs some other command.
+    # Skip containers of `docker compose run`: they have the service's labels, but run another command.
     if declared.LABEL in given and given.get(COMPOSE_ONE_OFF) != "True":
         try:
             services = _place(declared.parse(given[declared.LABEL], given.get(COMPOSE_SERVICE, "")), networks)
@@ -43,7 +43,8 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
 def _place(declaration: Declaration, networks: Mapping[EndpointId, Network]) -> dict[EndpointId, Declaration]:
     """Choose the endpoints whose networks get the service. Raises BadRequest.
 
-    A host port can lead to only one network, so it goes to the first by name that is not internal.
+    A host port can forward to only one network. So the service's ports are published on the first network by
+    name, preferring those that are not internal.
     """
     ids = [id_ for id_, network in networks.items() if declaration.network in ("", network.name)]
     if not ids:

@@ -58,7 +58,7 @@ class ContainerNames:
                 self._trouble(error)
             except trio.TooSlowError:
                 self._trouble(engine.Refused(f"no answer within {engine.ANSWER_S:g} s"))
-            except Exception as error:  # nothing else depends on names
+            except Exception as error:  # a bug here must not stop the daemon: nothing else depends on names
                 log.error("reading container names failed", exc_info=error)
             await trio.sleep_until(wakeups.after(RETRY_S))
 

@@ -52,7 +52,7 @@ class Describer:
         for id_, called in found.items():
             if (endpoint := cluster.endpoints.get(id_)) is None:
                 continue
-            try:  # the endpoint's present labels come from driver options, which are more specific
+            try:  # The endpoint's current labels come from --driver-opt, and override the container's.
                 merged = labels.from_mapping(meaning.labels | labels.to_mapping(endpoint.labels))
             except BadRequest as error:
                 merged, problems = None, [error.what, *problems]
@@ -72,7 +72,7 @@ class Describer:
             self.review()
 
     def review(self) -> None:
-        """Keep the alarm up while a container with an ineffective label runs."""
+        """Raise the alarm while a running container has a label without effect, else clear it."""
         endpoints = self._cluster.endpoints
         self._problems = {id_: text for id_, text in self._problems.items() if id_ in endpoints}
         hint = "correct the label and recreate the container"
@@ -96,7 +96,7 @@ class Describer:
 
 
 def _updated(called: ContainerFacts, known: Labels | None, service: str, endpoint: Endpoint) -> Endpoint:
-    """Return the endpoint as Docker describes it. ``known`` is None if its labels must stay pending."""
+    """Return the endpoint as Docker describes it. ``known`` is its labels, or None if they are unknown."""
     name = called.name or endpoint.name
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
     return msgspec.structs.replace(
@@ -105,6 +105,6 @@ def _updated(called: ContainerFacts, known: Labels | None, service: str, endpoin
         aliases=tuple(aliases)[:ALIASES_MAX],
         labels=endpoint.labels if known is None else known,
         labels_pending=endpoint.labels_pending and known is None,
-        # A stopping container may still pass a health check.
+        # Keep STOPPING once it is set, because a stopping container may still pass a health check.
         health=endpoint.health if endpoint.health == Health.STOPPING else called.health,
     )

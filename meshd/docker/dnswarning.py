@@ -23,15 +23,16 @@ REMEDY = (
 
 
 class DnsWarning:
-    """Logs each affected container once, and keeps an alarm up while one of them runs."""
+    """Logs each container that cannot resolve the cluster's names, and raises an alarm while any runs."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._version = 0  # Docker's major version, 0 until a call or the engine reveals it
-        self._logged: dict[EndpointId, bool] = {}  # the endpoints without resolvers of their own
+        # The endpoints whose container inherits the host's resolvers, and whether each was logged yet.
+        self._logged: dict[EndpointId, bool] = {}
 
     def docker_is(self, version: int) -> None:
-        """Note Docker's major version, or the lowest one that can have made a call."""
+        """Record Docker's major version, or a lower bound inferred from the fields of a driver call."""
         self._version = version
 
     def inherits_resolvers(self, endpoint: EndpointId) -> None:

@@ -40,12 +40,15 @@ from meshd.state.networks.docker import SHORT_ID, CreateArguments
 from meshd.state.networks.lan import LAN_DRIVERS
 from meshd.state.networks.subnets import parse_prefix
 
-ADDRESS_SPACE = "meshd"  # the only one, because addresses are unique across the cluster
+ADDRESS_SPACE = "meshd"  # the only IPAM address space, because addresses are unique across the cluster
 ANY_POOLS = ("0.0.0.0/0", "::/0")
 """The pools that Docker passes with ``--ipam-driver null``, which assigns no addresses."""
 
 NAME_SERVER_PREFIX = "169.254.53.52/31"
-"""Covers meshd's name server. Networks without a default route use its /32, so the routes never collide."""
+"""The destination of a container's route to meshd's name server.
+
+It is a /31 so that it never collides with the /32 route that networks without a default route add.
+"""
 
 PREFIX = "eth"
 ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
@@ -53,7 +56,7 @@ ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 
 
 async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
-    """List the plugin's drivers. dockerd calls this at start, so its earlier reservations are freed."""
+    """List the plugin's drivers. dockerd calls this when it starts, so free its old address reservations."""
     reserved.expire(cluster, math.inf)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
@@ -118,7 +121,8 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
     }
     options = _options(ask)
     if docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID) not in cluster.endpoints:
-        said |= options  # not for a repeated call: the endpoint may have been renamed since
+        # skip the options on a repeated call, because the endpoint may have been renamed since
+        said |= options
     wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
     ips = layout.wanted(wanted.request.ips)
     await _replace(cluster, network, ips, ask)
@@ -137,7 +141,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
             reserved.free(cluster, network.id, kept.endpoint)
     _check_resolvers(cluster, found, ask)
     has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
-    # Docker sets the returned MAC on the device, and the kernel refuses that for an ipvlan.
+    # Return no MAC for an ipvlan: Docker would set it on the device, which the kernel refuses.
     fixed_mac = networks.facts(network).driver == "ipvlan"
     return cnm.CreatedEndpoint(
         cnm.Addresses(
@@ -151,7 +155,7 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
 def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint) -> None:
     """Warn if the container will not find the cluster's names."""
     network, warning = networks.facts(found.network), cluster.part(ContainerNames).dns_warning
-    # Docker never shows the resolvers for an internal network, and meshd serves no names on a LAN.
+    # Skip internal networks, whose resolvers Docker hides, and LAN networks, where meshd serves no DNS.
     if not (network.internal or network.driver in LAN_DRIVERS or (ask.Options or {}).get(cnm.DNS_SERVERS)):
         warning.inherits_resolvers(found.id)
     warning.review()
@@ -184,7 +188,7 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
 
 
 async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: cnm.CreateEndpoint) -> None:
-    """Detach this Docker network's endpoints that hold these addresses: a killed dockerd forgot them."""
+    """Detach stale endpoints that hold these addresses, which dockerd forgot because it was killed."""
     others = docker.owner(ask.NetworkID)
     mine = docker.owner(ask.NetworkID, ask.EndpointID)
     for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(cluster, network, ip)):
@@ -214,14 +218,15 @@ async def delete_endpoint(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     if id_ is None:
         return cnm.Empty() if await _release_put_back(cluster, ask.NetworkID) else cnm.UNCHANGED
     await detach_ahead(cluster, id_)
-    # Only after success: if detaching fails, Docker forgets the endpoint and housekeeping must detach it.
+    # Unmark the endpoint only after success. If detaching fails, Docker forgets the endpoint, and the
+    # periodic job needs the mark to release it.
     cluster.locks.left.discard(id_)
     cluster.part(ContainerNames).dns_warning.review()
     return cnm.Empty()
 
 
 async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
-    """Release endpoints with a lost Docker id whose device Docker has moved back to the host.
+    """Release endpoints whose Docker id is unknown, once Docker has moved their device back to the host.
 
     Adopted endpoints have no Docker id, and those from a restored backup may have an earlier container's.
     Returns whether any was released.
@@ -278,7 +283,7 @@ def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
     """Return whether this endpoint adds the route to meshd's name server through its IPv4 gateway.
 
     The route keeps the server reachable if Docker gives the default route to another network. Only the first
-    suitable endpoint of a container adds it, and only in the cluster that serves names on this host.
+    suitable endpoint of a container adds it, and only if this daemon is the one that serves DNS on this host.
 
     The host's resolvers get no such route. It would divert all traffic for them, not only DNS queries, and
     Docker would refuse to connect the container to any network whose subnet contains a resolver.
@@ -295,9 +300,11 @@ def _routes_name_server(cluster: Cluster, id_: EndpointId) -> bool:
 
 
 def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
-    """Return a gateway for the default route of ipvlan l3 and l3s, where no next hop is ever resolved.
+    """Return a placeholder gateway for ipvlan l3 and l3s, where the kernel never resolves a next hop.
 
-    Docker chooses among the gateways of a container's networks, but fails on a second default route."""
+    A default route without a gateway would not do: Docker picks one gateway among a container's networks, but
+    fails if a network adds a second default route as a static route.
+    """
     mine = [ip for ip in map(ipaddress.ip_address, endpoint.ips) if ip in ipaddress.ip_network(default)]
     around = (each for each in network.subnets if any(ip in ipaddress.ip_network(each.cidr) for ip in mine))
     return next((subnet.gateway for subnet in around), "")
@@ -332,7 +339,7 @@ def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> 
 async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     """Note that the container's device returns to the host's namespace.
 
-    If DeleteEndpoint never follows, housekeeping finds the device there and releases the endpoint.
+    If DeleteEndpoint never follows, a periodic job finds the device there and releases the endpoint.
     """
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is not None:

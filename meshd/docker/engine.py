@@ -23,9 +23,9 @@ from meshd.state.readiness import Health
 
 log = structlog.get_logger("meshd.docker")
 
-ANSWER_S = 10.0  # the engine answers in ms, a busy one in seconds
+ANSWER_S = 10.0  # request timeout; the engine normally answers in milliseconds, a busy one in seconds
 BODY_MAX_BYTES = 8 << 20  # a list of 1,000 containers has 2 MB
-ALIASES_MAX = 64  # as in model.Endpoint
+ALIASES_MAX = 64  # the most aliases that an endpoint's record (model.Endpoint) can hold
 
 T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
@@ -37,15 +37,16 @@ COMPOSE_SERVICE = "com.docker.compose.service"
 COMPOSE_LABELS = (COMPOSE_SERVICE, "com.docker.compose.project")
 COMPOSE_ONE_OFF = "com.docker.compose.oneoff"  # "True" on the containers of `docker compose run`
 COMPOSE_HASH = "com.docker.compose.config-hash"  # Compose sets it on containers, but not on images
-LABELS_MAX, LABEL_MAX_CHARS = 64, 1024  # bounds for one line; the daemon's own limits are lower
+# These only bound the size of one container's description. The daemon applies lower limits of its own.
+LABELS_MAX, LABEL_MAX_CHARS = 64, 1024
 HEALTH = (Health.STARTING, Health.HEALTHY, Health.UNHEALTHY)
-SIGRTMIN = 34  # as Docker numbers it, whatever this host's libc reserves
+SIGRTMIN = 34  # Docker's number for SIGRTMIN, which may differ from that of this host's libc
 
 
 class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description of an endpoint's container."""
 
-    endpoint: str  # Docker's id
+    endpoint: str  # Docker's id for the endpoint
     name: str = ""  # "" if the endpoint keeps its current name
     aliases: tuple[str, ...] = ()
     docker: int = 0  # the engine's major version, 0 if unknown
@@ -172,7 +173,9 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                 event = msgspec.json.decode(line, type=Event)
                 if event.Action == "die":
                     running.pop(event.container, None)
-                elif event.Action == "kill":  # not inspected again, because every millisecond loses requests
+                # Report the signal without inspecting the container: until its endpoints count as stopping,
+                # services still send it requests, which are lost.
+                elif event.Action == "kill":
                     if event.container in running:
                         yield running[event.container].signalled(event.Actor.Attributes.get("signal", ""))
                 elif event.container:
@@ -188,7 +191,7 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
         found = await _get(path, f"/containers/{quote(container, safe='')}/json", Container)
     except Refused:
         return _Running([])
-    except trio.TooSlowError:  # dockerd is in the middle of starting or stopping it, perhaps for ever
+    except trio.TooSlowError:  # dockerd is stuck starting or stopping the container, perhaps for ever
         log.info(
             "could not name the container's endpoint",
             container=container,
@@ -204,7 +207,7 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
 
 
 async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
-    """Return the labels for meshd that a container does not inherit. None if its image cannot be read.
+    """Return a container's meshd labels, except those from its image. None if the image cannot be read.
 
     An image's labels are chosen by its publisher, who must not be able to join a service or pass a policy.
     """
@@ -217,7 +220,8 @@ async def _own_labels(path: str, container: Container) -> dict[str, str] | None:
         return None
     inherited = (image.Config.Labels if image.Config else None) or {}
     own = {key: value for key, value in labels.items() if inherited.get(key) != value}
-    # An image that Compose built has the same project and service labels as its containers.
+    # Compose's labels cannot be filtered like that, because an image that Compose built has them too. Accept
+    # them if the container has its own COMPOSE_HASH label.
     found = {key: labels[key] for key in (*COMPOSE_LABELS, COMPOSE_ONE_OFF) if key in labels}
     found = found if COMPOSE_HASH in own else {}
     found |= {key: value for key, value in own.items() if key.startswith(LABEL_PREFIX)}

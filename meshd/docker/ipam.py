@@ -129,13 +129,14 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     length = pool.subnet.prefixlen
     if gateway:
         given = _as_gateway(item, pool.subnet, wanted)
-    elif item is None:  # --aux-address of a network that is about to be created and will exclude it
+    # an --aux-address of a network that does not exist yet; it will be created without that address
+    elif item is None:
         if wanted is None:
             hint = "remove this network with docker network rm, then recreate it"
             raise NotFound(f"no network has subnet {pool.subnet}", hint)
         given = wanted
     elif wanted is not None and Layout.of(item).why_reserved(wanted.packed) == EXCLUDED:
-        given = wanted  # --aux-address, on a second engine
+        given = wanted  # an --aux-address that was excluded when another engine created the network
     else:
         if wanted is not None:
             await _give_up(cluster, item, wanted.packed)
@@ -201,9 +202,9 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
 
 
 async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> cnm.Empty:
-    """Free an address, and detach any endpoint that still has it, since Docker deletes endpoints first.
+    """Free an address, and detach a stale endpoint that still has it (Docker deletes endpoints first).
 
-    An address without a pool was chosen by meshd's network driver and was freed with its endpoint.
+    If the request names no pool, meshd's network driver chose the address, and freed it with its endpoint.
     """
     if not ask.PoolID:
         return cnm.Empty()

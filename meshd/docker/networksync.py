@@ -18,16 +18,18 @@ from meshd.runtime.cluster import Cluster
 from meshd.state.store import Change
 
 SOCKET = "docker-sync.sock"
-RECHECK_S = 300.0  # finds changes that meshd does not see, such as a new Docker installation
+RECHECK_S = 300.0  # interval of the periodic sync, which finds unseen changes such as a new Docker install
 RETRY_S = (5.0, 60.0)  # the delay after a failure doubles from the first value to the second
-ANSWER_S = 300.0  # also RuntimeMaxSec= in the unit; at boot the command waits until Docker has started
+# Time limit for the command, equal to RuntimeMaxSec= in its unit. It is long because at boot the command
+# waits until Docker has started.
+ANSWER_S = 300.0
 OUTPUT_MAX_BYTES = 1 << 20
 
 OUT_OF_STEP = AlarmKind("docker-sync", check="Docker")
 
 
 class NetworkSync:
-    """Runs the command after each change to a network, after a failure, and every RECHECK_S."""
+    """Runs `meshctl docker sync` after each change to a network, after a failure, and every RECHECK_S."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -41,12 +43,12 @@ class NetworkSync:
         self.start_if_due()
 
     def docker_changed(self, change: Change) -> None:
-        """Note that Docker has deleted a network. The command's own deletions must not start it again."""
+        """Schedule a sync if Docker has deleted a network, unless the running sync may have deleted it."""
         if change.item is None and not self._running:
             self._due = 0.0
 
     def start_if_due(self) -> None:
-        """Start the command if it is due."""
+        """Start `meshctl docker sync` if it is due."""
         cluster, now = self._cluster, self._cluster.now()
         if not cluster.settings.docker.sync_networks:
             cluster.alarms.clear(OUT_OF_STEP)
@@ -56,7 +58,7 @@ class NetworkSync:
             cluster.background(self._sync)
 
     def _knows_all(self, now: float) -> bool:
-        """Return whether a network that this host lacks does not exist. A new cluster need not wait."""
+        """Return whether this host knows all networks: it is in sync, or is the cluster's only host."""
         cluster = self._cluster
         return cluster.node.in_sync(now) or (len(cluster.members) == 1 and not cluster.settings.gossip.seeds)
 
@@ -79,7 +81,7 @@ class NetworkSync:
         self.start_if_due()  # a network may have changed meanwhile
 
     async def _output(self) -> bytes:
-        """Run the command, and return its standard output and error."""
+        """Run `meshctl docker sync`, and return its standard output and error."""
         settings = self._cluster.settings
         try:
             stream = await trio.open_unix_socket(str(Path(settings.host.run_dir, SOCKET)))

@@ -28,7 +28,7 @@ NO_METHOD = "404 page not found"
 class Method(NamedTuple):
     """One method of the protocol."""
 
-    form: type[msgspec.Struct]  # the request type; with Nothing, the body is not read
+    form: type[msgspec.Struct]  # the request type; if it is cnm.Empty, the body is not read
     call: Callable[[Cluster, Any], Awaitable[object]]
     verb: str = ""  # the action in the audit log; "" if successful calls are not logged
 

@@ -94,7 +94,7 @@ class Binding(msgspec.Struct, frozen=True):
 
 
 class External(msgspec.Struct, frozen=True):
-    """ProgramExternalConnectivity."""
+    """The request of ProgramExternalConnectivity, which publishes a container's ports."""
 
     NetworkID: DockerId
     EndpointID: DockerId
@@ -131,9 +131,11 @@ IPV4 = "com.docker.network.enable_ipv4"  # from Docker 28 on
 IPV6 = "com.docker.network.enable_ipv6"
 INTERNAL = "com.docker.network.internal"
 PORTMAP = "com.docker.network.portmap"
-IPV4_GATEWAY_ONLY = "com.docker.network.driver.private.no_proxy_6to4"  # another network is the IPv6 gateway
+# Docker sets this option if the container's IPv6 gateway is on another network.
+IPV4_GATEWAY_ONLY = "com.docker.network.driver.private.no_proxy_6to4"
 CONTAINER_NAME = "com.docker.network.endpoint.name"  # in RequestAddress, from Docker 29 on
-DNS_SERVERS = "com.docker.network.endpoint.dnsservers"  # only if --dns or daemon.json names any
+# Docker sets this option only if --dns or daemon.json names DNS servers.
+DNS_SERVERS = "com.docker.network.endpoint.dnsservers"
 IFNAME = "com.docker.network.endpoint.ifname"
 GATEWAY = "com.docker.network.gateway"
 REQUEST_TYPE = "RequestAddressType"

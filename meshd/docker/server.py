@@ -19,9 +19,10 @@ from meshd.runtime.watchdog import Loop
 
 log = structlog.get_logger("meshd.api")
 
-BODY_MAX_BYTES = 8 << 20  # PUBLISHED_PORTS_MAX ports, each listed twice at up to 200 bytes
+# fits a request with PUBLISHED_PORTS_MAX ports, each listed twice at up to 200 bytes
+BODY_MAX_BYTES = 8 << 20
 CONNECTIONS = 512  # after a boot, dockerd starts 128 containers per core at once
-RETRY_S = 30.0  # between checks for Docker's plugin directory
+RETRY_S = 30.0  # interval for checking whether Docker has created its plugin directory
 
 DOCKER_MODE = 0o600
 

@@ -21,9 +21,9 @@ def command(settings: Settings) -> list[str]:
 
 
 def main(settings: Settings) -> NoReturn:
-    """Replace this process with the command. Raises ConfigError unless the operator has allowed it.
+    """Replace this process with `meshctl docker sync`. Raises ConfigError if sync_networks is off.
 
-    The check is repeated here because this process runs as root, and does not trust the daemon.
+    The daemon checks that setting too, but this process runs as root and does not trust the daemon.
     """
     if not settings.docker.sync_networks:
         raise ConfigError("[docker] sync_networks is off in the configuration file", "meshctl reload")

@@ -10,19 +10,21 @@ Life = tuple[EndpointId, int]
 
 
 class Abandoned:
-    """Tracks which endpoints' peers have left the host's namespace."""
+    """Tracks which endpoints' veth peers have been moved out of the host's namespace."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._moved: set[Life] = set()  # their peer has left, so they are not checked again
-        self._since: dict[Life, float] = {}  # when each was first seen; its wall-clock creation time may jump
+        # endpoints whose veth peer was moved into a container; they are not checked again
+        self._moved: set[Life] = set()
+        # when each endpoint was first seen; its creation time is not used, because the wall clock may jump
+        self._since: dict[Life, float] = {}
 
     async def release(self) -> None:
         """Release the abandoned endpoints. Call periodically."""
         await release_vanished(self._cluster, await self.find())
 
     async def find(self) -> list[EndpointId]:
-        """List the endpoints whose peer is still in the host's namespace after VANISHED_GRACE_S."""
+        """List the endpoints whose veth peer is still in the host's namespace after VANISHED_GRACE_S."""
         cluster, since, now = self._cluster, self._since, self._cluster.now()
         cluster.locks.left &= cluster.attachments.keys()
         for gone in cluster.locks.callers.keys() - cluster.attachments.keys():

@@ -4,9 +4,10 @@ The kernel is read once at start-up, before the reconciler changes it (plan/reco
 other host can have are written at once. The rest wait until this host is in sync, because a peer may have the
 original record, which includes the name. Until then, nothing is deleted and no address is allocated.
 
-A contradicting record wins: a tombstone, or another endpoint with the same address. However, tombstones in a
-state that may be a backup are ignored. A network or subnet that other hosts may know is not rewritten, but
-its devices are kept while its containers run.
+An endpoint is not adopted if a record contradicts it: its tombstone, or another endpoint with the same
+address. However, tombstones are ignored if this host's state may have been restored from a backup. If other
+hosts may know a missing network or subnet, its record is not rebuilt, but its devices are kept while its
+containers run.
 
 takeover.py writes each endpoint's records, and adoption_alarms.py reports to the operator.
 """
@@ -83,7 +84,7 @@ def _is_unknown_bridge(cluster: Cluster, link: Link) -> bool:
 
 
 async def _read(cluster: Cluster, strange: Sequence[str]) -> None:
-    """Reconstruct the networks, and the endpoints of the devices ``strange``, from the kernel."""
+    """Read the networks, and the endpoints of the unrecorded devices ``strange``, from the kernel."""
     ask, kernel, adoption = cluster.reconciler.in_kernel_thread, cluster.kernel, cluster.part(Adoption)
     dump = await ask(kernel.dump, cluster.mark)
     ours = dump.ours
@@ -121,7 +122,7 @@ def adopt_no_more(cluster: Cluster) -> None:
 
 
 async def _decide(cluster: Cluster, *, in_sync: bool) -> None:
-    """Adopt everything that can be adopted now, and drop candidates that have ended or are contradicted."""
+    """Adopt what can be adopted now, and skip endpoints that are gone or that a record contradicts."""
     adoption = cluster.part(Adoption)
     alone = not adoption.knew_others and cluster.members.keys() - cluster.gone() <= {cluster.me}
     adoption.written += await adopt_networks(cluster, adoption.networks, alone=alone)
@@ -161,7 +162,8 @@ def _has_ended(item: Item | None) -> bool:
 async def _drop_ended(cluster: Cluster) -> None:
     """Stop waiting for containers that have exited.
 
-    On an unknown network, the host's own endpoint is dropped with the last container.
+    If a network has no record, stop waiting for the host's own endpoint on it once its last container has
+    exited.
     """
     ask, waiting = cluster.reconciler.in_kernel_thread, cluster.part(Adoption).waiting
     for each in [*waiting.values()]:
@@ -174,7 +176,7 @@ async def _drop_ended(cluster: Cluster) -> None:
 
 
 async def _release_ended(cluster: Cluster) -> None:
-    """Release endpoints whose device is gone, since others may now have their addresses and ports."""
+    """Release endpoints whose device is gone: those awaiting adoption may use their addresses and ports."""
     ends = {id_: (names.veth(id_), 0) for id_ in lost(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
@@ -215,19 +217,21 @@ def _records(cluster: Cluster) -> dict[str, Item]:
 
 
 async def _settle_lost(cluster: Cluster) -> None:
-    """Adopt or release endpoints that peers place on this host, but whose devices were unused at start-up."""
+    """Adopt or release this host's endpoints that have a record from a peer, but no attachment here."""
     ask = cluster.reconciler.in_kernel_thread
     for id_ in lost(cluster):
         there = await ask(cluster.kernel.links_exist, [names.veth(id_)])
         body = cluster.endpoints.get(id_)
-        if body is None or (body.network in cluster.kept and not there):  # may be a macvlan
+        # the endpoint may still be running as a macvlan, which has no device in the host's namespace
+        if body is None or (body.network in cluster.kept and not there):
             continue
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
             await take_over(cluster, found, item_of(cluster, id_))
             continue
-        for twin in twins:  # adopted under a new id before the peer with the record returned
+        # the same device was adopted under a new id before a peer supplied the original record
+        for twin in twins:
             await amend.rename(cluster, twin, body.name, body.aliases)
         log.info("endpoint released: no trace of it on this host", endpoint=text_id(id_))
         await detach(cluster, id_)

@@ -13,7 +13,7 @@ class Adoption:
         self.networks: dict[NetworkId, Network] = {}
         """Networks as reconstructed from the kernel."""
         self.encrypted: set[NetworkId] = set()
-        """Networks with a device in the tunnel."""
+        """The encrypted networks, recognised by a VXLAN device that sends through the WireGuard tunnel."""
         self.knew_others = False
         """Whether the kernel's state refers to other hosts."""
         self.written: list[bytes] = []
@@ -21,11 +21,11 @@ class Adoption:
         self.lost_state = False
         """Whether this daemon has learnt that its state was incomplete."""
         self.may_be_old = False
-        """Whether the state may be a backup, because there was no boot copy to compare it with."""
+        """Whether the state on disk may be an old backup: run_dir had no second copy to check it against."""
         self.outdated: dict[EndpointId, Version] = {}
-        """Versions of such a state's tombstones for running endpoints.
+        """If ``may_be_old`` is set, the versions of the stored tombstones that match running endpoints.
 
-        They are ignored, because they may belong to an earlier container with the same address.
+        These tombstones are ignored, because they may belong to an earlier container with the same address.
         """
         self.inherited: dict[EndpointId, Attachment] = {}
         """The attachments that were in the state at start-up."""

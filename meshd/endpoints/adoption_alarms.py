@@ -67,8 +67,8 @@ def _nameless(cluster: Cluster, records: Mapping[bytes, Network | Endpoint]) -> 
 def cut_off(cluster: Cluster, devices: Sequence[str]) -> None:
     """Report that container devices without a record were deleted.
 
-    Unless state was lost, they are usually left over from an interrupted attach or detach, and are only
-    logged.
+    An alarm is raised only if this host has lost state. Otherwise the devices are usually left over from an
+    interrupted attach or detach, so their deletion is only logged.
     """
     named = text_first(devices, NAMED_MAX)
     log.warning("deleted container devices that have no record", devices=named)

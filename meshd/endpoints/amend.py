@@ -34,7 +34,7 @@ async def publish_ports(
     """Replace a local endpoint's published ports, and wait until the firewall is updated.
 
     Raises NotFound, BadRequest, Conflict naming the holder of a port, Unavailable on a disk error, or
-    KernelError. In that case the endpoint is left without published ports, old or new.
+    KernelError. If the new ports cannot be published, the endpoint loses its old ones too.
     """
     texts, endpoint = tuple(map(str, published)), cluster.endpoints.get(endpoint_id)
     if endpoint is not None and endpoint.published == texts:
@@ -57,7 +57,7 @@ async def publish_ports(
 async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequence[Publication]]) -> None:
     """Replace the published ports of one container's endpoints in a single journal record.
 
-    The ports are not checked again, so they must be ones that these endpoints publish between them already.
+    The ports are not checked for conflicts, so one of these endpoints must already publish each of them.
     Nothing changes if one of the endpoints is gone. Raises BadRequest (too many ports), Unavailable (disk).
     """
     async with AsyncExitStack() as locks:

@@ -105,7 +105,8 @@ async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> At
             await hostaccess.keep(cluster, network)
             async with cluster.locks.plugging(new.id):
                 if item_of(cluster, new.id) is not None:
-                    await delete_link(cluster, new.attachment.host_if)  # may remain from an earlier attach
+                    # an earlier endpoint with the same id may have left its device behind
+                    await delete_link(cluster, new.attachment.host_if)
                 if where is None:
                     await _program(cluster, new, wanted.request.netns.pid)
                 else:
@@ -116,7 +117,8 @@ async def _create(cluster: Cluster, network: Item, wanted: CheckedRequest) -> At
             raise
         kept = await keep_if_in_use(cluster, network)
         on_lan_with_host = where is not None and networks.facts(network).host_access
-        if kept or on_lan_with_host:  # both change the host's own devices
+        # Restoring a removed network and host access on a LAN both need further kernel changes.
+        if kept or on_lan_with_host:
             await _check_programmed(cluster, new)
         if wanted.caller:
             cluster.locks.callers[new.id] = wanted.caller
@@ -173,8 +175,8 @@ def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
 def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId | None:
     """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
 
-    An endpoint with a fixed address reuses that id, so that it keeps its MAC when it moves. Its peers cache
-    the MAC in their neighbour tables for up to a minute.
+    An endpoint with a fixed address reuses that id, and so keeps its MAC when it moves. This matters because
+    other containers cache the MAC in their neighbour tables for up to a minute.
     """
     kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
     where, index = filed(network.id, known_by(allotted))
@@ -183,7 +185,8 @@ def _former_id(tables: Tables, network: Item, allotted: Allotted) -> EndpointId 
     last = max(found, key=lambda item: item.version, default=None)
     if last is None or has_device(tables, last.id):
         return None
-    adopted = names.mac_in(last.id)  # may be a MAC that a container requested and still uses
+    # An adopted endpoint's id contains its MAC. Do not reuse the id if a container still has that MAC.
+    adopted = names.mac_in(last.id)
     if adopted and any(tables.endpoints[id_].mac == adopted for id_ in tables.endpoints.on(network.id)):
         return None
     return last.id
@@ -232,7 +235,7 @@ async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
     """Create the veth pair and the endpoint's other kernel objects, then write its records.
 
     The attach fails if the kernel rejects any of them, because the endpoint would have no connectivity.
-    ``pid`` is Netns.pid.
+    ``pid`` is a process in the container's namespace, in which the veth peer is then created, or 0.
     """
     attachment = new.attachment
     name = attachment.ifname if pid else attachment.peer_if
@@ -259,7 +262,7 @@ class _Occupied(Conflict):
 
 def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
     """Translate a failure to create the veth's container end into an error that the caller can act on."""
-    # If the error has a hint, the name conflict is with a foreign device at the host end.
+    # EEXIST with a hint is about the host's end of the veth pair, whose name a foreign device has.
     if error.errno == errno.EEXIST and not error.hint:
         where = new.attachment.netns_path or "the namespace"
         return _Occupied(f"{where} has an interface {peer.peer} already", "use another ifname")
@@ -270,7 +273,7 @@ def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdErr
 
 
 async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
-    """Delete ``ifname`` in a process's namespace if it is left from an attach that a daemon exit interrupted.
+    """Delete ``ifname`` in a process's namespace if the daemon exited while it was attaching it.
 
     Returns whether anything was deleted. The reconciler would delete it too, but on a host without peers only
     after a minute, and a caller that got no answer retries at once. Raises KernelError.

@@ -26,7 +26,7 @@ from meshd.state.attachments import place_of
 log = structlog.get_logger("meshd.detach")
 
 DETACHED_TOGETHER = 50
-"""How many endpoints are released in one journal entry, which takes 10 ms of the event loop."""
+"""The most endpoints released in one journal entry. Such a batch blocks the event loop for 10 ms."""
 
 
 async def detach(
@@ -96,9 +96,9 @@ async def _unplug(
             return False
         gone = await release(cluster, [*mine])
         ended()
-        await cluster.reconciler.settled()  # it deletes the links in one batch
+        await cluster.reconciler.settled()  # the reconciler deletes the links in one batch
         for attachment in mine.values():
-            await delete_link(cluster, attachment.host_if)  # in case the reconciler has not
+            await delete_link(cluster, attachment.host_if)  # in case the reconciler has not deleted it
         if any(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()
@@ -164,8 +164,8 @@ def _tombstone(cluster: Cluster, item: Item) -> Item:
 def _old_local_tombstones(tables: Tables) -> list[Key]:
     """Return the keys of host-local endpoint tombstones to drop, once more than TOMBSTONES_MIN exist.
 
-    They are not needed on disk, because the reuse delay of an address is tracked in memory. The threshold
-    avoids doing this at every detach.
+    These tombstones are not needed on disk, because the reuse delay of an address is tracked in memory. The
+    threshold avoids dropping them at every detach.
     """
     ended = tables.store.ended_locals()
     return [Key(Kind.LOCAL_ENDPOINT, id_) for id_ in ended] if len(ended) > TOMBSTONES_MIN else []

@@ -53,7 +53,8 @@ def _hooks(cluster: Cluster) -> Hooks:
         cluster.alarms.update(SHADOWED, await shadowed(cluster))
 
     async def recover() -> None:
-        await voided.revive()  # first, or else adoption would take the voided records for lost
+        # Restore records that the floor has voided first, or adoption would treat them as lost.
+        await voided.revive()
         await adopt(cluster)
 
     return Hooks(

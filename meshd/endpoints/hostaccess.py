@@ -5,7 +5,7 @@ that is a veth pair. On a LAN it is a macvlan or ipvlan, because the kernel does
 reach its children.
 
 The endpoint exists as long as the host has another endpoint on the network. Attach and detach create and
-release it, and housekeeping does so if they were interrupted.
+release it. If they are interrupted, a periodic job does so.
 
 On a Kubernetes network every host keeps its endpoint until the network is removed, because control planes and
 NodePorts must reach pods from nodes that run none.
@@ -74,7 +74,7 @@ async def follow(cluster: Cluster, network_id: NetworkId) -> None:
 
 
 async def keep_all(cluster: Cluster) -> None:
-    """Call ``follow`` for every affected network, continuing after errors, then raise the first error."""
+    """Create or release the host's own endpoint on every network. The first error is raised at the end."""
     refused: list[MeshdError] = []
     with_access = [id_ for id_, network in cluster.networks.items() if network.host_access]
     removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
@@ -109,7 +109,7 @@ def _may_be_adopted(cluster: Cluster, network_id: NetworkId) -> bool:
 
 
 async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
-    """Record the current name of a device that an earlier version named differently.
+    """Update the name of the host's device in its records, if an earlier version named it differently.
 
     The reconciler then renames the device.
     """

@@ -1,4 +1,4 @@
-"""Keeps the records of ipvlan and passthru endpoints in step with their parent.
+"""Keeps the records of ipvlan and passthru macvlan endpoints in step with their parent interface.
 
 Such an endpoint has its parent's MAC, which an operator or a bond's failover may change. In ipvlan modes l3
 and l3s its record also names the parent's addresses, through which other hosts route to it."""
@@ -17,7 +17,7 @@ NEXT_HOPS_PER_FAMILY = 4
 
 
 def applied(endpoint: Endpoint, network: Network, parent: Parent) -> Endpoint:
-    """Return the endpoint with the values that it inherits from its parent."""
+    """Return the endpoint with the MAC and next hops that it inherits from its parent interface."""
     if not shares_parents_mac(network):
         return endpoint
     return msgspec.structs.replace(endpoint, mac=parent.mac, next_hops=next_hops(network, parent))
@@ -31,7 +31,7 @@ def next_hops(network: Network, parent: Parent) -> tuple[str, ...]:
 
 
 async def refresh_all(cluster: Cluster) -> None:
-    """Refresh every endpoint of this host that inherits from a parent. Raises as ``refresh`` does."""
+    """Call ``refresh`` for all local endpoints that use their parent interface's MAC."""
     for network_id in [*cluster.endpoints.networks_of(cluster.me)]:
         network = cluster.networks.get(network_id)
         if network is not None and shares_parents_mac(network):
@@ -39,7 +39,7 @@ async def refresh_all(cluster: Cluster) -> None:
 
 
 async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
-    """Rewrite the records of local endpoints whose parent has changed.
+    """Rewrite the records of local endpoints whose parent interface has a new MAC or new addresses.
 
     Raises KernelError, or Unavailable on a disk error.
     """

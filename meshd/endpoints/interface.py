@@ -48,7 +48,9 @@ class PlumbShape(msgspec.Struct, frozen=True):
     warnings: list[str] = []
     ways: list[Way] = []
     name_server: str = ""
-    link_local: str = ""  # added like ``addresses``, to avoid waiting for duplicate address detection
+    # The IPv6 link-local address. The caller adds it explicitly, to avoid waiting for duplicate address
+    # detection.
+    link_local: str = ""
 
 
 _prefix = functools.lru_cache(NETWORKS_KEPT)(ip_network)
@@ -77,9 +79,9 @@ def default_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
 
 
 def name_server(network: Network, endpoint: Endpoint) -> str:
-    """Return the name server to configure in the container, or "" if it can reach the site's resolvers.
+    """Return meshd's name server for the container, or "" if the container can reach the site's resolvers.
 
-    Those are usually IPv4 only.
+    A container without IPv4 is assumed not to reach them, because they usually have only IPv4 addresses.
     """
     v4, v6 = NAME_SERVERS
     has_v4 = any(len(ip) == 4 for ip in endpoint.ips)
@@ -91,7 +93,7 @@ def name_server(network: Network, endpoint: Endpoint) -> str:
 def link_local_address(network: Network, endpoint: Endpoint) -> str:
     """Return the link-local address to configure, or "" for none.
 
-    Devices on a LAN may share a MAC, so the kernel picks theirs.
+    On macvlan and ipvlan networks the kernel chooses the address, because devices there may share a MAC.
     """
     if network.driver in LAN_DRIVERS or all(len(ip) == 4 for ip in endpoint.ips):
         return ""
@@ -99,7 +101,7 @@ def link_local_address(network: Network, endpoint: Endpoint) -> str:
 
 
 def _outward(network: Network, endpoint: Endpoint) -> list[RouteShape]:
-    """Return the default routes that a network could provide. In modes without ARP they have no gateway."""
+    """Return the default routes that a network could provide. In ipvlan l3 and l3s they have no gateway."""
     if network.internal:
         return []
     if network.driver in LAN_DRIVERS and mode_of(network) in ROUTED_MODES:

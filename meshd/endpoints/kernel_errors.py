@@ -21,7 +21,7 @@ IPV6_OFF_HINT = (
 
 
 def refusals(cluster: Cluster, network: Item, attachment: Attachment) -> Iterator[tuple[ops.Op, KernelError]]:
-    """Yield the rejected ops that a local endpoint needs: those for its devices and firewall elements."""
+    """Yield the failed kernel operations that affect a local endpoint's devices or firewall elements."""
     failures = cluster.reconciler.failures()
     if not failures:
         return

@@ -36,12 +36,16 @@ from meshd.state.networks.lan import LAN_DRIVERS, article, mode_of, parent_of, s
 log = structlog.get_logger("meshd.lan")
 
 PROBES = 3  # probes per address, like PROBE_NUM in RFC 5227
-PROBE_WAIT_S = 0.1  # between probes; RFC 5227 waits 1 to 2 s, because hosts may all boot at once
+PROBE_WAIT_S = 0.1  # interval between probes; RFC 5227 waits 1 to 2 s, because hosts may all boot at once
 PROBE_POLL_S = 0.05  # how often to check for a reply
-SOLICITS_WAIT_S = 3.0  # a NIC gets its link-local address 1 to 2 s after coming up (RFC 4862, 5.4.2)
-STRANGERS_MAX = 8  # how many addresses that are in use on the LAN one attach skips
+# IPv6 probes wait this long for the NIC's link-local address, which it gets 1 to 2 s after coming up (RFC
+# 4862, 5.4.2).
+SOLICITS_WAIT_S = 3.0
+STRANGERS_MAX = 8  # an attach gives up after finding this many addresses in use on the LAN
 NOBODY: Mapping[EndpointId, str] = MappingProxyType({})
-LEAVING_WAIT_S = 1.0  # the devices of a deleted namespace linger while the kernel dismantles it
+# How long to wait for a conflicting device to disappear: the devices of a deleted namespace linger while the
+# kernel dismantles it.
+LEAVING_WAIT_S = 1.0
 LEAVING_POLL_S = 0.1
 LINK_LOCAL = b"\xfe\x80" + bytes(6)
 
@@ -137,7 +141,7 @@ async def _check_mode(cluster: Cluster, facts: Network, parent: Parent) -> None:
 
 
 async def _lasting(find: Callable[[], Awaitable[T | None]]) -> T | None:
-    """Return the obstacle that ``find`` reports, unless it disappears within LEAVING_WAIT_S."""
+    """Poll ``find`` until it returns None. If it still finds something after LEAVING_WAIT_S, return that."""
     deadline = trio.current_time() + LEAVING_WAIT_S
     while True:
         found = await find()
@@ -150,8 +154,8 @@ async def _lasting(find: Callable[[], Awaitable[T | None]]) -> T | None:
 async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> AsyncIterator[Parent]:
     """Yield the parent once it has the link-local address that is needed to probe for IPv6 addresses.
 
-    meshd's own VLANs have no address, so that the host cannot be reached through them. They get a temporary
-    one for the duration of the block.
+    The VLAN sub-interfaces that meshd creates have no address, so that the host cannot be reached through
+    them. They get a temporary link-local address until the ``with`` block ends.
     """
     if not parents.has_ipv6(facts) or not _is_own_vlan(cluster, parent):
         yield await _heard(cluster, parent, facts)
@@ -213,7 +217,7 @@ async def _users(
 
 
 async def claim(to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False) -> Allotted:
-    """Reserve addresses (singles.allot) that no other device on the LAN uses.
+    """Reserve addresses for an endpoint, after probing that no other device on the LAN uses them.
 
     An address that is in use is skipped, and not tried again during the reuse delay. Raises Conflict with the
     other device's MAC if that address was requested, and KernelError if the LAN cannot be probed.
@@ -284,7 +288,7 @@ def _any(here: Set[EndpointId], there: Set[EndpointId], but: Mapping[EndpointId,
 
 
 async def _named_or_default(cluster: Cluster, network: Network) -> str:
-    """Return the parent of endpoints attached by an earlier version, which did not record it."""
+    """Return the network's configured or default parent, for old attachments that do not record theirs."""
     try:
         return parent_of(network) or (await _read(cluster, None)).name
     except MeshdError:
@@ -310,7 +314,8 @@ async def create(
     )
     with cluster.reconciler.making(host_if):
         async with cluster.locks.lan:
-            await _check_mode(cluster, facts, where.parent)  # again, since getting an address takes a while
+            # Check the mode again: another ipvlan may have appeared while the address was being allocated.
+            await _check_mode(cluster, facts, where.parent)
             await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.make_container_device, device)
         try:
             await cluster.commit(records())
@@ -323,7 +328,7 @@ async def create(
 
 
 async def tend(cluster: Cluster) -> None:
-    """Recreate the VLAN sub-interfaces of local endpoints once their deleted parent is back.
+    """Recreate the VLAN sub-interfaces that local endpoints use, once the NIC beneath them is back.
 
     Call periodically.
     """
@@ -351,7 +356,7 @@ async def tend(cluster: Cluster) -> None:
 def may_be_made_for(parent: str) -> bool:
     """Return whether a parent may be a VLAN sub-interface that meshd created.
 
-    That includes "", because an earlier version did not record the parent.
+    An empty name counts too, because an earlier version did not record the parent.
     """
     return not parent or vlan_of(parent) is not None
 

@@ -19,7 +19,7 @@ from meshd.state.networks.lan import LAN_DRIVERS
 
 BRIDGE_PORTS_MAX = 1023  # BR_MAX_PORTS is 1 << BR_PORT_BITS (10), and port 0 is not used
 NEIGHBOURS = AlarmKind("neighbours", check="neighbour tables")
-NEIGHBOURS_ALARM = 0.8  # fraction of the kernel's gc_thresh3
+NEIGHBOURS_ALARM = 0.8  # the alarm is raised at this fraction of the kernel's limit, gc_thresh3
 
 _SYSCTL: dict[int, str] = {
     socket.AF_INET: "net.ipv4.neigh.default.gc_thresh3",
@@ -30,7 +30,7 @@ _SYSCTL: dict[int, str] = {
 def check_ports(tables: Tables, network: NetworkId, name: str, driver: str) -> None:
     """Raise Unavailable if the network's bridge has no free port for another endpoint."""
     if driver in LAN_DRIVERS:
-        return  # no bridge, no ports
+        return  # macvlan and ipvlan networks have no bridge
     room = BRIDGE_PORTS_MAX - (1 if driver == "overlay" else 0)  # the VXLAN device is a port too
     here = tables.endpoints.at(network, tables.me)
     if len(here) < room:

@@ -22,7 +22,7 @@ NAMED_MAX = 5  # endpoints listed in one line of `status`
 
 
 class Orphans:
-    """Reports each orphaned endpoint once."""
+    """Reports each endpoint that lost its device with its parent interface, once."""
 
     def __init__(self) -> None:
         self._told: set[EndpointId] = set()

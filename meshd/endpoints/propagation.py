@@ -1,8 +1,8 @@
 """Waits until a new endpoint can reach all others on its network, so that its first packet is answered.
 
-Its bridge port must be forwarding, and the other hosts must have programmed it, because until then their
-kernels drop its packets. A host that does not answer, such as one running an older version, only causes a
-delay.
+The endpoint's bridge port must be forwarding, and the other hosts must have programmed the endpoint, because
+until then their kernels drop its packets. A host that does not answer, such as one running an older version,
+only causes a delay.
 
 `meshctl run` and `attach` use this wait. Container runtimes do not, since their first packets come later.
 """
@@ -23,7 +23,7 @@ LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each
 
 
 def away(tables: Tables, endpoint: EndpointId) -> list[HostId]:
-    """Return the hosts that a new overlay endpoint cannot reach, because no daemon runs there to program it.
+    """Return the hosts that a new overlay endpoint cannot reach, because their daemon is not running.
 
     A host whose address now belongs to a live host was reinstalled and has no endpoints left to reach, so it
     is omitted.
@@ -45,8 +45,8 @@ class _Wait:
 
     def __init__(self, awaited: RowsTold, silent: set[HostId]) -> None:
         self.awaited = awaited  # the expected acknowledgement
-        self.silent = silent  # the hosts that have not sent it yet
-        self.over = trio.Event()  # set when all have
+        self.silent = silent  # the hosts that have not acknowledged the endpoint yet
+        self.over = trio.Event()  # set when all hosts have acknowledged it
 
 
 class Propagation:
@@ -87,7 +87,7 @@ class Propagation:
         return set(cluster.alive()) & cluster.endpoints.users(network).keys() - {cluster.me}
 
     async def _ask(self, item: Item | None, hosts: set[HostId]) -> None:
-        """Send the request to each host, yielding in between: 1,000 at once would block for 40 ms."""
+        """Ask each host for an acknowledgement. Yield in between: 1,000 at once would block for 40 ms."""
         if item is not None:
             for host in [*hosts]:
                 self._cluster.send(host, [News((item,)), RowsAsk(item.id, item.seq)])
@@ -100,7 +100,7 @@ class Propagation:
         pause = LOOK_S  # poll, because the kernel sends no event for this
         while not await cluster.reconciler.in_kernel_thread(cluster.kernel.passes, port, bridge):
             await trio.sleep(pause)
-            pause *= 2  # or many pollers would starve the kernel thread of its real work
+            pause *= 2  # back off, so that many waiting attaches do not monopolise the kernel thread
 
     def told(self, peer: HostId, told: RowsTold) -> None:
         """Record that a peer has programmed one of our endpoints."""

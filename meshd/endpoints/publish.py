@@ -31,7 +31,7 @@ log = structlog.get_logger("meshd.publish")
 PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
-READ_AT_ONCE = 500  # ports processed before yielding to the event loop: 2 ms
+READ_AT_ONCE = 500  # ports processed between yields to the event loop; a batch takes 2 ms
 OTHER_PORT = "choose another host port, or detach that endpoint"
 
 
@@ -91,7 +91,8 @@ async def check(
     for one in wanted:
         if one.family and one.family not in served:
             raise BadRequest(f"published: {one}: network {facts.name} has no IPv{one.family} subnet")
-    if len(served) == 1:  # the other family's ports are not forwarded, so they cannot conflict
+    # on a single-family network, the other family's ports are not forwarded and cannot conflict
+    if len(served) == 1:
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
     tunnel = _tunnel(cluster)
     if _in_the_way(tunnel, _index(wanted)):
@@ -126,8 +127,8 @@ def _port(taken: Listener | ForeignPort) -> str:
 def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) -> tuple[str, ...]:
     """Return warnings about addresses that this host does not have.
 
-    They are allowed because they may appear later, as keepalived's do. Raises BadRequest for another host's
-    address.
+    Publishing on such an address is allowed because it may appear later, as keepalived's virtual IPs do.
+    Raises BadRequest for another host's address.
     """
     named = {one.address for one in wanted if one.address is not None} - local
     absent = sorted(ip for ip in named if not ipaddress.ip_address(ip).is_loopback)
@@ -148,7 +149,7 @@ def _absent(cluster: Cluster, wanted: Iterable[Publication], local: Set[bytes]) 
 class Choice(NamedTuple):
     """A request to publish one port on any host port in a range."""
 
-    wanted: Publication  # its host port is the first of the range
+    wanted: Publication  # the publication, with the first host port of the range
     last: int  # the last host port of the range
     anywhere: bool  # start at a random port, so that a recently released port is unlikely to be reused
 
@@ -204,7 +205,7 @@ def _index(publications: Iterable[Publication]) -> PortIndex[None]:
 
 
 def _tunnel(cluster: Cluster) -> Listener:
-    """Return a listener for the VXLAN port, which is reserved even if the host is on no overlay yet."""
+    """Return a pseudo-socket that reserves the VXLAN port, even if the host is on no overlay yet."""
     return Listener(PROTOCOLS["udp"], (4, 6), None, cluster.settings.vxlan.port, 0)
 
 

@@ -38,7 +38,8 @@ def same(tables: Tables, there: EndpointId, network: Item, wanted: CheckedReques
         "alias": (_sorted(request.aliases), _sorted(endpoint.aliases)),
         "publish": (_sorted(map(str, wanted.published)), _sorted(endpoint.published)),
         "allow": (_sorted(wanted.allow), _sorted(attachment.allow) or "nothing"),
-        # A runtime may repeat a request that an earlier version, which ignored labels, has served.
+        # Labels are not compared for runtimes: an earlier version, which ignored labels, may have created the
+        # endpoint.
         "label": ("" if wanted.owner else _sorted(wanted.labels), _sorted(endpoint.labels) or "not set"),
     }
     differing = [f"{key} is {is_}, not {want}" for key, (want, is_) in asked.items() if want and want != is_]
@@ -57,7 +58,7 @@ def _sorted(words: Iterable[str]) -> str:
 
 
 async def renew_device(cluster: Cluster, found: Attached) -> Attached:
-    """Recreate the device of an endpoint that lost it with its parent interface (plan/host/orphans.py).
+    """Recreate an endpoint's device that was deleted with its parent interface (plan/host/orphans.py).
 
     The endpoint keeps its addresses. Raises as ``attach`` does, leaving the endpoint unchanged.
     """

@@ -1,8 +1,8 @@
 """Releases the endpoint of a dead container as soon as its port, address or MAC is requested.
 
-The request usually comes from the same service, restarted after being killed. Without one, housekeeping
-releases the endpoint after VANISHED_GRACE_S. If the conflicting endpoint is still being created, the request
-waits for it, because its caller may be dead too.
+The request usually comes from the same service, restarted after being killed. Without such a request, a
+periodic job releases the endpoint after VANISHED_GRACE_S. If the conflicting endpoint is still being created,
+the request waits for that attach, because the process that began it may be dead too.
 """
 
 import os

@@ -68,7 +68,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mac: Annotated[str, msgspec.Meta(max_length=17)] | None = None
     published: tuple[Text, ...] = ()  # publish.read limits their number
     allow: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
-    cluster_search: bool = False  # see model.Attachment
+    cluster_search: bool = False  # resolv.conf has the cluster's domain first in its search list
     labels: dict[str, str] = {}  # services and policies select endpoints by them
 
 
@@ -79,13 +79,13 @@ class CheckedRequest(NamedTuple):
     mac: bytes | None
     published: tuple[Publication, ...]
     allow: tuple[str, ...]
-    owner: str = ""  # the runtime's name for the endpoint (model.Attachment)
+    owner: str = ""  # the container runtime's key for the endpoint; "" for meshctl
     caller: int = 0  # the process that will move the device into the container, or 0 if unknown
     # Inodes of sockets that hold the published ports on behalf of this endpoint.
     own_sockets: Set[int] = frozenset()
-    reserved: Reserved | None = None  # an earlier reservation of the requested addresses
+    reserved: Reserved | None = None  # set if Docker has reserved the requested addresses beforehand
     labels: Labels = ()
-    labels_pending: bool = False  # see model.Endpoint
+    labels_pending: bool = False  # the runtime has not yet revealed all of the endpoint's labels
 
 
 class Attached(NamedTuple):

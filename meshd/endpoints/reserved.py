@@ -21,7 +21,7 @@ from meshd.state.addresses.layout import Layout, Prefix
 from meshd.state.networks.lan import LAN_DRIVERS, parent_of
 
 RESERVED_S = 60.0
-"""The endpoint is requested within milliseconds, unless dockerd was killed in between."""
+"""The lifetime of a reservation. Docker requests the endpoint within milliseconds, unless it is killed."""
 
 
 async def reserve(
@@ -67,7 +67,7 @@ async def reserve(
 
 
 def _first(layout: Layout, subnet: Prefix) -> Layout:
-    """Return the layout with the subnet's spaces first, and without spaces that lack its family."""
+    """Return the layout with only the index ranges that have the subnet's family, the subnet's own first."""
     of_family = [s for s in layout.spaces if any(prefix.version == subnet.version for prefix in s.prefixes)]
     of_family.sort(key=lambda space: subnet not in space.prefixes)
     return msgspec.structs.replace(layout, spaces=tuple(of_family))
@@ -78,8 +78,8 @@ def _other_half(
 ) -> Reserved | None:
     """Find the newest reservation for which Docker has only requested the other family's address.
 
-    Docker handles a network's endpoints one at a time, and does not release the first address if the second
-    is refused.
+    The newest one is the right one, because Docker handles a network's endpoints one at a time. Older ones
+    can remain, because Docker does not release the first address if the second is refused.
     """
     found = [
         reserved

@@ -51,9 +51,11 @@ async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
     """Create an endpoint for a network namespace on this host.
 
     The daemon creates the interface but never enters the namespace. The caller must configure the interface
-    there as `plumb` describes. `meshctl attach` does both."""
+    there, using the response's `plumb` field. `meshctl attach` does both.
+    """
     wanted = await check(body)
-    # This caller waits in the namespace; others may hand the device to another process.
+    # Track the caller only if it waits in the namespace. Other callers may exit and leave the device to
+    # another process, so their exit does not mean that the endpoint is abandoned.
     if wanted.request.netns.pid:
         wanted = wanted._replace(caller=call.request.peer.pid)
     found = await reclaim_and_retry(call.cluster, lambda: attach(call.cluster, wanted))
@@ -61,9 +63,11 @@ async def _attach(call: Call, body: AttachRequest) -> Made[AttachedShape]:
 
 
 async def _get_steps(call: Call, body: NamespaceState) -> list[StepShape]:
-    """Return the netlink messages that apply a local endpoint's `plumb` description. Nothing is changed.
+    """Return the netlink messages that configure a local endpoint's interface. Nothing is changed.
 
-    This is for `meshctl attach` of the same version. Other callers should follow `plumb` themselves."""
+    This is for `meshctl attach` of the same version. Other callers should use the `plumb` field of the
+    response to POST /v1/endpoints.
+    """
     cluster, id_ = call.cluster, find(call.cluster, call.part)
     if id_ not in cluster.attachments:
         raise NotFound(f"endpoint {id_.hex()} is on another host")
@@ -82,7 +86,8 @@ async def _wait_for_endpoint(call: Call) -> ReachedShape:
     """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
     endpoint = find(call.cluster, call.part)
     names = call.cluster.host_name
-    away = [*map(names, propagation.away(call.cluster, endpoint))]  # first: it may be detached meanwhile
+    # Do this before waiting, because the endpoint may be detached during the wait.
+    away = [*map(names, propagation.away(call.cluster, endpoint))]
     return ReachedShape([*map(names, await call.cluster.part(Propagation).wait(endpoint))], away)
 
 

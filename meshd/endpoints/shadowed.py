@@ -1,6 +1,7 @@
 """Finds sockets on this host that were bound to a port after an endpoint had published it.
 
-They receive nothing, because the firewall redirects the traffic to the endpoint, even from local clients.
+Such a socket is *shadowed*: it receives nothing, because the firewall redirects the port's traffic to the
+endpoint, even from local clients.
 """
 
 import ipaddress
@@ -20,7 +21,7 @@ _LOOPBACK_V6 = ipaddress.ip_address("::1").packed
 
 
 async def shadowed(cluster: Cluster) -> Alarm | None:
-    """Return an alarm that lists shadowed sockets and their endpoints. Raises KernelError."""
+    """Return an alarm about host sockets whose traffic goes to a published port. Raises KernelError."""
     if not any((found := cluster.endpoints.get(id_)) and found.published for id_ in cluster.attachments):
         return None
     sockets = await cluster.reconciler.in_kernel_thread(cluster.kernel.listeners)

@@ -1,4 +1,4 @@
-"""Turns an endpoint's ``plumb`` description into the netlink messages that `meshctl attach` sends."""
+"""Turns an endpoint's interface settings (PlumbShape) into netlink messages for `meshctl attach`."""
 
 import ipaddress
 import socket

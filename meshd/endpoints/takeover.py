@@ -23,7 +23,7 @@ async def take_over(cluster: Cluster, found: RunningEndpoint, record: Item | Non
     ``record`` is the endpoint's record, if any host has one. Raises Unavailable on a disk error.
     """
     if record is not None and record.dead:
-        return  # usually an interrupted detach
+        return  # the endpoint has a tombstone; usually a detach was interrupted before it deleted the device
     cluster.part(Adoption).lost_state = True
     item = _anew(cluster, found) if record is None else _as_mine(cluster, record)
     if item is None:
@@ -49,10 +49,10 @@ def _anew(cluster: Cluster, found: RunningEndpoint) -> Item | None:
 
 
 def _as_mine(cluster: Cluster, record: Item) -> Item | None:
-    """Return a live record as belonging to this host, or None if it belongs to another machine.
+    """Return an endpoint's record with this host as its owner, or None if another machine owns it.
 
-    A record of another host with this host's address comes from an earlier identity of this machine, and is
-    moved to this host.
+    If the record's host has the same underlay address as this host, it is an earlier identity of this
+    machine, so the record is moved to this host.
     """
     body = cluster.endpoints[record.id]
     if body.host == cluster.me:

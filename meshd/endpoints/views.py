@@ -39,7 +39,7 @@ from meshd.state import labels, readiness
 from meshd.state.addresses.layout import Layout
 from meshd.swim.members import State
 
-LISTED_AT_ONCE = 250  # endpoints encoded before yielding to the event loop: 2 ms
+LISTED_AT_ONCE = 250  # endpoints encoded between yields to the event loop; a batch takes 2 ms
 SORTED_AT_ONCE = 2000  # endpoints sorted before yielding
 RUNTIME_ID_AT = 2  # position of the id in Attachment.owner, which starts with RUNTIME/NETWORK/ID
 
@@ -103,7 +103,8 @@ class EndpointView:
         self._cluster = cluster
         self._layouts: dict[NetworkId, Layout] = {}  # filled on demand
         self._networks: dict[NetworkId, tuple[str, str]] = {}  # name, id
-        self._hosts: dict[HostId, tuple[str, str, str]] = {}  # name, id, why its endpoints are stale
+        # Cache of each host's name, its id as text, and the reason why its endpoints are stale, if any.
+        self._hosts: dict[HostId, tuple[str, str, str]] = {}
         self._orphans = cluster.reconciler.orphans()
 
     def show(self, endpoint_id: EndpointId, endpoint: Endpoint) -> EndpointShape:
@@ -247,7 +248,7 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Listings(SingleFlightByKey[EndpointFilter, bytes]):
-    """Lets concurrent callers share one list of endpoints."""
+    """Lets concurrent requests with the same filter share one encoded list of endpoints."""
 
 
 async def endpoints(cluster: Cluster, wanted: EndpointFilter) -> bytes:
@@ -261,7 +262,7 @@ async def endpoints(cluster: Cluster, wanted: EndpointFilter) -> bytes:
     for ids in _slices([*wanted.select(cluster)], SORTED_AT_ONCE):
         runs.append(sorted([view.order(id_, one) for id_ in ids if (one := there.get(id_)) is not None]))
         await trio.lowlevel.checkpoint()
-    text = io.BytesIO()  # returns its buffer without copying
+    text = io.BytesIO()  # BytesIO, because getvalue() returns the large result without copying it
     text.write(b"[")
     for keys in _slices(heapq.merge(*runs), LISTED_AT_ONCE):
         ids = [key[-ID_BYTES:] for key in keys]

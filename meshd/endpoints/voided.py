@@ -1,4 +1,7 @@
-"""Restores the records of running endpoints that are void under a floor which this host had lost."""
+"""Rewrites the records of running endpoints that this host's own floor has voided.
+
+This happens if the host lost its latest floor, as with a restored backup, and relearns it from a peer.
+"""
 
 import msgspec
 
@@ -37,7 +40,7 @@ class Voided:
         cluster = self._cluster
         for endpoint_id, item in list(self.records.items()):
             if cluster.store.get(Kind.ENDPOINT, endpoint_id) is not None:
-                pass  # the peers' record wins
+                pass  # a peer has supplied a newer record, which wins
             elif endpoint_id in cluster.attachments:
                 version = item.version._replace(counter=item.version.counter + 1)
                 await cluster.commit([msgspec.structs.replace(item, version=version, seq=cluster.next_seq())])

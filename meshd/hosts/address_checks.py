@@ -22,7 +22,10 @@ FAMILIES = AlarmKind("address-families", check="address")
 TCP_ONLY = AlarmKind("tcp-only")
 
 HEARD_S = 60.0
-"""A host heard within this time counts as running. Even one that gets no answers sends every few seconds."""
+"""A host that sent a datagram within this time counts as running.
+
+Even a host that gets no answers sends one every few seconds.
+"""
 
 
 def families(me: Member, others: Iterable[Member]) -> Alarm | None:
@@ -76,14 +79,15 @@ def unanswered(me: Member, others: Iterable[Member], seen: Mapping[HostId, bytes
 class Recurring(Generic[T]):
     """Keeps observations that were made at least twice, until they have not recurred for HEARD_S.
 
-    A single observation proves nothing, because an update with a changed address may be in flight.
+    A single mismatch proves nothing, because a host may just have changed its address, and its new record may
+    still be in flight.
     """
 
     def __init__(self) -> None:
         self._seen: dict[T, tuple[float, float]] = {}
 
     def look(self, found: Iterable[T], now: float) -> list[T]:
-        """Add the current observations, and return the lasting ones."""
+        """Add the current observations, and return those that were made at least twice."""
         for each in found:
             self._seen[each] = self._seen.get(each, (now, now))[0], now
         self._seen = {each: times for each, times in self._seen.items() if now - times[1] <= HEARD_S}
@@ -98,7 +102,7 @@ class Translated:
         self._astray: Recurring[tuple[HostId, bytes, bytes]] = Recurring()
 
     def look(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
-        """Return an alarm about such hosts. ``heard`` has the source of each host's last datagram."""
+        """Return an alarm about hosts behind NAT. ``heard`` has the source of each host's last datagram."""
         addresses = {member.id: member.facts.address for member in others}
         names = {member.id: member.facts.name for member in others}
         found = [
@@ -133,10 +137,10 @@ class SharedAddresses:
         self._after_me: set[HostId] = set()
 
     def look(self, me: Member, others: Collection[Member], now: float, *, settled: bool) -> Alarm | None:
-        """Return an alarm about hosts that alternate at one address or use this host's.
+        """Return an alarm if two hosts keep sending from one address, or another host has this host's.
 
-        A reinstall does not match, because the old host is never heard again after the new one. ``settled``
-        means that this host is in sync, so that any record it receives is really new.
+        A reinstalled host raises no alarm, because its old identity is never heard after the new one.
+        ``settled`` means that this host is in sync, so that any record it receives is really new.
         """
         at: dict[bytes, list[Member]] = {}
         for member in others:
@@ -155,7 +159,7 @@ class SharedAddresses:
         )
 
     def _taken(self, mine: Collection[Member], others: Collection[Member], *, settled: bool) -> list[str]:
-        """List the hosts that started at this host's address while it was running. They cannot reach it."""
+        """List the hosts that claimed this host's address while it was running, and so cannot reach it."""
         claims = {member.id: (member.incarnation, member.facts.address) for member in others}
         if self._claims is not None:
             self._after_me |= {each.id for each in mine if self._claims.get(each.id) != claims[each.id]}
@@ -166,7 +170,7 @@ class SharedAddresses:
 
 
 def _spoke(member: Member, since: float | None) -> bool:
-    """Return whether a datagram has come from a host since then."""
+    """Return whether a datagram has come from a host after the time ``since``."""
     return member.last_seen is not None and since is not None and member.last_seen > since
 
 
@@ -183,7 +187,10 @@ class AddressChecks:
         self._shared, self._translated = SharedAddresses(), Translated()
 
     def look(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
-        """Raise or clear the alarms. The arguments are as in Translated and Shared."""
+        """Raise or clear the alarms.
+
+        ``heard`` has the source of each host's last datagram. ``settled`` means that this host is in sync.
+        """
         me, now, gone = cluster.members[cluster.me], cluster.now(), cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
         cluster.alarms.update(SHARED, self._shared.look(me, others, now, settled=settled))

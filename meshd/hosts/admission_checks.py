@@ -22,7 +22,8 @@ from meshd.wire.key_exchange import Answer
 REFUSED = AlarmKind("invitation", check="peers", fatal=True)
 STRANDED = AlarmKind("withdrawn-networks", check="networks")
 UNANSWERED_S = 10.0  # a host that has heard no peer for this long raises an alarm
-UNREADABLE_S = 60.0  # for this long, a datagram under an unknown key explains why a host is alone
+# A host without peers blames an outdated key if it got a datagram with an unknown key this recently.
+UNREADABLE_S = 60.0
 
 REJOIN = "get a new token with `meshctl token` on a member, then run here"
 JOIN = "meshctl join TOKEN"
@@ -37,7 +38,7 @@ OTHER_OPERATOR = "the cluster's key is signed by an operator's key that this hos
 
 
 class NewToken(NamedTuple):
-    """A token for a host that has a keyring already."""
+    """The contents of a join token that was given to a host which already has a keyring."""
 
     key: keys.RingKey
     seeds: list[Address]
@@ -49,7 +50,7 @@ def look(cluster: Cluster) -> None:
 
 
 def _refused(cluster: Cluster) -> Alarm | None:
-    """Explain the latest refusal, unless a member has talked to this host since."""
+    """Explain why a member last refused to admit this host, unless a member has talked to it since."""
     refusal = cluster.node.ring_talk.refusal
     if refusal is None or refusal.at < cluster.node.heard_at:
         return None

@@ -30,10 +30,10 @@ from meshd.runtime.tables import Tables
 
 OFFLOAD_PORT = 9  # discard (RFC 863): rarely open, and silent if it is
 
-OFFLOAD_PERIOD_S = 5.0  # between tests, each of one host and one family: 2 packets
-OFFLOAD_TRIES = 3  # how often the test packet must fail while the control packet is answered
-OFFLOAD_ANSWER_S = 0.5  # wait for "port unreachable", which takes one round trip
-OFFLOAD_HOSTS_NAMED = 4  # in one line of `status`
+OFFLOAD_PERIOD_S = 5.0  # interval between tests; each sends 2 packets to one host, over IPv4 or IPv6
+OFFLOAD_TRIES = 3  # checksums count as wrong after this many lost test packets, if control packets pass
+OFFLOAD_ANSWER_S = 0.5  # how long to wait for "port unreachable", which takes one round trip
+OFFLOAD_HOSTS_NAMED = 4  # hosts listed in one line of `status`
 
 Outcome = Literal["right", "wrong", "untested"]
 ALARM = AlarmKind("checksum-offload", check="checksums")
@@ -47,12 +47,12 @@ Way = tuple[HostId, int]
 
 
 class Offload:
-    """Tests the other hosts in turn. ``devices`` are the underlay's outgoing interfaces, if known."""
+    """Tests checksum offload towards each host in turn. ``devices`` are the underlay's NICs, if known."""
 
     def __init__(self) -> None:
         self.devices: Sequence[Device] = ()
         self._found: dict[Way, Outcome] = {}
-        self._turn: dict[Way, float] = {}  # when each was tried last
+        self._turn: dict[Way, float] = {}  # when each host and family was last tested
 
     async def run(self, cluster: Cluster) -> None:
         """Test one host and family at a time, for ever."""
@@ -75,7 +75,7 @@ class Offload:
 
     @property
     def outcome(self) -> Outcome:
-        """The overall outcome, which is "wrong" if any test was."""
+        """The overall outcome: "wrong" if any test found wrong checksums."""
         outcomes: tuple[Outcome, ...] = ("wrong", "right")
         return next((each for each in outcomes if each in self._found.values()), "untested")
 

@@ -1,8 +1,9 @@
 """Detects another daemon with this host's identity, after a disk was copied with its machine-id.
 
-A host that starts at a different address than its record shows first sends a HELLO to the old address. If its
-own identity answers, it is the copy, and starts as a new host. Two such daemons that are already running
-learn of each other through their records, and swim/own.py decides which one continues.
+A host that starts at a different address than its record shows first sends a HELLO to the old address. If a
+daemon with the same identity answers, the starting host is the copy, and takes a new identity. Two such
+daemons that are already running learn of each other through their records, and swim/own.py decides which one
+continues.
 """
 
 import os
@@ -26,7 +27,9 @@ from meshd.wire.opened import Greeted
 from meshd.wire.seal import Sealer
 
 TRIES = 4
-TRY_S = 0.4  # a round trip on a busy host; a host that merely moved starts TRIES * TRY_S later
+# How long to wait for each answer: enough for a busy host. A host that has merely changed its address gets no
+# answer, so its start is delayed by TRIES * TRY_S.
+TRY_S = 0.4
 
 
 def former_address(record: Item | None, here: Address) -> Address | None:

@@ -32,9 +32,10 @@ class Staying(msgspec.Struct, frozen=True):
     id: str
     address: str
     state: str
-    joined: float | None  # unix seconds; None for the first host, and where an earlier version admitted it
+    # When the host joined, in Unix seconds. None for the first host, or if an earlier version admitted it.
+    joined: float | None
     through: str  # the member that admitted it
-    token: str  # id of its token; "" for the shared one
+    token: str  # the id of the token that it joined with; "" for the shared token
     upgraded: bool  # whether its version enforces rolls
 
 
@@ -45,20 +46,23 @@ class Draft(msgspec.Struct, frozen=True):
     id: str
     number: int  # the expulsion's serial number
     text: str
-    operator: str  # the public key whose signature counts
-    roll: str = ""  # to be sent back as it is; "" if the cluster is too large for one
+    operator: str  # the operator's public key, against which the signatures are checked
+    roll: str = ""  # the encoded roll, which the client sends back unchanged; "" if the cluster is too large
     roll_text: str = ""
     staying: list[Staying] = []
     left_out: list[str] = []  # names of the other hosts that will need a new token to return
 
 
 class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/expel. Earlier clients send no roll; then only the host's own identity is shut out."""
+    """The body of POST /v1/expel.
+
+    Earlier clients send no roll. Then only the expelled host's own identity is shut out.
+    """
 
     host: str
     number: Annotated[int, msgspec.Meta(ge=1, le=2**62)]
     signature: Signature
-    leave_out: bool = False  # go on although some hosts cannot take a new key
+    leave_out: bool = False  # expel the host even if some other hosts cannot receive the new ring key
     roll: Hex = ""
     roll_signature: Hex = ""
 
@@ -99,7 +103,7 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
 
 
 def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()) -> list[Staying]:
-    """List the hosts that get the new ring key, the latest to join last."""
+    """List the hosts that get the new ring key, in the order in which they joined."""
     found = []
     for member in records.staying(cluster.node, expelled, without):
         joined, through, token = None, "", ""
@@ -114,8 +118,8 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
 async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[Handed]]:
     """Expel a host and rotate the ring key. Return the host and the new owners of its address blocks.
 
-    Repeating it changes nothing, unless the new roll adds something. Raises NotFound, BadRequest, Conflict,
-    Unavailable.
+    Repeating an expulsion changes nothing, unless the earlier one lacks its roll or the new roll leaves out
+    more hosts. Raises NotFound, BadRequest, Conflict, Unavailable.
     """
     member, node = _named(cluster, request.host), cluster.node
     signature = bytes.fromhex(request.signature)
@@ -132,7 +136,8 @@ async def expel(cluster: Cluster, request: ExpelRequest) -> tuple[Member, list[H
         ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
     items = records.records(node, member.id, request.number, signature, roll, cluster.wall_ms())
     handed = await give_up(cluster, member, items)
-    if node.ring.can_make(node.authority):  # otherwise the key falls due once the missing records have come
+    # If records of an expulsion are still missing, a periodic job rotates the key once they arrive.
+    if node.ring.can_make(node.authority):
         await ringkeys.change(cluster)
     return member, handed
 

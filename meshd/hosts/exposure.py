@@ -13,7 +13,7 @@ OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 def secrets(settings: Settings) -> list[Path]:
-    """Return the files that would let their reader act as a member: the keyrings and the identity."""
+    """Return the keyring and identity files. Anyone who can read them can act as a cluster member."""
     state = Path(settings.host.state_dir)
     return [Path(settings.gossip.keyring), state / "keyring", state / "identity"]
 

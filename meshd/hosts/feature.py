@@ -1,4 +1,4 @@
-"""Membership: this host's address, keys and standing, and the departure of other hosts."""
+"""Membership: this host's address, keys and admission, and the departure of other hosts."""
 
 from functools import partial
 
@@ -65,7 +65,9 @@ def _hooks(cluster: Cluster) -> Hooks:
     def ring_changed(event: node.RingChanged) -> None:
         cluster.background(cluster.part(RingFile).keep, cluster)
         recheck_admission(event)
-        if event.rotated and len(event.ring.keys) == 1:  # an expelled host may hold a stream open
+        # After an expulsion only the new key remains. Close all streams, since the expelled host may have
+        # one.
+        if event.rotated and len(event.ring.keys) == 1:
             cluster.streams.drop()
         if event.rotated:
             cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")

@@ -20,11 +20,11 @@ from meshd.swim.members import State
 DISK = AlarmKind("disk", check="state", fatal=True)
 SHUT = AlarmKind("forward-chain", check="other firewalls")
 UNSENT = AlarmKind("send-errors")
-STATUS_S = 5.0  # between checks whether the service manager's status line has changed
+STATUS_S = 5.0  # interval for updating the status line that `systemctl status` shows
 
 
 def problems(cluster: Cluster) -> list[Alarm]:
-    """Return the active alarms, and the problems that are worked out at the time of the question."""
+    """Return the active alarms, plus the problems that are only detected on request."""
     found = [*cluster.alarms.active(), *map(MISMATCH, cluster.part(MtuWatch).lines())]
     found += encryption.health(cluster)
     if cluster.forwarding is not None:
@@ -60,7 +60,7 @@ def status_line(cluster: Cluster) -> str:
 
 
 async def update_status_line(cluster: Cluster) -> None:
-    """Send the manager the status line whenever it has changed, for ever."""
+    """Send the status line to systemd whenever it changes, until cancelled."""
     sent = ""
     while True:
         line = status_line(cluster)

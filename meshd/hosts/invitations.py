@@ -33,7 +33,7 @@ STATES = {
     Answer.REVOKED: "revoked",
     Answer.OUTDATED: "outdated",
 }
-_one_at_a_time = trio.Lock()  # between reading a token's record and writing its next version
+_one_at_a_time = trio.Lock()  # held from reading a token's record until its next version is written
 
 
 class InviteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -53,7 +53,7 @@ class ListedToken(msgspec.Struct, frozen=True):
     id: str
     kind: str  # shared, once or expiring
     state: str  # a value of STATES
-    host: str  # that made it and answers it; "" for the shared token
+    host: str  # the host that created the token and admits hosts with it; "" for the shared token
     created: float | None
     expires: float | None
     joined: list[str]  # the hosts that it has admitted
@@ -89,7 +89,10 @@ def _long_over(cluster: Cluster, item: Item, now_ms: int) -> bool:
 
 
 async def bind_earlier(cluster: Cluster) -> None:
-    """Tie an earlier version's tokens to the ring key. Call at start. Raises Unavailable (disk)."""
+    """Make tokens that an earlier version created end with the next rotation of the ring key.
+
+    Call at start. Raises Unavailable (disk).
+    """
     async with _one_at_a_time:
         if bound := cluster.node.gate.bind_earlier_tokens():
             await cluster.commit(bound)
@@ -101,7 +104,7 @@ async def admit(cluster: Cluster, event: JoinAsked) -> None:
     async with _one_at_a_time:
         if (applicant := gate.applicant(event.datagram, cluster.now())) is None:
             return
-        with contextlib.suppress(NotCurrent):  # it asks again
+        with contextlib.suppress(NotCurrent):  # the joining host will repeat its request
             if records := gate.paperwork(applicant, cluster.wall_ms()):
                 await cluster.commit(records)
             refusal = gate.judge(applicant, cluster.wall_ms())
@@ -184,7 +187,7 @@ async def _revoke(cluster: Cluster, id_: str) -> list[ListedToken]:
     async with _one_at_a_time:
         now_ms = cluster.wall_ms()
         meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]
-        # It also expires now, which an earlier version of meshd understands.
+        # Also make the token expire now, because an earlier version of meshd ignores ``revoked``.
         revoked = [amended(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
         if revoked:
             await cluster.commit(revoked)

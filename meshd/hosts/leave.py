@@ -43,10 +43,11 @@ from meshd.swim.members import Member, State
 
 log = structlog.get_logger()
 
-LEAVE_REST_S = 30.0  # wait for attaches in progress; one that queries a LAN and peers takes seconds
+# How long `leave` waits for attaches in progress. One that probes a LAN and asks peers takes seconds.
+LEAVE_REST_S = 30.0
 LEAVE_REST_STEP_S = 0.02
-LEAVE_CONFIRM_S = 5.0  # wait for the successors to confirm this host's address blocks
-FORGOTTEN_LINGER_S = 30.0  # the most time that a forgotten host takes to remove its kernel objects
+LEAVE_CONFIRM_S = 5.0  # how long `leave` waits for the successors to confirm the transferred blocks
+FORGOTTEN_LINGER_S = 30.0  # time limit for a forgotten host to remove its kernel objects before it stops
 
 TAKEOVER_WAITS = AlarmKind("takeover-waits")
 
@@ -71,7 +72,7 @@ class Farewell(msgspec.Struct, frozen=True):
 
 
 GRANTS_ASKED = 256
-"""A host has BLOCK_ASK_TIMEOUT_S to confirm this many grants, in 16 requests."""
+"""The batch size for confirming grants. A host has BLOCK_ASK_TIMEOUT_S for each batch (16 requests)."""
 
 
 async def leave(cluster: Cluster) -> Farewell:
@@ -102,8 +103,8 @@ async def leave(cluster: Cluster) -> Farewell:
 async def _at_rest(cluster: Cluster) -> None:
     """Wait for the attaches in progress. Raises Unavailable after LEAVE_REST_S.
 
-    An endpoint created after the others were released would remain, with an address that now belongs to
-    another host.
+    Otherwise an attach could finish after the other endpoints were released, and its endpoint would keep an
+    address that now belongs to another host.
     """
     with trio.move_on_after(LEAVE_REST_S):
         while not cluster.locks.at_rest:  # noqa: ASYNC110 - many things end it, and it runs only once
@@ -136,8 +137,8 @@ async def end_forgotten(cluster: Cluster, forgotten: Forgotten) -> None:
 async def transfer(cluster: Cluster) -> Farewell:
     """Transfer all of this host's blocks to its successors.
 
-    Waits up to LEAVE_CONFIRM_S for them, and for the hosts next in line, to confirm the grants. Raises
-    Unavailable (disk), with nothing transferred.
+    Waits up to LEAVE_CONFIRM_S until the new owners, and the hosts that would inherit from them, have
+    confirmed the grants. Raises Unavailable (disk), with nothing transferred.
     """
     alive = [host for host in relied_on(cluster) if host != cluster.me]
     if alive and (await peer_waits.unchecked(cluster) or cluster.alarms.state_in_doubt):
@@ -161,7 +162,11 @@ async def transfer(cluster: Cluster) -> Farewell:
 
 
 async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
-    """Write the root grant for the single addresses of these hosts' networks, so successors inherit them."""
+    """Write the first grant of single addresses in the networks that these hosts created.
+
+    Single addresses are owned individually, not by index (state/addresses/singles.py). Successors can inherit
+    them only if that grant exists.
+    """
     for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
         if creator(cluster, item.id) in creators:
             await write_root(cluster, item.id)
@@ -170,7 +175,7 @@ async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
 def _given_before(tables: Tables) -> list[Item]:
     """Return the grants that this host gave in networks where it no longer owns anything.
 
-    They are from an interrupted leave, and this host may be the only one that knows of them.
+    Such grants come from an interrupted `leave`, and this host may be the only one that knows of them.
     """
     given = [
         block.grant
@@ -255,7 +260,8 @@ async def take_over(cluster: Cluster) -> None:
             if await peer_waits.unheard(cluster):
                 alarm = _waiting(peer_waits.absent(cluster))
             elif not cluster.allocation_stopped:
-                await cluster.commit(due(_networks(cluster)))  # the comparison may have brought more grants
+                # Compute the grants again, because syncing with the other members may have brought new ones.
+                await cluster.commit(due(_networks(cluster)))
     cluster.alarms.update(TAKEOVER_WAITS, alarm)
 
 
@@ -271,7 +277,7 @@ def _waiting(hosts: Sequence[str]) -> Alarm | None:
 
 
 async def hand_back(cluster: Cluster) -> None:
-    """Give back blocks taken from a host whose `forget` was withdrawn because an expelled host wrote it.
+    """Give blocks back to a host that is no longer forgotten, because the host that forgot it was expelled.
 
     Call periodically. Raises Unavailable (disk).
     """
@@ -301,8 +307,10 @@ async def name_successors(cluster: Cluster) -> None:
             if silent := await _lacking(cluster, _grant(item).successors, known):
                 hosts -= silent
                 continue
-            if due(network) == item and book.sound_ones(network) == known:  # otherwise at the next call
-                book.add(item)  # before anything is awaited: from now on new owners need their confirmation
+            # If the grants changed during the wait, try again at the next call.
+            if due(network) == item and book.sound_ones(network) == known:
+                # Add the grant before any await: from now on, the successors must confirm new owners.
+                book.add(item)
                 await cluster.commit([item])
             break
 
@@ -334,7 +342,7 @@ def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
 
 
 def _networks(tables: Tables) -> list[bytes]:
-    """Return the ids under which grants are filed: each network's, and that of its single addresses."""
+    """Return the ids under which grants are stored: two per network, for its blocks and single addresses."""
     return [id_ for item in tables.store.live(Kind.NETWORK) for id_ in (item.id, singles_of(item.id))]
 
 

@@ -16,7 +16,7 @@ MISMATCH = AlarmKind("mtu-mismatch")
 
 
 class MtuWatch:
-    """The mismatches known now."""
+    """Tracks the paths whose MTU is currently too small."""
 
     def __init__(self) -> None:
         self._found: dict[str, Mismatch] = {}

@@ -27,13 +27,13 @@ class OperatorRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """POST /v1/operator."""
 
     key: Key  # the public key to trust from now on
-    signatures: dict[str, Signature] = {}  # made with it for expulsions and rolls, by their ids
-    replace: bool = False  # also if another key is trusted
-    former: list[Key] = []  # earlier keys, from a token, whose expulsions are to be accepted too
+    signatures: dict[str, Signature] = {}  # the new key's signatures of expulsions and rolls, by their ids
+    replace: bool = False  # trust ``key`` even if this host already trusts another one
+    former: list[Key] = []  # earlier operator keys, from a join token, whose expulsions stay valid
 
 
 class RollText(msgspec.Struct, frozen=True):
-    """The text, in hex, that a new operator's key must sign for a roll."""
+    """The text, in hex, that a new operator key must sign to keep a roll valid."""
 
     id: str
     text: str
@@ -100,7 +100,7 @@ def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> I
 
 
 async def learn_operator(cluster: Cluster) -> None:
-    """Adopt the key that the other hosts trust, if this host has none yet.
+    """Adopt the operator key that the other hosts trust, if this host has none yet.
 
     Call when a host's record arrives. Raises Unavailable (disk).
     """
@@ -111,7 +111,7 @@ async def learn_operator(cluster: Cluster) -> None:
 
 
 async def drop_former(cluster: Cluster) -> None:
-    """Stop accepting former keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
+    """Drop former operator keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
     former, since = cluster.former_operators, cluster.part(OwnRecord).operator_since
     needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
     if needed != former:
@@ -119,7 +119,7 @@ async def drop_former(cluster: Cluster) -> None:
 
 
 def look(cluster: Cluster) -> None:
-    """Raise or clear the alarm that live hosts trust different keys."""
+    """Raise or clear the alarm that live hosts trust different operator keys."""
     others: dict[bytes, list[str]] = {}
     for host in cluster.alive():
         facts = cluster.hosts.get(host)

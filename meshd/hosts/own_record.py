@@ -1,4 +1,4 @@
-"""Publishes this host's own record (HostFacts), and defends it against stale copies and clones."""
+"""Publishes this host's own record (HostFacts), and republishes it if peers have a different version."""
 
 import msgspec
 
@@ -16,7 +16,9 @@ from meshd.swim.own import CLONE_QUIET_S
 CLONED = AlarmKind(
     "cloned", check="identity", fatal=True, stops_allocation=True, doubts_state=True, conflict=True
 )
-CLONE_SILENT_S = 10.0  # a running daemon with the same identity is heard every second or two
+# A clone (a daemon with this host's identity) counts as stopped after this much silence. A running one is
+# heard every second or two.
+CLONE_SILENT_S = 10.0
 OPERATOR_SPREADS_S = 5.0  # time for the other hosts to learn that this host trusts a new operator key
 
 
@@ -26,7 +28,8 @@ class OwnRecord:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.facts: HostFacts | None = None  # the record that peers should have; None until start-up sets it
-        self.operator_since = cluster.now()  # from when peers know which operator this host trusts
+        # the time by which peers know which operator key this host trusts
+        self.operator_since = cluster.now()
 
     async def publish(self, facts: HostFacts | None, draining: bool | None = None) -> None:
         """Publish this host's record if it has changed.
@@ -50,7 +53,8 @@ class OwnRecord:
             return
         # Use the wall clock, so that a host that lost its disk does not reuse a version for another record.
         counter = max(held.version.counter + 1 if held is not None else 0, cluster.wall_ms())
-        # The floor is the most significant part, so that a host that lost its disk cannot lower the floor.
+        # The floor is the most significant part of the version, so a record with a lower floor, as from a
+        # host that lost its disk, never wins.
         version = Version(
             max(held.version.incarnation if held is not None else 0, floor), counter, cluster.me
         )

@@ -1,8 +1,9 @@
 """Follows changes to this host's underlay address while the daemon runs (compare calico #8700).
 
-The sockets are rebound first, so that the announcement to the peers is sent from the new address. The kernel
-objects then follow from the records. If the address disappears without a replacement, or is missing at start,
-only an alarm is raised, since it may come back. plan/host/ownaddress.py chooses the address.
+The sockets are rebound first, so that the announcement to the peers is sent from the new address. The
+reconciler then updates the kernel from the new records. If the address disappears without a replacement, or
+is missing at start, only an alarm is raised, since it may come back. plan/host/ownaddress.py chooses the
+address.
 """
 
 import socket
@@ -34,18 +35,20 @@ from meshd.swim.members import State
 log = structlog.get_logger()
 
 HOST_ROUTES_MAX = 64  # routed prefixes that a host publishes: the limit of HostFacts.routes
-UNDERLAY_RETRY_S = 1.0  # while this host has no usable address; a restored default route sends no event
+# Polling interval while this host has no usable address, because a restored default route sends no event.
+UNDERLAY_RETRY_S = 1.0
 
 ALARM = AlarmKind("underlay", check="address", fatal=True)
 TWO_NETWORKS = AlarmKind("two-networks", check="address")
-CARD_WAIT_S = 60.0  # wait for a NIC's address: DHCP takes seconds, a booting switch almost a minute
+# How long to wait for a NIC to regain its address: DHCP takes seconds, a booting switch almost a minute.
+CARD_WAIT_S = 60.0
 
 
 def wanted(store: Store, me: HostId, bind_to: str | None, seeds: Iterable[Address]) -> AddressCriteria:
     """Return the criteria for choosing this host's address.
 
-    Until it has reached a peer through its seeds, its previous address does not matter, since no peer knows
-    it.
+    Until this host has reached a peer through its seeds, its previous address is ignored, since no peer knows
+    that address.
     """
     members = {
         item.id: item.body.address
@@ -89,7 +92,7 @@ def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, 
         return kernel.underlay(want, mark)
     except ConfigError as error:
         was_there = want.bind in (None, want.card) or want.address == want.before
-        if want.bind and not was_there:  # perhaps an alternative name
+        if want.bind and not was_there:  # ``bind`` may be an alternative name of the same NIC
             was_there = kernel.bridging.card(want.bind).name == want.card
         if facts is None or not want.before or not was_there:
             raise
@@ -158,7 +161,8 @@ class OwnAddress:
             if underlay.address != self._bound.host:
                 self._rebind(Address(underlay.address, self._bound.port))
             self._tell(published(cluster.settings, self._bound))
-            facts = await in_kernel_thread(host_facts, cluster, underlay)  # there may be thousands of routes
+            # Build the record in the thread, because it may have to summarise thousands of routes.
+            facts = await in_kernel_thread(host_facts, cluster, underlay)
             await cluster.part(OwnRecord).publish(facts)
             cluster.gossip.underlay(underlay.mtu)
             cluster.part(Offload).devices = await in_kernel_thread(cluster.kernel.offload, underlay.cards)
@@ -212,8 +216,9 @@ class OwnAddress:
     def _wanted(self) -> AddressCriteria:
         """Return the current criteria for choosing the underlay address.
 
-        The family is fixed until a restart. A VXLAN device has only one, and the IPv4 route may disappear
-        briefly during a lease renewal, but IPv4 peers could not reach an IPv6 host.
+        The address family is fixed until a restart, because a VXLAN device supports only one. Otherwise,
+        losing the IPv4 route briefly during a lease renewal could move this host to IPv6, where its IPv4
+        peers could not reach it.
         """
         cluster = self._cluster
         want = wanted(cluster.store, cluster.me, cluster.settings.gossip.bind, cluster.part(Seeds).addresses)

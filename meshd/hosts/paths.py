@@ -18,8 +18,8 @@ class Measured(msgspec.Struct, frozen=True, array_like=True):
     rtt_ms: float | None
     mtu: int = 0  # the path MTU; 0 if not measured
     tried: int = 0  # the largest packet that both hosts' NICs allow
-    degraded: bool = False  # UDP to the other host is lost
-    broken: tuple[str, ...] = ()  # the transports on which no container traffic passes
+    degraded: bool = False  # UDP datagrams to the other host get no answer
+    broken: tuple[str, ...] = ()  # the transports (vxlan, wireguard) that pass no container traffic
 
 
 class Flaw(msgspec.Struct, frozen=True):
@@ -88,5 +88,5 @@ async def between(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
                 flaws.append(Flaw(start, to, 0 if path.degraded else path.mtu))
             if path is not None and path.broken:
                 broken += [BrokenPath(start, to, each) for each in path.broken]
-        await trio.lowlevel.checkpoint()  # 300 hosts have 90,000 paths
+        await trio.lowlevel.checkpoint()  # yield after each row, because 300 hosts have 90,000 paths
     return Paths(ids, rows, flaws, broken)

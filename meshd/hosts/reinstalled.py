@@ -70,10 +70,10 @@ async def succeed(cluster: Cluster) -> None:
 
 
 def unsettled(cluster: Cluster) -> Alarm | None:
-    """Return an alarm about replaced hosts that an operator must confirm are off.
+    """Return an alarm about replaced hosts that cannot be forgotten until an operator confirms they are off.
 
-    A host that was heard recently is not off. There is no warning while two hosts share an address, or while
-    this host is alone and cannot know.
+    Hosts that were heard recently are left out, because they are evidently running. There is no alarm while
+    two hosts share an address, or while this host has no live peer and so cannot tell which hosts are off.
     """
     if cluster.alarms.is_active(SHARED) or len(cluster.alive()) < 2:
         return None

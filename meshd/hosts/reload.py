@@ -140,7 +140,7 @@ def _read(source: Path) -> tuple[Settings, Parsed, keys.Keyring | None]:
 
 
 def _read_keyring(path: Path) -> keys.Keyring | None:
-    if not os.access(path, os.F_OK):  # only the first start needs it
+    if not os.access(path, os.F_OK):  # the keyring file is optional after the first start
         return None
     return keys.parse_keyring(files.read_operators(path), str(path))
 

@@ -40,7 +40,7 @@ class ListedKey(msgspec.Struct, frozen=True):
 
 
 class RingFile:
-    """Stores the keyring in state_dir and the boot copy. Writes are serialised and use the latest ring."""
+    """Stores the keyring in state_dir and run_dir. Writes are serialised and use the latest keyring."""
 
     def __init__(self, state_dir: str, ring: Keyring) -> None:
         self._path = Path(state_dir) / "keyring"
@@ -62,7 +62,7 @@ class RingFile:
             self._kept = ring
 
     def _write(self, copy: BootCopy, text: str) -> None:
-        copy.keep_ring(text)  # first: the disk may have failed
+        copy.keep_ring(text)  # write the copy in run_dir first, because the write to disk may fail
         files.write(self._path, text)
 
 
@@ -94,7 +94,7 @@ async def change(cluster: Cluster) -> None:
 
 
 async def change_if_due(cluster: Cluster) -> None:
-    """Rotate the ring key if its creator did not know of all expulsions.
+    """Rotate the ring key if the host that created it did not know of all expulsions.
 
     Call periodically. Raises Unavailable (disk).
     """

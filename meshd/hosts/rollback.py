@@ -1,9 +1,9 @@
 """Detects from the clocks that this machine may be a VM that was restored from a memory snapshot.
 
-After a restore the wall clock is corrected, so it jumps relative to the time since boot, and the session is
-renewed. Most such jumps come from a time server instead; then the new session only costs a few datagrams. If
-the clock is not corrected, peers reject this host's datagrams, which node/core.py detects. The kernel does
-not expose the hypervisor's own signal (vmgenid).
+After a restore the wall clock is corrected, so it jumps relative to the time since boot. meshd renews its
+session at every such jump. Most jumps come from a time server instead, but a needless new session only costs
+a few datagrams. If the clock is not corrected, peers reject this host's datagrams, which node/core.py
+detects. The kernel does not expose the hypervisor's own signal (vmgenid).
 """
 
 import math
@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from meshd.runtime.cluster import Cluster
 
-STEP_S = 1.0  # a slewed clock gains only half a millisecond per second
+STEP_S = 1.0  # the smallest change that counts as a jump; NTP's gradual slewing is only 0.5 ms per second
 REST_S = 60.0  # minimum time between new sessions, if the clock is stepped repeatedly
 
 

@@ -22,12 +22,13 @@ log = structlog.get_logger()
 ALARM = AlarmKind("seeds", check="peers")
 UNANSWERED = AlarmKind("unanswered-seeds", check="peers")
 """Kinds of alarms."""
-FIRST_S = 3.0  # how long a start waits for names that it depends on; a resolver on the LAN takes milliseconds
-LOOKUP_S = 20.0  # glibc tries two name servers twice, 5 s each
-AGAIN_S = 10.0  # while no other host is alive
+FIRST_S = 3.0  # how long start-up waits for seed names to resolve; a LAN resolver takes milliseconds
+LOOKUP_S = 20.0  # timeout for resolving the names; glibc tries two name servers twice, 5 s each
+AGAIN_S = 10.0  # interval for resolving the names again while no other host is alive
 REFRESH_S = 600.0
-THREADS = 8  # concurrent look-ups, including those that hang
-AT_ONCE = 64  # names; thousands of tasks that end together would block the event loop for seconds
+THREADS = 8  # the limit on concurrent DNS lookups, including those that hang
+# The limit on concurrent lookup tasks. Thousands that end together would block the event loop for seconds.
+AT_ONCE = 64
 
 Resolve = Callable[[str], Awaitable[Sequence[str]]]
 """Returns a name's addresses. Raises OSError."""
@@ -50,11 +51,11 @@ async def resolve(name: str) -> list[str]:
 
 
 Parsed = dict[Seed, tuple[Address, ...]]
-"""Each seed with its address; a name has none yet."""
+"""Maps each seed to its addresses. A seed given as a DNS name has none until it is resolved."""
 
 
 def parse_all(texts: Iterable[str]) -> Parsed:
-    """Read [gossip] seeds. A thousand take 20 ms."""
+    """Parse the [gossip] seeds setting. A thousand seeds take 20 ms."""
     seeds = (parse(text, GOSSIP_PORT) for text in texts)
     return {seed: (Address(*seed),) if seed.family else () for seed in seeds}
 
@@ -140,7 +141,7 @@ class Seeds:
         )
 
     def _tell(self, cluster: Cluster) -> None:
-        """Raise or clear the alarms. Once other hosts have been met, peers.py warns instead."""
+        """Raise or clear the alarms. Once this host knows a peer, peers.py reports silence instead."""
         own, met = cluster.members[cluster.me].address, len(cluster.members) > 1
         away = [] if met else self.elsewhere(own)
         if not away:

@@ -37,7 +37,7 @@ class MemberShape(msgspec.Struct, frozen=True):
     draining: bool = msgspec.field()
     forgotten: bool = msgspec.field()
     gone: bool = msgspec.field()
-    expelled: bool = False  # ``forgotten`` is true as well
+    expelled: bool = False  # an expelled host also counts as ``forgotten``
     admitted: bool = True  # false if the latest expulsion left it out, and it has not joined again
 
 
@@ -63,14 +63,14 @@ class ForgottenShape(msgspec.Struct, frozen=True):
     id: str
     name: str
     blocks: list[Handed]
-    waiting_for: list[str]  # the failed members that must be heard before the blocks are used
+    waiting_for: list[str]  # failed members that must return before the new owners use the blocks
 
 
 class ExpelledShape(ForgottenShape, frozen=True):
     """The result of expelling a host."""
 
     staying: list[Staying] = []  # the hosts that get the new ring key
-    not_upgraded: list[str] = []  # those of them whose version does not enforce rolls
+    not_upgraded: list[str] = []  # the staying hosts whose meshd version does not enforce rolls
     left_out: list[str] = []  # the other members that need a new token to return
 
 
@@ -126,14 +126,18 @@ def seeds(cluster: Cluster) -> list[Address]:
 def token(cluster: Cluster) -> TokenShape:
     """Return the contents of the shared join token, which is a secret."""
     addresses = [str(address) for address in seeds(cluster)]
-    key = cluster.node.ring.key  # the newest key; an older one that is still used for sending admits no host
+    # Use the newest key. An older one may still be used for sending, but no longer admits a host.
+    key = cluster.node.ring.key
     secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
     v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
     return TokenShape(addresses, format_key(key), v6, cluster.operator.hex(), secret, former)
 
 
 def invitation(cluster: Cluster, key: RingKey) -> TokenShape:
-    """Return the contents of a secret invitation token. Only this host knows it, so it is the only seed."""
+    """Return the contents of a single-use or expiring token.
+
+    Only this host knows the token's key, so it is the only seed.
+    """
     shown = token(cluster)
     return msgspec.structs.replace(
         shown, seeds=shown.seeds[:1], key=format_key(key), secret=cluster.secret.hex()

@@ -27,8 +27,8 @@ async def adopt_networks(
 ) -> list[NetworkId]:
     """Write records for the networks and subnets in ``found`` that have none. Return the new networks' ids.
 
-    Networks other than bridges are adopted only if this host is ``alone``, because a second root grant would
-    let addresses be assigned twice. Raises Unavailable on a disk error.
+    Networks other than bridges are adopted only if this host is ``alone``. Otherwise another host may already
+    own the network's addresses, and they could be assigned twice. Raises Unavailable on a disk error.
     """
     mine = {id_: network for id_, network in found.items() if alone or network.driver == "bridge"}
     new = {

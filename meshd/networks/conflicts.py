@@ -7,7 +7,7 @@ from meshd.model import Network, NetworkId, text_first
 from meshd.runtime.cluster import Cluster
 from meshd.state.networks.conflicts import NetworkConflict, lan_conflicts, rivals
 
-RIVALS_NAMED_MAX = 4  # pairs of networks, in one line of `status`
+RIVALS_NAMED_MAX = 4  # conflicting pairs of networks listed in one line of `status`
 RIVALS = AlarmKind("rival-networks", check="networks", conflict=True)
 LAN_RIVALS = AlarmKind("rival-lan-networks", check="networks", conflict=True)
 

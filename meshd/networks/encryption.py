@@ -44,7 +44,7 @@ def in_use(cluster: Cluster) -> bool:
 
 
 def missing_barriers(cluster: Cluster) -> list[Alarm]:
-    """Return an alarm for each barrier against clear text that the daemon could not put in place."""
+    """Return an alarm for each missing barrier: the routing and firewall rules that stop cleartext leaks."""
     reconciler = cluster.reconciler
     faults: dict[str, tuple[str, str]] = {}
     if fault := reconciler.tunnel_barrier_fault():

@@ -17,8 +17,9 @@ from meshd.runtime.tables import Tables
 from meshd.state.networks.matching import differences
 from meshd.state.networks.request import BUILTIN_NAMES, NetworkRequest
 
-TWIN_S = 0.1  # wait for a network created concurrently on another host; updates take a few ms
-YOUNG_MS = 60_000  # older networks need no such wait; allows for clock skew between hosts
+# How long to wait for news that another host created a network of the same name. Gossip takes a few ms.
+TWIN_S = 0.1
+YOUNG_MS = 60_000  # only networks younger than this need the TWIN_S wait; allows for clock skew
 
 NO_BRIDGE = AlarmKind("no-bridge", check="networks")
 
@@ -62,7 +63,7 @@ def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
 
 
 async def _gave_way(cluster: Cluster, made: Item) -> bool:
-    """Remove a network created here that lost its name to another. Return False if it is already in use."""
+    """Remove a new network because another host's has the same name. Return False if it is in use."""
     try:
         await remove_network(cluster, made.id.hex())
     except Conflict:

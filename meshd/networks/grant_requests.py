@@ -114,7 +114,7 @@ class GrantRequests:
         refused: Callable[[str], MeshdError],
         along: Sequence[Message] = (),
     ) -> list[Item]:
-        """Send the messages ``along`` and a request with a fresh id, then commit and return the grants.
+        """Send a request with a fresh id, after the messages in ``along``. Commit and return the grants.
 
         Raises ``silent`` on a timeout, and ``refused(reason)`` if the host refuses.
         """

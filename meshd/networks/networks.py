@@ -78,7 +78,7 @@ def count(tables: Tables) -> int:
 
 
 def known(tables: Tables, item: Item) -> Item:
-    """Return a live network's item including its added subnets. Do not commit the result."""
+    """Return a network's record with the subnets that grants have added since. Do not commit the result."""
     body = tables.networks.get(item.id)
     return item if body is None or body == item.body else msgspec.structs.replace(item, body=body)
 
@@ -183,13 +183,13 @@ def is_local(item: Item) -> bool:
 
 
 def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
-    """Return the grant book for a network. A local network has no grants: this host owns all of it."""
+    """Return a network's table of grants. A host-local network stores none: this host owns all of it."""
     return _all_mine(item.id, layout.end, tables.me) if is_local(item) else tables.grants
 
 
 @functools.lru_cache(NETWORKS_KEPT)
 def _all_mine(network: NetworkId, end: int, me: HostId) -> GrantBook:
-    """Return a book in which this host owns all indices up to ``end``. It is cached, so do not modify it."""
+    """Return a table of grants that gives this host all indices up to ``end``. Cached: do not modify it."""
     book = GrantBook()
     book.add(genesis(network, end, me, ()))
     return book
@@ -266,8 +266,9 @@ def first_records(cluster: Cluster, network_id: NetworkId, network: Network) -> 
 def relied_on(cluster: Cluster) -> list[HostId]:
     """Return the hosts that may receive blocks or become successors: live hosts that are not suspect.
 
-    A host that has just died is suspect for some seconds, and its blocks would be unusable until it returns.
-    If all other hosts are suspect, it is more likely that this host is partitioned, so all are returned.
+    Suspect hosts are left out because they may just have died, and blocks granted to them would be unusable
+    until they return. If all other hosts are suspect, it is more likely that this host is partitioned, so all
+    are returned.
     """
     alive = [host for host in cluster.alive() if host == cluster.me or host not in cluster.forgotten]
     sure = [host for host in alive if host == cluster.me or cluster.members[host].state != State.SUSPECT]

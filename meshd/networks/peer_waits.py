@@ -1,7 +1,8 @@
 """The two cases in which a host waits for other hosts before it changes who owns addresses.
 
-An heir waits for all members (node/takeover.py), and a host that has rebooted waits for hosts that it knew
-before (node/freshness.py). This module waits briefly, and explains a longer wait to the operator.
+A successor waits for all members before it takes over blocks (node/takeover.py), and a host that has rebooted
+waits for hosts that it knew before (node/freshness.py). This module waits briefly, and explains a longer wait
+to the operator.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,9 +16,11 @@ from meshd.runtime.cluster import Cluster
 from meshd.runtime.tables import Tables
 from meshd.swim.members import Member, State
 
-WAIT_S = 1.0  # for hosts that are running; less than BLOCK_ASK_TIMEOUT_S, so that a refusal arrives in time
+# How long to wait for running hosts. It is below BLOCK_ASK_TIMEOUT_S, so that a host that asked for addresses
+# gets the refusal before it times out.
+WAIT_S = 1.0
 STEP_S = 0.05
-HOSTS_NAMED = 3  # in one message
+HOSTS_NAMED = 3  # hosts listed in one message
 
 
 async def unheard(cluster: Cluster) -> list[Member]:
@@ -26,14 +29,14 @@ async def unheard(cluster: Cluster) -> list[Member]:
 
 
 async def unchecked(cluster: Cluster) -> list[Member]:
-    """Return the hosts that could show this host's state to be a backup, or [] once it has been checked."""
+    """Return the hosts that this host must reach to rule out that its state is an old backup, if any."""
     return await _wait(cluster, cluster.node.freshness.waiting_for)
 
 
 async def check_fresh(cluster: Cluster) -> None:
     """Raise Unavailable if this host's state may be a backup, so that it must not give addresses away."""
     if missing := names(cluster, await unchecked(cluster)):
-        # The advice is not a hint, because a refusal carries only the description to the host that asked.
+        # The advice is in the error's message, because the hint is not sent to the host that asked.
         raise Unavailable(
             f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
             f"its state may be outdated; start {missing[0]}, or if it is off for good: "
@@ -59,7 +62,7 @@ def absent(cluster: Cluster) -> list[str]:
 
 
 def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
-    """Return the error for addresses that ``what`` describes, which are still a forgotten host's."""
+    """Return the error for addresses that a forgotten host still owns. ``what`` begins the message."""
     if hosts := absent(cluster):
         return Unavailable(
             f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",

@@ -25,7 +25,7 @@ from meshd.state.networks.kubernetes import is_kubernetes
 from meshd.state.networks.request import BUILTIN_NAMES
 
 ROUND = 1 << 32
-"""In a network's ``Version.counter``, the bits below this count updates and those above count removals.
+"""Splits a network's ``Version.counter``: the low 32 bits count updates, and the high bits removals.
 
 A removal therefore wins over every update, even one that the removing host had not seen.
 """
@@ -89,7 +89,8 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     # Hosts that had seen different updates write different records, and the newest wins.
     updates = before.version.counter % ROUND
     version = Version(0, now.version.counter // ROUND * ROUND + ROUND + updates, before.version.writer)
-    added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}  # see ``known``
+    # Subnets that were added later are stored in grants, so keep them out of the network's record.
+    added = {subnet for grant in cluster.grants.opened(before.id) for subnet in grant.opens}
     subnets = tuple(subnet for subnet in before.body.subnets if subnet not in added)
     kept = msgspec.structs.replace(before.body, subnets=subnets, removing=True)
     await _follow_up(cluster, msgspec.structs.replace(before, version=version, body=kept))
@@ -107,8 +108,8 @@ async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
 async def _follow_up(cluster: Cluster, item: Item) -> None:
     """Commit a step of a removal that another host began.
 
-    The record is signed second-hand, so that it is withdrawn together with the removal if that host turns out
-    to have been expelled.
+    The record is signed as written on another host's word, so that it is withdrawn together with the removal
+    if that host turns out to have been expelled.
     """
     await cluster.commit([cluster.node.authority.vouch(item)])
 

@@ -93,14 +93,14 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
 
 
 UPDATES_TIMED_MAX = ROUND - 2**20
-"""The highest update count taken from the clock. It leaves room for more updates below ROUND."""
+"""The cap on the clock-based part of a network's version. It leaves room for more updates below ROUND."""
 
 
 def changed(cluster: Cluster, item: Item, **fields: object) -> Item:
     """Build the network's next record, with ``fields`` replaced.
 
     The version comes from the wall clock, so that a host restored from an old disk does not use one version
-    for two records. Digests would then match although the labels differ.
+    for two records. If it did, anti-entropy would see equal digests and never repair the differing labels.
     """
     now = _stored(cluster, item)
     removals, updates = divmod(now.version.counter, ROUND)
@@ -119,9 +119,10 @@ def _stored(tables: Tables, item: Item) -> Item:
 async def add(
     cluster: Cluster, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...], *, alone: bool = False
 ) -> None:
-    """Add subnets, or ask the network's creator to. Requests that are invalid here are rejected locally.
+    """Add subnets to a network, or ask its creator to. An invalid request is rejected without asking.
 
-    ``alone`` means that no other host can know of a subnet, so lost state is no reason to wait.
+    ``alone`` means that no other host knows the network, so subnets are added even if this host's state is in
+    doubt.
     """
     if networks.is_local(item):
         async with cluster.locks.planning:
@@ -189,10 +190,11 @@ async def _open(
     alone: bool = False,
     asked: bool = False,
 ) -> Item:
-    """Add subnets as the network's creator, share them among the live hosts, and return their root grant.
+    """Add subnets as the network's creator, share them among the live hosts, and return their first grant.
 
-    A successor does this in the creator's name, and takes over the space at once. If another host ``asked``
-    for the subnets, the grant is signed second-hand.
+    If the creator was forgotten, its successor writes that grant in the creator's name, and takes over the
+    new addresses at once. If another host ``asked`` for the subnets, the grant is signed as written on that
+    host's word.
     """
     async with cluster.locks.planning:
         last = cluster.grants.last_root(item.id)
@@ -226,8 +228,8 @@ async def _open(
 async def add_for(cluster: Cluster, ask: SubnetAsk) -> Item:
     """Add the subnets that another host requests, and return the grant that adds them.
 
-    If they already exist, the first answer was lost, so the same grant is returned. Raises BadRequest,
-    Conflict, Unavailable.
+    If the subnets already exist, the host is repeating a request whose answer was lost, and gets the same
+    grant. Raises BadRequest, Conflict, Unavailable.
     """
     item = cluster.store.get(Kind.NETWORK, ask.network)
     if item is None or item.dead:

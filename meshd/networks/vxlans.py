@@ -32,7 +32,7 @@ async def explain(cluster: Cluster, network: Network, error: KernelError) -> Con
     """Return an error naming the conflict behind a rejected VXLAN device, or ``error`` if there is none."""
     port, encrypted = cluster.settings.vxlan.port, is_encrypted(network)
     if error.hint:
-        return error  # it already has a remedy: a foreign device has the same name
+        return error  # the error already explains that a foreign device has the same name
     if error.errno == errno.EEXIST:
         here = filter(None, map(cluster.networks.get, cluster.endpoints.networks_of(cluster.me)))
         rivals = [one.name for one in here if one.vni == network.vni and one != network]
