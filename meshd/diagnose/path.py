@@ -331,7 +331,15 @@ def _widths(path: Path) -> Iterator[Step]:
         if carried < needed:
             yield from _small_bursts(path)
             remedy = f"widen the path, or make the network anew with --mtu {carried - path.overhead}"
-            yield Step("mtu", "wrong", f"{way}, and {path.network} needs {needed}", end.host_name, remedy)
+            what = f"{way}, and {path.network} needs {needed}"
+            for host, uplink in _rate_limited(path)[:1]:
+                what += (
+                    "; the cause is either a small MTU, or the tc qdisc tbf on "
+                    f"{host}'s {uplink.name}, which drops packets that are larger than its burst"
+                )
+                show = shell.command("tc", "-s", "qdisc", "show", "dev", uplink.name)
+                remedy = f"on {host}, check that the burst exceeds {needed} bytes ({show}); if so, {remedy}"
+            yield Step("mtu", "wrong", what, end.host_name, remedy)
         else:
             yield Step("mtu", "ok", way, end.host_name)
 
@@ -341,10 +349,14 @@ def _small_bursts(path: Path) -> Iterator[Step]:
 
     Other qdiscs are not blamed, because a busy uplink drops some packets of any size.
     """
-    for end in (path.source, path.target):
-        underlay = path.survey(end).devices.get("underlay")
-        if underlay is not None and underlay.root_qdisc == "tbf":
-            yield from causes.traffic_control(Place(end.host_name), [underlay], "large packets")
+    for host, uplink in _rate_limited(path):
+        yield from causes.traffic_control(host, [uplink], "large packets")
+
+
+def _rate_limited(path: Path) -> list[tuple[Place, Device]]:
+    """Return the hosts whose interface to the other hosts has a tbf qdisc, each with that interface."""
+    uplinks = [(end, path.survey(end).devices.get("underlay")) for end in (path.source, path.target)]
+    return [(Place(end.host_name), each) for end, each in uplinks if each and each.root_qdisc == "tbf"]
 
 
 def _checksums(path: Path) -> Iterator[Step]:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshd import shell
-from meshd.diagnose import trace
+from meshd.diagnose import published, trace
 from meshd.diagnose.facts import End, Step, Verdict
 from meshd.diagnose.trace import Ends, TraceRequest
 from meshd.model import Service, text_id, text_ip
@@ -39,7 +39,7 @@ async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
     """Diagnose the path to a service, an endpoint or an address. Raises NotFound, Conflict."""
     found = await _find(cluster, request.source, request.target)
     if found is None:
-        return await trace.trace(cluster, request)
+        return await published.diagnose(cluster, request)
     service, source = found.service, found.source
     network = cluster.networks.shown(service.network)
     backends = cluster.part(ServiceTable).backends(found.id)

@@ -105,6 +105,13 @@ async def trace(cluster: Cluster, request: TraceRequest) -> Verdict:
     return judge(path)
 
 
+async def from_own_host(cluster: Cluster, id_: EndpointId, family: int, port: int) -> Verdict:
+    """Diagnose an endpoint's TCP port as its own host sees it. ``family`` is as in ``end_of``."""
+    item = networks.by_id(cluster, cluster.endpoints[id_].network)
+    path = _path(cluster, end_of(cluster, id_, family), end_of(cluster, id_, family), item)
+    return judge(await _with_facts(cluster, msgspec.structs.replace(path, port=port), item, search=True))
+
+
 async def ping(cluster: Cluster, request: PingRequest) -> Verdict:
     """Diagnose the path from this host to a host or an endpoint. Raises NotFound, Conflict, BadRequest."""
     endpoint: EndpointId | None = None
@@ -332,11 +339,11 @@ async def _with_facts(cluster: Cluster, path: Path, item: Item | None, *, search
         internal=item is not None and networks.facts(item).internal,
     )
     hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
-    facts = await _ask_all(hosts, asked, cluster.entropy(WATCH_ID_BYTES).hex() if search else "")
+    facts = await ask_all(hosts, asked, cluster.entropy(WATCH_ID_BYTES).hex() if search else "")
     return msgspec.structs.replace(path, facts=facts, relayed=frozenset(hosts.through))
 
 
-async def _ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> dict[str, Facts | Silence]:
+async def ask_all(hosts: relay.Hosts, asked: evidence.Question, watch: str) -> dict[str, Facts | Silence]:
     """Collect both hosts' facts. With the name of a ``watch``, also trace packets and survey the hosts.
 
     Each phase ends on both hosts before the next one begins.

@@ -155,6 +155,32 @@ def test_a_service_that_listens_only_on_localhost_is_told_from_one_that_is_not_r
         assert site.trace(trace)["ok"]
 
 
+@pytest.mark.long
+def test_faults_behind_another_hosts_published_port_are_named(site, attach):
+    shop = attach(site.lab.hosts[1], "blue", "--name", "shop", "--publish", "8080:80")
+    site.enter["shop"] = ["ip", "netns", "exec", shop.ns]
+    trace = "web 192.0.2.2 --port 8080"
+    with site.serving("shop", "", 81):
+        assert "port 8080 to port 80 of shop, but nothing listens on port 80" in site.trace(trace)["verdict"]
+    assert "published on host2: 8080:80/tcp by shop" in site.trace("web 192.0.2.2 --port 8081")["verdict"]
+    with site.serving("shop", "", 80):
+        assert site.trace(trace)["ok"]
+        for chain, rule, cause in (
+            ("nat hook prerouting priority -110", "tcp dport 8080 dnat to 192.0.2.2:81", "rewrites or diverts"),
+            ("filter hook forward priority 0", "tcp dport 80 drop", "drops"),
+        ):  # fmt: skip
+            try:
+                site.shell("host2", f"nft 'table ip site {{ chain c {{ type {chain}; {rule}; }}; }}'")
+                assert not site.flows(trace)
+                found = site.trace(trace)
+                assert found["verdict"].startswith(f"host2 {cause} connections from web"), found
+                assert rule in found["verdict"]
+                assert not site.shell("host2", found["steps"][-1]["command"]).returncode
+                assert site.flows(trace)
+            finally:
+                site.shell("host2", "nft delete table ip site")
+
+
 @pytest.fixture(scope="module")
 def tunnels(lab3):
     with wireguard.on_hosts(*lab3.hosts[:2]):

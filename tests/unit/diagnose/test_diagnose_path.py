@@ -129,6 +129,9 @@ def test_a_rate_limit_that_drops_large_packets_is_told_from_a_narrow_path(kind, 
     found = judge(broken(here, reply=Reply("answered", full=False)))
     expected = "(tc) on host1's eth0 drops large packets" if blamed else "carries 986 bytes"
     assert expected in found.verdict
+    suspected = kind == "tbf" and not drops
+    assert ("either a small MTU, or the tc qdisc tbf on host1's eth0" in found.verdict) == suspected
+    assert ("tc -s qdisc show dev eth0" in found.remedy) == suspected
 
 
 def test_a_refusal_from_outside_is_not_blamed_on_a_missing_service_alone():

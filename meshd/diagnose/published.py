@@ -1,0 +1,200 @@
+"""Continues a trace on another member, when the target is a TCP port at that member's address.
+
+The source's host sees such a path end at its uplink. If it finds no fault, the member watches the probes
+arrive, and then examines the containers to which it forwards the port.
+"""
+
+import socket
+from collections.abc import Iterator
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from meshd import shell
+from meshd.diagnose import causes, evidence, journey, relay, trace
+from meshd.diagnose.causes import Place, Traffic
+from meshd.diagnose.facts import End, Facts, Seen, Silence, Step, Survey, Verdict
+from meshd.diagnose.path import AWAY
+from meshd.diagnose.trace import TraceRequest
+from meshd.model import EndpointId, HostId, text_first, text_ip
+from meshd.plan.desired import BRIDGED_DRIVERS
+from meshd.plan.publish import Publication, readable
+from meshd.runtime.cluster import Cluster
+from meshd.services import spec
+from meshd.services.table import ServiceTable
+
+LISTED_MAX = 10  # published ports listed in a verdict
+EXAMINED_MAX = 3  # backends examined for a service
+UNEXPLAINED = ("port", "reply")  # steps that fail on the source's host when the cause lies beyond it
+
+
+class _Publisher(NamedTuple):
+    """The endpoint or service that publishes a port."""
+
+    name: str
+    endpoints: list[EndpointId]  # the containers that get new connections
+    port: int  # the port in those containers
+    inspect: str  # the command that shows the publisher
+
+
+async def diagnose(cluster: Cluster, request: TraceRequest) -> Verdict:
+    """Diagnose the path to an endpoint or an address. Raises NotFound, Conflict."""
+    ends = await trace.ends(cluster, request.source, request.target)
+    verdict = await trace.trace(cluster, request)
+    source, address, port, reply = ends.source, ends.target.ip, request.port, request.reply
+    failed = next((step for step in verdict.steps if step.state == "wrong"), None)
+    answered = reply is not None and reply.answer == "answered"
+    if ends.target.id or not port or answered or (failed is not None and failed.step not in UNEXPLAINED):
+        return verdict
+    member = _member_at(cluster, address, source)
+    if member is None:
+        return verdict
+    host, client = member
+    place = Place(cluster.host_name(host))
+    publisher, others = _publisher(cluster, host, address, port)
+    if publisher is None:
+        listed = text_first(others, LISTED_MAX, str) if others else "none"
+        detail = (
+            f"no endpoint or service publishes TCP port {port} at {address} (published on {place}: {listed})"
+        )
+    else:
+        detail = f"{place} forwards port {port} to port {publisher.port} of {publisher.name}"
+    published = Step("published", "ok" if publisher else "unknown", detail, place.host)
+
+    faults: list[Step] = []
+    facts: Facts | Silence = Facts()
+    if publisher is not None and not publisher.endpoints:
+        what = f"{publisher.name} publishes port {port}, but has no backend that is ready"
+        faults.append(Step("backends", "wrong", what, remedy=publisher.inspect))
+    elif reply is not None:  # without root on the source's host, there are no probes to watch
+        asked = evidence.Question((End(source.name, client), ends.target), "", port=port)
+        watch = cluster.entropy(trace.WATCH_ID_BYTES).hex()
+        facts = (await trace.ask_all(relay.Hosts(cluster, [host.hex()]), asked, watch))[host.hex()]
+    if isinstance(facts, Facts):
+        what = f"connections from {source.name} to port {port}"
+        faults += _host_faults(place, facts, what, port, published=publisher is not None)
+        if publisher is not None and not faults and "taken" not in _arrivals(facts).stages:
+            faults += await _container_faults(cluster, publisher, address, detail)
+
+    steps = [step for step in verdict.steps if step.state != "wrong" and step.step != journey.LOST]
+    steps.insert(2, published)  # after the two ends
+    if not faults and failed is None:
+        return Verdict(True, verdict.verdict, verdict.remedy, steps)
+    if not faults:
+        result = "is refused" if reply is not None and reply.answer == "refused" else "gets no answer"
+        symptom = f"{source.name}'s connection to {address} port {port} {result}"
+        faults.append(_unexplained(published, facts, symptom, client))
+    steps = [step for step in steps if step.step != "reply"]
+    return Verdict(False, faults[0].detail, faults[0].remedy, [*steps, faults[0]])
+
+
+def _member_at(cluster: Cluster, address: str, source: End) -> tuple[HostId, str] | None:
+    """Find the other member that has ``address``, and the address from which it sees the source connect."""
+
+    def addresses(host: HostId) -> list[str]:
+        facts, member = cluster.hosts.get(host), cluster.members.get(host)
+        if facts is None or member is None or host in cluster.forgotten or str(member.state) in AWAY:
+            return ["", ""]
+        return [text_ip(facts.vtep), member.address.host]
+
+    own, endpoint = bytes.fromhex(source.host), cluster.endpoints.get(bytes.fromhex(source.id))
+    network = cluster.networks.get(endpoint.network) if endpoint is not None else None
+    found = [host for host in cluster.members if address in addresses(host)]
+    if network is None or len(found) != 1 or found == [own]:
+        return None
+    masqueraded = network.driver in BRIDGED_DRIVERS
+    client = addresses(own)[addresses(found[0]).index(address)] if masqueraded else source.ip
+    return (found[0], client) if client and (":" in client) == (":" in address) else None
+
+
+def _publisher(
+    cluster: Cluster, host: HostId, address: str, port: int
+) -> tuple[_Publisher | None, list[str]]:
+    """Find the publisher of a TCP port at a host's address. Also list all ports published on that host."""
+    ip = ip_address(address)
+    wanted = Publication(ip.version, ip.packed, port, port, 1, socket.IPPROTO_TCP)
+    found, listed = None, []
+    for network in sorted(cluster.endpoints.networks_of(host)):
+        for id_ in cluster.endpoints.at(network, host):
+            for each in readable(cluster.endpoints[id_].published):
+                name = trace.end_of(cluster, id_).name
+                listed.append(f"{each} by {name}")
+                if each.clash(wanted) is not None:
+                    inspect = shell.meshctl("endpoint", "inspect", id_.hex()[:12])
+                    found = _Publisher(name, [id_], each.inner + port - each.first, inspect)
+    table = cluster.part(ServiceTable)
+    for service_id, service in table.items():
+        targets = {each.port: each.target for each in spec.port_maps(service.ports) if each.protocol == "tcp"}
+        for mapping in spec.port_maps(service.published):
+            name = f"service {service.name}"
+            listed.append(f"{mapping} by {name}")
+            matches = (mapping.port, mapping.protocol) == (port, "tcp") and mapping.target in targets
+            if found is None and matches and any(len(each) == len(ip.packed) for each in service.ips):
+                active = [each.id for each in table.backends(service_id) if each.active]
+                full_name = f"{cluster.networks.shown(service.network)}/{service.name}"
+                inspect = shell.meshctl("service", "inspect", full_name)
+                found = _Publisher(name, active, targets[mapping.target], inspect)
+    return found, sorted(listed)
+
+
+def _arrivals(facts: Facts) -> Seen:
+    return facts.seen.get("out_bare", Seen())
+
+
+def _host_faults(place: Place, facts: Facts, what: str, port: int, *, published: bool) -> Iterator[Step]:
+    """Name the rule or setting that stops the probes on the member."""
+    seen, survey = _arrivals(facts), facts.survey or Survey()
+    label = f"TCP port {port}"
+    traffic = Traffic(label, f"tcp dport {port}", f"-p tcp --dport {port}")
+    if published:  # otherwise another program's DNAT rule may be the port's intended use
+        yield from causes.changed(place, seen, what, traffic)
+    if "routed" in seen.stages:  # the destination port has been translated by now
+        original = f"meta l4proto tcp ct original proto-dst {port}"
+        traffic = Traffic(label, original, f"-p tcp -m conntrack --ctorigdstport {port}")
+    yield from causes.dropped(place, seen, what, traffic)
+    if seen.stages and not seen.stages & {"leaves", "taken"}:
+        if published and survey.enable_forwarding:
+            detail = f"{place} does not forward {what}: IP forwarding is off"
+            yield place.fault_line("forwarding", detail, survey.enable_forwarding)
+        yield from causes.reverse_path(place, survey, seen, what)
+        yield from causes.legacy(place, survey, what, traffic, "OUTPUT")
+        yield from causes.conntrack(place, survey)
+
+
+async def _container_faults(
+    cluster: Cluster, publisher: _Publisher, address: str, mapping: str
+) -> list[Step]:
+    """Return the first fault that the publisher's containers show to their own hosts."""
+    for id_ in publisher.endpoints[:EXAMINED_MAX]:
+        if id_ not in cluster.endpoints:
+            continue
+        verdict = await trace.from_own_host(cluster, id_, len(ip_address(address).packed), publisher.port)
+        for step in verdict.steps:
+            if step.state == "wrong" and step.step == "port":
+                remedy = f"if the container uses another port, publish that one; otherwise {step.remedy}"
+                return [Step("port", "wrong", f"{mapping}, but {step.detail}", step.host, remedy)]
+            if step.state == "wrong" and step.step != "daemon":  # traffic flows without the daemon
+                return [step]
+    return []
+
+
+def _unexplained(published: Step, facts: Facts | Silence, symptom: str, client: str) -> Step:
+    """Describe a failure for which the member's evidence names no cause."""
+    host, remedy = published.host, f"on {published.host}: meshctl status; meshctl diff; nft list ruleset"
+    seen = _arrivals(facts) if isinstance(facts, Facts) else Seen()
+    if isinstance(facts, Silence):
+        last, remedy = f"{host} could not be asked ({facts.why})", facts.remedy
+    elif not seen.stages:
+        last = f"{host} saw no probe arrive from {client}"
+        remedy = f"check the firewalls and NAT between the hosts, and the tc filters on {host}"
+    elif seen.changed and published.state != "ok":
+        last = f"the probes match another program's rule on {host}: {seen.changed}"
+    elif "taken" in seen.stages:
+        last = f"{host} delivers the probes to its own sockets, not to a container"
+    elif "leaves" in seen.stages:
+        last = f"{host} forwards the probes out of {seen.devices.get('leaves') or 'an interface'}"
+    else:
+        last = f"the probes arrive at {host} and disappear there"
+    if published.state == "ok":
+        return Step("reply", "wrong", f"{symptom}; the cause is unknown: {last}", host, remedy)
+    remedy = f"use a published port, or publish this one; if another program serves it, on {host}: ss -ltnp"
+    return Step("port", "wrong", f"{symptom}: {published.detail}; {last}", host, remedy)

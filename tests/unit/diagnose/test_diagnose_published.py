@@ -1,0 +1,119 @@
+"""Traces to a port at another member's address."""
+
+import pytest
+
+from meshd.diagnose import services
+from meshd.diagnose.evidence import END, LOOK
+from meshd.diagnose.facts import Facts, Reply, Rule, Seen
+from meshd.diagnose.trace import TraceRequest
+from meshd.endpoints.request import AttachRequest, Netns
+from meshd.errors import Unavailable
+from meshd.hosts import queries
+from meshd.model import text_ip
+from meshd.networks.networks import create_network
+from meshd.services import manage
+from meshd.services.spec import ServiceRequest
+from meshd.state.networks.request import NetworkRequest
+from tests.support.cluster import BOOT
+from tests.support.world import attach
+from tests.unit.diagnose.test_diagnose_trace import Site
+
+REAL_ASK = queries.ask
+REFUSED, SILENT = Reply("refused"), Reply("silent")
+RULE = Rule("ip", "site", "c", 2)
+FORWARDED = frozenset({"arrives", "routed", "leaves"})
+DIVERTED = Seen(FORWARDED, changed="'dnat to 10.9.9.9' in chain c", changed_by=RULE, change="dnat")
+DROPPED = Seen(frozenset({"arrives", "routed"}), "'drop' in chain c", RULE)
+
+
+@pytest.fixture
+async def site(monkeypatch):
+    site = Site(monkeypatch)
+    site.blue = (await create_network(site.one, NetworkRequest("blue", subnets=("10.1.0.0/20",)))).id
+    site.put("web", 0xAA, site.one, "10.1.0.2")
+    ports = ("8080-8081:80-81/tcp", "53:53/udp", "127.0.0.1:9000:90/tcp")
+    site.put("db", 0xBB, site.two, "10.1.0.3", published=ports)
+    return site
+
+
+async def traced(site, port, reply, seen=None, answer="answered"):
+    site.answers.setdefault(("host2", LOOK), Facts(answer=answer))
+    site.answers["host2", END] = {"out_bare": seen} if seen else {}
+    address = text_ip(site.one.hosts[site.two.me].vtep)
+    return await services.diagnose(site.one, TraceRequest("web", address, port, reply))
+
+
+@pytest.mark.parametrize(
+    ("seen", "verdict", "match"),
+    [
+        (DIVERTED, "host2 rewrites or diverts connections from web to port 8080", "tcp dport 8080"),
+        (DROPPED, "host2 drops connections from web to port 8080", "ct original proto-dst 8080"),
+    ],
+)
+async def test_a_rule_on_the_member_is_named(site, seen, verdict, match):
+    found = await traced(site, 8080, SILENT, seen)
+    assert (found.ok, found.verdict.partition(":")[0]) == (False, verdict)
+    assert f"{match} accept" in found.steps[-1].command
+
+
+@pytest.mark.parametrize("reply", [REFUSED, None])
+async def test_a_container_that_does_not_listen_on_the_mapped_port_is_named(site, reply):
+    found = await traced(site, 8081, reply, Seen(FORWARDED), "refused")
+    assert found.verdict.startswith(
+        "host2 forwards port 8081 to port 81 of db, but nothing listens on port 81"
+    )
+    assert site.question.port == 81
+
+
+@pytest.mark.parametrize("port", [53, 9000, 8082])
+async def test_the_published_ports_are_listed_if_none_matches(site, port):
+    found = await traced(site, port, REFUSED, DIVERTED)
+    assert f"no endpoint or service publishes TCP port {port}" in found.verdict
+    assert "8080-8081:80-81/tcp by db" in found.verdict
+    assert not found.steps[-1].command, "another program may own the port"
+
+
+@pytest.mark.parametrize(
+    ("seen", "last"),
+    [
+        (None, "host2 saw no probe arrive"),
+        (Seen(FORWARDED), "host2 forwards the probes"),
+        (Seen(frozenset({"arrives", "taken"})), "host2 delivers the probes to its own sockets"),
+    ],
+)
+async def test_without_evidence_the_cause_is_unknown(site, seen, last):
+    assert f"the cause is unknown: {last}" in (await traced(site, 8080, SILENT, seen)).verdict
+
+
+async def test_a_member_that_does_not_answer_leaves_the_cause_unknown(site):
+    site.answers["host2", LOOK] = Unavailable("host2 did not answer", "try again")
+    assert "the cause is unknown: host2 could not be asked" in (await traced(site, 8080, SILENT)).verdict
+
+
+@pytest.mark.parametrize("reply", [Reply("answered"), None])
+async def test_an_unpublished_port_is_no_fault_unless_a_probe_fails(site, reply):
+    assert (await traced(site, 22, reply)).ok
+    assert all(host != "host2" for host, _ in site.asked)
+
+
+async def test_a_fault_on_the_sources_host_comes_first(site):
+    site.answers["host1", END] = {"out_bare": DROPPED}
+    assert (await traced(site, 8080, SILENT, DIVERTED)).verdict.startswith("host1 drops")
+
+
+@pytest.mark.parametrize(
+    ("name", "verdict"),
+    [
+        ("db", "host2 forwards port 7000 to port 8000 of service db, but nothing listens on port 8000 of db"),
+        ("shop", "service shop publishes port 7000, but has no backend that is ready"),
+    ],
+)
+async def test_a_services_published_port_leads_to_its_backends(monkeypatch, name, verdict):
+    site = Site(monkeypatch)
+    await create_network(site.one, NetworkRequest("blue", subnets=("10.1.0.0/20",)))
+    for number, (host, endpoint) in enumerate(((site.one, "web"), (site.two, "db")), 7):
+        await attach(host, AttachRequest("blue", Netns(number, BOOT, "/p"), name=endpoint))
+    with monkeypatch.context() as patch:
+        patch.setattr(queries, "ask", REAL_ASK)
+        await manage.create(site.one, ServiceRequest("blue", name, ("80:8000",), published=("7000:80",)))
+    assert (await traced(site, 7000, REFUSED, Seen(FORWARDED), "refused")).verdict.startswith(verdict)
