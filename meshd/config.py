@@ -116,8 +116,6 @@ UNDERLAY_CHECK_S = 30.0  # how often the underlay's address, MTU and routes are 
 LEAVE_ASK_S = 0.5  # between requests to the hosts that inherit a leaving host's addresses
 
 
-# --- this process (daemon.py) ----------------------------------------------------------------------------
-
 # --- the local socket (api/) ----------------------------------------------------------------------------
 API_BODY_MAX_BYTES = 64 * 1024  # default limit on a request body; a socket may set its own
 API_HEADER_S = 2.0

@@ -265,7 +265,7 @@ def _peer_refused(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdErr
     # EEXIST with a hint is about the host's end of the veth pair, whose name a foreign device has.
     if error.errno == errno.EEXIST and not error.hint:
         where = new.attachment.netns_path or "the namespace"
-        return _Occupied(f"{where} has an interface {peer.peer} already", "use another ifname")
+        return _Occupied(f"{where} already has an interface {peer.peer}", "use another ifname")
     if error.errno == errno.ESRCH:
         what = f"netns.pid: there is no process {peer.pid} here"
         return BadRequest(what, "the process must keep running until the request is answered")

@@ -149,7 +149,7 @@ def test_a_route_that_stays_behind_a_link_local_address_is_noticed(here, host):
     here.ip(held("fe80::1 nodad"), "route add 10.4.0.0/16 dev eth0")
     here.link.refuse(DELADDR, errno.ENOENT, times=1)
     here.link.refuse(DELROUTE, errno.ESRCH, times=1)
-    assert "eth0 keeps route 10.4.0.0/16 table 254;" in refusal(host.join, MOVE)[1]
+    assert "eth0 still has route 10.4.0.0/16 table 254;" in refusal(host.join, MOVE)[1]
 
 
 def test_the_first_refusal_on_the_way_back_is_named(here, host):
@@ -157,7 +157,7 @@ def test_the_first_refusal_on_the_way_back_is_named(here, host):
     here.link.refuse(NEWLINK, errno.EPERM)
     here.link.refuse(NEWADDR, errno.ENOMEM)
     here.link.refuse(DELADDR, errno.EPERM)
-    assert "lacks address 10.1.0.1/32 on eth0: no" in refusal(host.join, MOVE)[1]
+    assert "missing address 10.1.0.1/32 on eth0: no" in refusal(host.join, MOVE)[1]
 
 
 def test_a_card_leaves_a_bridge_that_has_another_name_by_now(here, host):

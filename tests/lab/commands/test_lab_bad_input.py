@@ -259,7 +259,7 @@ MADE_UNUSABLE = {
     "a full disk": ("mount -t tmpfs -o size=8k tmpfs {0}; head -c 8k /dev/zero >{0}/full", "No space left on device"),
     "a read-only disk": ("mount -t tmpfs -o ro tmpfs {0}", "Read-only file system"),
     "a directory in the journal's place": ("cp -a {1}/. {0}; rm {0}/journal; mkdir {0}/journal", "Is a directory"),
-    "an identity that is gone": ("cp -a {1}/. {0}; rm {0}/identity", "missing, but journal is there"),
+    "an identity that is gone": ("cp -a {1}/. {0}; rm {0}/identity", "missing, but journal exists"),
 }  # fmt: skip
 """What is wrong with state_dir ({0}; {1} is a good one) -> how it came to be, and the words that say so."""
 

@@ -197,7 +197,7 @@ def test_without_any_copy_a_host_alone_writes_networks_and_endpoints_anew_from_i
             time.sleep(watched_s)
             assert fetched(host, host.address, 8080) == fetched(host, "127.0.0.1", 8081) == "hello"
         refused = host.meshctl("attach", "blue", "--netns", one.path, "--ifname", "eth1")
-        assert "(10.1.0.0/24), whose name was lost: meshctl network create NAME" in refused.stderr
+        assert "(10.1.0.0/24), whose name was lost: to restore" in refused.stderr
         host.json(*blue)
         new = attached(lab, host, "blue", "new")
         assert len({web.v4, db.v4, new.v4}) == 3

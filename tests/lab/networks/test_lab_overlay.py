@@ -13,6 +13,7 @@ from meshctl.client import Client
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import ping
+from meshd.monitor import frames
 from tests.lab.capture import Capture
 from tests.lab.labtools import Attach, Attached, NewNetwork, no_ping_is_lost
 
@@ -36,7 +37,7 @@ def test_no_arp_and_no_neighbour_discovery_crosses_the_wire(
     inner = Counter(kind for frame in capture.frames() for kind in [inner_kind(frame)])
     assert inner[IPV4] > 0
     assert inner[IPV6] > 0
-    assert set(inner) == {IPV4, IPV6}
+    assert set(inner) - {int.from_bytes(frames.ETHER_TYPE)} == {IPV4, IPV6}  # besides path probes
 
 
 def test_frames_between_two_endpoints_do_not_reach_a_third_on_the_same_host(

@@ -240,7 +240,7 @@ async def test_nothing_is_left_when_the_journal_refuses():
 @pytest.mark.parametrize(
     ("number", "pid", "error", "words"),
     [
-        (errno.EEXIST, 7, Conflict, "the namespace has an interface eth0 already"),
+        (errno.EEXIST, 7, Conflict, "the namespace already has an interface eth0"),
         (errno.ESRCH, 7, BadRequest, "netns.pid: there is no process 7 here"),
         (errno.EEXIST, 0, KernelError, "File exists"),
         (errno.ENOMEM, 7, KernelError, "no memory"),

@@ -92,7 +92,7 @@ async def test_an_attach_deletes_the_interface_that_a_killed_daemon_left_and_tri
 async def test_an_attach_tries_again_only_once(host):
     host.kernel.links["mh0badf00d"] = PeerSpec("eth0", b"", 1450, 4711)
     host.kernel.fail_create = host.kernel.fail_delete = KernelError("device", errno=errno.EEXIST)
-    with pytest.raises(Conflict, match="/run/netns/web has an interface eth0 already"):
+    with pytest.raises(Conflict, match="/run/netns/web already has an interface eth0"):
         await attach(host, INSIDE)
     assert (host.reconciler.settles, host.endpoints) == (2, {})
 

@@ -101,8 +101,8 @@ async def test_health_has_a_line_from_each_source():
         "the disk is full",
         "the path from host1 to host2",
         "encrypted networks reach no other host",
-        "IPv4 is not forwarded on this host: endpoints of network four do",
-        "IPv6 is not forwarded on this host: endpoints of network six do",
+        "IPv4 is not forwarded on this host: endpoints of network four cannot",
+        "IPv6 is not forwarded on this host: endpoints of network six cannot",
         "nothing can be sent",
         "NAT changes this host's address",
     ]
