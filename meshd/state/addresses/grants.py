@@ -12,6 +12,7 @@ A grant that opens (adds) a subnet starts a separate space (state/networks/added
 grants have overlapping subnets, both spaces are quarantined completely.
 """
 
+import bisect
 import enum
 import hashlib
 import itertools
@@ -101,7 +102,7 @@ class _AddressSpace:
         self.namings: list[GrantId] = []  # grants that appoint successors, in order
         self.successors: tuple[HostId, ...] = ()  # the hosts that they appoint
         self.contradicted = False
-        self.owned: dict[HostId, list[Block]] = {}
+        self.owned: dict[HostId, list[Block]] = {}  # caches GrantBook.owned
         # The network's first grant and the grants that add subnets, each with its position in that sequence.
         self.roots: dict[GrantId, int] = {}
 
@@ -122,7 +123,25 @@ class _AddressSpace:
         self.chain[key] = (grant.owner,) if root else _lengthened(self.chain[grant.parent], grant.owner)
         self.by_owner.setdefault(grant.owner, []).append(key)
         self.spans.change(grant.start, grant.start + grant.size, cut)
-        self.owned.clear()
+        if root or self.contradicted:
+            self.owned.clear()
+        else:
+            self._move(grant, Block(grant.start, grant.size, key, len(self.chain[key]) - 1))
+
+    def _move(self, grant: Grant, moved: Block) -> None:
+        """Update the cached blocks for a grant. Recomputing them would visit every grant made from them."""
+        if grant.donor in self.owned:
+            self.owned[grant.donor] = [
+                Block(start, end - start, old.grant, old.depth)
+                for old in self.owned[grant.donor]
+                for start, end in (
+                    (old.start, min(old.end, moved.start)),
+                    (max(old.start, moved.end), old.end),
+                )
+                if start < end
+            ]
+        if grant.owner in self.owned:
+            bisect.insort(self.owned[grant.owner], moved, key=lambda block: block.start)
 
     def bar(self, grant: Grant) -> None:
         """Quarantine all of a grant's space."""

@@ -1,5 +1,7 @@
 """Who owns what follows from the set of grants alone: against an oracle that walks the rule index by index."""
 
+from random import Random
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -290,3 +292,18 @@ def test_a_grant_contradicts_each_that_it_overlaps():
 def test_successors_that_are_named_at_once_have_one_order_on_all_hosts():
     one, other = (Grant(NET, 0, 1, A, A, grant_id(GENESIS), (host,)) for host in (B, C))
     assert book_of(GENESIS, one, other).successors(NET) == book_of(GENESIS, other, one).successors(NET)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_hosts_blocks_follow_each_grant(seed):
+    rng, book, hosts, network = Random(seed), GrantBook(), [bytes([n]) * 16 for n in (1, 2, 3)], b"n" * 16
+    book.add(grant_item(Grant(network, 0, 256, hosts[0], hosts[0], NO_PARENT)))
+    for _ in range(60):
+        donor, block = rng.choice([*book.blocks(network)])
+        start = rng.randrange(block.start, block.end)
+        size = rng.randint(1, block.end - start)
+        book.add(grant_item(Grant(network, start, size, rng.choice(hosts), donor, block.grant)))
+        for host in hosts:
+            assert book.owned(network, host) == [
+                each for owner, each in book.blocks(network) if owner == host
+            ]
