@@ -15,8 +15,8 @@ from meshd.services import manage
 from meshd.services.spec import ServiceRequest
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
+from tests.support.trace_site import Site
 from tests.support.world import attach
-from tests.unit.diagnose.test_diagnose_trace import Site
 
 REAL_ASK = queries.ask
 REFUSED, SILENT = Reply("refused"), Reply("silent")

@@ -1,24 +1,22 @@
 """Who is meant by the two ends of a path, and what networks forbid."""
 
-from ipaddress import ip_address
-
 import pytest
 import trio
 from msgspec.structs import replace
 
 from meshd.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
 from meshd.diagnose.facts import End, Facts, Reply, Seen
-from meshd.diagnose.trace import Ends, PingRequest, TraceRequest, ends, ping, trace
+from meshd.diagnose.trace import Ends, TraceRequest, ends, trace
 from meshd.endpoints.request import AttachRequest, Netns
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.hosts import queries
-from meshd.model import Address, Endpoint, Forgotten, Rank
+from meshd.model import Address, Forgotten, Rank
 from meshd.networks.networks import create_network
 from meshd.plan import names
 from meshd.state.networks.request import NetworkRequest
 from tests.support.cluster import BOOT
+from tests.support.trace_site import Site
 from tests.support.world import World, attach
-from tests.unit.diagnose.asking import Tcp, connected, ranked
+from tests.unit.diagnose.asking import ranked
 
 
 async def cluster():
@@ -60,42 +58,6 @@ async def test_what_networks_forbid_is_said_without_asking_any_host(source, targ
     found = await trace(await cluster(), TraceRequest(source, target))
     assert (found.ok, found.verdict) == (False, verdict)
     assert found.remedy
-
-
-class Site:
-    """Three hosts with network blue: web on host1, which asks, and db on host2. ``answers``: by host and query."""
-
-    def __init__(self, monkeypatch):
-        self.one, self.two, self.three = connected(3)
-        self.asked, self.answers, self.tcp = [], {}, Tcp(monkeypatch)
-        monkeypatch.setattr(queries, "ask", self.ask)
-
-    async def ask(self, cluster, host, name, question, shape):
-        await trio.lowlevel.checkpoint()
-        self.asked.append((cluster.host_name(host), name))
-        self.question = question
-        answer = self.answers.get(self.asked[-1], shape())
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    def put(self, name, byte, host, *ips, network=None, **more):
-        packed = tuple(ip_address(ip).packed for ip in ips)
-        self.one.endpoints[bytes([byte]) * 16] = Endpoint(
-            network or self.blue, host.me, name, byte, packed, bytes((2, 0, 0, 0, 0, byte)), "eth0", **more
-        )
-
-    def change(self, **fields):
-        item = self.item
-        self.one.take(
-            replace(item, version=item.version._replace(counter=9), body=replace(item.body, **fields))
-        )
-
-    async def trace(self, *more, **fields):
-        return await trace(self.one, TraceRequest("web", *more, **fields))
-
-    async def ping(self, to):
-        return await ping(self.one, PingRequest(to))
 
 
 @pytest.fixture

@@ -1,0 +1,47 @@
+"""Hosts in memory whose answers to the queries of `meshctl trace` a test can set."""
+
+from ipaddress import ip_address
+
+import trio
+from msgspec.structs import replace
+
+from meshd.diagnose.trace import PingRequest, TraceRequest, ping, trace
+from meshd.hosts import queries
+from meshd.model import Endpoint
+from tests.unit.diagnose.asking import Tcp, connected
+
+
+class Site:
+    """Three hosts with network blue: web on host1, which asks, and db on host2. ``answers``: by host and query."""
+
+    def __init__(self, monkeypatch):
+        self.one, self.two, self.three = connected(3)
+        self.asked, self.answers, self.tcp = [], {}, Tcp(monkeypatch)
+        monkeypatch.setattr(queries, "ask", self.ask)
+
+    async def ask(self, cluster, host, name, question, shape):
+        await trio.lowlevel.checkpoint()
+        self.asked.append((cluster.host_name(host), name))
+        self.question = question
+        answer = self.answers.get(self.asked[-1], shape())
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    def put(self, name, byte, host, *ips, network=None, **more):
+        packed = tuple(ip_address(ip).packed for ip in ips)
+        self.one.endpoints[bytes([byte]) * 16] = Endpoint(
+            network or self.blue, host.me, name, byte, packed, bytes((2, 0, 0, 0, 0, byte)), "eth0", **more
+        )
+
+    def change(self, **fields):
+        item = self.item
+        self.one.take(
+            replace(item, version=item.version._replace(counter=9), body=replace(item.body, **fields))
+        )
+
+    async def trace(self, *more, **fields):
+        return await trace(self.one, TraceRequest("web", *more, **fields))
+
+    async def ping(self, to):
+        return await ping(self.one, PingRequest(to))
