@@ -382,8 +382,8 @@ class Roll(Extensible, frozen=True, array_like=True, gc=False):
 class Admission(Extensible, frozen=True, array_like=True, gc=False):
     """A member's statement that a host had a valid token or the current ring key."""
 
-    key: PublicKey  # as in MemberFacts
-    signer: PublicKey  # as in MemberFacts; b"" until the admitted host has made contact
+    key: PublicKey  # the admitted host's public key for receiving ring keys
+    signer: PublicKey  # the admitted host's public signing key; b"" until it has made contact
     by: Id16  # the member that admitted the host
     at_ms: U64  # unix milliseconds
     token: Short = ""  # id of the join token that the host used; "" for the shared token

@@ -342,7 +342,7 @@ def _plumbing(
     # A secondary interface always gets source routing, because another network may later add a preferred
     # default route.
     ways = inside.ways_out(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
-    # podman 4's bridge plugin adds a default route that wins over any metric
+    # podman 4's bridge plugin adds a default route that beats ours at any metric, so force source routing.
     if not ways and asked.is_podman_4:
         ways = inside.ways_out(plumb.ifname, routes.below_own_routes(own_ways), ranked, seen, always=True)
     steps += ways

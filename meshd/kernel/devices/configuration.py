@@ -338,7 +338,7 @@ def _drop(thing: ConfigItem, device: Device) -> bytes:
 
 
 def _message(thing: ConfigItem, kind: int, flags: int, source: Device, target: Device) -> bytes:
-    """Encode a route, nexthop object or neighbour with ``target`` in place of ``source``."""
+    """Encode a route, nexthop object or neighbour, moved from the device ``source`` to ``target``."""
     attrs = dict(thing.attrs)
     head = thing.head
     if thing.kind == NEWNEIGH:

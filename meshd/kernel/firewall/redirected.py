@@ -72,7 +72,7 @@ class Flows:
 
 
 def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
-    """Pack a conntrack lookup by reply tuple, as three pieces to join with the peer's address and port."""
+    """Pack a conntrack lookup in three pieces. The caller puts the peer's address and port between them."""
     ip = socket.inet_pton(family, local[0])
     size = len(ip)
     ips = attribute(ct.CTA_IP_SRC[size], ip) + attribute(ct.CTA_IP_DST[size], bytes(size))

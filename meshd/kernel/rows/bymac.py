@@ -39,7 +39,7 @@ def read(large: Set[str]) -> Iterator[bytes]:
 
 
 def _of_bridge(index: int) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yield each buffer of the bridge's entries for a port, with the MACs in it.
+    """Dump the bridge's FDB entries for the port ``index``. Yield each netlink buffer with its MACs.
 
     This uses a temporary socket, because closing the socket is the only way to abort a dump.
     """

@@ -118,7 +118,7 @@ class Table:
         return Table(self.source, (*self.place, key), self.values.get(key, {}))
 
     def tables(self, key: str) -> list["Table"]:
-        """Return a list of tables. A single table needs no brackets."""
+        """Return the tables under ``key``. A single table counts as a list of one."""
         value = self.values.get(key, [])
         if not isinstance(value, list):
             return [self.table(key)]
