@@ -5,7 +5,7 @@ in one run on one host of a lab.
 
 Printed: each way in milliseconds, then that many ADDs (and DELs) started at once, until the last is done, then ratios of
 medians to the reference doing the same. Reference DEL includes the kernel's removal of the link; ours goes on
-behind the answer, so a pause between the steps keeps it out of the next one's time. Targets: issue 5.
+behind the answer, so a pause between the steps keeps it out of the next one's time.
 """
 
 import argparse
