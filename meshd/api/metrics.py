@@ -28,6 +28,9 @@ KINDS = ("link", "addr", "route", "nexthop", "fdb", "neigh", "nft")
 REFUSED = "refused "
 """The prefix of the keys in node.Node.counters that count refused messages. The rest is the reason."""
 
+Labels = str | tuple[str, ...]
+"""One label's name or value, or those of several labels."""
+
 
 def load() -> None:
     """Import the modules that ``render`` needs. This blocks, so call it in a thread."""
@@ -100,10 +103,10 @@ class _Collector:
         repairs = {**dict.fromkeys(KINDS, 0), **events.repairs}
         refused = {key.removeprefix(REFUSED): core[key] for key in core if key.startswith(REFUSED)}
 
-        def labelled(form: Any, name: str, text: str, label: str, values: Mapping[str, float]) -> Any:
-            family = form(f"meshd_{name}", text, labels=[label])
+        def labelled(form: Any, name: str, text: str, labels: Labels, values: Mapping[Any, float]) -> Any:
+            family = form(f"meshd_{name}", text, labels=_listed(labels))
             for key in sorted(values):
-                family.add_metric([key], values[key])
+                family.add_metric(_listed(key), values[key])
             return family
 
         yield InfoMetricFamily("meshd", "Version of the daemon.", {"version": __version__})
@@ -122,13 +125,13 @@ class _Collector:
         yield labelled(GaugeMetricFamily, "network_endpoints", text, "network", endpoints_here(cluster))
         for metric in (metric for feature in FEATURES for metric in feature.metrics):
             form = CounterMetricFamily if metric.counter else GaugeMetricFamily
-            family = form(f"meshd_{metric.name}", metric.description, labels=metric.labels)
-            values: Any = metric.read(cluster)
-            for key in sorted(values) if metric.labels else ():
-                family.add_metric([key] if isinstance(key, str) else key, values[key])
-            if not metric.labels:
-                family.add_metric([], float(values))
-            yield family
+            read: Any = metric.read(cluster)
+            values = read if metric.labels else {(): float(read)}
+            yield labelled(form, metric.name, metric.description, metric.labels, values)
+
+
+def _listed(labels: Labels) -> list[str]:
+    return [labels] if isinstance(labels, str) else [*labels]
 
 
 def disagreement(cluster: Cluster) -> float:
