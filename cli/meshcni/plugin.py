@@ -47,11 +47,12 @@ class Fail(Exception):
         self.code, self.msg, self.details = code, msg, details
 
 
-class Silent(Exception):
+class Silent(Fail):
     """The daemon did not answer. If ``asked`` is true, it may still have carried out the request."""
 
     def __init__(self, msg: str, details: str, asked: bool) -> None:
-        self.msg, self.details, self.asked = msg, details, asked
+        super().__init__(AGAIN, msg, details)
+        self.asked = asked
 
 
 class Reading:
@@ -184,7 +185,7 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
         except Silent as error:
             if error.asked:
                 undo(path, raw)
-            raise Fail(AGAIN, error.msg, error.details) from None
+            raise
         if wanted[0][0] == b"a":
             turn = b"2"
         elif wanted[0][0] == b"s":
@@ -293,7 +294,7 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
     _, inside, cookie = enter()
     seen = dict(look(inside))
     try:
-        return plain(path, [*request(raw), (b"K", cookie), *seen.items()], AGAIN)
+        return output_of(ask(path, [*request(raw), (b"K", cookie), *seen.items()]))
     except Fail as error:
         if error.code != AGAIN:
             raise
@@ -367,20 +368,15 @@ def look_if_there() -> "list[Record]":
 
 def gc(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Remove all attachments that the runtime does not list as valid."""
-    return plain(socket_of(config), request(raw), AGAIN)
+    return output_of(ask(socket_of(config), request(raw)))
 
 
 def ready(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Ask whether an ADD could succeed."""
-    return plain(socket_of(config), request(raw), LIMITED)
-
-
-def plain(path: str, records: "list[Record]", silent: int) -> bytes:
-    """Send a request and return its output. ``silent`` is the error code if the daemon does not answer."""
     try:
-        return output_of(ask(path, records))
+        return output_of(ask(socket_of(config), request(raw)))
     except Silent as error:
-        raise Fail(silent, error.msg, error.details) from None
+        raise Fail(LIMITED, error.msg, error.details) from None
 
 
 COMMANDS = {"ADD": add, "DEL": delete, "CHECK": check, "GC": gc, "STATUS": ready, "VERSION": version}

@@ -8,9 +8,7 @@ import click
 
 from meshctl.errors import Failed
 from meshctl.params import WORD, Value
-from meshctl.report import report
-
-Answer = Any
+from meshctl.report import removed, report
 
 
 def names(
@@ -23,8 +21,8 @@ def names(
 def for_each(
     ctx: click.Context,
     given: Sequence[str],
-    do: Callable[[str], Answer],
-    lines: Callable[[Answer], Iterable[str]],
+    do: Callable[[str], Any],
+    lines: Callable[[Any], Iterable[str]],
     *,
     as_list: bool = False,
 ) -> None:
@@ -45,6 +43,11 @@ def for_each(
     join = chain.from_iterable if as_list else _apart
     ctx.obj.emit(answers[0] if single else answers, lambda: join(map(lines, answers)))
     ctx.exit(status)
+
+
+def remove(ctx: click.Context, route: str, given: Sequence[str]) -> None:
+    """Send DELETE /v1/ROUTE/NAME for each name, and exit. A name that does not exist is not an error."""
+    for_each(ctx, given, lambda name: removed(lambda: ctx.obj.client.delete(route, name)), lambda _: [])
 
 
 def _apart(blocks: Iterable[Iterable[str]]) -> list[str]:

@@ -12,10 +12,11 @@ import socket
 import stat
 import struct
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from typing import Any, TypedDict
 from urllib.parse import quote, urlencode
 
-from meshctl.errors import Failed, Unreachable, reason
+from meshctl.errors import Failed, NotFound, NotReady, Unreachable, reason
 from meshctl.progress import progress
 
 ANSWER_S = 30.0  # response timeout; much longer than the daemon's own timeouts for peers and disk
@@ -24,7 +25,7 @@ EVENT_MAX_BYTES = 1024 * 1024  # limit for one line of a stream; the daemon neve
 LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
-SAFE_METHODS = ("GET", "HEAD")
+ERRORS: dict[int, type[Failed]] = {404: NotFound, 503: NotReady}  # by HTTP status; others are plain Failed
 
 # If this file is missing, errors suggest init or join, because `systemctl start meshd` would report success
 # without starting the daemon.
@@ -67,35 +68,35 @@ class Client:
 
     def get(self, *segments: str, **query: str | int | None) -> Any:
         """GET /v1/SEGMENTS and return the JSON document. Query parameters that are None are omitted."""
-        return self._ask("GET", segments, query)[1]
+        return self._document(self._exchange("GET", target(segments, query))[1])
 
-    def get_keys(self, keys: Sequence[str], *segments: str, **query: str | int | None) -> Any:
-        """GET a list of records.
-
-        For a large response, decode only ``keys``, which more than halves the time.
-        """
-        return self._document(self._exchange("GET", target(segments, query), None)[1], keys)
+    def records(
+        self, *segments: str, keys: Sequence[str] = (), **query: str | int | None
+    ) -> list[dict[str, Any]]:
+        """GET a list of records. Of a large response, decode only ``keys``, which halves the time."""
+        found: list[dict[str, Any]] = self._document(self._exchange("GET", target(segments, query))[1], keys)
+        return found
 
     def post(self, *segments: str, body: Mapping[str, Any] | None = None) -> tuple[int, Any]:
         """POST a JSON body; return the status (200 or 201) and the JSON document."""
-        return self._ask("POST", segments, {}, body or {})
+        status, raw = self._exchange("POST", target(segments, {}), body or {})
+        return status, self._document(raw)
 
     def patch(self, *segments: str, body: Mapping[str, Any]) -> Any:
         """PATCH with a JSON body and return the JSON document."""
-        return self._ask("PATCH", segments, {}, body)[1]
+        return self._document(self._exchange("PATCH", target(segments, {}), body)[1])
 
-    def delete(self, *segments: str, **query: str) -> Any:
+    def delete(self, *segments: str, **query: str | None) -> Any:
         """DELETE /v1/SEGMENTS and return the JSON document."""
-        return self._ask("DELETE", segments, query)[1]
+        return self._document(self._exchange("DELETE", target(segments, query))[1])
 
     def text(self, path: str) -> str:
         """GET a path and return the response as text. Raises the same errors as ``get``."""
-        return self._exchange("GET", path, None)[1].decode(errors="replace")
+        return self._exchange("GET", path)[1].decode(errors="replace")
 
     def lines(self, *segments: str, **query: str | int | None) -> Iterator[Any]:
         """GET a stream of JSON lines and yield each document as it arrives, with no timeout between them."""
-        connection = self._send("GET", target(segments, query), None)
-        try:
+        with self._request("GET", target(segments, query), None) as connection:
             response = connection.getresponse()
             if response.status >= 400:
                 raise refusal(response.status, self._document(response.read()))
@@ -104,70 +105,47 @@ class Client:
             while line := response.readline(EVENT_MAX_BYTES):
                 if line.strip():
                     yield self._document(line)
-        except (OSError, http.client.HTTPException) as error:
-            raise self._broken(error, "GET") from None
-        finally:
-            connection.close()
 
     def shares_pids(self) -> bool:
         """Return whether the daemon is in our PID namespace, so that a pid means the same to both.
 
         Under socket activation, this checks the service manager that created the socket. Raises Unreachable.
         """
-        connection = self._connected()
-        try:
+        with closing(self._connected()) as connection:
             credentials = connection.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, UCRED.size)
-        finally:
-            connection.close()
         try:
             theirs = os.stat(f"/proc/{UCRED.unpack(credentials)[0]}/ns/pid")
             return os.path.samestat(theirs, os.stat("/proc/self/ns/pid"))
         except OSError:
             return False
 
-    def _ask(
-        self,
-        method: str,
-        segments: tuple[str, ...],
-        query: Mapping[str, str | int | None],
-        body: Mapping[str, Any] | None = None,
-    ) -> tuple[int, Any]:
-        status, raw = self._exchange(method, target(segments, query), body)
-        return status, self._document(raw)
-
-    def _exchange(self, method: str, path: str, body: Mapping[str, Any] | None) -> tuple[int, bytes]:
+    def _exchange(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> tuple[int, bytes]:
         """Send a request and return the response's status and body.
 
         Raises Failed if the daemon refuses the request, and Unreachable if it does not answer.
         """
-        connection = self._send(method, path, body)
-        try:
-            with progress("waiting for meshd"):
-                response = connection.getresponse()
-                raw = response.read()
-        except (OSError, http.client.HTTPException) as error:
-            raise self._broken(error, method) from None
-        finally:
-            connection.close()
+        with self._request(method, path, body) as connection, progress("waiting for meshd"):
+            response = connection.getresponse()
+            raw = response.read()
         if response.status >= 400:
             raise refusal(response.status, self._document(raw))
         return response.status, raw
 
-    def _send(self, method: str, path: str, body: Mapping[str, Any] | None) -> http.client.HTTPConnection:
-        connection = self._connected()
-        headers = {"Accept": "application/json"}
-        payload = None
+    @contextmanager
+    def _request(self, method: str, path: str, body: Mapping[str, Any] | None) -> Iterator[_UnixConnection]:
+        """Send a request, and yield its connection. I/O errors in the block are raised as Unreachable."""
+        headers, payload = {"Accept": "application/json"}, None
         if body is not None:
             payload = json.dumps(body).encode()
             headers["Content-Type"] = "application/json"
-        try:
-            connection.request(method, path, payload, headers)
-        except BrokenPipeError:
-            pass  # the daemon closed the connection, but may have sent an error response first
-        except OSError as error:
-            connection.close()
-            raise self._broken(error, method) from None
-        return connection
+        with closing(self._connected()) as connection:
+            try:
+                # If the daemon has closed the connection, it may have sent an error response first.
+                with suppress(BrokenPipeError):
+                    connection.request(method, path, payload, headers)
+                yield connection
+            except (OSError, http.client.HTTPException) as error:
+                raise self._broken(error, method) from None
 
     def _connected(self) -> _UnixConnection:
         connection = _UnixConnection(self.path)
@@ -195,7 +173,7 @@ class Client:
     def _broken(self, error: Exception, method: str) -> Unreachable:
         """Build the error for a connection that failed before the response was complete."""
         unsure = "the request may still have taken effect: check before you try again"
-        hint = "" if method in SAFE_METHODS else unsure
+        hint = "" if method == "GET" else unsure
         # systemd keeps the socket open, so this timeout also occurs if the daemon cannot start.
         if isinstance(error, TimeoutError):
             what = f"meshd at {self.path} did not answer within {self._timeout_s:.0f} s"
@@ -233,9 +211,9 @@ def target(segments: tuple[str, ...], query: Mapping[str, str | int | None]) -> 
 
 
 def refusal(status: int, document: Any) -> Failed:
-    """Convert the daemon's error response, ``{"error","hint","code"}``, to an exception."""
+    """Convert the daemon's error response, ``{"error", "hint", "lines"}``, to an exception."""
     answer = document if isinstance(document, dict) else {}
     what = str(answer.get("error") or f"meshd answered with status {status}")
     lines = answer.get("lines")
     hint = "\n".join([str(answer.get("hint") or ""), *map(str, lines if isinstance(lines, list) else ())])
-    return Failed(what, hint, code=str(answer.get("code") or ""), status=status)
+    return ERRORS.get(status, Failed)(what, hint)

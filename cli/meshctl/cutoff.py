@@ -5,7 +5,6 @@ import sys
 import click
 
 from meshctl import terminal
-from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.output import Invocation
 from meshctl.report import warn
@@ -22,7 +21,7 @@ def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive
     With ``unless_alive``, nothing is listed for a running host, which the daemon would refuse to forget.
     Returns False if the daemon refuses to list them. Raises Failed if the answer is no, or Unreachable.
     """
-    client = Client(invocation.socket)
+    client = invocation.client
     try:
         endpoints = client.get("endpoints", host=host or client.get("status")["host"]["id"])
     except Failed:  # for example, the host is unknown; the calling command reports that more clearly
@@ -30,12 +29,10 @@ def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive
     if not endpoints or (unless_alive and all(each.get("state") == "up" for each in endpoints)):
         return True
     warn(f"this disconnects {len(endpoints)} endpoint(s) on {printable(endpoints[0]['host'])}:")
-    lines = table(
-        ("NAME", "NETWORK", "ADDRESSES"),
-        [(each["name"], each["network"], each["ips"]) for each in endpoints[:LISTED_MAX]],
-    )
+    rows = [(each["name"], each["network"], each["ips"]) for each in endpoints[:LISTED_MAX]]
+    lines = table(("NAME", "NETWORK", "ADDRESSES"), rows)
     if len(endpoints) > LISTED_MAX:
-        lines = [*lines, f"and {len(endpoints) - LISTED_MAX} more: meshctl endpoint ls"]
+        lines.append(f"and {len(endpoints) - LISTED_MAX} more: meshctl endpoint ls")
     click.echo("\n".join(lines), err=True)
     if not yes:
         ask(invocation)

@@ -22,16 +22,15 @@ class CommandError(Exception):
 
 
 class Failed(CommandError):
-    """An operation failed, or was refused by the daemon, the kernel or the file system.
+    """An operation failed, or was refused by the daemon, the kernel or the file system."""
 
-    If the daemon refused it, ``code`` and ``status`` come from its response (``"not-found"``, 404). Otherwise
-    they are "" and 0.
-    """
 
-    def __init__(self, what: str, hint: str = "", *, code: str = "", status: int = 0) -> None:
-        super().__init__(what, hint)
-        self.code = code
-        self.status = status
+class NotFound(Failed):
+    """The requested object does not exist."""
+
+
+class NotReady(Failed):
+    """The daemon cannot serve the request now, for example because it is starting (status 503)."""
 
 
 class WrongUsage(CommandError):

@@ -1,14 +1,17 @@
-"""Command groups with lazy imports, suggestions for mistyped commands, and ``-o`` after a subcommand."""
+"""Additions to click: lazy imports, suggestions for mistyped commands, and options that commands share."""
 
 import importlib
-from collections.abc import Mapping, Sequence
-from typing import Any, NoReturn
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NoReturn, TypeVar
 
 import click
 
 from meshctl.errors import WrongUsage
 from meshctl.output import FORMATS, Invocation
 from meshctl.report import near, report
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 JSON_HELP = "Same as -o json."
 SAME = {"list": "ls", "ls": "list", "delete": "rm", "remove": "rm"}
@@ -91,34 +94,33 @@ class LazyGroup(Group):
         raise SystemExit(status if isinstance(status, int) else 0)
 
 
-def accept_output(command: click.Command) -> click.Command:
-    """Add ``-o`` and ``--json`` to a command, or to all commands of a group, and return ``command``.
+def together(*parameters: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Combine click options and arguments into one decorator. The help lists them in this order."""
 
-    Calling it again has no effect.
-    """
+    def decorate(command: F) -> F:
+        for parameter in reversed(parameters):
+            command = parameter(command)
+        return command
+
+    return decorate
+
+
+def accept_output(command: click.Command) -> click.Command:
+    """Add ``-o`` and ``--json`` to a command or to all commands of a group, unless they have them."""
     if isinstance(command, click.Group):
         for inner in command.commands.values():
             accept_output(inner)
         if not command.invoke_without_command:
             return command
     if not any("-o" in param.opts for param in command.params):
-        kind = click.Choice(FORMATS)
-        command.params.append(
-            click.Option(
-                ["-o", "--output"], type=kind, expose_value=False, callback=_set_output, help="Output format."
-            )
-        )
-        command.params.append(
-            click.Option(["--json"], is_flag=True, expose_value=False, callback=_set_json, help=JSON_HELP)
-        )
+        option = partial(click.Option, expose_value=False, callback=_set_output)
+        command.params += [
+            option(["-o", "--output"], type=click.Choice(FORMATS), help="Output format."),
+            option(["--json"], is_flag=True, help=JSON_HELP),
+        ]
     return command
 
 
-def _set_json(ctx: click.Context, param: click.Parameter, value: bool) -> None:
-    _set_output(ctx, param, "json" if value else None)
-
-
-def _set_output(ctx: click.Context, _param: click.Parameter, value: Any) -> None:
-    invocation = ctx.find_object(Invocation)
-    if value is not None and invocation is not None:
-        invocation.output = value
+def _set_output(ctx: click.Context, param: click.Parameter, value: Any) -> None:
+    if value and (invocation := ctx.find_object(Invocation)):
+        invocation.output = "json" if param.name == "json" else value

@@ -13,6 +13,7 @@ import click
 
 from meshctl import terminal
 from meshctl.errors import WrongUsage
+from meshctl.group import together
 from meshctl.output import Invocation
 from meshctl.table import Safe, printable, table
 
@@ -55,6 +56,11 @@ class Choice(NamedTuple):
     order: Callable[[list[Record]], list[Record]] | None  # sorts the records; None keeps their order
     write: Callable[[Iterable[Record]], list[str]] | None  # formats the records; None means a table
 
+    def select(self, records: Iterable[Record]) -> list[Record]:
+        """Filter and sort records."""
+        found = [*filter(self.wanted, records)]
+        return self.order(found) if self.order else found
+
 
 class Listing:
     """The columns of one kind of record. ``quiet`` is the heading of the column that -q prints."""
@@ -62,18 +68,14 @@ class Listing:
     def __init__(self, *columns: Column, quiet: str = "NAME") -> None:
         self.columns = columns
         self.quiet = quiet
+        self.heads = ", ".join(column.head.lower() for column in columns)
 
     def command(self, function: Callable[..., list[Record]]) -> Callable[..., None]:
         """Turn a function that returns records into a command that prints them and takes the list options."""
 
         @functools.wraps(function)
         def run(invocation: Invocation, /, *, choice: Choice, **rest: Any) -> None:
-            found = [record for record in function(invocation, **rest) if choice.wanted(record)]
-            if choice.order:
-                found = choice.order(found)
-            invocation.emit(
-                found, lambda: choice.write(found) if choice.write else self.lines(invocation, found)
-            )
+            self.show_all(invocation, choice.select(function(invocation, **rest)), choice)
 
         return self.options(run)
 
@@ -82,14 +84,7 @@ class Listing:
 
         @functools.wraps(function)
         def run(
-            invocation: Invocation,
-            /,
-            *,
-            quiet: bool,
-            filters: Sequence[str],
-            template: str | None,
-            sort: str | None,
-            **rest: Any,
+            invocation: Invocation, /, quiet: bool, template: str | None, sort: str | None, **rest: Any
         ) -> None:
             if template == "json":
                 invocation.output, template = "json", None
@@ -99,34 +94,41 @@ class Listing:
                 template = f"{{{{.{self.quiet}}}}}"
             order = None if sort is None else self.order(sort)
             write = None if template is None else self.template(template)
-            function(invocation, choice=Choice(self.filter(filters), order, write), **rest)
+            choice = Choice(self.filter(rest.pop("filters")), order, write)
+            function(invocation, choice=choice, **rest)
 
-        heads = ", ".join(column.head.lower() for column in self.columns)
-        for option in (
-            click.option(
-                "--sort", metavar="COLUMN", help="Sort by this column. Prefix it with - for descending order."
-            ),
-            click.option(
-                "--format",
-                "template",
-                metavar="TEMPLATE",
-                help=f"Docker-style output template: '{{{{.{self.quiet}}}}}', 'table ...' or json. "
-                f"Columns: {heads}.",
-            ),
+        by_label = "Use label=KEY or label=KEY=VALUE for labels. " if LABELS in self.columns else ""
+        return together(
+            click.pass_obj,
+            click.option("-q", "--quiet", is_flag=True, help=f"Print only the {self.quiet} column."),
             click.option(
                 "--filter",
                 "filters",
                 metavar="COLUMN=VALUE",
                 multiple=True,
                 help="Show only entries whose COLUMN equals VALUE. "
-                "Names and ids also match in part. "
-                + ("Use label=KEY or label=KEY=VALUE for labels. " if LABELS in self.columns else "")
-                + "Repeatable.",
+                f"Names and ids also match in part. {by_label}Repeatable.",
             ),
-            click.option("-q", "--quiet", is_flag=True, help=f"Print only the {self.quiet} column."),
-        ):
-            run = option(run)
-        return click.pass_obj(run)
+            click.option(
+                "--format",
+                "template",
+                metavar="TEMPLATE",
+                help=f"Docker-style output template: '{{{{.{self.quiet}}}}}', 'table ...' or json. "
+                f"Columns: {self.heads}.",
+            ),
+            click.option(
+                "--sort", metavar="COLUMN", help="Sort by this column. Prefix it with - for descending order."
+            ),
+        )(run)
+
+    def show(self, invocation: Invocation, record: Record) -> None:
+        """Print one record, as JSON or as a table with one row."""
+        invocation.emit(record, lambda: self.lines(invocation, [record]))
+
+    def show_all(self, invocation: Invocation, records: list[Record], choice: Choice) -> None:
+        """Print records as JSON, with the chosen template, or as a table."""
+        write = choice.write or functools.partial(self.lines, invocation)
+        invocation.emit(records, lambda: write(records))
 
     def lines(self, invocation: Invocation, records: Sequence[Record]) -> list[str]:
         """Format records as a table that fits the terminal. With -o wide, show all columns in full."""
@@ -145,8 +147,7 @@ class Listing:
         for column in self.columns:
             if column.head == name.upper():
                 return column
-        heads = ", ".join(column.head.lower() for column in self.columns)
-        raise WrongUsage(f"{option}: there is no column {name!r}", f"the columns are {heads}")
+        raise WrongUsage(f"{option}: there is no column {name!r}", f"the columns are {self.heads}")
 
     def filter(self, wanted: Sequence[str]) -> Callable[[Record], bool]:
         """Build a predicate from the --filter options. Raises WrongUsage.

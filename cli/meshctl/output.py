@@ -5,10 +5,13 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Iterable
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from meshctl.errors import Failed, reason
 from meshctl.table import Safe, escaped
+
+if TYPE_CHECKING:
+    from meshctl.client import Client
 
 Format = Literal["table", "wide", "json"]  # "wide" shows all columns of a list
 FORMATS: tuple[Format, ...] = ("table", "wide", "json")
@@ -21,11 +24,15 @@ class Invocation:
         self.socket = socket
         self.output = output
 
-    def emit(self, document: Any, lines: Callable[[], Iterable[str]]) -> None:
-        """Print ``document`` as JSON, or ``lines()`` with control characters escaped.
+    @property
+    def client(self) -> "Client":
+        """A client for the daemon's socket."""
+        from meshctl.client import Client  # imported late, because --help does not need http.client
 
-        Raises like ``write``.
-        """
+        return Client(self.socket)
+
+    def emit(self, document: Any, lines: Callable[[], Iterable[str]]) -> None:
+        """Print ``document`` as JSON, or ``lines()`` with control characters escaped; see ``write``."""
         if self.output == "json":
             text = json.dumps(document)
         else:

@@ -1,12 +1,15 @@
 """Parameter types for the command line. They check only syntax; the daemon validates the rest."""
 
+import ipaddress
 import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 import click
 
+from meshctl.errors import CommandError
 from meshctl.report import TYPOGRAPHIC
 
 IFNAME_BYTES = 15  # IFNAMSIZ - 1
@@ -44,10 +47,7 @@ class Value(_ParamType):
 
 
 class Name(Value):
-    """The name of an object in the cluster.
-
-    Shell completion fetches the candidates from the API ``routes``.
-    """
+    """The name of an object in the cluster. Shell completion fetches candidates from the API ``routes``."""
 
     def __init__(self, *routes: str) -> None:
         super().__init__("name", _word)
@@ -58,24 +58,18 @@ class Name(Value):
         from click.shell_completion import CompletionItem
 
         from meshctl.client import Client
-        from meshctl.errors import CommandError
 
         client = Client(ctx.find_root().params["socket"])
         try:
-            names = {str(each["name"]) for route in self.routes for each in client.get_keys(["name"], route)}
+            found = [each for route in self.routes for each in client.records(route, keys=["name"])]
         except CommandError:
             return []
-        offered = sorted(
-            name for name in names if name.startswith(incomplete) and NEEDS_NO_QUOTES.fullmatch(name)
-        )
-        return [CompletionItem(name) for name in offered]
+        names = filter(NEEDS_NO_QUOTES.fullmatch, {str(each["name"]) for each in found})
+        return [CompletionItem(name) for name in sorted(names) if name.startswith(incomplete)]
 
 
 class Folder(click.Path):
-    """A directory path.
-
-    An empty string is rejected, because it usually comes from an unset shell variable.
-    """
+    """A directory path. An empty string is rejected: it usually comes from an unset shell variable."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the path, or raise a usage error if it is empty."""
@@ -110,8 +104,6 @@ def _host_name(value: str) -> str:
 
 def _ip(value: str) -> str:
     """Return an IP address in its shortest form."""
-    import ipaddress
-
     try:
         ip = ipaddress.ip_address(value)
     except ValueError:
@@ -123,8 +115,6 @@ def _ip(value: str) -> str:
 
 def _cidr(value: str) -> str:
     """Return a CIDR prefix in its shortest form. If it is invalid, the error suggests a correction."""
-    import ipaddress
-
     try:
         network = ipaddress.ip_network(value, strict=False)
     except ValueError:
@@ -164,9 +154,6 @@ def _duration(value: str) -> float:
 
 def _listener(value: str) -> tuple[str, int]:
     """Parse ADDRESS:PORT, with an IPv6 address in brackets. Port 0 means any free port."""
-    import ipaddress
-    from urllib.parse import urlsplit
-
     try:
         parts = urlsplit(f"//{value}")
         address, port = str(ipaddress.ip_address(parts.hostname or "")), parts.port

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from meshctl.errors import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, Failed, reason
+from meshctl.errors import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, NotFound, reason
 from meshctl.output import ReaderGone
 from meshctl.table import escaped
 
@@ -22,9 +22,8 @@ TYPOGRAPHIC = re.compile(r"[\u00a0\u00ad\u2000-\u201f\u2060\u2212\ufeff\uff01-\u
 def report(error: BaseException) -> int:
     """Print ``error`` to standard error and return the exit status. Re-raises unexpected exceptions."""
     match error:
-        case (
-            ReaderGone() | SystemExit(code=1)
-        ):  # only click raises SystemExit(1), when it writes help to a closed pipe
+        # Only click raises SystemExit(1), when it writes help to a closed pipe.
+        case ReaderGone() | SystemExit(code=1):
             return EXIT_READER_GONE
         case click.Abort() | KeyboardInterrupt():
             return EXIT_INTERRUPTED
@@ -53,9 +52,10 @@ def say(what: str, hint: str = "") -> None:
         _write("hint", line)
 
 
-def warn(what: str) -> None:
-    """Print a warning: the command succeeded, but there is a problem that the user should know about."""
-    _write("warning", what)
+def warn(*problems: str) -> None:
+    """Print warnings: the command succeeded, but there are problems that the user should know about."""
+    for problem in problems:
+        _write("warning", problem)
 
 
 def note(what: str) -> None:
@@ -67,9 +67,7 @@ def removed(delete: Callable[[], Any]) -> Any:
     """Call ``delete`` and return the daemon's response. If the object does not exist, only print a note."""
     try:
         return delete()
-    except Failed as error:
-        if error.code != "not-found":
-            raise
+    except NotFound as error:
         meant = f" ({error.hint})" if error.hint.startswith("did you mean") else ""
         note(f"{error.what}: nothing was removed{meant}")
         return {"removed": False}
@@ -96,8 +94,6 @@ def _what(error: click.UsageError) -> str:
         kind = "option" if isinstance(error.param, click.Option) else "argument"
         return f"missing {kind}: {_name(error.param)}" if error.param else f"missing {kind}"
     words = error.message.strip().rstrip(".") or "no command given"
-    if type(error).__name__ == "NoArgsIsHelpError":  # click 8.2 and later; its message is the help text
-        words = "missing command"
     words = words.replace("is not a valid integer range", "is not a whole number")
     extra = r"got unexpected extra arguments? \((.*)\)"
     words = re.sub(extra, r"unexpected argument: \1", words, flags=re.I | re.S)

@@ -131,10 +131,7 @@ def shortened(text: str, most: int) -> str:
 
 
 def coloured_state(line: str, start: int, state: str) -> str:
-    """Colour the word ``state``, at offset ``start`` of an already escaped line.
-
-    Most states have no colour.
-    """
+    """Colour the word ``state``, if it has a colour, at offset ``start`` of an already escaped line."""
     colour = COLOURS.get(state)
     end = start + len(state)
     return Safe(f"{line[:start]}{colour}{state}{PLAIN}{line[end:]}") if colour else line

@@ -49,8 +49,7 @@ def apply(invocation: Invocation, files: tuple[str, ...], dry_run: bool, prune: 
     content = base64.b64encode(_read(files[0], name)).decode()
     body = {"name": name[-255:], "content": content, "dry_run": dry_run, "prune": prune}
     result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body)[1]
-    for warning in result["warnings"]:
-        warn(warning)
+    warn(*result["warnings"])
     invocation.emit(result, lambda: _lines(result))
 
 
@@ -85,7 +84,7 @@ def export(invocation: Invocation) -> None:
 
     The output includes this host's bridge networks, but not those of other hosts.
     """
-    found = Client(invocation.socket).get("export")
+    found = invocation.client.get("export")
     if invocation.output == "json":
         invocation.emit(found, list)
     else:

@@ -7,16 +7,18 @@ import re
 import shlex
 import socket
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
 
 import click
 
 from meshctl.client import Client
 from meshctl.commands import endpoint as endpoints
-from meshctl.errors import CommandError, Failed, WrongUsage
+from meshctl.errors import CommandError, Failed, NotFound, WrongUsage
+from meshctl.group import together
 from meshctl.namespaces.interface import configure
-from meshctl.namespaces.netns import Namespace, inside, opened, path_of
+from meshctl.namespaces.netns import Namespace, opened, path_of
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
@@ -24,14 +26,8 @@ from meshctl.report import warn
 from meshctl.table import printable
 
 DEFAULT_NETWORK = "bridge"
-CREATED = 201
 NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon accepts
 ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
-F = TypeVar("F", bound=Callable[..., Any])
-
-
-def _unless_default(ctx: click.Context, param: click.Parameter, value: str) -> str | None:
-    return None if ctx.get_parameter_source(str(param.name)) is click.core.ParameterSource.DEFAULT else value
 
 
 def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
@@ -43,77 +39,72 @@ def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[
     return labels or None
 
 
-def endpoint_options(command: F) -> F:
-    """Add the endpoint options that attach and run share."""
-    for option in (
-        click.option(
-            "--allow",
-            type=WORD,
-            multiple=True,
-            metavar="WHAT",
-            # None omits the field from the request, because older daemons do not know it.
-            callback=lambda _context, _option, given: given or None,
-            help="Allow traffic that is blocked by default: forwarding, "
-            "router-advertisements or dhcp-server. Repeatable.",
-        ),
-        click.option(
-            "-p",
-            "--publish",
-            "published",
-            type=PUBLICATION,
-            multiple=True,
-            metavar="[IP:]HOSTPORT:PORT[/PROTO]",
-            help="Forward a port or port range of this host to the endpoint. Repeatable.",
-        ),
-        click.option(
-            "--ifname",
-            type=IFNAME,
-            default="eth0",
-            callback=_unless_default,
-            help="Interface name inside the namespace. If the default is taken, "
-            "the next free ethN is used.  [default: eth0]",
-        ),
-        click.option("--mac", type=MAC, help="MAC address of the interface."),
-        click.option(
-            "--ip",
-            "ips",
-            type=IP,
-            multiple=True,
-            help="Use this address from the network's subnet. At most one per IP family.",
-        ),
-        click.option(
-            "--label",
-            "labels",
-            type=KEY_VALUE,
-            multiple=True,
-            callback=_labels,
-            help="Set a label, by which services and policies select the endpoint. Repeatable.",
-        ),
-        click.option(
-            "--alias",
-            "aliases",
-            type=WORD,
-            multiple=True,
-            help="Additional DNS name for the endpoint. Repeatable.",
-        ),
-        click.option(
-            "--name",
-            type=WORD,
-            help="Name of the endpoint, also used in DNS.  [default: derived from the endpoint's id]",
-        ),
-    ):
-        command = option(command)
-    return command
-
-
-def namespace_options(command: F) -> F:
-    """Add --netns and --pid."""
-    pid = click.option(
+endpoint_options = together(  # shared by attach and run
+    click.option(
+        "--name",
+        type=WORD,
+        help="Name of the endpoint, also used in DNS.  [default: derived from the endpoint's id]",
+    ),
+    click.option(
+        "--alias",
+        "aliases",
+        type=WORD,
+        multiple=True,
+        help="Additional DNS name for the endpoint. Repeatable.",
+    ),
+    click.option(
+        "--label",
+        "labels",
+        type=KEY_VALUE,
+        multiple=True,
+        callback=_labels,
+        help="Set a label, by which services and policies select the endpoint. Repeatable.",
+    ),
+    click.option(
+        "--ip",
+        "ips",
+        type=IP,
+        multiple=True,
+        help="Use this address from the network's subnet. At most one per IP family.",
+    ),
+    click.option("--mac", type=MAC, help="MAC address of the interface."),
+    click.option(
+        "--ifname",
+        type=IFNAME,
+        help="Interface name inside the namespace. If the default is taken, "
+        "the next free ethN is used.  [default: eth0]",
+    ),
+    click.option(
+        "-p",
+        "--publish",
+        "published",
+        type=PUBLICATION,
+        multiple=True,
+        metavar="[IP:]HOSTPORT:PORT[/PROTO]",
+        help="Forward a port or port range of this host to the endpoint. Repeatable.",
+    ),
+    click.option(
+        "--allow",
+        type=WORD,
+        multiple=True,
+        metavar="WHAT",
+        # None omits the field from the request, because older daemons do not know it.
+        callback=lambda _context, _option, given: given or None,
+        help="Allow traffic that is blocked by default: forwarding, "
+        "router-advertisements or dhcp-server. Repeatable.",
+    ),
+)
+namespace_options = together(
+    click.option(
+        "--netns",
+        type=WORD,
+        metavar="PATH|NAME",
+        help="Use this network namespace: a path, or a name in /run/netns.",
+    ),
+    click.option(
         "--pid", type=click.IntRange(min=1), metavar="PID", help="Use the network namespace of this process."
-    )
-    text = "Use this network namespace: a path, or a name in /run/netns."
-    netns = click.option("--netns", type=WORD, metavar="PATH|NAME", help=text)
-    return netns(pid(command))
+    ),
+)
 
 
 @click.command()
@@ -131,7 +122,7 @@ def attach(
     """
     _exactly_one("attach", netns=netns, pid=pid)
     with opened(path_of(netns, pid)) as namespace:
-        made = attach_to(Client(invocation.socket), namespace, network, wanted)
+        made = attach_to(invocation.client, namespace, network, wanted)
     del made["plumb"]
     invocation.emit(made, lambda: endpoints.lines(made))
 
@@ -151,7 +142,7 @@ def detach(
     This removes its endpoint. It is not an error if the namespace is already detached.
     """
     _exactly_one("detach", netns=netns, pid=pid, endpoint=endpoint)
-    client = Client(invocation.socket)
+    client = invocation.client
     if endpoint is not None:
         found = _by_name(client, network, endpoint)
     else:
@@ -172,7 +163,6 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
     fcntl.flock(namespace.fd, fcntl.LOCK_EX)
     if "ifname" not in body:
         body["ifname"] = _default_ifname(client, namespace, network)
-    made: dict[str, Any] | None = None
     status = 0
     with signals_raised() as interrupts:
         try:
@@ -181,10 +171,9 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
                 status, made = _ask(client, namespace, body)
             configure(client, made, namespace)
             _wait_until_reached(client, made["id"])
-            for warning in made["plumb"].get("warnings", ()):
-                warn(warning)
+            warn(*made["plumb"].get("warnings", ()))
         except BaseException as error:
-            if made is not None and status == CREATED:
+            if status == HTTPStatus.CREATED:
                 _undo(client, network, made["id"], error)
             raise
     return made
@@ -195,7 +184,7 @@ def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
 
     If an ethN is already on ``network``, it is reused, so that repeating an attach changes nothing.
     """
-    taken = {name for _, name in inside(namespace.fd, namespace.path, socket.if_nameindex)}
+    taken = {name for _, name in namespace.run(socket.if_nameindex)}
     if "eth0" in taken:
         attached = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
         if names := [str(each["ifname"]) for each in attached if re.fullmatch(r"eth\d+", each["ifname"])]:
@@ -216,7 +205,7 @@ def _ask(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[in
             where["pid"] = threading.get_native_id()
         return client.post("endpoints", body={**body, "netns": where})
 
-    return inside(namespace.fd, namespace.path, ask)
+    return namespace.run(ask)
 
 
 def _wait_until_reached(client: Client, endpoint: str) -> None:
@@ -225,8 +214,7 @@ def _wait_until_reached(client: Client, endpoint: str) -> None:
     The daemon limits the wait, and errors are ignored.
     """
     with contextlib.suppress(CommandError):
-        away = client.get("endpoints", "reached", endpoint).get("away")
-        if away:
+        if away := client.get("endpoints", "reached", endpoint).get("away"):
             warn(
                 f"meshd does not answer on {printable(away)}: "
                 "this endpoint cannot reach the endpoints there until it does (meshctl members)"
@@ -237,15 +225,8 @@ def remove_endpoint(client: Client, endpoint: str) -> bool:
     """Remove an endpoint by its id, and return whether it existed."""
     try:
         return bool(client.delete("endpoints", endpoint).get("removed", True))
-    except Failed as error:
-        if is_gone(error):
-            return False
-        raise
-
-
-def is_gone(error: Failed) -> bool:
-    """Return whether an error means that the requested object does not exist."""
-    return error.code == "not-found" or error.status == 404
+    except NotFound:
+        return False
 
 
 def _exactly_one(command: str, **given: object) -> None:
@@ -273,15 +254,12 @@ def _by_name(client: Client, network: str, wanted: str) -> list[str]:
     Raises Failed if ``wanted`` is an unknown name, or if the endpoint is on another network.
     """
     everywhere = client.get("endpoints")
-    try:
+    with contextlib.suppress(NotFound):
         return [str(endpoints.named([each for each in everywhere if _is_on(each, network)], wanted)["id"])]
-    except Failed as error:
-        if not is_gone(error):
-            raise
     try:
         other = endpoints.named(everywhere, wanted)["network"]
-    except Failed as error:
-        if is_gone(error) and ENDPOINT_ID.fullmatch(wanted):
+    except NotFound:
+        if ENDPOINT_ID.fullmatch(wanted):
             return []
         raise
     raise Failed(
@@ -306,7 +284,5 @@ def in_namespace(client: Client, network: str, path: str) -> list[str]:
         with opened(path) as namespace:
             found = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
             return [str(each["id"]) for each in found]
-    except Failed as error:
-        if is_gone(error):
-            return []
-        raise
+    except NotFound:
+        return []

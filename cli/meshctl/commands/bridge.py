@@ -5,7 +5,6 @@ from http import HTTPStatus
 import click
 
 from meshctl import batch
-from meshctl.client import Client
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
@@ -40,18 +39,17 @@ def bridge() -> None:
 @click.pass_obj
 def create(invocation: Invocation, name: str) -> None:
     """Create the bridge NAME on this host, without ports."""
-    status, made = Client(invocation.socket).post("bridges", body={"name": name})
+    status, made = invocation.client.post("bridges", body={"name": name})
     if status == HTTPStatus.OK:
         note(f"bridge {name} already exists")
-    invocation.emit(made, lambda: BRIDGES.lines(invocation, [made]))
+    BRIDGES.show(invocation, made)
 
 
 @bridge.command("ls")
 @BRIDGES.command
 def list_bridges(invocation: Invocation) -> list[Record]:
     """List meshd's LAN bridges on this host and their ports."""
-    found: list[Record] = Client(invocation.socket).get("bridges")
-    return found
+    return invocation.client.records("bridges")
 
 
 @bridge.command()
@@ -59,8 +57,7 @@ def list_bridges(invocation: Invocation) -> list[Record]:
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove bridges that have no ports."""
-    client = Client(ctx.obj.socket)
-    batch.for_each(ctx, names, lambda name: removed(lambda: client.delete("bridges", name)), lambda _: [])
+    batch.remove(ctx, "bridges", names)
 
 
 @bridge.group(cls=Group)
@@ -86,9 +83,8 @@ def add(invocation: Invocation, bridge: str, interface: str, within_s: float) ->
     The bridge takes over the interface's MAC, addresses and routes. Open connections are not interrupted.
     """
     wanted = {"bridge": bridge, "interface": interface, "confirm_within_s": within_s}
-    status, made = Client(invocation.socket).post("bridges", "ports", body=wanted)
-    for line in made.get("warnings") or []:
-        warn(line)
+    status, made = invocation.client.post("bridges", "ports", body=wanted)
+    warn(*made.get("warnings") or [])
     if status == HTTPStatus.OK:
         note(f"{interface} is already a port of {bridge}")
         ports = {port.get("name"): port for port in made.get("ports") or []}
@@ -98,7 +94,7 @@ def add(invocation: Invocation, bridge: str, interface: str, within_s: float) ->
             f"the change to {interface} is rolled back in {within_s:g} s unless you run `meshctl bridge "
             "confirm`"
         )
-    invocation.emit(made, lambda: BRIDGES.lines(invocation, [made]))
+    BRIDGES.show(invocation, made)
 
 
 @port.command("rm")
@@ -110,7 +106,7 @@ def remove(invocation: Invocation, bridge: str, interface: str) -> None:
 
     The interface regains its addresses and routes. Open connections are not interrupted.
     """
-    answer = removed(lambda: Client(invocation.socket).delete("bridges", "ports", interface, bridge=bridge))
+    answer = removed(lambda: invocation.client.delete("bridges", "ports", interface, bridge=bridge))
     invocation.emit(answer, list)
 
 
@@ -121,9 +117,9 @@ def confirm(invocation: Invocation) -> None:
 
     Run this once you have checked that the host is still reachable.
     """
-    client = Client(invocation.socket)
+    client = invocation.client
     ports = [port for each in client.get("bridges") for port in each.get("ports") or []]
     _, kept = client.post("bridges", "confirm")
     if all(port.get("seconds_left") is None for port in ports):
         note("no port is waiting for confirmation; existing ports are kept")
-    invocation.emit(kept, lambda: BRIDGES.lines(invocation, [kept]))
+    BRIDGES.show(invocation, kept)

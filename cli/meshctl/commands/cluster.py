@@ -6,7 +6,6 @@ from typing import Any
 import click
 
 from meshctl import __version__, terminal
-from meshctl.client import Client
 from meshctl.errors import EXIT_FAILED, Unreachable
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
@@ -17,7 +16,10 @@ DRIFT = ("missing", "stale")  # findings that make ``diff`` fail; foreign object
 
 
 def _address(member: Record) -> str | None:
-    return socket_address(member.get("address"), member.get("port"))
+    host, port = member.get("address"), member.get("port")
+    if not host or port is None:
+        return host
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _notes(member: Record) -> list[str]:
@@ -51,14 +53,7 @@ def members(invocation: Invocation, all_: bool) -> list[Record]:
 
     A host that has left stays in the list for one minute.
     """
-    return [each for each in Client(invocation.socket).get("members") if all_ or not each.get("gone")]
-
-
-def socket_address(host: str | None, port: int | None) -> str | None:
-    """Return ``host:port``, with an IPv6 host in brackets."""
-    if not host or port is None:
-        return host
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return [each for each in invocation.client.get("members") if all_ or not each.get("gone")]
 
 
 @click.command()
@@ -69,9 +64,8 @@ def diff(ctx: click.Context) -> None:
     The exit status is 0 if they match, and 1 if a kernel object is missing or stale. Foreign objects, which
     belong to other programs, are listed but do not affect the exit status.
     """
-    invocation: Invocation = ctx.obj
-    found = Client(invocation.socket).get("diff")
-    invocation.emit(found, lambda: _diff_lines(found))
+    found = ctx.obj.client.get("diff")
+    ctx.obj.emit(found, lambda: _diff_lines(found))
     if any(found.get(kind) for kind in DRIFT):
         ctx.exit(EXIT_FAILED)
 
@@ -96,7 +90,7 @@ def metrics(invocation: Invocation) -> None:
     The output is the same as that of GET /metrics on the daemon's socket. With -o json, it is a list of
     objects with the keys "name", "labels" and "value".
     """
-    text = Client(invocation.socket).text("/metrics")
+    text = invocation.client.text("/metrics")
     samples = [_sample(found) for line in text.splitlines() if (found := SAMPLE.fullmatch(line))]
     invocation.emit(samples, text.splitlines)
 
@@ -115,7 +109,7 @@ def _sample(found: re.Match[str]) -> dict[str, Any]:
 def version(invocation: Invocation) -> None:
     """Show the versions of meshctl and the daemon."""
     try:
-        daemon = Client(invocation.socket).get("version").get("version")
+        daemon = invocation.client.get("version").get("version")
     except Unreachable:
         daemon = None
     found = {"version": __version__, "daemon": daemon}

@@ -3,17 +3,14 @@
 import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
-from meshctl.output import Invocation
-
 VARIABLE = "_MESHCTL_COMPLETE"  # the script sets this variable when it runs meshctl to get completions
 SHELLS = {kind.name: kind for kind in (BashComplete, ZshComplete, FishComplete)}
 
 
 @click.command()
 @click.argument("shell", type=click.Choice(list(SHELLS)))
-@click.pass_obj
 @click.pass_context
-def completion(ctx: click.Context, invocation: Invocation, shell: str) -> None:
+def completion(ctx: click.Context, shell: str) -> None:
     """Print the completion script for a shell.
 
     To enable completion in the current bash shell, run `source <(meshctl completion bash)`. The Debian
@@ -22,4 +19,4 @@ def completion(ctx: click.Context, invocation: Invocation, shell: str) -> None:
     kind = SHELLS[shell](ctx.find_root().command, {}, "meshctl", VARIABLE)
     # Avoid kind.source(), which runs bash to check its version.
     script = kind.source_template % kind.source_vars()
-    invocation.emit({"shell": shell, "script": script}, script.splitlines)
+    ctx.obj.emit({"shell": shell, "script": script}, script.splitlines)

@@ -2,7 +2,6 @@
 
 import click
 
-from meshctl.client import Client
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.table import printable
@@ -20,11 +19,7 @@ SETTINGS = Listing(
     Column("FROM", lambda setting: "default" if setting.get("source") == "default" else "file"),
     Column("WAITING", _waiting),
     Column("CHANGE", "change", wide=True),
-    Column(
-        "FILE",
-        lambda setting: None if setting.get("source") == "default" else setting.get("source"),
-        wide=True,
-    ),
+    Column("FILE", lambda each: None if each.get("source") == "default" else each.get("source"), wide=True),
     quiet="KEY",
 )
 
@@ -37,5 +32,4 @@ def config(invocation: Invocation) -> list[Record]:
     The WAITING column shows values that were changed in the file but are not in effect yet. They need
     `meshctl reload` or a restart. With -o wide, the CHANGE column shows which of the two each setting needs.
     """
-    found: list[Record] = Client(invocation.socket).get("settings")
-    return found
+    return invocation.client.records("settings")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
@@ -43,8 +42,7 @@ def dns() -> None:
 @NAMES.command
 def list_names(invocation: Invocation) -> list[Record]:
     """List the static DNS names."""
-    found: list[Record] = Client(invocation.socket).get("dns")
-    return found
+    return invocation.client.records("dns")
 
 
 @dns.command()
@@ -56,10 +54,10 @@ def add(invocation: Invocation, name: str, address: str) -> None:
 
     To give NAME several addresses, run the command once for each.
     """
-    status, made = Client(invocation.socket).post("dns", body={"name": name, "address": address})
+    status, made = invocation.client.post("dns", body={"name": name, "address": address})
     if status == HTTPStatus.OK:
         note(f"{name} already resolves to {address}")
-    invocation.emit(made, lambda: NAMES.lines(invocation, [made]))
+    NAMES.show(invocation, made)
 
 
 @dns.command()
@@ -68,9 +66,7 @@ def add(invocation: Invocation, name: str, address: str) -> None:
 @click.pass_obj
 def rm(invocation: Invocation, name: str, address: str | None) -> None:
     """Remove a static DNS name, or one of its addresses."""
-    which = {"address": address} if address else {}
-    answer = removed(lambda: Client(invocation.socket).delete("dns", name, **which))
-    invocation.emit(answer, list)
+    invocation.emit(removed(lambda: invocation.client.delete("dns", name, address=address)), list)
 
 
 @dns.command()

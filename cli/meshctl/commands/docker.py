@@ -10,9 +10,8 @@ import click
 
 from meshctl import batch
 from meshctl.client import Client
-from meshctl.errors import Failed, WrongUsage
+from meshctl.errors import Failed, NotFound, WrongUsage
 from meshctl.group import Group
-from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
 from meshctl.report import note, report
 from meshctl.table import printable
@@ -54,7 +53,7 @@ def create(
     _check_selection("create", networks, every)
     if name is not None and len(networks) != 1:
         raise WrongUsage("--name needs exactly one NETWORK", "meshctl docker create --help")
-    client = Client(ctx.obj.socket)
+    client = ctx.obj.client
     names = _missing(client, _docker_networks(host)) if every else networks
     if not names:
         note("Docker already has all networks")
@@ -103,8 +102,7 @@ def sync(ctx: click.Context, host: str | None) -> None:
     This removes the Docker networks whose cluster network was removed or replaced, unless a container uses
     them, and then does `create --all`. With the setting [docker] sync_networks, meshd runs it for you.
     """
-    invocation: Invocation = ctx.obj
-    client, present = Client(invocation.socket), _docker_networks(host)
+    client, present = ctx.obj.client, _docker_networks(host)
     done: dict[str, list[str]] = {"removed": [], "created": []}
     status = 0
 
@@ -121,7 +119,7 @@ def sync(ctx: click.Context, host: str | None) -> None:
             attempt("removed", each["Name"], _remove, each, host)
     for name in _missing(client, [each for each in present if each["Name"] not in done["removed"]]):
         attempt("created", name, lambda name: _create(client.get("networks", name), host, None), name)
-    invocation.emit(done, lambda: [f"{verb} {name}" for verb, names in done.items() for name in names])
+    ctx.obj.emit(done, lambda: [f"{verb} {name}" for verb, names in done.items() for name in names])
     ctx.exit(status)
 
 
@@ -140,7 +138,7 @@ def _create(found: dict[str, Any], host: str | None, name: str | None) -> dict[s
         network_id = _existing(command, found)
         note(f"Docker already has network {found['name']}, as {command[-1]}")
     elif done.returncode:
-        raise _failed(done.stderr, f"docker exited with status {done.returncode}")
+        raise _failed(done)
     return {"network": found["name"], "id": network_id, "name": command[-1], "command": command}
 
 
@@ -182,7 +180,7 @@ def _is_obsolete(client: Client, network: dict[str, Any]) -> bool:
     try:
         found = client.get("networks", network["Options"]["network"])
     except Failed as error:
-        return error.code == "not-found"
+        return isinstance(error, NotFound)
     gateways = dict(zip(found["subnets"], found["gateways"], strict=True))
     return any(
         pool["Subnet"] not in gateways or pool.get("Gateway", "") not in ("", gateways[pool["Subnet"]])
@@ -195,7 +193,7 @@ def _docker(host: str | None, *args: str) -> str:
     """Run docker and return its output. Raises Failed."""
     done = _run(["docker", *(["--host", host] if host else []), *args])
     if done.returncode:
-        raise _failed(done.stderr, f"docker exited with status {done.returncode}")
+        raise _failed(done)
     return done.stdout
 
 
@@ -225,7 +223,7 @@ def _existing(command: list[str], found: dict[str, Any]) -> str:
         }
         subnets = [each["Subnet"] for each in present["IPAM"].get("Config") or []]
     except (ValueError, KeyError, TypeError, AttributeError):
-        raise _failed(done.stderr, "docker network inspect returned nothing") from None
+        raise _failed(done, "docker network inspect returned nothing") from None
     differing = [
         f"{key} is {printable(actual)}, not {printable(wanted)}"
         for key, (actual, wanted) in compared.items()
@@ -265,9 +263,9 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
     return [*command, name or network]
 
 
-def _failed(words: str, otherwise: str) -> Failed:
-    """Build an error from Docker's message, or from ``otherwise`` if Docker printed none."""
-    hint = ""
+def _failed(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
+    """Build an error from Docker's message. If it printed none, use ``otherwise`` or its exit status."""
+    words, hint = done.stderr, ""
     if "plugin" in words and "not found" in words:
         hint = (
             "meshd is not serving its plugin socket, or this Docker engine looks for it elsewhere: "
@@ -278,4 +276,5 @@ def _failed(words: str, otherwise: str) -> Failed:
     text = " ".join(words.split())
     for prefix in ("Error response from daemon:", "remote:"):
         text = text.removeprefix(prefix).strip()
-    return Failed(text[:1].lower() + text[1:] or otherwise, hint)
+    what = text[:1].lower() + text[1:] or otherwise or f"docker exited with status {done.returncode}"
+    return Failed(what, hint)

@@ -1,14 +1,14 @@
 """``meshctl endpoint``: lists and drains endpoints, and looks them up by id, id prefix or name."""
 
+import time
 from typing import Any
 
 import click
 
 from meshctl import batch
 from meshctl.client import Client
-from meshctl.draining import wait_until_idle
-from meshctl.errors import Failed, WrongUsage
-from meshctl.group import Group
+from meshctl.errors import Failed, NotFound, WrongUsage
+from meshctl.group import Group, together
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, ENDPOINT, MEMBER, NETWORK
@@ -20,6 +20,8 @@ RUNTIME_ID = 12  # container ids are shortened to this length, as runtimes do
 SHORT_ID = 8  # errors shorten endpoint ids to this length; `endpoint inspect` accepts such a prefix
 SHOWN = 5  # maximum number of endpoints listed in an error
 WAIT_S = 60.0
+FIRST_PAUSE_S = 0.1  # delay before connections are first counted, to include those still being opened
+LONGEST_PAUSE_S = 1.0
 
 
 def _addresses(found: Record) -> list[str]:
@@ -52,6 +54,12 @@ ENDPOINTS = Listing(
 # The fields that the default table and --quiet use. Decoding only these speeds up long lists.
 PLAIN_KEYS = ("id", "name", "network", "host", "ips", "state", "readiness")
 
+one_endpoint = together(
+    click.argument("name", type=ENDPOINT, metavar="ID|NAME"),
+    click.option("--network", type=NETWORK, help="Look for the endpoint only on this network."),
+    click.option("--host", type=MEMBER, help="Look for the endpoint only on this host."),
+)
+
 
 @click.group(cls=Group)
 def endpoint() -> None:
@@ -70,8 +78,7 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
     options = click.get_current_context().params
     plain = invocation.output == "table" and not any(map(options.get, ("filters", "template", "sort")))
     keys = PLAIN_KEYS if plain else ()
-    found: list[Record] = Client(invocation.socket).get_keys(keys, "endpoints", network=network, host=host)
-    return found
+    return invocation.client.records("endpoints", keys=keys, network=network, host=host)
 
 
 @endpoint.command()
@@ -79,14 +86,12 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
 @click.pass_context
 def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Show details of endpoints, given by id, id prefix or name."""
-    there = Client(ctx.obj.socket).get("endpoints")
+    there = ctx.obj.client.get("endpoints")
     batch.for_each(ctx, ids, lambda wanted: named(there, wanted), lines)
 
 
 @endpoint.command()
-@click.argument("name", type=ENDPOINT, metavar="ID|NAME")
-@click.option("--network", type=NETWORK, help="Look for the endpoint only on this network.")
-@click.option("--host", type=MEMBER, help="Look for the endpoint only on this host.")
+@one_endpoint
 @click.option("--wait", is_flag=True, help="Wait until its TCP connections through services have ended.")
 @click.option("--timeout", type=DURATION, help="How long --wait waits before it fails.  [default: 60s]")
 @click.pass_obj
@@ -100,11 +105,10 @@ def drain(
     """
     if timeout is not None and not wait:
         raise WrongUsage("--timeout has no effect without --wait", "add --wait")
-    client = Client(invocation.socket)
-    found = _set_draining(client, name, where, "drain")
+    found = _set_draining(invocation.client, name, where, "drain")
     if wait:
         with progress("waiting for its connections to end"):
-            left = wait_until_idle(client, found["id"], WAIT_S if timeout is None else timeout)
+            left = wait_until_idle(invocation.client, found["id"], WAIT_S if timeout is None else timeout)
         if left["open"] or left["unanswered"]:
             why = f"open connections: {left['open']}" if left["open"] else "its connections cannot be counted"
             silent = f"; no answer from {printable(left['unanswered'])}" if left["unanswered"] else ""
@@ -117,13 +121,11 @@ def drain(
 
 
 @endpoint.command()
-@click.argument("name", type=ENDPOINT, metavar="ID|NAME")
-@click.option("--network", type=NETWORK, help="Look for the endpoint only on this network.")
-@click.option("--host", type=MEMBER, help="Look for the endpoint only on this host.")
+@one_endpoint
 @click.pass_obj
 def undrain(invocation: Invocation, /, name: str, **where: str | None) -> None:
     """Let a drained endpoint receive new connections again."""
-    found = _set_draining(Client(invocation.socket), name, where, "undrain")
+    found = _set_draining(invocation.client, name, where, "undrain")
     invocation.emit(
         found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} is not draining"]
     )
@@ -135,6 +137,21 @@ def _set_draining(client: Client, name: str, where: dict[str, str | None], actio
     if found["unconfirmed"]:
         warn(f"not yet confirmed by {printable(found['unconfirmed'])} (meshctl members)")
     return found
+
+
+def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str, Any]:
+    """Poll until no host has a connection to the endpoint, or the time is up. Return the last count."""
+    deadline, pause = time.monotonic() + timeout_s, FIRST_PAUSE_S
+    while True:
+        time.sleep(pause)
+        try:
+            found: dict[str, Any] = client.get("endpoints", "connections", endpoint)
+        except NotFound:  # the endpoint has been removed
+            return {"open": 0, "unanswered": []}
+        left = deadline - time.monotonic()
+        if left <= 0 or not (found["open"] or found["unanswered"]):
+            return found
+        pause = min(1.5 * pause, LONGEST_PAUSE_S, left)
 
 
 def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
@@ -152,14 +169,12 @@ def named(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any]:
             return matching[0]
         if matching:
             shown = [f"{each['id'][:SHORT_ID]} on {each.get('host', '-')}" for each in matching[:SHOWN]]
-            ids = ", ".join(shown)
             more = f" and {len(matching) - SHOWN} more" if len(matching) > SHOWN else ""
             raise Failed(
-                f"{wanted} matches {len(matching)} endpoints: {ids}{more}",
+                f"{wanted} matches {len(matching)} endpoints: {', '.join(shown)}{more}",
                 "give the id, or a longer prefix of it",
-                code="conflict",
             )
-    raise Failed(f"no such endpoint: {wanted}", "meshctl endpoint ls", code="not-found")
+    raise NotFound(f"no such endpoint: {wanted}", "meshctl endpoint ls")
 
 
 def lines(found: dict[str, Any]) -> list[str]:

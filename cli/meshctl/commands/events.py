@@ -10,7 +10,7 @@ import click
 
 from meshctl import terminal
 from meshctl.client import Client
-from meshctl.errors import Failed, Unreachable, WrongUsage
+from meshctl.errors import CommandError, NotReady, Unreachable, WrongUsage
 from meshctl.listing import Choice, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.report import note
@@ -21,7 +21,6 @@ ID = re.compile(r"[0-9a-f]{32}")
 REPEATED = 512  # the daemon replays at most this many events to a client that reconnects
 RESTART_S = 60.0  # how long to wait for a daemon to restart
 AGAIN_S = 0.2
-STARTING_STATUS = 503
 
 
 def _when(event: Record) -> str:
@@ -53,17 +52,12 @@ def events(invocation: Invocation, choice: Choice, follow: bool) -> None:
 
     If the daemon stops during --follow, the command waits up to a minute for it to restart.
     """
-    client = Client(invocation.socket)
-    if follow:
-        if choice.order:
-            raise WrongUsage("--sort and --follow are mutually exclusive: events are printed as they happen")
-        found = _followed(client)
-    else:
-        kept = [*client.lines("events", follow=0)]
-        found = iter(choice.order(kept) if choice.order else kept)
-    for event in found:
-        if choice.wanted(event):
-            invocation.emit(event, partial(choice.write or _line, [event]))
+    if follow and choice.order:
+        raise WrongUsage("--sort and --follow are mutually exclusive: events are printed as they happen")
+    client = invocation.client
+    found = _followed(client) if follow else client.lines("events", follow=0)
+    for event in filter(choice.wanted, found) if follow else choice.select(found):
+        invocation.emit(event, partial(choice.write or _line, [event]))
 
 
 def _line(found: list[Record]) -> list[str]:
@@ -90,14 +84,10 @@ def _followed(client: Client) -> Iterator[Record]:
                 if event not in before:
                     seen.append(event)
                     yield event
-            problem: Failed | Unreachable = Unreachable(f"meshd at {client.path} ended the event stream")
+            problem: CommandError = Unreachable(f"meshd at {client.path} ended the event stream")
             gone_since = time.monotonic()
             note(f"meshd at {client.path} has stopped: waiting for it")
-        except Unreachable as error:
-            problem = error
-        except Failed as error:
-            if error.status != STARTING_STATUS:
-                raise
+        except (Unreachable, NotReady) as error:
             problem = error
         if time.monotonic() - gone_since > RESTART_S:
             raise problem

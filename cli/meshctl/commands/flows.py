@@ -17,7 +17,7 @@ def fetch(client: Client) -> dict[str, Any]:
     try:
         entries = client.get("policy")
     except Failed:
-        return {"networks": [], "warnings": []}
+        entries = []
     if all(entry["kind"] == "rule" for entry in entries):
         return {"networks": [], "warnings": []}
     denied = client.get("policy", "denied")
@@ -37,15 +37,10 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
 
     def add(network: str, ends: Iterable[str], verdict: str, ports: list[str]) -> Record:
         source, destination = (names.get((network, end), end.removeprefix("name:")) for end in ends)
-        empty = {
-            "from": source,
-            "to": destination,
-            "verdict": verdict,
-            "ports": {},
-            "packets": 0,
-            "remedy": "",
-        }
-        flow = flows.setdefault((network, source, destination, verdict), empty)
+        flow = flows.setdefault(
+            (network, source, destination, verdict),
+            {"from": source, "to": destination, "verdict": verdict, "ports": {}, "packets": 0, "remedy": ""},
+        )
         flow["ports"] |= dict.fromkeys(ports)
         return flow
 

@@ -3,7 +3,6 @@
 import click
 
 from meshctl.errors import WrongUsage
-from meshctl.output import Invocation
 
 
 @click.command("help")
@@ -17,6 +16,5 @@ def help(ctx: click.Context, words: tuple[str, ...]) -> None:  # noqa: A001  # m
             raise WrongUsage(f"{shown.command_path} has no subcommands", f"{shown.command_path} --help")
         name, command, _ = shown.command.resolve_command(shown, [word])
         shown = click.Context(command or shown.command, parent=shown, info_name=name)
-    invocation: Invocation = ctx.obj
     text = shown.get_help()
-    invocation.emit({"command": shown.command_path, "help": text}, text.splitlines)
+    ctx.obj.emit({"command": shown.command_path, "help": text}, text.splitlines)

@@ -5,7 +5,6 @@ import os
 import click
 
 from meshctl import cutoff
-from meshctl.client import Client
 from meshctl.commands.lifecycle import handed_lines
 from meshctl.errors import Failed
 from meshctl.group import Group
@@ -43,8 +42,7 @@ def list_keys(invocation: Invocation) -> list[Record]:
 
     The HOSTS column shows how many hosts encrypt their messages with each key.
     """
-    found: list[Record] = Client(invocation.socket).get("keys")
-    return found
+    return invocation.client.records("keys")
 
 
 @key.command()
@@ -56,7 +54,7 @@ def rotate(invocation: Invocation, leave_out: bool) -> None:
     Hosts that are off receive the new key when they return. All existing tokens become invalid, but hosts
     that joined with them remain members.
     """
-    _, found = Client(invocation.socket).post("keys", "rotate", body={"leave_out": leave_out})
+    _, found = invocation.client.post("keys", "rotate", body={"leave_out": leave_out})
     invocation.emit(found, lambda: KEYS.lines(invocation, found))
 
 
@@ -68,7 +66,7 @@ def operator(invocation: Invocation, replace: bool) -> None:
 
     `meshctl init` already creates a code. Use this command if the cluster has none, or if the code is lost.
     """
-    client = Client(invocation.socket)
+    client = invocation.client
     present = client.get("operator")
     if present["key"] and not replace:
         raise Failed(
@@ -98,7 +96,7 @@ def trust(invocation: Invocation, key: str) -> None:
 
     KEY is the code's public key, as printed by `meshctl key operator`.
     """
-    _, found = Client(invocation.socket).post("operator", body={"key": key.lower(), "replace": True})
+    _, found = invocation.client.post("operator", body={"key": key.lower(), "replace": True})
     invocation.emit(found, lambda: [f"this host trusts the operator key {found.get('key')}"])
 
 
@@ -122,7 +120,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     Within seconds, every other host refuses HOST. Its endpoints are removed, its address blocks are
     transferred to other hosts, and all existing tokens become invalid.
     """
-    client = Client(invocation.socket)
+    client = invocation.client
     draft = client.get("expel", host, without=" ".join(without) or None)
     if "staying" in draft:  # older daemons do not send this list
         _show_roll(draft)
@@ -151,10 +149,8 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
 def _show_roll(draft: Record) -> None:
     """Show which hosts will get the new key, while the operator can still cancel."""
     rows = [
-        (
-            each["name"], each["id"][:8], each["address"], each["state"], moment(each["joined"], local=True),
-            each["through"] or None, each["token"] or None, [] if each["upgraded"] else ["not-upgraded"],
-        )
+        (each["name"], each["id"][:8], each["address"], each["state"], moment(each["joined"], local=True),
+         each["through"] or None, each["token"] or None, [] if each["upgraded"] else ["not-upgraded"])
         for each in draft["staying"]
     ]  # fmt: skip
     head = ("NAME", "ID", "ADDRESS", "STATE", "JOINED", "THROUGH", "TOKEN", "NOTES")

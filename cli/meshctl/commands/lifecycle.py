@@ -25,7 +25,7 @@ def reload(invocation: Invocation) -> None:
     Settings that can change at run time take effect immediately. The others are listed, and take effect after
     a restart. If the file is invalid, nothing changes.
     """
-    _, found = Client(invocation.socket).post("reload")
+    _, found = invocation.client.post("reload")
     invocation.emit(found, lambda: _reload_lines(found))
 
 
@@ -50,7 +50,7 @@ def drain(invocation: Invocation) -> None:
     Existing endpoints keep working, and the host remains a member. It stays drained, even across restarts,
     until you run `meshctl undrain`.
     """
-    found = _set_draining(Client(invocation.socket), True)
+    found = _set_draining(invocation.client, True)
     line = f"this host accepts no new endpoints; {found.get('endpoints')} still here (meshctl endpoint ls)"
     invocation.emit(found, lambda: [line])
 
@@ -59,7 +59,7 @@ def drain(invocation: Invocation) -> None:
 @click.pass_obj
 def undrain(invocation: Invocation) -> None:
     """Accept new endpoints on this host again, after `meshctl drain`."""
-    found = _set_draining(Client(invocation.socket), False)
+    found = _set_draining(invocation.client, False)
     invocation.emit(found, lambda: ["this host accepts new endpoints"])
 
 
@@ -82,7 +82,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
     try:
         cutoff.confirm(invocation, None, yes=yes)
         with progress("leaving the cluster"):
-            _, found = Client(invocation.socket).post("leave")
+            _, found = invocation.client.post("leave")
             if invocation.socket == UNITS_SOCKET:
                 systemd.wait_left()  # so that an immediate `meshctl join` does not reach the exiting daemon
     except Unreachable:
@@ -95,8 +95,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
 
 def _leave_lines(found: dict[str, Any]) -> list[str]:
     lines = [f"transferred: {_handed(each)}" for each in found.get("handed_on") or []]
-    silent = found.get("unconfirmed") or []
-    if silent:
+    if silent := found.get("unconfirmed"):
         lines.append(f"not confirmed by {printable(silent)}: they will find out from the other hosts")
     return [
         *lines,
@@ -126,12 +125,10 @@ def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
     """
     if fenced:  # without --fenced the daemon refuses, so there is nothing to confirm
         cutoff.confirm(invocation, host, yes=yes, unless_alive=True)
-    _, found = Client(invocation.socket).post("forget", body={"host": host, "fenced": fenced})
-    invocation.emit(found, lambda: _forget_lines(found))
-
-
-def _forget_lines(found: dict[str, Any]) -> list[str]:
-    return [f"host {printable(found.get('name'))} is forgotten", *handed_lines(found)]
+    _, found = invocation.client.post("forget", body={"host": host, "fenced": fenced})
+    invocation.emit(
+        found, lambda: [f"host {printable(found.get('name'))} is forgotten", *handed_lines(found)]
+    )
 
 
 def handed_lines(found: dict[str, Any]) -> list[str]:

@@ -21,7 +21,7 @@ import click
 
 from meshctl.client import Client
 from meshctl.commands import flows
-from meshctl.errors import CommandError, Failed, WrongUsage, reason
+from meshctl.errors import CommandError, Failed, NotFound, WrongUsage, reason
 from meshctl.output import Invocation
 from meshctl.params import LISTENER
 
@@ -91,9 +91,7 @@ def _records(client: Client) -> dict[str, Any]:
 def _services(client: Client) -> Any:
     try:
         return client.get("services")
-    except Failed as error:
-        if error.status != 404:  # 404 comes from an older daemon that does not support services
-            raise
+    except NotFound:  # an older daemon that does not support services
         return []
 
 

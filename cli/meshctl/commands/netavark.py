@@ -18,7 +18,6 @@ import click
 
 from meshcni import plugin as cni
 from meshctl import __version__
-from meshctl.client import Client
 from meshctl.commands import podman
 from meshctl.commands.cni import NAME, directory_option, install_plugin
 from meshctl.errors import CommandError, Failed, reason
@@ -66,7 +65,7 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
         asked = json.load(sys.stdin) if verb != "info" else {}
         match verb:
             case "create":
-                answer = podman.create_network(Client(invocation.socket), asked)
+                answer = podman.create_network(invocation.client, asked)
             case "setup":
                 answer = status(json.loads(call("ADD", asked, netns, invocation.socket)), asked)
             case "teardown":

@@ -6,12 +6,11 @@ from typing import Any
 import click
 
 from meshctl import batch
-from meshctl.client import Client
 from meshctl.group import Group
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
-from meshctl.report import note, removed, warn
+from meshctl.report import note, warn
 from meshctl.table import moment, pairs, table
 
 NETWORKS = Listing(
@@ -115,29 +114,22 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     for flag in ("parent", "mode"):
         if wanted[flag] is None:
             del wanted[flag]
-    status, made = Client(invocation.socket).post("networks", body=wanted)
+    status, made = invocation.client.post("networks", body=wanted)
     if status == HTTPStatus.OK:
         note(f"network {wanted['name']} already exists with these settings")
     if wanted["driver"] in ON_THE_LAN and not wanted["host_access"]:
-        what = (
-            f"a host and its own endpoints on {wanted['name']} cannot reach each other: "
-            "the kernel isolates them"
-        )
+        what = f"a host and its own endpoints on {wanted['name']} cannot reach each other"
+        remedy = "; --host-access gives each host its own interface on the network"
         can_have_access = wanted.get("mode") not in ("private", "passthru")
-        warn(
-            f"{what}; --host-access gives each host its own interface on the network"
-            if can_have_access
-            else what
-        )
-    invocation.emit(made, lambda: NETWORKS.lines(invocation, [made]))
+        warn(f"{what}: the kernel isolates them{remedy if can_have_access else ''}")
+    NETWORKS.show(invocation, made)
 
 
 @network.command("ls")
 @NETWORKS.command
 def list_networks(invocation: Invocation) -> list[Record]:
     """List the networks known to this host."""
-    found: list[Record] = Client(invocation.socket).get("networks")
-    return found
+    return invocation.client.records("networks")
 
 
 @network.command()
@@ -145,8 +137,7 @@ def list_networks(invocation: Invocation) -> list[Record]:
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show details of networks, including their address blocks."""
-    client = Client(ctx.obj.socket)
-    batch.for_each(ctx, names, lambda name: client.get("networks", name), _inspect_lines)
+    batch.for_each(ctx, names, lambda name: ctx.obj.client.get("networks", name), _inspect_lines)
 
 
 @network.command()
@@ -161,8 +152,7 @@ def update(invocation: Invocation, /, name: str, **wanted: Any) -> None:
     if not any(wanted.values()):
         raise click.UsageError("nothing to change: give --add-subnet, --label or --label-rm")
     wanted["labels"] = dict(wanted["labels"])
-    found = Client(invocation.socket).patch("networks", name, body=wanted)
-    invocation.emit(found, lambda: NETWORKS.lines(invocation, [found]))
+    NETWORKS.show(invocation, invocation.client.patch("networks", name, body=wanted))
 
 
 @network.command()
@@ -173,8 +163,7 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
 
     It is not an error if a network does not exist.
     """
-    client = Client(ctx.obj.socket)
-    batch.for_each(ctx, names, lambda name: removed(lambda: client.delete("networks", name)), lambda _: [])
+    batch.remove(ctx, "networks", names)
 
 
 def _inspect_lines(found: dict[str, Any]) -> list[str]:

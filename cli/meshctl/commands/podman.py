@@ -9,8 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from meshctl.client import Client
-from meshctl.commands.attach import is_gone
-from meshctl.errors import Failed
+from meshctl.errors import Failed, NotFound
 
 TEXT_OPTIONS = ("driver", "parent", "mode")
 NUMBER_OPTIONS = ("mtu", "vni")
@@ -35,9 +34,7 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
     local = {"metric": str(metric(options["metric"]))} if "metric" in options else {}
     try:
         found = client.get("networks", name)
-    except Failed as error:
-        if not is_gone(error):
-            raise
+    except NotFound:
         _check_routes(wanted, request["subnets"])
         found = _create(client, request)
     else:
@@ -66,26 +63,18 @@ def metric(text: str) -> int:
 
 def _refuse_unsupported(wanted: dict[str, Any], name: str) -> None:
     ipam = (wanted.get("ipam_options") or {}).get("driver") or "host-local"
-    unsupported = (
-        (
-            any(subnet.get("lease_range") for subnet in wanted.get("subnets") or []),
-            "--ip-range",
-            (
-                f"run meshctl network create {shlex.quote(name)} --subnet CIDR --ip-range CIDR, "
-                "then join that network"
-            ),
-        ),
-        (ipam != "host-local", f"--ipam-driver {ipam}", "omit it: meshd assigns the addresses"),
-        (wanted.get("network_interface"), "--interface-name", "omit it: meshd names its own devices"),
-        (
-            wanted.get("network_dns_servers"),
-            "--dns on a network",
-            "use podman run --dns, or set [dns] upstream in meshd.toml",
-        ),
-    )
-    for given, flag, hint in unsupported:
-        if given:
-            raise Failed(f"meshd does not support {flag}; nothing was created", hint)
+    if any(subnet.get("lease_range") for subnet in wanted.get("subnets") or []):
+        create = f"meshctl network create {shlex.quote(name)} --subnet CIDR --ip-range CIDR"
+        flag, hint = "--ip-range", f"run {create}, then join that network"
+    elif ipam != "host-local":
+        flag, hint = f"--ipam-driver {ipam}", "omit it: meshd assigns the addresses"
+    elif wanted.get("network_interface"):
+        flag, hint = "--interface-name", "omit it: meshd names its own devices"
+    elif wanted.get("network_dns_servers"):
+        flag, hint = "--dns on a network", "use podman run --dns, or set [dns] upstream in meshd.toml"
+    else:
+        return
+    raise Failed(f"meshd does not support {flag}; nothing was created", hint)
 
 
 def _request(wanted: dict[str, Any], name: str) -> dict[str, Any]:

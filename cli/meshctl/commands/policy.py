@@ -7,7 +7,6 @@ from typing import Any
 import click
 
 from meshctl import batch
-from meshctl.client import Client
 from meshctl.errors import EXIT_FAILED, WrongUsage
 from meshctl.group import Group
 from meshctl.listing import Choice, Column, Listing, Record
@@ -88,7 +87,7 @@ def isolate(invocation: Invocation, /, select: tuple[str, ...], **wanted: Any) -
     This also applies to endpoints that start later. To end audit mode, repeat the command without --audit.
     """
     body = {**wanted, "select": _once("--select", select or ("*",))}
-    _changed(invocation, *Client(invocation.socket).post("policy", "isolations", body=body))
+    _changed(invocation, *invocation.client.post("policy", "isolations", body=body))
 
 
 @policy.command()
@@ -114,7 +113,7 @@ def allow(
     One rule serves both ends: the caller's egress isolation and the callee's ingress isolation.
     """
     body = {"network": network, "from": _once("--from", source), "to": _once("--to", to), "ports": ports}
-    _changed(invocation, *Client(invocation.socket).post("policy", "rules", body=body))
+    _changed(invocation, *invocation.client.post("policy", "rules", body=body))
 
 
 def _once(option: str, values: tuple[str, ...]) -> str:
@@ -135,8 +134,7 @@ def _changed(invocation: Invocation, status: int, change: Record) -> None:
 
 
 def _warn(answer: Record) -> Record:
-    for warning in answer.get("warnings", ()):
-        warn(warning)
+    warn(*answer.get("warnings", ()))
     return answer
 
 
@@ -145,8 +143,7 @@ def _warn(answer: Record) -> Record:
 @ENTRIES.command
 def list_entries(invocation: Invocation, network: str | None) -> list[Record]:
     """List the isolations and rules."""
-    found: list[Record] = Client(invocation.socket).get("policy", network=network)
-    return found
+    return invocation.client.records("policy", network=network)
 
 
 @policy.command()
@@ -157,7 +154,7 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
 
     Connections that only a removed rule allowed stop at once. It is not an error if an id does not exist.
     """
-    client = Client(ctx.obj.socket)
+    client = ctx.obj.client
     batch.for_each(
         ctx, ids, lambda id_: _warn(removed(lambda: client.delete("policy", "entries", id_))), lambda _: []
     )
@@ -186,7 +183,7 @@ def test(
     if port[1:]:
         raise WrongUsage(f"--port: given {len(port)} times", "run the command once for each port")
     query = {"from": source, "to": destination, "port": port[0] if port else None, "network": network}
-    found = Client(ctx.obj.socket).get("policy", "test", **query)
+    found = ctx.obj.client.get("policy", "test", **query)
     ctx.obj.emit(found, lambda: _verdict_lines(found))
     ctx.exit(0 if found["allowed"] else EXIT_FAILED)
 
@@ -209,13 +206,10 @@ def denied(invocation: Invocation, choice: Choice, network: str | None, suggest:
     """
     if suggest and choice.write:
         raise WrongUsage("--suggest cannot be combined with --quiet or --format")
-    answer = _warn(Client(invocation.socket).get("policy", "denied", network=network))
-    flows = [flow for flow in answer["flows"] if choice.wanted(flow)]
-    flows = choice.order(flows) if choice.order else flows
+    answer = _warn(invocation.client.get("policy", "denied", network=network))
+    flows = choice.select(answer["flows"])
     if suggest:
         commands = [*dict.fromkeys(flow["remedy"] for flow in flows if flow["remedy"])]
         invocation.emit(commands, lambda: commands)
     else:
-        invocation.emit(
-            flows, lambda: choice.write(flows) if choice.write else DENIED.lines(invocation, flows)
-        )
+        DENIED.show_all(invocation, flows, choice)

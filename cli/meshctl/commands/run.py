@@ -13,15 +13,14 @@ from click.core import ParameterSource
 
 from meshctl.client import Client
 from meshctl.commands.attach import DEFAULT_NETWORK, attach_to, endpoint_options, remove_endpoint
-from meshctl.draining import wait_until_idle
-from meshctl.errors import CommandError, Failed, WrongUsage
+from meshctl.commands.endpoint import wait_until_idle
+from meshctl.errors import CommandError, WrongUsage
 from meshctl.namespaces import resolver
 from meshctl.namespaces.interface import loopback_up
-from meshctl.namespaces.netns import inside, opened
-from meshctl.namespaces.process import Child, signals_held, signals_raised
-from meshctl.output import Invocation
+from meshctl.namespaces.netns import opened
+from meshctl.namespaces.process import Child, NotExecuted, signals_held, signals_raised
 from meshctl.params import NETWORK
-from meshctl.report import say
+from meshctl.report import report, say
 
 COMMAND_LINE = "meshctl.commands.run:argv"
 # How long a stopping backend waits for its connections to end. Supervisors send SIGKILL after 10 s.
@@ -84,8 +83,7 @@ def run(ctx: click.Context, /, network: str, **wanted: Any) -> None:
     """
     if network in WITHOUT_ENDPOINT:
         _refuse_endpoint_options(ctx, network, wanted)
-    invocation: Invocation = ctx.obj
-    ctx.exit(execute(Client(invocation.socket), network, wanted, ctx.meta[COMMAND_LINE]))
+    ctx.exit(execute(ctx.obj.client, network, wanted, ctx.meta[COMMAND_LINE]))
 
 
 def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str]) -> int:
@@ -100,7 +98,7 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
             try:
                 if network == "none":
                     with opened(child.namespace) as namespace:
-                        inside(namespace.fd, namespace.path, loopback_up)
+                        namespace.run(loopback_up)
                 elif network != "host":
                     if resolver.search_domains():
                         wanted = {**wanted, "cluster_search": True}
@@ -115,9 +113,8 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
                 raise
         try:
             return child.run(resolv_conf, partial(_drain, client, endpoint) if endpoint else None)
-        except Failed as error:
-            say(error.what, error.hint)
-            return error.status
+        except NotExecuted as error:
+            return report(error)
         finally:
             _detach(client, endpoint)
 

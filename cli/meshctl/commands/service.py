@@ -1,18 +1,16 @@
 """``meshctl service``: sends requests to the daemon, which validates them."""
 
-from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
 
 import click
 
 from meshctl import batch
-from meshctl.client import Client
-from meshctl.group import Group
+from meshctl.group import Group, together
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
-from meshctl.report import note, removed, warn
+from meshctl.report import note, warn
 from meshctl.table import moment, pairs, table
 
 
@@ -37,40 +35,36 @@ SETTINGS = ("ports", "selector", "published", "check", "affinity")
 AFFINITY = "Send all connections from one client address to the same backend."
 
 
-def _settings(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that create and update share."""
-    for option in (
-        click.option(
-            "--check",
-            metavar="tcp|http:/PATH",
-            help="Check each backend every second, on the first TCP port. tcp:PORT and http:PORT:/PATH "
-            "name another port.",
-        ),
-        click.option(
-            "-p",
-            "--publish",
-            "published",
-            metavar="HOST_PORT:PORT[/udp]",
-            multiple=True,
-            help="Open HOST_PORT on every host, and forward it to the service's PORT. Repeatable.",
-        ),
-        click.option(
-            "--port",
-            "ports",
-            metavar="PORT[:BACKEND_PORT][/udp]",
-            multiple=True,
-            help="A port of the service, and the backends' port if that differs. Repeatable.",
-        ),
-        click.option(
-            "--select",
-            "selector",
-            metavar="KEY=VALUE",
-            multiple=True,
-            help="Use the endpoints that have this label as backends. Repeatable; all must match.",
-        ),
-    ):
-        command = option(command)
-    return command
+settings = together(  # shared by create and update
+    click.option(
+        "--select",
+        "selector",
+        metavar="KEY=VALUE",
+        multiple=True,
+        help="Use the endpoints that have this label as backends. Repeatable; all must match.",
+    ),
+    click.option(
+        "--port",
+        "ports",
+        metavar="PORT[:BACKEND_PORT][/udp]",
+        multiple=True,
+        help="A port of the service, and the backends' port if that differs. Repeatable.",
+    ),
+    click.option(
+        "-p",
+        "--publish",
+        "published",
+        metavar="HOST_PORT:PORT[/udp]",
+        multiple=True,
+        help="Open HOST_PORT on every host, and forward it to the service's PORT. Repeatable.",
+    ),
+    click.option(
+        "--check",
+        metavar="tcp|http:/PATH",
+        help="Check each backend every second, on the first TCP port. tcp:PORT and http:PORT:/PATH "
+        "name another port.",
+    ),
+)
 
 
 @click.group(cls=Group)
@@ -86,7 +80,7 @@ def service() -> None:
 @service.command()
 @click.argument("network", type=NETWORK)
 @click.argument("name", type=WORD)
-@_settings
+@settings
 @click.option("--affinity", is_flag=True, help=AFFINITY)
 @click.pass_obj
 def create(invocation: Invocation, /, **wanted: Any) -> None:
@@ -98,7 +92,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     if not wanted["ports"]:
         raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
     body = {**wanted, "check": wanted["check"] or ""}
-    status, found = Client(invocation.socket).post("services", body=body)
+    status, found = invocation.client.post("services", body=body)
     if status == HTTPStatus.OK:
         note(f"service {found['name']} already exists with these settings")
     _show(invocation, found)
@@ -109,8 +103,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
 @SERVICES.command
 def list_services(invocation: Invocation, network: str | None) -> list[Record]:
     """List services, and how many of their backends are ready."""
-    found: list[Record] = Client(invocation.socket).get("services", network=network)
-    return found
+    return invocation.client.records("services", network=network)
 
 
 @service.command()
@@ -118,13 +111,12 @@ def list_services(invocation: Invocation, network: str | None) -> list[Record]:
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show details of services, including their backends."""
-    client = Client(ctx.obj.socket)
-    batch.for_each(ctx, names, lambda name: client.get("services", name), _inspect_lines)
+    batch.for_each(ctx, names, lambda name: ctx.obj.client.get("services", name), _inspect_lines)
 
 
 @service.command()
 @click.argument("name", type=WORD)
-@_settings
+@settings
 @click.option("--affinity/--no-affinity", default=None, help=AFFINITY)
 @click.option("--no-select", is_flag=True, help="Select backends by the service's name again.")
 @click.option("--no-publish", is_flag=True, help="Close all published ports.")
@@ -147,7 +139,7 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
             changes[key] = empty
     if not changes:
         raise click.UsageError("nothing to change: give --select, --port, --publish, --check or --affinity")
-    _show(invocation, Client(invocation.socket).patch("services", name, body=changes))
+    _show(invocation, invocation.client.patch("services", name, body=changes))
 
 
 @service.command()
@@ -158,14 +150,12 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
 
     It is not an error if a service does not exist.
     """
-    client = Client(ctx.obj.socket)
-    batch.for_each(ctx, names, lambda name: removed(lambda: client.delete("services", name)), lambda _: [])
+    batch.remove(ctx, "services", names)
 
 
 def _show(invocation: Invocation, found: Record) -> None:
-    for warning in found["warnings"]:
-        warn(warning)
-    invocation.emit(found, lambda: SERVICES.lines(invocation, [found]))
+    warn(*found["warnings"])
+    SERVICES.show(invocation, found)
 
 
 def _inspect_lines(found: Record) -> list[str]:

@@ -10,6 +10,7 @@ from meshctl.output import Invocation, forget_command
 from meshctl.table import coloured_state, measure, pairs, printable
 
 DRIFT = ("missing", "stale")
+DRAINING = "accepts no new endpoints until you run meshctl undrain"
 SHOWN = 5  # maximum number of hosts named in one line
 
 
@@ -22,9 +23,8 @@ def status(invocation: Invocation, verbose: bool) -> None:
     Prints one line if all is well. Otherwise, it lists each problem and how to fix it. The exit status is 0
     in both cases.
     """
-    client = Client(invocation.socket)
-    found = client.get("status")
-    invocation.emit(found, lambda: _details(found) if verbose else _answer(client, found))
+    found = invocation.client.get("status")
+    invocation.emit(found, lambda: _details(found) if verbose else _answer(invocation.client, found))
 
 
 def _answer(client: Client, found: dict[str, Any]) -> list[str]:
@@ -33,11 +33,7 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
     hosts, networks = _count(cluster.get("alive"), "host"), _count(found.get("networks"), "network")
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
     figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
-    drained = (
-        ["draining: it accepts no new endpoints until you run meshctl undrain"]
-        if host.get("draining")
-        else []
-    )
+    drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
     troubles = _troubles(client, found)
     if not troubles:
         return ["; ".join([f"all is well on {name}: {figures}", *drained])]
@@ -49,21 +45,17 @@ def _answer(client: Client, found: dict[str, Any]) -> list[str]:
 
 def _troubles(client: Client, found: dict[str, Any]) -> list[str]:
     """Return one line per problem, with its category, description and remedy."""
-    lines = (
-        []
-        if found.get("ready")
-        else ["starting: meshd is not ready; if this persists: journalctl -u meshd -n 20"]
-    )
+    lines = []
+    if not found.get("ready"):
+        lines.append("starting: meshd is not ready; if this persists: journalctl -u meshd -n 20")
     cluster, kernel = found.get("cluster") or {}, found.get("kernel") or {}
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
         if failed := _names(members, "failed"):
-            forget = forget_command(_failed_host(members))
-            remedy = (
-                "start meshd there, or open UDP and TCP 7947 in both directions; if it is permanently off: "
-                f"{forget}"
+            lines.append(
+                f"failed: {failed}: start meshd there, or open UDP and TCP 7947 in both directions; "
+                f"if it is permanently off: {forget_command(_failed_host(members))}"
             )
-            lines.append(f"failed: {failed}: {remedy}")
         if suspect := _names(members, "suspect"):
             lines.append(f"suspect: {suspect}: not responding; check again in a few seconds")
     if not kernel.get("in_sync"):
@@ -97,11 +89,7 @@ def _details(found: dict[str, Any]) -> list[str]:
         [
             ("ready", found.get("ready")),
             ("host", f"{host.get('name')} ({host.get('address')}), id {host.get('id')}"),
-            *(
-                [("draining", "accepts no new endpoints until you run meshctl undrain")]
-                if host.get("draining")
-                else []
-            ),
+            *([("draining", DRAINING)] if host.get("draining") else []),
             ("cluster", f"{', '.join(counts)}; id {cluster.get('id')}"),
             ("digest", found.get("digest")),
             ("networks", found.get("networks")),

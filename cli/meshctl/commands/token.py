@@ -6,7 +6,6 @@ import math
 
 import click
 
-from meshctl.client import Client
 from meshctl.errors import WrongUsage
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, Record
@@ -51,8 +50,7 @@ def token(ctx: click.Context, once: bool, expires: float | None) -> None:
         if own_key:
             raise WrongUsage("--once and --expires apply only when creating a token", "meshctl token --help")
         return
-    invocation: Invocation = ctx.obj
-    client = Client(invocation.socket)
+    client = ctx.obj.client
     if own_key:
         _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
     else:
@@ -60,7 +58,7 @@ def token(ctx: click.Context, once: bool, expires: float | None) -> None:
     made = from_daemon(answer)
     text = encode(made)
     document = {"token": text, "join": f"meshctl join {text}", "seeds": answer["seeds"], "id": _id_of(made)}
-    invocation.emit(document, lambda: [text])
+    ctx.obj.emit(document, lambda: [text])
 
 
 @token.command("ls")
@@ -68,7 +66,7 @@ def token(ctx: click.Context, once: bool, expires: float | None) -> None:
 @click.option("--all", "-a", "all_", is_flag=True, help="Include tokens that recently became invalid.")
 def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
     """List the valid tokens of all members, without their keys."""
-    found = Client(invocation.socket).get("tokens")
+    found = invocation.client.get("tokens")
     if found["unanswered"]:
         warn(
             f"tokens created on {printable(found['unanswered'])} are not listed: unreachable, or not upgraded"
@@ -88,7 +86,7 @@ def revoke(invocation: Invocation, id_: str) -> None:
     wanted = _id_of(decode(id_)) if PREFIX in id_.lower() else id_.lower()
     if len(wanted) != ID_DIGITS or not wanted.isalnum():
         raise WrongUsage("that is neither a token nor a token id", "meshctl token ls lists the ids")
-    found = Client(invocation.socket).delete("tokens", wanted)
+    found = invocation.client.delete("tokens", wanted)
     if found["joined"]:
         note(f"hosts that joined with it stay members: {printable(found['joined'])}")
     invocation.emit(found, lambda: [f"token {printable(found['id'])} is revoked"])

@@ -1,9 +1,11 @@
 """``meshctl capture`` and ``top``: live views of packets and traffic rates."""
 
+import itertools
 import os
 import shutil
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,7 @@ from meshctl import terminal
 from meshctl.client import Client
 from meshctl.commands.endpoint import named
 from meshctl.errors import Failed
+from meshctl.listing import Record
 from meshctl.output import Invocation, write
 from meshctl.params import DURATION, Name
 from meshctl.table import escaped, printable, table
@@ -23,6 +26,7 @@ SBIN = "/usr/sbin:/sbin"
 ENDS, TUNNELS, BRIDGES = ("mh", "mv", "mo")
 CLEAR = "\x1b[H\x1b[J"
 RATES = ("rx_bytes", "tx_bytes", "rx_packets", "tx_packets")
+Counters = dict[str, tuple[int, ...]]  # device name -> its values of RATES
 
 
 @click.command()
@@ -42,7 +46,7 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
     and the others. EXPRESSION is a tcpdump filter, as in `meshctl capture web tcp port 80`. Requires tcpdump
     and root.
     """
-    device = _device(Client(invocation.socket), what)
+    device = _device(invocation.client, what)
     program = shutil.which("tcpdump", path=f"{os.environ.get('PATH', os.defpath)}:{SBIN}")
     if program is None:
         raise Failed("tcpdump is not installed", "apt install tcpdump")
@@ -55,14 +59,13 @@ def _device(client: Client, what: str) -> str:
     """Return the host device on which to capture a network's or endpoint's packets. Raises Failed."""
     for network in client.get("networks"):
         if what in (network["name"], network["id"]):
-            found = [f"{kind}{network['id'][:8]}" for kind in (TUNNELS, BRIDGES)]
-            here = next((name for name in found if (NET / name).exists()), None)
-            if here is None:
-                raise Failed(
-                    f"network {what} has no device on this host",
-                    "the device exists only while the network has an endpoint on this host",
-                )
-            return here
+            for kind in (TUNNELS, BRIDGES):
+                if (NET / (device := f"{kind}{network['id'][:8]}")).exists():
+                    return device
+            raise Failed(
+                f"network {what} has no device on this host",
+                "the device exists only while the network has an endpoint on this host",
+            )
     endpoints = client.get("endpoints")
     local = [each for each in endpoints if (NET / f"{ENDS}{each['id'][:8]}").exists()]
     replicas = [each for each in local if what in (each["name"], *each.get("aliases", ()))]
@@ -96,9 +99,9 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
     The busiest endpoints come first. Rates are from the container's point of view: IN is the traffic that it
     receives.
     """
-    client = Client(invocation.socket)
+    client = invocation.client
     before, at = _counters(), time.monotonic()
-    while times is None or times > 0:
+    for _ in range(times) if times else itertools.count():
         if terminal.pressed("q", within_s=every):
             return
         now, since = _counters(), time.monotonic() - at
@@ -111,26 +114,18 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
         else:
             lines = [*_head(status), *_rows(rates, shutil.get_terminal_size().lines - 4)]
             write((CLEAR if terminal.shows(sys.stdout) else "") + "\n".join(map(escaped, lines)) + "\n")
-        times = None if times is None else times - 1
 
 
-def _counters() -> dict[str, tuple[int, ...]]:
+def _counters() -> Counters:
     """Read the kernel's counters of all endpoint devices, skipping any that disappear meanwhile."""
     found = {}
     for device in NET.glob(f"{ENDS}????????"):
-        try:
+        with suppress(OSError):
             found[device.name] = tuple(int((device / "statistics" / name).read_text()) for name in RATES)
-        except OSError:
-            continue
     return found
 
 
-def _rates(
-    endpoints: list[dict[str, Any]],
-    before: dict[str, tuple[int, ...]],
-    now: dict[str, tuple[int, ...]],
-    since: float,
-) -> list[dict[str, Any]]:
+def _rates(endpoints: list[Record], before: Counters, now: Counters, since: float) -> list[Record]:
     """Compute each endpoint's rates per second, busiest first.
 
     The counters are those of the host's end of the veth pair, so rx is traffic that the container sent.

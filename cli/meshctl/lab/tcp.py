@@ -6,14 +6,14 @@ import threading
 from collections import Counter
 from typing import Self
 
-from meshctl.namespaces.netns import inside, opened
+from meshctl.namespaces.netns import opened
 
 ANSWER_S = 10.0
 
 
 def _socket_in(namespace: str) -> socket.socket:
     with opened(f"/run/netns/{namespace}") as found:
-        return inside(found.fd, found.path, socket.socket)
+        return found.run(socket.socket)
 
 
 class Server:

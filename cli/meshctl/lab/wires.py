@@ -47,34 +47,29 @@ def address(number: int, family: int = 4) -> str:
     return f"192.0.2.{number}" if family == 4 else f"2001:db8::{number:x}"
 
 
+def _run(what: str, command: list[str], stdin: str | None = None) -> str:
+    """Run a command and return its output. Raises Failed with ``what`` and its error message."""
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Failed(f"{what}: {done.stderr.strip()}")
+    return done.stdout
+
+
 def ip(*args: str) -> str:
     """Run ``ip ARGS`` and return its output. Raises Failed with its error message."""
-    done = subprocess.run(["ip", *args], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise Failed(f"ip {' '.join(args)}: {done.stderr.strip()}")
-    return done.stdout
+    return _run(f"ip {' '.join(args)}", ["ip", *args])
 
 
 def batch(namespace: str, commands: Iterable[str]) -> None:
     """Run several ``ip`` commands in a namespace, in one process. Raises Failed with the error message."""
-    done = subprocess.run(
-        ["ip", "-n", namespace, "-batch", "-"],
-        input="\n".join(commands), capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    if done.returncode:
-        raise Failed(f"ip -n {namespace}: {done.stderr.strip()}")
+    _run(f"ip -n {namespace}", ["ip", "-n", namespace, "-batch", "-"], "\n".join(commands))
 
 
 def set_sysctls(namespace: str, values: dict[str, str]) -> None:
     """Set a namespace's sysctls. The keys are paths relative to /proc/sys/net."""
     script = 'while [ $# -gt 1 ]; do echo "$2" >"/proc/sys/net/$1"; shift 2; done'
     pairs = [word for pair in values.items() for word in pair]
-    done = subprocess.run(
-        ["ip", "netns", "exec", namespace, "sh", "-ec", script, "sh", *pairs],
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    if done.returncode:
-        raise Failed(f"sysctl in {namespace}: {done.stderr.strip()}")
+    _run(f"sysctl in {namespace}", ["ip", "netns", "exec", namespace, "sh", "-ec", script, "sh", *pairs])
 
 
 def make_lan(lab: str, hosts: int, mtu: int = UNDERLAY_MTU) -> None:

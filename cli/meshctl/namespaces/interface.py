@@ -12,7 +12,7 @@ from typing import Any
 
 from meshcni import plugin
 from meshctl.client import Client
-from meshctl.errors import Failed
+from meshctl.errors import Failed, NotFound
 from meshctl.namespaces import netns
 
 RTM_NEWLINK, REQUEST_WITH_ACK, LOOPBACK_IFINDEX = 16, 0x5, 1
@@ -27,23 +27,16 @@ def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespa
     Raises Failed with the kernel's message. Earlier steps are not undone; the caller removes the endpoint.
     """
     plumb = endpoint["plumb"]
-    with (
-        closing(plugin.netlink()) as host,
-        closing(netns.inside(namespace.fd, namespace.path, plugin.netlink)) as inside,
-    ):
+    with closing(plugin.netlink()) as host, closing(namespace.run(plugin.netlink)) as inside:
         holder = _holder(plumb, namespace.path, host, inside)
-        names = netns.inside(namespace.fd, namespace.path, socket.if_nameindex)
+        names = namespace.run(socket.if_nameindex)
         state = {
             "moved": holder is None,
             "interfaces": {name: index for index, name in names if name.isprintable()},
             "default_routes": _default_routes(inside),
         }
         steps, ifname = _steps(client, endpoint, state), plumb["ifname"].encode()
-        refused = netns.inside(
-            namespace.fd,
-            namespace.path,
-            lambda: plugin.plumb(steps, holder or host, inside, namespace.fd, ifname),
-        )
+        refused = namespace.run(lambda: plugin.plumb(steps, holder or host, inside, namespace.fd, ifname))
     if refused:
         raise Failed(refused)
 
@@ -90,8 +83,8 @@ def _default_routes(inside: Any) -> list[dict[str, int]]:
 def _steps(client: Client, endpoint: dict[str, Any], state: dict[str, Any]) -> list[tuple[bytes, bytes]]:
     try:
         _, steps = client.post("endpoints", "steps", endpoint["id"], body=state)
-    except Failed as error:
-        if error.status != 404 or not error.what.startswith("no such path"):
+    except NotFound as error:
+        if not error.what.startswith("no such path"):
             raise
         # The running daemon is too old for this route. Compute the steps here with the upgraded package,
         # which is imported only now because the import is slow.

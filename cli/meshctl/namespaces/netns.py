@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, NotFound, reason
 
 T = TypeVar("T")
 
@@ -38,6 +38,10 @@ class Namespace(NamedTuple):
     fd: int
     path: str
     cookie: int
+
+    def run(self, work: Callable[[], T]) -> T:
+        """Call ``work`` inside the namespace; see ``inside``."""
+        return inside(self.fd, self.path, work)
 
 
 def path_of(netns: str | None, pid: int | None) -> str:
@@ -61,8 +65,8 @@ def path_of(netns: str | None, pid: int | None) -> str:
 def opened(path: str) -> Iterator[Namespace]:
     """Open the network namespace at ``path``.
 
-    Raises Failed with the code "not-found" if the path does not exist. Also raises Failed if it is not a
-    network namespace, is our own namespace, or may not be entered.
+    Raises NotFound if the path does not exist, and Failed if it is not a network namespace, is our own
+    namespace, or may not be entered.
     """
     fd = _open(path)
     try:
@@ -134,12 +138,10 @@ def _open(path: str) -> int:
     return fd
 
 
-def _missing(path: str) -> Failed:
+def _missing(path: str) -> NotFound:
     if path.startswith("/proc/") and path.endswith("/ns/net"):
-        return Failed(f"no process has the id {path.split('/')[2]}", code="not-found")
-    return Failed(
-        f"no such network namespace: {path}", "ip netns lists the named namespaces", code="not-found"
-    )
+        return NotFound(f"no process has the id {path.split('/')[2]}")
+    return NotFound(f"no such network namespace: {path}", "ip netns lists the named namespaces")
 
 
 def _filesystem(fd: int) -> int:

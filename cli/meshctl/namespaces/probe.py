@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 
 from meshcni import plugin
 from meshctl.errors import CommandError
-from meshctl.namespaces.netns import NAMED, inside, opened
+from meshctl.namespaces.netns import NAMED, opened
 
 T = TypeVar("T")
 
@@ -67,14 +67,14 @@ def namespace_of(end: Mapping[str, str]) -> Iterator[Within | None]:
                 continue
             seen.add(inode)
             with opened(path) as namespace:
-                found = inside(namespace.fd, path, partial(_has_interface, end))
+                found = namespace.run(partial(_has_interface, end))
             if found:
                 break
     else:
         yield None
         return
     with opened(path) as namespace:
-        yield partial(inside, namespace.fd, path)
+        yield namespace.run
 
 
 def _has_interface(end: Mapping[str, str]) -> bool:
@@ -102,7 +102,10 @@ def try_path(source: str, target: str, port: int, mtu: int) -> dict[str, Any]:
     """
     if mtu and source != target and _is_local(target):
         return {"answer": "unreachable", "full": None}  # the namespace would answer its own probes
-    answer = _several(lambda: _connect(source, target, port) if port else _ping(source, target, 0))
+    for _ in range(TRIES):
+        answer = _connect(source, target, port) if port else _ping(source, target)
+        if answer != "silent":
+            break
     found: dict[str, Any] = {"answer": answer, "full": None}
     if not mtu or answer == "unreachable":
         return found
@@ -134,15 +137,6 @@ def _is_local(address: str) -> bool:
         sock.connect((address, DISCARD))  # sends nothing
         return bool(sock.getsockname()[0] == address) and not ip_address(address).is_loopback
     return False
-
-
-def _several(attempt: Callable[[], str]) -> str:
-    answer = "silent"
-    for _ in range(TRIES):
-        answer = attempt()
-        if answer != "silent":
-            break
-    return answer
 
 
 @contextmanager
@@ -195,10 +189,10 @@ def _connect(source: str, target: str, port: int, wait_s: float = ANSWER_S, brid
         return "answered"
 
 
-def _ping(source: str, target: str, size: int) -> str:
-    """Ping once. ``size`` is the whole packet's size, or 0 for a small packet."""
+def _ping(source: str, target: str) -> str:
+    """Send one small ping."""
     try:
-        return "answered" if _exchange(source, target, size, 1, 1, ANSWER_S) else "silent"
+        return "answered" if _exchange(source, target, 0, 1, 1, ANSWER_S) else "silent"
     except OSError as error:
         return "unreachable" if error.errno in NO_WAY else "silent"
 

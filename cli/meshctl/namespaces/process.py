@@ -5,6 +5,7 @@ command. The parent forwards signals and passes on the exit status, so callers d
 """
 
 import contextlib
+import errno
 import os
 import signal
 import struct
@@ -28,6 +29,18 @@ EXIT_NOT_EXECUTABLE = 126
 EXIT_SIGNAL = 128  # plus the signal's number
 GO = "!"  # the parent writes this, plus an optional resolv.conf, to make the child execute the command
 ERRNO = struct.Struct("=i")
+
+
+class NotExecuted(Failed):
+    """The command cannot be executed, because of the error number ``code``."""
+
+    def __init__(self, program: str, code: int) -> None:
+        if code in (errno.ENOENT, errno.ENOTDIR):
+            super().__init__(f"command not found: {program}")
+            self.exit_status = EXIT_NOT_FOUND
+        else:
+            super().__init__(f"{program} cannot be executed: {reason(OSError(code, os.strerror(code)))}")
+            self.exit_status = EXIT_NOT_EXECUTABLE
 
 
 class Child:
@@ -68,9 +81,7 @@ class Child:
         """Let the child execute the command, and return its exit status.
 
         ``resolv_conf`` replaces the host's resolv.conf for the command. ``before_stop`` is called before the
-        first SIGTERM or SIGINT is forwarded. Must be called within ``signals_held``.
-
-        Raises Failed with ``status`` 126 or 127 if the command cannot be executed.
+        first SIGTERM or SIGINT is forwarded. Must be called within ``signals_held``. Raises NotExecuted.
         """
         with os.fdopen(self._go, "w") as go:
             go.write(GO + (resolv_conf or ""))
@@ -78,7 +89,7 @@ class Child:
         os.close(self._result)
         if code:
             os.waitpid(self.pid, 0)
-            raise _not_executed(self.argv[0], code)
+            raise NotExecuted(self.argv[0], code)
         while True:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             if pid:
@@ -155,10 +166,7 @@ def heeded() -> list[signal.Signals]:
 
 @contextlib.contextmanager
 def signals_held() -> Iterator[None]:
-    """Block signals so that Child.run can wait for them.
-
-    Any that arrive after the command exits are dropped.
-    """
+    """Block signals so that Child.run can wait for them. Any that arrive after it returns are dropped."""
     held = (*heeded(), signal.SIGCHLD)
     # With an inherited SIG_IGN, the kernel would reap the child before we get its status.
     child_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -193,10 +201,3 @@ def _be_child(argv: list[str], result: int, go: int, *, fresh: bool) -> NoReturn
         os.write(result, ERRNO.pack(error.errno or 0))
     finally:
         os._exit(EXIT_NOT_FOUND)
-
-
-def _not_executed(program: str, code: int) -> Failed:
-    error = OSError(code, os.strerror(code))
-    if isinstance(error, (FileNotFoundError, NotADirectoryError)):
-        return Failed(f"command not found: {program}", status=EXIT_NOT_FOUND)
-    return Failed(f"{program} cannot be executed: {reason(error)}", status=EXIT_NOT_EXECUTABLE)

@@ -21,10 +21,7 @@ MESHD = "169.254.53.53"
 
 DOMAIN = "mesh.internal"
 
-BEHIND = (
-    Path("/run/systemd/resolve/resolv.conf"),
-    Path("/run/NetworkManager/no-stub-resolv.conf"),
-)
+BEHIND = (Path("/run/systemd/resolve/resolv.conf"), Path("/run/NetworkManager/no-stub-resolv.conf"))
 """Files in which local resolvers list their upstream servers."""
 
 CLONE_NEWNS = 0x20000  # linux/sched.h

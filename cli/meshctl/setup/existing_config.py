@@ -69,9 +69,8 @@ def read_existing(directory: Path, state_dir: str) -> ExistingConfig | None:
         told = directory / "cluster.toml"
         cluster = tomllib.loads(_text(told)) if told.exists() else {}
         further = cluster.get("operator", ""), cluster.get("secret", "")
-        return (
-            ExistingConfig(path, host, gossip, tuple(pools.get("v6", ())), keys, *further) if keys else None
-        )
+        found = ExistingConfig(path, host, gossip, tuple(pools.get("v6", ())), keys, *further)
+        return found if keys else None
     except (OSError, ValueError, TypeError):
         return None
 

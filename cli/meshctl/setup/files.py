@@ -148,12 +148,9 @@ def put(path: Path, content: bytes, mode: int) -> bool:
 
 def not_written(path: Path, error: OSError, option: str) -> Failed:
     """Build the error for a path that cannot be written. ``option`` is the flag that selects another path."""
-    hint = (
-        f"run as root, or choose a writable directory with {option}"
-        if isinstance(error, PermissionError)
-        else ""
-    )
-    return Failed(f"{path} cannot be written: {reason(error)}; nothing was changed", hint)
+    hint = f"run as root, or choose a writable directory with {option}"
+    what = f"{path} cannot be written: {reason(error)}; nothing was changed"
+    return Failed(what, hint if isinstance(error, PermissionError) else "")
 
 
 @contextlib.contextmanager

@@ -6,14 +6,14 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TextIO
 
 import click
 
 from meshctl.client import Client
-from meshctl.errors import Failed, Unreachable, WrongUsage
+from meshctl.errors import Failed, NotReady, Unreachable, WrongUsage
+from meshctl.group import together
 from meshctl.output import Invocation
 from meshctl.params import FOLDER, HOST, IP, PORT
 from meshctl.progress import progress
@@ -31,14 +31,16 @@ BOOT_COPY = "/run/meshd/state"  # a copy that restores an emptied STATE_DIR whil
 VXLAN_PORT = 4789  # the daemon's default, which init keeps
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
-STARTING_STATUS = 503  # the daemon is running but not ready yet
 OTHER_OPERATOR = "the cluster's key is signed by an operator's key"  # prefix of a health warning
 
 ADVERTISE_HELP = (
     "Address at which other hosts reach this one, if it is behind NAT.  [default: the --bind address]"
 )
 BIND_HELP = "Local address or interface for traffic to other hosts.  [default: chosen from the routing table]"
-OPTIONS = (
+host_options = together(  # shared by init and join
+    click.option("--name", type=HOST, help="This host's name.  [default: the hostname]"),
+    click.option("--bind", type=BIND, help=BIND_HELP),
+    click.option("--advertise", type=IP, help=ADVERTISE_HELP),
     click.option(
         "--config-dir",
         type=FOLDER,
@@ -46,17 +48,7 @@ OPTIONS = (
         show_default=True,
         help="Directory for meshd.toml and the keyring.",
     ),
-    click.option("--advertise", type=IP, help=ADVERTISE_HELP),
-    click.option("--bind", type=BIND, help=BIND_HELP),
-    click.option("--name", type=HOST, help="This host's name.  [default: the hostname]"),
 )
-
-
-def host_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that init and join share."""
-    for option in OPTIONS:
-        command = option(command)
-    return command
 
 
 @click.command()
@@ -85,7 +77,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     if existing is not None and existing.first:
         existing.check(**own, port=port)
         started = start(config_dir)
-        text = encode(_token_again(Client(invocation.socket), existing))
+        text = encode(_token_again(invocation.client, existing))
         note("this host has already created its cluster")
     else:
         chosen = of_first_host(own["bind"])
@@ -125,12 +117,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
 @host_options
 @click.pass_obj
 def join(
-    invocation: Invocation,
-    /,
-    token: tuple[str, ...],
-    token_file: TextIO | None,
-    config_dir: Path,
-    **own: str | None,
+    invocation: Invocation, /, token: tuple[str, ...], token_file: TextIO | None, config_dir: Path, **own: Any
 ) -> None:
     """Join this host to the cluster that issued TOKEN.
 
@@ -151,7 +138,8 @@ def join(
     elif existing is not None and existing.same_cluster(given):
         existing.check(**own)
         write_token(existing.keyring, given)
-        _present_token(Client(invocation.socket))
+        with contextlib.suppress(Unreachable, NotReady):  # a daemon that is starting reads the token itself
+            invocation.client.post("reload")
         note("this host is already set up for that cluster; its token was replaced")
     else:
         existing = None
@@ -163,7 +151,7 @@ def join(
             _warn_of_loopback(own["bind"])
     started = start(config_dir)
     with progress("waiting for another member"):
-        seen = _wait_for_others(Client(invocation.socket), given, started, existing)
+        seen = _wait_for_others(invocation.client, given, started, existing)
     lines = [f"joined: this host sees {', '.join(seen)}"] if seen else []
     invocation.emit(
         {**_described(config_dir, started), "members": seen},
@@ -300,17 +288,6 @@ def _check_invited(client: Client, given: Token) -> None:
             client.post("operator", body={"key": given.operator, "former": given.former, "replace": True})
 
 
-def _present_token(client: Client) -> None:
-    """Make a running daemon reload the token. A stopped or starting daemon reads it during start-up."""
-    try:
-        client.post("reload")
-    except Unreachable:
-        pass
-    except Failed as error:
-        if error.status != STARTING_STATUS:
-            raise
-
-
 def _heard_since(member: dict[str, Any], since: float) -> bool:
     return member.get("last_seen_s") is not None and member["last_seen_s"] < time.monotonic() - since
 
@@ -334,9 +311,8 @@ def _wait_for_others(
         except Unreachable:
             if not started:
                 return []
-        except Failed as error:
-            if error.status != STARTING_STATUS:
-                raise
+        except NotReady:
+            pass
         others = [member for member in found if not member.get("self")]
         again = existing is not None and given.key not in existing.keys
         heard = [member for member in others if not again or _heard_since(member, until - SEEN_WITHIN_S)]

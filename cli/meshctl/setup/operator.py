@@ -25,14 +25,12 @@ def new_code(entropy: bytes) -> str:
 
 def public_key(code: str) -> str:
     """Return the public key, in hex, that goes with a code. Raises WrongUsage."""
-    public: bytes = _key(code).public_key().public_bytes_raw()
-    return public.hex()
+    return bytes.hex(_key(code).public_key().public_bytes_raw())
 
 
 def sign(code: str, text: str) -> str:
     """Sign the hex-encoded ``text`` from the daemon, and return the signature in hex. Raises WrongUsage."""
-    signature: bytes = _key(code).sign(bytes.fromhex(text))
-    return signature.hex()
+    return bytes.hex(_key(code).sign(bytes.fromhex(text)))
 
 
 def asked_for(operator: str) -> str:
@@ -56,13 +54,8 @@ def asked_for(operator: str) -> str:
 
 def code_lines(code: str) -> list[str]:
     """Return the lines that show a new operator code to the user."""
-    return [
-        (
-            "the operator code, which `meshctl expel` asks for when a host is stolen; no host stores it, "
-            "so write it down:"
-        ),
-        f"  {code}",
-    ]
+    what = "the operator code, which `meshctl expel` asks for when a host is stolen"
+    return [f"{what}; no host stores it, so write it down:", f"  {code}"]
 
 
 def _key(code: str) -> Any:

@@ -55,14 +55,8 @@ class Token(NamedTuple):
 def from_daemon(fields: dict[str, Any]) -> Token:
     """Build a token from the daemon's response or a token's JSON. Older versions omit some fields."""
     v6, former = (tuple(fields.get(name) or ()) for name in ("v6", "former"))
-    return Token(
-        tuple(fields["seeds"]),
-        fields["key"],
-        v6,
-        fields.get("operator", ""),
-        fields.get("secret", ""),
-        former,
-    )
+    operator, secret = fields.get("operator", ""), fields.get("secret", "")
+    return Token(tuple(fields["seeds"]), fields["key"], v6, operator, secret, former)
 
 
 def encode(token: Token) -> str:

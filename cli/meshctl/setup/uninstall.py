@@ -57,7 +57,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
         check_package(root, "apt remove meshd, or apt purge meshd")
     if here and purge:
         _confirm_purge(invocation, yes)
-    name = member(Client(invocation.socket)) if here and purge else ""
+    name = member(invocation.client) if here and purge else ""
     if here:
         _stop()
     _remove(root, [DOCKER_WANTS])

@@ -53,7 +53,7 @@ def test_a_child_that_is_abandoned_runs_nothing(nothing_left, tmp_path):
 def test_a_child_that_cannot_become_its_command_is_reaped(nothing_left, program, said, status):
     with pytest.raises(Failed, match=said) as caught:
         Child([program, "/no/argument"], fresh=False).run()
-    assert caught.value.status == status
+    assert caught.value.exit_status == status
 
 
 @pytest.mark.parametrize(("code", "user", "hint"), [(1, 1000, "run it as root"), (1, 0, ""), (28, 1000, "")])
