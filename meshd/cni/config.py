@@ -164,8 +164,7 @@ def read_config(text: bytes, command: str) -> Config:
         raise CniRefusal(Code.DECODING, f"the network configuration is not JSON: {error}") from None
     if not isinstance(raw, dict):
         raise CniRefusal(Code.DECODING, "the network configuration is not a JSON object")
-    version = raw.get("cniVersion", "")
-    version = VERSIONS[0] if version == "" else version
+    version = VERSIONS[0] if raw.get("cniVersion", "") == "" else raw["cniVersion"]
     if version not in VERSIONS:
         what = f"cniVersion: {shown(version)} is not one of {', '.join(VERSIONS)}"
         raise CniRefusal(Code.INCOMPATIBLE, what)
@@ -245,10 +244,8 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
     lenient = found.get("IgnoreUnknown", "").lower() in ("1", "true", "yes", "on")
     for key in found:
         if not lenient and key.upper() not in ARGS and not key.startswith(RUNTIME_ARGS):
-            hint = (
-                "known keys are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_...; "
-                "IgnoreUnknown=1 ignores other keys"
-            )
+            known = "known keys are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_..."
+            hint = f"{known}; IgnoreUnknown=1 ignores other keys"
             raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {key} is unknown", hint)
     return found
 

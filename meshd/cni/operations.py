@@ -6,7 +6,7 @@ that key was lost, DEL and CHECK identify the endpoint by its namespace (adopted
 """
 
 import ipaddress
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,19 +15,8 @@ import structlog
 import trio
 
 from meshd.cni import adopted, ports, records, routes
-from meshd.cni.config import (
-    NETAVARK,
-    AddRequest,
-    CniRefusal,
-    Code,
-    Config,
-    arguments,
-    container,
-    ifname,
-    read_config,
-    valid,
-    wish,
-)
+from meshd.cni import config as parse
+from meshd.cni.config import NETAVARK, AddRequest, CniRefusal, Code, Config
 from meshd.cni.records import CniCall
 from meshd.cni.result import Configured, Interface, previous, result, says
 from meshd.endpoints import inherited, publish
@@ -121,11 +110,10 @@ class Cni:
     async def answer(self, call: CniCall) -> bytes:
         """Run the requested operation. Raises MeshdError."""
         command = call.environment.get("CNI_COMMAND", "")
-        operation = OPERATIONS.get(command)
-        if operation is None:
+        if (operation := OPERATIONS.get(command)) is None:
             what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
             raise CniRefusal(Code.ENVIRONMENT, what)
-        config = read_config(call.config, command)
+        config = parse.read_config(call.config, command)
         if command == "ADD":
             await self._wait_for_start()
         if not self.cluster.ready and command in ("ADD", "CHECK"):
@@ -194,7 +182,7 @@ def _siblings(cluster: Cluster, owner: Owner, cookie: int) -> list[EndpointId]:
 
 def owner_of(call: CniCall, config: Config) -> Owner:
     """Return the runtime's key for the endpoint in a call. Raises CniRefusal."""
-    return Owner(config.name, container(call.environment), ifname(call.environment))
+    return Owner(config.name, parse.container(call.environment), parse.ifname(call.environment))
 
 
 def _netns_path(call: CniCall) -> str:
@@ -214,7 +202,7 @@ async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> End
 async def _add(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
-    asked = wish(config, arguments(call.environment), owner.ifname, netns, owner.container)
+    asked = parse.wish(config, parse.arguments(call.environment), owner.ifname, netns, owner.container)
     previous(config)
     seen = inside.seen(call.link, call.addresses, call.routes)
     await inherited.refresh(cluster, [*cluster.attachments.owned(str(owner))])
@@ -349,18 +337,14 @@ def _plumbing(
     limits = asked.bandwidth
     into, out = (limits.ingressrate, limits.ingressburst), (limits.egressrate, limits.egressburst)
     steps += inside.shape(host_if, plumb.ifname, into, out)
-    nameservers = (plumb.name_server,) if plumb.name_server else ()
+    dns = asked.dns
+    if plumb.name_server and not dns.nameservers:
+        dns = msgspec.structs.replace(dns, nameservers=(plumb.name_server,))
     gateways = {ipaddress.ip_address(route.via).version: route.via for route in plumb.routes if route.via}
     host_end = [] if host_if == plumb.link else [Interface(host_if, mtu=plumb.mtu)]
-    given = Configured(
-        interfaces=[*host_end, Interface(plumb.ifname, plumb.mac, plumb.mtu, call.environment["CNI_NETNS"])],
-        ips=[(str(a), gateways.get(a.version, "")) for a in addresses],
-        routes=ranked,
-        dns=asked.dns
-        if asked.dns.nameservers
-        else msgspec.structs.replace(asked.dns, nameservers=nameservers),
-    )
-    return steps, given
+    interfaces = [*host_end, Interface(plumb.ifname, plumb.mac, plumb.mtu, call.environment["CNI_NETNS"])]
+    ips = [(str(address), gateways.get(address.version, "")) for address in addresses]
+    return steps, Configured(interfaces, ips, ranked, dns)
 
 
 # --- DEL, GC --------------------------------------------------------------------------------------------
@@ -382,7 +366,7 @@ def _of_config(tables: Tables, config: Config) -> dict[tuple[str, str], Endpoint
 
 
 async def _collect(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
-    kept = await trio.to_thread.run_sync(valid, config)  # in a thread: it may list 10,000 containers
+    kept = await trio.to_thread.run_sync(parse.valid, config)  # in a thread: it may list 10,000 containers
     # containers that the runtime still has, but whose records were lost
     unknown = kept - _of_config(cluster, config).keys()
     spared = await adopted.in_use_since_start(cluster) if unknown else set()
@@ -404,10 +388,8 @@ async def _check(cluster: Cluster, call: CniCall, config: Config) -> bytes:
     await cluster.reconciler.settled()
     id_ = await _find_or_claim(cluster, call, config)
     if id_ is None or id_ not in cluster.endpoints:
-        there = (
-            o.network for o in owned(cluster) if (o.container, o.ifname) == (owner.container, owner.ifname)
-        )
-        other = next(there, None)
+        place = owner.container, owner.ifname
+        other = next((one.network for one in owned(cluster) if (one.container, one.ifname) == place), None)
         what = f"container {owner.container} has no endpoint {owner.ifname}"
         hint = f"it is attached through {other}" if other else "meshctl endpoint ls lists all endpoints"
         raise CniRefusal(Code.UNKNOWN_CONTAINER, what, hint)
@@ -481,11 +463,4 @@ async def _status(cluster: Cluster, _call: CniCall, config: Config) -> bytes:
     return records.done()
 
 
-Operation = Callable[[Cluster, CniCall, Config], Awaitable[bytes]]
-OPERATIONS: dict[str, Operation] = {
-    "ADD": _add,
-    "DEL": _delete,
-    "CHECK": _check,
-    "GC": _collect,
-    "STATUS": _status,
-}
+OPERATIONS = {"ADD": _add, "DEL": _delete, "CHECK": _check, "GC": _collect, "STATUS": _status}

@@ -46,11 +46,8 @@ async def transfer(cluster: Cluster, id_: EndpointId, siblings: Sequence[Endpoin
         for sibling in sorted(_live(cluster, siblings), key=lambda each: _order(cluster, each)):
             await _move(cluster, id_, sibling, _published(cluster, id_))
     except MeshdError as error:
-        log.warning(
-            "could not move published ports to the container's other network",
-            endpoint=text_id(id_),
-            error=error.what,
-        )
+        what = "could not move published ports to the container's other network"
+        log.warning(what, endpoint=text_id(id_), error=error.what)
 
 
 async def _move(
@@ -60,15 +57,10 @@ async def _move(
     if endpoint is None or publish.unfit(networks.facts(networks.by_id(cluster, endpoint.network))):
         return
     families = {4 if len(ip) == 4 else 6 for ip in endpoint.ips}
-    moving = {one for one in {*some} & {*held} if families.intersection(one.families())}
-    if moving:
-        await amend.redistribute_ports(
-            cluster,
-            {
-                source: [one for one in held if one not in moving],
-                target: [*_published(cluster, target), *(one for one in held if one in moving)],
-            },
-        )
+    if moving := {one for one in {*some} & {*held} if families.intersection(one.families())}:
+        at_source = [one for one in held if one not in moving]
+        at_target = [*_published(cluster, target), *(one for one in held if one in moving)]
+        await amend.redistribute_ports(cluster, {source: at_source, target: at_target})
 
 
 def _live(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:

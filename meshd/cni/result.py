@@ -16,6 +16,7 @@ from meshd.model import text_ip
 
 PARTS = ("interfaces", "ips", "routes")
 LEGACY_VERSIONS = ("0.1.0", "0.2.0")
+VERSIONS_WITH_FAMILY = ("0.3.0", "0.3.1", "0.4.0")  # their results state the IP version of each address
 
 
 class Interface(msgspec.Struct, frozen=True):
@@ -62,8 +63,12 @@ def result(config: Config, given: Configured) -> bytes:
     interfaces, ips, routes = (list(before.get(part) or ()) for part in PARTS)
     ours = len(interfaces) + len(given.interfaces) - 1
     detailed = config.version == "1.1.0"
-    interfaces += [_interface(one, with_mtu=detailed) for one in given.interfaces]
-    ips += [_ip(config.version, address, gateway, ours) for address, gateway in given.ips]
+    for one in given.interfaces:
+        mtu = one.mtu if detailed and one.mtu else None
+        interfaces.append(_present(name=one.name, mac=one.mac, mtu=mtu, sandbox=one.sandbox))
+    for address, gateway in given.ips:
+        family = str(_family(address)) if config.version in VERSIONS_WITH_FAMILY else None
+        ips.append(_present(interface=ours, address=address, version=family, gateway=gateway))
     routes += [_route(route, with_priority=detailed) for route in given.routes]
     told = {**before, "cniVersion": config.version, "interfaces": interfaces, "ips": ips, "routes": routes}
     told["dns"] = before.get("dns") or dns
@@ -76,39 +81,24 @@ def _by_family(given: Configured) -> dict[str, Any]:
     """Return `ip4` and `ip6` of a legacy result."""
     told: dict[str, Any] = {}
     for address, gateway in given.ips:
-        version = 6 if ":" in address else 4
+        version = _family(address)
         routes = [_route(each, with_priority=False) for each in given.routes if each.dst.version == version]
-        told[f"ip{version}"] = {"ip": address, **({"gateway": gateway} if gateway else {}), "routes": routes}
-    return told
-
-
-def _interface(one: Interface, *, with_mtu: bool) -> dict[str, Any]:
-    told: dict[str, Any] = {"name": one.name}
-    if one.mac:
-        told["mac"] = one.mac
-    if with_mtu and one.mtu:
-        told["mtu"] = one.mtu
-    if one.sandbox:
-        told["sandbox"] = one.sandbox
-    return told
-
-
-def _ip(version: str, address: str, gateway: str, interface: int) -> dict[str, Any]:
-    told: dict[str, Any] = {"interface": interface, "address": address}
-    if version in ("0.3.0", "0.3.1", "0.4.0"):
-        told["version"] = "6" if ":" in address else "4"
-    if gateway:
-        told["gateway"] = gateway
+        told[f"ip{version}"] = _present(ip=address, gateway=gateway, routes=routes)
     return told
 
 
 def _route(route: Route, *, with_priority: bool) -> dict[str, Any]:
-    told: dict[str, Any] = {"dst": str(route.dst)}
-    if route.via is not None:
-        told["gw"] = text_ip(route.via)
-    if with_priority and route.metric is not None:
-        told["priority"] = route.metric
-    return told
+    gateway = None if route.via is None else text_ip(route.via)
+    return _present(dst=str(route.dst), gw=gateway, priority=route.metric if with_priority else None)
+
+
+def _present(**fields: object) -> dict[str, Any]:
+    """Build a JSON object without the fields that are None or ""."""
+    return {key: value for key, value in fields.items() if value not in (None, "")}
+
+
+def _family(address: str) -> int:
+    return 6 if ":" in address else 4
 
 
 def says(before: Mapping[str, Any], sandbox: str, ifname: str) -> tuple[str, set[str], set[tuple[str, str]]]:

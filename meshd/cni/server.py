@@ -38,11 +38,6 @@ async def open_cni(
         what = f"{run_dir}: cannot be written: {error.strerror}"
         raise Unavailable(what, "make the daemon's user the owner of the directory") from None
     cni, access = Cni(cluster, run_dir), Access(os.geteuid(), None)
-    server = Server(
-        cni.handle,
-        access.may_change,
-        body_max_bytes=config.CNI_BODY_MAX_BYTES,
-        connections=CONNECTIONS,
-        loop=loop,
-    )
+    limit = config.CNI_BODY_MAX_BYTES
+    server = Server(cni.handle, access.may_change, body_max_bytes=limit, connections=CONNECTIONS, loop=loop)
     return ApiServer(standing, server), cni

@@ -10,6 +10,7 @@ This module never calls Docker, because Docker is blocked waiting for the answer
 
 import ipaddress
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -61,19 +62,25 @@ def bound(tables: Tables, docker_id: str) -> DockerNetwork | None:
     return item.body if item is not None and isinstance(item.body, DockerNetwork) else None
 
 
+def _all_bound(tables: Tables) -> list[DockerNetwork]:
+    """Return this host's records of all Docker networks."""
+    items = tables.store.live(Kind.DOCKER_NETWORK)
+    return [item.body for item in items if isinstance(item.body, DockerNetwork)]
+
+
 def network_of(tables: Tables, docker_id: str) -> Item | None:
     """Return the network that a Docker network maps to, or None if it must be recreated.
 
     Only networks that were created for Docker are recreated. Raises NotFound if this host has no record of
     the Docker network, or if a network chosen by name was removed.
     """
-    binding = bound(tables, docker_id)
+    binding, short_id = bound(tables, docker_id), docker_id[:SHORT_ID]
     if binding is None:
-        what = (
-            f"meshd has no record of Docker network {docker_id[:SHORT_ID]}: "
-            "meshd's state on this host is newer than that network"
+        raise NotFound(
+            f"meshd has no record of Docker network {short_id}: "
+            "meshd's state on this host is newer than that network",
+            f"docker network rm {short_id}, then recreate it",
         )
-        raise NotFound(what, f"docker network rm {docker_id[:SHORT_ID]}, then recreate it")
     if binding.request:
         return _made_for(tables, binding)
     for item in networks.live(tables):
@@ -82,9 +89,10 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
     for item in networks.live(tables):
         if networks.facts(item).name == binding.name and _fits(item, binding.subnets):
             return item
-    hint = "recreate it with meshctl network create and meshctl docker create"
-    what = f"network {binding.name}, which backs this Docker network, was removed"
-    raise NotFound(what, f"docker network rm {docker_id[:SHORT_ID]}; {hint}")
+    raise NotFound(
+        f"network {binding.name}, which backs this Docker network, was removed",
+        f"docker network rm {short_id}; recreate it with meshctl network create and meshctl docker create",
+    )
 
 
 def _fits(item: Item, subnets: Sequence[Subnet]) -> bool:
@@ -98,8 +106,7 @@ async def ensure(cluster: Cluster, docker_id: str) -> Item:
 
     Raises the errors of ``network_of`` and networks.create_network.
     """
-    item = network_of(cluster, docker_id)
-    if item is not None:
+    if (item := network_of(cluster, docker_id)) is not None:
         return item
     async with cluster.locks.docker:
         item, binding = network_of(cluster, docker_id), bound(cluster, docker_id)
@@ -115,11 +122,10 @@ def _asked(binding: DockerNetwork) -> NetworkRequest:
     try:
         return msgspec.json.decode(binding.request, type=NetworkRequest)
     except msgspec.ValidationError as error:
-        what = (
-            f"network {binding.name} no longer exists, and this version of meshd cannot recreate it: {error}"
-        )
-        hint = f"docker network rm {binding.docker_id[:SHORT_ID]}, then recreate it"
-        raise Conflict(what, hint) from None
+        raise Conflict(
+            f"network {binding.name} no longer exists, and this version of meshd cannot recreate it: {error}",
+            f"docker network rm {binding.docker_id[:SHORT_ID]}, then recreate it",
+        ) from None
 
 
 async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
@@ -127,10 +133,9 @@ async def ensure_subnet(cluster: Cluster, cidr: str) -> Item | None:
 
     Raises the errors of ``ensure``.
     """
-    for kept in cluster.store.live(Kind.DOCKER_NETWORK):
-        body = kept.body
-        if isinstance(body, DockerNetwork) and body.request and cidr in [s.cidr for s in body.subnets]:
-            return await ensure(cluster, body.docker_id)
+    for binding in _all_bound(cluster):
+        if binding.request and any(subnet.cidr == cidr for subnet in binding.subnets):
+            return await ensure(cluster, binding.docker_id)
     return with_subnets(cluster, [cidr])
 
 
@@ -177,11 +182,9 @@ async def bind(cluster: Cluster, wanted: CreateArguments) -> Item:
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
     """
     async with cluster.locks.docker:
-        item = _already(cluster, wanted.docker_id)
-        if item is not None:
+        if (item := _already(cluster, wanted.docker_id)) is not None:
             return item
-        name = wanted.options.get("network")
-        if name is not None:
+        if (name := wanted.options.get("network")) is not None:
             for other in sorted(wanted.options.keys() - {"network"}):
                 what = f"option {other[:80]} does not apply to network {name[:80]}, which already exists"
                 raise BadRequest(what, "omit it; -o network= is the only option needed")
@@ -223,8 +226,6 @@ async def bind_again(cluster: Cluster, docker_id: str, ip: str) -> None:
 
 
 def _already(tables: Tables, docker_id: str) -> Item | None:
-    if bound(tables, docker_id) is None:
-        return None
     try:
         return network_of(tables, docker_id)
     except NotFound:
@@ -267,9 +268,8 @@ def keep_aux(cluster: Cluster, binding: DockerNetwork) -> None:
 
 def keep_all_aux(cluster: Cluster) -> None:
     """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
-    for item in cluster.store.live(Kind.DOCKER_NETWORK):
-        if isinstance(item.body, DockerNetwork):
-            keep_aux(cluster, item.body)
+    for binding in _all_bound(cluster):
+        keep_aux(cluster, binding)
 
 
 def _aux_id(docker_id: str, index: int) -> bytes:
@@ -296,23 +296,15 @@ async def unbind(cluster: Cluster, docker_id: str) -> None:
             await _remove(cluster, binding)
 
 
-def _is_used(cluster: Cluster, item: Item) -> bool:
-    """Return whether any Docker network on this host maps to this network."""
-    return any(
-        isinstance(each.body, DockerNetwork) and _already(cluster, each.body.docker_id) == item
-        for each in cluster.store.live(Kind.DOCKER_NETWORK)
-    )
-
-
 async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
     """Remove the meshd network behind a Docker network, if any host created it for Docker.
 
     If another host's engine still has the Docker network, its next container recreates the network.
     """
     item = _made_for(cluster, binding)
-    if item is None or LABEL not in networks.facts(item).labels or _is_used(cluster, item):
+    if item is None or LABEL not in networks.facts(item).labels:
         return
-    try:
-        await remove_network(cluster, item.id.hex())
-    except MeshdError:
-        return  # the network has endpoints on other hosts; the last Docker engine to delete it removes it
+    if all(_already(cluster, other.docker_id) != item for other in _all_bound(cluster)):
+        # This fails if other hosts have endpoints on it. The last Docker engine to delete it removes it.
+        with suppress(MeshdError):
+            await remove_network(cluster, item.id.hex())

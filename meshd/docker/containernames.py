@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from meshd.alarms import AlarmKind
-from meshd.config import API_READ_BYTES, Settings
+from meshd.config import API_READ_BYTES
 from meshd.docker import engine
 from meshd.docker.describe import Describer, may_be_dockers
 from meshd.docker.dnswarning import DnsWarning
@@ -50,10 +50,7 @@ class ContainerNames:
         await self.wanted.wait()
         while True:
             try:
-                async with contextlib.aclosing(_source(self._cluster.settings)) as told:
-                    async for some in told:
-                        self._cluster.alarms.clear(ALARM)
-                        await self._describe(some)
+                await self._follow()
             except engine.UNANSWERED as error:
                 self._trouble(error)
             except trio.TooSlowError:
@@ -77,17 +74,17 @@ class ContainerNames:
         else:
             log.info("cannot read container names for now", error=str(error), seldom=True)
 
-    async def _describe(self, container: list[ContainerFacts]) -> None:
-        await self.describer.apply(container)
-        if container and container[0].docker:
-            self.dns_warning.docker_is(container[0].docker)
-            self.dns_warning.review()
-
-
-def _source(settings: Settings) -> AsyncGenerator[list[ContainerFacts], None]:
-    if settings.docker.names:
-        return engine.follow(settings.docker.socket)
-    return _heard(Path(settings.host.run_dir) / SOCKET)
+    async def _follow(self) -> None:
+        """Apply each container's description, until the connection to the engine or namesender.py ends."""
+        docker, sender = self._cluster.settings.docker, Path(self._cluster.settings.host.run_dir, SOCKET)
+        source = engine.follow(docker.socket) if docker.names else _heard(sender)
+        async with contextlib.aclosing(source):
+            async for endpoints in source:
+                self._cluster.alarms.clear(ALARM)
+                await self.describer.apply(endpoints)
+                if endpoints and endpoints[0].docker:
+                    self.dns_warning.docker_is(endpoints[0].docker)
+                    self.dns_warning.review()
 
 
 async def _heard(path: Path) -> AsyncGenerator[list[ContainerFacts], None]:

@@ -15,10 +15,10 @@ log = structlog.get_logger("meshd.docker")
 
 FIRST_AFFECTED = 28
 ALARM = AlarmKind("docker-dns", check="names")
+WILL_FAIL = "container will not be able to resolve the cluster's names"
 REMEDY = (
     'add "dns": ["RESOLVER"] to /etc/docker/daemon.json and restart Docker, '
-    "or use docker run --dns RESOLVER; "
-    "RESOLVER is a name server of this host"
+    "or use docker run --dns RESOLVER; RESOLVER is a name server of this host"
 )
 
 
@@ -46,13 +46,10 @@ class DnsWarning:
         if self._version < FIRST_AFFECTED or not self._logged:
             self._cluster.alarms.clear(ALARM)
             return
-        for id_ in [id_ for id_, logged in self._logged.items() if not logged]:
-            log.warning(
-                "container will not be able to resolve the cluster's names",
-                container=endpoints[id_].name,
-                hint=REMEDY,
-            )
-            self._logged[id_] = True
+        for id_, logged in self._logged.items():
+            if not logged:
+                log.warning(WILL_FAIL, container=endpoints[id_].name, hint=REMEDY)
+                self._logged[id_] = True
         self._cluster.alarms.report(
             ALARM(
                 "some Docker containers cannot resolve the names of other hosts' containers, because Docker "

@@ -50,7 +50,7 @@ NAME_SERVER_PREFIX = "169.254.53.52/31"
 It is a /31 so that it never collides with the /32 route that networks without a default route add.
 """
 
-PREFIX = "eth"
+PREFIX = "eth"  # Docker appends a number to name the container's interface, and does not report the result
 ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 
@@ -61,19 +61,18 @@ async def activate(cluster: Cluster, _ask: cnm.Empty) -> dict[str, object]:
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
-async def not_in_swarm(_cluster: Cluster, _ask: cnm.Empty) -> cnm.Empty:
+async def not_in_swarm(_cluster: Cluster, _ask: cnm.Empty) -> None:
     """Refuse the calls that only Swarm managers make, to drivers with global scope."""
     what = "meshd's networks have scope local: Swarm does not manage them"
     raise BadRequest(what, "run docker network create on each engine, with the same -o network=NAME")
 
 
 # --- networks -----------------------------------------------------------------------------------------------
-async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> cnm.Empty:
+async def create_network(cluster: Cluster, ask: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
     await docker.bind(cluster, _wanted(ask))
     if cnm.IPV4 in (ask.Options or {}):
         cluster.part(ContainerNames).dns_warning.docker_is(28)
-    return cnm.Empty()
 
 
 def _wanted(ask: cnm.CreateNetwork) -> CreateArguments:
@@ -99,10 +98,9 @@ def _bare(text: str) -> str:
     return text.partition("/")[0]
 
 
-async def delete_network(cluster: Cluster, ask: cnm.OfNetwork) -> cnm.Empty:
+async def delete_network(cluster: Cluster, ask: cnm.OfNetwork) -> None:
     """Delete a Docker network's mapping. An unknown network counts as already deleted."""
     await docker.unbind(cluster, ask.NetworkID)
-    return cnm.Empty()
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
@@ -126,10 +124,9 @@ async def create_endpoint(cluster: Cluster, ask: cnm.CreateEndpoint) -> cnm.Crea
     wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
     ips = layout.wanted(wanted.request.ips)
     await _replace(cluster, network, ips, ask)
+    owner = docker.owner(ask.NetworkID, ask.EndpointID)
     kept = await reserved.take(cluster, network, ips)
-    wanted = wanted._replace(
-        owner=docker.owner(ask.NetworkID, ask.EndpointID), reserved=kept, labels_pending=True
-    )
+    wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True)
     if kept is not None and kept.container and "name" not in (ask.Options or {}):
         wanted = wanted._replace(request=msgspec.structs.replace(wanted.request, name=kept.container))
     try:
@@ -163,10 +160,10 @@ def _check_resolvers(cluster: Cluster, found: Attached, ask: cnm.CreateEndpoint)
 
 def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
     """Read the endpoint's name, aliases, labels and allowed traffic from --driver-opt. Raises BadRequest."""
-    if (ask.Options or {}).get(cnm.IFNAME):
+    said = ask.Options or {}
+    if said.get(cnm.IFNAME):
         what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
         raise BadRequest(what, "omit it (in Compose: interface_name)")
-    said = ask.Options or {}
     labelled = {key: value for key, value in said.items() if key.startswith(labels.OPTION_PREFIX)}
     others = own_options({key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS)
     texts = convert(others | labelled, cnm.Strings, "--driver-opt")
@@ -189,8 +186,7 @@ def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str])
 
 async def _replace(cluster: Cluster, network: Item, ips: Iterable[bytes], ask: cnm.CreateEndpoint) -> None:
     """Detach stale endpoints that hold these addresses, which dockerd forgot because it was killed."""
-    others = docker.owner(ask.NetworkID)
-    mine = docker.owner(ask.NetworkID, ask.EndpointID)
+    others, mine = docker.owner(ask.NetworkID), docker.owner(ask.NetworkID, ask.EndpointID)
     for id_ in dict.fromkeys(id_ for ip in ips for id_ in who_has(cluster, network, ip)):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and attachment.owner.startswith(others) and attachment.owner != mine:
@@ -245,8 +241,7 @@ async def _release_put_back(cluster: Cluster, docker_network: str) -> bool:
 async def oper_info(tables: Tables, ask: cnm.OfEndpoint) -> dict[str, object]:
     """Return meshd's id for the endpoint, and the name of its network."""
     id_ = docker.endpoint_of(tables, ask.NetworkID, ask.EndpointID)
-    endpoint = tables.endpoints.get(id_) if id_ is not None else None
-    if id_ is None or endpoint is None:
+    if id_ is None or (endpoint := tables.endpoints.get(id_)) is None:
         return {"Value": {}}
     network = tables.networks.shown(endpoint.network) or text_id(endpoint.network)
     return {"Value": {"meshd.endpoint": text_id(id_), "meshd.network": network}}
@@ -336,7 +331,7 @@ def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> 
     return id_
 
 
-async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
+async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> None:
     """Note that the container's device returns to the host's namespace.
 
     If DeleteEndpoint never follows, a periodic job finds the device there and releases the endpoint.
@@ -344,4 +339,3 @@ async def leave(cluster: Cluster, ask: cnm.OfEndpoint) -> cnm.Empty:
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is not None:
         cluster.locks.left.add(id_)
-    return cnm.Empty()

@@ -162,7 +162,8 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     trio.TooSlowError.
     """
     running: dict[str, _Running] = {}
-    async with _Exchange(path) as events:
+    async with await trio.open_unix_socket(path) as stream:
+        events = _Exchange(stream)
         version = await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
         for listed in await _get(path, "/containers/json", list[Listed]):
@@ -192,17 +193,16 @@ async def _inspect(path: str, container: str, version: int) -> _Running:
     except Refused:
         return _Running([])
     except trio.TooSlowError:  # dockerd is stuck starting or stopping the container, perhaps for ever
-        log.info(
-            "could not name the container's endpoint",
-            container=container,
-            error=f"no answer within {ANSWER_S:g} s",
-        )
+        why = f"no answer within {ANSWER_S:g} s"
+        log.info("could not name the container's endpoint", container=container, error=why)
         return _Running([])
     status = found.State.Health.Status if found.State.Health else ""
     labels, health = await _own_labels(path, found), status if status in HEALTH else ""
-    plugged = [each for each in (found.NetworkSettings.Networks or {}).values() if each.EndpointID]
-    named = (_called(found.Name.removeprefix("/"), each, version) for each in plugged)
-    endpoints = [msgspec.structs.replace(each, labels=labels, health=health) for each in named]
+    endpoints = [
+        ContainerFacts(each.EndpointID, *_names(found, each), version, labels, health, each.MacAddress)
+        for each in (found.NetworkSettings.Networks or {}).values()
+        if each.EndpointID
+    ]
     return _Running(endpoints, _signal_number(found.Config.StopSignal))
 
 
@@ -237,20 +237,18 @@ def _signal_number(text: str) -> int:
     return signal.Signals.__members__.get(f"SIG{name}", signal.SIGTERM)
 
 
-def _called(name: str, plugged: Plugged, version: int) -> ContainerFacts:
-    """Name an endpoint after its container, unless --driver-opt named it. Invalid names are skipped."""
-    options = plugged.DriverOpts or {}
+def _names(container: Container, plugged: Plugged) -> tuple[str, tuple[str, ...]]:
+    """Return an endpoint's name ("" if --driver-opt named it) and aliases. Invalid names are skipped."""
+    name, options = container.Name.removeprefix("/"), plugged.DriverOpts or {}
     told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]
     aliases = [alias for alias in dict.fromkeys(told) if NAME.fullmatch(alias) and alias != name]
-    name = "" if "name" in options or not NAME.fullmatch(name) else name
-    return ContainerFacts(
-        plugged.EndpointID, name, tuple(aliases[:ALIASES_MAX]), version, mac=plugged.MacAddress
-    )
+    return "" if "name" in options or not NAME.fullmatch(name) else name, tuple(aliases[:ALIASES_MAX])
 
 
 async def _get(path: str, what: str, form: type[T]) -> T:
     with trio.fail_after(ANSWER_S):
-        async with _Exchange(path) as exchange:
+        async with await trio.open_unix_socket(path) as stream:
+            exchange = _Exchange(stream)
             await exchange.ask(what)
             return msgspec.json.decode(await exchange.body(), type=form)
 
@@ -261,16 +259,9 @@ class _Exchange:
     Raises OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceError.
     """
 
-    def __init__(self, path: str) -> None:
-        self._path = path
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._stream = stream
         self._http = h11.Connection(h11.CLIENT)
-
-    async def __aenter__(self) -> "_Exchange":
-        self._stream = await trio.open_unix_socket(self._path)
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await trio.aclose_forcefully(self._stream)
 
     async def ask(self, path: str) -> int:
         """Send the request and read the headers. Return the engine's major version, or 0 if unknown."""
@@ -305,8 +296,6 @@ class _Exchange:
                     yield line
 
     async def _event(self) -> Any:
-        while True:
-            event = self._http.next_event()
-            if event is not h11.NEED_DATA:
-                return event
+        while (event := self._http.next_event()) is h11.NEED_DATA:
             self._http.receive_data(await self._stream.receive_some(API_READ_BYTES))
+        return event

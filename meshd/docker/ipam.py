@@ -68,15 +68,14 @@ async def request_pool(cluster: Cluster, ask: cnm.RequestPool) -> cnm.PoolGiven:
     name = own_options(ask.Options, "ipam-opt", ("network",)).get("network")
     wanted = parse_prefix(ask.Pool, "subnet") if ask.Pool else None
     part = parse_prefix(ask.SubPool, "ip-range") if ask.SubPool else None
+    found: Item | None
     if name is not None:
-        found: Item | None = networks.resolve(cluster, name)
-        subnet = _subnet(networks.resolve(cluster, name), wanted, 6 if ask.V6 else 4)
+        found = networks.resolve(cluster, name)
+        subnet = _subnet(found, wanted, 6 if ask.V6 else 4)
     else:
         subnet = wanted or _free(cluster, ask.V6)
         found = binding.with_subnets(cluster, [str(subnet)])
-    if part is not None and (
-        part.version != subnet.version or not part.subnet_of(subnet)  # type: ignore[arg-type]
-    ):
+    if part and not (part.version == subnet.version and part.subnet_of(subnet)):  # type: ignore[arg-type]
         raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "choose a range inside the subnet")
     network = found.id if found is not None and name is not None else b""
     data = {} if found is None else {cnm.GATEWAY: f"{_gateway(found, subnet)}/{subnet.prefixlen}"}
@@ -138,9 +137,9 @@ async def request_address(cluster: Cluster, ask: cnm.RequestAddress) -> dict[str
     elif wanted is not None and Layout.of(item).why_reserved(wanted.packed) == EXCLUDED:
         given = wanted  # an --aux-address that was excluded when another engine created the network
     else:
-        if wanted is not None:
-            await _give_up(cluster, item, wanted.packed)
         want = None if wanted is None else wanted.packed
+        if want is not None:
+            await _give_up(cluster, item, want)
         found = await reserved.reserve(
             cluster, item, pool.subnet, want, pool.range, _container_name(cluster, ask)
         )
@@ -201,21 +200,19 @@ async def _give_up(cluster: Cluster, item: Item, ip: bytes) -> None:
             await detach(cluster, id_, force=True)
 
 
-async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> cnm.Empty:
+async def release_address(cluster: Cluster, ask: cnm.ReleaseAddress) -> None:
     """Free an address, and detach a stale endpoint that still has it (Docker deletes endpoints first).
 
     If the request names no pool, meshd's network driver chose the address, and freed it with its endpoint.
     """
     if not ask.PoolID:
-        return cnm.Empty()
+        return
     pool = Pool.parse(ask.PoolID)
     address = parse_address(ask.Address.partition("/")[0], "address ")
     try:
         item = await pool.item(cluster)
     except NotFound:
-        item = None
-    if item is None:
-        return cnm.Empty()
-    reserved.drop(cluster, item.id, address.packed)
-    await _give_up(cluster, item, address.packed)
-    return cnm.Empty()
+        return
+    if item is not None:
+        reserved.drop(cluster, item.id, address.packed)
+        await _give_up(cluster, item, address.packed)

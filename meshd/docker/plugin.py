@@ -29,7 +29,7 @@ class Method(NamedTuple):
     """One method of the protocol."""
 
     form: type[msgspec.Struct]  # the request type; if it is cnm.Empty, the body is not read
-    call: Callable[[Cluster, Any], Awaitable[object]]
+    call: Callable[[Cluster, Any], Awaitable[object]]  # returns the response, or None for an empty one
     verb: str = ""  # the action in the audit log; "" if successful calls are not logged
 
 
@@ -42,8 +42,7 @@ def _always(answer: dict[str, Any]) -> Method:
 
 METHODS: dict[str, Method] = {
     "/Plugin.Activate": Method(cnm.Empty, driver.activate),
-    # With scope "global" Docker would keep the networks in Swarm's store, which refuses drivers like this
-    # one.
+    # With scope "global", Docker would keep the networks in Swarm's store, which refuses such drivers.
     "/NetworkDriver.GetCapabilities": _always({"Scope": "local", "ConnectivityScope": "global"}),
     "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
     "/NetworkDriver.DeleteNetwork": Method(cnm.OfNetwork, driver.delete_network, "docker-network-remove"),
@@ -69,6 +68,8 @@ METHODS: dict[str, Method] = {
 }
 
 POOL_ASKED_MAX = 3
+PATH_MAX_CHARS = 80
+AUDITED = ("NetworkID", "EndpointID", "PoolID", "Address")  # the request fields that go into the audit log
 
 
 class PoolsAsked:
@@ -114,6 +115,11 @@ class CnmApi:
         method = METHODS.get(request.path)
         if method is None:
             return _refusal(f"{NO_METHOD}: {request.path[:PATH_MAX_CHARS]}", 404)
+
+        def record(result: str, error: str = "") -> None:
+            verb = method.verb or request.path[1:]
+            audit(self.log, request.peer, verb, _object_of(request.body), started, result, error)
+
         try:
             if not self.access.may_change(request.peer):
                 what = f"uid {request.peer.uid} may not use this socket"
@@ -122,36 +128,19 @@ class CnmApi:
             answer = await reclaim_and_retry(self.cluster, lambda: method.call(self.cluster, ask))
             self._pools.answered(ask, answer)
         except MeshdError as error:
-            self._audit(request, method, started, error.code, error.what)
+            record(error.code, error.what)
             return refuse(error)
         if method.verb and answer is not cnm.UNCHANGED:
-            self._audit(request, method, started, "ok", "")
-        return _answer(answer)
-
-    def _audit(self, request: Request, method: Method, started: float, result: str, error: str) -> None:
-        verb = method.verb or request.path[1:]
-        audit(self.log, request.peer, verb, _object_of(request.body), started, result, error)
-
-
-PATH_MAX_CHARS = 80
-
-
-class _Named(msgspec.Struct):
-    """The fields of a request that go into the audit log."""
-
-    NetworkID: Any = ""
-    EndpointID: Any = ""
-    PoolID: Any = ""
-    Address: Any = ""
+            record("ok")
+        return _answer({} if answer is None else answer)
 
 
 def _object_of(body: bytes) -> str:
     try:
-        said = decode(body, _Named)
+        said = decode(body, dict[str, Any])
     except MeshdError:
         return ""
-    words = (said.NetworkID, said.EndpointID, said.PoolID, said.Address)
-    return " ".join(word[:64] for word in words if isinstance(word, str) and word)
+    return " ".join(word[:64] for word in map(said.get, AUDITED) if isinstance(word, str) and word)
 
 
 def refuse(error: MeshdError) -> Response:
@@ -161,7 +150,8 @@ def refuse(error: MeshdError) -> Response:
 
 
 def _refusal(sentence: str, status: int = 200) -> Response:
-    return _answer(cnm.Refused(sentence, sentence), status)
+    # Docker reads Err from network drivers, and Error from IPAM drivers.
+    return _answer({"Err": sentence, "Error": sentence}, status)
 
 
 def _answer(value: object, status: int = 200) -> Response:

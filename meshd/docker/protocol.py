@@ -11,8 +11,7 @@ import msgspec
 PLUGIN_JSON = "application/vnd.docker.plugins.v1.2+json"
 
 DockerId = Annotated[
-    str,
-    msgspec.Meta(min_length=1, max_length=128, pattern=r"^[A-Za-z0-9_.-]+\Z", description="a Docker id"),
+    str, msgspec.Meta(min_length=1, max_length=128, pattern=r"^[A-Za-z0-9_.-]+\Z", description="a Docker id")
 ]
 Text = Annotated[str, msgspec.Meta(max_length=255)]
 Strings = Annotated[dict[Text, Text], msgspec.Meta(max_length=64)]
@@ -35,19 +34,24 @@ class PoolData(msgspec.Struct, frozen=True):
     AuxAddresses: Strings | None = None
 
 
-class CreateNetwork(msgspec.Struct, frozen=True):
-    """``Options`` holds Docker's own labels, with the user's -o options nested under GENERIC."""
+class OfNetwork(msgspec.Struct, frozen=True):
+    """A request that names a network, such as DeleteNetwork."""
 
     NetworkID: DockerId
+
+
+class CreateNetwork(OfNetwork, frozen=True):
+    """``Options`` holds Docker's own labels, with the user's -o options nested under GENERIC."""
+
     Options: Labels | None = None
     IPv4Data: Annotated[list[PoolData], msgspec.Meta(max_length=8)] | None = None
     IPv6Data: Annotated[list[PoolData], msgspec.Meta(max_length=8)] | None = None
 
 
-class OfNetwork(msgspec.Struct, frozen=True):
-    """A request that only names a network, such as DeleteNetwork."""
+class OfEndpoint(OfNetwork, frozen=True):
+    """A request that names an endpoint, such as DeleteEndpoint."""
 
-    NetworkID: DockerId
+    EndpointID: DockerId
 
 
 class Addresses(msgspec.Struct, frozen=True):
@@ -58,27 +62,16 @@ class Addresses(msgspec.Struct, frozen=True):
     MacAddress: Text = ""
 
 
-class CreateEndpoint(msgspec.Struct, frozen=True):
+class CreateEndpoint(OfEndpoint, frozen=True):
     """``Options`` holds Docker's own labels and the user's --driver-opt keys, side by side."""
 
-    NetworkID: DockerId
-    EndpointID: DockerId
     Interface: Addresses | None = None
     Options: Labels | None = None
 
 
-class OfEndpoint(msgspec.Struct, frozen=True):
-    """A request that only names an endpoint, such as DeleteEndpoint."""
-
-    NetworkID: DockerId
-    EndpointID: DockerId
-
-
-class Join(msgspec.Struct, frozen=True):
+class Join(OfEndpoint, frozen=True):
     """``SandboxKey`` is the network namespace's path, as seen in dockerd's mount namespace."""
 
-    NetworkID: DockerId
-    EndpointID: DockerId
     SandboxKey: Annotated[str, msgspec.Meta(max_length=4096)] = ""
 
 
@@ -93,11 +86,9 @@ class Binding(msgspec.Struct, frozen=True):
     HostIP: Text = ""  # "" for all of this host's addresses
 
 
-class External(msgspec.Struct, frozen=True):
+class External(OfEndpoint, frozen=True):
     """The request of ProgramExternalConnectivity, which publishes a container's ports."""
 
-    NetworkID: DockerId
-    EndpointID: DockerId
     Options: Labels | None = None
 
 
@@ -181,10 +172,3 @@ class PoolGiven(msgspec.Struct, frozen=True):
     PoolID: str
     Pool: str
     Data: dict[str, str]
-
-
-class Refused(msgspec.Struct, frozen=True):
-    """An error for Docker's user. Docker reads ``Err`` from network drivers and ``Error`` from IPAM."""
-
-    Err: str
-    Error: str
