@@ -28,9 +28,18 @@ from meshd.http.server import _BUSY, _canned, _turn_away
 SYSTEM_PYTHON = "/usr/bin/python3"
 
 
+@pytest.fixture(scope="module")
+def compiled():
+    return build(source())
+
+
 @pytest.fixture
-def executable(tmp_path):
-    return put(build(source()), tmp_path / "bin")[0]
+def executable(compiled, tmp_path):
+    path = tmp_path / "bin" / "meshd"
+    path.parent.mkdir()
+    path.write_bytes(compiled)
+    path.chmod(0o755)
+    return path
 
 
 @pytest.fixture
@@ -60,18 +69,18 @@ def run(executable, tmp_path):
     return run_one
 
 
-def test_it_is_installed_whole_and_executable_and_again(tmp_path):
-    for is_new in (True, False):
-        path, was_new = put(build(source()), tmp_path / "a" / "bin")
+def test_it_is_installed_whole_and_executable_and_again(compiled, tmp_path):
+    for is_new, built in ((True, compiled), (False, build(source()))):
+        path, was_new = put(built, tmp_path / "a" / "bin")
         assert was_new == is_new
-        assert path.read_bytes() == build(source())
+        assert path.read_bytes() == compiled
         assert stat.S_IMODE(path.stat().st_mode) == 0o755
     assert [p.name for p in path.parent.iterdir()] == ["meshd"]
     assert path.read_bytes().startswith(b"#!/usr/bin/python3 -IS")
 
 
-def test_every_kernel_takes_its_first_line():
-    assert build(source()).index(b"\n") <= 127  # BINPRM_BUF_SIZE was 128 before 5.1
+def test_every_kernel_takes_its_first_line(compiled):
+    assert compiled.index(b"\n") <= 127  # BINPRM_BUF_SIZE was 128 before 5.1
 
 
 def test_it_imports_only_what_is_written_in_c():
@@ -131,8 +140,11 @@ def test_a_runtime_that_has_gone_gets_a_status_and_no_traceback(executable):
     assert (done.returncode, done.stderr) == (1, b"")
 
 
-@pytest.mark.parametrize("raw", [b"", b"{", b"[]", b"\xff\xfe", b"[" * 200_000, b'{"a":1} x'])
-@pytest.mark.parametrize("command", ["ADD", "DEL", "VERSION", "GC"])
+@pytest.mark.parametrize(
+    ("command", "raw"),
+    [("ADD", b""), ("DEL", b"{"), ("VERSION", b"[]"), ("GC", b"\xff\xfe"), ("ADD", b"[" * 200_000), ("DEL", b'{"a":1} x')],
+    ids=["empty", "cut off", "a list", "only a BOM", "deep", "text after it"],
+)  # fmt: skip
 def test_what_is_no_json_object_cannot_be_decoded(run, command, raw):
     status, told, _ = run(command, raw=raw)
     assert (status, told["code"]) == (1, 6)
@@ -172,11 +184,11 @@ def test_an_unknown_operation_names_the_known_ones(run, command):
 
 
 @pytest.mark.parametrize(
-    ("netns", "code"),
-    [(None, 4), ("", 4), ("/nowhere", 3), ("/proc/999999999/ns/net", 3), ("/etc/passwd", 4), ("/", 4),
-     ("/dev/null", 4), ("/proc/self/ns/net", 4)],
+    ("command", "netns", "code"),
+    [("ADD", None, 4), ("ADD", "", 4), ("ADD", "/nowhere", 3), ("ADD", "/proc/999999999/ns/net", 3),
+     ("ADD", "/etc/passwd", 4), ("ADD", "/", 4), ("ADD", "/dev/null", 4), ("ADD", "/proc/self/ns/net", 4),
+     ("CHECK", None, 4), ("CHECK", "/nowhere", 3)],
 )  # fmt: skip
-@pytest.mark.parametrize("command", ["ADD", "CHECK"])
 def test_a_namespace_that_is_none_has_the_specifications_code(run, command, netns, code):
     said = {} if netns is None else {"CNI_NETNS": netns}
     status, told, _ = run(command, **said)

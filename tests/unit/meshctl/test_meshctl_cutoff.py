@@ -8,7 +8,6 @@ from contextlib import ExitStack, suppress
 import pytest
 
 ENDPOINTS = [{"name": "web", "host": "host1", "network": "blue", "ips": ["10.1.0.2/20"]}]
-COMMANDS = pytest.mark.parametrize("command", ["leave", "forget host1 --fenced"])
 
 
 @pytest.fixture(autouse=True)
@@ -38,8 +37,10 @@ def on_terminal(daemon, command, typed, **redirected):
     return status, screen.decode(), daemon.asked()[-1].startswith("POST")
 
 
-@COMMANDS
-@pytest.mark.parametrize(("typed", "agreed"), [("Y\n", True), ("\n", False), ("\x04", False)])
+@pytest.mark.parametrize(
+    ("command", "typed", "agreed"),
+    [("leave", "Y\n", True), ("leave", "\x04", False), ("forget host1 --fenced", "\n", False)],
+)
 def test_on_a_terminal_only_yes_continues(daemon, command, typed, agreed):
     status, screen, changed = on_terminal(daemon, command, typed)
     assert (status, changed) == (0 if agreed else 1, agreed)

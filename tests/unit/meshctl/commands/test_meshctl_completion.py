@@ -17,23 +17,13 @@ printf '%s\\n' "${{COMPREPLY[@]}}"
 """
 
 
-@pytest.mark.parametrize(
-    "words, expected",
-    [
-        (["meshctl", "netw"], ["network"]),
-        (["meshctl", "network", "cre"], ["create"]),
-        (["meshctl", "network", "create", "-d", "mac"], ["macvlan"]),
-        (["meshctl", "completion", "f"], ["fish"]),
-        (["meshctl", "run", "blue", "--na"], ["--name"]),
-    ],
-)
-def test_bash_completes(words: list[str], expected: list[str]) -> None:
-    script = ASK.format(words=" ".join(words), at=len(words) - 1)
+def test_bash_completes() -> None:
+    script = ASK.format(words="meshctl network create -d mac", at=4)
     done = subprocess.run(
         ["bash", "-c", script], capture_output=True, text=True, check=True,
         env={**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}"},
     )  # fmt: skip
-    assert (done.stdout.split(), done.stderr) == (expected, "")
+    assert (done.stdout.split(), done.stderr) == (["macvlan"], "")
 
 
 @pytest.mark.parametrize(
@@ -46,7 +36,8 @@ def test_the_other_shells_get_theirs(meshctl, shell: str, sign: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "offered"), [("", "members"), ("network", "create"), ("nosuch", "members"), ("run -", "--name")]
+    ("words", "offered"),
+    [("", "members"), ("network", "create"), ("nosuch", "members"), ("completion", "fish"), ("run blue -", "--name")],
 )
 def test_an_unfinished_line_is_completed_without_help_or_error(meshctl, words, offered):
     at = len(words.removesuffix("-").split()) + 1

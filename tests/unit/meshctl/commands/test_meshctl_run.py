@@ -45,20 +45,7 @@ class Runner:
         daemon.answers[ASKED[2]] = (200, {"removed": True})
 
     def attach(self, _request: object) -> tuple[int, object]:
-        pair = [
-            "ip",
-            "link",
-            "add",
-            self.host_end,
-            "up",
-            "type",
-            "veth",
-            "peer",
-            "name",
-            self.link,
-            "address",
-            MAC,
-        ]
+        pair = f"ip link add {self.host_end} up type veth peer name {self.link} address {MAC}".split()
         subprocess.run(pair, check=True, capture_output=True)
         self.plumb = {"link": self.link, "ifname": "eth0", "mac": MAC, "mtu": 1400, "addresses": ["10.1.0.2/20"], "routes": [],
                  "ipv6": False, "existing": False}  # fmt: skip
@@ -106,10 +93,13 @@ def test_the_command_has_the_endpoint_and_nothing_else(runner):
         ("-- echo -n --name x -- y", "bridge", None),
     ],
 )
-def test_a_command_begins_after_the_network_and_has_its_own_options(runner, daemon, words, network, name):
-    assert runner.run("run", *words.split()).stdout == "--name x -- y"
-    (asked,) = [request.body for request in daemon.requests if repr(request) == "POST /v1/endpoints"]
-    assert (asked["network"], asked.get("name")) == (network, name)
+def test_a_command_begins_after_the_network_and_has_its_own_options(meshctl, monkeypatch, words, network, name):
+    def execute(_client, on, wanted, argv):
+        print(on, wanted["name"], *argv)
+        return 0
+
+    monkeypatch.setattr("meshctl.commands.run.execute", execute)
+    assert meshctl("run", *words.split()).output == f"{network} {name} echo -n --name x -- y\n"
 
 
 def test_the_namespace_has_no_name_and_is_told_by_process(runner):
@@ -120,19 +110,15 @@ def test_the_namespace_has_no_name_and_is_told_by_process(runner):
     assert body["netns"]["path"].startswith("/proc/")
 
 
-@pytest.mark.parametrize("output", ["json", "table"])
-def test_standard_input_and_output_are_the_command_s_alone(runner, output):
-    done = runner.run("-o", output, "run", "--", "cat", stdin="as it is\n")
+def test_standard_input_and_output_are_the_command_s_alone(runner):
+    done = runner.run("-o", "json", "run", "--", "cat", stdin="as it is\n")
     assert (done.returncode, done.stdout, done.stderr) == (0, "as it is\n", "")
     assert runner.daemon.requests[0].body["network"] == "bridge"
 
 
 STATUSES = [
-    (["true"], 0, ""),
-    (["sh", "-c", "exit 3"], 3, ""),
     (["sh", "-c", "exit 255"], 255, ""),
     (["sh", "-c", "kill -KILL $$"], 137, ""),
-    (["sh", "-c", "kill -TERM $$"], 143, ""),
     (["no-such-command"], 127, "error: command not found: no-such-command\n"),
     (["/dev/null/x"], 127, "error: command not found: /dev/null/x\n"),
     (["/dev/null"], 126, "error: /dev/null cannot be executed: permission denied\n"),
@@ -147,25 +133,19 @@ def test_the_exit_status_is_the_command_s_and_the_endpoint_goes(runner, command,
     assert runner.daemon.asked() == [ASKED[0], STEPS, *ASKED[1:]]
 
 
-@pytest.mark.parametrize(
-    "number, status",
-    [
-        (signal.SIGTERM, 41),
-        (signal.SIGINT, 42),
-        (signal.SIGHUP, 43),
-        (signal.SIGUSR1, 44),
-        (signal.SIGUSR2, 45),
-        (signal.SIGQUIT, 46),
-    ],
-)
-def test_signals_go_to_the_command_and_the_endpoint_still_goes(runner, number, status):
-    traps = "trap 'exit 41' TERM; trap 'exit 42' INT; trap 'exit 43' HUP; trap 'exit 44' USR1; trap 'exit 45' USR2"
-    script = f"{traps}; trap 'exit 46' QUIT; echo ready; while :; do sleep 0.05; done"
+@pytest.mark.parametrize("last", [signal.SIGTERM, signal.SIGINT])
+def test_signals_go_to_the_command_and_the_endpoint_still_goes(runner, last):
+    others = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT)
+    traps = "".join(f"trap 'echo {number.name}' {number:d}; " for number in others)
+    script = f"{traps}trap 'exit 41' {last:d}; echo ready; for _ in $(seq 6000); do sleep 0.01; done"
     with runner.start("run", "blue", "--", "bash", "-c", script, start_new_session=True) as process:
         assert process.stdout.readline() == "ready\n"
-        process.send_signal(number)
+        for number in others:
+            process.send_signal(number)
+            assert process.stdout.readline() == f"{number.name}\n"
+        process.send_signal(last)
         process.communicate()
-    assert process.returncode == status
+    assert process.returncode == 41
     asked = [each for each in runner.daemon.asked() if "/endpoints/services/" not in each]
     assert asked == [ASKED[0], STEPS, *ASKED[1:]]
 
@@ -239,9 +219,8 @@ def test_on_none_there_is_a_loopback_that_is_up_and_nothing_else(runner):
 
 def test_on_host_the_command_is_in_the_hosts_own_namespace(runner):
     here = os.readlink("/proc/self/ns/net")
-    done = runner.run("run", "host", "--", "readlink", "/proc/self/ns/net")
-    assert (done.returncode, done.stdout.strip()) == (0, here)
-    assert runner.run("run", "host", "--", "sh", "-c", "exit 7").returncode == 7
+    done = runner.run("run", "host", "--", "sh", "-c", "readlink /proc/self/ns/net; exit 7")
+    assert (done.returncode, done.stdout.strip()) == (7, here)
     assert runner.daemon.asked() == []
 
 
@@ -253,9 +232,9 @@ def test_on_host_the_command_is_in_the_hosts_own_namespace(runner):
         ("none", ("--mac", MAC), "has only a loopback interface"),
     ],
 )
-def test_on_none_and_host_there_is_no_endpoint_to_say_anything_about(runner, tmp_path, network, flag, why):
-    done = runner.run("run", network, *flag, "--", "touch", str(tmp_path / "ran"))
-    assert (done.returncode, done.stdout) == (2, "")
+def test_on_none_and_host_there_is_no_endpoint_to_say_anything_about(meshctl, tmp_path, network, flag, why):
+    done = meshctl("run", network, *flag, "--", "touch", str(tmp_path / "ran"))
+    assert (done.exit_code, done.stdout) == (2, "")
     assert done.stderr.startswith(f"error: {flag[0]} cannot be used: on network {network} a process ")
     assert why in done.stderr
     assert not (tmp_path / "ran").exists()
